@@ -48,8 +48,12 @@ pub(crate) struct Gossip {
     lazy: LazyPush,
     requests: Requests,
     write_acks: WriteAcks,
-    /// The counter of the last write that must not be pushed eagerly. See [`Self::publish_in_order`].
+    /// Whether new writes must not be pushed eagerly. See [`Self::set_ordered`].
+    is_ordered: bool,
+    /// The counter of the last such write.
     last_ordered: u64,
+    /// Whether a delta has brought new data since the last anti-entropy response.
+    learned_from_delta: bool,
     acknowledged: Acknowledged,
     /// The members from which this node catches up after starting, with the number of rounds repeated with each.
     catching_up: BTreeMap<NodeId, u32>,
@@ -109,7 +113,9 @@ impl Gossip {
             lazy: LazyPush::new(config.lazy_push_interval, now),
             requests: Requests::default(),
             write_acks: WriteAcks::default(),
+            is_ordered: false,
             last_ordered: 0,
+            learned_from_delta: false,
             acknowledged: Acknowledged::default(),
             catching_up: BTreeMap::new(),
             repairing: BTreeMap::new(),

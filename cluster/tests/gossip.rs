@@ -235,3 +235,54 @@ fn compare_refreshes_the_agreement_view() {
     world.run(Duration::from_millis(100));
     assert_eq!(agreed(&mut world, 0), 19);
 }
+
+/// Sends one write or report item per message.
+fn small_batches(config: &mut Config) {
+    no_rounds(config);
+    config.batch_bytes = 1;
+}
+
+/// Announces all writes of the first node to the second node.
+fn announce_writes(world: &mut World) {
+    let intent = world.core(0).intent();
+    let actor = intent.actor();
+    let upto = intent.vector().counter(&actor);
+    let digest = Digest::Writes { of: NodePrefix::of(&actor.node), epoch: actor.epoch, upto, beyond: 0 };
+    world.input(1, Input::Received { from: node_id(0), message: Message::IHave(vec![digest]).encode() });
+}
+
+#[test]
+fn truncated_delta_is_continued() {
+    let mut world = met(2, small_batches);
+    world.lost_kinds.insert(PUSH);
+    for number in 0..20 {
+        world.apply(0, Command::CreateService(spec(&format!("web{number}"), 0))).unwrap();
+    }
+
+    announce_writes(&mut world);
+    world.run(Duration::from_millis(90));
+
+    assert_eq!(world.services(1).len(), 20);
+}
+
+#[test]
+fn catching_up_continues_after_a_delta() {
+    for delay_ms in 0..20 {
+        let mut world = met(2, small_batches);
+        world.crash(1);
+        for number in 0..20 {
+            world.apply(0, Command::CreateService(spec(&format!("web{number}"), 1))).unwrap();
+        }
+        world.run(Duration::from_secs(30));
+
+        // An announcement makes the node request the writes that anti-entropy is already transferring.
+        world.start(1);
+        world.run(Duration::from_millis(delay_ms));
+        announce_writes(&mut world);
+        world.run(Duration::from_secs(1));
+
+        let head = |number| world.core(number).reports().head(&node_id(0));
+        assert_eq!(head(1), head(0), "announced after {delay_ms} ms");
+        assert_eq!(world.services(1).len(), 20, "announced after {delay_ms} ms");
+    }
+}

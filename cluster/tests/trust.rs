@@ -8,15 +8,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_cluster::gossip::message::{Message, Push};
 use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::intent::model::object::{DataKind, ObjectName};
 use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::io::TrustError;
 use shoal_cluster::membership::member::Role;
+use shoal_cluster::reports::start_failures::{Cause, StartFailure};
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::wire::extension::FORMAT;
-use shoal_cluster::{Command, CommandError, Config, NewObject, ObjectId, TrustCommand};
+use shoal_cluster::{Command, CommandError, Config, Input, NewObject, ObjectId, Receipt, ServiceId, TrustCommand};
 use support::{World, node_id, spec};
 
 const SECRET: ObjectId = ObjectId([1; 16]);
@@ -60,6 +62,19 @@ fn create_secret(world: &mut World) {
             Command::CreateData { kind: DataKind::Secret, new, plain: Plain(b"sesame".to_vec()), is_template: false },
         )
         .unwrap();
+}
+
+/// Creates a service that runs one task with the secret on a worker.
+fn create_service_on_workers(world: &mut World) -> ServiceId {
+    let mut spec = spec("web", 1);
+    let name = ObjectName::new("key").unwrap();
+    spec.placement.constraints = vec![Constraint::parse("node.role==worker").unwrap()];
+    let file =
+        FileMount { kind: DataKind::Secret, id: SECRET, name, target: "key".into(), uid: 0, gid: 0, mode: 0o444 };
+    spec.task.container.files = vec![file];
+
+    let Ok(Receipt::Service { id, .. }) = world.apply(0, Command::CreateService(spec)) else { panic!("refused") };
+    id
 }
 
 /// Returns the nodes that can decrypt the secret with the keys they hold.
@@ -154,18 +169,12 @@ fn secret_reaches_its_node_and_one_spare() {
     world.run(Duration::from_secs(5));
     assert_eq!(readers(&mut world), [0, 1, 2]);
 
-    let mut spec = spec("web", 1);
-    let name = ObjectName::new("key").unwrap();
-    spec.placement.constraints = vec![Constraint::parse("node.role==worker").unwrap()];
-    let file =
-        FileMount { kind: DataKind::Secret, id: SECRET, name, target: "key".into(), uid: 0, gid: 0, mode: 0o444 };
-    spec.task.container.files = vec![file];
-    let service = world.apply(0, Command::CreateService(spec));
+    create_service_on_workers(&mut world);
     world.run(Duration::from_secs(10));
 
     let before = readers(&mut world);
     let runs = (3..6).find(|number| !world.nodes[*number].containers.is_empty()).unwrap();
-    assert!(service.is_ok() && before.len() == 5 && before.contains(&runs), "{before:?}");
+    assert!(before.len() == 5 && before.contains(&runs), "{before:?}");
 
     for number in [0, 1, 2, runs] {
         world.crash(number);
@@ -195,4 +204,62 @@ fn format_4_secret_is_encrypted_again() {
     }
     world.run(Duration::from_secs(10));
     assert_eq!(readers(&mut world), [0, 1, 2]);
+}
+
+#[test]
+fn false_start_failure_gains_no_key() {
+    let mut world = world(6);
+    create_secret(&mut world);
+    let service = create_service_on_workers(&mut world);
+    world.run(Duration::from_secs(10));
+    let before = readers(&mut world);
+    let outsider = (3..6).find(|number| !before.contains(number)).unwrap();
+
+    let from = node_id(outsider);
+    let mut reports = world.core(outsider).reports().clone();
+    let head = reports.head(&from);
+    let failure =
+        StartFailure { cause: Cause::Host, avoid: true, restoring: false, is_condition: true, error: String::new() };
+    reports.report_start_failure((service, 1), Some(failure));
+    let push = Push { hops: 0, entries: Vec::new(), reports: vec![reports.range(&from, head, usize::MAX).unwrap()] };
+    for manager in 0..3 {
+        world.input(manager, Input::Received { from, message: Message::Push(push.clone()).encode() });
+    }
+
+    world.run_until("the service avoids the worker", |world| {
+        (0..3).all(|manager| world.core(manager).plan().inputs().services[0].avoided.contains(&from))
+    });
+    for _ in 0..100 {
+        world.run(Duration::from_millis(10));
+        assert!(!readers(&mut world).contains(&outsider));
+    }
+}
+
+#[test]
+fn secret_survives_an_interrupted_update() {
+    let old = Plain(b"sesame".to_vec());
+    let new = Plain(vec![7; 400_000]);
+    let mut updated = 0;
+
+    for crash_after_ms in 0..30 {
+        let mut world = World::tuned(2, |config| {
+            newest(config);
+            config.batch_bytes = 1;
+        });
+        world.run(Duration::from_secs(10));
+        create_secret(&mut world);
+        world.run(Duration::from_secs(5 + crash_after_ms));
+
+        world.loss_permille = 50;
+        world.apply(0, Command::UpdateData { kind: DataKind::Secret, id: SECRET, plain: new.clone() }).unwrap();
+        world.run(Duration::from_millis(crash_after_ms));
+        world.crash(0);
+        world.run(Duration::from_secs(10));
+
+        let contents = world.views(1).encrypted.open(&SECRET, &node_id(1), &HashSigner::Manager);
+        assert!(contents.as_ref().is_some_and(|plain| [&old, &new].contains(&plain)), "after {crash_after_ms} ms");
+        updated += usize::from(contents.as_ref() == Some(&new));
+    }
+
+    assert!((1..30).contains(&updated), "some updates must be interrupted and some must finish, but {updated} did");
 }

@@ -64,6 +64,14 @@ impl Context {
         }
     }
 
+    /// Runs an operation whose writes must reach other members in the order in which it makes them.
+    pub(crate) fn in_order<T>(&mut self, operation: impl FnOnce(&mut Self) -> T) -> T {
+        self.gossip.set_ordered(true);
+        let result = operation(self);
+        self.gossip.set_ordered(false);
+        result
+    }
+
     /// Writes a tombstone for a key, unless the key has no value.
     pub(crate) fn delete(&mut self, key: Key) {
         if self.intent.versions(&key).iter().any(|version| version.value.is_some()) {

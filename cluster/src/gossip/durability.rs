@@ -3,7 +3,9 @@
 //! See `docs/internals/protocol.md#durability` and `docs/internals/protocol.md#tombstones`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
 
+use super::digest::Subject;
 use super::message::{ActorKnown, Gone, Known, Message, Span};
 use super::push::hops;
 use super::{Gossip, Replica};
@@ -81,6 +83,10 @@ impl Gossip {
         }
 
         let own = replica.intent.actor();
+        if self.write_acks.upto() < self.last_ordered {
+            self.lazy.add(Subject::writes(&own), Vec::new());
+        }
+
         let upto = self.write_acks.upto().max(self.last_ordered);
         if let Some((range, _)) = replica.intent.range(own, upto, &BTreeSet::new(), replica.config.batch_bytes) {
             let hops = hops(replica);

@@ -232,9 +232,10 @@ impl Gossip {
     fn receive_ranges(&mut self, replica: &mut Replica<'_>, from: NodeId, ranges: Ranges) {
         let learned = self.learn_ranges(replica, from, ranges.intent, &ranges.reports);
 
-        // Continue only if the response brought new data. Otherwise two nodes that cannot agree would exchange
-        // messages forever.
-        if learned && ranges.more {
+        // Continue only after new data. Otherwise two nodes that cannot agree would exchange messages forever. A delta
+        // may have delivered the contents of this response first, but it does not deliver the rest.
+        let is_overtaken = core::mem::take(&mut self.learned_from_delta);
+        if (learned || is_overtaken) && ranges.more {
             self.send_known(replica, from, ranges.span, &ranges.buckets, false);
         } else if learned && !self.is_settled() {
             self.catch_up(replica, from);

@@ -29,18 +29,18 @@ impl Gossip {
         let dot = entry.version.dot;
         self.write_acks.wrote(replica.now.mono, dot.counter);
         self.lazy.add(Subject::writes(&dot.actor), Vec::new());
-        self.eager.entry(hops(replica), None, entry);
+        if self.is_ordered {
+            self.last_ordered = dot.counter;
+        } else {
+            self.eager.entry(hops(replica), None, entry);
+        }
     }
 
-    /// Persists writes that must not reach a member before the earlier writes of this node.
+    /// Sets whether the next writes must not reach a member before the earlier writes of this node.
     ///
-    /// Eager pushes can be lost or reordered, so the writes are only announced. Members then request them as ranges.
-    pub(crate) fn publish_in_order(&mut self, replica: &mut Replica<'_>, entries: &[Entry]) {
-        for entry in entries {
-            replica.outbox.persist_entry(entry);
-            self.lazy.add(Subject::writes(&entry.version.dot.actor), Vec::new());
-            self.last_ordered = entry.version.dot.counter;
-        }
+    /// Eager pushes can be lost or reordered, so such writes are only announced. Members then request them as ranges.
+    pub(crate) fn set_ordered(&mut self, is_ordered: bool) {
+        self.is_ordered = is_ordered;
     }
 
     /// Pushes the changes that were written or received in this turn, and retries requests that have timed out.
@@ -143,12 +143,13 @@ impl Gossip {
         let subjects: Vec<Subject> =
             subjects.chain(delta.reports.iter().map(|range| Subject::report(&range.node))).collect();
 
-        self.learn_ranges(replica, from, delta.intent, &delta.reports);
+        let learned = self.learn_ranges(replica, from, delta.intent, &delta.reports);
+        self.learned_from_delta |= learned;
         self.confirm_stored(replica, from, &actors);
 
         for subject in subjects {
             let cluster = replica.state();
-            let next = self.requests.answered(replica.now.mono, from, subject, |digest| cluster.lacks(digest));
+            let next = self.requests.answered(replica.now.mono, from, subject, learned, |digest| cluster.lacks(digest));
             if let Some(next) = next {
                 let request = cluster.request(&subject);
                 send_requests(replica, next, &[request]);

@@ -65,11 +65,15 @@ impl Requests {
     }
 
     /// Records a response. Returns the next member to ask if one has announced more than this node has now.
+    ///
+    /// A response that brought new data may have been truncated, so its sender can be asked again, and it does not
+    /// count as an attempt.
     pub fn answered(
         &mut self,
         now: Instant,
         from: NodeId,
         subject: Subject,
+        brought_new_data: bool,
         lacks: impl Fn(&Digest) -> bool,
     ) -> Option<NodeId> {
         if self.pending.get(&subject)?.asked != from {
@@ -77,8 +81,9 @@ impl Requests {
         }
 
         let ask = self.remove(&subject)?;
-        let others = ask.offers.into_iter().filter(|(member, digest)| *member != from && lacks(digest)).collect();
-        self.ask_next(now, subject, ask.tries, others)
+        let mut offers = ask.offers;
+        offers.retain(|(member, digest)| (brought_new_data || *member != from) && lacks(digest));
+        self.ask_next(now, subject, ask.tries - u32::from(brought_new_data), offers)
     }
 
     /// Returns the subjects whose requests have timed out, each with the member to ask next.
@@ -200,9 +205,9 @@ mod tests {
         requests.offered(at(0), node(3), digest(7, 2));
 
         let lacks = |offered: &Digest| *offered > digest(7, 1);
-        assert_eq!(requests.answered(at(1), node(2), subject, lacks), None, "this member was not asked");
-        assert_eq!(requests.answered(at(1), node(1), subject, lacks), Some(node(3)));
-        assert_eq!(requests.answered(at(2), node(3), subject, |_| false), None);
+        assert_eq!(requests.answered(at(1), node(2), subject, false, lacks), None, "this member was not asked");
+        assert_eq!(requests.answered(at(1), node(1), subject, false, lacks), Some(node(3)));
+        assert_eq!(requests.answered(at(2), node(3), subject, true, |_| false), None);
         assert!(requests.is_empty() && requests.loads.is_empty() && requests.due.is_empty());
     }
 

@@ -109,17 +109,20 @@ pub(super) fn update_data(
     }
 
     let revision = ctx.intent.encrypted().contents().get(id).map_or(0, |content| content.revision);
-    keys::write_encrypted(ctx, id, revision.saturating_add(1), plain);
-
     let version = current.version.saturating_add(1);
     let data = Data { version, updated_ms: ctx.now.wall_ms, author: ctx.own, spec, ..current };
-    let entry = ctx.intent.write_data(ctx.now.wall_ms, kind, &data);
-    ctx.publish(entry);
 
-    for service in &affected {
-        replace_tasks(ctx, service)?;
-    }
-    Ok(Receipt::Done)
+    // No node may delete the old contents, or replace a task, before it has the new contents.
+    ctx.in_order(|ctx| {
+        keys::write_encrypted(ctx, id, revision.saturating_add(1), plain);
+        let entry = ctx.intent.write_data(ctx.now.wall_ms, kind, &data);
+        ctx.publish(entry);
+
+        for service in &affected {
+            replace_tasks(ctx, service)?;
+        }
+        Ok(Receipt::Done)
+    })
 }
 
 /// Returns `true` if the tasks of a service must be replaced when the contents of this secret or config change.

@@ -9,7 +9,6 @@ use super::{write_item, write_value};
 use crate::control::Context;
 use crate::hash;
 use crate::id::{NodeId, ObjectId};
-use crate::intent::Entry;
 use crate::intent::key::Key;
 use crate::intent::model::object::DataKind;
 use crate::intent::trust::credentials::Item;
@@ -48,19 +47,14 @@ pub(super) fn is_unreadable(ctx: &Context, wrapped: &Wrapped) -> bool {
 
 /// Encrypts the contents of a secret or config with a key of their own, and publishes them.
 pub(crate) fn write_encrypted(ctx: &mut Context, id: &ObjectId, revision: u64, plain: &Plain) {
-    let entries = encrypt(ctx, id, revision, plain);
-    ctx.publish_all(entries);
-}
-
-/// Writes the encrypted contents and removes the previous contents. The caller must publish the result.
-fn encrypt(ctx: &mut Context, id: &ObjectId, revision: u64, plain: &Plain) -> Vec<Entry> {
     let ring = current_ring(ctx);
     let parts = ObjectId(hash::id128("parts", &[&wire::encode(&ctx.intent.next_dot())]));
     let encrypted = ctx.config.signer.encrypt(&ring.derive(&parts.0), id, &plain.0);
 
     let was_shared = revision == 0 && ctx.intent.encrypted().is_under_data_key(id);
     let content = Content { revision, parts, ring: ring.id(), was_shared };
-    ctx.intent.write_content(ctx.now.wall_ms, id, content, &encrypted)
+    let entries = ctx.intent.write_content(ctx.now.wall_ms, id, content, &encrypted);
+    ctx.publish_all(entries);
 }
 
 /// Returns a ring that no revoked manager knows. Creates the ring if this node has none.
@@ -170,8 +164,7 @@ pub(super) fn reencrypt_legacy_data(ctx: &mut Context) {
     for id in legacy {
         if let Some(plain) = decrypt_legacy_data(ctx, &id) {
             // No node may delete the old contents before it has the new contents, in case this node is lost.
-            let entries = encrypt(ctx, &id, 0, &plain);
-            ctx.with_gossip(|gossip, replica| gossip.publish_in_order(replica, &entries));
+            ctx.in_order(|ctx| write_encrypted(ctx, &id, 0, &plain));
             budget = budget.saturating_sub(plain.0.len() + REENCRYPT_OVERHEAD_BYTES);
         }
         if budget == 0 {
