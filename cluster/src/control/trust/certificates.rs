@@ -70,7 +70,8 @@ pub(crate) fn write_join_token(ctx: &mut Context, manager: bool, generation: u64
 ///
 /// Being in the member list proves nothing, so a member without a certificate in intent gets one only after the
 /// transport has `authenticated` it. If `contact_members` is set, this node contacts the members that it has not
-/// authenticated yet.
+/// authenticated yet. A former manager needs no such proof. Its demotion may have revoked the certificate that it
+/// presents.
 pub(super) fn maintain(ctx: &mut Context, authenticated: &BTreeSet<NodeId>, contact_members: bool) {
     let trust = Arc::clone(ctx.intent.trust());
     let Some(root) = trust.root() else { return };
@@ -84,7 +85,10 @@ pub(super) fn maintain(ctx: &mut Context, authenticated: &BTreeSet<NodeId>, cont
             if needs_renewal(ctx, certificate, root_id, lifetime_ms) {
                 due.push(member.id);
             }
-        } else if member.id == ctx.own || authenticated.contains(&member.id) {
+        } else if member.id == ctx.own
+            || authenticated.contains(&member.id)
+            || ctx.intent.role_log().has_ended_term(member.id)
+        {
             due.push(member.id);
         } else if contact_members && member.state.is_up() {
             to_contact.push(member.id);

@@ -192,6 +192,11 @@ impl RoleLog {
         self.terms(node).next().is_some() || (has_shared_key && shared_key_applies())
     }
 
+    /// Returns `true` if a node was validly granted a term that has ended since.
+    pub(crate) fn has_ended_term(&self, node: NodeId) -> bool {
+        self.granted.range(all_terms(node)).any(|term| self.revoked.contains_key(term))
+    }
+
     /// Returns the revoked signatories.
     pub fn revoked(&self) -> impl Iterator<Item = Signatory> {
         self.revoked.keys().copied()
