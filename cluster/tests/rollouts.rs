@@ -14,6 +14,7 @@ use shoal_cluster::intent::model::service::{REBALANCE_LABEL, Service, ServiceSpe
 use shoal_cluster::intent::model::update::{FailureAction, UpdateOrder, Verdict};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::RolloutView;
+use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, Input, NewObject, ObjectId, TaskEvent};
 use support::{World, spec};
 
@@ -183,4 +184,57 @@ fn restart_keeps_a_pinned_task_during_an_update() {
     world.start(0);
     let slots: Vec<u32> = world.nodes[0].containers.values().map(|order| order.slot).collect();
     assert_eq!(slots, [2, 2], "the new task starts next to the old task");
+}
+
+/// Returns a cluster in which a slot has failed over during a start-first update, and the old task's node has
+/// returned. Also returns the number of that node.
+fn failed_over_during_update() -> (World, usize) {
+    let mut world = World::tuned(3, |config| config.meta.wire_version = FORMAT);
+    world.run(Duration::from_secs(120));
+    let mut web = spec("web", 1);
+    web.update.order = UpdateOrder::StartFirst;
+    web.update.monitor_ms = 60_000;
+    world.apply(0, Command::CreateService(web)).unwrap();
+    world.run(Duration::from_secs(70));
+    let home = world.nodes.iter().position(|node| !node.containers.is_empty()).unwrap();
+
+    update(&mut world, |spec| spec.task.env = vec![BAD.to_owned()]);
+    world.run(Duration::from_secs(1));
+    world.crash(home);
+    world.nodes[home].containers.retain(|_, order| order.spec.env.is_empty());
+    world.run(Duration::from_secs(15));
+    world.start(home);
+    world.run(Duration::from_secs(15));
+    (world, home)
+}
+
+#[test]
+fn old_task_outlasts_monitor_time_on_another_node() {
+    let (mut world, home) = failed_over_during_update();
+    let count = |world: &World| world.nodes.iter().map(|node| node.containers.len()).sum::<usize>();
+    assert_eq!((world.nodes[home].containers.len(), count(&world)), (1, 2));
+
+    // The monitor time begins again if the slot returns to its first node.
+    world.run(Duration::from_secs(120));
+    assert_eq!((rollout(&mut world).verdict, count(&world)), (Verdict::Completed, 1));
+}
+
+#[test]
+fn old_task_survives_bad_update_on_another_node() {
+    let (mut world, home) = failed_over_during_update();
+    let old = *world.nodes[home].containers.keys().next().unwrap();
+
+    for _ in 0..20 {
+        for number in 0..3 {
+            let new: Vec<_> = world.nodes[number].containers.keys().copied().filter(|id| *id != old).collect();
+            for id in new {
+                world.nodes[number].containers.remove(&id);
+                world.input(number, Input::Task(TaskEvent::Ended { id, exit_code: Some(1), error: String::new() }));
+            }
+        }
+        world.run(Duration::from_secs(10));
+    }
+
+    assert_eq!(rollout(&mut world).verdict, Verdict::Paused);
+    assert!(world.nodes[home].containers.contains_key(&old));
 }

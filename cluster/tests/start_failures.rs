@@ -274,3 +274,19 @@ fn older_format_keeps_the_task_in_place() {
     assert_eq!(tasks(&world).count(), 1);
     assert!(world.core(0).reports().of(&node_id(1)).unwrap().start_failures.is_empty());
 }
+
+#[test]
+fn bad_update_stops_one_task_if_neither_revision_starts() {
+    for replicas in [2, 3, 6] {
+        let (mut world, web, _) = running(|spec| spec.replicas = replicas);
+        for node in &mut world.nodes {
+            node.refuses = |_| true;
+        }
+
+        update(&mut world, web);
+        world.run(Duration::from_secs(120));
+
+        assert_eq!(world.views(0).rollouts[&web].verdict, Verdict::Paused);
+        assert_eq!(tasks(&world).count(), replicas as usize - 1);
+    }
+}

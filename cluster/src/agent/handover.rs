@@ -9,6 +9,7 @@ use crate::clock::Now;
 use crate::id::{NodeId, TaskId};
 use crate::intent::model::node::Availability;
 use crate::intent::model::service::Service;
+use crate::intent::model::update::UpdateOrder;
 use crate::membership::member::Member;
 use crate::mutation::{self, Mutation};
 use crate::plan::StateRef;
@@ -118,12 +119,21 @@ impl Agent {
         let known = cluster.membership.is_up(node) && cluster.reports.is_confirmed(node);
         let Some(report) = cluster.reports.of(node).filter(|_| known) else { return false };
 
+        // The slot can return to this task if a start-first update fails on the other node.
+        let goal = goals.of(service);
+        let is_fallback = matches!(goal.stage, Stage::Forward(_))
+            && goal.config.order == UpdateOrder::StartFirst
+            && task.report.revision != goal.target.revision
+            && !self.must_go(&task.report, cluster)
+            && !goals.probation(service).is_zero();
+
         let (id, slot) = task.slot();
-        let there = report.tasks_in(id, slot..=slot);
+        let there =
+            report.tasks_in(id, slot..=slot).filter(|other| !is_fallback || other.revision != goal.target.revision);
         let mut running =
             there.filter(|other| other.state == TaskState::Running).map(|other| other.revision).peekable();
         // A paused rollout never replaces the task on the assigned node, however old its revision is.
-        if goals.of(service).stage == Stage::Frozen && running.peek().is_some() {
+        if goal.stage == Stage::Frozen && running.peek().is_some() {
             return true;
         }
 

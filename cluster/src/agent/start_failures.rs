@@ -195,6 +195,9 @@ impl Agent {
         let Some(aim) = in_use(&goal, revision) else { return };
         let evidence = Evidence::of(self.own, service, revision, &goal, cluster);
 
+        failing.cannot_restore = self
+            .tasks_of(service.id)
+            .any(|task| task.number > failing.last_task && task.report.state == TaskState::Failed && !task.has_run());
         if failing.conclude(now.mono, &evidence, &goal, revision) == Cause::Revision {
             for (slot, (direction, task)) in core::mem::take(&mut failing.trials) {
                 self.report_failed_slot((service.id, slot), direction, task);

@@ -41,6 +41,8 @@ pub(super) struct Failing {
     pub(super) lacks_image: bool,
     /// Whether the slots were meant to move during a rollout, but no other node could try the revision in them.
     pub(super) is_stranded: bool,
+    /// Whether a slot has failed to return to the previous revision since the last failure.
+    pub(super) cannot_restore: bool,
     error: String,
     /// Whether the last task lacked its image or its command, which is rarely the host's fault.
     suggests_revision: bool,
@@ -108,6 +110,8 @@ impl Failing {
 
         let avoid = match cause {
             Cause::Host => true,
+            // The empty slot tries the revision on another node, so that no further task has to stop.
+            Cause::Unknown if self.cannot_restore && evidence.can_move => true,
             // If the rollout reaches another node anyway, the healthy tasks on this node do not have to move.
             Cause::Unknown => was_moving || !evidence.others_follow || goal.base.is_none(),
             // The failed slots must stay here, so that they count against the rollout.
