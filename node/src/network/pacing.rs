@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use shoal_cluster::address::Addresses;
+use shoal_cluster::membership::member::{Member, MemberState, NodeMeta};
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use tokio::sync::watch;
@@ -63,7 +64,7 @@ fn urgency(own: &NodeId, applied: &Views, next: &Views) -> Urgency {
     // The digest covers the services, the networks, the published ports, the removed nodes and the trust settings.
     let is_same_cluster = applied.agreement.intent == next.agreement.intent
         && applied.settled == next.settled
-        && applied.members == next.members
+        && applied.members.iter().map(network_state).eq(next.members.iter().map(network_state))
         && applied.blocks == next.blocks
         && applied.routes == next.routes
         && applied.containers == next.containers
@@ -86,6 +87,12 @@ fn urgency(own: &NodeId, applied: &Views, next: &Views) -> Urgency {
         && only_adds_backends(applied, next)
         && (!isolates(own, next) || live_addresses(applied).eq(live_addresses(next)));
     if can_wait { Urgency::Later } else { Urgency::Now }
+}
+
+/// Returns the parts of a member that the network uses. A suspect keeps its traffic, and a busy cluster has many.
+fn network_state(member: &Member) -> (NodeId, MemberState, &Arc<NodeMeta>) {
+    let state = if member.state.is_up() { MemberState::Alive } else { member.state };
+    (member.id, state, &member.meta)
 }
 
 /// Returns `true` if no service has lost a ready task, and no service has gained its first one.
@@ -116,7 +123,6 @@ fn live_addresses(views: &Views) -> impl Iterator<Item = (ServiceId, Addresses)>
 mod tests {
     use futures::FutureExt;
     use shoal_cluster::TaskId;
-    use shoal_cluster::membership::member::MemberState;
     use shoal_cluster::reports::task::TaskState;
 
     use super::*;
@@ -154,7 +160,7 @@ mod tests {
 
     #[test]
     fn only_additions_on_other_nodes_can_wait() {
-        let cases: [(&str, Change, Urgency); 11] = [
+        let cases: [(&str, Change, Urgency); 14] = [
             ("an anti-entropy round", |views| views.agreement.peers.clear(), Urgency::None),
             ("a remote task", add_remote_task, Urgency::Later),
             ("one more backend", |views| names(views, "web", &[2, 3, 4]), Urgency::Later),
@@ -164,7 +170,10 @@ mod tests {
             ("a local task", |views| views.tasks[1].report.state = TaskState::Stopping, Urgency::Now),
             ("local ports", |views| views.listening.extend([(TaskId([2; 16]), Default::default())]), Urgency::Now),
             ("a command", |views| views.agreement.intent = [2; 32], Urgency::Now),
-            ("a suspicion", |views| views.members[0].state = MemberState::Suspect, Urgency::Now),
+            ("a suspicion", |views| views.members[0].state = MemberState::Suspect, Urgency::None),
+            ("a refutation", |views| views.members[0].incarnation += 1, Urgency::None),
+            ("a failure", |views| views.members[0].state = MemberState::Down, Urgency::Now),
+            ("a new address", |views| Arc::make_mut(&mut views.members[1].meta).gossip.set_port(1), Urgency::Now),
             ("the end of settling", |views| views.settled = false, Urgency::Now),
         ];
         for (case, change, expected) in cases {

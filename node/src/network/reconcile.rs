@@ -76,7 +76,9 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>, hostn
         let addresses = current.members.iter().filter(|member| member.id != targets.own);
         targets.transport.set_addresses(addresses.map(|member| (member.id, vec![member.meta.gossip])).collect());
 
-        is_informed |= current.settled && (names::are_all_reported(&current) || now >= started + REPORTS_WAIT_MAX);
+        if !is_informed && current.settled {
+            is_informed = now >= started + REPORTS_WAIT_MAX || names::are_all_reported(&current);
+        }
         let has_rules = is_informed && current.settled;
 
         let is_removed = current.removed.contains_key(&targets.own);
