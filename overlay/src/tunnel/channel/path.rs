@@ -19,6 +19,7 @@ pub(super) struct Path {
     unanswered: u8,
     wants_long: bool,
     busy: u8,
+    has_traffic: bool,
 }
 
 impl Default for Path {
@@ -30,6 +31,7 @@ impl Default for Path {
             unanswered: UNANSWERED_MAX + 1,
             wants_long: true,
             busy: BUSY_TICKS,
+            has_traffic: false,
         }
     }
 }
@@ -43,6 +45,7 @@ impl Path {
     /// Records traffic. `is_long` marks an outgoing packet that is too large for some paths.
     pub(super) fn record_traffic(&mut self, is_long: bool) {
         self.busy = BUSY_TICKS;
+        self.has_traffic = true;
         self.wants_long |= is_long;
     }
 
@@ -56,6 +59,11 @@ impl Path {
         self.is_open = true;
         if is_long {
             self.unanswered = 0;
+        }
+
+        // Every node opens a channel to every other node, and many of these channels never carry a packet.
+        if !self.has_traffic {
+            self.busy = 0;
         }
     }
 
@@ -82,8 +90,22 @@ mod tests {
     }
 
     #[test]
+    fn unused_channel_is_probed_only_until_it_opens() {
+        let mut path = Path::default();
+        assert_eq!([(); 2].map(|()| path.tick()[0]), [true; 2]);
+
+        path.answered(true);
+        assert!((0..100).all(|_| path.tick() == [false; 2]));
+
+        path.record_traffic(false);
+        path.answered(false);
+        assert_eq!(path.tick(), [true, false]);
+    }
+
+    #[test]
     fn detects_mtu_changes_and_goes_idle() {
         let mut path = Path::default();
+        path.record_traffic(false);
         path.answered(true);
         assert_eq!([(); 3].map(|()| path.tick()[1] && path.fits_full_mtu()), [true, true, false]);
         assert_eq!((0..100).filter(|_| path.tick() != [false; 2]).count(), 5);
