@@ -256,7 +256,10 @@ impl Gossip {
         }
 
         match followed {
-            Followed::New => self.lazy.add(Subject::report(&range.node), alloc::vec![from, range.node]),
+            Followed::New => {
+                doubt_if_outdated(replica, range);
+                self.lazy.add(Subject::report(&range.node), alloc::vec![from, range.node]);
+            }
             Followed::Refused(reason) => replica.outbox.dropped(from, reason),
             Followed::Known | Followed::Gap => {}
         }
@@ -323,6 +326,18 @@ impl Gossip {
 /// Returns the hop limit for eager pushes in this cluster.
 pub(super) fn hops(replica: &Replica<'_>) -> u8 {
     eager_push::hops(replica.membership.members().len())
+}
+
+/// Marks a report as unconfirmed if its node has restarted since. This node may have seen that restart before its own
+/// restart, in which case no membership event has marked the report.
+fn doubt_if_outdated(replica: &mut Replica<'_>, range: &ReportRange) {
+    let epoch = replica.membership.members().get(&range.node).map_or(0, |member| member.meta.epoch);
+    if range.upto.epoch < epoch
+        && replica.reports.is_confirmed(&range.node)
+        && !mutation::on(Mutation::StaleReportBelieved)
+    {
+        replica.reports.mark_unconfirmed(range.node, epoch, false);
+    }
 }
 
 fn send_requests(replica: &mut Replica<'_>, to: NodeId, requests: &[Request]) {
