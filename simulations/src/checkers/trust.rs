@@ -96,7 +96,7 @@ fn keys(world: &World, core: &Cluster, has_manager: bool) -> Result<(), String> 
         let retries = service.avoided.iter().flat_map(|node| files((service.id, *node)));
         wanted.extend(retries.filter(|(id, node)| encrypted.was_open_to(id, node, false)));
     }
-    if has_manager && !wanted.is_empty() && inputs.nodes.iter().any(|node| !node.manager) {
+    if has_manager && !encrypted.contents().is_empty() && inputs.nodes.iter().any(|node| !node.manager) {
         for lost in &inputs.nodes {
             wanted.extend(needed(&Forecast::of(inputs.clone(), &[Change::Fail(lost.id)]).after.assignments()));
         }
