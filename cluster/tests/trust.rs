@@ -263,3 +263,57 @@ fn secret_survives_an_interrupted_update() {
 
     assert!((1..30).contains(&updated), "some updates must be interrupted and some must finish, but {updated} did");
 }
+
+#[test]
+fn secret_survives_an_interrupted_catch_up() {
+    let versions = [1, 2, 3, 4].map(|byte| Plain(vec![byte; 200_000]));
+    let update = |world: &mut World, plain: &Plain| {
+        world.apply(0, Command::UpdateData { kind: DataKind::Secret, id: SECRET, plain: plain.clone() }).unwrap();
+        world.run(Duration::from_secs(5));
+    };
+    let mut updated = 0;
+
+    for persists in 1..30 {
+        let mut world = World::tuned(2, |config| {
+            newest(config);
+            config.batch_bytes = 1;
+        });
+        world.run(Duration::from_secs(10));
+        create_secret(&mut world);
+        update(&mut world, &versions[0]);
+
+        world.crash(1);
+        for plain in &versions[1..] {
+            update(&mut world, plain);
+        }
+
+        // The transfer ends at a different record each time, and the author is lost before it can continue.
+        world.start(1);
+        world.nodes[1].crash_after_persists = Some(persists);
+        world.run(Duration::from_secs(10));
+        world.crash(0);
+        world.crash(1);
+        world.start(1);
+
+        let contents = world.views(1).encrypted.open(&SECRET, &node_id(1), &HashSigner::Manager);
+        assert!(contents.as_ref().is_some_and(|plain| versions.contains(plain)), "after {persists} records");
+        updated += usize::from(contents.as_ref() == versions.last());
+    }
+
+    assert!((1..29).contains(&updated), "some transfers must be interrupted and some must finish, but {updated} did");
+}
+
+#[test]
+fn secret_update_does_not_repeat_acknowledged_removals() {
+    let mut world = world(3);
+    create_secret(&mut world);
+
+    let writes = [1, 2, 3, 4].map(|byte| {
+        world.run(Duration::from_secs(30));
+        let before = world.core(0).written();
+        world.apply(0, Command::UpdateData { kind: DataKind::Secret, id: SECRET, plain: Plain(vec![byte]) }).unwrap();
+        world.core(0).written() - before
+    });
+
+    assert_eq!(writes, [writes[0]; 4]);
+}

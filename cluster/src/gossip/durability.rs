@@ -49,6 +49,11 @@ impl Gossip {
         }
     }
 
+    /// Returns the sequence number up to which a member has acknowledged all tombstones.
+    pub(crate) fn tombstones_acknowledged(&self, member: &NodeId) -> u64 {
+        self.acknowledged.of(member)
+    }
+
     /// Records which of this node's writes and tombstones a member knows.
     pub(super) fn knows(&mut self, replica: &Replica<'_>, from: NodeId, known: &Known) {
         for actor in &known.actors {

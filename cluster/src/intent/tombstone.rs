@@ -52,6 +52,11 @@ impl Intent {
         self.tombstones.last
     }
 
+    /// Returns the keys of the tombstones with sequence numbers above `after`, oldest first.
+    pub(crate) fn tombstones_after(&self, after: u64) -> impl Iterator<Item = &Key> {
+        self.tombstones.by_order.range(after.saturating_add(1)..).map(|(_, key)| key)
+    }
+
     /// Returns the sequence number up to which a member knows all tombstones. The search starts after `after`, and
     /// `knows` returns whether the member knows a write.
     pub fn tombstones_known(&self, after: u64, knows: impl Fn(&Dot) -> bool) -> u64 {

@@ -9,7 +9,7 @@ use super::{write_item, write_value};
 use crate::control::Context;
 use crate::hash;
 use crate::id::{NodeId, ObjectId};
-use crate::intent::key::Key;
+use crate::intent::key::{Key, Kind};
 use crate::intent::model::object::DataKind;
 use crate::intent::trust::credentials::Item;
 use crate::intent::trust::keyring::{Content, Handed, Purpose, Wrapped};
@@ -21,6 +21,12 @@ const REENCRYPT_BYTES_MAX: usize = 1 << 20;
 
 /// The fixed cost of re-encrypting one secret or config, which counts towards [`REENCRYPT_BYTES_MAX`].
 const REENCRYPT_OVERHEAD_BYTES: usize = 4_096;
+
+/// The length of the prefix that the ids of the parts share in all versions of a secret or config.
+const PREFIX_BYTES: usize = 8;
+
+/// The maximum number of earlier tombstones that one update of a secret or config writes again.
+const REPEATED_TOMBSTONES_MAX: usize = 512;
 
 pub(crate) fn generate_key(ctx: &Context) -> SecretKey {
     ctx.config.signer.draw(&wire::encode(&ctx.intent.next_dot()))
@@ -48,13 +54,45 @@ pub(super) fn is_unreadable(ctx: &Context, wrapped: &Wrapped) -> bool {
 /// Encrypts the contents of a secret or config with a key of their own, and publishes them.
 pub(crate) fn write_encrypted(ctx: &mut Context, id: &ObjectId, revision: u64, plain: &Plain) {
     let ring = current_ring(ctx);
-    let parts = ObjectId(hash::id128("parts", &[&wire::encode(&ctx.intent.next_dot())]));
+    let parts = next_parts_id(ctx, id);
+    let removed_parts = unacknowledged_removals(ctx, &parts);
     let encrypted = ctx.config.signer.encrypt(&ring.derive(&parts.0), id, &plain.0);
 
     let was_shared = revision == 0 && ctx.intent.encrypted().is_under_data_key(id);
     let content = Content { revision, parts, ring: ring.id(), was_shared };
     let entries = ctx.intent.write_content(ctx.now.wall_ms, id, content, &encrypted);
     ctx.publish_all(entries);
+
+    // A member that has missed several updates receives only the last contents. Writing the earlier tombstones again
+    // moves them behind these contents, so that the member keeps its own version until then.
+    for key in removed_parts {
+        let entry = ctx.intent.write(ctx.now.wall_ms, key, None);
+        ctx.publish(entry);
+    }
+}
+
+/// Returns the id for the next parts of a secret or config. It has the same prefix as the id of the current parts.
+fn next_parts_id(ctx: &Context, id: &ObjectId) -> ObjectId {
+    let current = ctx.intent.encrypted().contents().get(id).map_or(*id, |content| content.parts);
+
+    let mut next = hash::id128("parts", &[&wire::encode(&ctx.intent.next_dot())]);
+    next[..PREFIX_BYTES].copy_from_slice(&current.0[..PREFIX_BYTES]);
+    ObjectId(next)
+}
+
+/// Returns the removed parts of earlier versions that a member may still have. Returns none if there are too many.
+fn unacknowledged_removals(ctx: &Context, parts: &ObjectId) -> Vec<Key> {
+    let others = ctx.membership.insiders().filter(|member| member.id != ctx.own);
+    let Some(known_to_all) = others.map(|member| ctx.gossip.tombstones_acknowledged(&member.id)).min() else {
+        return Vec::new();
+    };
+
+    let is_earlier_part = |key: &&Key| {
+        key.kind() == Some(Kind::Part)
+            && key.part_of().is_some_and(|(id, _)| id.0.starts_with(&parts.0[..PREFIX_BYTES]))
+    };
+    let keys: Vec<Key> = ctx.intent.tombstones_after(known_to_all).filter(is_earlier_part).cloned().collect();
+    if keys.len() <= REPEATED_TOMBSTONES_MAX { keys } else { Vec::new() }
 }
 
 /// Returns a ring that no revoked manager knows. Creates the ring if this node has none.
