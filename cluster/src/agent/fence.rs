@@ -1,7 +1,7 @@
 //! Ensures that no slot of a fenced service runs on both sides of a partition.
 //!
-//! A node that loses the majority stops its fenced tasks immediately. Before the majority starts a replacement, it
-//! waits longer than that node needs to detect the partition. All times use this node's monotonic clock. See
+//! A node that loses the majority stops its fenced tasks. Before the majority starts a replacement, it waits longer
+//! than that node needs to detect the partition. All times use this node's monotonic clock. See
 //! `docs/internals/scheduling.md#fenced-services`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -25,6 +25,8 @@ const SETTLE_DELAY: Duration = Duration::from_secs(3);
 const FREE_DELAY: Duration = Duration::from_secs(1);
 /// How long a restarted node keeps its fenced tasks without a majority, while it finds the other nodes.
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
+/// How long a node keeps its fenced tasks while its majority depends on suspects, whose daemons may only be restarting.
+const SUSPICION_GRACE: Duration = Duration::from_secs(3);
 /// How often a node checks its fenced slots and tasks, even if nothing changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -42,6 +44,8 @@ pub(super) struct Fence {
     majority: bool,
     /// Whether this node has had the majority since it started.
     had_majority: bool,
+    /// The end of the [`SUSPICION_GRACE`], while the majority depends on suspects.
+    suspicion_ends: Option<Instant>,
     /// If slots were waiting in the last reconciliation, the confirmation number that other nodes must exceed.
     waits: Option<u64>,
     /// The fenced slots that have a live task on another node. Computed on demand.
@@ -69,7 +73,8 @@ impl Fence {
     /// Returns `true` if this node must stop its fenced tasks.
     pub(super) fn is_lost(&self, now: Instant) -> bool {
         let is_starting = !self.had_majority && self.began.is_some_and(|began| now.since(began) < STARTUP_GRACE);
-        !self.majority && !is_starting && !mutation::on(Mutation::FenceIgnored)
+        let is_undecided = self.suspicion_ends.is_some_and(|end| now < end);
+        !self.majority && !is_starting && !is_undecided && !mutation::on(Mutation::FenceIgnored)
     }
 
     /// Returns `true` if every absent member has had enough time to stop a task with this grace period.
@@ -113,8 +118,14 @@ impl Agent {
         }
 
         fence.began.get_or_insert(now.mono);
-        fence.majority = cluster.membership.has_majority();
+        let was_majority = core::mem::replace(&mut fence.majority, cluster.membership.has_majority());
         fence.had_majority |= fence.majority;
+        if fence.majority || !cluster.membership.may_have_majority() {
+            fence.suspicion_ends = None;
+        } else if was_majority {
+            fence.suspicion_ends = Some(now.mono + SUSPICION_GRACE);
+        }
+
         fence.waits = None;
         fence.elsewhere = None;
 

@@ -148,7 +148,7 @@ fn minority_stops_fenced_tasks_at_once() {
     pass_and_confirm(&mut world, SECOND * 5, &[1, 2]);
     assert_eq!(world.running(), [(1, 1)]);
 
-    world.membership = seen(&[(1, Down), (2, Suspect)]);
+    world.membership = seen(&[(1, Down), (2, Down)]);
     world.pass(SECOND);
     assert!(world.running().is_empty() && world.drained.is_empty());
     world.pass(SECOND * 600);
@@ -157,6 +157,25 @@ fn minority_stops_fenced_tasks_at_once() {
     world.membership = seen(&[(1, Down), (2, Alive)]);
     pass_and_confirm(&mut world, FENCE + GRACE, &[2]);
     assert_eq!(world.running(), [(1, 1)], "two of three nodes are a majority, and node 1 has been down long enough");
+}
+
+/// In a cluster of two, every restart of the other daemon causes a short suspicion.
+#[test]
+fn fenced_task_outlasts_only_a_short_suspicion() {
+    let mut world = world(&[(1, Alive)]).recovered(Vec::new());
+    report_confirmed(&mut world, 1, 1, []);
+    pass_and_confirm(&mut world, SECOND * 5, &[1]);
+
+    for state in [Suspect, Alive, Suspect] {
+        world.membership = seen(&[(1, state)]);
+        world.settle();
+        world.pass(SECOND * 2);
+        assert_eq!(world.running(), [(1, 1)]);
+    }
+
+    world.pass(SECOND);
+    assert!(world.running().is_empty() && world.drained.is_empty());
+    assert_eq!(world.started.len(), 1);
 }
 
 #[test]
