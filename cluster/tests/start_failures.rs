@@ -290,3 +290,26 @@ fn bad_update_stops_one_task_if_neither_revision_starts() {
         assert_eq!(tasks(&world).count(), replicas as usize - 1);
     }
 }
+
+/// Old tasks that still run make the other hosts look faulty, so the rollback may pass over them.
+#[test]
+fn failed_rollback_pauses_or_shows_conditions() {
+    for (layout, edit) in LAYOUTS.into_iter().enumerate() {
+        let (mut world, web, _) = running(|spec| {
+            edit(spec);
+            spec.update.failure_action = FailureAction::Rollback;
+        });
+        for node in &mut world.nodes {
+            node.refuses = |_| true;
+        }
+
+        update(&mut world, web);
+        world.run(Duration::from_secs(120));
+
+        let verdict = world.views(0).rollouts[&web].verdict;
+        if verdict != Verdict::RollbackPaused {
+            let empty: Vec<usize> = (0..3).filter(|node| world.nodes[*node].containers.is_empty()).collect();
+            assert_eq!((verdict, nodes_with_conditions(&mut world)), (Verdict::RollbackCompleted, empty), "{layout}");
+        }
+    }
+}
