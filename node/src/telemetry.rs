@@ -54,7 +54,8 @@ pub fn notify(event: &Event, core: &Cluster) {
         Event::WritesRevoked(node) => tracing::warn!(
             name = name(node),
             %node,
-            "discarded changes that this node made as a manager after its demotion or removal: see `shoal conflicts`"
+            "discarded changes that this node made as a manager after its demotion or removal: `shoal conflicts` \
+             lists any that affected services or other objects, but not the CA"
         ),
         Event::RootRotated => {
             tracing::info!("every node has a certificate from the new root CA; the old root is no longer trusted")
