@@ -312,6 +312,9 @@ pub struct PlanAnswer {
     pub assignments: Vec<Assigned>,
     /// The resulting reservations.
     pub reserved: Reserved,
+    /// Whether the real result can differ, because it depends on the order in which the moving tasks start.
+    #[serde(default)]
+    pub approximate: bool,
 }
 
 /// A slot and the node that would run it.

@@ -123,7 +123,7 @@ impl Plan {
         self.pins(service) || (self.version >= STABILITY_FORMAT && service.spec.mode == Mode::Replicated)
     }
 
-    /// Returns `true` if rebalancing is moving a slot to this node, or will do so after earlier moves.
+    /// See [`Placement::is_receiving`](placement::Placement::is_receiving).
     pub fn is_receiving(&self, node: &NodeId) -> bool {
         self.placed.placement().is_receiving(node)
     }

@@ -592,7 +592,10 @@ fn start_failure_vectors() -> Vec<(&'static str, Vec<u8>)> {
 fn stability_vectors() -> Vec<(&'static str, Vec<u8>)> {
     use shoal_cluster::reports::stability::Stability;
 
-    vec![("value stability", wire::encode(&[Stability::Stable, Stability::WantsShare]))]
+    vec![
+        ("value stability", wire::encode(&[Stability::Stable, Stability::WantsShare])),
+        ("value stability settled", wire::encode(&Stability::Settled)),
+    ]
 }
 
 fn certificate_vectors() -> Vec<(&'static str, Vec<u8>)> {

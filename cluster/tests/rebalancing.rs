@@ -7,9 +7,11 @@ mod support;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};
+use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::wire::extension::FORMAT;
-use shoal_cluster::{Command, TaskId};
+use shoal_cluster::{Command, Receipt, ServiceId, TaskId};
 use support::{World, node_id, spec};
 
 const TASKS: usize = 24;
@@ -130,4 +132,56 @@ fn daemon_restarts_move_nothing_after_a_failure() {
         world.run(SETTLE);
     }
     assert_eq!(tasks(&world, &[0, 1]), before);
+}
+
+/// Returns the number of tasks of a service on each node.
+fn spread(world: &World, service: ServiceId) -> Vec<usize> {
+    world.nodes.iter().map(|node| node.containers.values().filter(|task| task.service == service).count()).collect()
+}
+
+fn create(world: &mut World, spec: ServiceSpec) -> ServiceId {
+    let Ok(Receipt::Service { id, .. }) = world.apply(0, Command::CreateService(spec)) else { panic!("refused") };
+    world.run(SETTLE);
+    id
+}
+
+fn set_labels(world: &mut World, node: usize, labels: &[(&str, &str)]) {
+    let node = node_id(node);
+    let version = world.core(0).intent().nodes().get(&node).map_or(0, |current| current.index);
+    let labels = labels.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect();
+    world.apply(0, Command::UpdateNode { node, version, spec: NodeSpec { labels, ..NodeSpec::default() } }).unwrap();
+}
+
+#[test]
+fn new_label_spreads_a_service() {
+    let mut world = cluster();
+    set_labels(&mut world, 0, &[("web", "yes")]);
+    let mut web = spec("web", 4);
+    web.placement.constraints.push(Constraint::parse("node.labels.web==yes").unwrap());
+    let web = create(&mut world, web);
+    lose_node_for_good(&mut world);
+
+    set_labels(&mut world, 1, &[("web", "yes")]);
+    world.run(SETTLE);
+    assert_eq!(spread(&world, web), [2, 2, 0]);
+}
+
+#[test]
+fn scaling_down_spreads_a_service() {
+    let mut world = cluster();
+    let services: Vec<ServiceId> = (0..8).map(|number| create(&mut world, spec(&format!("web{number}"), 9))).collect();
+    lose_node_for_good(&mut world);
+
+    for id in services {
+        let Service { index: version, mut spec, .. } = world.core(0).intent().service(&id).unwrap().clone();
+        spec.replicas = 2;
+        world.apply(0, Command::UpdateService { id, version, spec }).unwrap();
+        world.run(SETTLE);
+        assert_eq!(spread(&world, id), [1, 1, 0]);
+    }
+}
+
+fn lose_node_for_good(world: &mut World) {
+    power_off(world, 2);
+    world.run(SETTLE);
 }

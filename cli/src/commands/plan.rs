@@ -117,6 +117,9 @@ fn lines(answer: &PlanAnswer, changed: bool, tasks: bool) -> Vec<String> {
             let to = moved.to.as_deref().unwrap_or("pending");
             lines.push(format!("  {}: {from} → {to} ({})", moved.slot, moved.why));
         }
+        if answer.approximate {
+            lines.push("The real result can differ, because it depends on the order in which tasks start.".to_owned());
+        }
     }
     if answer.pending > 0 {
         lines.push(format!("{} tasks {} pending", answer.pending, if changed { "would be" } else { "are" }));
@@ -152,6 +155,7 @@ mod tests {
             pending: 0,
             assignments: (1..=count).map(assigned).collect(),
             reserved: Reserved { cpu_percent, memory_percent: 10 },
+            approximate: false,
         };
 
         let few = lines(&answer(2, 85), false, false);
@@ -161,6 +165,11 @@ mod tests {
         let many = lines(&answer(51, 86), false, false);
         assert!(!many.concat().contains("web.1") && many.concat().contains("warning: 86% of cpu"), "{many:?}");
         assert!(lines(&answer(51, 0), true, true).concat().contains("web.51"));
+
+        let warns = |approximate| {
+            lines(&PlanAnswer { approximate, ..answer(2, 0) }, true, false).concat().contains("can differ")
+        };
+        assert!(warns(true) && !warns(false));
     }
 
     #[test]

@@ -2,9 +2,13 @@
 //!
 //! See `docs/internals/scheduling.md#rebalancing`.
 
+use alloc::sync::Arc;
+
 use super::Context;
 use crate::clock::Instant;
-use crate::reports::stability::{STABILITY_FORMAT, Stability};
+use crate::id::NodeId;
+use crate::plan::placement::{Inputs, ServiceInput};
+use crate::reports::stability::{SETTLED_FORMAT, STABILITY_FORMAT, Stability};
 
 #[derive(Debug)]
 pub(crate) struct StabilityController {
@@ -20,11 +24,25 @@ pub(crate) struct StabilityController {
     others_up: usize,
     /// Whether at most half of the members were up in the last turn.
     is_minority: bool,
+    /// Whether services or labels have changed since the node was last settled. Only then may it even out services,
+    /// because the target also shifts when a node is lost.
+    may_even_out: bool,
+    /// The inputs of placement in the last turn.
+    inputs: Option<Arc<Inputs>>,
 }
 
 impl StabilityController {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { stable_at: None, wants_share: None, was_stable: false, last_turn: now, others_up: 0, is_minority: false }
+        Self {
+            stable_at: None,
+            wants_share: None,
+            was_stable: false,
+            last_turn: now,
+            others_up: 0,
+            is_minority: false,
+            may_even_out: false,
+            inputs: None,
+        }
     }
 
     /// Updates the stability in this node's report. Returns `true` if it has changed.
@@ -36,6 +54,11 @@ impl StabilityController {
         }
 
         let inputs = ctx.plan.inputs();
+        if let Some(before) = self.inputs.replace(inputs.clone()).filter(|before| !Arc::ptr_eq(before, inputs)) {
+            self.may_even_out |=
+                have_services_changed(ctx.own, &before, inputs) || have_labels_changed(ctx.own, &before, inputs);
+        }
+
         let own = inputs.nodes.binary_search_by_key(&ctx.own, |node| node.id);
         let is_active = own.is_ok_and(|index| inputs.nodes[index].active);
         let was_interrupted = self.was_interrupted(ctx);
@@ -55,8 +78,16 @@ impl StabilityController {
             *wants_share &= ctx.plan.is_receiving(&ctx.own);
         }
 
-        let stability = if *wants_share { Stability::WantsShare } else { Stability::Stable };
+        let stability = if *wants_share {
+            Stability::WantsShare
+        } else if ctx.plan.version < SETTLED_FORMAT || (self.may_even_out && ctx.plan.is_receiving(&ctx.own)) {
+            Stability::Stable
+        } else {
+            Stability::Settled
+        };
         let stability = Some(stability).filter(|_| self.stable_at.is_none() && ctx.plan.version >= STABILITY_FORMAT);
+        self.may_even_out &= stability != Some(Stability::Settled);
+
         let is_changed = ctx.reports.of(&ctx.own).is_some_and(|report| report.stability != stability);
         if is_changed {
             ctx.reports.report_stability(stability);
@@ -79,6 +110,38 @@ impl StabilityController {
         let was_minority = core::mem::replace(&mut self.is_minority, 2 * others_up < ctx.others_count());
         is_unreachable || was_minority || self.is_minority
     }
+}
+
+/// Returns `true` if a service other than a job has changed, or has stopped avoiding this node.
+fn have_services_changed(own: NodeId, before: &Inputs, now: &Inputs) -> bool {
+    if before.services == now.services {
+        return false;
+    }
+
+    // These fields change by themselves after a failure.
+    let requirements = |service: &ServiceInput| {
+        let requirements =
+            ServiceInput { avoided: Default::default(), bindings: Default::default(), ..service.clone() };
+        service.job.is_none().then_some(requirements)
+    };
+    let is_tried_again =
+        |(before, now): (&ServiceInput, &ServiceInput)| before.avoided.contains(&own) && !now.avoided.contains(&own);
+
+    before.services.iter().filter_map(requirements).ne(now.services.iter().filter_map(requirements))
+        || before.services.iter().zip(now.services.iter()).any(is_tried_again)
+}
+
+/// Returns `true` if the labels or the role of this node or of a stable node have changed.
+fn have_labels_changed(own: NodeId, before: &Inputs, now: &Inputs) -> bool {
+    if before.nodes == now.nodes {
+        return false;
+    }
+
+    let mut nodes = now.nodes.iter().filter(|node| node.id == own || now.stability.contains_key(&node.id));
+    nodes.any(|node| {
+        let earlier = before.nodes.binary_search_by_key(&node.id, |other| other.id).map(|index| &before.nodes[index]);
+        earlier.is_ok_and(|earlier| earlier.labels != node.labels || earlier.manager != node.manager)
+    })
 }
 
 /// Returns `true` if other nodes have tasks that could move, and this node has none.

@@ -77,6 +77,21 @@ impl Forecast {
         first.map_or(&self.after, |(_, placement)| placement).why(&moved.slot.0, moved.slot.1)
     }
 
+    /// Returns `true` if slots would have to [make room](Placement::makes_room) at some point.
+    pub fn makes_room(&self) -> bool {
+        self.after.makes_room() || self.earlier.iter().any(|(_, placement)| placement.makes_room())
+    }
+
+    /// Returns `true` if the real result may depend on the order in which the moving slots start.
+    ///
+    /// That is the case if slots make room, and if a pinned slot is one of several moving slots, because pinning it to
+    /// its new node changes the target.
+    pub fn is_approximate(&self) -> bool {
+        let moves = self.moves();
+        let becomes_pinned = |moved: &Move| self.after.inputs().pinned.contains_key(&moved.slot);
+        self.makes_room() || (moves.len() > 1 && moves.iter().any(becomes_pinned))
+    }
+
     /// Returns every slot that would move, sorted by service and slot number.
     pub fn moves(&self) -> Vec<Move> {
         let before = self.before.assignments();

@@ -11,6 +11,9 @@ use crate::wire;
 /// The first format in which running tasks stay on their nodes, and in which nodes report their [`Stability`].
 pub const STABILITY_FORMAT: u16 = 10;
 
+/// The first format with [`Stability::Settled`].
+pub const SETTLED_FORMAT: u16 = 12;
+
 /// The state of a node that has been active and connected for the rebalance delay. Other nodes report no state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stability {
@@ -18,6 +21,8 @@ pub enum Stability {
     Stable,
     /// The node has joined or returned, and gets its share of the running tasks of all services.
     WantsShare,
+    /// The node gets no running tasks, so a failure elsewhere cannot cause a move to it.
+    Settled,
 }
 
 impl Reports {

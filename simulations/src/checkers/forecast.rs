@@ -3,6 +3,7 @@
 //! Jobs are never compared. The whole comparison is skipped, and the skip is counted in the report, in these cases:
 //!
 //! - The world has pinned services and some slot has no room. The plan then depends on which slot found room first.
+//! - Slots must make room for other slots. The forecast then says that it is approximate.
 //! - A pinned slot moves, and its start changes where other moving slots go.
 //! - A service was rolled back or created its volumes in the meantime.
 //! - A node has begun or ceased to be avoided because of a start failure.
@@ -14,9 +15,6 @@
 //! - A slot without a task that keeps it in place is not on its predicted node. Either its service keeps failing, or
 //!   a fenced slot of the service still waits for its turn.
 //!
-//! Moving slots that reserve resources may be on each other's nodes, because they compete for room with the tasks of
-//! other services that start in the meantime.
-//!
 //! A rollout that ends in the meantime is a second change, so the forecast is continued with it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +23,7 @@ use std::sync::Arc;
 use shoal_cluster::plan::forecast::{Change, Forecast};
 use shoal_cluster::plan::placement::{Amounts, Assignments, Inputs, NodeInput, Phase, Placement, ServiceInput};
 use shoal_cluster::plan::volumes::{VolumeAffinity, affinities};
+use shoal_cluster::reports::stability::Stability;
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
 use super::start_failures::{self, Avoided};
@@ -44,6 +43,7 @@ pub(crate) struct Prediction {
     before_join: Option<Assignments>,
     /// The slots that are predicted to move.
     moved: BTreeSet<(ServiceId, u32)>,
+    makes_room: bool,
 }
 
 impl Prediction {
@@ -52,6 +52,7 @@ impl Prediction {
         let lacks_room = forecast.before.pending() > 0 || forecast.after.pending() > 0;
         (!pinned || !lacks_room).then(|| Self {
             moved: forecast.moves().iter().map(|moved| moved.slot).collect(),
+            makes_room: forecast.makes_room(),
             ..Self::new(&forecast.after.assignments(), forecast.after.inputs(), core)
         })
     }
@@ -69,6 +70,7 @@ impl Prediction {
             updating: updating(core),
             before_join: None,
             moved: BTreeSet::new(),
+            makes_room: false,
         }
     }
 
@@ -87,11 +89,17 @@ impl Prediction {
             return self;
         }
 
+        // The end of a rollout is a reason for settled nodes to even out services.
+        for stability in inputs.stability.values_mut().filter(|stability| **stability == Stability::Settled) {
+            *stability = Stability::Stable;
+        }
+
         let after = Forecast::of(inputs, &[]).after;
         Self {
             avoided: self.avoided,
             before_join: self.before_join,
             moved: self.moved,
+            makes_room: self.makes_room,
             ..Self::new(&after.assignments(), after.inputs(), core)
         }
     }
@@ -213,7 +221,9 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
     }
 
     let has_drifted = world.watch.drift.as_ref().is_some_and(|drift| drift.avoids_other_nodes);
-    if predicted.assignments != actual.assignments && (has_drifted || predicted.depends_on_start_order()) {
+    if predicted.assignments != actual.assignments
+        && (has_drifted || predicted.makes_room || predicted.depends_on_start_order())
+    {
         return Ok(false);
     }
 
@@ -248,8 +258,6 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
         return Ok(false);
     }
 
-    let reserves = |id: ServiceId| actual.services.iter().any(|one| one.id == id && one.reserved != Amounts::default());
-    let may_swap = |slot: &(ServiceId, u32)| predicted.moved.contains(slot) && reserves(slot.0);
     let is_waiting = |slot: &(ServiceId, u32)| {
         let is_fenced = core.intent().service(&slot.0).is_some_and(|service| service.spec.is_fenced());
         is_fenced && actual.inputs.locations.iter().all(|at| at.slot != *slot || at.phase == Phase::Stopping)
@@ -272,20 +280,10 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
         return Ok(false);
     }
 
-    let is_swapped =
-        |slot: &(ServiceId, u32)| may_swap(slot) && nodes_of(&predicted, &slot.0) == nodes_of(&actual, &slot.0);
-    let Some(slot) = different.into_iter().find(|slot| !is_swapped(slot)) else { return Ok(true) };
-
+    let Some(slot) = different.first().copied() else { return Ok(true) };
     let name =
         core.intent().service(&slot.0).map_or_else(|| slot.0.to_string(), |service| service.spec.name.to_string());
     let expected = predicted.get(&slot).map(ToString::to_string);
     let found = actual.get(&slot).map(ToString::to_string);
     Err(format!("forecast: {what} put {name}.{} on {found:?}, but the forecast was {expected:?}", slot.1))
-}
-
-/// Returns the node of each slot of a service, sorted by node.
-fn nodes_of(assignments: &Assignments, service: &ServiceId) -> Vec<NodeId> {
-    let mut nodes: Vec<NodeId> = assignments.slots(service).map(|(_, node)| node).collect();
-    nodes.sort_unstable();
-    nodes
 }

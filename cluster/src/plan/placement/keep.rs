@@ -20,8 +20,10 @@ pub(super) struct Adjusted {
     pub(super) nodes: Vec<u16>,
     /// The free capacity of each node. Empty unless a slot is pending.
     pub(super) remaining: Vec<Room>,
-    /// The nodes to which rebalancing has yet to move a slot.
+    /// The nodes to which rebalancing has yet to move a slot, or would move a slot if they were not settled.
     receivers: BTreeSet<u16>,
+    /// Whether a slot has taken the place of other slots.
+    has_evicted: bool,
 }
 
 /// A [`Location`](super::Location) on an eligible node, with indices instead of ids.
@@ -35,10 +37,16 @@ struct Task {
 }
 
 impl Placement {
-    /// Returns `true` if rebalancing is moving a slot to this node, or will do so after earlier moves.
+    /// Returns `true` if rebalancing is moving a slot to this node, will do so after earlier moves, or would do so if
+    /// the node were not settled.
     pub fn is_receiving(&self, node: &NodeId) -> bool {
         let adjusted = self.adjusted.as_ref().zip(self.node_index(node));
         adjusted.is_some_and(|(adjusted, node)| adjusted.receivers.contains(&(node as u16)))
+    }
+
+    /// Returns `true` if slots must make room for other slots. Each start can then change the remaining assignments.
+    pub fn makes_room(&self) -> bool {
+        self.adjusted.as_ref().is_some_and(|adjusted| adjusted.has_evicted)
     }
 
     /// Derives the final placement from the target and the locations of the tasks.
@@ -51,7 +59,7 @@ impl Placement {
 
         let mut layout = Layout::new(self);
         keep_tasks(&mut layout, &tasks);
-        place_others(&mut layout);
+        let has_evicted = place_others(&mut layout);
 
         let mut phases = alloc::vec![None; layout.nodes.len()];
         for task in tasks.iter().filter(|task| task.node == layout.nodes[task.slot as usize]) {
@@ -72,7 +80,7 @@ impl Placement {
         let successors = tasks.iter().filter(|task| task.phase <= last_phase && !task.is_best);
         let successors: Vec<(u32, u16)> = successors.map(|task| (task.slot, task.node)).collect();
         let (nodes, receivers) = rebalance::apply(layout, &phases, &successors);
-        self.adjusted = Some(Adjusted { nodes, remaining, receivers });
+        self.adjusted = Some(Adjusted { nodes, remaining, receivers, has_evicted });
     }
 
     fn slot_index(&self, (service, slot): (ServiceId, u32)) -> Option<usize> {
@@ -133,8 +141,8 @@ fn keep_tasks(layout: &mut Layout<'_>, tasks: &[Task]) {
 }
 
 /// Places the slots that have no task, largest first: on nodes with a deficit, then on any node with room, and as a
-/// last resort in the place of other slots.
-fn place_others(layout: &mut Layout<'_>) {
+/// last resort in the place of other slots. Returns `true` if it has used the last resort.
+fn place_others(layout: &mut Layout<'_>) -> bool {
     let target = layout.target;
     let mut services: Vec<usize> = (0..target.services.len()).collect();
     services.retain(|service| !layout.unplaced(*service).is_empty());
@@ -157,13 +165,16 @@ fn place_others(layout: &mut Layout<'_>) {
         fill(layout, service, best_with_room);
     }
 
+    let mut has_evicted = false;
     for service in services {
         for slot in layout.unplaced(service) {
             if !place_by_eviction(layout, slot) {
                 break;
             }
+            has_evicted = true;
         }
     }
+    has_evicted
 }
 
 /// Places the unplaced slots of a service on the nodes that `choose` returns, until it returns `None`.

@@ -1,8 +1,8 @@
 //! Moves running slots to stable nodes, a few at a time.
 //!
 //! Every move goes from a node with a surplus to a node with a deficit, so rebalancing ends and never swaps slots. A
-//! move also needs one of two reasons: its service is spread unevenly, or the new node has asked for its share. The
-//! loss of a node gives neither reason. See `docs/internals/scheduling.md#rebalancing`.
+//! move also needs one of two reasons: its service is spread unevenly, or the new node has asked for its share. No move
+//! begins towards a settled node. See `docs/internals/scheduling.md#rebalancing`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -32,9 +32,10 @@ struct Search<'a> {
     moves: BTreeMap<usize, Vec<(u32, u16)>>,
 }
 
-/// Returns the node of each slot after the moves that may happen now, and the nodes to which any move leads. `phases`
-/// holds the phase of each slot's task on its node in `layout`. `successors` lists the slots and nodes of the tasks
-/// that are starting, running or about to restart next to a better task.
+/// Returns the node of each slot after the moves that may happen now, and the nodes to which a move leads or could lead.
+///
+/// `phases` holds the phase of each slot's task on its node in `layout`. `successors` lists the slots and nodes of the
+/// tasks that are starting, running or about to restart next to a better task.
 pub(super) fn apply(
     layout: Layout<'_>,
     phases: &[Option<Phase>],
@@ -47,8 +48,13 @@ pub(super) fn apply(
         search.continue_move(*slot, *to);
     }
     let begun: BTreeSet<(u32, u16)> = search.moves.values().flatten().copied().collect();
-    let moves = search.run();
-    let receivers = moves.values().flatten().map(|(_, node)| *node).collect();
+
+    let services = search.services_with_surplus();
+    search.find_moves(&services, Reason::UnevenService);
+    let mut receivers = search.possible_receivers(&services);
+    search.find_moves(&services, Reason::NodeWantsShare);
+    let moves = search.moves;
+    receivers.extend(moves.values().flatten().map(|(_, node)| *node));
 
     for (service, moves) in moves {
         let moves_max = target.inputs.services[service].moves_max.unwrap_or(0);
@@ -93,25 +99,42 @@ impl<'a> Search<'a> {
         Self { occupied: layout.used.clone(), layout, target_totals, moves: BTreeMap::new() }
     }
 
-    fn run(mut self) -> BTreeMap<usize, Vec<(u32, u16)>> {
+    fn services_with_surplus(&self) -> Vec<usize> {
         let inputs = &self.layout.target.inputs;
-        let services: Vec<usize> = (0..inputs.services.len())
+        (0..inputs.services.len())
             .filter(|service| inputs.services[*service].moves_max.is_some())
             .filter(|service| self.layout.surpluses(*service).next().is_some())
-            .collect();
+            .collect()
+    }
 
-        for reason in [Reason::UnevenService, Reason::NodeWantsShare] {
-            for service in services.iter().copied() {
-                let deficits: Vec<u16> = self.layout.deficits(service).collect();
-                for to in deficits {
-                    while let Some(slot) = self.next_slot(service, to, reason) {
-                        self.move_slot(service, slot, to);
-                    }
+    fn find_moves(&mut self, services: &[usize], reason: Reason) {
+        for service in services.iter().copied() {
+            let deficits = self.layout.deficits(service);
+            let deficits: Vec<u16> = deficits.filter(|to| self.stability(*to) != Some(Stability::Settled)).collect();
+            for to in deficits {
+                while let Some(slot) = self.next_slot(service, to, reason) {
+                    self.move_slot(service, slot, to);
                 }
             }
         }
+    }
 
-        self.moves
+    /// Returns the nodes that could still even out a service.
+    ///
+    /// Nodes that are merely stable are included, so that the result is the same before and after a settled node asks
+    /// for a move. The node could otherwise change its report back and forth.
+    fn possible_receivers(&self, services: &[usize]) -> BTreeSet<u16> {
+        let deficits = services.iter().flat_map(|service| self.layout.deficits(*service).map(|to| (*service, to)));
+        deficits
+            .filter(|(_, to)| self.stability(*to) != Some(Stability::WantsShare))
+            .filter(|(service, to)| self.next_slot(*service, *to, Reason::UnevenService).is_some())
+            .map(|(_, to)| to)
+            .collect()
+    }
+
+    fn stability(&self, node: u16) -> Option<Stability> {
+        let target = self.layout.target;
+        target.inputs.stability.get(&target.topology.nodes[usize::from(node)].id).copied()
     }
 
     /// Keeps a move that has begun, even if a move that finished earlier has taken away its reason.
@@ -158,12 +181,12 @@ impl<'a> Search<'a> {
     fn accepts(&self, service: usize, to: u16, reason: Reason) -> bool {
         let target = self.layout.target;
         let node = usize::from(to);
-        let stability = target.inputs.stability.get(&target.topology.nodes[node].id);
+        let stability = self.stability(to);
 
         let is_willing = match reason {
             Reason::UnevenService => stability.is_some(),
             Reason::NodeWantsShare => {
-                stability == Some(&Stability::WantsShare) && self.layout.slots[node].len() < self.target_totals[node]
+                stability == Some(Stability::WantsShare) && self.layout.slots[node].len() < self.target_totals[node]
             }
         };
         is_willing

@@ -172,6 +172,7 @@ fn answer(views: &Views, forecast: &Forecast) -> PlanAnswer {
         pending: forecast.after.pending() as u64,
         assignments: assigned(views, &after, named),
         reserved: Reserved::of(forecast.after.inputs(), &after),
+        approximate: forecast.is_approximate(),
     }
 }
 

@@ -171,6 +171,58 @@ proptest! {
         let forecast = Forecast::of(inputs.clone(), &[Change::Fail(inputs.nodes[lost % inputs.nodes.len()].id)]);
         prop_assert_eq!(forecast.after.assignments(), rounds(&without(&inputs, lost)).pop().unwrap());
     }
+
+    #[test]
+    fn forecast_holds_in_any_start_order(inputs in any_scattered(), lost in any::<usize>(), order in any::<u64>()) {
+        let mut inputs = without(&settled(&inputs), lost);
+        inputs.stability.values_mut().for_each(|stability| *stability = Stability::Settled);
+        let forecast = Forecast::of(inputs.clone(), &[]);
+        prop_assume!(!forecast.is_approximate());
+
+        let expected = forecast.after.assignments();
+        let mut tasks: BTreeMap<Slot, NodeId> = inputs.locations.iter().map(|task| (task.slot, task.node)).collect();
+        let mut moving: Vec<_> = expected.iter().filter(|(slot, node)| tasks.get(slot) != Some(node)).collect();
+        moving.sort_by_key(|(slot, _)| mix(order ^ u64::from(slot.0.0[1]) << 32 ^ u64::from(slot.1)));
+        for (slot, node) in moving {
+            tasks.insert(slot, node);
+            prop_assert_eq!(&Placement::of(running(&inputs, tasks.clone())).assignments(), &expected);
+        }
+    }
+
+    #[test]
+    fn failures_move_no_tasks_between_settled_nodes(inputs in any_scattered(), lost in any::<usize>()) {
+        let mut inputs = settled(&inputs);
+        inputs.stability.values_mut().for_each(|stability| *stability = Stability::Settled);
+        for service in Arc::make_mut(&mut inputs.services) {
+            service.reserved = Amounts::default();
+            service.replicas_per_node_max = 0;
+        }
+        inputs.tasks_per_node_max = 0;
+
+        let rest = without(&inputs, lost);
+        let after = rounds(&rest).pop().unwrap();
+        for task in rest.locations.iter().filter(|task| rest.nodes.iter().any(|node| node.id == task.node)) {
+            prop_assert_eq!(after.get(&task.slot), Some(&task.node));
+        }
+    }
+}
+
+#[test]
+fn forecast_is_approximate_only_if_slots_make_room() {
+    let reserving = |number, replicas, cpus: u64| ServiceInput {
+        reserved: Amounts { nano_cpus: cpus * 1_000_000_000, memory_bytes: 0 },
+        ..service(number, replicas)
+    };
+
+    for (large_cpus, is_approximate) in [(3, false), (4, true)] {
+        let services = vec![reserving(1, 2, 1), reserving(2, 1, large_cpus)];
+        let inputs = with_kept_slots(Inputs::new(services, (1..=3).map(|number| node(number, 4, &[])).collect()));
+        let slots = [(0, 1), (0, 2), (1, 1)].map(|(service, slot)| (inputs.services[service].id, slot));
+        let inputs = running(&inputs, slots.into_iter().zip(inputs.nodes.iter().map(|node| node.id)));
+
+        let forecast = Forecast::of(inputs.clone(), &[Change::Fail(inputs.nodes[2].id)]);
+        assert_eq!((forecast.after.pending(), forecast.is_approximate()), (0, is_approximate));
+    }
 }
 
 #[test]
