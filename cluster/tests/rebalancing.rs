@@ -181,6 +181,25 @@ fn scaling_down_spreads_a_service() {
     }
 }
 
+#[test]
+fn returned_node_evens_out_services_despite_a_daemon_restart() {
+    let mut world = cluster();
+    lose_node_for_good(&mut world);
+    let web = create(&mut world, spec("web", 12));
+
+    // The node gets new tasks at once, so it no longer looks new after the restart.
+    world.start(2);
+    world.run(Duration::from_secs(5));
+    world.apply(0, Command::CreateService(spec("other", 3))).unwrap();
+    world.run(Duration::from_secs(5));
+    assert_eq!((spread(&world, web), tasks(&world, &[2]).len()), (vec![6, 6, 0], 1));
+
+    world.crash(2);
+    world.start(2);
+    world.run(SETTLE);
+    assert_eq!(spread(&world, web), [4, 4, 4]);
+}
+
 fn lose_node_for_good(world: &mut World) {
     power_off(world, 2);
     world.run(SETTLE);

@@ -7,7 +7,7 @@ use alloc::sync::Arc;
 use super::Context;
 use crate::clock::Instant;
 use crate::id::NodeId;
-use crate::plan::placement::{Inputs, ServiceInput};
+use crate::plan::placement::{Inputs, Phase, ServiceInput};
 use crate::reports::stability::{SETTLED_FORMAT, STABILITY_FORMAT, Stability};
 
 #[derive(Debug)]
@@ -24,8 +24,8 @@ pub(crate) struct StabilityController {
     others_up: usize,
     /// Whether at most half of the members were up in the last turn.
     is_minority: bool,
-    /// Whether services or labels have changed since the node was last settled. Only then may it even out services,
-    /// because the target also shifts when a node is lost.
+    /// Whether the node has had a reason to even out services since it was last settled. The loss of a node shifts the
+    /// target too, but is no such reason.
     may_even_out: bool,
     /// The inputs of placement in the last turn.
     inputs: Option<Arc<Inputs>>,
@@ -54,10 +54,13 @@ impl StabilityController {
         }
 
         let inputs = ctx.plan.inputs();
-        if let Some(before) = self.inputs.replace(inputs.clone()).filter(|before| !Arc::ptr_eq(before, inputs)) {
-            self.may_even_out |=
-                have_services_changed(ctx.own, &before, inputs) || have_labels_changed(ctx.own, &before, inputs);
-        }
+        self.may_even_out |= match self.inputs.replace(inputs.clone()) {
+            None => !has_running_tasks(ctx),
+            Some(before) if Arc::ptr_eq(&before, inputs) => false,
+            Some(before) => {
+                have_services_changed(ctx.own, &before, inputs) || have_labels_changed(ctx.own, &before, inputs)
+            }
+        };
 
         let own = inputs.nodes.binary_search_by_key(&ctx.own, |node| node.id);
         let is_active = own.is_ok_and(|index| inputs.nodes[index].active);
@@ -74,6 +77,8 @@ impl StabilityController {
         } else if !core::mem::replace(&mut self.was_stable, true) {
             // The node may have stopped waiting for its peers before it had received the services.
             *wants_share |= has_arrived_empty(ctx);
+            // The restart may have interrupted moves. If a node is missing, its loss could be the reason for them.
+            self.may_even_out |= inputs.nodes.iter().filter(|node| node.active).count() > ctx.others_count();
         } else if inputs.stability.get(&ctx.own) == Some(&Stability::WantsShare) {
             *wants_share &= ctx.plan.is_receiving(&ctx.own);
         }
@@ -86,7 +91,8 @@ impl StabilityController {
             Stability::Settled
         };
         let stability = Some(stability).filter(|_| self.stable_at.is_none() && ctx.plan.version >= STABILITY_FORMAT);
-        self.may_even_out &= stability != Some(Stability::Settled);
+        // The plan shows the moves to this node only once it includes the node's stability.
+        self.may_even_out &= stability != Some(Stability::Settled) || !inputs.stability.contains_key(&ctx.own);
 
         let is_changed = ctx.reports.of(&ctx.own).is_some_and(|report| report.stability != stability);
         if is_changed {
@@ -142,6 +148,10 @@ fn have_labels_changed(own: NodeId, before: &Inputs, now: &Inputs) -> bool {
         let earlier = before.nodes.binary_search_by_key(&node.id, |other| other.id).map(|index| &before.nodes[index]);
         earlier.is_ok_and(|earlier| earlier.labels != node.labels || earlier.manager != node.manager)
     })
+}
+
+fn has_running_tasks(ctx: &Context) -> bool {
+    ctx.plan.inputs().locations.iter().any(|location| location.node == ctx.own && location.phase == Phase::Running)
 }
 
 /// Returns `true` if other nodes have tasks that could move, and this node has none.
