@@ -77,22 +77,23 @@ impl StabilityController {
         } else if !core::mem::replace(&mut self.was_stable, true) {
             // The node may have stopped waiting for its peers before it had received the services.
             *wants_share |= has_arrived_empty(ctx);
-            // The restart may have interrupted moves. If a node is missing, its loss could be the reason for them.
-            self.may_even_out |= inputs.nodes.iter().filter(|node| node.active).count() > ctx.others_count();
         } else if inputs.stability.get(&ctx.own) == Some(&Stability::WantsShare) {
             *wants_share &= ctx.plan.is_receiving(&ctx.own);
         }
 
+        let evens_out = ctx.plan.is_receiving(&ctx.own) && (self.may_even_out || is_rebalancing_due(ctx));
         let stability = if *wants_share {
             Stability::WantsShare
-        } else if ctx.plan.version < SETTLED_FORMAT || (self.may_even_out && ctx.plan.is_receiving(&ctx.own)) {
+        } else if evens_out || ctx.plan.version < SETTLED_FORMAT {
             Stability::Stable
         } else {
             Stability::Settled
         };
         let stability = Some(stability).filter(|_| self.stable_at.is_none() && ctx.plan.version >= STABILITY_FORMAT);
         // The plan shows the moves to this node only once it includes the node's stability.
-        self.may_even_out &= stability != Some(Stability::Settled) || !inputs.stability.contains_key(&ctx.own);
+        if inputs.stability.contains_key(&ctx.own) {
+            self.may_even_out = evens_out || (self.may_even_out && stability != Some(Stability::Settled));
+        }
 
         let is_changed = ctx.reports.of(&ctx.own).is_some_and(|report| report.stability != stability);
         if is_changed {
@@ -116,6 +117,13 @@ impl StabilityController {
         let was_minority = core::mem::replace(&mut self.is_minority, 2 * others_up < ctx.others_count());
         is_unreachable || was_minority || self.is_minority
     }
+}
+
+/// Returns `true` if no member is missing, or if a node has joined or returned and asks for its share.
+fn is_rebalancing_due(ctx: &Context) -> bool {
+    let inputs = ctx.plan.inputs();
+    let present = inputs.nodes.iter().filter(|node| node.active && inputs.stability.contains_key(&node.id));
+    present.count() > ctx.others_count() || inputs.stability.values().any(|one| *one == Stability::WantsShare)
 }
 
 /// Returns `true` if a service other than a job has changed, or has stopped avoiding this node.

@@ -211,6 +211,11 @@ fn join(inputs: &mut Inputs, count: u32, labels: &BTreeMap<String, String>) {
     let id = |number: u32| NodeId(hash::digest("forecast-node", &[&number.to_be_bytes()]));
     let taken: BTreeSet<NodeId> = inputs.nodes.iter().map(|node| node.id).collect();
 
+    // While a node asks for its share, the other nodes even out services too.
+    for stability in inputs.stability.values_mut().filter(|stability| count > 0 && **stability == Stability::Settled) {
+        *stability = Stability::Stable;
+    }
+
     for number in (1..).filter(|number| !taken.contains(&id(*number))).take((count as usize).min(room)) {
         inputs.stability.insert(id(number), Stability::WantsShare);
         inputs.nodes.push(Arc::new(NodeInput {
