@@ -57,9 +57,7 @@ impl StabilityController {
         self.may_even_out |= match self.inputs.replace(inputs.clone()) {
             None => !has_running_tasks(ctx),
             Some(before) if Arc::ptr_eq(&before, inputs) => false,
-            Some(before) => {
-                have_services_changed(ctx.own, &before, inputs) || have_labels_changed(ctx.own, &before, inputs)
-            }
+            Some(before) => have_services_changed(&before, inputs) || have_labels_changed(ctx.own, &before, inputs),
         };
 
         let own = inputs.nodes.binary_search_by_key(&ctx.own, |node| node.id);
@@ -126,8 +124,8 @@ fn is_rebalancing_due(ctx: &Context) -> bool {
     present.count() > ctx.others_count() || inputs.stability.values().any(|one| *one == Stability::WantsShare)
 }
 
-/// Returns `true` if a service other than a job has changed, or has stopped avoiding this node.
-fn have_services_changed(own: NodeId, before: &Inputs, now: &Inputs) -> bool {
+/// Returns `true` if a service other than a job has changed.
+fn have_services_changed(before: &Inputs, now: &Inputs) -> bool {
     if before.services == now.services {
         return false;
     }
@@ -138,11 +136,7 @@ fn have_services_changed(own: NodeId, before: &Inputs, now: &Inputs) -> bool {
             ServiceInput { avoided: Default::default(), bindings: Default::default(), ..service.clone() };
         service.job.is_none().then_some(requirements)
     };
-    let is_tried_again =
-        |(before, now): (&ServiceInput, &ServiceInput)| before.avoided.contains(&own) && !now.avoided.contains(&own);
-
     before.services.iter().filter_map(requirements).ne(now.services.iter().filter_map(requirements))
-        || before.services.iter().zip(now.services.iter()).any(is_tried_again)
 }
 
 /// Returns `true` if the labels or the role of this node or of a stable node have changed.
