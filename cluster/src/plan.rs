@@ -42,6 +42,7 @@ use crate::intent::Intent;
 use crate::intent::model::service::{Mode, Service};
 use crate::membership::Membership;
 use crate::membership::member::Member;
+use crate::membership::member::MemberState;
 use crate::mutation::{self, Mutation};
 use crate::reports::Reports;
 use crate::reports::stability::STABILITY_FORMAT;
@@ -209,6 +210,7 @@ fn follow_services(
         tasks_per_node_max,
         locations,
         stability,
+        has_down_members: membership.members().values().any(|member| member.state == MemberState::Down),
         moves_at_once: false,
         moves_survive_restarts: version(intent) >= LASTING_MOVES_FORMAT,
     };

@@ -79,7 +79,7 @@ impl StabilityController {
             *wants_share &= ctx.plan.is_receiving(&ctx.own);
         }
 
-        let evens_out = ctx.plan.is_receiving(&ctx.own) && (self.may_even_out || is_rebalancing_due(ctx));
+        let evens_out = ctx.plan.is_receiving(&ctx.own) && (self.may_even_out || inputs.is_complete());
         let stability = if *wants_share {
             Stability::WantsShare
         } else if evens_out || ctx.plan.version < SETTLED_FORMAT {
@@ -115,13 +115,6 @@ impl StabilityController {
         let was_minority = core::mem::replace(&mut self.is_minority, 2 * others_up < ctx.others_count());
         is_unreachable || was_minority || self.is_minority
     }
-}
-
-/// Returns `true` if no member is missing, or if a node has joined or returned and asks for its share.
-fn is_rebalancing_due(ctx: &Context) -> bool {
-    let inputs = ctx.plan.inputs();
-    let present = inputs.nodes.iter().filter(|node| node.active && inputs.stability.contains_key(&node.id));
-    present.count() > ctx.others_count() || inputs.stability.values().any(|one| *one == Stability::WantsShare)
 }
 
 /// Returns `true` if a service other than a job has changed.

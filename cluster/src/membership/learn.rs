@@ -91,7 +91,9 @@ impl Membership {
     pub(super) fn count_change(&mut self, before: Option<&Member>, after: &Member) {
         self.changes += 1;
 
-        let same_for_plan = |before: &Member| before.state.is_up() == after.state.is_up() && before.meta == after.meta;
+        let same_for_plan = |before: &Member| {
+            (before.state == after.state || (before.state.is_up() && after.state.is_up())) && before.meta == after.meta
+        };
         if !before.is_some_and(same_for_plan) {
             self.plan_changes += 1;
         }

@@ -66,6 +66,9 @@ impl Forecast {
             earlier.push((joined.assignments(), joined));
             changed.stability = stability;
         }
+        if changed.is_complete() {
+            even_out(&mut changed);
+        }
 
         let after = settle(&mut changed, &mut earlier);
         Self { before: Placement::of(inputs), after, earlier }
@@ -109,6 +112,16 @@ impl Forecast {
         moves.sort_by_key(|moved| moved.slot);
         moves.dedup();
         moves
+    }
+}
+
+/// Lets the settled nodes ask for the slots of the services that the other moves leave uneven.
+fn even_out(inputs: &mut Inputs) {
+    let placement = Placement::of(inputs.clone());
+    for (node, stability) in &mut inputs.stability {
+        if *stability == Stability::Settled && placement.is_receiving(node) {
+            *stability = Stability::Stable;
+        }
     }
 }
 
@@ -184,6 +197,7 @@ impl Change {
 
         match self {
             Self::Fail(id) => {
+                inputs.has_down_members = true;
                 inputs.nodes.retain(|node| node.id != *id);
                 inputs.pinned.retain(|_, node| node != id);
             }
@@ -210,11 +224,6 @@ fn join(inputs: &mut Inputs, count: u32, labels: &BTreeMap<String, String>) {
     let room = NODES_MAX.saturating_sub(inputs.nodes.len());
     let id = |number: u32| NodeId(hash::digest("forecast-node", &[&number.to_be_bytes()]));
     let taken: BTreeSet<NodeId> = inputs.nodes.iter().map(|node| node.id).collect();
-
-    // While a node asks for its share, the other nodes even out services too.
-    for stability in inputs.stability.values_mut().filter(|stability| count > 0 && **stability == Stability::Settled) {
-        *stability = Stability::Stable;
-    }
 
     for number in (1..).filter(|number| !taken.contains(&id(*number))).take((count as usize).min(room)) {
         inputs.stability.insert(id(number), Stability::WantsShare);

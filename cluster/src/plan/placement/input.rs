@@ -253,6 +253,8 @@ pub struct Inputs {
     pub locations: Arc<Vec<Location>>,
     /// The nodes to which rebalancing may move slots.
     pub stability: BTreeMap<NodeId, Stability>,
+    /// Whether a member that has not left is missing from [`Inputs::nodes`].
+    pub has_down_members: bool,
     /// Whether rebalancing ignores [`ServiceInput::moves_max`]. Forecasts use this to skip to the final result.
     pub moves_at_once: bool,
     /// Whether a move that has begun continues while tasks of its service restart.
@@ -264,6 +266,11 @@ impl Inputs {
     pub fn new(services: Vec<ServiceInput>, nodes: Vec<NodeInput>) -> Self {
         let nodes = nodes.into_iter().map(Arc::new).collect();
         Self { services: Arc::new(services), nodes, ..Self::default() }
+    }
+
+    /// Returns `true` if all members are up, active and stable.
+    pub fn is_complete(&self) -> bool {
+        !self.has_down_members && self.nodes.iter().all(|node| node.active && self.stability.contains_key(&node.id))
     }
 
     /// Returns the free capacity of an empty node.

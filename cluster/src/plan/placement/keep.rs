@@ -20,7 +20,7 @@ pub(super) struct Adjusted {
     pub(super) nodes: Vec<u16>,
     /// The free capacity of each node. Empty unless a slot is pending.
     pub(super) remaining: Vec<Room>,
-    /// The nodes to which rebalancing has yet to move a slot, or would move a slot if they were not settled.
+    /// The nodes for which [`Placement::is_receiving`] returns `true`.
     receivers: BTreeSet<u16>,
     /// Whether a slot has taken the place of other slots.
     has_evicted: bool,
@@ -37,8 +37,9 @@ struct Task {
 }
 
 impl Placement {
-    /// Returns `true` if rebalancing is moving a slot to this node, will do so after earlier moves, or would do so if
-    /// the node were not settled.
+    /// Returns `true` if a move to this node has yet to begin, or could begin if the node were not settled.
+    ///
+    /// A move that has begun continues by itself, and may never end if its tasks keep failing.
     pub fn is_receiving(&self, node: &NodeId) -> bool {
         let adjusted = self.adjusted.as_ref().zip(self.node_index(node));
         adjusted.is_some_and(|(adjusted, node)| adjusted.receivers.contains(&(node as u16)))

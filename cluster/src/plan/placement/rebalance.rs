@@ -32,7 +32,7 @@ struct Search<'a> {
     moves: BTreeMap<usize, Vec<(u32, u16)>>,
 }
 
-/// Returns the node of each slot after the moves that may happen now, and the nodes to which a move leads or could lead.
+/// Returns the node of each slot after the moves that may happen now, and the nodes to which a move could begin.
 ///
 /// `phases` holds the phase of each slot's task on its node in `layout`. `successors` lists the slots and nodes of the
 /// tasks that are starting, running or about to restart next to a better task.
@@ -54,7 +54,7 @@ pub(super) fn apply(
     let mut receivers = search.possible_receivers(&services);
     search.find_moves(&services, Reason::NodeWantsShare);
     let moves = search.moves;
-    receivers.extend(moves.values().flatten().map(|(_, node)| *node));
+    receivers.extend(moves.values().flatten().filter(|one| !begun.contains(one)).map(|(_, node)| *node));
 
     for (service, moves) in moves {
         let moves_max = target.inputs.services[service].moves_max.unwrap_or(0);
