@@ -148,7 +148,7 @@ impl Driver {
         self.turn(Vec::new())?;
 
         loop {
-            self.lease.keep();
+            self.lease.keep(&self.core);
             let core_deadline = self.clock.deadline(self.core.poll_timeout());
             let deadline = self.waiting.iter().map(|waiting| waiting.until).fold(core_deadline, std::cmp::Ord::min);
 

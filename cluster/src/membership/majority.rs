@@ -38,29 +38,20 @@ impl Membership {
     /// others, needs minutes to declare many members down, but only seconds to notice that it reaches almost none of
     /// them.
     pub fn has_majority(&self) -> bool {
-        self.is_majority(|state| state == MemberState::Alive)
-    }
-
-    /// Returns `true` if this node has the majority, or will have it if the suspects refute their suspicions.
-    pub(crate) fn may_have_majority(&self) -> bool {
-        self.is_majority(MemberState::is_up)
-    }
-
-    fn is_majority(&self, is_present: fn(MemberState) -> bool) -> bool {
         if self.is_cut_off() {
             return false;
         }
 
         let mut all = 0;
-        let mut present = 0;
+        let mut alive = 0;
         for member in self.members.values().filter(|member| member.meta.counts && member.state != MemberState::Left) {
             all += 1;
-            if is_present(member.state) && !self.unconfirmed.contains(&member.id) {
-                present += 1;
+            if member.state == MemberState::Alive && !self.unconfirmed.contains(&member.id) {
+                alive += 1;
             }
         }
 
-        2 * present > all
+        2 * alive > all
     }
 
     /// Returns `true` if most of this node's probes fail.

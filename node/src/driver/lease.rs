@@ -13,27 +13,43 @@ use nix::errno::Errno;
 use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
+use shoal_cluster::Cluster;
 use tokio::time::Instant;
 
 const TOUCH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a new daemon may need to find the tasks that its predecessor has left running.
+const RECOVERY_MAX: Duration = Duration::from_secs(10);
 
 /// The lease file and the time of its last renewal.
 #[derive(Debug)]
 pub struct Lease {
     file: PathBuf,
     touched: Option<Instant>,
+    started: Instant,
 }
 
 impl Lease {
     /// Creates a lease. The file is created by the first renewal.
     pub fn new(file: PathBuf) -> Self {
-        Self { file, touched: None }
+        Self { file, touched: None, started: Instant::now() }
     }
 
     /// Renews the lease if a renewal is due.
-    pub fn keep(&mut self) {
+    pub fn keep(&mut self, core: &Cluster) {
+        self.keep_if(|| core.membership().has_majority(), || runs_fenced_tasks(core));
+    }
+
+    /// A new daemon takes over its predecessor's lease only if it has the majority or no fenced tasks. Otherwise a
+    /// daemon that keeps restarting would keep them running on a node that is cut off.
+    fn keep_if(&mut self, has_majority: impl Fn() -> bool, runs_fenced_tasks: impl Fn() -> bool) {
         let now = Instant::now();
-        if self.touched.is_some_and(|touched| now - touched < TOUCH_INTERVAL) {
+        let is_due = match self.touched {
+            Some(touched) => now - touched >= TOUCH_INTERVAL,
+            None => {
+                has_majority() || !self.file.exists() || (now - self.started >= RECOVERY_MAX && !runs_fenced_tasks())
+            }
+        };
+        if !is_due {
             return;
         }
 
@@ -53,6 +69,12 @@ impl Lease {
     }
 }
 
+fn runs_fenced_tasks(core: &Cluster) -> bool {
+    let Some(report) = core.reports().of(&core.membership().own().id) else { return false };
+    let mut fenced = core.intent().services().filter(|service| service.spec.is_fenced());
+    fenced.any(|service| report.tasks_in(service.id, 0..=u32::MAX).any(|task| !task.state.is_final()))
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::SystemTime;
@@ -60,6 +82,25 @@ mod tests {
     use nix::sched::{CloneFlags, unshare};
 
     use super::*;
+
+    #[test]
+    fn new_daemon_needs_the_majority_or_no_fenced_tasks() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lease");
+        let renews = |age: Duration, has_majority: bool, runs_fenced_tasks: bool| {
+            let file = File::create(&path).unwrap();
+            file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+
+            let mut lease = Lease { started: Instant::now() - age, ..Lease::new(path.clone()) };
+            lease.keep_if(|| has_majority, || runs_fenced_tasks);
+            file.metadata().unwrap().modified().unwrap() > SystemTime::UNIX_EPOCH
+        };
+
+        assert!(renews(Duration::ZERO, true, true));
+        assert!(!renews(Duration::ZERO, false, false), "the tasks may not have been found yet");
+        assert!(!renews(RECOVERY_MAX, false, true));
+        assert!(renews(RECOVERY_MAX, false, false));
+    }
 
     #[test]
     fn renewal_needs_no_file_descriptor() {
