@@ -25,8 +25,8 @@ const SETTLE_DELAY: Duration = Duration::from_secs(3);
 const FREE_DELAY: Duration = Duration::from_secs(1);
 /// How long a restarted node keeps its fenced tasks without a majority, while it finds the other nodes.
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
-/// How long a node keeps its fenced tasks while its majority depends on suspects, whose daemons may only be restarting.
-const SUSPICION_GRACE: Duration = Duration::from_secs(3);
+/// How long a node keeps its fenced tasks after losing the majority, because another daemon may only be restarting.
+const LOSS_GRACE: Duration = Duration::from_secs(3);
 /// How often a node checks its fenced slots and tasks, even if nothing changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -44,8 +44,8 @@ pub(super) struct Fence {
     majority: bool,
     /// Whether this node has had the majority since it started.
     had_majority: bool,
-    /// The end of the [`SUSPICION_GRACE`], while the majority depends on suspects.
-    suspicion_ends: Option<Instant>,
+    /// The end of the [`LOSS_GRACE`], if the node has just lost the majority.
+    grace_ends: Option<Instant>,
     /// If slots were waiting in the last reconciliation, the confirmation number that other nodes must exceed.
     waits: Option<u64>,
     /// The fenced slots that have a live task on another node. Computed on demand.
@@ -73,7 +73,7 @@ impl Fence {
     /// Returns `true` if this node must stop its fenced tasks.
     pub(super) fn is_lost(&self, now: Instant) -> bool {
         let is_starting = !self.had_majority && self.began.is_some_and(|began| now.since(began) < STARTUP_GRACE);
-        let is_undecided = self.suspicion_ends.is_some_and(|end| now < end);
+        let is_undecided = self.grace_ends.is_some_and(|end| now < end);
         !self.majority && !is_starting && !is_undecided && !mutation::on(Mutation::FenceIgnored)
     }
 
@@ -120,10 +120,10 @@ impl Agent {
         fence.began.get_or_insert(now.mono);
         let was_majority = core::mem::replace(&mut fence.majority, cluster.membership.has_majority());
         fence.had_majority |= fence.majority;
-        if fence.majority || !cluster.membership.may_have_majority() {
-            fence.suspicion_ends = None;
+        if fence.majority || cluster.membership.is_cut_off() {
+            fence.grace_ends = None;
         } else if was_majority {
-            fence.suspicion_ends = Some(now.mono + SUSPICION_GRACE);
+            fence.grace_ends = Some(now.mono + LOSS_GRACE);
         }
 
         fence.waits = None;

@@ -141,15 +141,16 @@ fn fenced_slot_waits_for_a_remote_task() {
 }
 
 #[test]
-fn minority_stops_fenced_tasks_at_once() {
+fn minority_stops_fenced_tasks() {
     let mut world = world(&[(1, Alive), (2, Alive)]).recovered(Vec::new());
     report_confirmed(&mut world, 1, 1, []);
     report_confirmed(&mut world, 2, 1, []);
     pass_and_confirm(&mut world, SECOND * 5, &[1, 2]);
     assert_eq!(world.running(), [(1, 1)]);
 
-    world.membership = seen(&[(1, Down), (2, Down)]);
-    world.pass(SECOND);
+    world.membership = seen(&[(1, Down), (2, Suspect)]);
+    world.settle();
+    world.pass(SECOND * 3);
     assert!(world.running().is_empty() && world.drained.is_empty());
     world.pass(SECOND * 600);
     assert_eq!(world.started.len(), 1);
@@ -159,14 +160,14 @@ fn minority_stops_fenced_tasks_at_once() {
     assert_eq!(world.running(), [(1, 1)], "two of three nodes are a majority, and node 1 has been down long enough");
 }
 
-/// In a cluster of two, every restart of the other daemon causes a short suspicion.
+/// In a cluster of two, every restart of the other daemon takes away the majority for a moment.
 #[test]
-fn fenced_task_outlasts_only_a_short_suspicion() {
+fn fenced_task_outlasts_only_a_short_absence() {
     let mut world = world(&[(1, Alive)]).recovered(Vec::new());
     report_confirmed(&mut world, 1, 1, []);
     pass_and_confirm(&mut world, SECOND * 5, &[1]);
 
-    for state in [Suspect, Alive, Suspect] {
+    for state in [Suspect, Alive, Down] {
         world.membership = seen(&[(1, state)]);
         world.settle();
         world.pass(SECOND * 2);
