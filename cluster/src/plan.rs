@@ -148,6 +148,9 @@ pub const VERSION: u16 = FORMAT;
 /// The first format with [`Inputs::moves_survive_restarts`].
 const LASTING_MOVES_FORMAT: u16 = 11;
 
+/// The first format with [`Inputs::repacks`].
+const REPACKING_FORMAT: u16 = 12;
+
 /// Returns the format whose planning rules apply. It does not depend on which nodes are up, so old and new releases
 /// agree during a rolling upgrade.
 fn version(intent: &Intent) -> u16 {
@@ -213,6 +216,7 @@ fn follow_services(
         has_down_members: membership.members().values().any(|member| member.state == MemberState::Down),
         moves_at_once: false,
         moves_survive_restarts: version(intent) >= LASTING_MOVES_FORMAT,
+        repacks: version(intent) >= REPACKING_FORMAT,
     };
     let placement_changed = placed.follow(inputs);
     with_placement(Plan { placed, ..earlier }, placement_changed, shoal, intent, membership, reports)

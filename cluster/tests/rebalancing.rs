@@ -167,6 +167,22 @@ fn new_label_spreads_a_service() {
 }
 
 #[test]
+fn label_added_during_a_restart_spreads_a_service() {
+    let mut world = cluster();
+    set_labels(&mut world, 0, &[("web", "yes")]);
+    let mut web = spec("web", 4);
+    web.placement.constraints.push(Constraint::parse("node.labels.web==yes").unwrap());
+    let web = create(&mut world, web);
+    lose_node_for_good(&mut world);
+
+    world.crash(1);
+    set_labels(&mut world, 1, &[("web", "yes")]);
+    world.start(1);
+    world.run(SETTLE);
+    assert_eq!(spread(&world, web), [2, 2, 0]);
+}
+
+#[test]
 fn scaling_down_spreads_a_service() {
     let mut world = cluster();
     let services: Vec<ServiceId> = (0..8).map(|number| create(&mut world, spec(&format!("web{number}"), 9))).collect();

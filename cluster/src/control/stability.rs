@@ -7,7 +7,7 @@ use alloc::sync::Arc;
 use super::Context;
 use crate::clock::Instant;
 use crate::id::NodeId;
-use crate::plan::placement::{Inputs, Phase, ServiceInput};
+use crate::plan::placement::{Inputs, ServiceInput};
 use crate::reports::stability::{SETTLED_FORMAT, STABILITY_FORMAT, Stability};
 
 #[derive(Debug)]
@@ -55,9 +55,12 @@ impl StabilityController {
 
         let inputs = ctx.plan.inputs();
         self.may_even_out |= match self.inputs.replace(inputs.clone()) {
-            None => !has_running_tasks(ctx),
+            // A new daemon cannot know what has changed in its absence.
+            None => true,
             Some(before) if Arc::ptr_eq(&before, inputs) => false,
-            Some(before) => have_services_changed(&before, inputs) || have_labels_changed(ctx.own, &before, inputs),
+            Some(before) => {
+                have_services_changed(ctx.own, &before, inputs) || have_labels_changed(ctx.own, &before, inputs)
+            }
         };
 
         let own = inputs.nodes.binary_search_by_key(&ctx.own, |node| node.id);
@@ -117,8 +120,8 @@ impl StabilityController {
     }
 }
 
-/// Returns `true` if a service other than a job has changed.
-fn have_services_changed(before: &Inputs, now: &Inputs) -> bool {
+/// Returns `true` if a service other than a job has changed, or has stopped avoiding this node.
+fn have_services_changed(own: NodeId, before: &Inputs, now: &Inputs) -> bool {
     if before.services == now.services {
         return false;
     }
@@ -129,7 +132,11 @@ fn have_services_changed(before: &Inputs, now: &Inputs) -> bool {
             ServiceInput { avoided: Default::default(), bindings: Default::default(), ..service.clone() };
         service.job.is_none().then_some(requirements)
     };
+    let is_tried_again =
+        |(before, now): (&ServiceInput, &ServiceInput)| before.avoided.contains(&own) && !now.avoided.contains(&own);
+
     before.services.iter().filter_map(requirements).ne(now.services.iter().filter_map(requirements))
+        || before.services.iter().zip(now.services.iter()).any(is_tried_again)
 }
 
 /// Returns `true` if the labels or the role of this node or of a stable node have changed.
@@ -143,10 +150,6 @@ fn have_labels_changed(own: NodeId, before: &Inputs, now: &Inputs) -> bool {
         let earlier = before.nodes.binary_search_by_key(&node.id, |other| other.id).map(|index| &before.nodes[index]);
         earlier.is_ok_and(|earlier| earlier.labels != node.labels || earlier.manager != node.manager)
     })
-}
-
-fn has_running_tasks(ctx: &Context) -> bool {
-    ctx.plan.inputs().locations.iter().any(|location| location.node == ctx.own && location.phase == Phase::Running)
 }
 
 /// Returns `true` if other nodes have tasks that could move, and this node has none.

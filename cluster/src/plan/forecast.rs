@@ -36,6 +36,8 @@ pub struct Forecast {
     pub after: Placement,
     /// The placements that lead to `after`, in order. The first one that contains a move explains it.
     earlier: Vec<(Assignments, Placement)>,
+    /// The number of nodes that fail or are drained.
+    losses: usize,
 }
 
 /// A slot that would move to another node.
@@ -71,7 +73,8 @@ impl Forecast {
         }
 
         let after = settle(&mut changed, &mut earlier);
-        Self { before: Placement::of(inputs), after, earlier }
+        let losses = changes.iter().filter(|change| !matches!(change, Change::Join { .. })).count();
+        Self { before: Placement::of(inputs), after, earlier, losses }
     }
 
     /// Explains the new location of a slot that would move. Returns `None` if the slot does not exist.
@@ -88,11 +91,16 @@ impl Forecast {
     /// Returns `true` if the real result may depend on the order in which the moving slots start.
     ///
     /// That is the case if slots make room, and if a pinned slot is one of several moving slots, because pinning it to
-    /// its new node changes the target.
+    /// its new node changes the target. Several nodes are lost one after another, with starts in between.
     pub fn is_approximate(&self) -> bool {
         let moves = self.moves();
         let becomes_pinned = |moved: &Move| self.after.inputs().pinned.contains_key(&moved.slot);
-        self.makes_room() || (moves.len() > 1 && moves.iter().any(becomes_pinned))
+        let after = self.after.assignments();
+        let starts_cause_moves = self.losses > 0 && self.earlier.iter().any(|(assignments, _)| *assignments != after);
+
+        self.makes_room()
+            || starts_cause_moves
+            || (moves.len() > 1 && (self.losses > 1 || moves.iter().any(becomes_pinned)))
     }
 
     /// Returns every slot that would move, sorted by service and slot number.

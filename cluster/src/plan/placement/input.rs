@@ -259,6 +259,8 @@ pub struct Inputs {
     pub moves_at_once: bool,
     /// Whether a move that has begun continues while tasks of its service restart.
     pub moves_survive_restarts: bool,
+    /// Whether slots without a task make room for larger slots before any task has to.
+    pub repacks: bool,
 }
 
 impl Inputs {

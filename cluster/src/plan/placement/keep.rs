@@ -23,7 +23,7 @@ pub(super) struct Adjusted {
     /// The nodes for which [`Placement::is_receiving`] returns `true`.
     receivers: BTreeSet<u16>,
     /// Whether a slot has taken the place of other slots.
-    has_evicted: bool,
+    has_made_room: bool,
 }
 
 /// A [`Location`](super::Location) on an eligible node, with indices instead of ids.
@@ -47,7 +47,7 @@ impl Placement {
 
     /// Returns `true` if slots must make room for other slots. Each start can then change the remaining assignments.
     pub fn makes_room(&self) -> bool {
-        self.adjusted.as_ref().is_some_and(|adjusted| adjusted.has_evicted)
+        self.adjusted.as_ref().is_some_and(|adjusted| adjusted.has_made_room)
     }
 
     /// Derives the final placement from the target and the locations of the tasks.
@@ -60,7 +60,7 @@ impl Placement {
 
         let mut layout = Layout::new(self);
         keep_tasks(&mut layout, &tasks);
-        let has_evicted = place_others(&mut layout);
+        let has_made_room = place_others(&mut layout);
 
         let mut phases = alloc::vec![None; layout.nodes.len()];
         for task in tasks.iter().filter(|task| task.node == layout.nodes[task.slot as usize]) {
@@ -81,7 +81,7 @@ impl Placement {
         let successors = tasks.iter().filter(|task| task.phase <= last_phase && !task.is_best);
         let successors: Vec<(u32, u16)> = successors.map(|task| (task.slot, task.node)).collect();
         let (nodes, receivers) = rebalance::apply(layout, &phases, &successors);
-        self.adjusted = Some(Adjusted { nodes, remaining, receivers, has_evicted });
+        self.adjusted = Some(Adjusted { nodes, remaining, receivers, has_made_room });
     }
 
     fn slot_index(&self, (service, slot): (ServiceId, u32)) -> Option<usize> {
@@ -141,14 +141,17 @@ fn keep_tasks(layout: &mut Layout<'_>, tasks: &[Task]) {
     }
 }
 
-/// Places the slots that have no task, largest first: on nodes with a deficit, then on any node with room, and as a
-/// last resort in the place of other slots. Returns `true` if it has used the last resort.
+/// Places the slots that have no task, largest first: on nodes with a deficit, and then on any node with room.
+///
+/// If that leaves slots without a node, it repacks the slots, and as a last resort evicts others. Returns `true` if
+/// either has helped.
 fn place_others(layout: &mut Layout<'_>) -> bool {
     let target = layout.target;
     let mut services: Vec<usize> = (0..target.services.len()).collect();
     services.retain(|service| !layout.unplaced(*service).is_empty());
     services.sort_by_key(|service| Reverse(target.services[*service].reserved.size()));
 
+    let slots: Vec<u32> = services.iter().flat_map(|service| layout.unplaced(*service)).collect();
     for service in services.iter().copied() {
         // Without a surplus, every deficit gets filled, so the slower search for the best of them can be skipped.
         if layout.surpluses(service).next().is_none() {
@@ -166,6 +169,11 @@ fn place_others(layout: &mut Layout<'_>) -> bool {
         fill(layout, service, best_with_room);
     }
 
+    let is_short = slots.iter().any(|slot| layout.nodes[*slot as usize] == NOWHERE);
+    if is_short && target.inputs.repacks && repack(layout, &services, &slots) {
+        return true;
+    }
+
     let mut has_evicted = false;
     for service in services {
         for slot in layout.unplaced(service) {
@@ -176,6 +184,34 @@ fn place_others(layout: &mut Layout<'_>) -> bool {
         }
     }
     has_evicted
+}
+
+/// Places these slots of these services again, but lets each service take any node with room before the smaller
+/// services fill their deficits. Changes nothing and returns `false` unless all slots then fit.
+fn repack(layout: &mut Layout<'_>, services: &[usize], slots: &[u32]) -> bool {
+    let original_nodes: Vec<u16> = slots.iter().map(|slot| layout.nodes[*slot as usize]).collect();
+    for slot in slots {
+        layout.set(*slot, NOWHERE);
+    }
+
+    for service in services.iter().copied() {
+        fill(layout, service, best_deficit);
+        fill(layout, service, best_with_room);
+    }
+
+    // A slot that is pending in the target may fit nowhere at all, and must not prevent this step.
+    let placed = slots.iter().filter(|slot| layout.nodes[**slot as usize] != NOWHERE).count();
+    let is_better = placed > original_nodes.iter().filter(|node| **node != NOWHERE).count()
+        && slots.iter().zip(&original_nodes).all(|(slot, node)| {
+            let slot = *slot as usize;
+            layout.nodes[slot] != NOWHERE || (*node == NOWHERE && layout.target.slots.node[slot] == NOWHERE)
+        });
+    if !is_better {
+        for (slot, node) in slots.iter().zip(original_nodes) {
+            layout.set(*slot, node);
+        }
+    }
+    is_better
 }
 
 /// Places the unplaced slots of a service on the nodes that `choose` returns, until it returns `None`.

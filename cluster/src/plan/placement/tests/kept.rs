@@ -13,6 +13,7 @@ fn with_kept_slots(mut inputs: Inputs) -> Inputs {
         service.moves_max = Some(1);
     }
     inputs.stability = inputs.nodes.iter().map(|node| (node.id, Stability::Stable)).collect();
+    inputs.repacks = true;
     inputs
 }
 
@@ -126,7 +127,7 @@ proptest! {
             first.get(slot) == Some(node)
         }));
         let before = Placement::of(inputs.clone()).assignments();
-        prop_assume!(!displaces_a_task(&inputs, &before));
+        prop_assume!(!displaces_a_task(&inputs, &before) && !Placement::of(inputs.clone()).makes_room());
 
         let some = before.iter().enumerate().filter(|(index, _)| started >> (index % 64) & 1 == 1);
         let tasks = inputs.locations.iter().map(|task| (task.slot, task.node)).chain(some.map(|(_, task)| task));
@@ -174,10 +175,11 @@ proptest! {
 
     #[test]
     fn forecast_holds_in_any_start_order(inputs in any_scattered(), lost in any::<usize>(), order in any::<u64>()) {
-        let mut inputs = without(&settled(&inputs), lost);
+        let mut inputs = settled(&inputs);
         inputs.stability.values_mut().for_each(|stability| *stability = Stability::Settled);
-        let forecast = Forecast::of(inputs.clone(), &[]);
+        let forecast = Forecast::of(inputs.clone(), &[Change::Fail(inputs.nodes[lost % inputs.nodes.len()].id)]);
         prop_assume!(!forecast.is_approximate());
+        let inputs = Inputs { has_down_members: true, ..without(&inputs, lost) };
 
         let expected = forecast.after.assignments();
         let mut tasks: BTreeMap<Slot, NodeId> = inputs.locations.iter().map(|task| (task.slot, task.node)).collect();
@@ -223,6 +225,35 @@ fn forecast_is_approximate_only_if_slots_make_room() {
         let forecast = Forecast::of(inputs.clone(), &[Change::Fail(inputs.nodes[2].id)]);
         assert_eq!((forecast.after.pending(), forecast.is_approximate()), (0, is_approximate));
     }
+}
+
+/// The large slot of the lost node fits only on the second node, where the small slots would take its room.
+#[test]
+fn large_slot_gets_room_before_small_slots() {
+    let mut evictions = [0, 0];
+    for first in (0..60).step_by(3) {
+        let services =
+            [(3, 900), (4, 150), (2, 50)].into_iter().zip(first..).map(|((replicas, cpu), number)| ServiceInput {
+                reserved: Amounts { nano_cpus: cpu * 1_000_000, memory_bytes: 0 },
+                ..service(number, replicas)
+            });
+        let nodes = (1..=3).map(|number| node(number, 2, &[]));
+        let mut inputs = with_kept_slots(Inputs::new(services.collect(), nodes.collect()));
+        inputs.stability.values_mut().for_each(|stability| *stability = Stability::Settled);
+
+        let slots = inputs.services.iter().flat_map(|one| (1..=one.replicas).map(|slot| (one.id, slot)));
+        let nodes = [0, 1, 2, 0, 1, 2, 0, 2, 0].map(|index| inputs.nodes[index].id);
+        let rest = without(&running(&inputs, slots.zip(nodes)), 2);
+        for repacks in [false, true] {
+            let assignments = Placement::of(Inputs { repacks, ..rest.clone() }).assignments();
+            let survivors = rest.locations.iter().filter(|task| task.node != inputs.nodes[2].id);
+            assert_eq!(assignments.len(), 9);
+            evictions[usize::from(repacks)] +=
+                survivors.filter(|task| assignments.get(&task.slot) != Some(&task.node)).count();
+        }
+    }
+
+    assert!(evictions[0] > 0 && evictions[1] == 0, "{evictions:?}");
 }
 
 #[test]
