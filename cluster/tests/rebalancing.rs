@@ -152,14 +152,20 @@ fn set_labels(world: &mut World, node: usize, labels: &[(&str, &str)]) {
     world.apply(0, Command::UpdateNode { node, version, spec: NodeSpec { labels, ..NodeSpec::default() } }).unwrap();
 }
 
-#[test]
-fn new_label_spreads_a_service() {
+/// Returns a cluster in which node 2 is down, and a service whose constraint matches only node 0.
+fn constrained_service() -> (World, ServiceId) {
     let mut world = cluster();
     set_labels(&mut world, 0, &[("web", "yes")]);
     let mut web = spec("web", 4);
     web.placement.constraints.push(Constraint::parse("node.labels.web==yes").unwrap());
     let web = create(&mut world, web);
     lose_node_for_good(&mut world);
+    (world, web)
+}
+
+#[test]
+fn new_label_spreads_a_service() {
+    let (mut world, web) = constrained_service();
 
     set_labels(&mut world, 1, &[("web", "yes")]);
     world.run(SETTLE);
@@ -168,12 +174,7 @@ fn new_label_spreads_a_service() {
 
 #[test]
 fn label_added_during_a_restart_spreads_a_service() {
-    let mut world = cluster();
-    set_labels(&mut world, 0, &[("web", "yes")]);
-    let mut web = spec("web", 4);
-    web.placement.constraints.push(Constraint::parse("node.labels.web==yes").unwrap());
-    let web = create(&mut world, web);
-    lose_node_for_good(&mut world);
+    let (mut world, web) = constrained_service();
 
     world.crash(1);
     set_labels(&mut world, 1, &[("web", "yes")]);
