@@ -123,7 +123,7 @@ fn surviving_end(entry: &Entry, is_down: impl Fn(IpAddr) -> bool) -> Option<Tupl
     }
 }
 
-fn delete_stale_flows(loaded: &Loaded, latest: &watch::Receiver<Option<Loaded>>) -> io::Result<()> {
+pub(super) fn delete_stale_flows(loaded: &Loaded, latest: &watch::Receiver<Option<Loaded>>) -> io::Result<()> {
     // The tables can change during the pass, and an entry that newer rules have created must stay.
     let under_both =
         |is_wrong: &mut dyn FnMut(&Loaded) -> bool| is_wrong(loaded) && latest.borrow().as_ref().is_some_and(is_wrong);

@@ -214,6 +214,11 @@ impl Elements {
         serves_more.then_some(Cleanup::Later)
     }
 
+    /// Returns `true` if a UDP port is open that was not open in `earlier`.
+    pub(super) fn opens_udp_port_after(&self, earlier: &Self) -> bool {
+        self.ports.difference(&earlier.ports).any(|(set, (_, (protocol, _)))| *set == "open" && *protocol == UDP)
+    }
+
     /// Keeps the tasks in the buckets that they have in `loaded`, so that a change rewrites only a few elements.
     pub(super) fn keep_buckets_of(&mut self, loaded: &Self) {
         for (address, buckets) in &mut self.tasks {

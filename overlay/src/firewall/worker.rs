@@ -288,6 +288,13 @@ impl Worker {
             return Err(error);
         }
 
+        // The daemon opens its socket as soon as this policy is applied. A client that was already sending would reach
+        // the proxy, which hides its address, until its conntrack entry is gone.
+        if current.as_ref().is_some_and(|current| next.elements.opens_udp_port_after(&current.elements)) {
+            // The cleaner repeats this pass, and reports an error.
+            let _ = cleanup::delete_stale_flows(&next, &self.upcoming.subscribe());
+        }
+
         let cleanup = match current.filter(|_| is_changed) {
             Some(current) => next.elements.cleanup_after(&current.elements),
             // Any connection may have been created while the tables were missing or outdated.
@@ -328,10 +335,15 @@ fn without_rules(error: &NftError) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::net::UdpSocket;
+
     use futures::FutureExt;
     use shoal_cluster::address::Block;
 
     use super::*;
+    use crate::firewall::conntrack::{self, Selection};
+    use crate::firewall::load_balancer::tests::{elements, layout};
+    use crate::firewall::testing::in_new_namespace;
 
     const TASK: TaskId = TaskId([1; 16]);
 
@@ -359,12 +371,50 @@ mod tests {
         (firewall, unread, publish)
     }
 
+    fn worker_without_cleaner() -> Worker {
+        let clients = Arc::new(Clients::open());
+        Worker {
+            config: FirewallConfig { tun: "lo".to_owned(), mtu: 1350, pool: Pool::default(), clients },
+            netfilter: None,
+            rules: None,
+            balancing: None,
+            last_check: Instant::now(),
+            applied: watch::Sender::default(),
+            in_force: watch::Sender::default(),
+            loaded: watch::Sender::default(),
+            upcoming: watch::Sender::default(),
+            cleanups: mpsc::unbounded_channel().0,
+            warnings: Warnings::default(),
+        }
+    }
+
+    fn udp_flows() -> usize {
+        let mut count = 0;
+        conntrack::list(Selection::Udp, |_| count += 1).unwrap();
+        count
+    }
+
     #[test]
     fn late_policy_does_not_cancel_removal() {
         let (firewall, unread, _publish) = idle();
         assert_eq!(firewall.remove().now_or_never(), None);
         firewall.set(policy(&[]));
         assert!(matches!(*unread.borrow(), Wanted::Removed));
+    }
+
+    #[test]
+    fn earlier_udp_flows_are_gone_before_their_port_is_reported_open() {
+        in_new_namespace(|| {
+            let mut worker = worker_without_cleaner();
+            worker.balance(layout(), Elements::default()).unwrap();
+
+            // Any address in 127.0.0.0/8 can send, but only 127.0.0.1 is assigned to this host.
+            UdpSocket::bind("127.0.0.9:0").unwrap().send_to(b"x", "127.0.0.1:8080").unwrap();
+            assert_eq!(udp_flows(), 1);
+
+            worker.balance(layout(), elements(&[2])).unwrap();
+            assert_eq!(udp_flows(), 0);
+        });
     }
 
     #[test]
