@@ -113,6 +113,11 @@ impl DataChannel {
         self.route.lock().1.is_open
     }
 
+    /// Returns `true` if [`Self::tick`] sends nothing until the next packet.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.route.lock().1.is_idle()
+    }
+
     /// Returns the number of authentic datagrams that have arrived.
     pub(crate) fn received(&self) -> u64 {
         self.route.lock().1.received

@@ -146,10 +146,10 @@ fn start(
     let socket = Arc::clone(&sockets[0]);
     let tun = Arc::new(tun);
     let (shared, quic) = QuicSocket::new(&socket, &counters);
-    let endpoint = endpoint::endpoint(configs, shared).map_err(OverlayError::Thread)?;
+    let endpoint = endpoint::endpoint(&configs, shared).map_err(OverlayError::Thread)?;
 
     let (connected, mut connections) = mpsc::unbounded_channel();
-    let peers = Peers::new(identity, endpoint.clone(), &socket, Arc::clone(&counters), monitor, connected);
+    let peers = Peers::new(identity, endpoint.clone(), configs, &socket, Arc::clone(&counters), monitor, connected);
     let first = Shard { socket, tun, peers: Arc::clone(&peers), quic, counters, ingress };
 
     for socket in sockets.into_iter().skip(1) {

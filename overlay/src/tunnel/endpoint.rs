@@ -24,10 +24,12 @@ pub const MTU_MIN: u16 = 1280;
 /// The largest inner MTU. A batch of ten datagrams must fit into 64 KiB.
 pub const MTU_MAX: u16 = 6000;
 
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Keep-alives to all peers are the largest cost of an idle node in a large cluster. One per [`IDLE_TIMEOUT`] is
-/// enough, because QUIC retransmits it until the peer acknowledges it.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// A node with more peers than this uses [`MANY_PEERS`] for its new connections.
+const FEW_PEERS_MAX: usize = 16;
+const FEW_PEERS: Probing = Probing { keep_alive: Duration::from_secs(5), mtu_step: 1 };
+/// Keep-alives to all peers are the largest cost of an idle node in a large cluster, and MTU probes are half of the
+/// packets of a new tunnel. The interval stays below the 30 s after which firewalls forget a UDP flow.
+const MANY_PEERS: Probing = Probing { keep_alive: Duration::from_secs(15), mtu_step: 32 };
 /// How long MTU discovery pauses after large datagrams were lost.
 const BLACK_HOLE_COOLDOWN: Duration = Duration::from_millis(2500);
 /// The datagram send buffer per connection, about 5 ms at 1.6 Gbit/s.
@@ -105,10 +107,25 @@ pub(crate) fn bind(address: SocketAddr, shards: usize) -> Result<Vec<Socket>, Tu
     })
 }
 
+/// How many packets a connection spends on checking its path.
+#[derive(Clone, Copy)]
+struct Probing {
+    /// The idle timeout is twice as long. That is enough, because QUIC retransmits a lost keep-alive.
+    keep_alive: Duration,
+    /// The precision of MTU discovery in bytes. A path that carries the full MTU is always recognised.
+    mtu_step: u16,
+}
+
 /// The QUIC configurations for outgoing and incoming connections.
-pub(crate) struct Configs {
+pub(crate) struct Config {
     pub(crate) client: quinn::ClientConfig,
-    pub(crate) server: quinn::ServerConfig,
+    pub(crate) server: Arc<quinn::ServerConfig>,
+}
+
+/// The configurations for small and large clusters. Two nodes need not choose the same.
+pub(crate) struct Configs {
+    few_peers: Config,
+    many_peers: Config,
 }
 
 impl Configs {
@@ -118,18 +135,29 @@ impl Configs {
         server: Arc<rustls::ServerConfig>,
         mtu: u16,
     ) -> Result<Self, TunnelError> {
-        let transport = Arc::new(transport(mtu));
-        let mut client = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(client)?));
-        client.transport_config(Arc::clone(&transport));
+        let client = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(client)?));
+        let server = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(server)?));
 
-        let mut server = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(server)?));
-        server.transport_config(transport).max_incoming(HANDSHAKES_MAX);
-        Ok(Self { client, server })
+        let config = |probing| {
+            let transport = Arc::new(transport(mtu, probing));
+            let mut client = client.clone();
+            client.transport_config(Arc::clone(&transport));
+
+            let mut server = server.clone();
+            server.transport_config(transport).max_incoming(HANDSHAKES_MAX);
+            Config { client, server: Arc::new(server) }
+        };
+        Ok(Self { few_peers: config(FEW_PEERS), many_peers: config(MANY_PEERS) })
+    }
+
+    /// Returns the configuration for a new connection of a node that has this many peers.
+    pub(crate) fn for_peers(&self, peers: usize) -> &Config {
+        if peers > FEW_PEERS_MAX { &self.many_peers } else { &self.few_peers }
     }
 }
 
 /// Creates the endpoint on `socket`, in the current runtime.
-pub(crate) fn endpoint(configs: Configs, socket: QuicSocket) -> io::Result<quinn::Endpoint> {
+pub(crate) fn endpoint(configs: &Configs, socket: QuicSocket) -> io::Result<quinn::Endpoint> {
     let mut config = EndpointConfig::default();
     // This fails only for sizes below 1200.
     let _ = config.max_udp_payload_size(MTU_MAX + OVERHEAD);
@@ -138,15 +166,14 @@ pub(crate) fn endpoint(configs: Configs, socket: QuicSocket) -> io::Result<quinn
 
     let socket = Arc::new(socket);
     let runtime = Arc::new(quinn::TokioRuntime);
-    let mut endpoint = quinn::Endpoint::new_with_abstract_socket(config, Some(configs.server), socket, runtime)?;
-    endpoint.set_default_client_config(configs.client);
-    Ok(endpoint)
+    let server = quinn::ServerConfig::clone(&configs.few_peers.server);
+    quinn::Endpoint::new_with_abstract_socket(config, Some(server), socket, runtime)
 }
 
-fn transport(mtu: u16) -> TransportConfig {
+fn transport(mtu: u16, probing: Probing) -> TransportConfig {
     let mut discovery = MtuDiscoveryConfig::default();
-    discovery.upper_bound(mtu + OVERHEAD).minimum_change(1).black_hole_cooldown(BLACK_HOLE_COOLDOWN);
-    let idle = IdleTimeout::from(VarInt::from_u32(IDLE_TIMEOUT.as_millis() as u32));
+    discovery.upper_bound(mtu + OVERHEAD).minimum_change(probing.mtu_step).black_hole_cooldown(BLACK_HOLE_COOLDOWN);
+    let idle = IdleTimeout::from(VarInt::from_u32(2 * probing.keep_alive.as_millis() as u32));
 
     let mut config = TransportConfig::default();
     config
@@ -154,7 +181,7 @@ fn transport(mtu: u16) -> TransportConfig {
         .min_mtu(DATAGRAM_BYTES_MIN)
         .mtu_discovery_config(Some(discovery))
         .max_idle_timeout(Some(idle))
-        .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
+        .keep_alive_interval(Some(probing.keep_alive))
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
         .max_concurrent_uni_streams(VarInt::from_u32(1))
         .stream_receive_window(VarInt::from_u32(1024))

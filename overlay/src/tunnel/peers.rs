@@ -21,7 +21,7 @@ use shoal_cluster::id::NodeId;
 use shoal_cluster::plan::routes::Routes;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::paths::PathState;
 use self::silence::{HostMonitor, Received};
@@ -29,7 +29,7 @@ use crate::Identify;
 use crate::packet::forward::{DropReason, Table};
 use crate::tunnel::channel::{self, ChannelId, DataChannel};
 use crate::tunnel::datagrams::DatagramSender;
-use crate::tunnel::endpoint::Close;
+use crate::tunnel::endpoint::{Close, Config, Configs};
 use crate::tunnel::relay::{Relays, Token};
 use crate::tunnel::socket::{Batch, Socket};
 use crate::tunnel::stats::Counters;
@@ -38,6 +38,8 @@ use crate::tunnel::stats::Counters;
 const SIMULTANEOUS: Duration = Duration::from_millis(900);
 /// A direct path is flapping if it is replaced within this time after a search has found it.
 const FLAPPING: Duration = Duration::from_secs(5);
+/// The longest additional pause between two ticks while no tunnel needs them.
+const IDLE_PAUSE: Duration = Duration::from_secs(2);
 
 /// Passes each new connection to the loop that reads its packets.
 type Connected = mpsc::UnboundedSender<(NodeId, Connection)>;
@@ -61,12 +63,15 @@ pub(crate) struct Identity {
 pub(crate) struct Peers {
     identity: Identity,
     endpoint: Endpoint,
+    configs: Configs,
     counters: Arc<Counters>,
     monitor: Arc<HostMonitor>,
     relays: Arc<Relays>,
     connected: Connected,
     /// Wakes the send loop when a tunnel is established.
     pub(crate) installed: Notify,
+    /// Ends the pause of [`Self::maintain_channels`].
+    needs_tick: Notify,
     probes: Mutex<Batch>,
     channels_created: AtomicU32,
     state: Mutex<State>,
@@ -156,6 +161,7 @@ impl Peers {
     pub(crate) fn new(
         identity: Identity,
         endpoint: Endpoint,
+        configs: Configs,
         socket: &Arc<Socket>,
         counters: Arc<Counters>,
         monitor: Arc<HostMonitor>,
@@ -166,11 +172,13 @@ impl Peers {
         Arc::new(Self {
             identity,
             endpoint,
+            configs,
             counters,
             monitor,
             relays: Arc::clone(&socket.relays),
             connected,
             installed: Notify::new(),
+            needs_tick: Notify::new(),
             probes,
             channels_created,
             state: Mutex::default(),
@@ -213,8 +221,14 @@ impl Peers {
     /// Probes the paths and rotates the keys of all channels. Never returns.
     pub(crate) async fn maintain_channels(self: Arc<Self>) {
         let mut keyed = Instant::now();
+        let mut is_idle = false;
         for tick in (0..=u32::MAX).cycle() {
             sleep(channel::TICK).await;
+            if is_idle {
+                // A timeout is the normal outcome.
+                let _ = timeout(IDLE_PAUSE, self.needs_tick.notified()).await;
+            }
+
             let tunnels: Vec<_> = self.state().peers.values().filter_map(|peer| peer.up.clone()).collect();
             let channels: Vec<_> = tunnels.iter().filter_map(|tunnel| tunnel.channel.clone()).collect();
 
@@ -229,7 +243,8 @@ impl Peers {
             }
             let open = channels.iter().filter(|channel| channel.is_open());
             self.counters.set_channels(open.map(|channel| channel.peer).collect());
-            self.maintain_paths(tick);
+            let has_stable_paths = self.maintain_paths(tick);
+            is_idle = has_stable_paths && channels.iter().all(|channel| channel.is_idle());
 
             let mut state = self.state();
             state.channels = channels.into_iter().map(|channel| (channel.id, channel)).collect();
@@ -242,6 +257,7 @@ impl Peers {
 
     /// Opens and closes connections to match `routes`. This is idempotent.
     pub(crate) fn set_routes(self: &Arc<Self>, routes: &Routes) {
+        self.needs_tick.notify_one();
         let mut state = self.state();
         let is_starting = state.table.replace(Arc::new(Table::new(routes))).is_none();
 
@@ -313,6 +329,7 @@ impl Peers {
         peer.up = Some(Arc::new(new));
         peer.changed.notify_one();
         self.installed.notify_one();
+        self.needs_tick.notify_one();
         self.counters.set_connected(id, true);
 
         if let Some(channel) = channel {
@@ -330,6 +347,7 @@ impl Peers {
         let current = peer.up.as_ref().is_some_and(|up| up.connection.stable_id() == connection.stable_id());
         if current {
             peer.up = None;
+            self.needs_tick.notify_one();
             self.counters.set_connected(*id, false);
         }
         current
@@ -337,6 +355,11 @@ impl Peers {
 
     fn endpoint_of(&self, peer: &NodeId) -> Option<SocketAddr> {
         self.state().peers.get(peer).map(|peer| peer.endpoint)
+    }
+
+    /// Returns the configuration for a new connection.
+    fn config(&self) -> &Config {
+        self.configs.for_peers(self.state().peers.len())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

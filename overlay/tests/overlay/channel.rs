@@ -283,3 +283,25 @@ fn preserves_ecn_and_decrements_the_ttl() {
     let control_messages: Vec<_> = message.cmsgs().unwrap().collect();
     assert_eq!(control_messages, [ControlMessageOwned::Ipv4Ttl(7), ControlMessageOwned::Ipv4Tos(0x2b)]);
 }
+
+#[test]
+fn tunnel_survives_idleness_if_only_one_node_has_many_peers() {
+    let ca = if privileged() { Ca::new() } else { return };
+    let pair = Pair::with([ca.issue(node(0)), ca.issue(node(1))], 1500);
+    let mut many = routes(0, &[1]);
+    let absent = SocketAddr::from((UNDERLAY[1], 9));
+    many.peers.extend((2..=20).map(|number| (node(number), PeerRoute { endpoint: absent, block: block(number) })));
+    block_on(pair.node(1).set_routes(routes(1, &[]), &[])).unwrap();
+    wait_until("the first tunnel is gone", || (0..2).all(|own| pair.node(own).stats().connected.is_empty()));
+
+    block_on(pair.node(0).set_routes(many, &[])).unwrap();
+    block_on(pair.node(1).set_routes(routes(1, &[0]), &[])).unwrap();
+    pair.wait_connected();
+
+    // The shorter idle timeout applies, and is shorter than the first node's keep-alive interval.
+    let end = Instant::now() + Duration::from_secs(11);
+    while Instant::now() < end {
+        assert_eq!(pair.node(1).stats().connected.len(), 1);
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}

@@ -56,3 +56,22 @@ fn host_whose_kernel_answers_is_not_silent() {
         assert!(!silent.has_changed().unwrap(), "{:?}", silence(&open));
     }
 }
+
+#[test]
+fn busy_peer_keeps_its_path_until_a_packet_needs_it() {
+    let Some(open) = Open::with(1500, [false; 2]) else { return };
+    let paths = open.pair.node(0).paths();
+    let has_path = || paths.borrow().contains_key(&node(1));
+    wait_until("the path is known", has_path);
+
+    open.pair.node(0).set_host_addresses([(node(1), SocketAddr::from((UNDERLAY[1], 7000)))]);
+    drop_incoming(&open, "tcp dport 7000 accept; ip saddr 192.0.2.1");
+    open.pair.node(0).check_host(node(1));
+    std::thread::sleep(Duration::from_secs(2));
+    assert!(has_path(), "a suspicion alone must not start a search");
+
+    let (from, to) = open.ways[0];
+    open.near.run(move || UdpSocket::bind((from, 0))?.send_to(b"", (to, 7))).unwrap();
+    wait_until("a search begins", || !has_path());
+    assert_eq!(open.pair.node(0).stats().connected.len(), 1, "the search must not wait for the idle timeout");
+}

@@ -67,11 +67,19 @@ impl Path {
         }
     }
 
+    /// Returns `true` if no probe will be due before the next packet.
+    pub(super) fn is_idle(&self) -> bool {
+        self.is_open && self.busy == 0 && !self.wants_long && !self.is_in_doubt()
+    }
+
+    fn is_in_doubt(&self) -> bool {
+        self.unanswered > 0 && self.fits_full_mtu()
+    }
+
     /// Returns whether a small probe is due and whether a full-size probe is due.
     pub(super) fn tick(&mut self) -> [bool; 2] {
-        let is_in_doubt = self.unanswered > 0 && self.fits_full_mtu();
         let is_due = self.busy > BUSY_TICKS - CALM_TICKS || (self.busy > 0 && self.busy.is_multiple_of(CALM_TICKS));
-        let due = [is_due, std::mem::take(&mut self.wants_long) || is_in_doubt];
+        let due = [is_due, std::mem::take(&mut self.wants_long) || self.is_in_doubt()];
 
         self.busy = self.busy.saturating_sub(1);
         self.unanswered = self.unanswered.saturating_add(due[1].into());
@@ -95,9 +103,11 @@ mod tests {
         assert_eq!([(); 2].map(|()| path.tick()[0]), [true; 2]);
 
         path.answered(true);
+        assert!(path.is_idle());
         assert!((0..100).all(|_| path.tick() == [false; 2]));
 
         path.record_traffic(false);
+        assert!(!path.is_idle());
         path.answered(false);
         assert_eq!(path.tick(), [true, false]);
     }

@@ -80,7 +80,7 @@ impl Peers {
 
     /// Completes the handshake, the identity checks and the hello for an incoming connection.
     async fn accept_incoming(self: &Arc<Self>, incoming: quinn::Incoming) -> Result<(), DialError> {
-        let connection = incoming.accept()?.await?;
+        let connection = incoming.accept_with(Arc::clone(&self.config().server))?.await?;
         let Some(peer) = self.node_of(&connection) else {
             Close::Identity.close(&connection);
             return Err(DialError::WrongNode { found: None });
@@ -173,7 +173,8 @@ impl Peers {
 
     /// Completes a handshake with `peer`. The connection has no effect on either side until it is established.
     pub(super) async fn connect(&self, peer: NodeId, address: SocketAddr) -> Result<Connection, DialError> {
-        let connection = self.endpoint.connect(address, &self.identity.server_name)?.await?;
+        let config = self.config().client.clone();
+        let connection = self.endpoint.connect_with(config, address, &self.identity.server_name)?.await?;
         let found = self.node_of(&connection);
         if found != Some(peer) {
             Close::Identity.close(&connection);

@@ -120,12 +120,16 @@ impl Peer {
 
 impl Peers {
     /// Starts and stops searches, and publishes the paths. Call this once per [`TICK`], with the tick's number.
-    pub(super) fn maintain_paths(self: &Arc<Self>, tick: u32) {
+    ///
+    /// Returns `true` if no path needs a search or a regular check, so that the next call may be later.
+    pub(super) fn maintain_paths(self: &Arc<Self>, tick: u32) -> bool {
+        let mut is_stable = true;
         let mut paths = PeerPaths::new();
         let mut unreachable = BTreeSet::new();
 
         for (id, peer) in &mut self.state().peers {
             let need = peer.need();
+            is_stable &= need.is_none();
             if peer.path.search.as_ref().map(|search| search.need) != need {
                 peer.path.search = need.map(|need| SearchHandle::start(self, *id, need, &peer.path));
             }
@@ -141,8 +145,11 @@ impl Peers {
 
             peer.path.ticks_without_tunnel = 0;
             paths.insert(*id, tunnel.path(self.identity.mtu));
-            if tick.is_multiple_of(CHECK_TICKS) && (tunnel.relay.is_some() || self.hints(id).crosses_nat) {
-                self.monitor.request(*id);
+            if tunnel.relay.is_some() || self.hints(id).crosses_nat {
+                is_stable = false;
+                if tick.is_multiple_of(CHECK_TICKS) {
+                    self.monitor.request(*id);
+                }
             }
         }
 
@@ -153,6 +160,7 @@ impl Peers {
             *published = paths;
             is_changed
         });
+        is_stable
     }
 
     pub(super) fn hints(&self, peer: &NodeId) -> PathHints {

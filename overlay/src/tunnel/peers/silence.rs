@@ -88,6 +88,9 @@ struct WatchedPeer {
     is_hidden: bool,
     /// Whether either node is behind NAT. A router that reconnects silences the peer for all nodes behind it.
     crosses_nat: bool,
+    /// Whether an outgoing packet waits for the answer. Otherwise, only a check was requested.
+    has_traffic: bool,
+    has_kernel_answered: bool,
     unanswered_ticks: u32,
 }
 
@@ -99,6 +102,8 @@ impl WatchedPeer {
             kernel: KernelProbes::default(),
             is_hidden: false,
             crosses_nat: false,
+            has_traffic: false,
+            has_kernel_answered: false,
             unanswered_ticks: 0,
         }
     }
@@ -106,6 +111,12 @@ impl WatchedPeer {
     fn silence(&self) -> Option<Silence> {
         let is_evidence = !self.is_hidden && !self.crosses_nat;
         self.check.as_ref()?.silence().map(|silence| if is_evidence { silence } else { Silence::Brief })
+    }
+
+    /// Returns `false` for a suspect whose daemon is only busy or stopped. No other path would reach it, and the
+    /// searches of all other nodes would add to its load.
+    fn needs_other_path(&self) -> bool {
+        self.has_traffic || self.crosses_nat || !self.has_kernel_answered
     }
 
     fn kernel_answered(&mut self) {
@@ -145,12 +156,13 @@ impl Peers {
             if watched.is_empty() {
                 self.monitor.has_requests.notified().await;
             }
+            self.needs_tick.notify_one();
 
             let requested = std::mem::take(&mut *self.monitor.requested.lock());
             for id in &requested {
                 if let Some(tunnel) = self.open_tunnel(id) {
-                    tunnel.is_watched.store(false, Ordering::Relaxed);
-                    watched.entry(*id).or_insert_with(|| WatchedPeer::new(&tunnel));
+                    let peer = watched.entry(*id).or_insert_with(|| WatchedPeer::new(&tunnel));
+                    peer.has_traffic |= tunnel.is_watched.swap(false, Ordering::Relaxed);
                 }
             }
 
@@ -166,14 +178,15 @@ impl Peers {
     fn follow_host(&self, id: &NodeId, peer: &mut WatchedPeer, is_requested: bool, probed_hosts: &mut usize) -> bool {
         let Some(endpoint) = self.endpoint_of(id) else { return false };
         if peer.kernel.is_answered() {
+            peer.has_kernel_answered = true;
             peer.kernel_answered();
         }
 
         let tunnel = self.open_tunnel(id);
         match &tunnel {
             Some(tunnel) if tunnel.received() != peer.received => {
-                *peer = WatchedPeer::new(tunnel);
                 // The last outgoing packet may be newer than the answer.
+                *peer = WatchedPeer { has_traffic: peer.has_traffic, ..WatchedPeer::new(tunnel) };
                 return is_requested;
             }
             Some(tunnel) if peer.check.is_none() => {
@@ -188,6 +201,7 @@ impl Peers {
         }
 
         if let Some(tunnel) = &tunnel
+            && peer.needs_other_path()
             && TICK * peer.unanswered_ticks >= STALL_TIME + tunnel.connection.rtt() * STALL_ROUND_TRIPS
         {
             *tunnel.stalled_at.lock() = Some(peer.received);
