@@ -5,6 +5,7 @@
 //! publishes the current [`Views`] in a watch channel, which the rest of the node follows.
 
 pub(crate) mod commands;
+mod idle;
 pub(crate) mod lease;
 pub(crate) mod view_throttle;
 
@@ -25,6 +26,7 @@ use shoal_cluster::{
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::driver::commands::{Applied, ApplyError, CommandRequest};
+use crate::driver::idle::{IdleDetector, StateVersion};
 use crate::driver::lease::Lease;
 use crate::driver::view_throttle::{ViewRefresh, ViewThrottle};
 use crate::store::{Store, StoreError};
@@ -111,6 +113,7 @@ pub struct Driver {
     tasks: mpsc::UnboundedSender<TaskCommand>,
     views: watch::Sender<Arc<Views>>,
     throttle: ViewThrottle,
+    idle: IdleDetector,
     waiting: Vec<UnconfirmedCommand>,
     lease: Lease,
 }
@@ -127,7 +130,8 @@ impl Driver {
     ) -> (Self, watch::Receiver<Arc<Views>>) {
         let (views, watched) = watch::channel(core.shared_views());
         let throttle = ViewThrottle::default();
-        (Self { core, clock, store, transport, tasks, views, throttle, waiting: Vec::new(), lease }, watched)
+        let idle = IdleDetector::new(tokio::time::Instant::now());
+        (Self { core, clock, store, transport, tasks, views, throttle, idle, waiting: Vec::new(), lease }, watched)
     }
 
     /// Returns a handle that lets readers request up-to-date views.
@@ -206,6 +210,7 @@ impl Driver {
                 }
                 request = inputs.commands.recv() => {
                     let Some(CommandRequest { command, answer }) = request else { return Ok(()) };
+                    self.idle.record_command(tokio::time::Instant::now());
                     let previous_write = self.core.written();
                     let result = self.core.apply(self.clock.now(), command);
                     vec![PendingAnswer { sender: answer, result, previous_write }]
@@ -296,7 +301,7 @@ impl Driver {
         // Operators and the executor read the views immediately, so their updates are never throttled. Otherwise the
         // throttle may mark the views as late, which must happen before any message goes to a peer.
         let is_awaited = !answers.is_empty() || !orders.is_empty();
-        let publishes = !self.core.has_views() && (is_awaited || self.throttle.allows(tokio::time::Instant::now()));
+        let publishes = !self.core.has_views() && (is_awaited || self.may_publish());
 
         // Sending a response fails only if the client has disconnected.
         if let Err(error) = self.persist(&records) {
@@ -378,12 +383,23 @@ impl Driver {
         }
     }
 
+    /// Returns `true` if outdated views should be replaced now. Otherwise marks them as late.
+    fn may_publish(&mut self) -> bool {
+        let now = tokio::time::Instant::now();
+        if self.views.borrow().settled && self.idle.can_skip(now, StateVersion::of(&self.core)) {
+            self.throttle.wait_for_reader();
+            return false;
+        }
+        self.throttle.allows(now)
+    }
+
     fn publish(&mut self) {
         let begun = tokio::time::Instant::now();
         let views = self.core.shared_views();
         let took = begun.elapsed();
         self.views.send_replace(views);
         self.throttle.computed(begun, took);
+        self.idle.published(begun, StateVersion::of(&self.core));
     }
 }
 

@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use shoal_cluster::Command;
+use shoal_overlay::AddressChanges;
 use tokio::sync::mpsc;
 
 use super::UpArgs;
@@ -12,7 +13,7 @@ use crate::identity::Identity;
 use crate::sys::host;
 use crate::transport::Transport;
 
-/// How often the address is checked. Other nodes consider this node down after a few seconds.
+/// The shortest time between two checks of the address. Other nodes consider this node down after a few seconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct NodeAddresses {
@@ -41,11 +42,19 @@ pub(super) async fn follow(mut from: IpAddr, transport: Transport, commands: mps
     if !transport.listen_address().ip().is_unspecified() {
         return;
     }
+    // Without notifications, the address is checked all the time.
+    let changes = AddressChanges::subscribe().ok();
     let Some(initial) = host::assigned().find(|entry| entry.address == from) else { return };
 
+    let mut is_assigned = false;
     loop {
+        if let Some(changes) = changes.as_ref().filter(|_| is_assigned) {
+            changes.changed().await;
+        }
         tokio::time::sleep(POLL_INTERVAL).await;
-        if UdpSocket::bind((from, 0)).is_ok() {
+
+        is_assigned = UdpSocket::bind((from, 0)).is_ok();
+        if is_assigned {
             continue;
         }
 

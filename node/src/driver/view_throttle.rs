@@ -25,6 +25,8 @@ const REFRESH_WAIT_MAX: Duration = Duration::from_millis(500);
 pub struct ViewThrottle {
     /// The time at which all accumulated pauses would end.
     rested: Instant,
+    /// Whether late views are computed at the end of the pause, even if no reader asks for them.
+    is_scheduled: bool,
     is_late: watch::Sender<bool>,
     asked: Arc<Notify>,
 }
@@ -38,7 +40,7 @@ pub struct ViewRefresh {
 
 impl Default for ViewThrottle {
     fn default() -> Self {
-        Self { rested: Instant::now(), is_late: watch::Sender::new(false), asked: Arc::default() }
+        Self { rested: Instant::now(), is_scheduled: false, is_late: watch::Sender::new(false), asked: Arc::default() }
     }
 }
 
@@ -51,14 +53,21 @@ impl ViewThrottle {
     pub fn allows(&mut self, now: Instant) -> bool {
         let allows = self.rested <= now + CREDIT;
         if !allows {
+            self.is_scheduled = true;
             self.set_late(true);
         }
         allows
     }
 
+    /// Marks the views as late, but lets [`Self::due`] complete only if a reader asks for them.
+    pub fn wait_for_reader(&self) {
+        self.set_late(true);
+    }
+
     /// Records that the views were published and that computing them took `took`.
     pub fn computed(&mut self, now: Instant, took: Duration) {
         self.rested = self.rested.clamp(now, now + CREDIT) + (took * PAUSE_FACTOR).min(PAUSE_MAX);
+        self.is_scheduled = false;
         self.set_late(false);
     }
 
@@ -68,7 +77,7 @@ impl ViewThrottle {
             return std::future::pending().await;
         }
         tokio::select! {
-            () = sleep_until(self.rested - CREDIT) => {}
+            () = sleep_until(self.rested - CREDIT), if self.is_scheduled => {}
             () = self.asked.notified() => {}
         }
     }
@@ -115,6 +124,16 @@ mod tests {
             assert!(!throttle.allows(now + Duration::from_millis(pause - 1)));
             assert!(throttle.allows(now + Duration::from_millis(pause)));
         }
+    }
+
+    #[tokio::test]
+    async fn idle_views_wait_for_a_reader() {
+        let throttle = ViewThrottle::default();
+        throttle.wait_for_reader();
+        assert!(timeout(Duration::from_millis(20), throttle.due()).await.is_err());
+
+        assert_eq!(throttle.view_refresh().catch_up().now_or_never(), None);
+        assert_eq!(throttle.due().now_or_never(), Some(()));
     }
 
     #[tokio::test]

@@ -103,7 +103,9 @@ impl Supervisor {
             let credentials = Arc::clone(&self.sources.credentials.borrow_and_update());
 
             // Until the views are complete, the table of the previous daemon is better than ours would be.
-            is_informed |= views.settled && (are_all_reported(&views) || started.elapsed() >= REPORTS_WAIT_MAX);
+            if !is_informed && views.settled {
+                is_informed = started.elapsed() >= REPORTS_WAIT_MAX || are_all_reported(&views);
+            }
             let is_wanted = !views.https.is_empty() && !views.removed.contains_key(&self.sources.own);
             if is_informed && is_wanted {
                 self.serve(&without_silent_nodes(&views, &silent), credentials).await;

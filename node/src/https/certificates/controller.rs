@@ -8,7 +8,9 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use rcgen::KeyPair;
 use sha2::{Digest, Sha256};
 use shoal_api::timestamp::now_ms;
-use shoal_cluster::intent::model::certificates::{CERTIFICATES_FORMAT, Certificate, Order, Source, is_certificate};
+use shoal_cluster::intent::model::certificates::{
+    CERTIFICATES_FORMAT, Certificate, Certificates, Order, Source, is_certificate,
+};
 use shoal_cluster::intent::model::object::Data;
 use shoal_cluster::plan::certificates::Unneeded;
 use shoal_cluster::signer::vault::Plain;
@@ -45,6 +47,11 @@ pub(super) async fn run(node: LocalNode) {
     let mut known = managers(&controller.node.views());
 
     while controller.node.views.has_changed().is_ok() {
+        // An error ends the loop after this round.
+        if !has_work(&controller.node.views.borrow_and_update()) {
+            let _ = controller.node.views.changed().await;
+        }
+
         let asleep_since = Instant::now();
         sleep(INTERVAL).await;
 
@@ -54,6 +61,13 @@ pub(super) async fn run(node: LocalNode) {
         }
         controller.check().await;
     }
+}
+
+/// Returns `false` if the cluster uses no certificates, so that nothing becomes due before the views change.
+fn has_work(views: &Views) -> bool {
+    !views.https.is_empty()
+        || views.certificates != Certificates::default()
+        || views.secrets.values().any(is_certificate)
 }
 
 impl Controller {
