@@ -119,7 +119,7 @@ impl Rules {
     /// Returns the script that creates the table, replacing any existing one.
     pub(super) fn script(&self) -> String {
         let table = TABLE.replace("LINKS", &link_groups()).replace("TASKS", &TASK_GROUP.to_string());
-        let table = table.replace("PUBLISHED", &PUBLISHED_MARK.to_string());
+        let table = table.replace("PUBLISHED", &PUBLISHED_MARK.to_string()).replace("TUNNEL", &TUN_GROUP.to_string());
         REMOVE.to_owned() + &table + &Self::default().changes(self).script()
     }
 

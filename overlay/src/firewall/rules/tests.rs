@@ -1,10 +1,13 @@
 //! Checks the firewall rules against an independent model and, when run as root, against the kernel.
 
-use std::time::Instant;
+use std::net::UdpSocket;
+use std::process::Command;
+use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
 
 use super::*;
+use crate::firewall::conntrack::{self, Selection};
 use crate::firewall::netlink::Netfilter;
 use crate::firewall::testing::{in_new_namespace, ruleset};
 use crate::firewall::{batch, nft};
@@ -153,5 +156,44 @@ fn figures_of_large_clusters() {
             nft::run(&["--terse", "list", "ruleset"], "").unwrap();
             println!("    a check: {:?}", begun.elapsed());
         }
+    });
+}
+
+#[test]
+fn client_of_an_unknown_port_does_not_leave_the_host() {
+    fn sh(script: &str) {
+        assert!(Command::new("sh").args(["-ec", script]).status().unwrap().success(), "{script}");
+    }
+
+    in_new_namespace(|| {
+        nft::load(&Rules::default().script()).unwrap();
+        sh("echo 1 > /proc/sys/net/ipv4/ip_forward
+            ip link add out up type veth peer sink
+            ip link set sink up
+            ip address add 192.0.2.1/24 dev out");
+
+        let node = nix::unistd::gettid();
+        in_new_namespace(move || {
+            let on_node = format!("nsenter --net=/proc/{node}/ns/net");
+            sh(&format!(
+                "ip link add client up type veth peer inner netns {node}
+                {on_node} ip link set inner up
+                {on_node} ip address add 198.51.100.1/24 dev inner
+                ip address add 198.51.100.7/24 dev client
+                ip route add default via 198.51.100.1"
+            ));
+
+            // A task may send the same datagram.
+            for (group, port) in [(TUN_GROUP, 1), (TASK_GROUP, 2)] {
+                sh(&format!("{on_node} ip link set inner group {group}"));
+                UdpSocket::bind("0.0.0.0:0").unwrap().send_to(b"x", ("192.0.2.2", port)).unwrap();
+                // The first ARP request on a new link can be lost.
+                std::thread::sleep(Duration::from_millis(1_200));
+            }
+        });
+
+        let mut ports = Vec::new();
+        conntrack::list(Selection::Udp, |entry| ports.push(entry.request.destination.port())).unwrap();
+        assert_eq!(ports, [2]);
     });
 }
