@@ -341,6 +341,45 @@ fn stalled_handshakes_do_not_block_peers() {
     assert!(took < Duration::from_secs(3), "connected only after the handshakes timed out: {took:?}");
 }
 
+/// Completes a handshake with the node on this host, without sending a hello.
+async fn dial_own_host(tls: Tls) -> quinn::Connection {
+    let config = quinn::crypto::rustls::QuicClientConfig::try_from(tls.client).unwrap();
+    let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
+    let config = quinn::ClientConfig::new(Arc::new(config));
+    let target = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), PORT);
+    endpoint.connect_with(config, target, SERVER_NAME).unwrap().await.unwrap()
+}
+
+async fn exchange_hellos(connection: &quinn::Connection) {
+    let mut hello = connection.open_uni().await.unwrap();
+    hello.write_all(&[1, 9, 9, 9, 9, 9, 9, 9, 9]).await.unwrap();
+    hello.finish().unwrap();
+    connection.accept_uni().await.unwrap().read_to_end(100).await.unwrap();
+}
+
+#[test]
+fn busy_peer_may_send_its_hello_late() {
+    if !privileged() {
+        return;
+    }
+
+    let mut pair = Pair::new();
+    pair.stop(1);
+    wait_until("the tunnel is closed", || !pair.connected(0));
+
+    let tls = pair.tls[1].clone();
+    let _connection = pair.hosts[0].run(move || {
+        block_on(async move {
+            let connection = dial_own_host(tls).await;
+            tokio::time::sleep(Duration::from_secs(6)).await;
+            exchange_hellos(&connection).await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            connection
+        })
+    });
+    wait_until("the late hello opens the tunnel", || pair.connected(0));
+}
+
 #[test]
 fn drops_spoofed_packets_from_a_peer() {
     if !privileged() {
@@ -360,15 +399,8 @@ fn drops_spoofed_packets_from_a_peer() {
     // The spoofing peer is node 1 with a valid certificate. It dials from node 0's own host.
     pair.hosts[0].run(move || {
         block_on(async move {
-            let config = quinn::crypto::rustls::QuicClientConfig::try_from(liar.client).unwrap();
-            let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
-            let config = quinn::ClientConfig::new(std::sync::Arc::new(config));
-            let target = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), PORT);
-            let connection = endpoint.connect_with(config, target, SERVER_NAME).unwrap().await.unwrap();
-            let mut hello = connection.open_uni().await.unwrap();
-            hello.write_all(&[1, 9, 9, 9, 9, 9, 9, 9, 9]).await.unwrap();
-            hello.finish().unwrap();
-            connection.accept_uni().await.unwrap().read_to_end(100).await.unwrap();
+            let connection = dial_own_host(liar).await;
+            exchange_hellos(&connection).await;
 
             let spoofed = [block(2).host(2), block(0).host(2), Addresses { v4: Some([8, 8, 8, 8].into()), ..victim }];
             for source in spoofed {

@@ -6,6 +6,7 @@
 
 mod dial;
 pub(crate) mod paths;
+mod relay_handshakes;
 mod search;
 pub(crate) mod silence;
 
@@ -24,6 +25,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::paths::PathState;
+use self::relay_handshakes::RelayHandshakes;
 use self::silence::{HostMonitor, Received};
 use crate::Identify;
 use crate::packet::forward::{DropReason, Table};
@@ -67,6 +69,8 @@ pub(crate) struct Peers {
     counters: Arc<Counters>,
     monitor: Arc<HostMonitor>,
     relays: Arc<Relays>,
+    relayed_dials: RelayHandshakes,
+    relayed_accepts: RelayHandshakes,
     connected: Connected,
     /// Wakes the send loop when a tunnel is established.
     pub(crate) installed: Notify,
@@ -176,6 +180,8 @@ impl Peers {
             counters,
             monitor,
             relays: Arc::clone(&socket.relays),
+            relayed_dials: RelayHandshakes::default(),
+            relayed_accepts: RelayHandshakes::default(),
             connected,
             installed: Notify::new(),
             needs_tick: Notify::new(),

@@ -28,8 +28,9 @@ const REDIAL_MAX: Duration = Duration::from_secs(5);
 const WARN_AFTER: Duration = Duration::from_secs(1);
 /// How long the node with the higher id waits for the other to dial.
 const GRACE: Duration = Duration::from_millis(500);
-/// The timeout for the handshake and the hello together.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for the hellos. It is long because the peer has just answered, and may already be using the connection.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(15);
 /// The redial delay is reset when a connection that lasted this long is lost.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 /// Both peers derive the relay token from this label, so it must never change.
@@ -46,6 +47,10 @@ pub(super) enum DialError {
     Handshake(#[from] quinn::ConnectionError),
     #[error("no answer within {HANDSHAKE_TIMEOUT:?}")]
     Timeout,
+    #[error("no hello within {HELLO_TIMEOUT:?}")]
+    NoHello,
+    #[error("too many handshakes through relays are in progress")]
+    Busy,
     #[error("the certificate there is another node's: {found:?}")]
     WrongNode { found: Option<NodeId> },
     #[error(transparent)]
@@ -68,10 +73,8 @@ impl Peers {
             let peers = Arc::clone(&self);
             let handshake = tokio::spawn(async move {
                 let from = incoming.remote_address();
-                match timeout(HANDSHAKE_TIMEOUT, peers.accept_incoming(incoming)).await {
-                    Ok(Ok(())) => {}
-                    Ok(Err(error)) => tracing::debug!(%from, %error, "refused a tunnel connection"),
-                    Err(_) => tracing::debug!(%from, "a tunnel handshake was not finished in time"),
+                if let Err(error) = peers.accept_incoming(incoming).await {
+                    tracing::debug!(%from, %error, "refused a tunnel connection");
                 }
             });
             handshakes.push_back(handshake.abort_handle());
@@ -80,7 +83,18 @@ impl Peers {
 
     /// Completes the handshake, the identity checks and the hello for an incoming connection.
     async fn accept_incoming(self: &Arc<Self>, incoming: quinn::Incoming) -> Result<(), DialError> {
-        let connection = incoming.accept_with(Arc::clone(&self.config().server))?.await?;
+        let relayed_peer = self.relays.nodes_of(incoming.remote_address()).map(|(_, peer)| peer);
+        let permit = relayed_peer.map(|peer| self.relayed_accepts.admit(self.hints(&peer).crosses_nat));
+        if let Some(None) = permit {
+            // The peer repeats its first packet after a second.
+            incoming.ignore();
+            return Err(DialError::Busy);
+        }
+
+        let handshake = incoming.accept_with(Arc::clone(&self.config().server))?;
+        let connection = timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(|_| DialError::Timeout)??;
+        drop(permit);
+
         let Some(peer) = self.node_of(&connection) else {
             Close::Identity.close(&connection);
             return Err(DialError::WrongNode { found: None });
@@ -167,8 +181,9 @@ impl Peers {
     }
 
     async fn dial(self: &Arc<Self>, peer: NodeId, endpoint: SocketAddr) -> Result<(), DialError> {
-        let attempt = async { self.establish(peer, self.connect(peer, endpoint).await?, false).await };
-        timeout(HANDSHAKE_TIMEOUT, attempt).await.unwrap_or(Err(DialError::Timeout))
+        let handshake = timeout(HANDSHAKE_TIMEOUT, self.connect(peer, endpoint));
+        let connection = handshake.await.map_err(|_| DialError::Timeout)??;
+        self.establish(peer, connection, false).await
     }
 
     /// Completes a handshake with `peer`. The connection has no effect on either side until it is established.
@@ -207,7 +222,8 @@ impl Peers {
             is_from_search,
             channel: offer,
         };
-        let other = hello::exchange(&connection, own).await.inspect_err(|_| Close::Hello.close(&connection))?;
+        let hellos = timeout(HELLO_TIMEOUT, hello::exchange(&connection, own));
+        let other = hellos.await.map_err(|_| DialError::NoHello)?.inspect_err(|_| Close::Hello.close(&connection))?;
 
         let offers = own.channel.zip(other.channel);
         let channel =

@@ -127,11 +127,12 @@ impl Peers {
         let mut paths = PeerPaths::new();
         let mut unreachable = BTreeSet::new();
 
+        let count = self.state().peers.len();
         for (id, peer) in &mut self.state().peers {
             let need = peer.need();
             is_stable &= need.is_none();
             if peer.path.search.as_ref().map(|search| search.need) != need {
-                peer.path.search = need.map(|need| SearchHandle::start(self, *id, need, &peer.path));
+                peer.path.search = need.map(|need| SearchHandle::start(self, *id, need, &peer.path, count));
             }
             self.relays.set_hop(id, peer.up.as_ref().and_then(|tunnel| tunnel.hop()));
 

@@ -16,6 +16,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::paths::PathState;
+use super::relay_handshakes::Permit;
 use super::{Peer, Peers};
 use crate::tunnel::lookup::Lookup;
 use crate::tunnel::relay::is_relayed;
@@ -24,6 +25,9 @@ use crate::tunnel::relay::is_relayed;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The head start of the advertised address, if there is no sign of NAT.
 const ADVERTISED_HEAD_START: Duration = Duration::from_secs(1);
+/// The head start grows with the cluster, because a node that starts must complete a handshake with every peer.
+const HEAD_START_PER_PEER: Duration = Duration::from_millis(50);
+const HEAD_START_MAX: Duration = Duration::from_secs(4);
 /// The delays that let a LAN address win over a public address, that over a relay, and that over a failed relay.
 const OBSERVED_DELAY: Duration = Duration::from_millis(50);
 const RELAY_DELAY: Duration = Duration::from_millis(150);
@@ -85,9 +89,10 @@ pub(super) struct SearchHandle {
 }
 
 impl SearchHandle {
-    pub(super) fn start(peers: &Arc<Peers>, peer: NodeId, need: Need, path: &PathState) -> Self {
+    pub(super) fn start(peers: &Arc<Peers>, peer: NodeId, need: Need, path: &PathState, peer_count: usize) -> Self {
+        let head_start = (ADVERTISED_HEAD_START + HEAD_START_PER_PEER * peer_count as u32).min(HEAD_START_MAX);
         let delay = match need {
-            Need::Missing if path.relay.is_none() && !peers.hints(&peer).crosses_nat => ADVERTISED_HEAD_START,
+            Need::Missing if path.relay.is_none() && !peers.hints(&peer).crosses_nat => head_start,
             Need::Relayed(_) if path.is_flapping => SETTLE_TIME,
             Need::Elsewhere(_) => SETTLE_TIME,
             Need::Missing | Need::Stalled(_) | Need::Relayed(_) => Duration::ZERO,
@@ -221,8 +226,10 @@ impl Search {
             && self.need.is_outage()
             && relays < RELAYS_MAX
             && let Some(address) = self.peers.relays.address(&response.from, &self.peer)
+            && let Some(permit) = self.peers.relayed_dials.admit(self.peers.hints(&self.peer).crosses_nat)
         {
-            self.dial(address, if self.failed_relay == Some(response.from) { FAILED_RELAY_DELAY } else { RELAY_DELAY });
+            let delay = if self.failed_relay == Some(response.from) { FAILED_RELAY_DELAY } else { RELAY_DELAY };
+            self.dial(address, delay, Some(permit));
         }
     }
 
@@ -237,11 +244,11 @@ impl Search {
             budget.spend(1.0, DIALS_PER_SECOND, DIALS_BURST, Instant::now().into_std())
         });
         if is_allowed {
-            self.dial(address, delay);
+            self.dial(address, delay, None);
         }
     }
 
-    fn dial(&mut self, address: SocketAddr, delay: Duration) {
+    fn dial(&mut self, address: SocketAddr, delay: Duration, permit: Option<Permit>) {
         if !self.dialling.insert(address) {
             return;
         }
@@ -251,6 +258,7 @@ impl Search {
         self.attempts.spawn(async move {
             sleep(delay).await;
             let connection = timeout(ATTEMPT_TIMEOUT, peers.connect(peer, address)).await.ok().and_then(Result::ok);
+            drop(permit);
             tracing::debug!(%peer, %address, works = connection.is_some(), "tried a path to a peer");
             (address, connection)
         });
