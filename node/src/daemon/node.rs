@@ -169,7 +169,7 @@ impl Node {
             host_addresses: host_addresses::watch(args.interface.clone()),
             plugins: volumes.plugins.watch(),
             containers: stores.standalone.networks.join_cluster(own, views.clone(), Arc::clone(&executor.overlay)),
-            silent_hosts: silence::watch_hosts(Arc::clone(&executor.overlay), views.clone()),
+            silent_hosts: silence::watch_hosts(Arc::clone(&executor.overlay), own, views.clone()),
             commands: command_requests,
         };
         let view_refresh = driver.view_refresh();

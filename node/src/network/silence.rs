@@ -2,6 +2,7 @@
 //!
 //! See `docs/internals/design/0074-silent-hosts.md`.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -12,8 +13,16 @@ use shoal_cluster::{NodeId, Views};
 use shoal_overlay::{Overlay, SilentPeers};
 use tokio::sync::watch;
 
-/// Lets the overlay check the host of each new suspect. Returns the hosts whose silence is evidence of a failure.
-pub fn watch_hosts(overlay: Arc<Overlay>, mut views: watch::Receiver<Arc<Views>>) -> watch::Receiver<BTreeSet<NodeId>> {
+/// The number of nodes that check the host of a suspect. The other nodes follow the first that declares it down.
+/// Checks from all nodes would add to the load of a suspect that is only busy.
+const CHECKERS: usize = 8;
+
+/// Lets the overlay check the hosts of new suspects. Returns the hosts whose silence is evidence of a failure.
+pub fn watch_hosts(
+    overlay: Arc<Overlay>,
+    own: NodeId,
+    mut views: watch::Receiver<Arc<Views>>,
+) -> watch::Receiver<BTreeSet<NodeId>> {
     let (sender, receiver) = watch::channel(BTreeSet::new());
     let mut silent = overlay.silent_peers();
     let mut checked = BTreeSet::new();
@@ -27,7 +36,7 @@ pub fn watch_hosts(overlay: Arc<Overlay>, mut views: watch::Receiver<Arc<Views>>
                         return;
                     }
                     let current = Arc::clone(&views.borrow_and_update());
-                    checked = check_suspects(&overlay, &current, &checked);
+                    checked = check_suspects(&overlay, &current, own, &checked);
                 }
                 Ok(()) = silent.changed() => {
                     let hosts = lasting(&silent.borrow_and_update());
@@ -41,14 +50,38 @@ pub fn watch_hosts(overlay: Arc<Overlay>, mut views: watch::Receiver<Arc<Views>>
     receiver
 }
 
-/// Requests a check for each suspect that is not in `checked`. Returns all suspects with their incarnations.
-fn check_suspects(overlay: &Overlay, views: &Views, checked: &BTreeSet<(NodeId, u64)>) -> BTreeSet<(NodeId, u64)> {
+/// Requests a check for each of this node's suspects that is not in `checked`. Returns those suspects with their
+/// incarnations.
+fn check_suspects(
+    overlay: &Overlay,
+    views: &Views,
+    own: NodeId,
+    checked: &BTreeSet<(NodeId, u64)>,
+) -> BTreeSet<(NodeId, u64)> {
     overlay.set_host_addresses(views.members.iter().map(|member| (member.id, member.meta.gossip)));
 
-    let suspects = views.members.iter().filter(|member| member.state == MemberState::Suspect);
-    let suspects: BTreeSet<_> = suspects.map(|member| (member.id, member.incarnation)).collect();
+    let suspects = suspects_to_check(views, own);
     for (peer, _) in suspects.difference(checked) {
         overlay.check_host(*peer);
+    }
+    suspects
+}
+
+/// Returns the suspects of which this node is one of the first [`CHECKERS`] alive successors on the ring of ids.
+fn suspects_to_check(views: &Views, own: NodeId) -> BTreeSet<(NodeId, u64)> {
+    let mut predecessors: Vec<_> = views.members.iter().filter(|member| member.id != own).collect();
+    predecessors.sort_by_key(|member| (member.id > own, Reverse(member.id)));
+
+    let mut suspects = BTreeSet::new();
+    let mut alive = 0;
+    for member in predecessors {
+        match member.state {
+            MemberState::Suspect if alive < CHECKERS => {
+                suspects.insert((member.id, member.incarnation));
+            }
+            MemberState::Alive => alive += 1,
+            MemberState::Suspect | MemberState::Down | MemberState::Left => {}
+        }
     }
     suspects
 }
@@ -76,6 +109,8 @@ pub fn without_silent_nodes(views: &Arc<Views>, silent: &SilentPeers) -> Arc<Vie
 
 #[cfg(test)]
 mod tests {
+    use shoal_cluster::membership::member::Member;
+
     use super::*;
 
     #[test]
@@ -99,6 +134,26 @@ mod tests {
         let two = without(&nodes[1..]);
         assert_eq!(two.names.services["web"], [tasks[0]]);
         assert_eq!(two.names.services["db"], tasks[1..]);
+    }
+
+    #[test]
+    fn each_suspect_is_checked_by_a_few_alive_nodes() {
+        let mut views = crate::testing::views();
+        let template = views.members[0].clone();
+        let state = |number| match number {
+            17 | 18 => MemberState::Suspect,
+            1 => MemberState::Down,
+            _ => MemberState::Alive,
+        };
+        views.members = (0..20)
+            .map(|number| Member { id: NodeId([number; 32]), state: state(number), ..template.clone() })
+            .collect();
+
+        let checks = |own: &u8| {
+            suspects_to_check(&views, NodeId([*own; 32])).contains(&(NodeId([17; 32]), template.incarnation))
+        };
+        let checkers: Vec<u8> = (0..20).filter(|own| state(*own) == MemberState::Alive).filter(checks).collect();
+        assert_eq!(checkers, [0, 2, 3, 4, 5, 6, 7, 19]);
     }
 
     #[test]
