@@ -78,10 +78,10 @@ pub enum TransportError {
 pub enum TransportEvent {
     /// A member has completed TLS and the hello exchange. The address is the best guess of where it listens.
     Connected(NodeId, SocketAddr),
-    /// The last connection to a member broke, which suggests that the member has failed. If its address is known, it
-    /// is dialled again immediately, and a failure is reported as [`TransportEvent::DialFailed`].
+    /// The last connection to a member broke and could not be opened again, which suggests that the member has failed.
+    /// This follows [`TransportEvent::Closed`].
     Lost(NodeId),
-    /// The last connection to a member was closed on request or because it was idle. This does not indicate a failure.
+    /// The last connection to a member has ended. This alone does not indicate a failure.
     Closed(NodeId),
     Message {
         /// The sender, as authenticated by TLS.

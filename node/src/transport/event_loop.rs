@@ -33,7 +33,7 @@ use crate::identity::{node_id_of_peer, peer_id_of};
 
 /// A connection without streams is closed after this time.
 pub(super) const CONNECTION_IDLE: Duration = Duration::from_secs(120);
-/// A connection that ends within this time of its last use is reported as lost. Otherwise it is treated as idle.
+/// A connection that ends within this time of its last use is opened again. Otherwise it is treated as idle.
 const IN_USE: Duration = Duration::from_secs(90);
 /// Maximum number of incoming message streams from all peers.
 const READERS_MAX: usize = 4096;
@@ -402,15 +402,12 @@ impl EventLoop {
         self.shared.direct_peers.lock().remove(&node);
 
         let dial = !state.dialling && state.may_dial(Instant::now()) && self.addresses.contains_key(&node);
-        if planned {
-            self.emit(TransportEvent::Closed(node)).await;
-            return;
-        }
-
-        // A router or a relay can break the connection between two healthy nodes.
+        // A router or a relay can break the connection between two healthy nodes, and also fail the next dial.
         let is_indirect = self.alternatives.get(&node).is_some_and(Alternatives::is_indirect);
-        self.emit(if is_indirect { TransportEvent::Closed(node) } else { TransportEvent::Lost(node) }).await;
-        if dial {
+        state.broke_at = (!planned && !is_indirect).then(Instant::now);
+
+        self.emit(TransportEvent::Closed(node)).await;
+        if dial && !planned {
             // An immediate dial shows whether the process has died or only the connection broke.
             self.dial(node).await;
         }
@@ -447,11 +444,15 @@ impl EventLoop {
             return;
         }
 
+        let is_lost = state.confirms_loss(Instant::now());
         state.dial_failed(Instant::now());
         state.queue.connect_requested.store(false, Ordering::Release);
         Counters::add(&self.shared.counters.dropped_messages, state.queue.clear());
 
         debug!(%node, refused, reason = reason_of(error), "cannot connect");
+        if is_lost {
+            self.emit(TransportEvent::Lost(node)).await;
+        }
         self.emit(TransportEvent::DialFailed { to: node, refused }).await;
     }
 

@@ -44,8 +44,9 @@ use crate::transport::duplicates::DuplicateNodes;
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection is closed if sent data stays unacknowledged for this long (`TCP_USER_TIMEOUT`).
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(8);
-/// The idle time before TCP sends keepalive probes.
-const KEEPALIVE: Duration = Duration::from_secs(15);
+/// The idle time before TCP sends a keepalive probe. With [`UNACKNOWLEDGED_MAX`], Linux closes the connection if a
+/// single probe is lost, so this is longer than the usual time between two pings to a member.
+const KEEPALIVE: Duration = Duration::from_secs(90);
 /// Rejections are reported at most once in this interval for each address.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of addresses whose last report is remembered.
@@ -400,7 +401,7 @@ fn tls_error(error: io::Error) -> HandshakeError {
 /// Configures TCP to detect a dead peer within seconds. The system defaults take minutes to hours.
 fn set_socket_options(socket: &TcpStream) {
     let socket = socket2::SockRef::from(&socket.0);
-    let keepalive = socket2::TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 3);
+    let keepalive = socket2::TcpKeepalive::new().with_time(KEEPALIVE).with_interval(UNACKNOWLEDGED_MAX);
     let set = socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX)).and_then(|()| socket.set_tcp_keepalive(&keepalive));
     if let Err(error) = set {
         debug!(%error, "cannot set the timeouts of a connection");

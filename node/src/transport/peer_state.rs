@@ -17,6 +17,9 @@ use super::streams::OpenReply;
 const BACKOFF_FIRST: Duration = Duration::from_millis(100);
 /// The longest delay. Membership decides whether to contact a member at all, so this only prevents dial storms.
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
+/// A dial that fails within this time after a connection broke has met a stopping process. A slower failure is a timeout,
+/// which packet loss or a busy host can cause too.
+const QUICK_FAILURE: Duration = Duration::from_secs(1);
 /// Maximum number of stream requests that wait for a connection.
 const WAITING_MAX: usize = 32;
 
@@ -40,6 +43,8 @@ pub(super) struct PeerState {
     pub(super) was_at_advertised: bool,
     pub(super) writer: Option<AbortHandle>,
     pub(super) dialling: bool,
+    /// When the last connection broke, until the dial that follows has a result.
+    pub(super) broke_at: Option<Instant>,
     failures: u32,
     not_before: Option<Instant>,
     waiting: Vec<(StreamProtocol, OpenReply)>,
@@ -54,6 +59,7 @@ impl PeerState {
             was_at_advertised: false,
             writer: None,
             dialling: false,
+            broke_at: None,
             failures: 0,
             not_before: None,
             waiting: Vec::new(),
@@ -68,6 +74,11 @@ impl PeerState {
     /// Returns `true` if the backoff after the last failed dial has passed.
     pub(super) fn may_dial(&self, now: Instant) -> bool {
         self.not_before.is_none_or(|at| at <= now)
+    }
+
+    /// Returns `true` if a dial that fails now shows that the broken connection was a failure of the peer.
+    pub(super) fn confirms_loss(&mut self, now: Instant) -> bool {
+        self.broke_at.take().is_some_and(|at| now < at + QUICK_FAILURE)
     }
 
     /// Records a failed dial and starts the backoff.
@@ -92,6 +103,7 @@ impl PeerState {
     /// Records a connection. If there are now more than two of its kind, returns the oldest for the caller to close.
     pub(super) fn connected(&mut self, new: PeerConnection) -> Option<ConnectionId> {
         self.dialling = false;
+        self.broke_at = None;
         self.failures = 0;
         self.not_before = None;
         self.connections.push(new);
@@ -162,6 +174,19 @@ mod tests {
 
         state.connected(direct(ConnectionId::new_unchecked(1)));
         assert!(state.may_dial(now));
+    }
+
+    #[test]
+    fn only_a_quick_failure_confirms_a_loss() {
+        let mut state = PeerState::new(Arc::new(SendQueue::new()));
+        let now = Instant::now();
+
+        state.broke_at = Some(now);
+        assert!(!state.confirms_loss(now + QUICK_FAILURE));
+
+        state.broke_at = Some(now);
+        assert!(state.confirms_loss(now));
+        assert!(!state.confirms_loss(now), "a loss is reported once");
     }
 
     #[test]

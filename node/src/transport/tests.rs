@@ -301,6 +301,19 @@ async fn dead_node_is_lost_and_refuses_dials() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn broken_connection_to_a_living_node_is_no_evidence() {
+    let mut one = Node::founder();
+    let mut two = Node::joined(&one, "two").await;
+    one.knows(&[&two]);
+    talk(&one, &mut two, "hello").await;
+    assert_eq!(one.event().await, TransportEvent::Connected(two.id(), two.address()));
+
+    two.transport.close(one.id());
+    assert_eq!(one.event().await, TransportEvent::Closed(two.id()));
+    assert_eq!(one.event().await, TransportEvent::Connected(two.id(), two.address()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn restarted_node_is_found_again() {
     let mut one = Node::founder();
     let two = Node::joined(&one, "two").await;
