@@ -145,6 +145,13 @@ impl Placement {
         })
     }
 
+    /// Returns `true` if a slot is pending because other slots fill a node on which it could run.
+    pub fn lacks_room(&self) -> bool {
+        let is_pending = |slot: usize| self.slot_nodes()[slot] == NOWHERE && !self.slots.is_pinned(slot);
+        let pending = self.services.iter().filter(|service| service.range().any(is_pending));
+        pending.filter_map(|service| self.obstacles(&service.id)).any(|nodes| nodes.full + nodes.crowded > 0)
+    }
+
     fn has_task(&self, slot: &(ServiceId, u32), node: u16) -> bool {
         let locations = &self.inputs.locations;
         let later = &locations[locations.partition_point(|location| location.slot < *slot)..];

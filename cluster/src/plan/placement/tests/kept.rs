@@ -1,5 +1,7 @@
 //! Property tests of the steps that keep slots where their tasks are, and that rebalance them.
 
+mod accuracy;
+
 use super::*;
 use crate::plan::forecast::{Change, Forecast};
 use crate::reports::stability::Stability;
