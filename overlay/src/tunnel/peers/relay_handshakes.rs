@@ -25,9 +25,9 @@ impl Default for RelayHandshakes {
 }
 
 impl RelayHandshakes {
-    /// Returns `None` if the limit is reached. It does not apply across NAT, where a relay may be the only path.
-    pub(super) fn admit(&self, crosses_nat: bool) -> Option<Permit> {
-        if crosses_nat {
+    /// Returns `None` if the limit is reached, unless there are signs that the peer `needs_relay`.
+    pub(super) fn admit(&self, needs_relay: bool) -> Option<Permit> {
+        if needs_relay {
             return Some(Permit { _slot: None });
         }
         Arc::clone(&self.0).try_acquire_owned().ok().map(|slot| Permit { _slot: Some(slot) })
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limit_applies_only_without_nat() {
+    fn limit_applies_unless_a_relay_is_needed() {
         let handshakes = RelayHandshakes::default();
         let mut running: Vec<Permit> = (0..100).filter_map(|_| handshakes.admit(false)).collect();
         assert_eq!(running.len(), CONCURRENT_MAX);

@@ -226,11 +226,18 @@ impl Search {
             && self.need.is_outage()
             && relays < RELAYS_MAX
             && let Some(address) = self.peers.relays.address(&response.from, &self.peer)
-            && let Some(permit) = self.peers.relayed_dials.admit(self.peers.hints(&self.peer).crosses_nat)
+            && let Some(permit) = self.peers.relayed_dials.admit(self.needs_relay())
         {
             let delay = if self.failed_relay == Some(response.from) { FAILED_RELAY_DELAY } else { RELAY_DELAY };
             self.dial(address, delay, Some(permit));
         }
+    }
+
+    /// Returns `false` for a missing tunnel without NAT, which usually means that one of the two nodes is slow.
+    ///
+    /// After a link has broken, many relays offer paths that no longer work, and a limit would delay the others.
+    fn needs_relay(&self) -> bool {
+        self.need != Need::Missing || self.peers.hints(&self.peer).crosses_nat
     }
 
     /// Dials an address that may belong to anyone, within the budget of the member that named it.
