@@ -90,9 +90,9 @@ impl Forecast {
 
     /// Returns `true` if the real result may depend on the order in which the moving slots start.
     ///
-    /// That is the case if slots make room, or if a slot lacks room that the others could make after some have started.
-    /// It is also the case if a pinned slot is one of several moving slots, because pinning it to its new node changes
-    /// the target. Several nodes are lost one after another, with starts in between.
+    /// That is the case if slots make room, or if a slot lacks room that the others could make after some have
+    /// started. It is also the case if a pinned slot is one of several moving slots, because pinning it to its new
+    /// node changes the target. Several nodes are lost one after another, with starts in between.
     pub fn is_approximate(&self) -> bool {
         let moves = self.moves();
         let becomes_pinned = |moved: &Move| self.after.inputs().pinned.contains_key(&moved.slot);

@@ -17,8 +17,8 @@ use super::streams::OpenReply;
 const BACKOFF_FIRST: Duration = Duration::from_millis(100);
 /// The longest delay. Membership decides whether to contact a member at all, so this only prevents dial storms.
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
-/// A dial that fails within this time after a connection broke has met a stopping process. A slower failure is a timeout,
-/// which packet loss or a busy host can cause too.
+/// A dial that fails within this time after a connection broke has met a stopping process. A slower failure is a
+/// timeout, which packet loss or a busy host can cause too.
 const QUICK_FAILURE: Duration = Duration::from_secs(1);
 /// Maximum number of stream requests that wait for a connection.
 const WAITING_MAX: usize = 32;

@@ -1,7 +1,7 @@
 //! Limits the concurrent handshakes through relays with peers that show no sign of NAT.
 //!
-//! Such a peer is usually just slow. Without a limit, a busy node would get several relayed handshakes from each of its
-//! peers and start as many itself, which would keep it busy.
+//! Such a peer is usually just slow. Without a limit, a busy node would get several relayed handshakes from each of
+//! its peers and start as many itself, which would keep it busy.
 
 use std::sync::Arc;
 
