@@ -212,7 +212,7 @@ proptest! {
 }
 
 #[test]
-fn forecast_is_approximate_only_if_slots_make_room() {
+fn making_room_marks_a_forecast_as_approximate() {
     let reserving = |number, replicas, cpus: u64| ServiceInput {
         reserved: Amounts { nano_cpus: cpus * 1_000_000_000, memory_bytes: 0 },
         ..service(number, replicas)
