@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_cluster::gossip::message::{Message, Push};
+use shoal_cluster::intent::Entry;
+use shoal_cluster::intent::key::{Key, Kind};
 use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::intent::model::object::{DataKind, ObjectName};
 use shoal_cluster::intent::model::service::file::FileMount;
@@ -316,4 +318,57 @@ fn secret_update_does_not_repeat_acknowledged_removals() {
     });
 
     assert_eq!(writes, [writes[0]; 4]);
+}
+
+/// Lets node 0 create the secret with a new ring while it is partitioned. Returns the ring's id.
+fn create_secret_with_new_ring(world: &mut World) -> ObjectId {
+    trust(world, 1, TrustCommand::Demote(node_id(2))).unwrap();
+    world.run_until("all agree", World::agreed);
+
+    world.side = [0].into();
+    world.messages.clear();
+    create_secret(world);
+    world.views(0).encrypted.contents()[&SECRET].ring
+}
+
+/// Delivers entries from node 0 to node 1.
+fn deliver(world: &mut World, entries: Vec<Entry>) {
+    let message = Message::Push(Push { hops: 0, entries, reports: Vec::new() }).encode();
+    world.input(1, Input::Received { from: node_id(0), message });
+}
+
+#[test]
+fn ring_is_recovered_from_a_revoked_grant() {
+    for late_grants in [vec![1], vec![0, 1]] {
+        let mut world = world(6);
+        let ring = create_secret_with_new_ring(&mut world);
+        let late: Vec<Key> = late_grants.iter().map(|node| Key::handed(&ring, &node_id(*node))).collect();
+        let entries = world.core(0).intent().entries().filter(|entry| !late.contains(&entry.key)).collect();
+        deliver(&mut world, entries);
+
+        trust(&mut world, 1, TrustCommand::Demote(node_id(0))).unwrap();
+        heal(&mut world);
+        assert_eq!(readers(&mut world), [1], "late grants: {late_grants:?}");
+
+        let update = Command::UpdateData { kind: DataKind::Secret, id: SECRET, plain: Plain(b"new".to_vec()) };
+        world.apply(1, update).unwrap();
+        assert_ne!(world.views(1).encrypted.contents()[&SECRET].ring, ring, "the demoted manager knows the ring");
+    }
+}
+
+#[test]
+fn secret_never_arrives_before_its_new_ring() {
+    let mut world = world(6);
+    create_secret_with_new_ring(&mut world);
+
+    for bytes in std::mem::take(&mut world.messages) {
+        if let Ok(Some(Message::Push(mut push))) = Message::decode(&bytes) {
+            push.entries.retain(|entry| entry.key.kind() != Some(Kind::Handed));
+            deliver(&mut world, push.entries);
+        }
+    }
+    assert!(world.views(1).secrets.is_empty());
+
+    heal(&mut world);
+    assert_eq!(readers(&mut world), [0, 1]);
 }

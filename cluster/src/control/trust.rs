@@ -7,6 +7,7 @@ pub(super) mod certificates;
 mod import;
 pub(super) mod keys;
 mod readers;
+mod recovery;
 pub(super) mod roles;
 
 use alloc::collections::BTreeSet;
@@ -122,6 +123,7 @@ impl TrustController {
             return;
         }
 
+        recovery::recover_rings(ctx);
         // The first manager may have joined later, and then lacks the files.
         import::unreadable_credentials(ctx);
         if is_first_manager(ctx) {

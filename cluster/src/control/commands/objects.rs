@@ -76,6 +76,14 @@ pub(super) fn create_data(
     let data: Data = new_object(ctx, new, DataSpec { bytes, is_template });
     check_format(ctx, data.format())?;
 
+    if ctx.intent.format() >= ROLE_LOG_FORMAT && keys::needs_new_ring(ctx) {
+        // No manager may have the object without the ring, in case this node is lost.
+        return ctx.in_order(|ctx| write_new_data(ctx, kind, &data, plain));
+    }
+    write_new_data(ctx, kind, &data, plain)
+}
+
+fn write_new_data(ctx: &mut Context, kind: DataKind, data: &Data, plain: &Plain) -> Result<Receipt, CommandError> {
     // The contents are written first, so that a node that knows the object does not wait long for them.
     if ctx.intent.format() >= ROLE_LOG_FORMAT {
         keys::write_encrypted(ctx, &data.id, 0, plain);
@@ -86,7 +94,7 @@ pub(super) fn create_data(
         ctx.publish_all(parts);
     }
 
-    let entry = ctx.intent.write_data(ctx.now.wall_ms, kind, &data);
+    let entry = ctx.intent.write_data(ctx.now.wall_ms, kind, data);
     ctx.publish(entry);
     Ok(Receipt::Done)
 }

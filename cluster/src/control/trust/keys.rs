@@ -98,8 +98,7 @@ fn unacknowledged_removals(ctx: &Context, parts: &ObjectId) -> Vec<Key> {
 /// Returns a ring that no revoked manager knows. Creates the ring if this node has none.
 fn current_ring(ctx: &mut Context) -> SecretKey {
     let era = ctx.intent.role_log().era();
-    let existing =
-        ctx.intent.encrypted().rings().filter(|(_, created_in)| *created_in == era).find_map(|(id, _)| ring(ctx, &id));
+    let existing = existing_ring(ctx);
     let ring = existing.unwrap_or_else(|| generate_key(ctx));
 
     // This node grants the ring to itself. A grant by another manager could be revoked later, and everything that this
@@ -113,6 +112,17 @@ fn current_ring(ctx: &mut Context) -> SecretKey {
         grant_rings(ctx, &managers(ctx), |_, id| *id == ring.id());
     }
     ring
+}
+
+/// Returns `true` if the next encryption creates a ring, which no other manager has yet.
+pub(crate) fn needs_new_ring(ctx: &Context) -> bool {
+    existing_ring(ctx).is_none()
+}
+
+/// Returns a ring of the current era, if this node has one.
+fn existing_ring(ctx: &Context) -> Option<SecretKey> {
+    let era = ctx.intent.role_log().era();
+    ctx.intent.encrypted().rings().filter(|(_, created_in)| *created_in == era).find_map(|(id, _)| ring(ctx, &id))
 }
 
 /// Returns a ring if it has been granted to this node.
