@@ -17,6 +17,7 @@ mod monitoring;
 mod node;
 mod node_info;
 mod restart;
+mod runtime;
 mod seeds;
 mod stop;
 mod token;
@@ -56,7 +57,7 @@ pub fn prepare(args: &UpArgs) -> anyhow::Result<()> {
 
 /// Runs a node until it is stopped or fails.
 pub fn run(args: UpArgs) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let runtime = runtime::build()?;
     let done = runtime.block_on(run_daemon(args));
     // Tasks that are still waiting for a peer or a file must not delay the exit.
     runtime.shutdown_background();

@@ -16,9 +16,10 @@ pub fn watch(overlay: String) -> watch::Receiver<Vec<IpAddr>> {
     let read = move || select(host::assigned().filter(|entry| entry.interface != overlay).map(|entry| entry.address));
     let (sender, receiver) = watch::channel(read());
 
-    tokio::spawn(async move {
+    // Listing interfaces waits for a kernel lock, which can take seconds while many containers start or stop.
+    std::thread::spawn(move || {
         while !sender.is_closed() {
-            tokio::time::sleep(INTERVAL).await;
+            std::thread::sleep(INTERVAL);
 
             let addresses = read();
             sender.send_if_modified(|reported| std::mem::replace(reported, addresses) != *reported);

@@ -1,0 +1,66 @@
+//! Creates the daemon's async runtime, which keeps answering probes while one of its tasks is blocked in the kernel.
+//!
+//! Only one idle worker waits for sockets and timers. If that worker wakes up and runs a task that blocks, the other
+//! workers keep sleeping, and no socket or timer is served. On a busy host, almost any system call can block for
+//! seconds, which is long enough for the other nodes to declare this node down.
+
+use std::io;
+use std::num::NonZero;
+use std::thread;
+use std::time::Duration;
+
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::mpsc;
+
+/// A host with one core also needs a worker that can take over.
+const WORKERS_MIN: usize = 2;
+/// The longest time for which a blocked task delays the other tasks. It is well below the suspicion timeout.
+const WAKE_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) fn build() -> io::Result<Runtime> {
+    let mut builder = Builder::new_multi_thread();
+    if thread::available_parallelism().map_or(1, NonZero::get) < WORKERS_MIN {
+        builder.worker_threads(WORKERS_MIN);
+    }
+
+    let runtime = builder.enable_all().build()?;
+    start_watchdog(&runtime)?;
+    Ok(runtime)
+}
+
+/// Wakes a sleeping worker regularly, until the runtime shuts down. That worker then waits for sockets and timers.
+fn start_watchdog(runtime: &Runtime) -> io::Result<()> {
+    let (sender, mut receiver) = mpsc::channel(1);
+    runtime.spawn(async move { while receiver.recv().await.is_some() {} });
+
+    thread::Builder::new().name("shoal-watchdog".to_owned()).spawn(move || {
+        while sender.blocking_send(()).is_ok() {
+            thread::sleep(WAKE_INTERVAL);
+        }
+    })?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[test]
+    fn blocked_task_does_not_stop_timers() {
+        let runtime = build().unwrap();
+        let (sender, receiver) = std::sync::mpsc::channel();
+
+        let blocked = runtime.spawn(async move {
+            sleep(Duration::from_millis(200)).await;
+            receiver.recv_timeout(10 * WAKE_INTERVAL)
+        });
+        runtime.spawn(async move {
+            sleep(Duration::from_millis(500)).await;
+            sender.send(())
+        });
+
+        assert_eq!(runtime.block_on(blocked).unwrap(), Ok(()));
+    }
+}
