@@ -5,6 +5,7 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::unix::fs::FileExt;
 
 use nix::libc;
 use nix::sched::{CloneFlags, setns};
@@ -42,7 +43,11 @@ pub struct BoundSocket {
 
 /// The socket table of one network namespace. The namespace exists at least until this value is dropped.
 #[derive(Debug)]
-pub struct SocketTable(Socket);
+pub struct SocketTable {
+    socket: Socket,
+    /// The files `sockstat` and `sockstat6` of the namespace, if they exist.
+    statistics: Vec<File>,
+}
 
 impl SocketTable {
     /// Opens the table of the network namespace of a process.
@@ -63,15 +68,33 @@ impl SocketTable {
         let socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::DGRAM, Some(libc::NETLINK_SOCK_DIAG.into()))?;
         // The kernel produces each part of a dump during the call before, so a read never has to wait.
         socket.set_nonblocking(true)?;
-        Ok(Self(socket))
+
+        let files = ["sockstat", "sockstat6"].map(|name| File::open(format!("/proc/thread-self/net/{name}")));
+        Ok(Self { socket, statistics: files.into_iter().flatten().collect() })
+    }
+
+    fn read_statistics(&self, buffer: &mut [u8]) -> String {
+        let mut text = String::new();
+        for file in &self.statistics {
+            let length = file.read_at(buffer, 0).unwrap_or_default();
+            text.push_str(&String::from_utf8_lossy(&buffer[..length]));
+        }
+        text
     }
 
     /// Returns the sockets that wait for clients.
     pub fn bound(&self) -> io::Result<Vec<BoundSocket>> {
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
+        let statistics = self.read_statistics(&mut buffer);
+
         let mut sockets = Vec::new();
         for (protocol, state) in [(Protocol::Tcp, TCP_LISTEN), (Protocol::Udp, TCP_CLOSE)] {
             for family in [libc::AF_INET, libc::AF_INET6] {
+                // Each dump walks a hash table of the whole host, and most tasks use only one kind of socket.
+                if is_unused(&statistics, protocol, family) {
+                    continue;
+                }
+
                 let limit = sockets.len() + SOCKETS_MAX;
                 self.dump(&request(protocol, state, family), &mut buffer, |body| {
                     if sockets.len() < limit {
@@ -98,10 +121,10 @@ impl SocketTable {
 
     /// Sends a request, and calls `visit` with the `inet_diag_msg` of each socket.
     fn dump(&self, request: &[u8], buffer: &mut [u8], mut visit: impl FnMut(&[u8])) -> io::Result<()> {
-        self.0.send(request)?;
+        self.socket.send(request)?;
 
         loop {
-            let length = (&self.0).read(buffer)?;
+            let length = (&self.socket).read(buffer)?;
             let mut rest = &buffer[..length];
             while !rest.is_empty() {
                 let (kind, body) = next_message(&mut rest).ok_or(io::ErrorKind::InvalidData)?;
@@ -114,6 +137,17 @@ impl SocketTable {
             }
         }
     }
+}
+
+/// Returns `true` if the statistics show that the namespace has no bound socket of this kind.
+fn is_unused(statistics: &str, protocol: Protocol, family: i32) -> bool {
+    let label = match (protocol, family) {
+        (Protocol::Tcp, libc::AF_INET) => "TCP:",
+        (Protocol::Tcp, _) => "TCP6:",
+        (_, libc::AF_INET) => "UDP:",
+        _ => "UDP6:",
+    };
+    statistics.lines().any(|line| line.split(' ').take(3).eq([label, "inuse", "0"]))
 }
 
 fn request(protocol: Protocol, state: u32, family: i32) -> Vec<u8> {
@@ -178,6 +212,16 @@ mod tests {
     use std::net::{SocketAddr, TcpListener, UdpSocket};
 
     use super::*;
+
+    #[test]
+    fn only_kinds_without_sockets_are_skipped() {
+        let statistics = "TCP: inuse 10 orphan 0 tw 0\nUDP: inuse 0 mem 3\nTCP6: inuse 0\nUDPLITE6: inuse 0\n";
+
+        assert!(!is_unused(statistics, Protocol::Tcp, libc::AF_INET));
+        assert!(is_unused(statistics, Protocol::Udp, libc::AF_INET));
+        assert!(is_unused(statistics, Protocol::Tcp, libc::AF_INET6));
+        assert!(!is_unused(statistics, Protocol::Udp, libc::AF_INET6), "a missing line proves nothing");
+    }
 
     #[test]
     fn kernel_lists_servers_but_not_clients() {
