@@ -4,9 +4,11 @@
 //! performs the core's actions: it persists records, sends messages and passes task commands to the executor. It also
 //! publishes the current [`Views`] in a watch channel, which the rest of the node follows.
 
+pub(crate) mod batching;
 pub(crate) mod commands;
 mod idle;
 pub(crate) mod lease;
+pub(crate) mod suspects;
 pub(crate) mod view_throttle;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +27,7 @@ use shoal_cluster::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::driver::batching::Batch;
 use crate::driver::commands::{Applied, ApplyError, CommandRequest};
 use crate::driver::idle::{IdleDetector, StateVersion};
 use crate::driver::lease::Lease;
@@ -114,6 +117,7 @@ pub struct Driver {
     views: watch::Sender<Arc<Views>>,
     throttle: ViewThrottle,
     idle: IdleDetector,
+    batch: Option<Batch>,
     waiting: Vec<UnconfirmedCommand>,
     lease: Lease,
 }
@@ -131,7 +135,8 @@ impl Driver {
         let (views, watched) = watch::channel(core.shared_views());
         let throttle = ViewThrottle::default();
         let idle = IdleDetector::new(tokio::time::Instant::now());
-        (Self { core, clock, store, transport, tasks, views, throttle, idle, waiting: Vec::new(), lease }, watched)
+        let waiting = Vec::new();
+        (Self { core, clock, store, transport, tasks, views, throttle, idle, batch: None, waiting, lease }, watched)
     }
 
     /// Returns a handle that lets readers request up-to-date views.
@@ -386,8 +391,15 @@ impl Driver {
     /// Returns `true` if outdated views should be replaced now. Otherwise marks them as late.
     fn may_publish(&mut self) -> bool {
         let now = tokio::time::Instant::now();
-        if self.views.borrow().settled && self.idle.can_skip(now, StateVersion::of(&self.core)) {
+        if self.views.borrow().settled && self.idle.can_skip(now, StateVersion::of(self.core.state())) {
             self.throttle.wait_for_reader();
+            return false;
+        }
+
+        let is_awaited = self.idle.has_recent_command(now);
+        self.batch.take_if(|batch| is_awaited || !batch.can_wait(now, &self.views.borrow(), self.core.state()));
+        if let Some(batch) = &self.batch {
+            self.throttle.postpone(batch.ends());
             return false;
         }
         self.throttle.allows(now)
@@ -397,9 +409,10 @@ impl Driver {
         let begun = tokio::time::Instant::now();
         let views = self.core.shared_views();
         let took = begun.elapsed();
+        self.batch = Batch::start(begun, &views, self.core.state());
         self.views.send_replace(views);
         self.throttle.computed(begun, took);
-        self.idle.published(begun, StateVersion::of(&self.core));
+        self.idle.published(begun, StateVersion::of(self.core.state()));
     }
 }
 
@@ -430,16 +443,22 @@ mod tests {
         }
     }
 
+    /// Returns the core of a cluster with one node.
+    pub(super) fn single_core(clock: Clock) -> Cluster {
+        let meta = NodeMeta::new(Name::new("one").unwrap(), ([127, 0, 0, 1], 7946).into(), Role::Manager);
+        let config = Config::new([3; 32], 1, meta, Vec::new(), HashSigner::manager());
+        let mut core = Cluster::restore(NodeId([1; 32]), config, [1; 32], clock.now(), std::iter::empty()).unwrap();
+        core.handle(clock.now(), Input::Task(TaskEvent::Recovered(Vec::new())));
+        core
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn views_are_published_before_task_commands() {
         let folder = tempfile::tempdir().unwrap();
         let clock = Clock::start();
         let name = |text| Name::new(text).unwrap();
         let (store, _) = Store::open(&DataDirectory::open(folder.path()).unwrap(), [3; 32]).unwrap();
-        let meta = NodeMeta::new(name("one"), ([127, 0, 0, 1], 7946).into(), Role::Manager);
-        let config = Config::new([3; 32], 1, meta, Vec::new(), HashSigner::manager());
-        let mut core = Cluster::restore(NodeId([1; 32]), config, [1; 32], clock.now(), std::iter::empty()).unwrap();
-        core.handle(clock.now(), Input::Task(TaskEvent::Recovered(Vec::new())));
+        let core = single_core(clock);
 
         let (tasks, mut orders) = mpsc::unbounded_channel();
         let lease = Lease::new(folder.path().join("lease"));

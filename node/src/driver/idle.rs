@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use shoal_cluster::Cluster;
+use shoal_cluster::plan::StateRef;
 use tokio::time::Instant;
 
 /// A node is idle once its state has been unchanged for this long. That is longer than any delay of the plan.
@@ -26,13 +26,13 @@ pub(super) struct StateVersion {
 }
 
 impl StateVersion {
-    pub(super) fn of(core: &Cluster) -> Self {
+    pub(super) fn of(state: StateRef<'_>) -> Self {
         Self {
-            intent: core.intent().changes(),
-            membership: core.membership().changes(),
-            reports: core.reports().changes(),
-            has_majority: core.membership().has_majority(),
-            members: core.membership().members().len(),
+            intent: state.intent.changes(),
+            membership: state.membership.changes(),
+            reports: state.reports.changes(),
+            has_majority: state.membership.has_majority(),
+            members: state.membership.members().len(),
         }
     }
 }
@@ -44,11 +44,12 @@ pub(super) struct IdleDetector {
     /// The time of the first views with that version, or of a later command.
     changed_at: Instant,
     published_at: Instant,
+    command_at: Option<Instant>,
 }
 
 impl IdleDetector {
     pub(super) fn new(now: Instant) -> Self {
-        Self { version: StateVersion::default(), changed_at: now, published_at: now }
+        Self { version: StateVersion::default(), changed_at: now, published_at: now, command_at: None }
     }
 
     /// Records that views were published.
@@ -63,6 +64,12 @@ impl IdleDetector {
     /// Records a command. Its sender may be waiting for the results of anti-entropy, as `shoal status` does.
     pub(super) fn record_command(&mut self, now: Instant) {
         self.changed_at = now;
+        self.command_at = Some(now);
+    }
+
+    /// Returns `true` if the sender of a command may still be waiting for new views.
+    pub(super) fn has_recent_command(&self, now: Instant) -> bool {
+        self.command_at.is_some_and(|at| now < at + IDLE_AFTER)
     }
 
     /// Returns `true` if the last views are recent and lack no change of the state.

@@ -25,8 +25,8 @@ const REFRESH_WAIT_MAX: Duration = Duration::from_millis(500);
 pub struct ViewThrottle {
     /// The time at which all accumulated pauses would end.
     rested: Instant,
-    /// Whether late views are computed at the end of the pause, even if no reader asks for them.
-    is_scheduled: bool,
+    /// The time at which late views are computed, even if no reader asks for them.
+    scheduled: Option<Instant>,
     is_late: watch::Sender<bool>,
     asked: Arc<Notify>,
 }
@@ -40,7 +40,7 @@ pub struct ViewRefresh {
 
 impl Default for ViewThrottle {
     fn default() -> Self {
-        Self { rested: Instant::now(), is_scheduled: false, is_late: watch::Sender::new(false), asked: Arc::default() }
+        Self { rested: Instant::now(), scheduled: None, is_late: watch::Sender::new(false), asked: Arc::default() }
     }
 }
 
@@ -53,10 +53,15 @@ impl ViewThrottle {
     pub fn allows(&mut self, now: Instant) -> bool {
         let allows = self.rested <= now + CREDIT;
         if !allows {
-            self.is_scheduled = true;
-            self.set_late(true);
+            self.postpone(self.rested - CREDIT);
         }
         allows
+    }
+
+    /// Marks the views as late, and lets [`Self::due`] complete no later than `until`.
+    pub fn postpone(&mut self, until: Instant) {
+        self.scheduled = Some(self.scheduled.map_or(until, |earlier| earlier.min(until)));
+        self.set_late(true);
     }
 
     /// Marks the views as late, but lets [`Self::due`] complete only if a reader asks for them.
@@ -67,7 +72,7 @@ impl ViewThrottle {
     /// Records that the views were published and that computing them took `took`.
     pub fn computed(&mut self, now: Instant, took: Duration) {
         self.rested = self.rested.clamp(now, now + CREDIT) + (took * PAUSE_FACTOR).min(PAUSE_MAX);
-        self.is_scheduled = false;
+        self.scheduled = None;
         self.set_late(false);
     }
 
@@ -77,7 +82,7 @@ impl ViewThrottle {
             return std::future::pending().await;
         }
         tokio::select! {
-            () = sleep_until(self.rested - CREDIT), if self.is_scheduled => {}
+            () = sleep_until(self.scheduled.unwrap_or(self.rested)), if self.scheduled.is_some() => {}
             () = self.asked.notified() => {}
         }
     }
@@ -134,6 +139,15 @@ mod tests {
 
         assert_eq!(throttle.view_refresh().catch_up().now_or_never(), None);
         assert_eq!(throttle.due().now_or_never(), Some(()));
+    }
+
+    #[tokio::test]
+    async fn postponed_views_keep_the_earliest_deadline() {
+        let mut throttle = ViewThrottle::default();
+        for seconds in [3_600, 0, 3_600] {
+            throttle.postpone(Instant::now() + Duration::from_secs(seconds));
+        }
+        assert!(timeout(Duration::from_secs(60), throttle.due()).await.is_ok());
     }
 
     #[tokio::test]

@@ -5,7 +5,7 @@
 //! changes are applied together. See `docs/internals/design/0073-work-per-change.md`.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use shoal_cluster::address::Addresses;
 use shoal_cluster::membership::member::{Member, MemberState, NodeMeta};
@@ -14,11 +14,7 @@ use shoal_cluster::{NodeId, ServiceId, Views};
 use tokio::sync::watch;
 use tokio::time::sleep_until;
 
-/// The largest cluster in which every change is applied immediately.
-const UNPACED_MEMBERS_MAX: usize = 10;
-/// The pause between two applications of changes that can wait, for each further member.
-const PAUSE_PER_MEMBER: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+use crate::driver::batching::{isolates, only_adds_backends, pause};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Urgency {
@@ -55,11 +51,6 @@ pub(super) async fn changed(
     }
 }
 
-fn pause(members: usize) -> Duration {
-    let further = u32::try_from(members.saturating_sub(UNPACED_MEMBERS_MAX)).unwrap_or(u32::MAX);
-    PAUSE_PER_MEMBER.saturating_mul(further).min(PAUSE_MAX)
-}
-
 fn urgency(own: &NodeId, applied: &Views, next: &Views) -> Urgency {
     // The digest covers the services, the networks, the published ports, the removed nodes and the trust settings.
     let is_same_cluster = applied.agreement.intent == next.agreement.intent
@@ -84,7 +75,7 @@ fn urgency(own: &NodeId, applied: &Views, next: &Views) -> Urgency {
     });
 
     let can_wait = local[0] == local[1]
-        && only_adds_backends(applied, next)
+        && only_adds_backends(&applied.names, &next.names)
         && (!isolates(own, next) || live_addresses(applied).eq(live_addresses(next)));
     if can_wait { Urgency::Later } else { Urgency::Now }
 }
@@ -95,25 +86,6 @@ fn network_state(member: &Member) -> (NodeId, MemberState, &Arc<NodeMeta>) {
     (member.id, state, &member.meta)
 }
 
-/// Returns `true` if no service has lost a ready task, and no service has gained its first one.
-fn only_adds_backends(applied: &Views, next: &Views) -> bool {
-    applied.names.networks == next.names.networks
-        && applied.names.services.keys().eq(next.names.services.keys())
-        && applied.names.services.values().zip(next.names.services.values()).all(|(before, after)| {
-            // Both lists are sorted by slot.
-            let mut remaining = after.iter();
-            before.is_empty() == after.is_empty() && before.iter().all(|task| remaining.any(|other| other == task))
-        })
-}
-
-/// Returns `true` if the rules may have to keep tasks apart. A removed service stays isolated until its tasks exit.
-fn isolates(own: &NodeId, views: &Views) -> bool {
-    let mut local = views.tasks.iter().filter(|task| task.node == *own && !task.report.state.is_final());
-    !views.names.networks.is_empty()
-        || !views.containers.is_empty()
-        || local.any(|task| views.services.iter().all(|service| service.id != task.report.service))
-}
-
 fn live_addresses(views: &Views) -> impl Iterator<Item = (ServiceId, Addresses)> {
     let live = views.tasks.iter().filter(|task| !task.report.state.is_final());
     live.map(|task| (task.report.service, task.report.addresses))
@@ -121,11 +93,14 @@ fn live_addresses(views: &Views) -> impl Iterator<Item = (ServiceId, Addresses)>
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use futures::FutureExt;
     use shoal_cluster::TaskId;
     use shoal_cluster::reports::task::TaskState;
 
     use super::*;
+    use crate::driver::batching::UNPACED_MEMBERS_MAX;
 
     type Change = fn(&mut Views);
 
@@ -191,11 +166,6 @@ mod tests {
         let mut with_removed_service = views();
         with_removed_service.services.retain(|_| false);
         assert_eq!(urgency_of(&with_removed_service, add_remote_task), Urgency::Now);
-    }
-
-    #[test]
-    fn small_clusters_have_no_pause() {
-        assert_eq!([1, 10, 50, 1_000].map(|members| pause(members).as_millis()), [0, 0, 800, 1_000]);
     }
 
     #[tokio::test]

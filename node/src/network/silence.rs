@@ -2,20 +2,16 @@
 //!
 //! See `docs/internals/design/0074-silent-hosts.md`.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_cluster::address::{Addresses, Block};
 use shoal_cluster::membership::host_check::Silence;
-use shoal_cluster::membership::member::MemberState;
 use shoal_cluster::{NodeId, Views};
 use shoal_overlay::{Overlay, SilentPeers};
 use tokio::sync::watch;
 
-/// The number of nodes that check the host of a suspect. The other nodes follow the first that declares it down.
-/// Checks from all nodes would add to the load of a suspect that is only busy.
-const CHECKERS: usize = 8;
+use crate::driver::suspects;
 
 /// Lets the overlay check the hosts of new suspects. Returns the hosts whose silence is evidence of a failure.
 pub fn watch_hosts(
@@ -60,28 +56,9 @@ fn check_suspects(
 ) -> BTreeSet<(NodeId, u64)> {
     overlay.set_host_addresses(views.members.iter().map(|member| (member.id, member.meta.gossip)));
 
-    let suspects = suspects_to_check(views, own);
+    let suspects = suspects::to_check(views.members.iter(), own);
     for (peer, _) in suspects.difference(checked) {
         overlay.check_host(*peer);
-    }
-    suspects
-}
-
-/// Returns the suspects of which this node is one of the first [`CHECKERS`] alive successors on the ring of ids.
-fn suspects_to_check(views: &Views, own: NodeId) -> BTreeSet<(NodeId, u64)> {
-    let mut predecessors: Vec<_> = views.members.iter().filter(|member| member.id != own).collect();
-    predecessors.sort_by_key(|member| (member.id > own, Reverse(member.id)));
-
-    let mut suspects = BTreeSet::new();
-    let mut alive = 0;
-    for member in predecessors {
-        match member.state {
-            MemberState::Suspect if alive < CHECKERS => {
-                suspects.insert((member.id, member.incarnation));
-            }
-            MemberState::Alive => alive += 1,
-            MemberState::Suspect | MemberState::Down | MemberState::Left => {}
-        }
     }
     suspects
 }
@@ -109,8 +86,6 @@ pub fn without_silent_nodes(views: &Arc<Views>, silent: &SilentPeers) -> Arc<Vie
 
 #[cfg(test)]
 mod tests {
-    use shoal_cluster::membership::member::Member;
-
     use super::*;
 
     #[test]
@@ -134,26 +109,6 @@ mod tests {
         let two = without(&nodes[1..]);
         assert_eq!(two.names.services["web"], [tasks[0]]);
         assert_eq!(two.names.services["db"], tasks[1..]);
-    }
-
-    #[test]
-    fn each_suspect_is_checked_by_a_few_alive_nodes() {
-        let mut views = crate::testing::views();
-        let template = views.members[0].clone();
-        let state = |number| match number {
-            17 | 18 => MemberState::Suspect,
-            1 => MemberState::Down,
-            _ => MemberState::Alive,
-        };
-        views.members = (0..20)
-            .map(|number| Member { id: NodeId([number; 32]), state: state(number), ..template.clone() })
-            .collect();
-
-        let checks = |own: &u8| {
-            suspects_to_check(&views, NodeId([*own; 32])).contains(&(NodeId([17; 32]), template.incarnation))
-        };
-        let checkers: Vec<u8> = (0..20).filter(|own| state(*own) == MemberState::Alive).filter(checks).collect();
-        assert_eq!(checkers, [0, 2, 3, 4, 5, 6, 7, 19]);
     }
 
     #[test]
