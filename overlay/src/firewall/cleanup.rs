@@ -82,14 +82,9 @@ impl Cleaner {
 
     async fn pass(&self, cleanup: Cleanup) {
         let Some(loaded) = self.loaded.borrow().clone() else { return };
-        let clients = Arc::clone(&self.clients);
+        let resets = (cleanup == Cleanup::Reset).then(|| Arc::clone(&self.clients));
         let latest = self.latest.clone();
-        let pass = spawn_blocking(move || {
-            if cleanup == Cleanup::Reset {
-                reset_dead_connections(&loaded.elements, &clients)?;
-            }
-            delete_stale_flows(&loaded, &latest)
-        });
+        let pass = spawn_blocking(move || delete_stale_flows(&loaded, &latest, resets.as_deref()));
         let Ok(result) = pass.await else { return };
 
         self.warnings.set(result.err().iter().map(warning).collect());
@@ -104,14 +99,12 @@ fn warning(error: &io::Error) -> String {
     )
 }
 
-/// Makes the surviving end of each TCP connection to a dead node send a packet, which the rules answer with a reset.
-fn reset_dead_connections(elements: &Elements, clients: &Clients) -> io::Result<()> {
-    conntrack::list(Selection::Tcp, |entry| {
-        if let Some(Tuple { source, destination }) = surviving_end(entry, |address| elements.is_down(address)) {
-            // If the probe is lost, the connection is reset as soon as it is used.
-            let _ = clients.send(&segment::probe(destination, source), source.ip());
-        }
-    })
+/// Makes the surviving end of a TCP connection to a dead node send a packet, which the rules answer with a reset.
+fn reset_if_dead(entry: &Entry, elements: &Elements, clients: &Clients) {
+    if let Some(Tuple { source, destination }) = surviving_end(entry, |address| elements.is_down(address)) {
+        // If the probe is lost, the connection is reset as soon as it is used.
+        let _ = clients.send(&segment::probe(destination, source), source.ip());
+    }
 }
 
 /// Returns the addresses of the packets that the live end sends, if the other end is down.
@@ -123,19 +116,31 @@ fn surviving_end(entry: &Entry, is_down: impl Fn(IpAddr) -> bool) -> Option<Tupl
     }
 }
 
-pub(super) fn delete_stale_flows(loaded: &Loaded, latest: &watch::Receiver<Option<Loaded>>) -> io::Result<()> {
+/// Deletes the obsolete entries. With `resets`, the same pass resets the connections to nodes that are down.
+pub(super) fn delete_stale_flows(
+    loaded: &Loaded,
+    latest: &watch::Receiver<Option<Loaded>>,
+    resets: Option<&Clients>,
+) -> io::Result<()> {
     // The tables can change during the pass, and an entry that newer rules have created must stay.
     let under_both =
         |is_wrong: &mut dyn FnMut(&Loaded) -> bool| is_wrong(loaded) && latest.borrow().as_ref().is_some_and(is_wrong);
 
     let mut own = None;
     let mut is_own = |address| own.get_or_insert_with(host_addresses).contains(&address);
-    conntrack::delete(&[Selection::Udp, Selection::Connecting], |selection, entry| match selection {
+    let selections: Vec<_> =
+        resets.map(|_| Selection::Tcp).into_iter().chain([Selection::Udp, Selection::Connecting]).collect();
+
+    conntrack::delete(&selections, |selection, entry| match selection {
+        Selection::Tcp => {
+            if let Some(clients) = resets {
+                reset_if_dead(entry, &loaded.elements, clients);
+            }
+            false
+        }
         Selection::Udp => under_both(&mut |rules| is_stale(entry, rules, &mut is_own)),
         // The retransmissions of a client that was sent to a task which has just died must be balanced again.
-        Selection::Connecting | Selection::Tcp => {
-            under_both(&mut |rules| has_wrong_task(entry, TCP, rules) == Some(true))
-        }
+        Selection::Connecting => under_both(&mut |rules| has_wrong_task(entry, TCP, rules) == Some(true)),
     })
 }
 

@@ -86,6 +86,7 @@ impl Selection {
 }
 
 /// Calls `visit` for each selected entry.
+#[cfg(test)]
 pub(super) fn list(selection: Selection, mut visit: impl FnMut(&Entry)) -> io::Result<()> {
     dump(&mut Netfilter::open()?, &[selection], is_large(), |_, entry, _| visit(entry))
 }
@@ -94,7 +95,7 @@ pub(super) fn list(selection: Selection, mut visit: impl FnMut(&Entry)) -> io::R
 pub(super) fn delete(selections: &[Selection], mut is_stale: impl FnMut(Selection, &Entry) -> bool) -> io::Result<()> {
     delete_if(selections, |selection, entry, attributes| {
         let mark = find(attributes, CTA_MARK).and_then(|mark| mark.try_into().ok()).map_or(0, u32::from_be_bytes);
-        mark & PUBLISHED_MARK == 0 && is_stale(selection, entry)
+        is_stale(selection, entry) && mark & PUBLISHED_MARK == 0
     })
 }
 

@@ -271,6 +271,7 @@ impl Worker {
     }
 
     fn balance(&mut self, layout: Layout, mut next: Elements) -> Result<(), NftError> {
+        let is_first = self.loaded.borrow().is_none() && !batch::has_table(Family::V4);
         let current = self.balancing.take();
         if let Some(current) = &current {
             next.keep_buckets_of(&current.elements);
@@ -292,11 +293,13 @@ impl Worker {
         // the proxy, which hides its address, until its conntrack entry is gone.
         if current.as_ref().is_some_and(|current| next.elements.opens_udp_port_after(&current.elements)) {
             // The cleaner repeats this pass, and reports an error.
-            let _ = cleanup::delete_stale_flows(&next, &self.upcoming.subscribe());
+            let _ = cleanup::delete_stale_flows(&next, &self.upcoming.subscribe(), None);
         }
 
         let cleanup = match current.filter(|_| is_changed) {
             Some(current) => next.elements.cleanup_after(&current.elements),
+            // Without earlier tables and without services, no connection can be obsolete.
+            None if is_first && next.elements.cleanup_after(&Elements::default()).is_none() => None,
             // Any connection may have been created while the tables were missing or outdated.
             None => next.elements.cleanup_after(&Elements::default()).max(Some(Cleanup::Now)),
         };
@@ -414,6 +417,19 @@ mod tests {
 
             worker.balance(layout(), elements(&[2])).unwrap();
             assert_eq!(udp_flows(), 0);
+        });
+    }
+
+    #[test]
+    fn empty_tables_need_a_cleanup_only_after_earlier_tables() {
+        in_new_namespace(|| {
+            for expected in [None, Some(Cleanup::Now)] {
+                let (cleanups, mut requests) = mpsc::unbounded_channel();
+                let mut worker = Worker { cleanups, ..worker_without_cleaner() };
+
+                worker.balance(layout(), Elements::default()).unwrap();
+                assert_eq!(requests.try_recv().ok(), expected);
+            }
         });
     }
 
