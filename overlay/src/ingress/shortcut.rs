@@ -5,7 +5,7 @@
 
 use std::net::Ipv6Addr;
 
-use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute};
+use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use shoal_cluster::address::{Addresses, Block};
 
@@ -61,6 +61,14 @@ async fn create(netlink: &Netlink) -> Result<(), LinkError> {
 
 /// Configures one end and returns its index.
 async fn bring_up(netlink: &Netlink, name: &str) -> Result<u32, LinkError> {
+    if let Some(link) = netlink.find(name).await?
+        && link.header.flags.contains(LinkFlags::Up | LinkFlags::Noarp)
+        && link.attributes.contains(&LinkAttribute::Group(SHORTCUT_GROUP))
+    {
+        sysctl::repair_tun(name)?;
+        return Ok(link.header.index);
+    }
+
     sysctl::prepare_tun(name)?;
     let index = netlink.index(name).await?;
     let link = LinkUnspec::new_with_index(index).append_extra_attribute(LinkAttribute::Group(SHORTCUT_GROUP));

@@ -1,14 +1,24 @@
 //! Kernel settings under `/proc/sys/net`, in the network namespace of the calling thread.
 
-use std::fs;
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use nix::fcntl::{OFlag, openat};
+use nix::sys::stat::Mode;
 
 use crate::link::netlink::LinkError;
 
 /// Returns `true` if the kernel supports IPv6.
 pub fn has_ipv6() -> bool {
-    Path::new("/proc/sys/net/ipv6/conf").is_dir()
+    // The module can be loaded later, but it cannot be unloaded.
+    static IS_LOADED: AtomicBool = AtomicBool::new(false);
+
+    if !IS_LOADED.load(Ordering::Relaxed) && Path::new("/proc/sys/net/ipv6/conf").is_dir() {
+        IS_LOADED.store(true, Ordering::Relaxed);
+    }
+    IS_LOADED.load(Ordering::Relaxed)
 }
 
 /// Returns `true` if this host forwards IPv4.
@@ -37,19 +47,34 @@ pub(crate) fn enable_forwarding() -> Result<(), LinkError> {
 
 /// Configures the host side of a task link: no automatic addresses, and no spoofed IPv4 sources.
 pub(crate) fn prepare_task_link(interface: &str) -> Result<(), LinkError> {
-    set(&format!("ipv4/conf/{interface}/rp_filter"), "1")?;
-    set(&format!("ipv4/conf/{interface}/send_redirects"), "0")?;
+    let ipv4 = Settings::open(&format!("ipv4/conf/{interface}"))?;
+    ipv4.set("rp_filter", "1")?;
+    ipv4.set("send_redirects", "0")?;
     prepare_ipv6(interface)
 }
 
 /// Configures the node's TUN or its shortcut, which get no automatic addresses.
 pub(crate) fn prepare_tun(interface: &str) -> Result<(), LinkError> {
-    set(&format!("ipv4/conf/{interface}/send_redirects"), "0")?;
+    repair_tun(interface)?;
+    prepare_ipv6(interface)
+}
+
+/// Like [`prepare_tun`], for an interface that is up.
+///
+/// `addr_gen_mode` is left out. It matters only before the interface comes up, and reading it keeps a CPU busy for as
+/// long as any other thread on the host is changing an interface.
+pub(crate) fn repair_tun(interface: &str) -> Result<(), LinkError> {
+    let ipv4 = Settings::open(&format!("ipv4/conf/{interface}"))?;
+    ipv4.set("send_redirects", "0")?;
     // Clients of other nodes can have any source address, including this host's. The kernel uses the higher of this
     // value and the `all` value, so 2 (loose mode) always applies.
-    set(&format!("ipv4/conf/{interface}/rp_filter"), "2")?;
-    set(&format!("ipv4/conf/{interface}/accept_local"), "1")?;
-    prepare_ipv6(interface)
+    ipv4.set("rp_filter", "2")?;
+    ipv4.set("accept_local", "1")?;
+
+    if has_ipv6() {
+        enable_ipv6(interface)?;
+    }
+    Ok(())
 }
 
 /// Configures an interface inside a task's network namespace.
@@ -91,11 +116,16 @@ fn prepare_ipv6(interface: &str) -> Result<(), LinkError> {
     if !has_ipv6() {
         return Ok(());
     }
-    set(&format!("ipv6/conf/{interface}/disable_ipv6"), "0")?;
-    set(&format!("ipv6/conf/{interface}/accept_ra"), "0")?;
-    set(&format!("ipv6/conf/{interface}/accept_dad"), "0")?;
     // Mode 1 generates no link-local address, so the kernel does not announce itself on this link.
-    set(&format!("ipv6/conf/{interface}/addr_gen_mode"), "1")
+    enable_ipv6(interface)?.set("addr_gen_mode", "1")
+}
+
+fn enable_ipv6(interface: &str) -> Result<Settings, LinkError> {
+    let ipv6 = Settings::open(&format!("ipv6/conf/{interface}"))?;
+    ipv6.set("disable_ipv6", "0")?;
+    ipv6.set("accept_ra", "0")?;
+    ipv6.set("accept_dad", "0")?;
+    Ok(ipv6)
 }
 
 fn interfaces() -> Result<Vec<String>, LinkError> {
@@ -117,11 +147,39 @@ fn read(name: &str) -> Result<String, LinkError> {
     }
 }
 
-/// Writes `value` only if it differs, so that a read-only `/proc/sys` with the right settings works.
 fn set(name: &str, value: &str) -> Result<(), LinkError> {
-    if read(name).is_ok_and(|current| current == value) {
-        return Ok(());
+    let (directory, name) = name.rsplit_once('/').unwrap_or(("", name));
+    Settings::open(directory)?.set(name, value)
+}
+
+/// An open directory of settings. Looking up a full path takes time in proportion to the number of network namespaces.
+struct Settings {
+    path: PathBuf,
+    directory: File,
+}
+
+impl Settings {
+    fn open(name: &str) -> Result<Self, LinkError> {
+        let path = path(name);
+        match File::open(&path) {
+            Ok(directory) => Ok(Self { path, directory }),
+            Err(source) => Err(LinkError::Sysctl { path, source }),
+        }
     }
-    let path = path(name);
-    fs::write(&path, value).map_err(|source: io::Error| LinkError::Sysctl { path, source })
+
+    /// Writes `value` only if it differs, so that a read-only `/proc/sys` with the right settings works.
+    fn set(&self, name: &str, value: &str) -> Result<(), LinkError> {
+        let mut current = [0; 32];
+        let length = self.file(name, OFlag::O_RDONLY).and_then(|mut file| file.read(&mut current));
+        if length.is_ok_and(|length| current[..length].trim_ascii() == value.as_bytes()) {
+            return Ok(());
+        }
+
+        let written = self.file(name, OFlag::O_WRONLY).and_then(|mut file| file.write_all(value.as_bytes()));
+        written.map_err(|source| LinkError::Sysctl { path: self.path.join(name), source })
+    }
+
+    fn file(&self, name: &str, access: OFlag) -> io::Result<File> {
+        Ok(openat(&self.directory, name, access | OFlag::O_CLOEXEC, Mode::empty())?.into())
+    }
 }
