@@ -7,7 +7,8 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_cluster::NodeId;
+use shoal_cluster::membership::member::MemberState;
+use shoal_cluster::{NodeId, Views};
 use shoal_images::progress::{Progress, Step};
 use shoal_images::{BlobWriter, Descriptor, Digest, ImageHold};
 use tokio::io::AsyncReadExt;
@@ -105,6 +106,19 @@ impl Images {
         }
     }
 
+    /// Waits for a peer, but fails as soon as the peer is down. A host that loses power resets no connection, and the
+    /// replacements of its tasks may be waiting for this image.
+    async fn while_up<T>(&self, peer: NodeId, response: impl Future<Output = T>) -> Result<T, String> {
+        let mut views = self.views.clone();
+        let is_down = |views: &Arc<Views>| views.member(&peer).is_some_and(|member| member.state == MemberState::Down);
+
+        tokio::select! {
+            biased;
+            response = response => Ok(response),
+            true = async { views.wait_for(is_down).await.is_ok() } => Err(format!("node {peer} is down")),
+        }
+    }
+
     async fn fetch_blob(
         &self,
         image: Digest,
@@ -190,7 +204,8 @@ impl Fetch<'_> {
         let from = self.writer.as_ref().map_or(0, BlobWriter::written_bytes);
         let digest = self.wanted.digest.to_string();
         let transport = self.images.transport.as_ref().expect("a node with peers has a transport");
-        let mut blob = transport.fetch_blob(peer, &digest, from).await.map_err(|error| match error {
+        let opened = self.images.while_up(peer, transport.fetch_blob(peer, &digest, from)).await?;
+        let mut blob = opened.map_err(|error| match error {
             BlobFetchError::Io { .. } | BlobFetchError::NotFound { .. } | BlobFetchError::Busy { .. } => {
                 error.to_string()
             }
@@ -211,7 +226,7 @@ impl Fetch<'_> {
 
         let mut batch = Vec::with_capacity(BATCH_BYTES);
         loop {
-            let read = timeout(STALL_TIMEOUT, blob.read_buf(&mut batch)).await;
+            let read = self.images.while_up(peer, timeout(STALL_TIMEOUT, blob.read_buf(&mut batch))).await?;
             let ended = match read {
                 Ok(Ok(0)) => Some(Ok(())),
                 Ok(Ok(_)) => None,

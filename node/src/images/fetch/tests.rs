@@ -5,7 +5,6 @@
 use std::io::Write as _;
 use std::sync::Mutex;
 
-use shoal_cluster::Views;
 use shoal_images::registry::Registries;
 use shoal_images::{ImageStore, UnfinishedBlob};
 use tokio::sync::watch;
@@ -23,7 +22,7 @@ const HALF: usize = BYTES / 2 + 12_345;
 
 /// Two nodes. The first serves each queued blob once, in order. The second fetches.
 struct Fixture {
-    _one: Node,
+    one: Node,
     _two: Node,
     served: Arc<Mutex<Vec<ServedBlob>>>,
     images: Arc<Images>,
@@ -57,7 +56,7 @@ impl Fixture {
         let list = watch::channel(Default::default()).0;
         let images = Arc::new(Images::new(two.id(), store, Some(two.transport.clone()), registries, viewed, list));
         let wanted = Descriptor { digest: Digest::of(&content()), size_bytes: BYTES as u64 };
-        Self { _one: one, _two: two, served, images, views, wanted, folder }
+        Self { one, _two: two, served, images, views, wanted, folder }
     }
 
     /// Queues a blob whose source fails after the first `sent` bytes.
@@ -96,6 +95,28 @@ async fn fetch_resumes_after_source_failure() {
     fixture.fetch().await.unwrap();
     assert!(fixture.has_blob());
     assert!(fixture.images.partial_blobs.take(&fixture.wanted.digest).is_none());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn silent_source_is_abandoned_when_it_is_down() {
+    let fixture = Fixture::start().await;
+    let (_writer, written) = watch::channel(0);
+    let file = Arc::new(tempfile::tempfile().unwrap());
+    fixture.served.lock().unwrap().push(UnfinishedBlob { file, bytes: BYTES as u64, written }.into());
+
+    let fail = async {
+        while !fixture.served.lock().unwrap().is_empty() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+
+        let mut views = views(0, &[]);
+        views.members.truncate(1);
+        views.members[0].id = fixture.one.id();
+        views.members[0].state = MemberState::Down;
+        fixture.views.send_replace(Arc::new(views));
+    };
+    let (fetched, ()) = tokio::join!(fixture.fetch(), fail);
+    assert_eq!(fetched, Err(format!("node {} is down", fixture.one.id())));
 }
 
 #[tokio::test(flavor = "multi_thread")]
