@@ -61,8 +61,8 @@ pub(crate) fn prepare_tun(interface: &str) -> Result<(), LinkError> {
 
 /// Like [`prepare_tun`], for an interface that is up.
 ///
-/// `addr_gen_mode` is left out. It matters only before the interface comes up, and reading it keeps a CPU busy for as
-/// long as any other thread on the host is changing an interface.
+/// `addr_gen_mode` is left out. A link-local address does not affect the traffic, and reading the setting keeps a CPU
+/// busy for as long as any other thread on the host is changing an interface.
 pub(crate) fn repair_tun(interface: &str) -> Result<(), LinkError> {
     let ipv4 = Settings::open(&format!("ipv4/conf/{interface}"))?;
     ipv4.set("send_redirects", "0")?;
