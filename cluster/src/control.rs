@@ -7,6 +7,7 @@ pub(crate) mod commands;
 mod context;
 pub(crate) mod members;
 pub(crate) mod planning;
+pub(crate) mod recovery;
 pub(crate) mod removal;
 pub(crate) mod rollouts;
 pub(crate) mod schedules;

@@ -42,6 +42,7 @@ use core::time::Duration;
 
 use crate::agent::Agent;
 use crate::control::planning::{PlanController, PlanUpdate};
+use crate::control::recovery::RecoveryController;
 use crate::control::rollouts::{self, RolloutController};
 use crate::control::schedules::ScheduleController;
 use crate::control::stability::StabilityController;
@@ -101,6 +102,7 @@ pub struct Cluster {
     plan_controller: PlanController,
     task_controller: TaskController,
     stability_controller: StabilityController,
+    recovery_controller: RecoveryController,
     rollout_controller: RolloutController,
     schedule_controller: ScheduleController,
     format_controller: FormatController,
@@ -201,6 +203,7 @@ impl Cluster {
             plan_controller: PlanController::new(now.mono),
             task_controller: TaskController::new(agent),
             stability_controller: StabilityController::new(now.mono),
+            recovery_controller: RecoveryController::default(),
             rollout_controller: RolloutController::default(),
             schedule_controller: ScheduleController::default(),
             format_controller: FormatController::default(),
@@ -439,7 +442,8 @@ impl Cluster {
 
         // A stop cannot be undone, so the agent must not act on a plan that this node has just made obsolete.
         let plan_changed = update == PlanUpdate::Changed;
-        if self.stability_controller.reconcile(ctx, plan_changed) {
+        let snapshots_changed = self.recovery_controller.reconcile(ctx, plan_changed);
+        if self.stability_controller.reconcile(ctx, plan_changed) || snapshots_changed {
             self.task_controller.mark_due();
             return true;
         }

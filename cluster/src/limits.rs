@@ -32,6 +32,9 @@ pub const TASKS_PER_NODE_MAX: usize = 2_000;
 pub const PLACED_PER_NODE_MAX: usize = 250;
 /// The maximum number of slots for which one node reports a restart history.
 pub const ATTEMPTS_PER_NODE_MAX: usize = TASKS_PER_NODE_MAX;
+
+/// Services of which one node reports a snapshot during a recovery.
+pub const SNAPSHOTS_PER_NODE_MAX: usize = 512;
 /// The maximum number of restarts within the window of a restart policy that a node reports.
 pub const ATTEMPTS_COUNTED_MAX: usize = 256;
 /// The maximum number of slots in a plan. Further slots, from the services with the highest ids, stay pending.

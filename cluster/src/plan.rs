@@ -17,6 +17,7 @@ pub mod names;
 pub mod placement;
 pub mod plugins;
 pub mod ports;
+pub(crate) mod recovery;
 pub mod rollout;
 pub mod routes;
 pub(crate) mod runs;
@@ -33,6 +34,7 @@ pub(crate) use self::inputs::{capacity, manages, reserved};
 use self::names::{Names, Owners};
 use self::placement::{Assignments, Binding, Exclusive, Inputs, Placed, ServiceInput};
 use self::plugins::Plugins;
+use self::recovery::Recovery;
 use self::routes::{PeerRoute, Routes};
 use self::volumes::Affinities;
 use crate::address::{Block, Overlay, Pool};
@@ -45,6 +47,7 @@ use crate::membership::member::Member;
 use crate::membership::member::MemberState;
 use crate::mutation::{self, Mutation};
 use crate::reports::Reports;
+use crate::reports::recovery::RECOVERY_FORMAT;
 use crate::reports::stability::STABILITY_FORMAT;
 use crate::wire;
 use crate::wire::extension::FORMAT;
@@ -81,12 +84,23 @@ pub struct Plan {
     digested: [u8; 32],
     /// The placement behind the assignments, with its inputs.
     placed: Placed,
+    recovery: Option<Recovery>,
 }
 
 impl Plan {
     /// Returns the inputs of placement, from which a forecast can be computed.
     pub fn inputs(&self) -> &Arc<Inputs> {
         self.placed.inputs()
+    }
+
+    /// Returns `true` while the placement is fixed because the slots of a lost node are moving.
+    pub fn is_recovering(&self) -> bool {
+        self.recovery.is_some()
+    }
+
+    /// Returns `true` if a task that starts on its assigned node can change other assignments.
+    pub(crate) fn depends_on_start_order(&self) -> bool {
+        recovery::depends_on_start_order(self.placed.placement())
     }
 
     /// Returns the assignments that would result if a node failed.
@@ -196,14 +210,16 @@ fn follow_services(
     let mut placed = earlier.placed;
     let mut nodes = inputs::nodes(&placed.inputs().nodes, intent, membership);
     let plugins = Plugins::new(membership, reports);
-    let pinned =
-        inputs::pinned(intent, membership, reports, &Affinities::with_plugins(intent, plugins), &services, &nodes);
     nodes.drain(..nodes_dropped_by_mutation(intent).min(nodes.len()));
     let tasks_per_node_max = inputs::tasks_per_node_max(version(intent));
     let services =
         inputs::with_avoided_nodes(services, &nodes, version(intent), reports, plugins.missing(intent, &nodes));
 
-    let locations = locations::locations(membership, reports, &services);
+    let has_recoveries = version(intent) >= RECOVERY_FORMAT;
+    let recovery = recovery::in_progress(&services, &nodes, membership, reports).filter(|_| has_recoveries);
+    let affinities = Affinities::with_plugins(intent, plugins);
+    let pinned = inputs::pinned(intent, membership, reports, &affinities, &services, &nodes, recovery);
+    let locations = locations::locations(membership, reports, &services, recovery);
     let stability = locations::stability(membership, reports);
 
     let inputs = Inputs {
@@ -217,13 +233,16 @@ fn follow_services(
         moves_at_once: false,
         moves_survive_restarts: version(intent) >= LASTING_MOVES_FORMAT,
         repacks: version(intent) >= REPACKING_FORMAT,
+        has_recoveries,
     };
-    let placement_changed = placed.follow(inputs);
-    with_placement(Plan { placed, ..earlier }, placement_changed, shoal, intent, membership, reports)
+
+    let recovery = recovery.map(|_| Recovery::of(inputs.clone(), earlier.recovery));
+    let placement_changed = placed.follow(recovery.as_ref().map_or(inputs, |recovery| recovery.result.clone()));
+    with_placement(Plan { placed, recovery, ..earlier }, placement_changed, shoal, intent, membership, reports)
 }
 
 /// Updates the locations of the tasks in a plan, and returns `true` if that has changed the assignments. Otherwise the
-/// rest of the plan is left as it is, and the caller must still update it.
+/// rest of the plan is left as it is, and the caller must still update it. The plan must not be recovering.
 pub fn follow_locations(
     plan: &mut Plan,
     shoal: &[u8; 32],
@@ -231,7 +250,7 @@ pub fn follow_locations(
     membership: &Membership,
     reports: &Reports,
 ) -> bool {
-    let locations = locations::locations(membership, reports, &plan.inputs().services);
+    let locations = locations::locations(membership, reports, &plan.inputs().services, None);
     let digest = plan.placed.digest();
     plan.placed.follow(Inputs { locations, ..Inputs::clone(plan.inputs()) });
     if plan.placed.digest() == digest {
@@ -337,7 +356,7 @@ pub fn pins_changed(
     let may_pin = touched.iter().any(is_pinned) || (!touched.is_empty() && nodes.iter().any(|node| !node.active));
 
     let affinities = || Affinities::with_plugins(intent, Plugins::new(membership, reports));
-    may_pin && inputs::pinned(intent, membership, reports, &affinities(), services, nodes) != *pinned
+    may_pin && inputs::pinned(intent, membership, reports, &affinities(), services, nodes, None) != *pinned
 }
 
 /// Updates the digest of a plan that is otherwise up to date.

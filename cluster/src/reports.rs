@@ -14,6 +14,7 @@ pub mod item;
 pub mod listening;
 pub mod node;
 pub mod plugins;
+pub mod recovery;
 pub mod stability;
 pub mod start_failures;
 pub mod task;

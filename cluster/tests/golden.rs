@@ -330,6 +330,7 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         monitoring_vectors(),
         certificate_vectors(),
         stability_vectors(),
+        recovery_vectors(),
     ]
     .concat()
 }
@@ -595,6 +596,16 @@ fn stability_vectors() -> Vec<(&'static str, Vec<u8>)> {
     vec![
         ("value stability", wire::encode(&[Stability::Stable, Stability::WantsShare])),
         ("value stability settled", wire::encode(&Stability::Settled)),
+    ]
+}
+
+fn recovery_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    use shoal_cluster::reports::recovery::{Snapshot, SnapshotKey, SnapshotTask};
+
+    let task = SnapshotTask { slot: 2, state: TaskState::Running, since_ms: 9 };
+    vec![
+        ("key snapshot", wire::encode(&[SnapshotKey::End, SnapshotKey::Service(ServiceId([1; 16]))])),
+        ("value snapshot", extension::encode(&Snapshot { recovery: 7, tasks: vec![task] })),
     ]
 }
 

@@ -132,6 +132,7 @@ impl PlanController {
         let needs_placement = !same_specs
             || !same_members
             || touched.blocked
+            || (current.is_recovering() && !touched.pinned.is_empty())
             || plan::pins_changed(current, intent, membership, reports, &touched.pinned);
         if !needs_placement
             && !touched.pinned.is_empty()

@@ -38,6 +38,7 @@ pub struct Forecast {
     earlier: Vec<(Assignments, Placement)>,
     /// The number of nodes that fail or are drained.
     losses: usize,
+    has_joins: bool,
 }
 
 /// A slot that would move to another node.
@@ -74,7 +75,7 @@ impl Forecast {
 
         let after = settle(&mut changed, &mut earlier);
         let losses = changes.iter().filter(|change| !matches!(change, Change::Join { .. })).count();
-        Self { before: Placement::of(inputs), after, earlier, losses }
+        Self { before: Placement::of(inputs), after, earlier, losses, has_joins: changes.len() > losses }
     }
 
     /// Explains the new location of a slot that would move. Returns `None` if the slot does not exist.
@@ -88,18 +89,51 @@ impl Forecast {
         self.after.makes_room() || self.earlier.iter().any(|(_, placement)| placement.makes_room())
     }
 
+    /// Returns `true` if a task would keep running although its slot is pending, because its node is overcommitted.
+    /// The slots that move to such a node may have to wait.
+    pub fn overcommits(&self) -> bool {
+        let before = self.before.inputs();
+        let after = self.after.assignments();
+        let active: BTreeSet<NodeId> =
+            self.after.inputs().nodes.iter().filter(|node| node.active).map(|node| node.id).collect();
+        let replicas: BTreeMap<_, _> = before.services.iter().map(|service| (service.id, service.replicas)).collect();
+        let is_pending = |slot: &(ServiceId, u32)| {
+            after.get(slot).is_none() && replicas.get(&slot.0).is_some_and(|replicas| slot.1 <= *replicas)
+        };
+
+        let live = before.locations.iter().filter(|location| location.phase <= Phase::Starting);
+        let mut tasks = live.map(|location| (&location.slot, &location.node)).chain(&before.pinned);
+        tasks.any(|(slot, node)| active.contains(node) && is_pending(slot))
+    }
+
+    /// Returns `true` if the change is the loss of one node, and a recovery would lead to exactly this result. A
+    /// recovery does not cover rebalancing.
+    pub fn is_fixed_by_recovery(&self) -> bool {
+        let inputs = self.after.inputs();
+        inputs.has_recoveries
+            && self.losses == 1
+            && !self.has_joins
+            && inputs.stability.values().all(|stability| *stability == Stability::Settled)
+            && !self.overcommits()
+    }
+
     /// Returns `true` if the real result may depend on the order in which the moving slots start.
     ///
     /// That is the case if slots make room, or if a slot lacks room that the others could make after some have
     /// started. It is also the case if a pinned slot is one of several moving slots, because pinning it to its new
     /// node changes the target. Several nodes are lost one after another, with starts in between.
     pub fn is_approximate(&self) -> bool {
+        if self.is_fixed_by_recovery() {
+            return false;
+        }
+
         let moves = self.moves();
         let becomes_pinned = |moved: &Move| self.after.inputs().pinned.contains_key(&moved.slot);
         let after = self.after.assignments();
         let starts_cause_moves = self.losses > 0 && self.earlier.iter().any(|(assignments, _)| *assignments != after);
 
         self.makes_room()
+            || (self.overcommits() && !moves.is_empty())
             || starts_cause_moves
             || (self.after.lacks_room() && moves.iter().any(|moved| moved.to.is_some()))
             || (moves.len() > 1 && (self.losses > 1 || moves.iter().any(becomes_pinned)))
@@ -128,8 +162,40 @@ impl Forecast {
 /// Lets the settled nodes ask for the slots of the services that the other moves leave uneven.
 fn even_out(inputs: &mut Inputs) {
     let placement = Placement::of(inputs.clone());
+    if inputs.stability.iter().any(|(node, stability)| *stability == Stability::Settled && placement.is_receiving(node))
+    {
+        begin_moves(inputs);
+    }
+
     for (node, stability) in &mut inputs.stability {
         if *stability == Stability::Settled && placement.is_receiving(node) {
+            *stability = Stability::Stable;
+        }
+    }
+}
+
+/// Begins the first moves to the nodes that want their share. They start before the settled nodes can react.
+fn begin_moves(inputs: &mut Inputs) {
+    let assignments = Placement::of(Inputs { moves_at_once: false, ..inputs.clone() }).assignments();
+
+    let mut successors = Vec::new();
+    for tasks in inputs.locations.chunk_by(|one, other| one.slot == other.slot) {
+        if let [Location { slot, node: from, phase: Phase::Running }] = *tasks
+            && let Some(&node) = assignments.get(&slot).filter(|node| **node != from)
+            && inputs.stability.get(&node) == Some(&Stability::WantsShare)
+        {
+            successors.push(Location { slot, node, phase: Phase::Starting });
+        }
+    }
+
+    let locations = Arc::make_mut(&mut inputs.locations);
+    locations.extend(successors);
+    locations.sort_by_key(|location| location.slot);
+
+    // A node stops asking for its share as soon as all moves to it have begun.
+    let placement = Placement::of(inputs.clone());
+    for (node, stability) in &mut inputs.stability {
+        if *stability == Stability::WantsShare && !placement.is_receiving(node) {
             *stability = Stability::Stable;
         }
     }
@@ -138,7 +204,7 @@ fn even_out(inputs: &mut Inputs) {
 /// Places and starts slots until none moves. Returns the last placement, and appends the others to `earlier`.
 ///
 /// Once a moved slot runs on its new node, it stays there. That can affect the other slots.
-fn settle(inputs: &mut Inputs, earlier: &mut Vec<(Assignments, Placement)>) -> Placement {
+pub(super) fn settle(inputs: &mut Inputs, earlier: &mut Vec<(Assignments, Placement)>) -> Placement {
     let mut placement = Placement::of(inputs.clone());
     for _ in 0..ROUNDS_MAX {
         let assignments = placement.assignments();

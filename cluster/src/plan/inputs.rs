@@ -15,9 +15,10 @@ use crate::limits::PLACED_PER_NODE_MAX;
 use crate::membership::Membership;
 use crate::membership::member::{Member, NodeMeta, Role};
 use crate::mutation::{self, Mutation};
+use crate::reports::Reports;
+use crate::reports::recovery::RecoveryId;
 use crate::reports::start_failures::START_FAILURES_FORMAT;
 use crate::reports::task::{PinnedTask, TaskState};
-use crate::reports::{NodeReport, Reports};
 
 /// The first format in which a stopping task pins its slot only if no other task does.
 const STOPPING_YIELDS_FORMAT: u16 = 7;
@@ -105,8 +106,9 @@ pub(super) fn pinned(
     affinities: &Affinities,
     services: &[ServiceInput],
     nodes: &[Arc<NodeInput>],
+    recovery: Option<RecoveryId>,
 ) -> BTreeMap<(ServiceId, u32), NodeId> {
-    let mut pinned = pinned_by_tasks(intent, membership, reports, services);
+    let mut pinned = pinned_by_tasks(intent, membership, reports, services, recovery);
     // Do not pin a slot to a node that lacks its volumes, because its next task could never start there.
     pinned.retain(|slot, node| !affinities.is_elsewhere(slot, node));
     pinned.extend(volumes::pinned_by_volumes(intent, affinities, nodes));
@@ -222,6 +224,7 @@ fn pinned_by_tasks(
     membership: &Membership,
     reports: &Reports,
     services: &[ServiceInput],
+    recovery: Option<RecoveryId>,
 ) -> BTreeMap<(ServiceId, u32), NodeId> {
     let pinned_services: BTreeSet<ServiceId> =
         services.iter().filter(|service| service.pinned).map(|service| service.id).collect();
@@ -236,8 +239,8 @@ fn pinned_by_tasks(
             continue;
         }
 
-        let tasks = reports.of(&member.id).into_iter().flat_map(NodeReport::pinned);
-        let pins = |task: &&PinnedTask| {
+        let tasks = reports.of(&member.id).into_iter().flat_map(|report| report.pinned_before(recovery));
+        let pins = |task: &PinnedTask| {
             if takes_tasks { pinned_services.contains(&task.service) } else { task.state < TaskState::Stopping }
         };
         for task in tasks.filter(pins) {

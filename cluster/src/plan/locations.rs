@@ -12,6 +12,7 @@ use crate::intent::model::service::{Mode, Service};
 use crate::membership::Membership;
 use crate::membership::member::Member;
 use crate::mutation::{self, Mutation};
+use crate::reports::recovery::RecoveryId;
 use crate::reports::stability::{STABILITY_FORMAT, Stability};
 use crate::reports::task::{PinnedTask, TaskState};
 use crate::reports::{NodeReport, Reports};
@@ -32,13 +33,18 @@ pub(super) fn moves_max(intent: &Intent, service: &Service) -> Option<u32> {
 }
 
 /// Returns the value of [`Inputs::locations`](super::Inputs::locations).
-pub(super) fn locations(membership: &Membership, reports: &Reports, services: &[ServiceInput]) -> Arc<Vec<Location>> {
+pub(super) fn locations(
+    membership: &Membership,
+    reports: &Reports,
+    services: &[ServiceInput],
+    recovery: Option<RecoveryId>,
+) -> Arc<Vec<Location>> {
     let located = services.iter().filter(|service| service.moves_max.is_some());
     let located: BTreeSet<ServiceId> = located.map(|service| service.id).collect();
 
     let mut found = Vec::new();
     for (member, report) in reports_of_live_nodes(membership, reports) {
-        for task in decisive_tasks(report) {
+        for task in decisive_tasks(report.pinned_before(recovery)) {
             if located.contains(&task.service) && !mutation::on(Mutation::LocationsIgnored) {
                 let phase = if is_current(member, report) { phase(task.state) } else { Phase::Unknown };
                 let location = Location { slot: (task.service, task.slot), node: member.id, phase };
@@ -56,8 +62,7 @@ pub(super) fn locations(membership: &Membership, reports: &Reports, services: &[
 }
 
 /// Returns one task for each slot on a node: the best live task, or else the task that exited last.
-fn decisive_tasks(report: &NodeReport) -> Vec<&PinnedTask> {
-    let mut tasks = Vec::from_iter(report.pinned());
+fn decisive_tasks(mut tasks: Vec<PinnedTask>) -> Vec<PinnedTask> {
     tasks.sort_by_key(|task| {
         let exited = task.state.is_final().then_some(Reverse(task.since_ms));
         (task.service, task.slot, exited, phase(task.state), task.since_ms)

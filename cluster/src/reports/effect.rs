@@ -21,7 +21,7 @@ pub struct Touched {
     pub answers: BTreeSet<ServiceId>,
     /// The services whose pinned slots, locations or finished slots may have changed.
     pub pinned: BTreeSet<ServiceId>,
-    /// Whether a node's stability, or the set of services that it cannot start, may have changed.
+    /// Whether a node's stability, its snapshots, or the set of services that it cannot start, may have changed.
     pub blocked: bool,
 }
 

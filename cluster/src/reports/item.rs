@@ -12,6 +12,7 @@ use super::condition::NodeCondition;
 use super::containers::ContainerReport;
 use super::listening::Listeners;
 use super::plugins::PluginStates;
+use super::recovery::{SNAPSHOT_TASKS_MAX, Snapshot, SnapshotKey};
 use super::stability::Stability;
 use super::start_failures::{StartFailure, StartFailureKey};
 use super::task::TaskReport;
@@ -65,6 +66,8 @@ pub enum ItemKey {
     Stability,
     /// Kind 12. The key is a host number, and the value is a [`ContainerReport`].
     Container(u8),
+    /// Kind 13. The value is a [`Snapshot`].
+    Snapshot(SnapshotKey),
     /// A kind that this release does not know.
     Other(u16, Vec<u8>),
 }
@@ -93,6 +96,7 @@ pub(super) enum ItemBody {
     StartFailure(StartFailure),
     Stability(Stability),
     Container(ContainerReport),
+    Snapshot(Snapshot),
     Other(Vec<u8>),
     Withdrawn,
 }
@@ -109,6 +113,7 @@ const PLUGINS: u16 = 9;
 const START_FAILURE: u16 = 10;
 const STABILITY: u16 = 11;
 const CONTAINER: u16 = 12;
+const SNAPSHOT: u16 = 13;
 
 impl Extensible for TaskReport {}
 impl Extensible for Failures {}
@@ -130,6 +135,7 @@ impl ItemKey {
             Self::StartFailure(key) => (START_FAILURE, wire::encode(key)),
             Self::Stability => (STABILITY, Vec::new()),
             Self::Container(host) => (CONTAINER, wire::encode(host)),
+            Self::Snapshot(key) => (SNAPSHOT, wire::encode(key)),
             Self::Other(kind, key) => (*kind, key.clone()),
         }
     }
@@ -149,6 +155,7 @@ impl ItemKey {
             START_FAILURE => wire::decode(key).map(Self::StartFailure).ok(),
             STABILITY if key.is_empty() => Some(Self::Stability),
             CONTAINER => wire::decode(key).map(Self::Container).ok(),
+            SNAPSHOT => wire::decode(key).map(Self::Snapshot).ok(),
             _ => None,
         };
         known.unwrap_or_else(|| Self::Other(kind, key.to_vec()))
@@ -213,6 +220,7 @@ impl ItemBody {
             ItemKey::StartFailure(_) => decode_extensible(value, Self::StartFailure)?,
             ItemKey::Stability => (Self::Stability(wire::decode(value)?), None),
             ItemKey::Container(_) => decode_extensible(value, Self::Container)?,
+            ItemKey::Snapshot(_) => decode_extensible(value, Self::Snapshot)?,
             ItemKey::Other(..) => (Self::Other(value.to_vec()), None),
         })
     }
@@ -245,6 +253,9 @@ impl ItemBody {
             }
             (ItemKey::Container(host), Self::Container(container)) if container.addresses.host() != *host => {
                 Err("a reported container has the wrong address")
+            }
+            (_, Self::Snapshot(snapshot)) if snapshot.tasks.len() > SNAPSHOT_TASKS_MAX => {
+                Err("a reported snapshot lists too many tasks")
             }
             _ => Ok(()),
         }

@@ -16,6 +16,7 @@ use super::effect::{Effect, RolloutSignal, Touched, rollout_signal};
 use super::item::{DecodedItem, Failures, Item, ItemBody, ItemKey};
 use super::listening::Listeners;
 use super::plugins::PluginStates;
+use super::recovery::{Snapshot, SnapshotKey};
 use super::stability::Stability;
 use super::start_failures::{StartFailure, StartFailureKey};
 use super::task::{PinnedTask, TaskReport, pinned_task, running};
@@ -24,7 +25,7 @@ use super::{Followed, Head, ReportRange, Running};
 use crate::id::{NodeId, RolloutDirection, ServiceId, TaskId};
 use crate::limits::{
     ATTEMPTS_PER_NODE_MAX, CLAIM_JUMP_MAX, IMAGE_BYTES_MAX, IMAGES_PER_NODE_MAX, ITEMS_PER_NODE_MAX,
-    LISTENING_TASKS_MAX, START_FAILURES_PER_NODE_MAX, TASKS_PER_NODE_MAX,
+    LISTENING_TASKS_MAX, SNAPSHOTS_PER_NODE_MAX, START_FAILURES_PER_NODE_MAX, TASKS_PER_NODE_MAX,
 };
 use crate::wire::{self, extension};
 
@@ -55,6 +56,8 @@ pub struct NodeReport {
     pub stability: Option<Stability>,
     /// The standalone containers on cluster networks, by host number.
     pub containers: LiteMap<u8, ContainerReport>,
+    /// The tasks that the node had when the current recovery began.
+    pub snapshots: LiteMap<SnapshotKey, Snapshot>,
     /// Items of kinds that this release does not know.
     others: BTreeMap<(u16, Vec<u8>), Vec<u8>>,
     /// The original values of items that this release understands only in part, kept for relaying.
@@ -85,6 +88,7 @@ impl NodeReport {
             start_failures: LiteMap::new(),
             stability: None,
             containers: LiteMap::new(),
+            snapshots: LiteMap::new(),
             others: BTreeMap::new(),
             raw: BTreeMap::new(),
             by_slot: LiteMap::new(),
@@ -243,6 +247,7 @@ impl NodeReport {
             ItemKey::StartFailure(key) => self.start_failures.contains_key(key),
             ItemKey::Stability => self.stability.is_some(),
             ItemKey::Container(host) => self.containers.contains_key(host),
+            ItemKey::Snapshot(key) => self.snapshots.contains_key(key),
             ItemKey::Other(kind, key) => self.others.contains_key(&(*kind, key.clone())),
         }
     }
@@ -262,6 +267,7 @@ impl NodeReport {
                 ItemBody::Other(_) => self.others.len() < IMAGES_PER_NODE_MAX,
                 ItemBody::Listeners(_) => self.listening.len() < LISTENING_TASKS_MAX,
                 ItemBody::StartFailure(_) => self.start_failures.len() < START_FAILURES_PER_NODE_MAX,
+                ItemBody::Snapshot(_) => self.snapshots.len() < SNAPSHOTS_PER_NODE_MAX,
                 ItemBody::Usage(_)
                 | ItemBody::Conditions(_)
                 | ItemBody::HostAddresses(_)
@@ -291,6 +297,7 @@ impl NodeReport {
             ItemKey::StartFailure(key) => self.start_failures.get(key).map(extension::encode),
             ItemKey::Stability => self.stability.as_ref().map(wire::encode),
             ItemKey::Container(host) => self.containers.get(host).map(extension::encode),
+            ItemKey::Snapshot(key) => self.snapshots.get(key).map(extension::encode),
             ItemKey::Other(kind, key) => self.others.get(&(*kind, key.clone())).cloned(),
         }
     }
@@ -315,7 +322,11 @@ impl NodeReport {
         let mut services = Touched {
             blocked: matches!(
                 key,
-                ItemKey::Conditions | ItemKey::Plugins | ItemKey::StartFailure(_) | ItemKey::Stability
+                ItemKey::Conditions
+                    | ItemKey::Plugins
+                    | ItemKey::StartFailure(_)
+                    | ItemKey::Stability
+                    | ItemKey::Snapshot(_)
             ),
             ..Touched::default()
         };
@@ -393,6 +404,12 @@ impl NodeReport {
             }
             (ItemKey::Stability, ItemBody::Stability(stability)) => self.stability = Some(stability),
             (ItemKey::Stability, ItemBody::Withdrawn) => self.stability = None,
+            (ItemKey::Snapshot(key), ItemBody::Snapshot(snapshot)) => {
+                self.snapshots.insert(*key, snapshot);
+            }
+            (ItemKey::Snapshot(key), ItemBody::Withdrawn) => {
+                self.snapshots.remove(key);
+            }
             (ItemKey::Container(host), ItemBody::Container(container)) => {
                 self.containers.insert(*host, container);
             }
@@ -418,6 +435,7 @@ impl NodeReport {
                 | ItemKey::StartFailure(_)
                 | ItemKey::Stability
                 | ItemKey::Container(_)
+                | ItemKey::Snapshot(_)
                 | ItemKey::Other(..),
                 _,
             ) => {
@@ -466,6 +484,7 @@ impl NodeReport {
             || !self.plugins.is_empty()
             || !self.start_failures.is_empty()
             || self.stability.is_some()
+            || !self.snapshots.is_empty()
     }
 
     pub(super) fn running(&self) -> impl Iterator<Item = Running> {
@@ -497,6 +516,7 @@ impl NodeReport {
             | ItemKey::Plugins
             | ItemKey::Stability
             | ItemKey::Container(_)
+            | ItemKey::Snapshot(_)
             | ItemKey::Other(..) => None,
         }
     }

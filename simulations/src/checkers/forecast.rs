@@ -3,7 +3,7 @@
 //! Jobs are never compared. The whole comparison is skipped, and the skip is counted in the report, in these cases:
 //!
 //! - The world has pinned services and some slot has no room. The plan then depends on which slot found room first.
-//! - Slots must make room for other slots. The forecast then says that it is approximate.
+//! - Slots must make room for other slots, or a node is overcommitted. The forecast is then marked as approximate.
 //! - A pinned slot moves, and its start changes where other moving slots go.
 //! - A service was rolled back or created its volumes in the meantime.
 //! - A node has begun or ceased to be avoided because of a start failure.
@@ -14,6 +14,8 @@
 //! - A node joins, and slots differ only in services with finished slots, which take whichever place is left.
 //! - A slot without a task that keeps it in place is not on its predicted node. Either its service keeps failing, or
 //!   a fenced slot of the service still waits for its turn.
+//!
+//! The first three cases do not apply if a recovery fixes the result, which is usual for a failure or a drain.
 //!
 //! A rollout that ends in the meantime is a second change, so the forecast is continued with it.
 
@@ -44,15 +46,19 @@ pub(crate) struct Prediction {
     /// The slots that are predicted to move.
     moved: BTreeSet<(ServiceId, u32)>,
     makes_room: bool,
+    /// Whether the order in which slots start is no excuse for a difference.
+    is_fixed: bool,
 }
 
 impl Prediction {
     fn of(forecast: &Forecast, core: &Cluster) -> Option<Self> {
         let pinned = forecast.after.inputs().services.iter().any(|service| service.pinned);
         let lacks_room = forecast.before.pending() > 0 || forecast.after.pending() > 0;
-        (!pinned || !lacks_room).then(|| Self {
+        let is_fixed = forecast.is_fixed_by_recovery();
+        (is_fixed || !pinned || !lacks_room).then(|| Self {
+            is_fixed,
             moved: forecast.moves().iter().map(|moved| moved.slot).collect(),
-            makes_room: forecast.makes_room(),
+            makes_room: forecast.makes_room() || forecast.overcommits(),
             ..Self::new(&forecast.after.assignments(), forecast.after.inputs(), core)
         })
     }
@@ -71,6 +77,7 @@ impl Prediction {
             before_join: None,
             moved: BTreeSet::new(),
             makes_room: false,
+            is_fixed: false,
         }
     }
 
@@ -222,7 +229,7 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
 
     let has_drifted = world.watch.drift.as_ref().is_some_and(|drift| drift.avoids_other_nodes);
     if predicted.assignments != actual.assignments
-        && (has_drifted || predicted.makes_room || predicted.depends_on_start_order())
+        && (has_drifted || (!predicted.is_fixed && (predicted.makes_room || predicted.depends_on_start_order())))
     {
         return Ok(false);
     }

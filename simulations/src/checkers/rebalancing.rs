@@ -9,9 +9,13 @@ use shoal_cluster::{NodeId, ServiceId};
 use super::{kept, start_failures};
 use crate::world::World;
 
-/// Checks that every active node is stable. Until then, rebalancing may still begin.
+/// Checks that every active node is stable and no recovery is in progress. Until then, rebalancing may still begin.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     for (index, core) in world.up().filter(|(_, core)| core.plan().version >= STABILITY_FORMAT) {
+        if core.plan().is_recovering() {
+            return Err(format!("the recovery has not ended on node {index}"));
+        }
+
         let inputs = core.plan().inputs();
         if let Some(node) = inputs.nodes.iter().find(|node| node.active && !inputs.stability.contains_key(&node.id)) {
             return Err(format!("node {index} does not consider {} stable", node.hostname));

@@ -261,6 +261,8 @@ pub struct Inputs {
     pub moves_survive_restarts: bool,
     /// Whether slots without a task make room for larger slots before any task has to.
     pub repacks: bool,
+    /// Whether the placement stays fixed while the slots of a lost node move.
+    pub has_recoveries: bool,
 }
 
 impl Inputs {

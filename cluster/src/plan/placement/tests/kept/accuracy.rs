@@ -55,6 +55,7 @@ fn outcome(inputs: &Inputs, random: &mut Random) -> Assignments {
 
 struct Trial {
     is_approximate: bool,
+    begins_recovery: bool,
     is_wrong: bool,
 }
 
@@ -67,25 +68,22 @@ fn trial(percent: u64, seed: u64) -> Trial {
 
     let rest = Inputs { has_down_members: true, ..without(&inputs, lost) };
     let is_wrong = outcome(&rest, &mut random) != forecast.after.assignments();
-    Trial { is_approximate: forecast.is_approximate(), is_wrong }
+    let begins_recovery = crate::plan::recovery::depends_on_start_order(&Placement::of(rest));
+    Trial { is_approximate: forecast.is_approximate(), begins_recovery, is_wrong }
 }
 
 #[test]
 fn wrong_forecasts_are_marked_approximate() {
     for seed in 0..300 {
-        let Trial { is_approximate, is_wrong } = trial(100, seed);
+        let Trial { is_approximate, is_wrong, .. } = trial(100, seed);
         assert!(is_approximate || !is_wrong, "seed {seed}");
     }
 }
 
 #[test]
-#[ignore = "prints figures for the documentation"]
-fn figures_of_forecasts() {
-    for percent in [70, 85, 95, 100] {
-        let trials: Vec<Trial> = (0..2_000).map(|seed| trial(percent, seed)).collect();
-        let approximate = trials.iter().filter(|trial| trial.is_approximate).count();
-        let wrong = trials.iter().filter(|trial| trial.is_wrong).count();
-        std::println!("{percent} % reserved: {approximate} of {} are approximate, {wrong} are wrong", trials.len());
-        assert!(trials.iter().all(|trial| trial.is_approximate || !trial.is_wrong));
+fn order_of_starts_matters_only_if_a_recovery_would_begin() {
+    for seed in 0..300 {
+        let Trial { begins_recovery, is_wrong, .. } = trial(95, seed);
+        assert!(begins_recovery || !is_wrong, "seed {seed}");
     }
 }
