@@ -6,7 +6,7 @@
 //! - While a rollout is paused, slots keep their revision. No more slots are empty than may have been in progress.
 //! - If a node still runs tasks of unassigned slots, the slots assigned to that node may wait or keep running on their
 //!   old node. The rollout of their service may wait too. The slots that it has not reached may then be empty if the
-//!   previous revision is flawed.
+//!   previous revision is flawed or has finished in them.
 //! - A slot on a node that cannot start containers may be empty or outdated, but only if no other node is eligible.
 //! - A node keeps its outdated tasks while it blames its host for a flawed revision.
 //! - While an update is held up, a task stays with the volumes of its revision, wherever its slot is assigned.
@@ -100,7 +100,7 @@ pub(crate) fn check(world: &mut World) -> Result<(), String> {
 
     // Until a rollout reaches a slot, the slot starts the previous revision.
     for (key, slot) in &mut wanted {
-        if is_queued(*key) && has_flawed_base(core, &key.0) {
+        if is_queued(*key) && (has_flawed_base(core, &key.0) || has_finished_base(world, core, *key)) {
             *slot = Slot { flawed: true, left: true, ..*slot };
         }
     }
@@ -211,6 +211,18 @@ fn is_passed_over(core: &Cluster, id: &ServiceId, node: &NodeId) -> bool {
 fn has_flawed_base(core: &Cluster, id: &ServiceId) -> bool {
     let base = core.intent().service(id).and_then(|service| Goal::of(service, core.intent().verdict(service)).base);
     base.is_some_and(|base| workload::is_flawed(core, base.task))
+}
+
+/// Returns `true` if a slot has completed or used all attempts in the previous revision of an unfinished update.
+fn has_finished_base(world: &World, core: &Cluster, slot: (ServiceId, u32)) -> bool {
+    let service = core.intent().service(&slot.0);
+    let Some(base) = service.and_then(|service| Goal::of(service, core.intent().verdict(service)).base) else {
+        return false;
+    };
+
+    let key = (slot.0, slot.1, base.revision);
+    let mut attempts = core.reports().iter().filter_map(|(_, report)| report.attempts.get(&key));
+    attempts.any(|attempts| attempts.is_over()) && world.watch.may_be_over(slot, Some(base.revision))
 }
 
 /// Returns `true` if a service has an open rollout that moves a limited number of slots at once.
