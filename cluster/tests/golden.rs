@@ -604,7 +604,7 @@ fn recovery_vectors() -> Vec<(&'static str, Vec<u8>)> {
 
     let task = SnapshotTask { slot: 2, state: TaskState::Running, since_ms: 9 };
     vec![
-        ("key snapshot", wire::encode(&[SnapshotKey::End, SnapshotKey::Service(ServiceId([1; 16]))])),
+        ("value snapshot keys", wire::encode(&[SnapshotKey::End, SnapshotKey::Service(ServiceId([1; 16]))])),
         ("value snapshot", extension::encode(&Snapshot { recovery: 7, tasks: vec![task] })),
     ]
 }
