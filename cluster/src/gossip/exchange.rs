@@ -9,7 +9,7 @@ use super::durability::is_write_of_worker;
 use super::message::{Buckets, Gone, Known, Message, Ranges, Repair, RepairAsk, Span, StateHashes, Summary};
 use super::rounds::PeerState;
 use super::{Gossip, Hashed, Replica};
-use crate::crdt::Version;
+use crate::crdt::{Dot, Version};
 use crate::hash;
 use crate::id::NodeId;
 use crate::intent::{Entry, Learned};
@@ -247,6 +247,9 @@ impl Gossip {
         let mut gone = Vec::new();
         for entry in repair.entries {
             let dot = entry.version.dot;
+            if arrives_in_range(replica, &dot) {
+                continue;
+            }
 
             // A collected tombstone is needed again if the version that it removed has come back.
             let removes = |held: &Version| entry.version.value.is_none() && entry.version.context.covers(&held.dot);
@@ -340,4 +343,13 @@ fn syncs_at_once(replica: &Replica<'_>, peer: &NodeId) -> bool {
     let rank = (u128::from(draw) * others as u128) >> u64::BITS;
 
     rank < SYNC_AT_ONCE as u128
+}
+
+/// Returns `true` if a write is new to this node, and its author is up and can deliver it in order.
+///
+/// Repair goes by key, so it could deliver the removal of a secret's old contents without the new contents.
+fn arrives_in_range(replica: &Replica<'_>, dot: &Dot) -> bool {
+    let author = replica.membership.members().get(&dot.actor.node).filter(|member| member.id != replica.own);
+    !replica.intent.vector().knows(dot)
+        && author.is_some_and(|member| member.state.is_up() && member.meta.epoch == dot.actor.epoch)
 }
