@@ -3,6 +3,7 @@
 //! Each controller keeps its own state and borrows the [`Context`], which holds the replicated state and the outbox.
 //! [`crate::Cluster`] owns the context and the controllers, and calls the controllers in a fixed order.
 
+pub(crate) mod absence;
 pub(crate) mod commands;
 mod context;
 pub(crate) mod members;

@@ -41,6 +41,7 @@ use core::net::SocketAddr;
 use core::time::Duration;
 
 use crate::agent::Agent;
+use crate::control::absence::Absence;
 use crate::control::planning::{PlanController, PlanUpdate};
 use crate::control::recovery::RecoveryController;
 use crate::control::rollouts::{self, RolloutController};
@@ -164,6 +165,7 @@ impl Cluster {
 
         let previous_address = restored.members.get(&own).map(|member| member.meta.gossip);
         let moved_from = previous_address.filter(|address| *address != config.meta.gossip);
+        let absence = Absence::restore(&own, &config.meta, &restored);
         let membership = members::restore(actor, &config, stream("membership"), now.mono, restored);
 
         let contacts = config.contacts.iter().map(|(id, _)| id);
@@ -202,7 +204,7 @@ impl Cluster {
             moved_from,
             plan_controller: PlanController::new(now.mono),
             task_controller: TaskController::new(agent),
-            stability_controller: StabilityController::new(now.mono),
+            stability_controller: StabilityController::new(&ctx, absence),
             recovery_controller: RecoveryController::default(),
             rollout_controller: RolloutController::default(),
             schedule_controller: ScheduleController::default(),
@@ -345,7 +347,9 @@ impl Cluster {
     /// Returns all records that a restart needs. The store may replace its contents with them.
     pub fn snapshot(&self) -> Vec<Vec<u8>> {
         let Context { own, intent, membership, reports, .. } = &self.ctx;
-        record::snapshot(self.epoch, membership.members().values(), intent, reports.of(own))
+        let mut records = record::snapshot(self.epoch, membership.members().values(), intent, reports.of(own));
+        records.extend(self.stability_controller.absence.record().map(|record| record.encode()));
+        records
     }
 
     /// Returns the number of this node's last write to intent in this epoch, or 0 if there was none.

@@ -100,6 +100,8 @@ pub struct Membership {
     joined: bool,
     /// Whether any member has sent a message since this node started.
     heard: bool,
+    /// Whether a member has reported that an earlier run of this node was down.
+    was_down: bool,
     /// Members restored from disk that are treated as up although they have not sent anything yet.
     unconfirmed: BTreeSet<NodeId>,
     probes: Probes,
@@ -163,6 +165,7 @@ impl Membership {
             contacts,
             joined: false,
             heard: false,
+            was_down: false,
             unconfirmed: BTreeSet::new(),
             probes: Probes::default(),
             suspicions: BTreeMap::new(),
@@ -348,6 +351,11 @@ impl Membership {
     /// Returns this node's own record.
     pub fn own(&self) -> &Member {
         &self.own
+    }
+
+    /// Returns `true` if this node has learned that it was considered down before the daemon started.
+    pub fn was_down_before_start(&self) -> bool {
+        self.was_down
     }
 
     /// Returns all members, including this node.

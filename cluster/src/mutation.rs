@@ -132,11 +132,13 @@ pub enum Mutation {
     LocationsIgnored,
     /// Rebalancing ignores the update parallelism.
     RebalancedAtOnce,
+    /// Placement ignores the tasks that keep running in pending slots.
+    StrandedIgnored,
 }
 
 impl Mutation {
     /// All mutations that the simulator must catch.
-    pub const ALL: [Self; 62] = [
+    pub const ALL: [Self; 63] = [
         Self::DroppedDelta,
         Self::ReusedDot,
         Self::VectorOverHole,
@@ -199,6 +201,7 @@ impl Mutation {
         Self::WritersOverlap,
         Self::LocationsIgnored,
         Self::RebalancedAtOnce,
+        Self::StrandedIgnored,
     ];
 }
 

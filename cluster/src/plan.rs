@@ -165,6 +165,12 @@ const LASTING_MOVES_FORMAT: u16 = 11;
 /// The first format with [`Inputs::repacks`].
 const REPACKING_FORMAT: u16 = 12;
 
+/// The first format with [`Inputs::counts_stranded`].
+pub const STRANDED_FORMAT: u16 = 14;
+
+/// The first format with [`Inputs::runners_take_turns`].
+const RUNNER_TURNS_FORMAT: u16 = 14;
+
 /// Returns the format whose planning rules apply. It does not depend on which nodes are up, so old and new releases
 /// agree during a rolling upgrade.
 fn version(intent: &Intent) -> u16 {
@@ -218,14 +224,15 @@ fn follow_services(
     let has_recoveries = version(intent) >= RECOVERY_FORMAT;
     let recovery = recovery::in_progress(&services, &nodes, membership, reports).filter(|_| has_recoveries);
     let affinities = Affinities::with_plugins(intent, plugins);
-    let pinned = inputs::pinned(intent, membership, reports, &affinities, &services, &nodes, recovery);
+    let pins = inputs::pinned(intent, membership, reports, &affinities, &services, &nodes, recovery);
     let locations = locations::locations(membership, reports, &services, recovery);
     let stability = locations::stability(membership, reports);
 
     let inputs = Inputs {
         services,
         nodes,
-        pinned,
+        pinned: pins.pinned,
+        overridden: pins.overridden,
         tasks_per_node_max,
         locations,
         stability,
@@ -234,6 +241,8 @@ fn follow_services(
         moves_survive_restarts: version(intent) >= LASTING_MOVES_FORMAT,
         repacks: version(intent) >= REPACKING_FORMAT,
         has_recoveries,
+        counts_stranded: version(intent) >= STRANDED_FORMAT,
+        runners_take_turns: version(intent) >= RUNNER_TURNS_FORMAT,
     };
 
     let recovery = recovery.map(|_| Recovery::of(inputs.clone(), earlier.recovery));
@@ -355,8 +364,13 @@ pub fn pins_changed(
     let Inputs { services, nodes, pinned, .. } = plan.inputs().as_ref();
     let may_pin = touched.iter().any(is_pinned) || (!touched.is_empty() && nodes.iter().any(|node| !node.active));
 
-    let affinities = || Affinities::with_plugins(intent, Plugins::new(membership, reports));
-    may_pin && inputs::pinned(intent, membership, reports, &affinities(), services, nodes, None) != *pinned
+    if !may_pin {
+        return false;
+    }
+
+    let affinities = Affinities::with_plugins(intent, Plugins::new(membership, reports));
+    let pins = inputs::pinned(intent, membership, reports, &affinities, services, nodes, None);
+    pins.pinned != *pinned || pins.overridden != plan.inputs().overridden
 }
 
 /// Updates the digest of a plan that is otherwise up to date.

@@ -38,6 +38,8 @@ pub enum Record {
     Gone(Vec<(Key, Dot)>),
     /// Kind 7. The restart history that this node reports for a slot, or `None` if it was withdrawn.
     Attempts(AttemptsKey, Option<Attempts>),
+    /// Kind 9. Whether this node is new or has been away, and has yet to get its share of the tasks.
+    Absence(bool),
 }
 
 impl Record {
@@ -50,6 +52,7 @@ impl Record {
             Self::Collected(counters) => wire::encode_envelope(5, counters),
             Self::Gone(dots) => wire::encode_envelope(6, dots),
             Self::Attempts(key, attempts) => wire::encode_envelope(7, &(key, attempts)),
+            Self::Absence(is_pending) => wire::encode_envelope(9, is_pending),
         }
     }
 
@@ -78,6 +81,7 @@ impl Record {
                 let (key, attempts) = envelope.read()?;
                 Self::Attempts(key, attempts)
             }
+            9 => Self::Absence(envelope.read()?),
             _ => return Ok(None),
         }))
     }
@@ -113,6 +117,8 @@ pub struct Restored {
     attempts: BTreeMap<AttemptsKey, Attempts>,
     /// The latest record of each member.
     pub members: BTreeMap<NodeId, Member>,
+    /// The value of the latest [`Record::Absence`].
+    pub was_absent: bool,
 }
 
 impl Restored {
@@ -138,6 +144,7 @@ impl Restored {
             Record::Attempts(key, None) => {
                 self.attempts.remove(&key);
             }
+            Record::Absence(is_pending) => self.was_absent = is_pending,
         }
     }
 

@@ -398,6 +398,7 @@ fn records_and_values() -> Vec<(&'static str, Vec<u8>)> {
         ("record vector", Record::Vector(vec![(actor(), 7)]).encode()),
         ("record collected", Record::Collected(vec![(actor(), 6)]).encode()),
         ("record gone", Record::Gone(vec![(entry().key, entry().version.dot)]).encode()),
+        ("record absence", Record::Absence(true).encode()),
         ("record attempts", Record::Attempts(attempts().0, Some(attempts().1)).encode()),
         ("record member", Record::Member(member()).encode()),
         ("service", wire::encode(&service())),

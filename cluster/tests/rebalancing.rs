@@ -134,6 +134,21 @@ fn daemon_restarts_move_nothing_after_a_failure() {
     assert_eq!(tasks(&world, &[0, 1]), before);
 }
 
+#[test]
+fn returned_node_gets_its_share_despite_daemon_restarts() {
+    let mut world = cluster();
+    let before = lose_node(&mut world, |world| power_off(world, 2));
+
+    world.start(2);
+    for _ in 0..2 {
+        world.run(Duration::from_secs(5));
+        world.crash(2);
+        world.start(2);
+    }
+    gets_its_share(&mut world, &before);
+    assert!(tasks(&world, &[2]).len() >= TASKS / 3);
+}
+
 /// Returns the number of tasks of a service on each node.
 fn spread(world: &World, service: ServiceId) -> Vec<usize> {
     world.nodes.iter().map(|node| node.containers.values().filter(|task| task.service == service).count()).collect()

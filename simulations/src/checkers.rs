@@ -31,6 +31,7 @@ pub(crate) mod rollouts;
 mod room;
 pub(crate) mod schedules;
 pub(crate) mod start_failures;
+mod stranded;
 pub(crate) mod survivor;
 mod tombstones;
 mod trust;
@@ -51,7 +52,7 @@ pub(crate) use tombstones::kept;
 type Checker = (&'static str, fn(&mut World) -> Result<(), String>);
 
 /// The checkers of a healed world, with the cheap checkers first.
-const ALL: [Checker; 21] = [
+const ALL: [Checker; 22] = [
     ("agreement", agreement::check),
     ("rebalancing", rebalancing::check),
     ("forged", forged::check),
@@ -65,6 +66,7 @@ const ALL: [Checker; 21] = [
     ("drained", drained::check),
     ("constraints", constraints::check),
     ("room", room::check),
+    ("stranded", stranded::check),
     ("volumes", volumes::check),
     ("names", names::check),
     ("addresses", addresses::check),

@@ -23,6 +23,8 @@ pub struct Timed {
 pub enum Step {
     /// An operator creates, updates, rolls back or removes a service. `node` is used only for shared services.
     Write { service: u64, node: usize, roll: u64 },
+    /// An operator changes the CPU reservation of a service that is not shared. Only scripts contain this step.
+    Reserve { service: u64, millicpus: u32 },
     /// A client on `node` writes a change based on its last read of a shared service, and then reads the service
     /// again.
     Edit { service: u64, node: usize, roll: u64 },
@@ -135,6 +137,7 @@ impl Step {
             | Self::Install { .. }
             | Self::Downgrade { .. } => true,
             Self::Write { .. }
+            | Self::Reserve { .. }
             | Self::Edit { .. }
             | Self::Object { .. }
             | Self::Rewrite { .. }

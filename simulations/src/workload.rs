@@ -156,6 +156,28 @@ pub(crate) fn write(world: &mut World, service: u64, node: usize, roll: u64) {
     }
 }
 
+/// Changes the CPU reservation of a service that is not shared.
+pub(crate) fn reserve(world: &mut World, service: u64, millicpus: u32) {
+    let home = world.manager(service as usize);
+    let name = Name::new(&format!("own{service}")).expect("the name is valid");
+    let write = world.ledger.tried + 1;
+    if !world.nodes[home].is_responsive(world.at_us) {
+        return;
+    }
+
+    let Some(core) = world.core(home) else { return };
+    let Some(Service { id, index: version, mut spec, .. }) = core.intent().service_named(&name).cloned() else {
+        return;
+    };
+    spec.reserved.nano_cpus = u64::from(millicpus) * 1_000_000;
+    spec.labels.insert(WRITE_LABEL.to_owned(), write.to_string());
+    objects::drop_gone(core, &mut spec);
+
+    world.ledger.tried = write;
+    let answer = world.command(home, Command::UpdateService { id, version, spec });
+    note(world, home, &Key::service(&name), false, Some(write), answer);
+}
+
 /// Records the response to a write in the ledger.
 fn note(
     world: &mut World,

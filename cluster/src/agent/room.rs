@@ -1,8 +1,7 @@
 //! Checks whether a new task fits next to the tasks that keep running here without an assignment.
 //!
-//! The plan does not consider which tasks are running. When nodes fail and the remaining nodes are full, the plan may
-//! assign a new slot to this node and leave a slot that runs here unassigned. The running task then continues, and the
-//! new slot waits. Tasks that are moving to another node are ignored, because they stop soon. See
+//! A task keeps running if its slot has room nowhere. The plan sends new slots to other nodes if it can, and otherwise
+//! they wait here. Tasks that are moving to another node are ignored, because they stop soon. See
 //! `docs/internals/scheduling.md#handover`.
 
 use alloc::collections::BTreeMap;

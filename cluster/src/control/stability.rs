@@ -5,6 +5,7 @@
 use alloc::sync::Arc;
 
 use super::Context;
+use super::absence::Absence;
 use crate::clock::Instant;
 use crate::id::NodeId;
 use crate::plan::placement::{Inputs, ServiceInput};
@@ -14,8 +15,11 @@ use crate::reports::stability::{SETTLED_FORMAT, STABILITY_FORMAT, Stability};
 pub(crate) struct StabilityController {
     /// The time at which the node becomes stable, or `None` if it is stable.
     stable_at: Option<Instant>,
-    /// Whether the node asks for its share once it is stable. `None` until the node has caught up with the cluster.
-    wants_share: Option<bool>,
+    /// Whether the node asks for its share once it is stable.
+    wants_share: bool,
+    /// Whether the node had no tasks when it caught up with the cluster. `None` until then.
+    arrived_empty: Option<bool>,
+    pub(crate) absence: Absence,
     /// Whether the node has been stable since the daemon started.
     was_stable: bool,
     /// The time of the last turn.
@@ -27,21 +31,23 @@ pub(crate) struct StabilityController {
     /// Whether the node has had a reason to even out services since it was last settled. The loss of a node shifts the
     /// target too, but is no such reason.
     may_even_out: bool,
-    /// The inputs of placement in the last turn.
-    inputs: Option<Arc<Inputs>>,
+    /// The inputs of placement in the last turn, which at first are the inputs that were restored from disk.
+    inputs: Arc<Inputs>,
 }
 
 impl StabilityController {
-    pub(crate) fn new(now: Instant) -> Self {
+    pub(crate) fn new(ctx: &Context, absence: Absence) -> Self {
         Self {
             stable_at: None,
-            wants_share: None,
+            wants_share: false,
+            arrived_empty: None,
+            absence,
             was_stable: false,
-            last_turn: now,
+            last_turn: ctx.now.mono,
             others_up: 0,
             is_minority: false,
             may_even_out: false,
-            inputs: None,
+            inputs: ctx.plan.inputs().clone(),
         }
     }
 
@@ -49,41 +55,41 @@ impl StabilityController {
     ///
     /// The controller has no timer, because the probes of the membership protocol cause several turns per second.
     pub(crate) fn reconcile(&mut self, ctx: &mut Context, plan_changed: bool) -> bool {
-        if !ctx.is_ready() {
-            return false;
-        }
+        self.absence.is_pending |= !self.was_stable && ctx.membership.was_down_before_start();
+        let is_changed = ctx.is_ready() && self.update_report(ctx, plan_changed);
+        self.absence.persist(ctx);
+        is_changed
+    }
 
+    fn update_report(&mut self, ctx: &mut Context, plan_changed: bool) -> bool {
         let inputs = ctx.plan.inputs();
-        self.may_even_out |= match self.inputs.replace(inputs.clone()) {
-            // A new daemon cannot know what has changed in its absence.
-            None => true,
-            Some(before) if Arc::ptr_eq(&before, inputs) => false,
-            Some(before) => {
-                have_services_changed(ctx.own, &before, inputs) || have_labels_changed(ctx.own, &before, inputs)
-            }
-        };
+        let before = core::mem::replace(&mut self.inputs, inputs.clone());
+        self.may_even_out |= !Arc::ptr_eq(&before, inputs)
+            && (have_services_changed(ctx.own, &before, inputs) || have_labels_changed(ctx.own, &before, inputs));
 
         let own = inputs.nodes.binary_search_by_key(&ctx.own, |node| node.id);
         let is_active = own.is_ok_and(|index| inputs.nodes[index].active);
         let was_interrupted = self.was_interrupted(ctx);
-        if was_interrupted || !is_active || self.wants_share.is_none() {
+        if was_interrupted || !is_active || self.arrived_empty.is_none() {
             self.stable_at = Some(ctx.now.mono + ctx.config.rebalance_delay);
         }
         self.stable_at = self.stable_at.filter(|at| *at > ctx.now.mono || !is_active);
 
-        // A daemon that restarts next to its tasks has lost nothing, so it must not cause any move.
-        let wants_share = self.wants_share.get_or_insert_with(|| has_arrived_empty(ctx));
+        let arrived_empty = *self.arrived_empty.get_or_insert_with(|| has_arrived_empty(ctx));
         if self.stable_at.is_some() {
-            *wants_share |= !is_active || (plan_changed && is_losing_slots(ctx));
+            self.wants_share |= !is_active || (plan_changed && is_losing_slots(ctx));
         } else if !core::mem::replace(&mut self.was_stable, true) {
-            // The node may have stopped waiting for its peers before it had received the services.
-            *wants_share |= has_arrived_empty(ctx);
+            // A daemon that merely restarts has lost nothing, so it must not cause any move. The tasks are checked
+            // again, because the node may have stopped waiting for its peers before it had received the services.
+            self.wants_share |= self.absence.is_pending && (arrived_empty || has_arrived_empty(ctx));
+            self.may_even_out |= self.absence.is_pending;
         } else if inputs.stability.get(&ctx.own) == Some(&Stability::WantsShare) {
-            *wants_share &= ctx.plan.is_receiving(&ctx.own);
+            self.wants_share &= ctx.plan.is_receiving(&ctx.own);
         }
+        self.absence.is_pending = self.wants_share || (self.absence.is_pending && !self.was_stable);
 
         let evens_out = ctx.plan.is_receiving(&ctx.own) && (self.may_even_out || inputs.is_complete());
-        let stability = if *wants_share {
+        let stability = if self.wants_share {
             Stability::WantsShare
         } else if evens_out || ctx.plan.version < SETTLED_FORMAT {
             Stability::Stable

@@ -62,6 +62,7 @@ impl Membership {
             return false;
         }
 
+        self.was_down |= !claim.state.is_up() && claim.meta.epoch < self.own.meta.epoch;
         if claim.supersedes(&self.own) && !mutation::on(Mutation::MissingRefutation) {
             self.own.incarnation = claim.incarnation.saturating_add(1);
             self.publish_own(now);
@@ -260,8 +261,16 @@ impl Membership {
 
         // Suspicions and incarnations of other members are not persisted, because a restarted node learns them again.
         let durable = |member: &Member| (member.state.is_up(), member.state == MemberState::Left);
-        if known.is_none_or(|known| durable(&known) != durable(&member) || known.meta != member.meta) {
+        if known.as_ref().is_none_or(|known| durable(known) != durable(&member) || known.meta != member.meta) {
             self.act(MembershipAction::Persist(member.clone()));
+        }
+
+        // A new daemon cannot know by itself that its node was down, because it has nothing to refute.
+        if let Some(earlier) = known.filter(|known| known.state == MemberState::Down)
+            && member.state.is_up()
+            && earlier.meta.epoch < member.meta.epoch
+        {
+            self.send(id, Body::Gossip, [Update { member: earlier, accuser: self.own.id }].into());
         }
 
         let returned = !was_up && member.state.is_up() && from == id;

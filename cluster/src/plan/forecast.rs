@@ -39,6 +39,7 @@ pub struct Forecast {
     /// The number of nodes that fail or are drained.
     losses: usize,
     has_joins: bool,
+    has_rival_moves: bool,
 }
 
 /// A slot that would move to another node.
@@ -69,13 +70,18 @@ impl Forecast {
             earlier.push((joined.assignments(), joined));
             changed.stability = stability;
         }
-        if changed.is_complete() {
-            even_out(&mut changed);
-        }
+        let has_rival_moves = changed.is_complete() && even_out(&mut changed);
 
         let after = settle(&mut changed, &mut earlier);
         let losses = changes.iter().filter(|change| !matches!(change, Change::Join { .. })).count();
-        Self { before: Placement::of(inputs), after, earlier, losses, has_joins: changes.len() > losses }
+        Self {
+            before: Placement::of(inputs),
+            after,
+            earlier,
+            losses,
+            has_joins: changes.len() > losses,
+            has_rival_moves,
+        }
     }
 
     /// Explains the new location of a slot that would move. Returns `None` if the slot does not exist.
@@ -87,6 +93,12 @@ impl Forecast {
     /// Returns `true` if slots would have to [make room](Placement::makes_room) at some point.
     pub fn makes_room(&self) -> bool {
         self.after.makes_room() || self.earlier.iter().any(|(_, placement)| placement.makes_room())
+    }
+
+    /// Returns `true` if a settled node would even out a service while another node gets its share. The share then
+    /// depends on which moves begin first.
+    pub fn has_rival_moves(&self) -> bool {
+        self.has_rival_moves
     }
 
     /// Returns `true` if a task would keep running although its slot is pending, because its node is overcommitted.
@@ -106,11 +118,13 @@ impl Forecast {
         tasks.any(|(slot, node)| active.contains(node) && is_pending(slot))
     }
 
-    /// Returns `true` if the change is the loss of one node, and a recovery would lead to exactly this result. A
-    /// recovery does not cover rebalancing.
+    /// Returns `true` if the change is the loss of one active node, and a recovery would lead to exactly this result.
+    /// A recovery does not cover rebalancing.
     pub fn is_fixed_by_recovery(&self) -> bool {
         let inputs = self.after.inputs();
+        let active = |inputs: &Inputs| inputs.nodes.iter().filter(|node| node.active).count();
         inputs.has_recoveries
+            && active(inputs) < active(self.before.inputs())
             && self.losses == 1
             && !self.has_joins
             && inputs.stability.values().all(|stability| *stability == Stability::Settled)
@@ -121,7 +135,8 @@ impl Forecast {
     ///
     /// That is the case if slots make room, or if a slot lacks room that the others could make after some have
     /// started. It is also the case if a pinned slot is one of several moving slots, because pinning it to its new
-    /// node changes the target. Several nodes are lost one after another, with starts in between.
+    /// node changes the target. Several nodes are lost one after another, with starts in between. After a join,
+    /// finished slots take whichever places the other moves leave.
     pub fn is_approximate(&self) -> bool {
         if self.is_fixed_by_recovery() {
             return false;
@@ -132,7 +147,12 @@ impl Forecast {
         let after = self.after.assignments();
         let starts_cause_moves = self.losses > 0 && self.earlier.iter().any(|(assignments, _)| *assignments != after);
 
+        let finished = self.before.inputs().locations.iter().filter(|location| location.phase == Phase::Finished);
+        let with_finished_slots: BTreeSet<ServiceId> = finished.map(|location| location.slot.0).collect();
+
         self.makes_room()
+            || (self.has_joins && moves.iter().any(|moved| with_finished_slots.contains(&moved.slot.0)))
+            || self.has_rival_moves
             || (self.overcommits() && !moves.is_empty())
             || starts_cause_moves
             || (self.after.lacks_room() && moves.iter().any(|moved| moved.to.is_some()))
@@ -160,10 +180,14 @@ impl Forecast {
 }
 
 /// Lets the settled nodes ask for the slots of the services that the other moves leave uneven.
-fn even_out(inputs: &mut Inputs) {
+///
+/// Returns the value of [`Forecast::has_rival_moves`].
+fn even_out(inputs: &mut Inputs) -> bool {
     let placement = Placement::of(inputs.clone());
-    if inputs.stability.iter().any(|(node, stability)| *stability == Stability::Settled && placement.is_receiving(node))
-    {
+    let receives =
+        |kind| inputs.stability.iter().any(|(node, stability)| *stability == kind && placement.is_receiving(node));
+    let has_rival_moves = receives(Stability::Settled) && receives(Stability::WantsShare);
+    if receives(Stability::Settled) {
         begin_moves(inputs);
     }
 
@@ -172,6 +196,7 @@ fn even_out(inputs: &mut Inputs) {
             *stability = Stability::Stable;
         }
     }
+    has_rival_moves
 }
 
 /// Begins the first moves to the nodes that want their share. They start before the settled nodes can react.
@@ -255,6 +280,11 @@ fn start_tasks(inputs: &mut Inputs, assignments: &Assignments) {
         }
     }
 
+    if inputs.counts_stranded {
+        let running = inputs.locations.iter().filter(|location| location.phase == Phase::Running);
+        locations.extend(running.filter(|location| assignments.get(&location.slot).is_none()));
+        locations.sort_by_key(|location| location.slot);
+    }
     inputs.locations = Arc::new(locations);
 }
 
@@ -275,15 +305,27 @@ impl Change {
             Self::Fail(id) => {
                 inputs.has_down_members = true;
                 inputs.nodes.retain(|node| node.id != *id);
-                inputs.pinned.retain(|_, node| node != id);
+                release_pins(inputs, id);
             }
             Self::Drain(id) => {
                 for node in inputs.nodes.iter_mut().filter(|node| node.id == *id) {
                     Arc::make_mut(node).active = false;
                 }
-                inputs.pinned.retain(|_, node| node != id);
+                release_pins(inputs, id);
             }
             Self::Join { count, labels } => join(inputs, *count, labels),
+        }
+    }
+}
+
+/// Removes the pins to a node. The pins that they have overridden apply again.
+fn release_pins(inputs: &mut Inputs, lost: &NodeId) {
+    inputs.pinned.retain(|_, node| node != lost);
+    inputs.overridden.retain(|_, node| node != lost);
+
+    for (slot, node) in core::mem::take(&mut inputs.overridden) {
+        if *inputs.pinned.entry(slot).or_insert(node) != node {
+            inputs.overridden.insert(slot, node);
         }
     }
 }
@@ -353,6 +395,31 @@ mod tests {
 
         assert_eq!(drained.after.assignments(), lost.after.assignments());
         assert_eq!(drained.after.inputs().nodes.len(), 4);
+    }
+
+    #[test]
+    fn loss_of_a_volume_restores_the_pin_of_a_task() {
+        let slot = (ServiceId([1; 16]), 1);
+        for index in [1, 2] {
+            let mut inputs = inputs(3);
+            let holder = inputs.nodes[0].id;
+            let runner = inputs.nodes[index].id;
+            inputs.pinned.insert(slot, holder);
+            inputs.overridden.insert(slot, runner);
+
+            let forecast = Forecast::of(inputs, &[Change::Fail(holder)]);
+            assert_eq!(forecast.after.assignments().get(&slot), Some(&runner));
+        }
+    }
+
+    #[test]
+    fn loss_of_a_paused_node_begins_no_recovery() {
+        let mut inputs = Inputs { has_recoveries: true, stability: BTreeMap::new(), ..inputs(3) };
+        Arc::make_mut(&mut inputs.nodes[0]).active = false;
+
+        let is_fixed =
+            |index: usize| Forecast::of(inputs.clone(), &[Change::Fail(inputs.nodes[index].id)]).is_fixed_by_recovery();
+        assert!(!is_fixed(0) && is_fixed(1));
     }
 
     #[test]

@@ -98,6 +98,22 @@ pub(super) fn tasks_per_node_max(version: u16) -> u32 {
     if version >= 3 { PLACED_PER_NODE_MAX as u32 } else { 0 }
 }
 
+/// The values of [`Inputs::pinned`](super::Inputs::pinned) and [`Inputs::overridden`](super::Inputs::overridden).
+#[derive(Default)]
+pub(super) struct Pins {
+    pub(super) pinned: BTreeMap<(ServiceId, u32), NodeId>,
+    pub(super) overridden: BTreeMap<(ServiceId, u32), NodeId>,
+}
+
+impl Pins {
+    /// Pins a slot, and overrides its earlier pin.
+    fn insert(&mut self, slot: (ServiceId, u32), node: NodeId) {
+        if let Some(earlier) = self.pinned.insert(slot, node).filter(|earlier| *earlier != node) {
+            self.overridden.insert(slot, earlier);
+        }
+    }
+}
+
 /// Returns the pinned slots and their nodes.
 pub(super) fn pinned(
     intent: &Intent,
@@ -107,12 +123,16 @@ pub(super) fn pinned(
     services: &[ServiceInput],
     nodes: &[Arc<NodeInput>],
     recovery: Option<RecoveryId>,
-) -> BTreeMap<(ServiceId, u32), NodeId> {
-    let mut pinned = pinned_by_tasks(intent, membership, reports, services, recovery);
+) -> Pins {
+    let mut pins = pinned_by_tasks(intent, membership, reports, services, recovery);
     // Do not pin a slot to a node that lacks its volumes, because its next task could never start there.
-    pinned.retain(|slot, node| !affinities.is_elsewhere(slot, node));
-    pinned.extend(volumes::pinned_by_volumes(intent, affinities, nodes));
-    pinned
+    pins.pinned.retain(|slot, node| !affinities.is_elsewhere(slot, node));
+    pins.overridden.retain(|slot, node| pins.pinned.contains_key(slot) && !affinities.is_elsewhere(slot, node));
+
+    for (slot, holder) in volumes::pinned_by_volumes(intent, affinities, nodes) {
+        pins.insert(slot, holder);
+    }
+    pins
 }
 
 fn service_input(
@@ -225,11 +245,11 @@ fn pinned_by_tasks(
     reports: &Reports,
     services: &[ServiceInput],
     recovery: Option<RecoveryId>,
-) -> BTreeMap<(ServiceId, u32), NodeId> {
+) -> Pins {
     let pinned_services: BTreeSet<ServiceId> =
         services.iter().filter(|service| service.pinned).map(|service| service.id).collect();
     let stopping_yields = super::version(intent) >= STOPPING_YIELDS_FORMAT;
-    let mut oldest: BTreeMap<(ServiceId, u32), (bool, bool, u64, NodeId)> = BTreeMap::new();
+    let mut ranked = Vec::new();
 
     for member in membership.members().values().filter(|member| member.state.is_up()) {
         let availability = availability(intent, member);
@@ -249,10 +269,15 @@ fn pinned_by_tasks(
             if intent.service(&task.service).is_some_and(can_be_pinned) {
                 let yields = stopping_yields && task.state == TaskState::Stopping;
                 let rank = (task.state != TaskState::Running, yields, task.since_ms, member.id);
-                oldest.entry((task.service, task.slot)).and_modify(|best| *best = rank.min(*best)).or_insert(rank);
+                ranked.push(((task.service, task.slot), rank));
             }
         }
     }
 
-    oldest.into_iter().map(|(slot, (.., node))| (slot, node)).collect()
+    ranked.sort_unstable();
+    let mut pins = Pins::default();
+    for (slot, (.., node)) in ranked.into_iter().rev() {
+        pins.insert(slot, node);
+    }
+    pins
 }

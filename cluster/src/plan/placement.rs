@@ -2,7 +2,7 @@
 //!
 //! Every node runs this function on its own, so the result must not depend on the order of the [`Inputs`] or on any
 //! earlier placement. Steps 1 to 6 compute the *target* by hashing: each slot has its own pseudo-random order of
-//! nodes, called its *walk*, and it ends up on the first node that accepts it. The last two steps consider where tasks
+//! nodes, called its *walk*, and it ends up on the first node that accepts it. The other steps consider where tasks
 //! run.
 //!
 //! # Steps
@@ -18,7 +18,9 @@
 //!    Each slot makes an *offer* to its home, and then to the next nodes of its walk until one of them keeps it.
 //! 6. [`leftover`] puts the few slots that no node kept on any node that has room. The remaining slots are pending.
 //! 7. [`keep`] leaves each slot where its task is, and gives the other slots the places that are free in the target.
+//!    Slots avoid the nodes that are filled by [`stranded`] tasks.
 //! 8. [`rebalance`] moves a few slots at a time towards the target, if that improves the balance.
+//! 9. [`runners`] of a job that are still pending take the places of its finished runners.
 //!
 //! When a node fails, [`loss`] updates an existing target. That is much faster and gives the same result.
 //!
@@ -40,6 +42,8 @@ mod loss;
 mod number;
 mod rebalance;
 mod ring;
+mod runners;
+mod stranded;
 #[cfg(test)]
 mod tests;
 mod tier;
@@ -211,7 +215,7 @@ pub struct Placement {
     /// The services that limit their replicas per node.
     limited_services: Vec<u16>,
     ledger: Ledger,
-    /// The result of the last two steps, or `None` if every task is on its node in the target.
+    /// The result of the last three steps, or `None` if every task is on its node in the target.
     adjusted: Option<Adjusted>,
 }
 

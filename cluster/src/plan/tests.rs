@@ -272,7 +272,7 @@ fn pinned(labels: &[(&str, &str)], tasks: &[(u8, TaskReport)], idle: Option<(u8,
 
     let nodes = inputs::nodes(&[], &intent, &members);
     let services = inputs::services(&intent, Plugins::new(&members, &reports));
-    let pinned = inputs::pinned(&intent, &members, &reports, &Affinities::of(&intent), &services, &nodes, None);
+    let pinned = inputs::pinned(&intent, &members, &reports, &Affinities::of(&intent), &services, &nodes, None).pinned;
     pinned.into_iter().map(|((_, slot), node)| (slot, node)).collect()
 }
 

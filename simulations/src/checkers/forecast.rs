@@ -3,7 +3,8 @@
 //! Jobs are never compared. The whole comparison is skipped, and the skip is counted in the report, in these cases:
 //!
 //! - The world has pinned services and some slot has no room. The plan then depends on which slot found room first.
-//! - Slots must make room for other slots, or a node is overcommitted. The forecast is then marked as approximate.
+//! - Slots must make room for other slots, a node is overcommitted, or a node evens out a service while another gets its
+//!   share. The forecast is then marked as approximate.
 //! - A pinned slot moves, and its start changes where other moving slots go.
 //! - A service was rolled back or created its volumes in the meantime.
 //! - A node has begun or ceased to be avoided because of a start failure.
@@ -11,7 +12,8 @@
 //! - A node joins while a global job waits for room elsewhere.
 //! - A node joins, and one move makes room for another. The result then depends on which move ends first.
 //! - A node joins, and slots would start elsewhere before it gets its labels or completes a global job.
-//! - A node joins, and slots differ only in services with finished slots, which take whichever place is left.
+//! - A node joins, and slots differ in a service with finished slots. These take whichever place is left, which also
+//!   changes how many slots of other services the node gets.
 //! - A slot without a task that keeps it in place is not on its predicted node. Either its service keeps failing, or
 //!   a fenced slot of the service still waits for its turn.
 //!
@@ -45,7 +47,7 @@ pub(crate) struct Prediction {
     before_join: Option<Assignments>,
     /// The slots that are predicted to move.
     moved: BTreeSet<(ServiceId, u32)>,
-    makes_room: bool,
+    depends_on_timing: bool,
     /// Whether the order in which slots start is no excuse for a difference.
     is_fixed: bool,
 }
@@ -58,7 +60,7 @@ impl Prediction {
         (is_fixed || !pinned || !lacks_room).then(|| Self {
             is_fixed,
             moved: forecast.moves().iter().map(|moved| moved.slot).collect(),
-            makes_room: forecast.makes_room() || forecast.overcommits(),
+            depends_on_timing: forecast.makes_room() || forecast.overcommits() || forecast.has_rival_moves(),
             ..Self::new(&forecast.after.assignments(), forecast.after.inputs(), core)
         })
     }
@@ -76,7 +78,7 @@ impl Prediction {
             updating: updating(core),
             before_join: None,
             moved: BTreeSet::new(),
-            makes_room: false,
+            depends_on_timing: false,
             is_fixed: false,
         }
     }
@@ -106,7 +108,7 @@ impl Prediction {
             avoided: self.avoided,
             before_join: self.before_join,
             moved: self.moved,
-            makes_room: self.makes_room,
+            depends_on_timing: self.depends_on_timing,
             ..Self::new(&after.assignments(), after.inputs(), core)
         }
     }
@@ -229,7 +231,7 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
 
     let has_drifted = world.watch.drift.as_ref().is_some_and(|drift| drift.avoids_other_nodes);
     if predicted.assignments != actual.assignments
-        && (has_drifted || (!predicted.is_fixed && (predicted.makes_room || predicted.depends_on_start_order())))
+        && (has_drifted || (!predicted.is_fixed && (predicted.depends_on_timing || predicted.depends_on_start_order())))
     {
         return Ok(false);
     }
@@ -283,7 +285,7 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
         return Ok(false);
     }
 
-    if is_join && !different.is_empty() && different.iter().all(|slot| has_finished_slot(slot.0)) {
+    if is_join && different.iter().any(|slot| has_finished_slot(slot.0)) {
         return Ok(false);
     }
 

@@ -6,7 +6,7 @@
 //! - While a rollout is paused, slots keep their revision. No more slots are empty than may have been in progress.
 //! - If a node still runs tasks of unassigned slots, the slots assigned to that node may wait or keep running on their
 //!   old node. The rollout of their service may wait too. The slots that it has not reached may then be empty if the
-//!   previous revision is flawed or has finished in them.
+//!   previous revision is flawed or has finished in them. [`super::stranded`] checks that no other node has room.
 //! - A slot on a node that cannot start containers may be empty or outdated, but only if no other node is eligible.
 //! - A node keeps its outdated tasks while it blames its host for a flawed revision.
 //! - While an update is held up, a task stays with the volumes of its revision, wherever its slot is assigned.

@@ -217,7 +217,8 @@ pub(crate) fn durable(core: &Cluster, disk: &Disk, key: &Key) -> Result<(), Stri
                 | Record::Member(_)
                 | Record::Collected(_)
                 | Record::Gone(_)
-                | Record::Attempts(..),
+                | Record::Attempts(..)
+                | Record::Absence(_),
             )
             | Err(_) => false,
         });

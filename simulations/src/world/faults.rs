@@ -43,6 +43,7 @@ impl World {
 
         match *step {
             Step::Write { service, node, roll } => workload::write(self, service, wrap(node), roll),
+            Step::Reserve { service, millicpus } => workload::reserve(self, service, millicpus),
             Step::Edit { service, node, roll } => workload::edits::edit(self, service, wrap(node), roll),
             Step::Object { object, node, roll } => workload::objects::write(self, object, wrap(node), roll),
             Step::Release { volume, node } => workload::volumes::release(self, volume, wrap(node)),
@@ -409,7 +410,8 @@ fn last_counter(records: &[Vec<u8>], actor: Actor) -> u64 {
         | Record::Member(_)
         | Record::Collected(_)
         | Record::Gone(_)
-        | Record::Attempts(..) => None,
+        | Record::Attempts(..)
+        | Record::Absence(_) => None,
     });
     counters.max().unwrap_or(0)
 }

@@ -247,6 +247,8 @@ pub struct Inputs {
     /// The slots that should stay on their nodes: slots on paused nodes, running slots of pinned services, and slots
     /// whose previous revision mounts a volume there. An active node must still be eligible and have room.
     pub pinned: BTreeMap<(ServiceId, u32), NodeId>,
+    /// The nodes whose tasks would pin these slots if the slots were not pinned to another node.
+    pub overridden: BTreeMap<(ServiceId, u32), NodeId>,
     /// The maximum number of tasks per node, including pinned slots. 0 means [`TASKS_PER_NODE_MAX`].
     pub tasks_per_node_max: u32,
     /// The tasks of the services that have [`ServiceInput::moves_max`], sorted by slot and then by age, oldest first.
@@ -263,6 +265,10 @@ pub struct Inputs {
     pub repacks: bool,
     /// Whether the placement stays fixed while the slots of a lost node move.
     pub has_recoveries: bool,
+    /// Whether the running tasks of pending slots count against the room of their nodes.
+    pub counts_stranded: bool,
+    /// Whether a job's pending runners take the places of its finished runners.
+    pub runners_take_turns: bool,
 }
 
 impl Inputs {

@@ -10,7 +10,7 @@ use core::cmp::Reverse;
 
 use super::layout::Layout;
 use super::number::mix;
-use super::{NOWHERE, Phase, Placement, Room, rebalance};
+use super::{NOWHERE, Phase, Placement, Room, rebalance, stranded};
 use crate::id::{NodeId, ServiceId};
 
 /// A placement that differs from its target because of the tasks that already exist.
@@ -22,7 +22,7 @@ pub(super) struct Adjusted {
     pub(super) remaining: Vec<Room>,
     /// The nodes for which [`Placement::is_receiving`] returns `true`.
     receivers: BTreeSet<u16>,
-    /// Whether a slot has taken the place of other slots.
+    /// Whether a slot has taken the place of other slots, or has given way to a stranded task.
     has_made_room: bool,
 }
 
@@ -50,17 +50,31 @@ impl Placement {
         self.adjusted.as_ref().is_some_and(|adjusted| adjusted.has_made_room)
     }
 
-    /// Derives the final placement from the target and the locations of the tasks.
+    /// Derives the final placement from the target, the locations of the tasks and the progress of jobs.
     pub(super) fn adjust(&mut self) {
+        self.adjusted = self.around_tasks();
+
+        for (finished, next) in self.runner_successions() {
+            let adjusted = self.adjusted.get_or_insert_with(|| Adjusted {
+                nodes: self.slots.node.clone(),
+                remaining: self.remaining.clone(),
+                ..Adjusted::default()
+            });
+            adjusted.nodes.swap(finished, next);
+        }
+    }
+
+    /// Returns the placement that the locations of the tasks lead to, or `None` if they agree with the target.
+    fn around_tasks(&self) -> Option<Adjusted> {
         let tasks = self.eligible_tasks();
-        if tasks.iter().all(|task| !task.is_best || task.node == self.slots.node[task.slot as usize]) {
-            self.adjusted = None;
-            return;
+        let is_on_target = |task: &Task| !task.is_best || task.node == self.slots.node[task.slot as usize];
+        if tasks.iter().all(is_on_target) && self.stranded(&self.slots.node).is_empty() {
+            return None;
         }
 
         let mut layout = Layout::new(self);
         keep_tasks(&mut layout, &tasks);
-        let has_made_room = place_others(&mut layout);
+        let mut has_made_room = place_others(&mut layout);
 
         let mut phases = alloc::vec![None; layout.nodes.len()];
         for task in tasks.iter().filter(|task| task.node == layout.nodes[task.slot as usize]) {
@@ -72,6 +86,8 @@ impl Placement {
             }
         }
 
+        has_made_room |= stranded::divert(&mut layout, &mut phases);
+
         let mut remaining = Vec::new();
         if layout.nodes.contains(&NOWHERE) {
             remaining.extend(self.rooms.iter().zip(&layout.used).map(|(room, used)| room.minus(*used)));
@@ -81,10 +97,10 @@ impl Placement {
         let successors = tasks.iter().filter(|task| task.phase <= last_phase && !task.is_best);
         let successors: Vec<(u32, u16)> = successors.map(|task| (task.slot, task.node)).collect();
         let (nodes, receivers) = rebalance::apply(layout, &phases, &successors);
-        self.adjusted = Some(Adjusted { nodes, remaining, receivers, has_made_room });
+        Some(Adjusted { nodes, remaining, receivers, has_made_room })
     }
 
-    fn slot_index(&self, (service, slot): (ServiceId, u32)) -> Option<usize> {
+    pub(super) fn slot_index(&self, (service, slot): (ServiceId, u32)) -> Option<usize> {
         self.services[self.service_index(&service)?].range().nth(slot.checked_sub(1)? as usize)
     }
 
@@ -247,7 +263,7 @@ fn best_deficit(layout: &Layout<'_>, service: usize) -> Option<u16> {
     least_used(layout, service, layout.deficits(service))
 }
 
-fn best_with_room(layout: &Layout<'_>, service: usize) -> Option<u16> {
+pub(super) fn best_with_room(layout: &Layout<'_>, service: usize) -> Option<u16> {
     let topology = &layout.target.topology;
     let pool = &topology.pools[topology.branches[layout.target.services[service].branch].pool];
     least_used(layout, service, pool.nodes.iter().copied())

@@ -32,7 +32,7 @@ pub(super) struct Layout<'a> {
     pub(super) nodes: Vec<u16>,
     /// The unpinned slots on each node.
     pub(super) slots: Vec<BTreeSet<u32>>,
-    /// The total of `slots` for each node.
+    /// The total of `slots` for each node. Stranded tasks are added once all slots are placed.
     pub(super) used: Vec<Room>,
     /// The counts of each service, by node. They include pinned slots.
     counts: Vec<BTreeMap<u16, Count>>,

@@ -4,6 +4,7 @@ extern crate std;
 
 mod kept;
 mod oracle;
+mod runners;
 mod situations;
 
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -123,6 +123,7 @@ impl Placement {
         Some(match position {
             PINNED if binding != Binding::New => Why::WithVolume,
             PINNED if node == NOWHERE => Why::Pending(self.obstacles(service)?),
+            PINNED if node != self.slots.node[index] => Why::Exclusive,
             PINNED if self.slots.is_pinned_active(index) && !input.exclusive.is_empty() => Why::Exclusive,
             PINNED if self.slots.is_pinned_active(index) => Why::Pinned,
             PINNED => Why::Paused,

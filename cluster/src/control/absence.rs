@@ -1,0 +1,44 @@
+//! Remembers that this node is new or has been away, which distinguishes a return from a mere restart of the daemon.
+//!
+//! See `docs/internals/design/0094-stranded-tasks-and-absences.md`.
+
+use super::Context;
+use crate::id::NodeId;
+use crate::membership::member::NodeMeta;
+use crate::plan::capacity;
+use crate::record::{Record, Restored};
+
+/// The first format with [`Record::Absence`].
+const ABSENCE_FORMAT: u16 = 14;
+
+#[derive(Debug)]
+pub(crate) struct Absence {
+    /// Whether the node has been away, and has yet to get its share of the tasks.
+    pub(super) is_pending: bool,
+    /// The value of `is_pending` on disk.
+    is_persisted: bool,
+}
+
+impl Absence {
+    /// Compares a starting node with its previous run. A node with other labels or resources counts as new.
+    pub(crate) fn restore(own: &NodeId, meta: &NodeMeta, restored: &Restored) -> Self {
+        let previous = restored.members.get(own).map(|member| &member.meta);
+        let is_unchanged = previous.is_some_and(|previous| {
+            !previous.leaving && previous.labels == meta.labels && capacity(previous) == capacity(meta)
+        });
+        Self { is_pending: restored.was_absent || !is_unchanged, is_persisted: restored.was_absent }
+    }
+
+    /// Writes the state to disk if it has changed.
+    pub(super) fn persist(&mut self, ctx: &mut Context) {
+        if self.is_pending != self.is_persisted && ctx.intent.format() >= ABSENCE_FORMAT {
+            self.is_persisted = self.is_pending;
+            ctx.outbox.persist(&Record::Absence(self.is_pending));
+        }
+    }
+
+    /// Returns the record that a snapshot of the node's state must include.
+    pub(crate) fn record(&self) -> Option<Record> {
+        self.is_persisted.then_some(Record::Absence(true))
+    }
+}
