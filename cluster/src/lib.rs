@@ -165,7 +165,7 @@ impl Cluster {
 
         let previous_address = restored.members.get(&own).map(|member| member.meta.gossip);
         let moved_from = previous_address.filter(|address| *address != config.meta.gossip);
-        let absence = Absence::restore(&own, &config.meta, &restored);
+        let absence = Absence::restore(&own, &config.meta, &restored, &intent);
         let membership = members::restore(actor, &config, stream("membership"), now.mono, restored);
 
         let contacts = config.contacts.iter().map(|(id, _)| id);

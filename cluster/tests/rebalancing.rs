@@ -149,6 +149,29 @@ fn returned_node_gets_its_share_despite_daemon_restarts() {
     assert!(tasks(&world, &[2]).len() >= TASKS / 3);
 }
 
+#[test]
+fn new_node_gets_its_share_after_a_crash_while_joining() {
+    let mut world = World::tuned(3, |config| config.meta.wire_version = FORMAT);
+    world.side = BTreeSet::from([2]);
+    world.crash(2);
+    world.run(SETTLE);
+    for number in 0..TASKS {
+        world.apply(0, Command::CreateService(spec(&format!("s{number}"), 1))).unwrap();
+    }
+    world.run(SETTLE);
+
+    // The daemon does not live long enough to learn the cluster format, so it cannot record that the node is new.
+    world.side.clear();
+    world.start(2);
+    world.crash(2);
+    world.run(Duration::from_millis(100));
+    world.start(2);
+    world.run(SETTLE);
+
+    // Services with one replica are never uneven, so they move only to a node that asks for its share.
+    assert!(!tasks(&world, &[2]).is_empty());
+}
+
 /// Returns the number of tasks of a service on each node.
 fn spread(world: &World, service: ServiceId) -> Vec<usize> {
     world.nodes.iter().map(|node| node.containers.values().filter(|task| task.service == service).count()).collect()

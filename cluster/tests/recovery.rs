@@ -25,7 +25,7 @@ fn with_format<const FORMAT: u16>(config: &mut Config) {
     config.rebalance_delay = Duration::from_secs(1);
 }
 
-const CURRENT: Tune = with_format::<RECOVERY_FORMAT>;
+const CURRENT: Tune = with_format::<{ shoal_cluster::wire::extension::FORMAT }>;
 const PREVIOUS: Tune = with_format::<{ RECOVERY_FORMAT - 1 }>;
 
 /// Returns 3 to 5 nodes whose services reserve nearly `percent` of the CPUs that one failure leaves. In every third

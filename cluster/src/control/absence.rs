@@ -4,6 +4,7 @@
 
 use super::Context;
 use crate::id::NodeId;
+use crate::intent::Intent;
 use crate::membership::member::NodeMeta;
 use crate::plan::capacity;
 use crate::record::{Record, Restored};
@@ -20,13 +21,15 @@ pub(crate) struct Absence {
 }
 
 impl Absence {
-    /// Compares a starting node with its previous run. A node with other labels or resources counts as new.
-    pub(crate) fn restore(own: &NodeId, meta: &NodeMeta, restored: &Restored) -> Self {
+    /// Compares a starting node with its previous run. A node with other labels or resources counts as new. So does
+    /// a node without an address block, which may have stopped before it could record that it was new.
+    pub(crate) fn restore(own: &NodeId, meta: &NodeMeta, restored: &Restored, intent: &Intent) -> Self {
         let previous = restored.members.get(own).map(|member| &member.meta);
         let is_unchanged = previous.is_some_and(|previous| {
             !previous.leaving && previous.labels == meta.labels && capacity(previous) == capacity(meta)
         });
-        Self { is_pending: restored.was_absent || !is_unchanged, is_persisted: restored.was_absent }
+        let is_new = !is_unchanged || intent.block_of(own).is_none();
+        Self { is_pending: restored.was_absent || is_new, is_persisted: restored.was_absent }
     }
 
     /// Writes the state to disk if it has changed.

@@ -71,8 +71,9 @@ pub(super) fn divert(layout: &mut Layout<'_>, phases: &mut [Option<Phase>]) -> b
             layout.set(slot, other);
             phases[slot as usize].take_if(|phase| *phase != Phase::Finished);
             has_diverted = true;
-        } else {
-            // The slot stays assigned, so that the node can make room for it by stopping an outdated task.
+        } else if layout.target.inputs.services[layout.service_of(slot)].job.is_none() {
+            // The slot stays assigned, so that the node can make room for it by stopping an outdated task. A job's
+            // runner becomes pending instead, and waits for the place of a finished runner.
             layout.set(slot, node);
             occupy(layout, node, Room::default());
         }

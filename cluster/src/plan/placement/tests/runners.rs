@@ -25,3 +25,24 @@ fn job_with_more_runners_than_places_completes() {
         Arc::make_mut(&mut inputs.services)[0].job.as_mut().unwrap().done.insert(slot);
     }
 }
+
+#[test]
+fn job_completes_next_to_a_stranded_task() {
+    let cpus = |count: u64| Amounts { nano_cpus: count * 1_000_000_000, memory_bytes: 0 };
+    let job = ServiceInput { job: Some(Job { slots: 6, ..Job::default() }), reserved: cpus(3), ..service(1, 6) };
+    let large = ServiceInput { reserved: cpus(100), moves_max: Some(1), ..service(2, 1) };
+    let nodes: Vec<NodeInput> = (0..3).map(|number| node(number, 4, &[])).collect();
+    let stranded = Location { slot: (large.id, 1), node: nodes[0].id, phase: Phase::Running };
+    let mut inputs = Inputs {
+        locations: Arc::new(vec![stranded]),
+        counts_stranded: true,
+        runners_take_turns: true,
+        ..Inputs::new(vec![job, large], nodes)
+    };
+
+    for _ in 0..6 {
+        let assignments = Placement::of(inputs.clone()).assignments();
+        let ((_, slot), _) = assignments.iter().find(|(_, node)| *node != stranded.node).expect("a slot can run");
+        Arc::make_mut(&mut inputs.services)[0].job.as_mut().unwrap().done.insert(slot);
+    }
+}
