@@ -5,6 +5,7 @@ use std::time::Duration;
 use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::model::service::Mode;
 use shoal_cluster::limits::RECORD_BYTES_MAX;
+use shoal_cluster::record::Record;
 use shoal_cluster::{NodeId, wire};
 
 use super::World;
@@ -71,13 +72,10 @@ impl World {
 
     /// Upgrades the nodes of the first release if a node still has a write whose tombstone another node has collected.
     ///
-    /// That release repairs intent only while all reports are equal, which a task that keeps failing can prevent.
+    /// That release repairs intent only while all reports are equal, which a task that keeps failing can prevent. The
+    /// version vectors must be equal too, which they never become if no manager has seen all writes of a worker.
     pub(crate) fn upgrade_for_repair(&mut self) {
-        let is_gone = |entry: Entry| {
-            let Entry { key, version } = entry;
-            version.value.is_some() && self.up().any(|(_, core)| core.intent().is_gone(&key, &version.dot))
-        };
-        if self.options.release.format() != 1 || !self.up().flat_map(|(_, core)| core.intent().entries()).any(is_gone) {
+        if self.options.release.format() != 1 || !self.has_collected_write() {
             return;
         }
 
@@ -85,6 +83,25 @@ impl World {
             self.count("nodes upgraded because their release did not repair intent");
             self.install(node, false);
         }
+    }
+
+    /// Returns `true` if any core, current or released, has a write whose tombstone another core has collected.
+    fn has_collected_write(&self) -> bool {
+        let daemons = self.released().into_iter().filter_map(|node| self.nodes[node].daemon.as_ref());
+        let snapshots: Vec<Vec<Record>> = daemons
+            .map(|daemon| daemon.snapshot().iter().filter_map(|bytes| Record::decode(bytes).ok()).collect())
+            .collect();
+
+        let released = snapshots.iter().flatten().filter_map(|record| {
+            let Record::Entry(entry) = record else { return None };
+            Some(entry.clone())
+        });
+        let mut entries = self.up().flat_map(|(_, core)| core.intent().entries()).chain(released);
+        entries.any(|entry| {
+            entry.version.value.is_some()
+                && (self.up().any(|(_, core)| core.intent().is_gone(&entry.key, &entry.version.dot))
+                    || snapshots.iter().any(|records| has_collected(records, &entry)))
+        })
     }
 
     /// Restarts the released cores that have another plan and should run a slot of a global job.
@@ -119,4 +136,15 @@ fn raised_format(record: &[u8]) -> Option<u16> {
         wire::open_envelope(record, RECORD_BYTES_MAX).ok().filter(|envelope| envelope.kind == FORMAT_RAISED)?;
     let entry: Entry = envelope.read().ok()?;
     wire::decode(entry.version.value.as_ref()?).ok()
+}
+
+/// Returns `true` if a snapshot lacks an entry that its collected tombstones cover.
+fn has_collected(records: &[Record], entry: &Entry) -> bool {
+    let dot = entry.version.dot;
+    let covers = |record: &Record| {
+        let Record::Collected(counters) = record else { return false };
+        counters.iter().any(|(actor, upto)| *actor == dot.actor && *upto >= dot.counter)
+    };
+    let holds = |record: &Record| matches!(record, Record::Entry(held) if held.version.dot == dot);
+    records.iter().any(covers) && !records.iter().any(holds)
 }
