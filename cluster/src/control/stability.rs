@@ -19,6 +19,10 @@ pub(crate) struct StabilityController {
     wants_share: bool,
     /// Whether the node had no tasks when it caught up with the cluster. `None` until then.
     arrived_empty: Option<bool>,
+    /// Whether the node has had a task of another node's slot during its first delay.
+    has_lost_slots: bool,
+    /// Whether the node has been cut off or frozen since the daemon started.
+    was_ever_interrupted: bool,
     pub(crate) absence: Absence,
     /// Whether the node has been stable since the daemon started.
     was_stable: bool,
@@ -41,6 +45,8 @@ impl StabilityController {
             stable_at: None,
             wants_share: false,
             arrived_empty: None,
+            has_lost_slots: false,
+            was_ever_interrupted: false,
             absence,
             was_stable: false,
             last_turn: ctx.now.mono,
@@ -70,6 +76,7 @@ impl StabilityController {
         let own = inputs.nodes.binary_search_by_key(&ctx.own, |node| node.id);
         let is_active = own.is_ok_and(|index| inputs.nodes[index].active);
         let was_interrupted = self.was_interrupted(ctx);
+        self.was_ever_interrupted |= was_interrupted;
         if was_interrupted || !is_active || self.arrived_empty.is_none() {
             self.stable_at = Some(ctx.now.mono + ctx.config.rebalance_delay);
         }
@@ -77,11 +84,15 @@ impl StabilityController {
 
         let arrived_empty = *self.arrived_empty.get_or_insert_with(|| has_arrived_empty(ctx));
         if self.stable_at.is_some() {
-            self.wants_share |= !is_active || (plan_changed && is_losing_slots(ctx));
+            // After a mere restart, such a task may just be waiting for a successor that cannot start.
+            let is_losing = plan_changed && is_losing_slots(ctx);
+            self.has_lost_slots |= is_losing && !self.was_stable;
+            self.wants_share |= !is_active || (is_losing && self.was_ever_interrupted);
         } else if !core::mem::replace(&mut self.was_stable, true) {
             // A daemon that merely restarts has lost nothing, so it must not cause any move. The tasks are checked
             // again, because the node may have stopped waiting for its peers before it had received the services.
-            self.wants_share |= self.absence.is_pending && (arrived_empty || has_arrived_empty(ctx));
+            self.wants_share |=
+                self.absence.is_pending && (arrived_empty || self.has_lost_slots || has_arrived_empty(ctx));
             self.may_even_out |= self.absence.is_pending;
         } else if inputs.stability.get(&ctx.own) == Some(&Stability::WantsShare) {
             self.wants_share &= ctx.plan.is_receiving(&ctx.own);
