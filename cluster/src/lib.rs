@@ -195,6 +195,7 @@ impl Cluster {
         };
         ctx.outbox.persist(&Record::Start(epoch));
         removal::restore(&mut ctx);
+        control::trust::restore(&mut ctx);
         if alone {
             ctx.outbox.notify(Event::Settled);
         }

@@ -168,6 +168,13 @@ impl TrustController {
     }
 }
 
+/// Restores this node's claims if the previous daemon stored their revocation, but stopped before it could renew them.
+pub(crate) fn restore(ctx: &mut Context) {
+    if ctx.intent.block_of(&ctx.own).is_none() && !ctx.is_removed() {
+        restore_own_claims(ctx);
+    }
+}
+
 /// Claims this node's address block and volumes again if the claims were revoked and no other node holds them.
 fn restore_own_claims(ctx: &mut Context) {
     let own_claim = Some(wire::encode(&ctx.own));
