@@ -3,8 +3,8 @@
 //! Jobs are never compared. The whole comparison is skipped, and the skip is counted in the report, in these cases:
 //!
 //! - The world has pinned services and some slot has no room. The plan then depends on which slot found room first.
-//! - Slots must make room for other slots, a node is overcommitted, or a node evens out a service while another gets its
-//!   share. The forecast is then marked as approximate.
+//! - Slots must make room for other slots, a node is overcommitted, or a node evens out a service while another gets
+//!   its share. The forecast is then marked as approximate.
 //! - A pinned slot moves, and its start changes where other moving slots go.
 //! - A service was rolled back or created its volumes in the meantime.
 //! - A node has begun or ceased to be avoided because of a start failure.
