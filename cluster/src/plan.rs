@@ -171,6 +171,9 @@ pub const STRANDED_FORMAT: u16 = 14;
 /// The first format with [`Inputs::runners_take_turns`].
 const RUNNER_TURNS_FORMAT: u16 = 14;
 
+/// The first format with [`Inputs::keeps_last_tasks`].
+const LAST_TASKS_FORMAT: u16 = 14;
+
 /// Returns the format whose planning rules apply. It does not depend on which nodes are up, so old and new releases
 /// agree during a rolling upgrade.
 fn version(intent: &Intent) -> u16 {
@@ -243,6 +246,7 @@ fn follow_services(
         has_recoveries,
         counts_stranded: version(intent) >= STRANDED_FORMAT,
         runners_take_turns: version(intent) >= RUNNER_TURNS_FORMAT,
+        keeps_last_tasks: version(intent) >= LAST_TASKS_FORMAT,
     };
 
     let recovery = recovery.map(|_| Recovery::of(inputs.clone(), earlier.recovery));

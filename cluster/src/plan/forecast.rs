@@ -283,8 +283,13 @@ fn start_tasks(inputs: &mut Inputs, assignments: &Assignments) {
     if inputs.counts_stranded {
         let running = inputs.locations.iter().filter(|location| location.phase == Phase::Running);
         locations.extend(running.filter(|location| assignments.get(&location.slot).is_none()));
-        locations.sort_by_key(|location| location.slot);
     }
+    if inputs.keeps_last_tasks {
+        let marks = inputs.locations.iter().filter(|location| location.phase == Phase::Finished);
+        locations.extend(marks.filter(|location| !finished.contains_key(&location.slot)));
+    }
+
+    locations.sort_by_key(|location| location.slot);
     inputs.locations = Arc::new(locations);
 }
 

@@ -269,6 +269,8 @@ pub struct Inputs {
     pub counts_stranded: bool,
     /// Whether a job's pending runners take the places of its finished runners.
     pub runners_take_turns: bool,
+    /// Whether rebalancing skips the running tasks of finished slots.
+    pub keeps_last_tasks: bool,
 }
 
 impl Inputs {

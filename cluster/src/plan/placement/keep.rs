@@ -80,9 +80,13 @@ impl Placement {
         for task in tasks.iter().filter(|task| task.node == layout.nodes[task.slot as usize]) {
             phases[task.slot as usize].get_or_insert(task.phase);
         }
+        let mut last_tasks = BTreeSet::new();
         for location in self.inputs.locations.iter().filter(|location| location.phase == Phase::Finished) {
             if let Some(slot) = self.slot_index(location.slot) {
-                phases[slot].get_or_insert(Phase::Finished);
+                let phase = *phases[slot].get_or_insert(Phase::Finished);
+                if phase == Phase::Running && self.inputs.keeps_last_tasks {
+                    last_tasks.insert(slot as u32);
+                }
             }
         }
 
@@ -96,7 +100,7 @@ impl Placement {
         let last_phase = if self.inputs.moves_survive_restarts { Phase::Exited } else { Phase::Starting };
         let successors = tasks.iter().filter(|task| task.phase <= last_phase && !task.is_best);
         let successors: Vec<(u32, u16)> = successors.map(|task| (task.slot, task.node)).collect();
-        let (nodes, receivers) = rebalance::apply(layout, &phases, &successors);
+        let (nodes, receivers) = rebalance::apply(layout, &phases, &successors, last_tasks);
         Some(Adjusted { nodes, remaining, receivers, has_made_room })
     }
 

@@ -30,6 +30,8 @@ struct Search<'a> {
     target_totals: Vec<usize>,
     /// The slots that should move and their new nodes, by service, in the order in which they move.
     moves: BTreeMap<usize, Vec<(u32, u16)>>,
+    /// The slots whose task runs although a duplicate has finished the slot. No node would start a successor.
+    last_tasks: BTreeSet<u32>,
 }
 
 /// Returns the node of each slot after the moves that may happen now, and the nodes to which a move could begin.
@@ -40,10 +42,11 @@ pub(super) fn apply(
     layout: Layout<'_>,
     phases: &[Option<Phase>],
     successors: &[(u32, u16)],
+    last_tasks: BTreeSet<u32>,
 ) -> (Vec<u16>, BTreeSet<u16>) {
     let target = layout.target;
     let mut nodes = layout.nodes.clone();
-    let mut search = Search::new(layout);
+    let mut search = Search::new(layout, last_tasks);
     for (slot, to) in successors {
         search.continue_move(*slot, *to);
     }
@@ -87,7 +90,7 @@ pub(super) fn apply(
 }
 
 impl<'a> Search<'a> {
-    fn new(layout: Layout<'a>) -> Self {
+    fn new(layout: Layout<'a>, last_tasks: BTreeSet<u32>) -> Self {
         let slots = &layout.target.slots;
         let mut target_totals = alloc::vec![0; layout.used.len()];
         for (slot, node) in slots.node.iter().enumerate() {
@@ -96,7 +99,7 @@ impl<'a> Search<'a> {
             }
         }
 
-        Self { occupied: layout.used.clone(), layout, target_totals, moves: BTreeMap::new() }
+        Self { occupied: layout.used.clone(), layout, target_totals, moves: BTreeMap::new(), last_tasks }
     }
 
     fn services_with_surplus(&self) -> Vec<usize> {
@@ -168,7 +171,7 @@ impl<'a> Search<'a> {
         let slots = sources.flat_map(|from| {
             let range = target.services[service].range();
             let own = self.layout.slots[usize::from(from)].range(range.start as u32..range.end as u32);
-            own.map(move |slot| (from, *slot))
+            own.filter(|slot| !self.last_tasks.contains(slot)).map(move |slot| (from, *slot))
         });
         let best = slots.max_by_key(|(from, slot)| {
             let preferred = target.slots.node[*slot as usize];
