@@ -27,6 +27,9 @@ use crate::reports::task::{TaskReport, TaskState};
 /// How long a node waits for competing claims before it assigns addresses from a newly claimed block.
 const CLAIM: Duration = Duration::from_secs(1);
 
+/// How long a new daemon waits for the exits of adopted tasks before it chooses between two tasks of a slot.
+pub(super) const EXIT_REPORTS: Duration = Duration::from_secs(1);
+
 /// The properties of a task that is about to start.
 struct Launch<'a> {
     aim: Aim<'a>,
@@ -110,6 +113,10 @@ impl Agent {
                 }
             }
 
+            // The best task may have exited while the daemon was down, and the other task must then stay.
+            let is_undecided =
+                self.exits_due > now.mono && kept.iter().filter(|(.., state)| *state == TaskState::Running).count() > 1;
+
             kept.sort_by_key(|(id, revision, state)| core::cmp::Reverse((Some(*revision) == aim, *state, *id)));
             let predecessor = match (kept.as_slice(), service) {
                 ([best, others @ ..], Some(service)) if Some(best.1) == aim && !others.is_empty() => {
@@ -124,7 +131,11 @@ impl Agent {
                 _ => None,
             };
 
-            unwanted.extend(kept.iter().skip(1).map(|(id, ..)| *id).filter(|id| Some(*id) != predecessor));
+            if is_undecided {
+                wake(&mut self.wake_at, self.exits_due);
+            } else {
+                unwanted.extend(kept.iter().skip(1).map(|(id, ..)| *id).filter(|id| Some(*id) != predecessor));
+            }
             for id in unwanted {
                 self.stop(now, id, cluster);
             }
@@ -288,6 +299,7 @@ impl Agent {
             }
 
             let mut tasks = live.get(&slot).into_iter().flatten().map(|id| &self.tasks[id].report);
+            let has_duplicates = live.get(&slot).is_some_and(|ids| ids.len() > 1);
             let waits = tasks.any(|task| {
                 let predecessor = task.state == TaskState::Running && task.revision != aim.revision;
                 !predecessor
@@ -296,7 +308,7 @@ impl Agent {
             });
             let held = service.spec.mode.is_job() && self.holds_job(service, slot, cluster);
             let away = !service.spec.mode.is_global() && self.is_away(cluster, slot.1, aim.task);
-            if waits || held || away || (mutation::on(Mutation::LostSlot) && slot.1 == 3) {
+            if has_duplicates || waits || held || away || (mutation::on(Mutation::LostSlot) && slot.1 == 3) {
                 continue;
             }
             if self.is_held(service, aim.task, slot.1) || !self.passes_fence(now, cluster, service, slot.1) {
