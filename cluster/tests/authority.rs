@@ -82,11 +82,17 @@ fn worker_runs_tasks_and_rejects_commands() {
 
 #[test]
 fn forged_writes_are_rejected_in_any_message() {
+    send_forged_writes(false);
+    send_forged_writes(true);
+}
+
+fn send_forged_writes(from_earlier_run: bool) {
     let mut world = world(4);
     world.apply(0, Command::CreateService(spec("web", 2))).unwrap();
     world.run_until("all have it", |world| (0..4).all(|number| names(world, number) == ["web"]));
 
-    let plain = forged_removal(&world, 2);
+    let mut plain = forged_removal(&world, 2);
+    plain.version.dot.actor.epoch -= u64::from(from_earlier_run);
     let own = plain.clone().signed(&HashSigner::Worker(node_id(2)));
     let mut passed_off = own.clone();
     if let AuthorProof::Author(signature) = own.version.proof {
@@ -112,6 +118,8 @@ fn forged_writes_are_rejected_in_any_message() {
             Message::Ranges(ranges),
             Message::Repair(Repair { entries, next: None }),
         ] {
+            // A repair skips the new writes of a running daemon without checking them.
+            let is_checked = from_earlier_run || !matches!(message, Message::Repair(_));
             for to in [0, 1, 3] {
                 let reason = "an entry's author may not write it";
                 let refused = |world: &World| {
@@ -120,7 +128,7 @@ fn forged_writes_are_rejected_in_any_message() {
                 };
                 let before = refused(&world);
                 send(&mut world, 2, to, &message);
-                assert_eq!(refused(&world), before + 1, "{message:?}");
+                assert_eq!(refused(&world), before + usize::from(is_checked), "{message:?}");
             }
         }
     }
