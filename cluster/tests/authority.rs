@@ -118,8 +118,6 @@ fn send_forged_writes(from_earlier_run: bool) {
             Message::Ranges(ranges),
             Message::Repair(Repair { entries, next: None }),
         ] {
-            // A repair skips the new writes of a running daemon without checking them.
-            let is_checked = from_earlier_run || !matches!(message, Message::Repair(_));
             for to in [0, 1, 3] {
                 let reason = "an entry's author may not write it";
                 let refused = |world: &World| {
@@ -128,7 +126,7 @@ fn send_forged_writes(from_earlier_run: bool) {
                 };
                 let before = refused(&world);
                 send(&mut world, 2, to, &message);
-                assert_eq!(refused(&world), before + usize::from(is_checked), "{message:?}");
+                assert_eq!(refused(&world), before + 1, "{message:?}");
             }
         }
     }

@@ -247,7 +247,7 @@ impl Gossip {
         let mut gone = Vec::new();
         for entry in repair.entries {
             let dot = entry.version.dot;
-            if arrives_in_range(replica, &dot) {
+            if arrives_in_range(replica, &dot) && replica.intent.admit(&entry).is_ok() {
                 continue;
             }
 

@@ -11,7 +11,7 @@ impl Intent {
     /// Checks that an entry from another node is within the limits and that its author may write it.
     ///
     /// The stamp is deliberately not checked, so that a wrong clock cannot keep a write from replicating.
-    pub(super) fn admit(&self, entry: &Entry) -> Result<(), &'static str> {
+    pub(crate) fn admit(&self, entry: &Entry) -> Result<(), &'static str> {
         if entry.version.check().is_err() || !entry.key.is_bounded() || !entry.cannot_replace_role_change() {
             return Err("an entry is malformed or exceeds a limit");
         }
