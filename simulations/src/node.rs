@@ -191,7 +191,7 @@ impl Node {
 
         let now = self.now(at_us);
         let records = self.disk.records();
-        let released = if self.is_released {
+        let released = if self.is_released && !options.current_only {
             released::restore(options.release, self.id, &config, seed, now, records)
         } else {
             Ok(None)

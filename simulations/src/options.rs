@@ -198,6 +198,9 @@ pub struct Options {
     /// Whether most services have a volume for each slot.
     #[serde(default)]
     pub slot_volumes: bool,
+    /// Whether all nodes run the current core, as they do in a build without released cores.
+    #[serde(default)]
+    pub current_only: bool,
     /// A log is compacted once it has this many records more than twice the last snapshot.
     #[serde(default = "default_compact_above")]
     pub compact_above: usize,
@@ -301,6 +304,7 @@ impl Options {
             silent_hosts: Stream::new(&seed_bytes(seed), "silent hosts").below(4) != 0,
             schedules: false,
             slot_volumes: false,
+            current_only: !cfg!(feature = "released"),
             compact_above,
             horizon_s,
             sabotage: None,
@@ -331,7 +335,7 @@ impl Options {
 
     /// Returns `true` if some nodes run a released core, and this build includes the released cores.
     pub fn mixes_releases(&self) -> bool {
-        cfg!(feature = "released") && self.has(Fault::MixedVersions)
+        cfg!(feature = "released") && self.has(Fault::MixedVersions) && !self.current_only
     }
 
     /// Returns the number of nodes that join later, in a join storm.

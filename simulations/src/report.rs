@@ -189,6 +189,9 @@ impl Report {
         if self.options.slot_volumes {
             command += " --slot-volumes";
         }
+        if self.options.current_only {
+            command += " --current-only";
+        }
         if *shares {
             command += " --shares";
         }

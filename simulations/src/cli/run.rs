@@ -39,6 +39,9 @@ pub(crate) struct RunArgs {
     /// The past release that some nodes run under the mixed-versions fault
     #[arg(long, value_enum, default_value_t)]
     release: Release,
+    /// Run no released cores, so that a seed gives the same run as in a build without them
+    #[arg(long)]
+    current_only: bool,
     /// Make most services write to a shared directory, so that they must stop before they move
     #[arg(long)]
     shares: bool,
@@ -109,6 +112,7 @@ fn scripts(args: &RunArgs) -> anyhow::Result<Vec<Script>> {
             }
             options.faults.retain(|fault| !args.without.contains(fault));
             options.release = args.release;
+            options.current_only |= args.current_only;
             options.shares = args.shares;
             if args.schedules {
                 options.add_schedules();
