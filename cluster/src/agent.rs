@@ -102,8 +102,8 @@ pub struct Agent {
     counter: u64,
     /// Whether the executor has reported which containers outlived the previous daemon.
     recovered: bool,
-    /// When the executor will have reported the adopted tasks that exited while the daemon was down.
-    exits_due: Instant,
+    /// The adopted tasks that exited while the daemon was down. See [`TaskEvent::AlreadyExited`].
+    already_exited: BTreeSet<TaskId>,
     /// All reported tasks, including finished tasks.
     tasks: BTreeMap<TaskId, Task>,
     /// The restart state of the slots that are assigned here or have a task here.
@@ -140,7 +140,7 @@ impl Agent {
             epoch,
             counter: 0,
             recovered: false,
-            exits_due: Instant::default(),
+            already_exited: BTreeSet::new(),
             tasks: BTreeMap::new(),
             slots: BTreeMap::new(),
             early: Some(Vec::new()),
@@ -168,11 +168,9 @@ impl Agent {
                     self.restore(&order, outcome);
                 }
             }
+            TaskEvent::AlreadyExited(ids) => self.already_exited.extend(ids),
             TaskEvent::Recovered(found) => {
                 self.recovered = true;
-                if !found.is_empty() {
-                    self.exits_due = now.mono + reconcile::EXIT_REPORTS;
-                }
                 for (order, state) in found {
                     self.adopt(now, order, state);
                 }

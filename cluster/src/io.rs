@@ -134,6 +134,9 @@ pub enum TaskEvent {
     /// The tasks that had finished before this daemon started, oldest first. They are only listed in the history of
     /// their slots, and do not count as attempts. This event precedes [`Self::Recovered`].
     History(Vec<(TaskOrder, TaskOutcome)>),
+    /// The tasks in the following [`Self::Recovered`] that exited while the daemon was down. Each of them gets an
+    /// [`Self::Ended`] as soon as its network link and mounts are released.
+    AlreadyExited(Vec<TaskId>),
     /// The containers that were found at startup and whose exit has not been reported yet. The agent starts no task
     /// before this event.
     ///

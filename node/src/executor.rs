@@ -252,6 +252,9 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
         register_dns_clients(executor, order);
     }
 
+    let exited = orders.iter().filter(|(_, pid)| pid.is_none());
+    executor.emit(TaskEvent::AlreadyExited(exited.map(|(order, _)| order.id).collect()));
+
     let orders: Vec<TaskOrder> = orders.into_iter().map(|(order, _)| order).collect();
     let observers = futures::future::join_all(orders.iter().map(|order| Observer::start(executor, order))).await;
     let state = |order: &TaskOrder| {
@@ -263,7 +266,7 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
             TaskState::Starting
         }
     };
-    // This must be the first event about these tasks, because the agent stops tasks that it does not know.
+    // This must precede all changes of state, because the agent stops tasks that it does not know.
     executor.emit(TaskEvent::Recovered(orders.iter().map(|order| (order.clone(), state(order))).collect()));
 
     let mut stops = HashMap::new();

@@ -374,6 +374,10 @@ impl World {
             self.watch.adopted(self.at_us, &self.nodes, node, order);
         }
 
+        if !unreported.is_empty() && self.nodes[node].core().is_some() {
+            let ids = unreported.iter().map(|(order, _)| order.id).collect();
+            self.input(node, Input::Task(TaskEvent::AlreadyExited(ids)));
+        }
         self.input(node, Input::Task(TaskEvent::Recovered(found)));
         for (order, exit_code) in unreported {
             self.report_exit(node, order.id, Some(exit_code), "");

@@ -27,9 +27,6 @@ use crate::reports::task::{TaskReport, TaskState};
 /// How long a node waits for competing claims before it assigns addresses from a newly claimed block.
 const CLAIM: Duration = Duration::from_secs(1);
 
-/// How long a new daemon waits for the exits of adopted tasks before it chooses between two tasks of a slot.
-pub(super) const EXIT_REPORTS: Duration = Duration::from_secs(1);
-
 /// The properties of a task that is about to start.
 struct Launch<'a> {
     aim: Aim<'a>,
@@ -114,8 +111,7 @@ impl Agent {
             }
 
             // The best task may have exited while the daemon was down, and the other task must then stay.
-            let is_undecided =
-                self.exits_due > now.mono && kept.iter().filter(|(.., state)| *state == TaskState::Running).count() > 1;
+            let is_undecided = kept.iter().any(|(id, ..)| self.already_exited.contains(id));
 
             kept.sort_by_key(|(id, revision, state)| core::cmp::Reverse((Some(*revision) == aim, *state, *id)));
             let predecessor = match (kept.as_slice(), service) {
@@ -131,9 +127,7 @@ impl Agent {
                 _ => None,
             };
 
-            if is_undecided {
-                wake(&mut self.wake_at, self.exits_due);
-            } else {
+            if !is_undecided {
                 unwanted.extend(kept.iter().skip(1).map(|(id, ..)| *id).filter(|id| Some(*id) != predecessor));
             }
             for id in unwanted {

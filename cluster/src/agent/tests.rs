@@ -233,9 +233,7 @@ impl World {
         let slots: BTreeSet<(Slot, u64)> =
             live.iter().map(|task| ((task.service, task.slot), revision(task))).collect();
         let addresses: BTreeSet<Addresses> = live.iter().map(|task| task.addresses).collect();
-        assert_eq!(addresses.len(), live.len(), "{live:?}");
-        // Adopted duplicates stay until their exits would have been reported.
-        assert!(slots.len() == live.len() || self.now.mono < self.agent.exits_due, "{live:?}");
+        assert_eq!((slots.len(), addresses.len()), (live.len(), live.len()), "{live:?}");
     }
 
     fn own(&self) -> Vec<&TaskReport> {

@@ -1,5 +1,4 @@
 use super::*;
-use crate::agent::reconcile::EXIT_REPORTS;
 use crate::id::RolloutId;
 use crate::intent::model::history::{Ended, Kept};
 use crate::intent::model::update::{FailureAction, Rollout, Ruling, UpdateConfig, UpdateOrder, Verdict};
@@ -314,7 +313,7 @@ fn updated_slot_survives_a_daemon_restart() {
     let mut again = again.recovered(earlier.containers.into_values().map(|(order, _)| order).collect());
     assert_eq!(again.running(), [(1, 1), (1, 2), (2, 1), (2, 2)], "the newer tasks are not stopped");
 
-    again.pass(MONITOR.max(EXIT_REPORTS));
+    again.pass(MONITOR);
     assert_eq!(again.running(), [(1, 2), (2, 2)]);
 }
 
@@ -340,7 +339,7 @@ fn rollback_keeps_order_after_a_restart() {
     again.settle();
 
     assert_eq!(again.running(), [(1, 1), (1, 2), (2, 2), (3, 2)], "one at a time");
-    again.pass(MONITOR.max(EXIT_REPORTS));
+    again.pass(MONITOR);
     assert_eq!(again.running(), [(1, 1), (2, 1), (3, 1)]);
 }
 
