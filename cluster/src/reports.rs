@@ -192,6 +192,11 @@ impl Reports {
         self.confirmed_at.get(node).is_some_and(|confirmation| *confirmation > after)
     }
 
+    /// Returns the nodes of whose latest reports only a part has arrived.
+    pub(crate) fn incomplete(&self) -> impl Iterator<Item = &NodeId> {
+        self.incoming.keys()
+    }
+
     /// Returns the total number of confirmations. See [`Self::has_confirmed_since`].
     pub fn confirmations(&self) -> u64 {
         self.confirmations

@@ -131,7 +131,8 @@ impl Gossip {
         // version.
         let is_stuck = self.is_stuck(replica, from, hashes.intent, summary.hashes.intent);
         let differs = (hashes.writes == summary.hashes.writes || is_stuck) && hashes.intent != summary.hashes.intent;
-        if self.rounds.summary(replica.now.mono, from, summary.hashes, same && !differs) {
+        let has_caught_up = same && !differs && (self.is_settled() || !awaits_report(replica));
+        if self.rounds.summary(replica.now.mono, from, summary.hashes, has_caught_up) {
             replica.outbox.notify(Event::Settled);
         }
         if differs {
@@ -204,7 +205,8 @@ impl Gossip {
         let behind = cluster.behind(known);
         let lacking = cluster.lacks_of(known);
         let ranges = cluster.lacking(known, replica.config.batch_bytes);
-        if self.rounds.known(replica.now.mono, from, known.hashes, known.span, behind, lacking) {
+        let is_catching_up = lacking || awaits_report(replica);
+        if self.rounds.known(replica.now.mono, from, known.hashes, known.span, behind, is_catching_up) {
             replica.outbox.notify(Event::Settled);
         }
 
@@ -301,6 +303,12 @@ impl Gossip {
         self.hashed = Some(Hashed { intent_changes, report_changes, hashes });
         hashes
     }
+}
+
+/// Returns `true` if the report of a live member is still arriving. The part that has arrived is not in effect,
+/// although its head may already be ahead of a peer's copy.
+fn awaits_report(replica: &Replica<'_>) -> bool {
+    replica.reports.incomplete().any(|node| replica.membership.is_up(node))
 }
 
 /// Sends the tombstones that a peer with the same digest may have lost to a revoked write, up to one batch.
