@@ -16,6 +16,7 @@ use core::time::Duration;
 use self::readers::Readers;
 use super::Context;
 use crate::clock::Instant;
+use crate::crdt::Actor;
 use crate::id::NodeId;
 use crate::intent::key::{Key, Kind};
 use crate::intent::trust::credentials::Item;
@@ -193,7 +194,11 @@ fn restore_own_claims(ctx: &mut Context) {
 
 /// Removes the secrets and configs whose contents a concurrent removal has deleted. No task could use them.
 fn finish_data_removals(ctx: &mut Context) {
-    for key in ctx.intent.half_removed_data() {
+    let is_running = |actor: &Actor| {
+        let member = ctx.membership.members().get(&actor.node);
+        member.is_some_and(|member| member.state.is_up() && member.meta.epoch == actor.epoch)
+    };
+    for key in ctx.intent.half_removed_data(is_running) {
         ctx.delete(key);
     }
 }

@@ -12,7 +12,7 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::verbatim::Verbatim;
-use crate::crdt::{Register, Version};
+use crate::crdt::{Actor, Register, Version};
 use crate::id::{NodeId, ObjectId};
 use crate::intent::index::index;
 use crate::intent::key::{Key, Kind};
@@ -297,8 +297,9 @@ impl Intent {
     /// Returns the keys of the secrets and configs that survived a concurrent removal without their contents.
     ///
     /// This happens if the concurrent write changed only the labels, or if the removal had seen the new contents but
-    /// not yet the write of the object.
-    pub(crate) fn half_removed_data(&self) -> Vec<Key> {
+    /// not yet the write of the object. It also happens if only a part of the removal arrives before its author stops
+    /// running. An object that the author has created again in the meantime survives a second removal.
+    pub(crate) fn half_removed_data(&self, is_running: impl Fn(&Actor) -> bool) -> Vec<Key> {
         let mut keys = Vec::new();
         for kind in [DataKind::Secret, DataKind::Config] {
             let without_contents = self.data(kind).values().filter(|data| !self.encrypted().has(&data.id));
@@ -308,7 +309,9 @@ impl Intent {
                 let mut values = versions.iter().filter(|version| version.value.is_some());
 
                 let has_removal = versions.iter().any(|version| version.value.is_none());
-                if has_removal && values.all(|version| self.has_lost_contents(version)) {
+                let removals = self.versions(&Key::of(Kind::Content, data.id));
+                let is_abandoned = !removals.iter().any(|version| is_running(&version.dot.actor));
+                if (has_removal || is_abandoned) && values.all(|version| self.has_lost_contents(version)) {
                     keys.push(key);
                 }
             }

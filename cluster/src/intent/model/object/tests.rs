@@ -4,7 +4,6 @@ use alloc::string::ToString;
 use alloc::vec;
 
 use super::*;
-use crate::crdt::Actor;
 use crate::intent::Learned;
 use crate::signer::HashSigner;
 
