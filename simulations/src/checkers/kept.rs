@@ -2,21 +2,25 @@
 //! drain moves only the slots of the affected node.
 //!
 //! The checker records the slots in a stable world, and compares them with the plan after a node has failed, returned,
-//! been drained or joined.
+//! been drained or joined. If a node that has returned is still waiting for its share, rebalancing is not over, and
+//! unpinned slots may move to that node.
 
 use std::collections::BTreeMap;
 
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::{Mode, Reserved, Service};
-use shoal_cluster::reports::stability::STABILITY_FORMAT;
+use shoal_cluster::reports::stability::{STABILITY_FORMAT, Stability};
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
 use super::{replicas, start_failures};
 use crate::world::World;
 
-/// The node of each slot that must stay.
 #[derive(Debug)]
-pub(crate) struct Kept(BTreeMap<(ServiceId, u32), NodeId>);
+pub(crate) struct Kept {
+    /// The node of each slot that must stay.
+    slots: BTreeMap<(ServiceId, u32), NodeId>,
+    stability: BTreeMap<NodeId, Stability>,
+}
 
 /// Records where the pinned slots run. The world must be stable.
 pub(crate) fn note(world: &World) -> Kept {
@@ -52,17 +56,22 @@ fn note_services(world: &World, must_stay: impl Fn(&Cluster, &Service) -> bool) 
         }
     }
 
-    Kept(kept)
+    let stability = world.up().next().map(|(_, core)| core.plan().inputs().stability.clone());
+    Kept { slots: kept, stability: stability.unwrap_or_default() }
 }
 
 /// Compares the recorded nodes with the current plan. Slots that ran on `gone`, the failed or drained node, may move.
 pub(crate) fn check(world: &World, kept: &Kept, gone: Option<NodeId>) -> Result<(), String> {
     let Some((_, core)) = world.up().next() else { return Err("kept: no node is up".to_owned()) };
 
-    for (slot, node) in kept.0.iter().filter(|(_, node)| Some(**node) != gone) {
+    for (slot, node) in kept.slots.iter().filter(|(_, node)| Some(**node) != gone) {
         let wanted = core.intent().nodes().get(node).map(|node| node.spec.availability).unwrap_or_default();
         let Some(service) = core.intent().service(&slot.0).filter(|_| wanted != Availability::Drain) else { continue };
         let now = core.plan().assignments.get(slot);
+        if !service.spec.is_pinned() && now.and_then(|now| kept.stability.get(now)) == Some(&Stability::WantsShare) {
+            continue;
+        }
+
         // A node that runs more tasks than its limit allows keeps them all, whichever of their slots are assigned.
         if now != Some(node) && !(now.is_none() && runs_over_limit(world, service, node, slot.1)) {
             let name = &service.spec.name;

@@ -2,21 +2,30 @@
 //!
 //! The check runs in a healed world and covers the tasks that run on their assigned node. Among those tasks, only jobs
 //! and bad images exit by themselves. A slot may still move if the inputs of placement [drift](super::drift).
+//!
+//! An earlier format can leave a move unfinished, because the new node has given up on the slot. The current format
+//! may then move one other slot of that service off the same node instead.
 
 use std::collections::BTreeSet;
 
 use shoal_cluster::wire::extension::FORMAT;
-use shoal_cluster::{ServiceId, TaskId, TaskOrder};
+use shoal_cluster::{NodeId, ServiceId, TaskId, TaskOrder};
 
 use crate::workload;
 use crate::world::World;
 
-/// The orders of the containers that must keep running.
-pub(crate) type Lasting = Vec<TaskOrder>;
+/// The state before an upgrade.
+#[derive(Debug, Default)]
+pub(crate) struct Lasting {
+    /// The containers that must keep running, with their nodes.
+    containers: Vec<(NodeId, TaskOrder)>,
+    /// The node and the service of each task that an earlier format has failed to move away.
+    stuck_moves: Vec<(NodeId, ServiceId)>,
+}
 
 /// Returns the containers that would keep running without an upgrade.
 pub(crate) fn note(world: &World) -> Lasting {
-    let Some((_, core)) = world.up().next() else { return Lasting::new() };
+    let Some((_, core)) = world.up().next() else { return Lasting::default() };
     let planned = |order: &TaskOrder| core.plan().assignments.get(&(order.service, order.slot));
     // A rollout that waits for room may continue at any time.
     let mut waits: BTreeSet<ServiceId> = core.intent().rolling().map(|service| service.id).collect();
@@ -29,8 +38,15 @@ pub(crate) fn note(world: &World) -> Lasting {
     };
 
     let running = world.nodes.iter().flat_map(|node| node.containers.running().map(|order| (node.id, order)));
-    let running = running.filter(|(node, order)| lasting(order) && planned(order) == Some(node));
-    running.map(|(_, order)| order.clone()).collect()
+    let mut before = Lasting::default();
+    for (node, order) in running.filter(|(_, order)| lasting(order)) {
+        match planned(order) {
+            Some(assigned) if *assigned == node => before.containers.push((node, order.clone())),
+            Some(_) if core.plan().version < FORMAT => before.stuck_moves.push((node, order.service)),
+            Some(_) | None => {}
+        }
+    }
+    before
 }
 
 /// Returns `true` if any node uses the current format.
@@ -42,10 +58,20 @@ pub(crate) fn is_activated(world: &World) -> bool {
 pub(crate) fn check(world: &World, before: &Lasting) -> Result<(), String> {
     let now: Vec<TaskId> =
         world.nodes.iter().flat_map(|node| node.containers.running()).map(|order| order.id).collect();
-    let drift = world.watch.drift.as_ref().filter(|drift| drift.avoids_other_nodes || drift.has_lost_pin);
-    let was_displaced =
-        |order: &TaskOrder| drift.is_some_and(|it| it.reassigned.contains(&(order.service, order.slot)));
-    if let Some(order) = before.iter().find(|order| !now.contains(&order.id) && !was_displaced(order)) {
+    let drift = world.watch.drift.as_ref();
+    let has_drifted = drift.is_some_and(|drift| drift.avoids_other_nodes || drift.has_lost_pin);
+    let mut stuck_moves = before.stuck_moves.clone();
+
+    for (node, order) in before.containers.iter().filter(|(_, order)| !now.contains(&order.id)) {
+        let was_reassigned = drift.is_some_and(|drift| drift.reassigned.contains(&(order.service, order.slot)));
+        if was_reassigned && has_drifted {
+            continue;
+        }
+        if was_reassigned && let Some(index) = stuck_moves.iter().position(|stuck| *stuck == (*node, order.service)) {
+            stuck_moves.swap_remove(index);
+            continue;
+        }
+
         let TaskOrder { service_name, slot, .. } = order;
         return Err(format!("upgraded: task {service_name}.{slot} exited while the nodes were upgraded"));
     }
