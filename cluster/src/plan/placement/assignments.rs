@@ -196,10 +196,16 @@ impl Placement {
         crowded.map(|(node, _)| node.id).collect()
     }
 
-    /// Returns the number of slots that have no node.
+    /// Returns the number of slots that have no node. The finished runners of a job do not count.
     pub fn pending(&self) -> usize {
         let wanted = self.inputs.services.iter().zip(&self.services).filter(|(_, service)| !service.global);
-        let capped = wanted.map(|(input, service)| input.replicas as usize - service.replicas as usize);
-        capped.sum::<usize>() + self.slot_nodes().iter().filter(|node| **node == NOWHERE).count()
+        let mut pending = 0;
+        for (input, service) in wanted {
+            let has_work = |runner| input.job.as_ref().is_none_or(|job| job.turn(input.replicas, runner).is_some());
+            let nodes = (1..).zip(&self.slot_nodes()[service.range()]);
+            pending += nodes.filter(|(runner, node)| **node == NOWHERE && has_work(*runner)).count();
+            pending += (input.replicas - service.replicas) as usize;
+        }
+        pending
     }
 }

@@ -24,6 +24,7 @@ fn job_with_more_runners_than_places_completes() {
         let ((_, slot), _) = running.remove(step % running.len());
         Arc::make_mut(&mut inputs.services)[0].job.as_mut().unwrap().done.insert(slot);
     }
+    assert_eq!(Placement::of(inputs).pending(), 0, "finished runners wait for nothing");
 }
 
 #[test]
