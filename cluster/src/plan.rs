@@ -232,6 +232,7 @@ fn follow_services(
     let stability = locations::stability(membership, reports);
 
     let inputs = Inputs {
+        finished: attempts::finished_slots(intent, reports, &services),
         services,
         nodes,
         pinned: pins.pinned,
@@ -264,8 +265,9 @@ pub fn follow_locations(
     reports: &Reports,
 ) -> bool {
     let locations = locations::locations(membership, reports, &plan.inputs().services, None);
+    let finished = attempts::finished_slots(intent, reports, &plan.inputs().services);
     let digest = plan.placed.digest();
-    plan.placed.follow(Inputs { locations, ..Inputs::clone(plan.inputs()) });
+    plan.placed.follow(Inputs { finished, locations, ..Inputs::clone(plan.inputs()) });
     if plan.placed.digest() == digest {
         return false;
     }

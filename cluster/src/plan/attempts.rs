@@ -3,11 +3,18 @@
 //! This keeps a node from restarting a slot that another node has given up or finished. See
 //! `docs/internals/scheduling.md#restarts`.
 
+use alloc::collections::BTreeSet;
+
+use super::placement::ServiceInput;
 use super::rollout::Goal;
+use crate::id::ServiceId;
 use crate::intent::Intent;
 use crate::intent::model::service::Service;
 use crate::reports::Reports;
 use crate::reports::attempts::{Attempts, Next};
+
+/// The first format with [`Inputs::finished`](super::Inputs::finished).
+const FINISHED_PINS_FORMAT: u16 = 15;
 
 /// Returns the most advanced attempts that any node, up or down, has reported for a slot and revision.
 pub fn known<'a>(reports: &'a Reports, service: &Service, slot: u32, revision: u64) -> Option<&'a Attempts> {
@@ -28,4 +35,27 @@ pub fn matter(intent: &Intent, service: &Service, slot: u32, revision: u64, atte
         && may_run
         && !is_completed_job
         && !service.ran_another_since(revision, attempts.version)
+}
+
+/// Returns the value of [`Inputs::finished`](super::Inputs::finished).
+pub(super) fn finished_slots(
+    intent: &Intent,
+    reports: &Reports,
+    services: &[ServiceInput],
+) -> BTreeSet<(ServiceId, u32)> {
+    let mut finished = BTreeSet::new();
+    if super::version(intent) < FINISHED_PINS_FORMAT {
+        return finished;
+    }
+
+    for service in services.iter().filter(|input| input.pinned).filter_map(|input| intent.service(&input.id)) {
+        let reported = reports.iter().flat_map(|(_, report)| report.attempts_in(service.id, 0..=u32::MAX));
+        for &((id, slot, revision), _) in reported.filter(|(_, attempts)| attempts.is_over()) {
+            let is_target = Goal::of(service, intent.verdict(service)).target.revision == revision;
+            if is_target && known(reports, service, slot, revision).is_some_and(Attempts::is_over) {
+                finished.insert((id, slot));
+            }
+        }
+    }
+    finished
 }

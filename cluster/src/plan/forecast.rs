@@ -259,7 +259,7 @@ fn start_tasks(inputs: &mut Inputs, assignments: &Assignments) {
         let id = inputs.services[index].id;
         for (slot, node) in assignments.slots(&id) {
             let service = &inputs.services[index];
-            if service.pinned {
+            if service.pinned && !inputs.finished.contains(&(id, slot)) {
                 inputs.pinned.insert((id, slot), node);
             }
             if service.moves_max.is_some() {

@@ -337,7 +337,7 @@ impl NodeReport {
             services.pinned = [pinned_before, pinned_after].into_iter().flatten().map(|task| task.service).collect();
             self.pinned = self.tasks.values().filter_map(pinned_task).collect();
         }
-        if affects_rollout && let ItemKey::Attempts((service, ..)) = key {
+        if let ItemKey::Attempts((service, ..)) = key {
             services.pinned.insert(service);
         }
 
@@ -467,10 +467,10 @@ impl NodeReport {
         finished.map(|((service, slot, _), _)| (*service, *slot))
     }
 
-    /// Returns the services of which the node has tasks or finished slots. A service can appear twice.
+    /// Returns the services of which the node has tasks or attempts. A service can appear twice.
     pub(super) fn services(&self) -> impl Iterator<Item = ServiceId> {
         let with_tasks = self.by_slot.keys().map(|(service, ..)| *service);
-        with_tasks.chain(self.finished_slots().map(|(service, _)| service)).dedup()
+        with_tasks.chain(self.attempts.keys().map(|(service, ..)| *service)).dedup()
     }
 
     /// Returns the services that the node cannot start.

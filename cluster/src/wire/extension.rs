@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::WireError;
 
 /// The newest format that this release reads and writes. Increase it when you add a field, a kind or a rule.
-pub const FORMAT: u16 = 14;
+pub const FORMAT: u16 = 15;
 
 /// The format of the first release, and of any value without extension fields.
 pub const FORMAT_FIRST: u16 = 1;

@@ -249,6 +249,8 @@ pub struct Inputs {
     pub pinned: BTreeMap<(ServiceId, u32), NodeId>,
     /// The nodes whose tasks would pin these slots if the slots were not pinned to another node.
     pub overridden: BTreeMap<(ServiceId, u32), NodeId>,
+    /// The slots of pinned services that start no further task, and therefore get no new pin.
+    pub finished: BTreeSet<(ServiceId, u32)>,
     /// The maximum number of tasks per node, including pinned slots. 0 means [`TASKS_PER_NODE_MAX`].
     pub tasks_per_node_max: u32,
     /// The tasks of the services that have [`ServiceInput::moves_max`], sorted by slot and then by age, oldest first.
