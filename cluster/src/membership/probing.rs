@@ -11,6 +11,10 @@ use crate::clock::Instant;
 use crate::id::NodeId;
 use crate::mutation::{self, Mutation};
 
+/// The largest factor by which bad local health and a slow member together extend the deadline of a probe. Both are
+/// often effects of the same delay.
+const DEADLINE_FACTOR_MAX: u32 = 50;
+
 impl Membership {
     /// Starts the next regular probe if it is due.
     pub(super) fn begin_probe(&mut self, now: Instant) {
@@ -30,7 +34,8 @@ impl Membership {
 
         let ask_at = Some(now + self.health.stretch(self.config.probe_timeout));
         let leniency = self.leniency(now, &target);
-        let fails_at = now + self.health.stretch(self.config.probe_deadline).saturating_mul(leniency * leniency);
+        let deadline = self.health.stretch(self.config.probe_deadline).saturating_mul(leniency * leniency);
+        let fails_at = now + deadline.min(self.config.probe_deadline.saturating_mul(DEADLINE_FACTOR_MAX));
         self.probes.begin(target, Probe { ask_at, ..Probe::new(number, now, fails_at, cause) });
         self.send(target, Body::Ping { number }, Vec::new());
     }
