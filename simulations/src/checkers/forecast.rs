@@ -19,7 +19,8 @@
 //!
 //! The first three cases do not apply if a recovery fixes the result, which is usual for a failure or a drain.
 //!
-//! A rollout that ends in the meantime is a second change, so the forecast is continued with it.
+//! A rollout that ends in the meantime is a second change, so the forecast is continued with it. That result is not
+//! compared if several nodes then compete to even out services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -83,7 +84,7 @@ impl Prediction {
         }
     }
 
-    /// Continues the forecast without the pins that an update needed for the volumes of its base, if it has ended.
+    /// Continues the forecast if an update has ended. That releases the pins for the volumes of its base.
     fn after_rollouts(self, core: &Cluster) -> Self {
         let ended = &self.updating - &updating(core);
         let is_released = |slot: &(ServiceId, u32)| {
@@ -94,9 +95,14 @@ impl Prediction {
 
         let mut inputs = self.inputs.clone();
         inputs.pinned.retain(|slot, node| !(is_released(slot) && is_active(node)));
-        if inputs.pinned == self.inputs.pinned {
+        let was_held = |service: &ServiceInput| service.moves_max == Some(0) && ended.contains(&service.id);
+        if inputs.pinned == self.inputs.pinned && !inputs.services.iter().any(was_held) {
             return self;
         }
+
+        // Each settled node decides for itself, so the first one that learns of the end can take another node's slot.
+        let placement = Placement::of(inputs.clone());
+        let has_rivals = inputs.nodes.iter().filter(|node| placement.is_receiving(&node.id)).count() > 1;
 
         // The end of a rollout is a reason for settled nodes to even out services.
         for stability in inputs.stability.values_mut().filter(|stability| **stability == Stability::Settled) {
@@ -104,11 +110,17 @@ impl Prediction {
         }
 
         let after = Forecast::of(inputs, &[]).after;
+        if after.inputs().pinned == self.inputs.pinned
+            && after.assignments() == Placement::of(self.inputs.clone()).assignments()
+        {
+            return self;
+        }
+
         Self {
             avoided: self.avoided,
             before_join: self.before_join,
             moved: self.moved,
-            depends_on_timing: self.depends_on_timing,
+            depends_on_timing: self.depends_on_timing || has_rivals,
             ..Self::new(&after.assignments(), after.inputs(), core)
         }
     }
