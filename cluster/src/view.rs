@@ -1,6 +1,7 @@
 //! Views are a snapshot of the replicated state and the plan, for the rest of the daemon to read.
 
 pub(crate) mod compute;
+mod jobs;
 mod services;
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -170,7 +171,8 @@ pub struct TaskView {
     pub report: TaskReport,
     /// Whether the node is up. If it is not, the report may be out of date.
     pub reachable: bool,
-    /// Whether the plan wants the task to run, because it has not exited and its slot is assigned to its node.
+    /// Whether the plan wants the task to run, because it has not exited and its slot is assigned to its node. A
+    /// running task of a job also stays desired when its runner moves.
     pub desired: bool,
 }
 

@@ -161,18 +161,23 @@ impl Forecast {
 
     /// Returns every slot that would move, sorted by service and slot number.
     pub fn moves(&self) -> Vec<Move> {
-        let before = self.before.assignments();
-        let after = self.after.assignments();
-        let differences = |one: &Assignments, other: &Assignments| -> Vec<Move> {
+        Move::between(&self.before.assignments(), &self.after.assignments())
+    }
+}
+
+impl Move {
+    /// Returns every slot whose node differs, sorted by service and slot number.
+    pub fn between(before: &Assignments, after: &Assignments) -> Vec<Self> {
+        let differences = |one: &Assignments, other: &Assignments| -> Vec<Self> {
             let slots = one.iter().filter(|(slot, node)| other.get(slot) != Some(node));
             slots
-                .map(|(slot, _)| Move { slot, from: before.get(&slot).copied(), to: after.get(&slot).copied() })
+                .map(|(slot, _)| Self { slot, from: before.get(&slot).copied(), to: after.get(&slot).copied() })
                 .collect()
         };
 
         // Compare in both directions to include the slots that are pending before or after.
-        let mut moves = differences(&before, &after);
-        moves.extend(differences(&after, &before));
+        let mut moves = differences(before, after);
+        moves.extend(differences(after, before));
         moves.sort_by_key(|moved| moved.slot);
         moves.dedup();
         moves

@@ -96,7 +96,8 @@ fn tasks(cluster: StateRef<'_>) -> Vec<TaskView> {
     for (node, reported) in cluster.reports.iter() {
         let reachable = cluster.membership.is_up(node);
         tasks.extend(reported.tasks.values().map(|report| {
-            let assigned = cluster.plan.assignments.get(&(report.service, report.slot)) == Some(node);
+            let assigned = cluster.plan.assignments.get(&(report.service, report.slot)) == Some(node)
+                || super::jobs::keeps_running(cluster, node, report);
             TaskView { node: *node, report: report.clone(), reachable, desired: assigned && !report.state.is_final() }
         }));
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use axum::Json;
 use axum::extract::State;
-use shoal_cluster::plan::forecast::{Change, Forecast};
+use shoal_cluster::plan::forecast::{Change, Forecast, Move};
 use shoal_cluster::plan::placement::{Assignments, Inputs, Placement, Why};
 use shoal_cluster::plan::volumes::VolumeAffinity;
 use shoal_cluster::{NodeId, ServiceId, Views};
@@ -31,12 +31,10 @@ pub(crate) async fn plan(State(node): State<NodeHandle>, params: Params) -> Resu
     let texts = params.text("change").unwrap_or_default().split(',').filter(|text| !text.is_empty());
     let changes: Vec<Change> =
         texts.take(CHANGES_MAX).map(|text| change(&views, node.about.id, text)).collect::<Result<_, _>>()?;
-    let inputs = Inputs::clone(&views.inputs);
 
     // This takes about a second for the largest clusters.
-    let computed = tokio::task::spawn_blocking(move || Forecast::of(inputs, &changes)).await;
-    let forecast = computed.map_err(|error| ApiError::internal(&error))?;
-    Ok(Json(answer(&views, &forecast)))
+    let computed = tokio::task::spawn_blocking(move || answer(&views, &changes)).await;
+    computed.map(Json).map_err(|error| ApiError::internal(&error))
 }
 
 /// `GET /shoal/why?service=NAME&slot=N`. For a global service, `slot` can be a node name.
@@ -143,10 +141,12 @@ fn change(views: &Views, own: NodeId, text: &str) -> Result<Change, ApiError> {
     }
 }
 
-fn answer(views: &Views, forecast: &Forecast) -> PlanAnswer {
-    let before = forecast.before.assignments();
-    let after = forecast.after.assignments();
-    let moves = forecast.moves();
+fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
+    let forecast = Forecast::of(Inputs::clone(&views.inputs), changes);
+    let planned = forecast.after.assignments();
+    let before = views.with_running_jobs(forecast.before.assignments(), &[]);
+    let after = views.with_running_jobs(planned.clone(), changes);
+    let moves = Move::between(&before, &after);
     let there: HashMap<NodeId, &String> =
         forecast.after.inputs().nodes.iter().map(|input| (input.id, &input.hostname)).collect();
     let named = |node: &NodeId| there.get(node).map_or_else(|| lookup::node_name(views, node), |name| (*name).clone());
@@ -165,13 +165,13 @@ fn answer(views: &Views, forecast: &Forecast) -> PlanAnswer {
     let nodes = ids.iter().map(|id| NodePlan { name: named(id), tasks: slots(&before, id), then: slots(&after, id) });
 
     PlanAnswer {
-        digest: super::status::hex(&after.digest()),
+        digest: super::status::hex(&planned.digest()),
         nodes: nodes.collect(),
         moved: moves.len() as u64,
         moves: shown.collect(),
-        pending: forecast.after.pending() as u64,
+        pending: forecast.after.pending().saturating_sub(after.len() - planned.len()) as u64,
         assignments: assigned(views, &after, named),
-        reserved: Reserved::of(forecast.after.inputs(), &after),
+        reserved: Reserved::of(forecast.after.inputs(), &planned),
         approximate: forecast.is_approximate(),
     }
 }

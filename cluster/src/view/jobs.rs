@@ -1,0 +1,49 @@
+//! Shows the running tasks of replicated jobs where they are.
+//!
+//! The plan places a job's runners without regard to their tasks. A running task stays on its node even if its runner
+//! moves, so the plan alone would show moves that never happen.
+
+use alloc::vec::Vec;
+
+use super::Views;
+use crate::id::NodeId;
+use crate::intent::model::node::Availability;
+use crate::plan::StateRef;
+use crate::plan::forecast::Change;
+use crate::plan::placement::Assignments;
+use crate::reports::task::{TaskReport, TaskState};
+
+/// Returns `true` if a task belongs to a replicated job and keeps running on its node, wherever its slot is assigned.
+pub(super) fn keeps_running(cluster: StateRef<'_>, node: &NodeId, task: &TaskReport) -> bool {
+    let Some(job) = cluster.intent.service(&task.service).filter(|service| service.spec.mode.is_job()) else {
+        return false;
+    };
+
+    let member = cluster.membership.members().get(node);
+    let is_drained = cluster.intent.nodes().get(node).is_some_and(|node| node.spec.availability == Availability::Drain);
+    let node_stays = !is_drained && member.is_some_and(|member| member.state.is_up() && !member.meta.leaving);
+    let is_open = job.spec.has_slot(task.slot) && !cluster.intent.is_completed(job, task.slot);
+
+    node_stays
+        && is_open
+        && task.state == TaskState::Running
+        && task.revision == job.revision
+        && !job.spec.mode.is_global()
+        && cluster.plan.may_run_slot(node, &(job.id, task.slot))
+}
+
+impl Views {
+    /// Returns assignments in which the running slots of jobs are on their current nodes, unless one of the `changes`
+    /// fails or drains such a node.
+    pub fn with_running_jobs(&self, assignments: Assignments, changes: &[Change]) -> Assignments {
+        let mut staying = Vec::new();
+        for task in self.tasks.iter().filter(|task| self.completed.contains_key(&task.report.service)) {
+            let is_lost = changes.contains(&Change::Fail(task.node)) || changes.contains(&Change::Drain(task.node));
+            if task.desired && task.report.state == TaskState::Running && !is_lost {
+                staying.push(((task.report.service, task.report.slot), task.node));
+            }
+        }
+
+        if staying.is_empty() { assignments } else { assignments.iter().chain(staying).collect() }
+    }
+}
