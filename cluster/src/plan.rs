@@ -174,6 +174,9 @@ const RUNNER_TURNS_FORMAT: u16 = 14;
 /// The first format with [`Inputs::keeps_last_tasks`].
 const LAST_TASKS_FORMAT: u16 = 14;
 
+/// The first format with [`Inputs::cancels_failed_moves`].
+const FAILED_MOVES_FORMAT: u16 = 15;
+
 /// Returns the format whose planning rules apply. It does not depend on which nodes are up, so old and new releases
 /// agree during a rolling upgrade.
 fn version(intent: &Intent) -> u16 {
@@ -248,6 +251,7 @@ fn follow_services(
         counts_stranded: version(intent) >= STRANDED_FORMAT,
         runners_take_turns: version(intent) >= RUNNER_TURNS_FORMAT,
         keeps_last_tasks: version(intent) >= LAST_TASKS_FORMAT,
+        cancels_failed_moves: version(intent) >= FAILED_MOVES_FORMAT,
     };
 
     let recovery = recovery.map(|_| Recovery::of(inputs.clone(), earlier.recovery));

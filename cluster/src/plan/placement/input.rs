@@ -273,6 +273,8 @@ pub struct Inputs {
     pub runners_take_turns: bool,
     /// Whether rebalancing skips the running tasks of finished slots.
     pub keeps_last_tasks: bool,
+    /// Whether a move is called off if its new task has exited and finished the slot.
+    pub cancels_failed_moves: bool,
 }
 
 impl Inputs {

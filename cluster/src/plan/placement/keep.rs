@@ -98,7 +98,10 @@ impl Placement {
         }
 
         let last_phase = if self.inputs.moves_survive_restarts { Phase::Exited } else { Phase::Starting };
-        let successors = tasks.iter().filter(|task| task.phase <= last_phase && !task.is_best);
+        let has_failed = |task: &Task| {
+            self.inputs.cancels_failed_moves && task.phase == Phase::Exited && last_tasks.contains(&task.slot)
+        };
+        let successors = tasks.iter().filter(|task| task.phase <= last_phase && !task.is_best && !has_failed(task));
         let successors: Vec<(u32, u16)> = successors.map(|task| (task.slot, task.node)).collect();
         let (nodes, receivers) = rebalance::apply(layout, &phases, &successors, last_tasks);
         Some(Adjusted { nodes, remaining, receivers, has_made_room })
