@@ -192,7 +192,7 @@ impl Reports {
         self.confirmed_at.get(node).is_some_and(|confirmation| *confirmation > after)
     }
 
-    /// Returns the nodes of whose latest reports only a part has arrived.
+    /// Returns the nodes whose latest reports have not arrived completely.
     pub(crate) fn incomplete(&self) -> impl Iterator<Item = &NodeId> {
         self.incoming.keys()
     }
