@@ -194,10 +194,7 @@ fn restore_own_claims(ctx: &mut Context) {
 
 /// Removes the secrets and configs whose contents a concurrent removal has deleted. No task could use them.
 fn finish_data_removals(ctx: &mut Context) {
-    let is_running = |actor: &Actor| {
-        let member = ctx.membership.members().get(&actor.node);
-        member.is_some_and(|member| member.state.is_up() && member.meta.epoch == actor.epoch)
-    };
+    let is_running = |actor: &Actor| ctx.membership.is_running(&actor.node, actor.epoch);
     for key in ctx.intent.half_removed_data(is_running) {
         ctx.delete(key);
     }

@@ -357,7 +357,7 @@ fn syncs_at_once(replica: &Replica<'_>, peer: &NodeId) -> bool {
 ///
 /// Repair goes by key, so it could deliver the removal of a secret's old contents without the new contents.
 fn arrives_in_range(replica: &Replica<'_>, dot: &Dot) -> bool {
-    let author = replica.membership.members().get(&dot.actor.node).filter(|member| member.id != replica.own);
-    !replica.intent.vector().knows(dot)
-        && author.is_some_and(|member| member.state.is_up() && member.meta.epoch == dot.actor.epoch)
+    dot.actor.node != replica.own
+        && !replica.intent.vector().knows(dot)
+        && replica.membership.is_running(&dot.actor.node, dot.actor.epoch)
 }
