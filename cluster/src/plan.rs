@@ -175,7 +175,7 @@ const RUNNER_TURNS_FORMAT: u16 = 14;
 const LAST_TASKS_FORMAT: u16 = 14;
 
 /// The first format with [`Inputs::cancels_failed_moves`].
-const FAILED_MOVES_FORMAT: u16 = 15;
+pub const FAILED_MOVES_FORMAT: u16 = 15;
 
 /// Returns the format whose planning rules apply. It does not depend on which nodes are up, so old and new releases
 /// agree during a rolling upgrade.

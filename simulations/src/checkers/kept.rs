@@ -2,24 +2,24 @@
 //! drain moves only the slots of the affected node.
 //!
 //! The checker records the slots in a stable world, and compares them with the plan after a node has failed, returned,
-//! been drained or joined. If a node that has returned is still waiting for its share, rebalancing is not over, and
-//! unpinned slots may move to that node.
+//! been drained or joined. If a service [holds up](rebalancing::held_up_nodes) the share of a node, rebalancing is not
+//! over, and unpinned slots may move to that node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::{Mode, Reserved, Service};
-use shoal_cluster::reports::stability::{STABILITY_FORMAT, Stability};
+use shoal_cluster::reports::stability::STABILITY_FORMAT;
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
-use super::{replicas, start_failures};
+use super::{rebalancing, replicas, start_failures};
 use crate::world::World;
 
 #[derive(Debug)]
 pub(crate) struct Kept {
     /// The node of each slot that must stay.
     slots: BTreeMap<(ServiceId, u32), NodeId>,
-    stability: BTreeMap<NodeId, Stability>,
+    held_up_nodes: BTreeSet<NodeId>,
 }
 
 /// Records where the pinned slots run. The world must be stable.
@@ -56,8 +56,8 @@ fn note_services(world: &World, must_stay: impl Fn(&Cluster, &Service) -> bool) 
         }
     }
 
-    let stability = world.up().next().map(|(_, core)| core.plan().inputs().stability.clone());
-    Kept { slots: kept, stability: stability.unwrap_or_default() }
+    let held_up_nodes = world.up().next().map(|(_, core)| rebalancing::held_up_nodes(core));
+    Kept { slots: kept, held_up_nodes: held_up_nodes.unwrap_or_default() }
 }
 
 /// Compares the recorded nodes with the current plan. Slots that ran on `gone`, the failed or drained node, may move.
@@ -68,7 +68,7 @@ pub(crate) fn check(world: &World, kept: &Kept, gone: Option<NodeId>) -> Result<
         let wanted = core.intent().nodes().get(node).map(|node| node.spec.availability).unwrap_or_default();
         let Some(service) = core.intent().service(&slot.0).filter(|_| wanted != Availability::Drain) else { continue };
         let now = core.plan().assignments.get(slot);
-        if !service.spec.is_pinned() && now.and_then(|now| kept.stability.get(now)) == Some(&Stability::WantsShare) {
+        if !service.spec.is_pinned() && now.is_some_and(|now| kept.held_up_nodes.contains(now)) {
             continue;
         }
 

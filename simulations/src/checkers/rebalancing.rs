@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_cluster::plan::placement::Amounts;
-use shoal_cluster::reports::stability::STABILITY_FORMAT;
-use shoal_cluster::{NodeId, ServiceId};
+use shoal_cluster::plan::placement::{Amounts, Phase};
+use shoal_cluster::reports::stability::{STABILITY_FORMAT, Stability};
+use shoal_cluster::{Cluster, NodeId, ServiceId};
 
 use super::{kept, start_failures};
 use crate::world::World;
@@ -22,6 +22,29 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Returns the nodes that ask for their share and wait for a service that may not begin another move. In a stable
+/// world, that happens if its rollout is stuck, or if tasks that never finish starting use up its parallelism.
+pub(super) fn held_up_nodes(core: &Cluster) -> BTreeSet<NodeId> {
+    let plan = core.plan();
+    let inputs = plan.inputs();
+    let mut held_up = BTreeSet::new();
+
+    for service in inputs.services.iter() {
+        let Some(moves_max) = service.moves_max else { continue };
+        let is_changing = |(slot, node): &(u32, NodeId)| {
+            let mut tasks = inputs.locations.iter().filter(|at| at.slot == (service.id, *slot) && at.node == *node);
+            tasks.all(|task| matches!(task.phase, Phase::Starting | Phase::Stopping))
+        };
+        if plan.assignments.slots(&service.id).filter(is_changing).count() < moves_max as usize {
+            continue;
+        }
+
+        let eligible = inputs.nodes.iter().filter(|node| service.may_run_on(node)).map(|node| node.id);
+        held_up.extend(eligible.filter(|id| inputs.stability.get(id) == Some(&Stability::WantsShare)));
+    }
+    held_up
 }
 
 /// Checks that no service has more slots on the move than its parallelism allows. It applies after a node has joined
