@@ -48,7 +48,7 @@ use crate::membership::member::MemberState;
 use crate::mutation::{self, Mutation};
 use crate::reports::Reports;
 use crate::reports::recovery::RECOVERY_FORMAT;
-use crate::reports::stability::STABILITY_FORMAT;
+use crate::reports::stability::{STABILITY_FORMAT, Stability};
 use crate::wire;
 use crate::wire::extension::FORMAT;
 
@@ -103,14 +103,20 @@ impl Plan {
         recovery::depends_on_start_order(self.placed.placement())
     }
 
-    /// Returns the assignments that would result if a node failed.
-    pub(crate) fn without(&self, node: &NodeId) -> Assignments {
+    /// Returns the [stages](forecast::Forecast::stages) that would follow the failure of a node.
+    pub(crate) fn stages_without(&self, node: &NodeId) -> Vec<Assignments> {
         let mut inputs = Inputs::clone(self.inputs());
         forecast::Change::Fail(*node).apply(&mut inputs);
 
         let mut placement = self.placed.placement().clone();
         placement.follow(inputs);
-        placement.assignments()
+
+        // The first stage is usually the only one, and costs much less than a forecast.
+        let is_rebalancing = self.inputs().stability.values().any(|stability| *stability != Stability::Settled);
+        if !is_rebalancing && !recovery::depends_on_start_order(&placement) {
+            return alloc::vec![placement.assignments()];
+        }
+        forecast::Forecast::of(Inputs::clone(self.inputs()), &[forecast::Change::Fail(*node)]).stages()
     }
 
     /// Returns `true` if a node meets a service's constraints, or if the plan does not know the node or the service.

@@ -84,6 +84,14 @@ impl Forecast {
         }
     }
 
+    /// Returns the assignments that the cluster would pass through as the moved slots start, including the result.
+    pub fn stages(&self) -> Vec<Assignments> {
+        let mut stages: Vec<Assignments> = self.earlier.iter().map(|(assignments, _)| assignments.clone()).collect();
+        stages.push(self.after.assignments());
+        stages.dedup();
+        stages
+    }
+
     /// Explains the new location of a slot that would move. Returns `None` if the slot does not exist.
     pub fn why(&self, moved: &Move) -> Option<Why> {
         let first = self.earlier.iter().find(|(assignments, _)| assignments.get(&moved.slot) == moved.to.as_ref());

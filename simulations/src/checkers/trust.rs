@@ -98,7 +98,7 @@ fn keys(world: &World, core: &Cluster, has_manager: bool) -> Result<(), String> 
     }
     if has_manager && !encrypted.contents().is_empty() && inputs.nodes.iter().any(|node| !node.manager) {
         for lost in &inputs.nodes {
-            wanted.extend(needed(&Forecast::of(inputs.clone(), &[Change::Fail(lost.id)]).after.assignments()));
+            wanted.extend(Forecast::of(inputs.clone(), &[Change::Fail(lost.id)]).stages().iter().flat_map(needed));
         }
     }
 

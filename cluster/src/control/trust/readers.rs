@@ -1,8 +1,8 @@
 //! Grants each worker the keys of the secrets and configs that its tasks need now, or would need if one node failed.
 //! Workers that terminate TLS also get the keys of all certificates.
 //!
-//! Keys for current tasks are granted in the turn in which the plan changes. Standby keys need one placement per node
-//! that could fail, so that work is spread over several turns. Keys are withdrawn only after all placements are done.
+//! Keys for current tasks are granted in the turn in which the plan changes. Standby keys need one forecast per node
+//! that could fail, so that work is spread over several turns. Keys are withdrawn only after all forecasts are done.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
@@ -63,9 +63,10 @@ impl Readers {
         while work < WORK_MAX
             && let Some(failed) = self.pending_failures.as_mut().and_then(Vec::pop)
         {
-            let assignments = ctx.plan.without(&failed);
-            self.grant_needed(ctx, &assignments);
-            work += ctx.plan.assignments.len() + ctx.plan.inputs().nodes.len();
+            for assignments in ctx.plan.stages_without(&failed) {
+                self.grant_needed(ctx, &assignments);
+                work += ctx.plan.assignments.len() + ctx.plan.inputs().nodes.len();
+            }
         }
 
         if self.pending_failures.as_ref().is_some_and(Vec::is_empty) {

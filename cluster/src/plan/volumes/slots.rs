@@ -161,7 +161,11 @@ mod tests {
         let after = planned(&intent, &ONE_DOWN);
         assert_eq!(nodes_of(&after, 1), slots(&[(1, 2), (3, 0)]));
         assert_eq!(why(&after, 2), Some(Why::WaitsForVolume(VolumeObstacle::NodeDown)));
-        assert_eq!(before.without(&id(1)), after.assignments, "the incremental update agrees");
+        assert_eq!(
+            before.stages_without(&id(1)),
+            core::slice::from_ref(&after.assignments),
+            "the incremental update agrees"
+        );
 
         for change in [Change::Fail(id(1)), Change::Drain(id(1))] {
             let forecast = Forecast::of(Inputs::clone(before.inputs()), &[change]);
