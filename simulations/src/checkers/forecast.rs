@@ -46,6 +46,8 @@ pub(crate) struct Prediction {
     updating: BTreeSet<ServiceId>,
     /// The assignments before the change, if the change is a join.
     before_join: Option<Assignments>,
+    /// The result of a join if the new node gets its share before it has completed the global jobs.
+    with_slow_jobs: Option<Assignments>,
     /// The slots that are predicted to move.
     moved: BTreeSet<(ServiceId, u32)>,
     depends_on_timing: bool,
@@ -78,6 +80,7 @@ impl Prediction {
             inputs: inputs.clone(),
             updating: updating(core),
             before_join: None,
+            with_slow_jobs: None,
             moved: BTreeSet::new(),
             depends_on_timing: false,
             is_fixed: false,
@@ -176,7 +179,11 @@ pub(crate) fn predict_join(
     let (_, core) = world.up().next().ok_or("forecast: no node is up")?;
     let mut inputs = core.plan().inputs().as_ref().clone();
 
-    // A global job completes on the new node before the comparison, and then reserves nothing there.
+    let join = [Change::Join { count: 1, labels }];
+    let slow = Forecast::of(inputs.clone(), &join).after;
+    let with_slow_jobs = Some(Prediction::new(&slow.assignments(), slow.inputs(), core).assignments);
+
+    // A global job usually completes on the new node before that node is stable, and then reserves nothing there.
     let ends = |id: &ServiceId| {
         core.intent().service(id).is_some_and(|service| !workload::is_flawed(core, &service.spec.task))
     };
@@ -189,14 +196,14 @@ pub(crate) fn predict_join(
         waits |= core.plan().assignments.slots(&job.id).next().is_some();
     }
 
-    let forecast = Forecast::of(inputs, &[Change::Join { count: 1, labels }]);
+    let forecast = Forecast::of(inputs, &join);
     let known = |node: &NodeInput| forecast.before.inputs().nodes.iter().any(|known| known.id == node.id);
     let new = forecast.after.inputs().nodes.iter().find(|node| !known(node)).cloned();
     let new = new.ok_or("forecast: the forecast of a join contains no new node")?;
     let before_join = Some(forecast.before.assignments());
     let predicted = Prediction::of(&forecast, core)
         .filter(|_| !waits && !starts_too_early(core.plan().inputs(), &forecast.before, &new));
-    Ok((predicted.map(|predicted| Prediction { before_join, ..predicted }), new))
+    Ok((predicted.map(|predicted| Prediction { before_join, with_slow_jobs, ..predicted }), new))
 }
 
 /// Returns `true` if a slot would start elsewhere before a joining node has its labels and has completed the global
@@ -239,6 +246,10 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
 
     if actual.avoided != predicted.avoided {
         return Ok(false);
+    }
+
+    if predicted.with_slow_jobs.as_ref() == Some(&actual.assignments) {
+        return Ok(true);
     }
 
     let has_drifted = world.watch.drift.as_ref().is_some_and(|drift| drift.avoids_other_nodes);
