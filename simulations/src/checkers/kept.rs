@@ -3,7 +3,8 @@
 //!
 //! The checker records the slots in a stable world, and compares them with the plan after a node has failed, returned,
 //! been drained or joined. If a service [holds up](rebalancing::held_up_nodes) the share of a node, rebalancing is not
-//! over, and unpinned slots may move to that node.
+//! over, and unpinned slots may move to that node. A rollout that ends in the meantime is a second change, after which
+//! nodes even out services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +14,7 @@ use shoal_cluster::reports::stability::STABILITY_FORMAT;
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
 use super::{rebalancing, replicas, start_failures};
+use crate::workload::ZONE;
 use crate::world::World;
 
 #[derive(Debug)]
@@ -20,6 +22,8 @@ pub(crate) struct Kept {
     /// The node of each slot that must stay.
     slots: BTreeMap<(ServiceId, u32), NodeId>,
     held_up_nodes: BTreeSet<NodeId>,
+    /// The services whose rollout has not ended.
+    rolling: BTreeSet<ServiceId>,
 }
 
 /// Records where the pinned slots run. The world must be stable.
@@ -56,19 +60,31 @@ fn note_services(world: &World, must_stay: impl Fn(&Cluster, &Service) -> bool) 
         }
     }
 
-    let held_up_nodes = world.up().next().map(|(_, core)| rebalancing::held_up_nodes(core));
-    Kept { slots: kept, held_up_nodes: held_up_nodes.unwrap_or_default() }
+    let core = world.up().next().map(|(_, core)| core);
+    Kept {
+        slots: kept,
+        held_up_nodes: core.map(rebalancing::held_up_nodes).unwrap_or_default(),
+        rolling: core.map(rolling).unwrap_or_default(),
+    }
+}
+
+fn rolling(core: &Cluster) -> BTreeSet<ServiceId> {
+    core.intent().rolling().map(|service| service.id).collect()
 }
 
 /// Compares the recorded nodes with the current plan. Slots that ran on `gone`, the failed or drained node, may move.
 pub(crate) fn check(world: &World, kept: &Kept, gone: Option<NodeId>) -> Result<(), String> {
     let Some((_, core)) = world.up().next() else { return Err("kept: no node is up".to_owned()) };
+    let has_rollout_ended = !kept.rolling.is_subset(&rolling(core));
 
     for (slot, node) in kept.slots.iter().filter(|(_, node)| Some(**node) != gone) {
         let wanted = core.intent().nodes().get(node).map(|node| node.spec.availability).unwrap_or_default();
         let Some(service) = core.intent().service(&slot.0).filter(|_| wanted != Availability::Drain) else { continue };
         let now = core.plan().assignments.get(slot);
-        if !service.spec.is_pinned() && now.is_some_and(|now| kept.held_up_nodes.contains(now)) {
+        let is_rebalanced = |to: &NodeId| {
+            kept.held_up_nodes.contains(to) || (has_rollout_ended && has_evened_out(core, service, *node, *to))
+        };
+        if !service.spec.is_pinned() && now.is_some_and(is_rebalanced) {
             continue;
         }
 
@@ -83,6 +99,18 @@ pub(crate) fn check(world: &World, kept: &Kept, gone: Option<NodeId>) -> Result<
     }
 
     Ok(())
+}
+
+/// Returns `true` if a slot's old node still has at least as many slots of the service as its new node. If the service
+/// is spread over zones and the slot has changed its zone, the zones are compared instead.
+fn has_evened_out(core: &Cluster, service: &Service, from: NodeId, to: NodeId) -> bool {
+    let zone = |id: NodeId| core.intent().nodes().get(&id).and_then(|node| node.spec.labels.get(ZONE));
+    let by_zone = !service.spec.placement.spread.is_empty() && zone(from) != zone(to);
+    let count = |id: NodeId| {
+        let slots = core.plan().assignments.slots(&service.id);
+        slots.filter(|(_, at)| if by_zone { zone(*at) == zone(id) } else { *at == id }).count()
+    };
+    count(from) >= count(to)
 }
 
 /// Returns `true` if a node runs a slot, and more tasks of the service than its limit per node.
