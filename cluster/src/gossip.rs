@@ -57,6 +57,8 @@ pub(crate) struct Gossip {
     acknowledged: Acknowledged,
     /// The members from which this node catches up after starting, with the number of rounds repeated with each.
     catching_up: BTreeMap<NodeId, u32>,
+    /// The peer with which the round is repeated as soon as the member list has arrived.
+    repeat_after_join: Option<NodeId>,
     /// The position of the running repair with each peer.
     repairing: BTreeMap<NodeId, message::Cursor>,
     hashed: Option<Hashed>,
@@ -118,6 +120,7 @@ impl Gossip {
             learned_from_delta: false,
             acknowledged: Acknowledged::default(),
             catching_up: BTreeMap::new(),
+            repeat_after_join: None,
             repairing: BTreeMap::new(),
             hashed: None,
             unchanged: None,

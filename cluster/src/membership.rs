@@ -358,6 +358,11 @@ impl Membership {
         self.was_down
     }
 
+    /// Returns `true` if a member has responded with its list since this node started.
+    pub(crate) fn has_joined(&self) -> bool {
+        self.joined
+    }
+
     /// Returns `true` if a node is up and its daemon runs with this epoch.
     pub(crate) fn is_running(&self, node: &NodeId, epoch: u64) -> bool {
         self.members().get(node).is_some_and(|member| member.state.is_up() && member.meta.epoch == epoch)

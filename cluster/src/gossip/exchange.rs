@@ -93,6 +93,10 @@ impl Gossip {
 
     /// Starts the rounds that are due.
     pub(crate) fn open_rounds(&mut self, replica: &mut Replica<'_>) {
+        if let Some(peer) = self.repeat_after_join.take_if(|_| replica.membership.has_joined()) {
+            self.rounds.sync_now(peer);
+        }
+
         if self.rounds.is_due(replica.now.mono) {
             let up = replica.membership.others_up();
             self.rounds.retain(|peer| up.binary_search(peer).is_ok());
@@ -116,6 +120,19 @@ impl Gossip {
         }
     }
 
+    /// Returns `true` if this node must not settle yet, although it has all the data that `peer` has.
+    fn postpone_settling(&mut self, replica: &Replica<'_>, peer: NodeId) -> bool {
+        if self.is_settled() {
+            return false;
+        }
+
+        if awaits_members(replica) {
+            self.repeat_after_join = Some(peer);
+            return true;
+        }
+        awaits_report(replica)
+    }
+
     fn receive_summary(&mut self, replica: &mut Replica<'_>, from: NodeId, summary: Summary) {
         let hashes = self.hashes(replica);
         let same = hashes.known == summary.hashes.known;
@@ -131,7 +148,7 @@ impl Gossip {
         // version.
         let is_stuck = self.is_stuck(replica, from, hashes.intent, summary.hashes.intent);
         let differs = (hashes.writes == summary.hashes.writes || is_stuck) && hashes.intent != summary.hashes.intent;
-        let has_caught_up = same && !differs && (self.is_settled() || !awaits_report(replica));
+        let has_caught_up = same && !differs && !self.postpone_settling(replica, from);
         if self.rounds.summary(replica.now.mono, from, summary.hashes, has_caught_up) {
             replica.outbox.notify(Event::Settled);
         }
@@ -205,7 +222,7 @@ impl Gossip {
         let behind = cluster.behind(known);
         let lacking = cluster.lacks_of(known);
         let ranges = cluster.lacking(known, replica.config.batch_bytes);
-        let is_catching_up = lacking || awaits_report(replica);
+        let is_catching_up = lacking || self.postpone_settling(replica, from);
         if self.rounds.known(replica.now.mono, from, known.hashes, known.span, behind, is_catching_up) {
             replica.outbox.notify(Event::Settled);
         }
@@ -309,6 +326,12 @@ impl Gossip {
 /// although its head may already be ahead of a peer's copy.
 fn awaits_report(replica: &Replica<'_>) -> bool {
     replica.reports.incomplete().any(|node| replica.membership.is_up(node))
+}
+
+/// Returns `true` if reports have overtaken the member list. The plan ignores the tasks of a node that is not known to
+/// be up, so this node would start them a second time.
+fn awaits_members(replica: &Replica<'_>) -> bool {
+    !replica.membership.has_joined() && replica.reports.iter().any(|(node, _)| !replica.membership.is_up(node))
 }
 
 /// Sends the tombstones that a peer with the same digest may have lost to a revoked write, up to one batch.
