@@ -89,6 +89,8 @@ pub(crate) struct Ledger {
     pub(crate) rewritten: BTreeSet<Key>,
     /// The keys with a write that was discarded, because a manager that had not received it revoked its author.
     pub(crate) revoked_keys: BTreeSet<Key>,
+    /// The stored writes that have overwritten each acknowledged write, directly or through one another.
+    pub(crate) successors: BTreeMap<(Actor, u64), Vec<Dot>>,
     /// The manager terms that the first node revoked, each with the writes that the node knew at that time.
     pub(crate) revocations: Vec<(Signatory, Vector)>,
     /// The violations that were found while the world ran.

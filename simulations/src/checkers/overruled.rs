@@ -5,7 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use shoal_cluster::crdt::{Actor, Context, Version};
+use shoal_cluster::crdt::{Actor, Context, Dot, Version};
+use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::conflict::Conflict;
 use shoal_cluster::intent::key::{Key, Kind};
 use shoal_cluster::intent::model::node::NodeIntent;
@@ -48,6 +49,19 @@ pub(crate) fn note_collected(world: &mut World, node: usize, records: &[Vec<u8>]
     }
 }
 
+/// Records which acknowledged writes of volume claims these stored entries overwrite. The final version of a claim may
+/// not name them, because a worker names only its own writes, even if it made those as a manager.
+pub(crate) fn note_successors(world: &mut World, entries: &[Entry]) {
+    for Entry { key, version } in entries.iter().filter(|entry| entry.key.kind() == Some(Kind::Volume)) {
+        for (_, dot) in world.ledger.written.iter().filter(|(written, _)| written == key) {
+            let successors = world.ledger.successors.entry((dot.actor, dot.counter)).or_default();
+            if successors.iter().chain([dot]).any(|earlier| version.context.covers(earlier)) {
+                successors.push(version.dot);
+            }
+        }
+    }
+}
+
 /// Checks that every node has every acknowledged write, and that the first live node shows all conflicts.
 /// [`super::agreement`] compares the conflicts between nodes.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
@@ -61,7 +75,9 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     for (index, core) in world.up() {
         for (key, dot) in &world.ledger.written {
             let versions = core.intent().versions(key);
-            let there = versions.iter().any(|version| version.dot == *dot || version.context.covers(dot));
+            let has = |dot: &Dot| versions.iter().any(|version| version.dot == *dot || version.context.covers(dot));
+            let successors = world.ledger.successors.get(&(dot.actor, dot.counter));
+            let there = has(dot) || successors.is_some_and(|later| later.iter().any(has));
             if !there && !world.ledger.revoked_keys.contains(key) {
                 return Err(format!(
                     "node {index} has neither write {dot:?} of {} nor a write that supersedes it",
