@@ -5,7 +5,7 @@
 
 mod broken_host;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_cluster::Command;
@@ -13,7 +13,7 @@ use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::plan::forecast::Change;
 
 use crate::checkers::available::Available;
-use crate::checkers::drift::Drift;
+use crate::checkers::drift::{self, Drift};
 use crate::checkers::{self, forecast, kept, over, rebalancing, schedules, survivor};
 use crate::options::Fault;
 use crate::progress;
@@ -186,6 +186,8 @@ fn settle_while(world: &mut World, holds: impl Fn(&World) -> Result<(), String>)
     let sent = world.network.sent.1;
     let mut passing_since: Option<(u64, u64, over::Over)> = None;
     let mut last_violation = None;
+    let mut deadline = began + micros(world.options.liveness_max());
+    let mut ever_avoided = BTreeSet::new();
 
     loop {
         holds(world).map_err(|what| Outcome::Failed(vec![what]))?;
@@ -223,8 +225,15 @@ fn settle_while(world: &mut World, holds: impl Fn(&World) -> Result<(), String>)
             last_violation.clone_from(&violation);
         }
 
+        // A slot that cannot start tries one node after another, with a restart delay of up to a minute for each.
+        let count_before = ever_avoided.len();
+        ever_avoided.extend(world.up().take(1).flat_map(|(_, core)| drift::avoided(core)));
+        if ever_avoided.len() > count_before {
+            deadline = world.at_us + micros(world.options.liveness_max());
+        }
+
         progress::print(world, violation.as_ref());
-        if world.at_us - began > micros(world.options.liveness_max()) {
+        if world.at_us > deadline {
             let silence = if world.network.sent.1 == sent { " (and no node sends messages)" } else { "" };
             let recent = last_violation.filter(|_| violation.is_none()).map(|line| format!("{line} (a moment ago)"));
             let lines = checkers::violations(world).into_iter().chain(recent).map(|line| format!("{line}{silence}"));

@@ -56,6 +56,7 @@ impl Drift {
     }
 }
 
-fn avoided(core: &Cluster) -> impl Iterator<Item = (ServiceId, NodeId)> {
+/// Returns each service with each node that it avoids.
+pub(crate) fn avoided(core: &Cluster) -> impl Iterator<Item = (ServiceId, NodeId)> {
     core.plan().inputs().services.iter().flat_map(|service| service.avoided.iter().map(|node| (service.id, *node)))
 }
