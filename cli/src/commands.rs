@@ -356,8 +356,19 @@ async fn execute(command: ClientCommand, selection: &TargetArgs) -> anyhow::Resu
 /// Prints an error and its causes as `shoal: …`, and returns the exit status for a failure.
 #[expect(clippy::print_stderr, reason = "errors belong on standard error")]
 pub fn report(error: &anyhow::Error) -> ExitCode {
-    eprintln!("shoal: {}", shoal_api::escape::lines(&format!("{error:#}")));
+    eprintln!("shoal: {}", shoal_api::escape::lines(&with_causes(error)));
     ExitCode::FAILURE
+}
+
+/// Formats an error and its causes. A cause is left out if the message before it already quotes it.
+fn with_causes(error: &anyhow::Error) -> String {
+    let mut text = error.to_string();
+    for cause in error.chain().skip(1).map(|cause| format!(": {cause}")) {
+        if !text.contains(&cause) {
+            text.push_str(&cause);
+        }
+    }
+    text
 }
 
 #[cfg(test)]
@@ -368,6 +379,15 @@ mod tests {
 
     fn parse(line: &str) -> Result<Cli, clap::Error> {
         Cli::try_parse_from(line.split_whitespace())
+    }
+
+    #[test]
+    fn each_cause_of_an_error_is_printed_once() {
+        let cause = || anyhow::anyhow!("disk full");
+        assert_eq!(with_causes(&cause().context("cannot write")), "cannot write: disk full");
+
+        let quoted = cause().context("cannot write: disk full; free some space").context("cannot start");
+        assert_eq!(with_causes(&quoted), "cannot start: cannot write: disk full; free some space");
     }
 
     #[test]
