@@ -278,6 +278,12 @@ async fn service_lifecycle() {
     let rollback = format!("{}&rollback=yesterday", path(version + 1));
     assert_eq!(ask(&cluster, Method::POST, &rollback, changed.to_string()).await.0, StatusCode::BAD_REQUEST);
 
+    // Docker CLI 29 sends this parameter with every ordinary update.
+    let update = format!("{}&rollback=none", path(version + 1));
+    changed["Labels"] = json!({ "changed": "again" });
+    assert_eq!(ask(&cluster, Method::POST, &update, changed.to_string()).await.0, StatusCode::OK);
+    assert_eq!(ask(&cluster, Method::GET, "/services/new", "").await.1["Spec"]["Labels"], changed["Labels"]);
+
     assert_eq!(ask(&cluster, Method::DELETE, "/services/new", "").await.0, StatusCode::OK);
     assert_eq!(ask(&cluster, Method::DELETE, "/services/new", "").await.0, StatusCode::NOT_FOUND);
 }

@@ -197,7 +197,7 @@ pub(crate) async fn update(
     // Do not keep the snapshot alive while waiting for the registry.
     drop(views);
 
-    if let Some(rollback) = params.text("rollback").filter(|rollback| !rollback.is_empty()) {
+    if let Some(rollback) = params.text("rollback").filter(|rollback| !matches!(*rollback, "" | "none")) {
         let to = rolled_back_to(rollback)?.or(working_version);
         let replaced = conflicts::replaced(&node.views(), &name);
         let applied = node.apply(Command::RollbackService { id, version, to }).await?;
@@ -228,7 +228,7 @@ fn rolled_back_to(text: &str) -> Result<Option<u64>, ApiError> {
         Ok(version) => Ok(Some(version)),
         Err(_) if text == "previous" => Ok(None),
         Err(_) => Err(ApiError::BadRequest(format!(
-            "unrecognized rollback option {}, expected previous or a version number",
+            "unrecognized rollback option {}, expected none, previous or a version number",
             crate::api::http::error::abbreviate(text)
         ))),
     }

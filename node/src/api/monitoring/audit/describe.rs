@@ -58,7 +58,7 @@ pub(super) fn describe(node: &NodeHandle, method: &Method, uri: &Uri) -> Option<
     let verb = match (method.as_str(), collection, last) {
         ("DELETE", "dashboard", _) => "sign-out",
         ("DELETE", ..) => "rm",
-        (_, "services", "update") if parameter("rollback").is_some() => "rollback",
+        (_, "services", "update") if parameter("rollback").is_some_and(|to| to != "none") => "rollback",
         (_, "images", "create") if parameter("fromSrc").is_some() => "import",
         (_, "images", "create") => "pull",
         (_, "images", "get") => "save",
