@@ -42,13 +42,18 @@ macro_rules! numbers_of {
 
 /// The host's architecture, followed by its 32-bit compatibility architecture.
 #[cfg(target_arch = "x86_64")]
-const ARCHITECTURES: [Architecture; 2] = [
+const ARCHITECTURES: [Architecture; 2] = X86;
+#[cfg(target_arch = "aarch64")]
+const ARCHITECTURES: [Architecture; 2] = ARM;
+
+#[cfg(any(target_arch = "x86_64", test))]
+const X86: [Architecture; 2] = [
     Architecture { name: "SCMP_ARCH_X86_64", number: 0xC000_003E, call: numbers_of!(x86_64) },
     Architecture { name: "SCMP_ARCH_X86", number: 0x4000_0003, call: numbers_of!(x86) },
 ];
-#[cfg(target_arch = "aarch64")]
-const ARCHITECTURES: [Architecture; 2] = [
-    Architecture { name: "SCMP_ARCH_AARCH64", number: 0xC000_00B7, call: numbers_of!(aarch64) },
+#[cfg(any(target_arch = "aarch64", test))]
+const ARM: [Architecture; 2] = [
+    Architecture { name: "SCMP_ARCH_AARCH64", number: 0xC000_00B7, call: aarch64_number },
     Architecture { name: "SCMP_ARCH_ARM", number: 0x4000_0028, call: arm_number },
 ];
 
@@ -162,13 +167,21 @@ fn allowed(capabilities: &[String]) -> impl Iterator<Item = &'static str> {
     ALLOWED.split_whitespace().chain(granted.flat_map(|(_, names)| names.split_whitespace()))
 }
 
-#[cfg(target_arch = "aarch64")]
+/// Looks up a call by the name that the kernel and profiles use. The `syscalls` crate has another name for one call.
+#[cfg(any(target_arch = "aarch64", test))]
+fn aarch64_number(name: &str) -> Option<u32> {
+    let table: fn(&str) -> Option<u32> = numbers_of!(aarch64);
+    table(if name == "newfstatat" { "fstatat" } else { name })
+}
+
+#[cfg(any(target_arch = "aarch64", test))]
 fn arm_number(name: &str) -> Option<u32> {
     let table: fn(&str) -> Option<u32> = numbers_of!(arm);
     match name {
         "breakpoint" => Some(ARM_PRIVATE + 1),
         "cacheflush" => Some(ARM_PRIVATE + 2),
         "set_tls" => Some(ARM_PRIVATE + 5),
+        "sync_file_range2" => table("arm_sync_file_range"),
         name => table(name),
     }
 }
@@ -347,12 +360,33 @@ mod tests {
 
     #[test]
     fn all_listed_names_are_system_calls() {
-        let tables: [fn(&str) -> Option<u32>; 4] =
-            [numbers_of!(x86_64), numbers_of!(x86), numbers_of!(aarch64), numbers_of!(arm)];
-        let others = ["breakpoint", "cacheflush", "set_tls", "sync_file_range2"];
         let all: Vec<String> = CAPABILITY_CALLS.iter().map(|(name, _)| (*name).to_owned()).collect();
-        for name in allowed(&all).filter(|name| !others.contains(name)) {
-            assert!(tables.iter().any(|table| table(name).is_some()), "{name}");
+        for name in allowed(&all) {
+            assert!(X86.iter().chain(&ARM).any(|architecture| (architecture.call)(name).is_some()), "{name}");
+        }
+    }
+
+    #[test]
+    fn stat_is_allowed_on_every_architecture() {
+        // The kernel's numbers of `newfstatat`, or of `fstatat64` on 32-bit architectures.
+        for (architecture, number) in X86.iter().chain(&ARM).zip([262, 300, 79, 327]) {
+            let decision = run(&section(architecture, &[]), architecture.number, number, 0);
+            assert_eq!(decision, ALLOW, "{}", architecture.name);
+        }
+    }
+
+    /// Finds a call that is denied only because the tables have different names for it.
+    #[test]
+    fn aarch64_denies_only_calls_that_x86_denies() {
+        let filter = section(&ARM[0], &[]);
+        for call in syscalls::aarch64::Sysno::iter() {
+            if run(&filter, ARM[0].number, call.id().cast_unsigned(), 0) != ALLOW {
+                let is_denied = X86.iter().any(|other| {
+                    (other.call)(call.name())
+                        .is_some_and(|number| run(&section(other, &[]), other.number, number, 0) != ALLOW)
+                });
+                assert!(is_denied, "{}", call.name());
+            }
         }
     }
 
