@@ -399,7 +399,8 @@ async fn wait_for_rules(executor: &Executor, order: &TaskOrder) {
 
 /// Expands the templates of a task, using the current version of its service.
 fn expand_templates(executor: &Executor, order: &mut TaskOrder) -> Result<(), String> {
-    let views = executor.views.borrow();
+    // A borrow would block the driver for as long as the templates run.
+    let views = Arc::clone(&executor.views.borrow());
     let context = executor.template_context(&views, order);
     template::expand(order, context)
 }

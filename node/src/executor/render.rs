@@ -1,21 +1,27 @@
 //! Runs full Go templates, such as the secrets and configs that have `--template-driver golang`.
 
+pub(super) mod bounded;
+mod meter;
+
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
 use gotmpl::{MissingKey, Template, TemplateError, Value};
+use parking_lot::Mutex;
+use shoal_api::template::joined;
 use shoal_cluster::TaskOrder;
 use shoal_cluster::intent::model::object::DataKind;
 use shoal_cluster::intent::model::service::file::FileMount;
 
-/// The total number of iterations of all `range` actions in one template.
-const ITERATIONS_MAX: u64 = 1_000_000;
+use self::bounded::Limits;
+
 /// The kernel's limit on the size of one environment variable.
-const TEXT_BYTES_MAX: usize = 128 * 1024;
+pub(super) const TEXT_BYTES_MAX: usize = 128 * 1024;
+
+/// Files are expanded one at a time, so that many replicas do not multiply the memory that a template may use.
+static EXPANDING: Mutex<()> = Mutex::new(());
 
 /// The values that a template's functions return.
-#[derive(Default)]
 struct Sources {
     /// The task's secrets and configs. As in Swarm, they are not expanded, even if they are templates too.
     files: Vec<(FileMount, Vec<u8>)>,
@@ -24,7 +30,7 @@ struct Sources {
 
 /// Rejects contents that are not a valid template.
 pub(crate) fn check(kind: DataKind, contents: &[u8]) -> Result<(), String> {
-    parse(kind, contents, &Arc::default()).map(drop)
+    bounded::check(swarm_template(), source(contents)?).map_err(|error| describe(kind, &error))
 }
 
 /// Replaces each template in a task's files with its expansion. `fields` is the value of `.` in the templates.
@@ -43,8 +49,11 @@ pub(super) fn expand(
     let sources = Arc::new(Sources { files: files.to_vec(), env });
 
     for (file, contents) in files.iter_mut().filter(|(file, _)| templates.contains(&file.id)) {
-        let expanded =
-            parse(file.kind, contents, &sources).and_then(|template| execute(template, fields, file.kind.bytes_max()));
+        let _turn = EXPANDING.lock();
+        let expanded = source(contents).and_then(|source| {
+            bounded::execute(file_template(&sources), source, fields, Limits::of_file(file.kind.bytes_max()))
+                .map_err(|error| describe(file.kind, &error))
+        });
         let failed = |reason| format!("cannot expand the template in {} {}: {reason}", file.kind.word(), file.name);
         *contents = expanded.map_err(failed)?.into_bytes();
     }
@@ -53,62 +62,38 @@ pub(super) fn expand(
 
 /// Expands a string of a task's spec, such as an environment variable.
 pub(super) fn text(text: &str, fields: &serde_json::Value) -> Result<String, String> {
-    let template = swarm_template().parse(text).map_err(|error| error.to_string())?;
-    check_blocks(text)?;
-    execute(template, fields, TEXT_BYTES_MAX)
+    bounded::execute(swarm_template(), text, fields, Limits::of_text(text, TEXT_BYTES_MAX))
+        .map_err(|error| error.to_string())
 }
 
 fn swarm_template() -> Template {
     Template::new("template").missing_key(MissingKey::Error).func("join", join)
 }
 
-/// Executes a template, with limits on its loops and its output.
-pub(super) fn execute(template: Template, fields: &serde_json::Value, bytes_max: usize) -> Result<String, String> {
-    let fields = gotmpl::to_value(fields).map_err(|error| error.to_string())?;
-    let mut output = Output { text: String::new(), bytes_max, is_full: false };
-
-    match template.func("index", index).max_range_iters(ITERATIONS_MAX).execute_fmt(&mut output, &fields) {
-        Ok(()) => Ok(output.text),
-        Err(_) if output.is_full => Err(format!("the result is longer than {bytes_max} bytes")),
-        Err(error) => Err(error.to_string()),
-    }
-}
-
-fn parse(kind: DataKind, contents: &[u8], sources: &Arc<Sources>) -> Result<Template, String> {
-    let text = str::from_utf8(contents).map_err(|_| "it is not UTF-8 text")?;
+fn file_template(sources: &Arc<Sources>) -> Template {
     let mut template = swarm_template();
-
     for kind in [DataKind::Secret, DataKind::Config] {
         let sources = Arc::clone(sources);
         template = template.func(kind.word(), move |given| sources.file(kind, argument(given)?));
     }
-    let sources = Arc::clone(sources);
-    template =
-        template.func("env", move |given| Ok(string(sources.env.get(argument(given)?).map_or("", String::as_str))));
 
-    let template = template.parse(text).map_err(|error| match error {
+    let sources = Arc::clone(sources);
+    template.func("env", move |given| Ok(string(sources.env.get(argument(given)?).map_or("", String::as_str))))
+}
+
+fn source(contents: &[u8]) -> Result<&str, String> {
+    str::from_utf8(contents).map_err(|_| "it is not UTF-8 text".to_owned())
+}
+
+fn describe(kind: DataKind, error: &bounded::Error) -> String {
+    match error {
         // The message can quote the contents.
-        TemplateError::Parse { line, .. } | TemplateError::Lex { line, .. } if kind == DataKind::Secret => {
+        bounded::Error::Template(TemplateError::Parse { line, .. } | TemplateError::Lex { line, .. })
+            if kind == DataKind::Secret =>
+        {
             format!("syntax error in line {line}")
         }
         error => error.to_string(),
-    })?;
-
-    check_blocks(text)?;
-    Ok(template)
-}
-
-/// Rejects a missing or surplus `{{end}}`, as Go does. The parser accepts both, and drops the text after the latter.
-pub(super) fn check_blocks(text: &str) -> Result<(), String> {
-    let reads_past = |suffix: &str| {
-        let marked = format!(r#"{text} {suffix}{{{{define "end marker"}}}}.{{{{end}}}}"#);
-        Template::new("check").parse(&marked).is_ok_and(|template| template.lookup("end marker").is_some())
-    };
-
-    if reads_past("") && !reads_past("{{end}}") {
-        Ok(())
-    } else {
-        Err("each if, range and with needs exactly one {{end}}".to_owned())
     }
 }
 
@@ -127,21 +112,11 @@ impl Sources {
     }
 }
 
-/// Go's `index` for maps of strings, such as labels: a missing key gives an empty string instead of `<no value>`.
-fn index(given: &[Value]) -> Result<Value, TemplateError> {
-    let Some((collection, keys)) = given.split_first() else {
-        return Err(TemplateError::Exec("index expects a map or list, and a key".to_owned()));
-    };
-
-    let found = keys.iter().try_fold(collection.clone(), |value, key| value.index(key))?;
-    Ok(if matches!(found, Value::Nil) { string("") } else { found })
-}
-
 /// Swarm's `join`, which takes the separator and then each text.
 fn join(given: &[Value]) -> Result<Value, TemplateError> {
     let texts: Option<Vec<&str>> = given.iter().map(Value::as_str).collect();
     match texts.as_deref() {
-        Some([separator, texts @ ..]) => Ok(string(&texts.join(separator))),
+        Some([separator, texts @ ..]) => joined(texts, separator),
         Some([]) | None => Err(TemplateError::Exec("join expects a separator and strings".to_owned())),
     }
 }
@@ -153,24 +128,6 @@ fn argument(given: &[Value]) -> Result<&str, TemplateError> {
 
 fn string(text: &str) -> Value {
     Value::String(text.into())
-}
-
-/// A string with a size limit.
-struct Output {
-    text: String,
-    bytes_max: usize,
-    is_full: bool,
-}
-
-impl fmt::Write for Output {
-    fn write_str(&mut self, more: &str) -> fmt::Result {
-        self.is_full = self.text.len() + more.len() > self.bytes_max;
-        if self.is_full {
-            return Err(fmt::Error);
-        }
-        self.text.push_str(more);
-        Ok(())
-    }
 }
 
 #[cfg(test)]
@@ -191,8 +148,79 @@ mod tests {
         let files = vec![file(DataKind::Secret, "key", "sesame"), file(DataKind::Config, "/part", "{{raw}}")];
         let sources = Arc::new(Sources { files, env: [("A".to_owned(), "1".to_owned())].into() });
 
-        let template = parse(DataKind::Config, text.as_bytes(), &sources)?;
-        execute(template, &json!({ "Task": { "Slot": "2" } }), 100)
+        let fields = json!({ "Task": { "Slot": "2" } });
+        bounded::execute(file_template(&sources), text, &fields, Limits::of_file(100))
+            .map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn growing_values_are_stopped() {
+        for growth in [
+            "print $a $a",
+            "$a | println $a",
+            r#"printf "%s%s" $a $a"#,
+            r#"printf "%q" $a"#,
+            r#"join $a "" "" """#,
+            "js $a",
+            "or (and 1 (print $a $a))",
+        ] {
+            let source = r#"{{$a := "\\"}}{{range 25}}{{$a = GROWTH}}{{end}}"#.replace("GROWTH", growth);
+            assert!(expanded(&source).unwrap_err().contains("intermediate value"), "{growth}");
+        }
+    }
+
+    #[test]
+    fn many_copies_of_a_value_are_stopped() {
+        for action in [
+            format!("print{}", " $a".repeat(2_000)),
+            format!("join $a{}", r#" """#.repeat(2_000)),
+            format!(r#"printf "{}" $a"#, "%[1]s".repeat(2_000)),
+            format!(r#"printf "{}" 60000"#, "%[1]*[1]d".repeat(2_000)),
+            format!(r#"printf "{}"{}"#, "%60000d".repeat(2_000), " 1".repeat(2_000)),
+            format!("and{}", " (slice $a 1)".repeat(2_000)),
+        ] {
+            let source = r#"{{$a := printf "%60000s" ""}}{{$b := ACTION}}"#.replace("ACTION", &action);
+            assert!(expanded(&source).unwrap_err().contains("intermediate value"), "{action:.40}");
+        }
+    }
+
+    #[test]
+    fn work_without_output_is_stopped() {
+        let calls = r#"{{define "t"}}{{if .}}{{template "t" slice . 1}}{{template "t" slice . 1}}{{end}}{{end}}"#;
+        let long_body = "{{$a := 1}}".repeat(1_000);
+        for source in [
+            "{{range 900}}{{range 900}}{{end}}{{end}}".to_owned(),
+            format!("{{{{range 900}}}}{long_body}{{{{end}}}}"),
+            format!(r#"{calls}{{{{template "t" "twenty letters here."}}}}"#),
+        ] {
+            assert!(text(&source, &json!({})).unwrap_err().contains("steps"), "{source:.40}");
+        }
+    }
+
+    #[test]
+    fn deep_templates_do_not_overflow_the_stack() {
+        for (branches, reason) in [(5_000, "recursion limit"), (70_000, "branches")] {
+            let error = expanded(&["{{if 0}}", &"{{else if 0}}".repeat(branches), "{{end}}"].concat()).unwrap_err();
+            assert!(error.contains(reason), "{error}");
+        }
+
+        let nested = ["{{", &"print (".repeat(95), r#""""#, &")".repeat(95), r#"}}{{template "template"}}"#].concat();
+        assert!(expanded(&nested).unwrap_err().contains("recursion limit"));
+    }
+
+    #[test]
+    fn limits_do_not_change_results() {
+        let fields = json!({ "List": ["a", null], "Map": { "k": 1 } });
+        for source in [
+            "",
+            " \n",
+            r#"{{printf "%5s|%[1]q|%03d|%v|%v" "a" 7 nil .Map}} {{"x" | printf "%s%s" "y" | len}}"#,
+            r#"{{range $i, $v := slice .List 0}}{{if eq $i 1}}{{break}}{{end}}{{$v}}{{else}}none{{end}}"#,
+            r#"{{block "b" .Map}}{{with $k := print .k}}{{$k}}{{end}}{{end}} {{or 1 (len 3)}} {{(or .Map).k}}"#,
+        ] {
+            let unlimited = gotmpl::execute(source, &gotmpl::to_value(&fields).unwrap()).unwrap();
+            assert_eq!(text(source, &fields).unwrap(), unlimited);
+        }
     }
 
     #[test]

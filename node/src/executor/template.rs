@@ -18,6 +18,8 @@ pub const ACTIONS_FORMAT: u16 = 7;
 
 /// The kernel's limit on the length of a hostname.
 pub const HOSTNAME_BYTES_MAX: usize = 64;
+/// The kernel's default limit on the arguments and the environment of a process.
+const EXPANDED_BYTES_MAX: usize = 2 << 20;
 
 /// A field that a template can refer to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -187,8 +189,13 @@ pub(super) fn expand(order: &mut TaskOrder, context: Context<'_>) -> Result<(), 
     let values = Values::on_this_node(order, service_name.as_str(), context);
     let value = |field: TemplateField<'_>| values.of(field);
 
+    let mut total_bytes = 0;
     for text in templates(&mut order.spec) {
         *text = values.expand(text)?;
+        total_bytes += text.len();
+        if total_bytes > EXPANDED_BYTES_MAX {
+            return Err(format!("the templates expand to more than {EXPANDED_BYTES_MAX} bytes in total: shorten them"));
+        }
     }
     for text in lenient_templates(&mut order.spec) {
         if let Ok(expanded) = replace(text, value) {
@@ -247,6 +254,9 @@ fn replace(text: &str, value: impl Fn(TemplateField<'_>) -> String) -> Result<St
         match piece {
             Piece::Text(text) => done.push_str(text),
             Piece::Field(field) => done.push_str(&value(field)),
+        }
+        if done.len() > render::TEXT_BYTES_MAX.max(text.len()) {
+            return Err(format!("the result is longer than {} bytes", render::TEXT_BYTES_MAX));
         }
     }
     Ok(done)
@@ -336,6 +346,15 @@ mod tests {
 
         expand(&mut order, Context { node: NodeId([0; 32]), node_name: "n1", service: Some(&service) })?;
         Ok(order.spec)
+    }
+
+    #[test]
+    fn expansions_have_size_limits() {
+        let many = expanded_spec(Mode::Global, |spec| spec.env = vec![r#"A={{printf "%60000s" ""}}"#.to_owned(); 40]);
+        assert!(many.unwrap_err().contains("in total"));
+
+        let repeated = replace(&"{{.Service.Labels.a}}".repeat(20), |_| "x".repeat(10_000));
+        assert!(repeated.unwrap_err().contains("longer than"));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use shoal_containers::ContainerSpec;
 use shoal_dns::SHORT_ID_CHARS;
 
 use super::options::LogOptions;
-use crate::executor::render::{check_blocks, execute};
+use crate::executor::render::bounded::{self, Limits};
 
 /// The container label that stores the [`LogContext`] as JSON.
 const LABEL: &str = "shoal.log-context";
@@ -78,7 +78,7 @@ impl LogContext {
 
     /// Rejects a tag with invalid syntax. Its fields are checked when a task starts.
     pub(in crate::executor) fn check(options: &LogOptions) -> Result<(), String> {
-        let parsed = options.tag.as_deref().map(parse_tag).transpose();
+        let parsed = options.tag.as_deref().map(|source| bounded::check(tag_template(), source)).transpose();
         parsed.map(drop).map_err(|reason| format!("invalid log option tag: {reason}"))
     }
 
@@ -105,17 +105,14 @@ impl LogContext {
             "DaemonName": "docker",
         });
 
-        let tag = execute(parse_tag(source)?, &fields, TAG_BYTES_MAX)?;
+        let limits = Limits::of_text(source, TAG_BYTES_MAX);
+        let tag = bounded::execute(tag_template(), source, &fields, limits).map_err(|error| error.to_string())?;
         Ok(tag.replace(char::is_control, " "))
     }
 }
 
-fn parse_tag(source: &str) -> Result<Template, String> {
-    let template = with_docker_functions(Template::new("tag").missing_key(MissingKey::Error));
-    let template = template.parse(source).map_err(|error| error.to_string())?;
-
-    check_blocks(source)?;
-    Ok(template)
+fn tag_template() -> Template {
+    with_docker_functions(Template::new("tag").missing_key(MissingKey::Error))
 }
 
 #[cfg(test)]
@@ -143,6 +140,17 @@ mod tests {
         assert_eq!(context("json-file", "").unwrap(), LogContext::default());
         assert_eq!(context("syslog", "").unwrap().tag, "0123456789ab");
         assert!(context("syslog", "tag={{.Nope}}").unwrap_err().contains("Nope"));
+    }
+
+    #[test]
+    fn tag_cannot_grow_without_limit() {
+        for tag in [
+            r#"{{$a := "x"}}{{range 24}}{{$a = json $a}}{{end}}"#,
+            r#"{{len (join (split (pad "" 1000 0) "") (pad "" 9000 0))}}"#,
+        ] {
+            let rendered = LogContext::default().render(tag, &BTreeMap::new(), &ContainerSpec::default());
+            assert!(rendered.unwrap_err().contains("intermediate value"), "{tag}");
+        }
     }
 
     #[test]
