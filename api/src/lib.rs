@@ -10,6 +10,7 @@ pub mod extra_hosts;
 pub mod lenient;
 pub mod paths;
 pub mod problems;
+pub mod release;
 pub mod resources;
 pub mod schedules;
 pub mod services;

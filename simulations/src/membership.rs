@@ -2,7 +2,7 @@
 //!
 //! [`run`] runs a [`Scenario`] with a [`Protocol`] and returns [`Figures`]. Only the core's membership protocol runs,
 //! so a thousand nodes or a simulated day are cheap. Other implementations of [`Protocol`] run in the same network
-//! with the same seed (`simulations/tests/foca.rs`). See `docs/internals/testing.md#membership-at-scale`.
+//! with the same seed (`simulations/tests/worlds/foca.rs`). See `docs/internals/testing.md#membership-at-scale`.
 
 pub mod command;
 mod figures;

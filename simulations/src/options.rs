@@ -117,6 +117,10 @@ pub enum Release {
     #[value(name = "4bc2934")]
     #[serde(rename = "4bc2934")]
     Format5,
+    /// Format 15
+    #[value(name = "ae806ba")]
+    #[serde(rename = "ae806ba")]
+    Format15,
 }
 
 impl Release {
@@ -125,6 +129,7 @@ impl Release {
         match self {
             Self::Format1 => 1,
             Self::Format5 => 5,
+            Self::Format15 => 15,
         }
     }
 

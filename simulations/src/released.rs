@@ -8,6 +8,8 @@ mod bridge;
 #[cfg(feature = "released")]
 mod format_1;
 #[cfg(feature = "released")]
+mod format_15;
+#[cfg(feature = "released")]
 mod format_5;
 
 use std::collections::BTreeMap;
@@ -19,6 +21,9 @@ use shoal_cluster::{
 };
 
 use crate::options::Release;
+
+/// The releases up to this format have known bugs that the checkers excuse. Later releases must pass every check.
+pub(crate) const EARLY_FORMAT_MAX: u16 = Release::Format5.format();
 
 /// The methods with which the world drives a released core, and with which the checkers read its state.
 pub(crate) trait Released: Debug {
@@ -73,6 +78,7 @@ pub(crate) fn restore(
     let core = match release {
         Release::Format1 => format_1::restore(id, config, seed, now, records),
         Release::Format5 => format_5::restore(id, config, seed, now, records),
+        Release::Format15 => format_15::restore(id, config, seed, now, records),
     };
     core.map(Some)
 }
@@ -88,4 +94,22 @@ pub(crate) fn restore(
     _: &[Vec<u8>],
 ) -> Result<Option<Box<dyn Released>>, RestoreError> {
     Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::ValueEnum;
+
+    use super::Release;
+
+    #[test]
+    fn every_release_can_be_simulated() {
+        let lines = include_str!("../../releases.txt").lines().filter(|line| !line.starts_with('#'));
+        let listed: Vec<&str> = lines.map(|line| line.split_once(' ').unwrap().1).collect();
+        let simulated: Vec<String> = Release::value_variants()
+            .iter()
+            .map(|release| format!("{} {}", release.name(), release.format()))
+            .collect();
+        assert_eq!(simulated, listed);
+    }
 }

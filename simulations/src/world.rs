@@ -374,7 +374,7 @@ impl World {
             self.watch.adopted(self.at_us, &self.nodes, node, order);
         }
 
-        if !unreported.is_empty() && self.nodes[node].core().is_some() {
+        if !unreported.is_empty() && !self.runs_early_release(node) {
             let ids = unreported.iter().map(|(order, _)| order.id).collect();
             self.input(node, Input::Task(TaskEvent::AlreadyExited(ids)));
         }

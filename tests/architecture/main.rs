@@ -2,6 +2,7 @@
 
 mod client;
 mod imports;
+mod releases;
 mod scripts;
 mod sources;
 mod text;

@@ -3,6 +3,8 @@
 use std::process::ExitCode;
 
 use serde_json::{Value, json};
+use shoal_api::release;
+use shoal_cluster::wire::extension::FORMAT;
 
 use super::output::Output;
 use crate::client::{Client, ClientError};
@@ -14,11 +16,13 @@ pub(super) async fn run(
 ) -> anyhow::Result<ExitCode> {
     if let Some(template) = format {
         let server: Option<Value> = async { anyhow::Ok(client?.get_json("/version").await?) }.await.ok();
-        let both = json!({ "Client": { "Version": env!("CARGO_PKG_VERSION") }, "Server": server });
+        let own = json!({ "Version": env!("CARGO_PKG_VERSION"), "GitCommit": release::commit(), "Format": FORMAT });
+        let both = json!({ "Client": own, "Server": server });
         return super::format::each(template, &[both], output).map(|()| ExitCode::SUCCESS);
     }
 
     output.line(&format!("Client:  shoal {}", env!("CARGO_PKG_VERSION")))?;
+    output.line(&build_line(release::commit(), &FORMAT.to_string()))?;
     let client = match client {
         Ok(client) => client,
         Err(error) => {
@@ -31,10 +35,20 @@ pub(super) async fn run(
     let version = client.docker().version().await.map_err(|error| client.error(error))?;
     let text = |text: Option<String>| text.unwrap_or_default();
     output.line(&format!("Node:    shoal {} ({}/{})", text(version.version), text(version.os), text(version.arch)))?;
+
+    // Releases before 0.3.0 report neither value.
+    let mut details = version.components.iter().flatten().filter_map(|component| component.details.as_ref());
+    if let Some(format) = details.find_map(|details| details.get("Format")) {
+        output.line(&build_line(&text(version.git_commit), format))?;
+    }
     output.line(&format!(
         "API:     {} (minimum {}), Docker Engine API",
         text(version.api_version),
         text(version.min_api_version)
     ))?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn build_line(commit: &str, format: &str) -> String {
+    format!("         commit {commit}, format {format}")
 }

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::WireError;
 
-/// The newest format that this release reads and writes. Increase it when you add a field, a kind or a rule.
-pub const FORMAT: u16 = 15;
+/// The newest format that this release reads and writes. It is raised once per release (`releases.txt`).
+pub const FORMAT: u16 = 16;
 
 /// The format of the first release, and of any value without extension fields.
 pub const FORMAT_FIRST: u16 = 1;

@@ -20,11 +20,11 @@ use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::{Mode, RestartCondition, Service};
 use shoal_cluster::intent::model::update::{UpdateOrder, Verdict};
 use shoal_cluster::plan::rollout::{self, Goal};
-use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
 use super::{rollouts, start_failures};
 use crate::node::Node;
+use crate::released::EARLY_FORMAT_MAX;
 use crate::workload;
 use crate::world::World;
 
@@ -63,7 +63,8 @@ pub(crate) fn check(world: &mut World) -> Result<(), String> {
 
     for ((id, number), slot) in &mut wanted {
         let Some(at) = slot.at else { continue };
-        let is_released = world.nodes.iter().any(|node| node.id == at && node.core().is_none());
+        let is_released =
+            (0..world.nodes.len()).any(|node| world.nodes[node].id == at && world.runs_early_release(node));
         if is_released && base_volumes_elsewhere(core, id, *number, at).is_some() {
             *slot = Slot { flawed: true, left: true, ..*slot };
         }
@@ -246,7 +247,8 @@ pub(super) fn may_stay_behind(core: &Cluster, node: NodeId, order: &TaskOrder) -
     let Some(slot) = wanted(core).remove(&(order.service, order.slot)) else { return false };
     let Some(at) = slot.at.filter(|at| *at != node) else { return false };
 
-    let is_released = core.membership().members().get(&at).is_some_and(|member| member.meta.wire_version < FORMAT);
+    let is_released =
+        core.membership().members().get(&at).is_some_and(|member| member.meta.wire_version <= EARLY_FORMAT_MAX);
     let is_stranded = is_released && base_volumes_elsewhere(core, &order.service, order.slot, at).is_some();
     let has_no_successor = slot.lacks || (slot.left && slot.revision != Some(order.revision));
     has_no_successor

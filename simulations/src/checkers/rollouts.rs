@@ -11,6 +11,7 @@ use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
 use crate::containers::{Container, Phase};
 use crate::node::Node;
+use crate::released::EARLY_FORMAT_MAX;
 use crate::workload;
 use crate::world::World;
 
@@ -68,9 +69,9 @@ pub(super) fn waits_for_upgrade(core: &Cluster, service: &Service, node: &NodeId
     let format = core.membership().members().get(node).map_or(FORMAT, |member| member.meta.wire_version);
     let goal = Goal::of(service, core.intent().verdict(service));
 
-    // Both releases miss that an earlier slot's task has failed before it ran.
+    // The early releases miss that an earlier slot's task has failed before it ran.
     let Some(direction) = goal.direction() else {
-        return format < FORMAT && workload::is_flawed(core, goal.target.task);
+        return format <= EARLY_FORMAT_MAX && workload::is_flawed(core, goal.target.task);
     };
 
     // The first release also counts the failures of slots that have moved since.

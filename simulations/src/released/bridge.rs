@@ -15,7 +15,7 @@ pub(super) fn convert<From: Serialize, To: DeserializeOwned>(value: &From) -> To
 /// Defines `Core`, an adapter that implements [`Released`](super::Released) for the crate that is imported as `old`.
 ///
 /// The releases have the same interface but distinct types, so the adapter cannot be generic. The calling module
-/// provides the parts that differ: `epoch`, `has_bytes`, `version_to`, `create_data` and `other_error`.
+/// provides the parts that differ: `epoch`, `has_bytes`, `version_to`, `create_data`, `other_error` and `newer_input`.
 macro_rules! adapter {
     () => {
         #[derive(Debug)]
@@ -23,7 +23,7 @@ macro_rules! adapter {
 
         impl Released for Core {
             fn handle(&mut self, at: Now, input: Input) {
-                self.0.handle(now(at), input_to(input));
+                self.0.handle(now(at), newer_input(&input).unwrap_or_else(|| input_to(input)));
             }
 
             fn apply(&mut self, at: Now, command: Command) -> Result<Receipt, CommandError> {
@@ -98,7 +98,7 @@ macro_rules! adapter {
                 Input::Task(event) => old::Input::Task(match event {
                     TaskEvent::Recovered(found) => old::TaskEvent::Recovered(convert(&found)),
                     TaskEvent::History(_) => panic!("the simulator keeps no finished containers"),
-                    TaskEvent::AlreadyExited(_) => panic!("only the current core gets this event"),
+                    TaskEvent::AlreadyExited(_) => panic!("this release does not get this event"),
                     TaskEvent::Starting(id) => old::TaskEvent::Starting(task(id)),
                     TaskEvent::Running(id) => old::TaskEvent::Running(task(id)),
                     TaskEvent::Unhealthy(id) => old::TaskEvent::Unhealthy(task(id)),

@@ -84,3 +84,7 @@ fn create_data(kind: old::intent::object::DataKind, new: old::NewObject, content
 fn other_error(_: &old::CommandError) -> Option<CommandError> {
     None
 }
+
+fn newer_input(_: &Input) -> Option<old::Input> {
+    None
+}

@@ -92,3 +92,7 @@ fn other_error(error: &old::CommandError) -> Option<CommandError> {
         _ => None,
     }
 }
+
+fn newer_input(_: &Input) -> Option<old::Input> {
+    None
+}

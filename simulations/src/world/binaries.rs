@@ -10,6 +10,7 @@ use shoal_cluster::{NodeId, wire};
 
 use super::World;
 use crate::daemon::Daemon;
+use crate::released::EARLY_FORMAT_MAX;
 
 /// How long a daemon is down while its binary is replaced.
 const REPLACED: Duration = Duration::from_millis(200);
@@ -34,6 +35,11 @@ impl World {
     /// Returns the nodes that run a released core.
     pub(crate) fn released(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|node| self.nodes[*node].is_released).collect()
+    }
+
+    /// Returns `true` if a node runs one of the first two releases, or is down in a world with such a release.
+    pub(crate) fn runs_early_release(&self, node: usize) -> bool {
+        self.nodes[node].core().is_none() && self.options.release.format() <= EARLY_FORMAT_MAX
     }
 
     /// Upgrades enough nodes for the checkers to read the cluster's state.
@@ -106,14 +112,15 @@ impl World {
 
     /// Restarts the released cores that have another plan and should run a slot of a global job.
     ///
-    /// When a global job runs again, the releases keep a cached placement without the nodes where it had completed.
+    /// When a global job runs again, early releases keep a cached placement without the nodes where it had completed.
     pub(crate) fn restart_for_global_job(&mut self) {
         let Some((_, core)) = self.up().next() else { return };
         let is_job = |id| core.intent().service(&id).is_some_and(|service| service.spec.mode == Mode::GlobalJob);
         let mut stale = self.released();
         stale.retain(|node| {
             let machine = &self.nodes[*node];
-            matches!(&machine.daemon, Some(Daemon::Released(old)) if old.digests().1 != core.plan().digest)
+            self.runs_early_release(*node)
+                && matches!(&machine.daemon, Some(Daemon::Released(old)) if old.digests().1 != core.plan().digest)
                 && core.plan().assignments.of(&machine.id).any(|(service, _)| is_job(service))
         });
 

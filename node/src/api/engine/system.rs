@@ -12,6 +12,7 @@ use bollard::models::{
 };
 use shoal_cluster::intent::model::service::generic::LABEL_PREFIX;
 use shoal_cluster::membership::member::{Member, Role};
+use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{CommandError, Views};
 
 use super::containers;
@@ -20,7 +21,7 @@ use crate::api::swarm::nodes::machine;
 use crate::api::swarm::plugins;
 use crate::api::swarm::settings;
 use shoal_api::timestamp::{now_ms, rfc3339};
-use shoal_api::{API_VERSION, API_VERSION_MIN};
+use shoal_api::{API_VERSION, API_VERSION_MIN, release};
 
 /// Formats an API version, such as `1.44`.
 pub(crate) fn version_text(version: (u32, u32)) -> String {
@@ -54,7 +55,8 @@ pub(crate) async fn version(State(node): State<NodeHandle>) -> Json<SystemVersio
         ("Os", os.clone()),
         ("Arch", arch.clone()),
         ("KernelVersion", kernel()),
-        ("GitCommit", String::new()),
+        ("GitCommit", release::commit().to_owned()),
+        ("Format", FORMAT.to_string()),
         ("GoVersion", String::new()),
         ("BuildTime", String::new()),
         ("Experimental", "false".to_owned()),
@@ -73,7 +75,7 @@ pub(crate) async fn version(State(node): State<NodeHandle>) -> Json<SystemVersio
         version: Some(software().to_owned()),
         api_version: Some(version_text(API_VERSION)),
         min_api_version: Some(version_text(API_VERSION_MIN)),
-        git_commit: Some(String::new()),
+        git_commit: Some(release::commit().to_owned()),
         go_version: Some(String::new()),
         os: Some(os),
         arch: Some(arch),

@@ -1,0 +1,19 @@
+//! Checks the version and the format of this source against the list of releases.
+
+use crate::sources::{read, root};
+
+#[test]
+fn new_format_has_a_new_version() {
+    let releases = read(&root().join("releases.txt"));
+    let last: Vec<&str> = releases.lines().last().expect("there is a release").split(' ').collect();
+    let released_format: u16 = last[2].parse().expect("a format is a number");
+
+    let source = read(&root().join("cluster/src/wire/extension.rs"));
+    let format = source.lines().find_map(|line| line.strip_prefix("pub const FORMAT: u16 = ")?.strip_suffix(';'));
+    let format: u16 = format.expect("the core defines its format").parse().expect("a format is a number");
+
+    if format != released_format {
+        assert_eq!(format, released_format + 1, "a release raises the format by at most one");
+        assert_ne!(env!("CARGO_PKG_VERSION"), last[0], "the format has changed, so raise the version in Cargo.toml");
+    }
+}
