@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Functions that check for Rust and install Debian packages. The other scripts in this folder source this file.
+# Functions that check this machine and install what is missing. The other scripts source this file.
 
 # After a plain `su`, these directories are not on the path, and dpkg and shoal would not find their helper programs.
 export PATH="$PATH:/usr/sbin:/sbin"
@@ -36,6 +36,11 @@ as_root() {
     fi
 }
 
+update_package_lists() {
+    [ -n "${lists_updated:-}" ] || as_root apt-get update -qq
+    lists_updated=true
+}
+
 # Installs the given packages, unless they are installed already.
 install_packages() {
     if ! command -v apt-get >/dev/null; then
@@ -52,7 +57,54 @@ install_packages() {
 
     if [ "${#missing[@]}" -gt 0 ]; then
         echo "Installing ${missing[*]}" >&2
-        as_root apt-get update -qq
+        update_package_lists
         as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
     fi
+}
+
+can_be_root() {
+    [ "$(id -u)" = 0 ] || { command -v sudo >/dev/null && sudo true; }
+}
+
+# Installs what a build needs. A user who cannot install packages may use any C compiler.
+install_build_tools() {
+    if ! command -v cc >/dev/null || can_be_root; then
+        install_packages ca-certificates gcc libc6-dev
+    fi
+}
+
+# Prints each privilege that real nodes need and this user cannot get.
+missing_privileges() {
+    if ! can_be_root; then
+        echo "root, or the right to use sudo"
+        return
+    fi
+    as_root unshare --net --mount true 2>/dev/null || echo "the right to create network and mount namespaces"
+    as_root sh -c '[ -e /dev/net/tun ] || modprobe tun; true </dev/net/tun' 2>/dev/null || echo "the device /dev/net/tun"
+}
+
+has_privileges() {
+    [ -z "${privileges_missing=$(missing_privileges)}" ]
+}
+
+# Runs a command that fills a directory, unless it has done so before: install_once DIRECTORY COMMAND...
+install_once() {
+    local directory=$1
+    shift
+    [ "$(cat "$directory/.installed-by" 2>/dev/null)" != "$*" ] || return 0
+
+    echo "Installing $directory" >&2
+    rm -rf "$directory"
+    "$@"
+    echo "$*" >"$directory/.installed-by"
+}
+
+# Installs packages from conda-forge into a directory: install_from_conda DIRECTORY PACKAGE=VERSION...
+install_from_conda() {
+    install_once "$1" micromamba create --yes --quiet --log-level error --channel conda-forge --prefix "$@"
+}
+
+# Prints the commit of each release, oldest first.
+released_commits() {
+    awk '!/^#/ { print $2 }' releases.txt
 }

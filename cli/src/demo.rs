@@ -155,14 +155,3 @@ impl Stop {
         }
     }
 }
-
-/// Returns `true` if a test that needs root can run. Under CI, a missing privilege fails the test instead.
-#[cfg(test)]
-fn is_root_or_skip() -> bool {
-    if nix::unistd::geteuid().is_root() {
-        return true;
-    }
-    assert!(std::env::var_os("CI").is_none(), "this test needs root, and CI must not skip it");
-    println!("skipped: this test needs root");
-    false
-}

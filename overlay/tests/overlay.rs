@@ -26,7 +26,7 @@ use shoal_overlay::{
 use support::host::Host;
 use support::identity::{Ca, SERVER_NAME, Tls};
 use support::task::{Task, exchange_tcp, ping_udp, undisturbed};
-use support::{block_on, privileged, wait_until};
+use support::{block_on, wait_until};
 
 const SHOAL: [u8; 32] = [7; 32];
 const PORT: u16 = 7946;
@@ -138,11 +138,8 @@ fn pairs(a: Addresses, b: Addresses) -> [(IpAddr, IpAddr); 2] {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn tcp_and_udp_work_between_nodes() {
-    if !privileged() {
-        return;
-    }
-
     let pair = Pair::new();
     let (near, near_addresses) = pair.task(0, 2);
     let (far, far_addresses) = pair.task(1, 2);
@@ -165,11 +162,8 @@ fn tcp_and_udp_work_between_nodes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nodes_and_local_tasks_are_reachable() {
-    if !privileged() {
-        return;
-    }
-
     let pair = Pair::new();
     let (near, near_addresses) = pair.task(0, 2);
     let (neighbour, neighbour_addresses) = pair.task(0, 3);
@@ -199,11 +193,8 @@ fn nodes_and_local_tasks_are_reachable() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn unused_addresses_fail_quickly() {
-    if !privileged() {
-        return;
-    }
-
     let pair = Pair::new();
     let (near, near_addresses) = pair.task(0, 2);
     pair.wait_connected();
@@ -221,11 +212,8 @@ fn unused_addresses_fail_quickly() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rejects_a_certificate_from_another_ca() {
-    if !privileged() {
-        return;
-    }
-
     let ours = Ca::new();
     let foreign = Ca::new();
     // The second peer trusts our CA, so only our side can reject the connection.
@@ -249,11 +237,8 @@ fn rejects_a_certificate_from_another_ca() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rejects_nodes_missing_from_the_routes() {
-    if !privileged() {
-        return;
-    }
-
     let pair = Pair::new();
     pair.wait_connected();
 
@@ -267,11 +252,8 @@ fn rejects_nodes_missing_from_the_routes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ignores_garbage_on_the_tunnel_port() {
-    if !privileged() {
-        return;
-    }
-
     let pair = Pair::new();
     let target = SocketAddr::new(UNDERLAY[1].into(), PORT);
     pair.hosts[0].run(move || {
@@ -321,11 +303,8 @@ fn begin_handshakes(pair: &Pair, count: usize) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn stalled_handshakes_do_not_block_peers() {
-    if !privileged() {
-        return;
-    }
-
     let mut pair = Pair::new();
     pair.wait_connected();
     pair.stop(1);
@@ -358,11 +337,8 @@ async fn exchange_hellos(connection: &quinn::Connection) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn busy_peer_may_send_its_hello_late() {
-    if !privileged() {
-        return;
-    }
-
     let mut pair = Pair::new();
     pair.stop(1);
     wait_until("the tunnel is closed", || !pair.connected(0));
@@ -381,11 +357,8 @@ fn busy_peer_may_send_its_hello_late() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn drops_spoofed_packets_from_a_peer() {
-    if !privileged() {
-        return;
-    }
-
     let ca = Ca::new();
     let liar = ca.issue(node(1));
     let mut pair = Pair::with([ca.issue(node(0)), ca.issue(node(1))], 1500);
@@ -444,11 +417,8 @@ fn udp(source: Ipv4Addr, destination: Ipv4Addr, port: u16, payload: &[u8]) -> Ve
 
 /// The link is down while the node stops, so its peer gets no notice, as after SIGKILL or a power failure.
 #[test]
+#[ignore = "needs root"]
 fn killed_node_reconnects_before_the_timeout() {
-    if !privileged() {
-        return;
-    }
-
     for killed in [0u8, 1] {
         let mut pair = Pair::new();
         let (near, near_addresses) = pair.task(0, 2);
@@ -476,11 +446,8 @@ fn killed_node_reconnects_before_the_timeout() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn reconnects_after_a_link_failure() {
-    if !privileged() {
-        return;
-    }
-
     let pair = Pair::new();
     pair.wait_connected();
 
@@ -492,11 +459,8 @@ fn reconnects_after_a_link_failure() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn works_over_a_path_with_a_small_mtu() {
-    if !privileged() {
-        return;
-    }
-
     let ca = Ca::new();
     let pair = Pair::with([ca.issue(node(0)), ca.issue(node(1))], 1400);
     let (near, near_addresses) = pair.task(0, 2);
@@ -509,11 +473,8 @@ fn works_over_a_path_with_a_small_mtu() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn attach_is_idempotent_and_links_are_removed() {
-    if !privileged() {
-        return;
-    }
-
     let mut pair = Pair::new();
     let (near, near_addresses) = pair.task(0, 2);
     let (far, far_addresses) = pair.task(1, 2);
@@ -553,11 +514,8 @@ fn attach_is_idempotent_and_links_are_removed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn attach_rejects_dead_and_host_processes() {
-    if !privileged() {
-        return;
-    }
-
     let pair = Pair::new();
     let task = Task::new();
     let pid = task.pid();
@@ -571,11 +529,8 @@ fn attach_rejects_dead_and_host_processes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn new_block_changes_the_node_address() {
-    if !privileged() {
-        return;
-    }
-
     let pair = Pair::new();
     let old = block(0).node().v4.unwrap();
     let can_bind = |address: Ipv4Addr| pair.hosts[0].run(move || UdpSocket::bind((address, 0)).is_ok());
@@ -607,11 +562,8 @@ fn has_route(host: &Host, interface: &str) -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn restores_a_deleted_route() {
-    if !privileged() {
-        return;
-    }
-
     let pair = Pair::new();
     assert!(has_route(&pair.hosts[0], INTERFACE));
 
@@ -624,11 +576,8 @@ fn restores_a_deleted_route() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn second_node_in_a_namespace_fails_cleanly() {
-    if !privileged() {
-        return;
-    }
-
     let pair = Pair::new();
     let tls = pair.tls[0].clone();
     let same_port = config(0, &tls);

@@ -54,5 +54,5 @@ for run in $(seq "$runs"); do
         docker container prune --force > /dev/null
     fi
     echo "  shoal's runtime:"
-    cargo test --release --locked --quiet -p shoal-containers --test containers -- figures 2>&1 | grep -E 'median|shim|FAILED|panicked'
+    cargo test --release --locked --quiet -p shoal-containers --test containers -- --ignored figures 2>&1 | grep -E 'median|shim|FAILED|panicked'
 done

@@ -156,13 +156,9 @@ mod tests {
     use std::process::Command;
 
     use super::*;
-    use crate::demo::is_root_or_skip;
 
     /// Runs `test` in a private mount namespace with an empty `/run`, as on a machine that has just booted.
     fn with_empty_run(test: fn()) {
-        if !is_root_or_skip() {
-            return;
-        }
         on_thread(move || {
             unshare(CloneFlags::CLONE_NEWNS).unwrap();
             set_propagation("/", MsFlags::MS_PRIVATE).unwrap();
@@ -184,6 +180,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn ip_netns_add_does_not_hide_our_mounts() {
         with_empty_run(|| {
             // The host's own mounts below /run are still listed, although the empty /run covers them.
@@ -207,6 +204,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn remove_recovers_from_a_hidden_mount() {
         with_empty_run(|| {
             // Earlier releases mounted the namespace without preparing the directory.

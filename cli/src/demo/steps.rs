@@ -417,6 +417,10 @@ fn print(printer: &Printer, figures: &Figures) {
     ] {
         printer.detail(format!("{name:<44}{value:>12}   {target}"));
     }
+    if cfg!(debug_assertions) {
+        printer.detail("This is not an optimised build, so it is slower and larger than a release.");
+        printer.detail("The targets apply to `cargo build --release`.");
+    }
 }
 
 #[cfg(test)]

@@ -229,6 +229,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn selects_connections_that_have_no_reply() {
         in_new_namespace(|| {
             let drop_port_1 = "type filter hook input priority 0; ct state new tcp dport 1 drop;";
@@ -243,6 +244,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn deletes_only_the_chosen_entries() {
         in_new_namespace(|| {
             nft::load("table inet test { chain out { type filter hook output priority 0; ct state new; }; }").unwrap();

@@ -176,6 +176,7 @@ mod tests {
     use crate::firewall::testing::in_new_namespace;
 
     #[test]
+    #[ignore = "needs root"]
     fn netlink_deletes_the_elements_that_nft_added() {
         in_new_namespace(|| {
             let resolver = [172, 17, 0, 1].into();

@@ -80,6 +80,7 @@ mod tests {
     use crate::firewall::testing::in_new_namespace;
 
     #[test]
+    #[ignore = "needs root"]
     fn only_lost_packets_need_a_listing() {
         in_new_namespace(|| {
             let mut monitor = Monitor {

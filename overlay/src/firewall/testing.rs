@@ -6,14 +6,8 @@ use nix::sched::{CloneFlags, unshare};
 
 use super::nft;
 
-/// Runs `work` in a new network namespace that has only a loopback interface. Without root it is skipped, which is a
-/// failure in CI.
+/// Runs `work` in a new network namespace that has only a loopback interface. This needs root.
 pub(super) fn in_new_namespace(work: impl FnOnce() + Send + 'static) {
-    if !nix::unistd::geteuid().is_root() {
-        assert!(std::env::var_os("CI").is_none(), "this test needs root and must not be skipped in CI");
-        return;
-    }
-
     let thread = std::thread::spawn(|| {
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());

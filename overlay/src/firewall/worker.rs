@@ -406,6 +406,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn earlier_udp_flows_are_gone_before_their_port_is_reported_open() {
         in_new_namespace(|| {
             let mut worker = worker_without_cleaner();
@@ -421,6 +422,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn empty_tables_need_a_cleanup_only_after_earlier_tables() {
         in_new_namespace(|| {
             for expected in [None, Some(Cleanup::Now)] {

@@ -62,7 +62,7 @@ fn costs(server: &TcpListener, to: SocketAddr) -> [f64; 2] {
 
 #[test]
 #[ignore = "a benchmark"]
-fn services_of_ten_tasks() {
+fn figures_of_many_services() {
     for count in [1000, 5000] {
         let pair = Pair::new();
         let (client, _) = pair.task(0, 2);

@@ -19,12 +19,12 @@ pub(super) struct Open {
 }
 
 impl Open {
-    fn new(mtu: u32) -> Option<Self> {
+    fn new(mtu: u32) -> Self {
         Self::with(mtu, [false; 2])
     }
 
-    pub(super) fn with(mtu: u32, quic_only: [bool; 2]) -> Option<Self> {
-        let ca = privileged().then(Ca::new)?;
+    pub(super) fn with(mtu: u32, quic_only: [bool; 2]) -> Self {
+        let ca = Ca::new();
         let mut pair = Pair::with([ca.issue(node(0)), ca.issue(node(1))], mtu);
         for number in (0..2).filter(|number| quic_only[usize::from(*number)]) {
             pair.stop(number);
@@ -42,7 +42,7 @@ impl Open {
         wait_until("the channels are open", || {
             (0..2).all(|number| pair.node(number).stats().channels.len() == channels)
         });
-        Some(Self { pair, near, far, ways: pairs(from, to) })
+        Self { pair, near, far, ways: pairs(from, to) }
     }
 
     pub(super) fn sh(&self, host: usize, line: &str) {
@@ -121,8 +121,9 @@ impl Open {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn works_with_1200_byte_datagrams() {
-    Open::new(1228).inspect(Open::carries);
+    Open::new(1228).carries();
 }
 
 /// Checks the header of a QUIC version 1 packet (RFC 9000 §17).
@@ -135,9 +136,10 @@ fn is_quic(datagram: &[u8]) -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_quic_travels_if_either_node_requires_it() {
     for quic_only in [[false, false], [true, false], [false, true], [true, true]] {
-        let Some(mut open) = Open::with(1500, quic_only) else { return };
+        let mut open = Open::with(1500, quic_only);
         let has_channel = quic_only == [false; 2];
 
         let mut others = BTreeSet::new();
@@ -154,13 +156,15 @@ fn only_quic_travels_if_either_node_requires_it() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn quic_datagrams_work_with_1200_bytes() {
-    Open::with(1228, [true, false]).inspect(Open::carries);
+    Open::with(1228, [true, false]).carries();
 }
 
 #[test]
+#[ignore = "needs root"]
 fn packets_wait_for_a_missing_tunnel() {
-    let Some(open) = Open::new(1500) else { return };
+    let open = Open::new(1500);
     let (from, to) = open.ways[0];
     let sender = open.near.run(move || UdpSocket::bind((from, 0))).unwrap();
     let receiver = open.far.run(move || UdpSocket::bind((to, 7))).unwrap();
@@ -183,8 +187,9 @@ fn packets_wait_for_a_missing_tunnel() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn survives_a_silent_mtu_reduction() {
-    let Some(mut open) = Open::new(1500) else { return };
+    let mut open = Open::new(1500);
     let mut long = 0;
     let shrinks = |datagram: Vec<u8>| {
         long += usize::from(datagram.len() > 1200);
@@ -199,8 +204,9 @@ fn survives_a_silent_mtu_reduction() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn survives_loss_replay_and_forgery() {
-    let Some(mut open) = Open::new(1500) else { return };
+    let mut open = Open::new(1500);
     let mut count = 0;
     let mut held = Vec::new();
     let meddles = |datagram: Vec<u8>| {
@@ -222,16 +228,18 @@ fn survives_loss_replay_and_forgery() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn falls_back_to_quic_datagrams() {
-    let Some(mut open) = Open::new(1500) else { return };
+    let mut open = Open::new(1500);
     open.relayed(|_| Vec::new(), Open::carries);
     assert_eq!(open.pair.node(0).stats().channels.len(), 0);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn follows_an_address_change_of_either_side() {
     for host in 0..2 {
-        let Some(open) = Open::new(1500) else { return };
+        let open = Open::new(1500);
         let (from, to) = open.ways[0];
         let echo = (to, open.far.echo_udp(to)).into();
         let ping = || wait_until("a ping is answered", || open.near.ping_udp(from, echo, bytes(10)));
@@ -252,8 +260,9 @@ fn follows_an_address_change_of_either_side() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn idle_channel_follows_the_dialling_side() {
-    let Some(open) = Open::new(1500) else { return };
+    let open = Open::new(1500);
     let (from, to) = open.ways[0];
     let echo = (from, open.near.echo_udp(from)).into();
     // Wait until the channel stops sending probes.
@@ -263,8 +272,9 @@ fn idle_channel_follows_the_dialling_side() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn preserves_ecn_and_decrements_the_ttl() {
-    let Some(open) = Open::new(1500) else { return };
+    let open = Open::new(1500);
     let (from, to) = open.ways[0];
     let sender = open.near.run(move || UdpSocket::bind((from, 0))).unwrap();
     let receiver = open.far.run(move || UdpSocket::bind((to, 7))).unwrap();
@@ -285,8 +295,9 @@ fn preserves_ecn_and_decrements_the_ttl() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn tunnel_survives_idleness_if_only_one_node_has_many_peers() {
-    let ca = if privileged() { Ca::new() } else { return };
+    let ca = Ca::new();
     let pair = Pair::with([ca.issue(node(0)), ca.issue(node(1))], 1500);
     let mut many = routes(0, &[1]);
     let absent = SocketAddr::from((UNDERLAY[1], 9));

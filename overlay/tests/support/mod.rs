@@ -11,16 +11,6 @@ use std::time::{Duration, Instant};
 /// The timeout for [`wait_until`], long enough for a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Returns `true` when running as root. Otherwise the test is skipped, which is a failure if `CI` is set.
-pub(crate) fn privileged() -> bool {
-    if nix::unistd::geteuid().is_root() {
-        return true;
-    }
-    assert!(std::env::var_os("CI").is_none(), "namespace tests need root: run them as root in CI");
-    println!("skipped: making network namespaces needs root");
-    false
-}
-
 /// Waits until `predicate` is true. On timeout, panics with a description of the condition.
 #[track_caller]
 pub(crate) fn wait_until(what: &str, mut predicate: impl FnMut() -> bool) -> Duration {

@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, os::unix::fs::MetadataExt, path::Path, process:
 use shoal_images::ImageStore;
 
 use super::{BuildConfig, BuildError, build_from_executable};
-use crate::demo::is_root_or_skip;
 
 fn config() -> BuildConfig {
     BuildConfig {
@@ -19,11 +18,8 @@ fn config() -> BuildConfig {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn built_image_runs_in_a_chroot() {
-    if !is_root_or_skip() {
-        return;
-    }
-
     let directory = tempfile::tempdir().unwrap();
     let store = ImageStore::open(directory.path()).unwrap();
     for program in ["/bin/true", "/bin/ls", "/bin/bash"] {

@@ -134,9 +134,10 @@ async fn corrupt_partial_blob_is_refetched() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn full_disk_fails_without_retrying() {
     let fixture = Fixture::start().await;
-    let Some(_disk) = SmallDisk::mount(&fixture.folder.path().join("images/tmp"), 1) else { return };
+    let _disk = SmallDisk::mount(&fixture.folder.path().join("images/tmp"), 1);
 
     // Report a holder, so that the fetch would retry after a peer failure.
     fixture.views.send_replace(Arc::new(views(0, &[1])));

@@ -159,6 +159,7 @@ fn service_without_tasks_waits_or_refuses() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn incremental_changes_match_a_full_load() {
     in_new_namespace(|| {
         let mut sticky = services(&[2, 3]);
@@ -187,6 +188,7 @@ fn incremental_changes_match_a_full_load() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rejected_change_is_reported_and_has_no_effect() {
     in_new_namespace(|| {
         assert!(!batch::has_table(Family::V4));

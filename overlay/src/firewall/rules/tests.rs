@@ -81,6 +81,7 @@ proptest! {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn incremental_changes_match_a_full_load() {
     in_new_namespace(|| {
         let mut current = rules(&[]);
@@ -160,6 +161,7 @@ fn figures_of_large_clusters() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn client_of_an_unknown_port_does_not_leave_the_host() {
     fn sh(script: &str) {
         assert!(Command::new("sh").args(["-ec", script]).status().unwrap().success(), "{script}");

@@ -86,7 +86,8 @@ fn run(mut arguments: Arguments, cases: &[Case]) -> ExitCode {
     let mut trials = Vec::new();
     for &case in cases {
         let name = format!("{}::{}", case.module.trim_start_matches("containers::"), case.name);
-        trials.push(Trial::ignorable_test(name, move || run_case(case)));
+        trials
+            .push(Trial::ignorable_test(name, move || run_case(case)).with_kind("needs root").with_ignored_flag(true));
     }
 
     let conclusion = libtest_mimic::run(&arguments, trials);

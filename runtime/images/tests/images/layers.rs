@@ -10,7 +10,7 @@ use std::{
 use shoal_images::{Digest, ImageStore, LayerError, Limits, StoreError, TarError, UnpackError};
 use tar::EntryType;
 
-use crate::support::{Sandbox, Tar, TestImage, gzip, has, is_root, read};
+use crate::support::{Sandbox, Tar, TestImage, gzip, read};
 
 fn load(store: &ImageStore, image: &TestImage) -> Digest {
     store.load(&image.docker_save(&["web"])[..]).unwrap()[0].digest
@@ -51,11 +51,8 @@ fn is_whiteout(path: &Path) -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn file_metadata_is_preserved() {
-    if !is_root() {
-        return;
-    }
-
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     // The kernel's binary encoding of cap_net_bind_service, effective and permitted.
@@ -118,11 +115,8 @@ fn file_metadata_is_preserved() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn whiteouts_are_converted_for_overlayfs() {
-    if !is_root() {
-        return;
-    }
-
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let lower = Tar::new()
@@ -174,11 +168,8 @@ fn whiteouts_are_converted_for_overlayfs() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn implicit_directories_inherit_metadata() {
-    if !is_root() {
-        return;
-    }
-
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let tmp = |mode| Tar::new().directory("tmp/", mode).directory("tmp/deep/", 0o700);
@@ -199,11 +190,8 @@ fn implicit_directories_inherit_metadata() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn layers_are_shared_and_deduplicated() {
-    if !is_root() {
-        return;
-    }
-
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let base = || Tar::new().file("base", "b");
@@ -215,10 +203,8 @@ fn layers_are_shared_and_deduplicated() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn escaping_paths_are_rejected() {
-    if !is_root() {
-        return;
-    }
     for path in ["../evil", "a/../../evil", "..", "a/.wh...", ".wh.."] {
         assert!(matches!(rejected(Tar::new().file(path, "x")), LayerError::Escape { .. }), "{path}");
     }
@@ -232,11 +218,8 @@ fn escaping_paths_are_rejected() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn symlinks_cannot_escape_the_layer() {
-    if !is_root() {
-        return;
-    }
-
     let probe = Sandbox::new();
     let outside = probe.outside().display().to_string();
     for target in [outside.as_str(), "../../../outside", "/proc/self/root/etc", "/"] {
@@ -278,11 +261,8 @@ fn symlinks_cannot_escape_the_layer() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn symlinks_resolve_inside_the_layer() {
-    if !is_root() {
-        return;
-    }
-
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let layer = Tar::new()
@@ -310,11 +290,8 @@ fn symlinks_resolve_inside_the_layer() {
 
 /// Links could otherwise create directories that are nested too deeply to be removed.
 #[test]
+#[ignore = "needs root"]
 fn links_cannot_nest_deeper_than_paths() {
-    if !is_root() {
-        return;
-    }
-
     let limits = Limits { layer_depth_max: 20, ..Limits::default() };
     let deep = "d/".repeat(15);
     let mut layer = Tar::new().directory(&deep, 0o755).symlink("s", deep.trim_end_matches('/'));
@@ -324,11 +301,8 @@ fn links_cannot_nest_deeper_than_paths() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn later_entries_replace_earlier_ones() {
-    if !is_root() {
-        return;
-    }
-
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let layer = Tar::new()
@@ -350,11 +324,8 @@ fn later_entries_replace_earlier_ones() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn bombs_are_stopped_at_the_limit() {
-    if !is_root() {
-        return;
-    }
-
     let limits = Limits {
         layer_bytes_max: 1 << 20,
         layer_entries_max: 100,
@@ -392,11 +363,8 @@ fn bombs_are_stopped_at_the_limit() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn wrong_diff_id_is_rejected() {
-    if !is_root() {
-        return;
-    }
-
     let image = TestImage::plain();
     let (_, manifest) = image.plain_blobs();
     let mut manifest: serde_json::Value = serde_json::from_slice(&manifest).unwrap();
@@ -426,11 +394,8 @@ fn unknown_image_is_not_unpacked() {
 
 /// A zstd stream can be encoded in many ways, so this test uses layers compressed by `skopeo`.
 #[test]
+#[ignore = "needs root and skopeo"]
 fn zstd_layers_are_unpacked() {
-    if !is_root() || !has("skopeo") {
-        return;
-    }
-
     let sandbox = Sandbox::new();
     let text = "the quick brown fox jumps over the lazy dog\n".repeat(20_000);
     let image = TestImage::new([Tar::new().file("text", &text).end(), Tar::new().file("word", "fox").end()]);
@@ -458,11 +423,8 @@ fn zstd_layers_are_unpacked() {
 
 /// Layers are unpacked in parallel. If a layer is invalid, the image is rejected and only lower layers are kept.
 #[test]
+#[ignore = "needs root"]
 fn layers_below_an_invalid_layer_are_kept() {
-    if !is_root() {
-        return;
-    }
-
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let layer = |name: &str| Tar::new().directory("d/", 0o755).file(&format!("d/{name}"), name);
@@ -480,11 +442,8 @@ fn layers_below_an_invalid_layer_are_kept() {
 
 /// `umoci insert` ends a layer directly after the contents of its last file.
 #[test]
+#[ignore = "needs root"]
 fn padding_and_entries_are_optional() {
-    if !is_root() {
-        return;
-    }
-
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let whole = Tar::new().file("x", "body").end();
@@ -504,11 +463,8 @@ fn padding_and_entries_are_optional() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn dot_dot_is_resolved_without_following_links() {
-    if !is_root() {
-        return;
-    }
-
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let layer = Tar::new()
@@ -524,11 +480,8 @@ fn dot_dot_is_resolved_without_following_links() {
 }
 
 #[test]
+#[ignore = "needs root and tar"]
 fn sparse_files_from_gnu_tar_are_unpacked() {
-    if !is_root() || !has("tar") {
-        return;
-    }
-
     // There are enough extents for a map of more than one block.
     let source = tempfile::tempdir().unwrap();
     let file = fs::File::create(source.path().join("holes")).unwrap();
@@ -555,11 +508,8 @@ fn sparse_files_from_gnu_tar_are_unpacked() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sparse_files_are_limited_and_confined() {
-    if !is_root() {
-        return;
-    }
-
     let hole = |tar: Tar, name: &str| {
         tar.pax("GNU.sparse.size", b"600000").pax("GNU.sparse.name", name.as_bytes()).file("placeholder", "")
     };
@@ -575,13 +525,10 @@ fn sparse_files_are_limited_and_confined() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn acls_are_restored() {
     const ACCESS: &str = "system.posix_acl_access";
     const DEFAULT: &str = "system.posix_acl_default";
-    if !is_root() {
-        return;
-    }
-
     // The same ACL as text and in the kernel's format, which has a version followed by tags, permissions and IDs.
     let text = b"user::rwx\nuser:7:r-x\ngroup::---\nmask::r-x\nother::---\n";
     let mut binary = vec![2, 0, 0, 0];

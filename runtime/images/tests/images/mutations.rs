@@ -3,7 +3,7 @@
 use serde_json::json;
 use tar::EntryType;
 
-use crate::support::{Sandbox, Tar, TestImage, gzip, is_root};
+use crate::support::{Sandbox, Tar, TestImage, gzip};
 
 const ARCHIVES: u64 = 400;
 /// There are fewer layer cases, because each layer is synced to disk before it is unpacked.
@@ -112,11 +112,8 @@ fn corrupt_archives_leave_nothing_behind() {
 
 /// The layers are corrupt but their digests are correct, as they would be in a malicious image.
 #[test]
+#[ignore = "needs root"]
 fn corrupt_layers_stay_inside_the_store() {
-    if !is_root() {
-        return;
-    }
-
     let sandbox = Sandbox::new();
     let store = sandbox.store();
 

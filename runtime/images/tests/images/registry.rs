@@ -21,7 +21,7 @@ use shoal_images::{
     registry::{Login, Pulled, Registries, RegistryConfig, RegistryError},
 };
 
-use crate::support::{Sandbox, Tar, TestImage, gzip, has, host_architecture};
+use crate::support::{Sandbox, Tar, TestImage, gzip, host_architecture};
 
 fn quiet() -> Arc<Progress> {
     Arc::new(|_| {})
@@ -121,11 +121,8 @@ fn layered(content: &str) -> TestImage {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs docker-registry and skopeo"]
 async fn pull_by_tag_and_by_digest() {
-    if !has("docker-registry") || !has("skopeo") {
-        return;
-    }
-
     let real = RealRegistry::start(None);
     real.push(&layered("one"), "team/web:1", &[]);
     let sandbox = Sandbox::new();
@@ -165,11 +162,8 @@ async fn pull_by_tag_and_by_digest() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs docker-registry and skopeo"]
 async fn host_platform_is_selected() {
-    if !has("docker-registry") || !has("skopeo") {
-        return;
-    }
-
     let real = RealRegistry::start(None);
     let mut parts = Vec::new();
     let foreign = if host_architecture() == "amd64" { "arm64" } else { "amd64" };
@@ -213,10 +207,8 @@ async fn host_platform_is_selected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs docker-registry and skopeo"]
 async fn login_comes_from_file_or_caller() {
-    if !has("docker-registry") || !has("skopeo") {
-        return;
-    }
     // The password is `geheim`, hashed with bcrypt.
     let real = RealRegistry::start(Some("anna:$2y$05$u9A.GGjzSldhHLNRZjAEEeJO4ZmfD6h40huU1jReOirK0vCE3pLxW\n"));
     real.push(&layered("one"), "web:1", &["--dest-creds=anna:geheim"]);

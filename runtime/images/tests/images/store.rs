@@ -12,7 +12,7 @@ use std::{
 use serde_json::json;
 use shoal_images::{BlobError, Digest, Image, ImageHold, ImageStore, Limits, Reference, StoreError};
 
-use crate::support::{Sandbox, Tar, TestImage, is_root};
+use crate::support::{Sandbox, Tar, TestImage};
 
 fn load(store: &ImageStore, name: &str, content: &str) -> Digest {
     let image = TestImage::new([Tar::new().file("base", "b").end(), Tar::new().file("x", content).end()]);
@@ -211,11 +211,8 @@ fn restart_keeps_images_and_clears_tmp() {
 
 /// After a power failure, the files of an unpacked layer may be empty. The blobs were synced and are intact.
 #[test]
+#[ignore = "needs root"]
 fn layers_are_unpacked_again_after_reboot() {
-    if !is_root() {
-        return;
-    }
-
     let sandbox = Sandbox::new();
     let digest = {
         let store = sandbox.store();
@@ -238,11 +235,8 @@ fn layers_are_unpacked_again_after_reboot() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn prune_removes_only_unused_data() {
-    if !is_root() {
-        return;
-    }
-
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let kept = load(&store, "web:1", "one");
@@ -282,11 +276,8 @@ fn prune_removes_only_unused_data() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn many_threads_load_and_unpack_one_image() {
-    if !is_root() {
-        return;
-    }
-
     let sandbox = Sandbox::new();
     let store = Arc::new(sandbox.store_with(Limits::default()));
 
@@ -390,11 +381,8 @@ fn slow_upload_does_not_block_prune() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn corrupt_blob_is_reported_as_missing() {
-    if !is_root() {
-        return;
-    }
-
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let archive = TestImage::plain().docker_save(&["web"]);
@@ -441,11 +429,8 @@ impl Drop for SmallDisk {
 /// Fills the disk during loading, fetching and unpacking. Each operation must report the error, register nothing,
 /// free its temporary files, and succeed once there is space again.
 #[test]
+#[ignore = "needs root"]
 fn full_disk_leaves_the_store_consistent() {
-    if !is_root() {
-        return;
-    }
-
     let disk = SmallDisk::new(4 << 20);
     let root = disk.0.path().join("store");
     let store = ImageStore::open(&root).unwrap();

@@ -74,17 +74,6 @@ impl Sandbox {
     }
 }
 
-/// Returns `true` if the test runs as root, which unpacking requires. Otherwise the test is skipped, or fails in CI.
-pub(crate) fn is_root() -> bool {
-    if nix::unistd::geteuid().is_root() {
-        return true;
-    }
-
-    assert!(std::env::var_os("CI").is_none(), "this test needs root, and CI must not skip it");
-    println!("skipped: unpacking layers needs root");
-    false
-}
-
 /// A tar builder that also accepts invalid and malicious entries.
 #[derive(Clone, Default)]
 pub(crate) struct Tar {
@@ -161,17 +150,6 @@ impl Tar {
         self.bytes.extend_from_slice(&[0; 1024]);
         self.bytes
     }
-}
-
-/// Returns `true` if a program is installed. Otherwise the test is skipped, or fails in CI.
-pub(crate) fn has(program: &str) -> bool {
-    let found = std::env::var_os("PATH")
-        .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(program).is_file()));
-    if !found {
-        assert!(std::env::var_os("CI").is_none(), "this test needs {program}, and CI must not skip it");
-        println!("skipped: {program} is not installed");
-    }
-    found
 }
 
 pub(crate) fn gzip(bytes: &[u8]) -> Vec<u8> {

@@ -1,0 +1,31 @@
+//! Runs several complete cores in one process. The tests are one program, which is quicker to build than several.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+mod agreement;
+mod authority;
+mod certificate_keys;
+mod cluster;
+mod conditions;
+mod durability;
+mod formats;
+mod golden;
+mod gossip;
+mod hostile;
+mod intent;
+mod objects;
+mod placement;
+mod plugins;
+mod published;
+mod rebalancing;
+mod recovery;
+mod register;
+mod removal;
+mod reports;
+mod rollouts;
+mod running_jobs;
+mod schedules;
+mod start_failures;
+mod stranded;
+mod support;
+mod trust;

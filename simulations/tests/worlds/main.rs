@@ -1,0 +1,5 @@
+//! Runs whole simulated worlds. The tests are one program, which is quicker to build than several.
+
+mod foca;
+mod runs;
+mod steps;

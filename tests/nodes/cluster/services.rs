@@ -1,0 +1,348 @@
+//! Tests updates, rollbacks, scaling and draining while services handle requests.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use crate::support::{Lab, Node, dns, docker, inside, until};
+
+/// The image that the demo runs.
+const PAGE: &str = "whoami:latest";
+/// The timeout for one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A client that sends requests until it is stopped, and resolves the name again for each request.
+struct Load {
+    stop: Arc<AtomicBool>,
+    done: Arc<AtomicU64>,
+    thread: JoinHandle<Result<Vec<String>>>,
+}
+
+impl Load {
+    fn start(node: &Node, name: &str) -> Self {
+        let stop = Arc::new(AtomicBool::new(false));
+        let done = Arc::new(AtomicU64::new(0));
+        let node = node.clone();
+        let name = name.to_owned();
+        let stopped = Arc::clone(&stop);
+        let counted = Arc::clone(&done);
+        let thread = std::thread::spawn(move || {
+            let mut failed = Vec::new();
+            while !stopped.load(Ordering::Relaxed) {
+                if let Err(error) = request(&node, &name, counted.load(Ordering::Relaxed)) {
+                    failed.push(format!("{error:#}"));
+                }
+                counted.fetch_add(1, Ordering::Relaxed);
+            }
+            Ok(failed)
+        });
+
+        Self { stop, done, thread }
+    }
+
+    /// Stops the client. Returns the number of requests and the errors of the failed requests.
+    fn end(self) -> Result<(u64, Vec<String>)> {
+        self.stop.store(true, Ordering::Relaxed);
+        let failed = self.thread.join().map_err(|_| anyhow::anyhow!("the load panicked"))??;
+        Ok((self.done.load(Ordering::Relaxed), failed))
+    }
+}
+
+/// Requests `/` from one task of a service, from this node's host.
+fn request(node: &Node, name: &str, number: u64) -> Result<()> {
+    page(node, name, number, "/")?;
+    Ok(())
+}
+
+/// Requests a path from one task of a service, and returns the response.
+pub(crate) fn page(node: &Node, name: &str, number: u64, path: &str) -> Result<String> {
+    let answer = dns::ask(node, &format!("{name}.shoal.internal"))?;
+    ensure!(!answer.addresses.is_empty(), "no address: {answer:?}");
+    let address = answer.addresses[usize::try_from(number)? % answer.addresses.len()];
+    let request = format!("GET {path} HTTP/1.1\r\nHost: page\r\nConnection: close\r\n\r\n");
+    let page = inside(&node.namespace, move || -> std::io::Result<String> {
+        let mut stream = TcpStream::connect_timeout(&SocketAddr::from((address, 80)), REQUEST_TIMEOUT)?;
+        stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+        stream.write_all(request.as_bytes())?;
+        let mut page = String::new();
+        stream.read_to_string(&mut page)?;
+        Ok(page)
+    })?;
+
+    let page = page.with_context(|| format!("{address}"))?;
+    ensure!(page.split(' ').nth(1) == Some("200"), "{address}: {page:?}");
+    Ok(page)
+}
+
+fn service(node: &Node, name: &str) -> Result<Value> {
+    Ok(node.api("GET", &format!("/services/{name}"), b"")?.1)
+}
+
+/// Waits until a rollout has this state, as all nodes see it.
+fn rollout(lab: &Lab, name: &str, state: &str) -> Result<()> {
+    until(&format!("the rollout of {name} is {state}"), || {
+        lab.nodes.iter().try_for_each(|node| {
+            let found = service(node, name)?["UpdateStatus"]["State"].clone();
+            ensure!(found == state, "{}: {found}", node.name);
+            Ok(())
+        })
+    })
+}
+
+pub(crate) fn updates_and_drains_drop_no_request(lab: &mut Lab) -> Result<()> {
+    // Without a health check, a task appears in DNS when its process starts, which is before it listens.
+    let create = "service create --detach --name page --replicas 6 --update-monitor 300ms --rollback-monitor 300ms";
+    let health = "--health-tcp 80 --health-start-interval 100ms --health-start-period 10s";
+    lab.ok(&format!("{create} --update-parallelism 2 --update-order start-first {health} {PAGE}"))?;
+    lab.settle("page", 6)?;
+    let load: Vec<Load> = lab.nodes[..2].iter().map(|node| Load::start(node, "page")).collect();
+
+    // The Docker CLI shows the progress of each task, and returns when all tasks are updated.
+    let shown = docker(&lab.nodes[1], &["service", "update", "--env-add", "COLOUR=blue", "page"])?;
+    ensure!(shown.contains("converged"), "{shown}");
+
+    rollout(lab, "page", "completed")?;
+    ensure!(service(&lab.nodes[2], "page")?["Spec"].to_string().contains("COLOUR=blue"));
+    docker(&lab.nodes[2], &["service", "rollback", "--detach", "page"])?;
+    rollout(lab, "page", "rollback_completed").or_else(|_| rollout(lab, "page", "completed"))?;
+    ensure!(!service(&lab.nodes[0], "page")?["Spec"].to_string().contains("COLOUR"));
+
+    lab.settle("page", 6)?;
+    lab.ok("node update --availability drain node3")?;
+    until("node3 runs no task of the service", || {
+        let on = |task: &Value| task["NodeID"].as_str().map(str::to_owned);
+        let running = lab.nodes[0].running("page")?;
+        let third = lab.nodes[2].api("GET", "/nodes/self", b"")?.1["ID"].as_str().map(str::to_owned);
+        ensure!(running.len() == 6 && running.iter().all(|task| on(task) != third), "{} run", running.len());
+        Ok(())
+    })?;
+
+    lab.ok("node update --availability active node3")?;
+    lab.ok("service scale --detach page=9")?;
+    lab.settle("page", 9)?;
+    lab.ok("service scale --detach page=3")?;
+    lab.settle("page", 3)?;
+    std::thread::sleep(Duration::from_secs(2));
+    let ended: Vec<_> = load.into_iter().map(Load::end).collect();
+    lab.ok("service rm page")?;
+
+    for (ended, node) in ended.into_iter().zip(&lab.nodes) {
+        let (requests, failed) = ended?;
+        println!("     {requests} requests from {}, {} failed", node.name, failed.len());
+        ensure!(requests > 100 && failed.is_empty(), "{} of {requests} failed: {failed:#?}", failed.len());
+    }
+    Ok(())
+}
+
+pub(crate) fn failed_update_pauses_or_rolls_back(lab: &mut Lab) -> Result<()> {
+    let create = "service create --detach --name bad --replicas 3 --update-monitor 2s --restart-delay 200ms";
+    lab.ok(&format!("{create} {PAGE}"))?;
+    lab.settle("bad", 3)?;
+
+    // The first slot fails, and the other slots stay unchanged.
+    lab.ok("service update --detach --args nonsense bad")?;
+    rollout(lab, "bad", "paused")?;
+    let status = service(&lab.nodes[1], "bad")?["UpdateStatus"].clone();
+    let reason = status["Message"].as_str().unwrap_or_default().to_owned();
+    ensure!(reason.contains("paused") && reason.contains("task"), "{status}");
+
+    let names = dns::ask(&lab.nodes[2], "bad.shoal.internal")?;
+    ensure!(names.addresses.len() == 2, "expected two running slots: {names:?}");
+    lab.ok("service rollback --detach bad")?;
+    lab.settle("bad", 3)?;
+
+    // Repeat the update with automatic rollback.
+    lab.ok("service update --detach --update-failure-action rollback --args nonsense bad")?;
+    rollout(lab, "bad", "rollback_completed")?;
+    lab.settle("bad", 3)?;
+    let history = lab.ok("service history bad")?;
+    ensure!(history.lines().count() > 4, "{history}");
+
+    lab.ok("service rm bad")?;
+    Ok(())
+}
+
+/// Changes a service with the Docker CLI, which must wait until this many tasks run. The CLI would silently return
+/// early if it mistook an earlier update for the current update.
+fn waits(lab: &Lab, change: &str, replicas: usize) -> Result<()> {
+    let shown = docker(&lab.nodes[1], &change.split(' ').collect::<Vec<_>>())?;
+    ensure!(shown.contains("converged"), "docker {change}: {shown}");
+    let running = lab.nodes[1].running("page")?.len();
+    ensure!(running == replicas, "{running} run after docker {change}: {shown}");
+    Ok(())
+}
+
+pub(crate) fn docker_cli_waits_for_each_change(lab: &mut Lab) -> Result<()> {
+    let options = "--update-monitor 300ms --rollback-monitor 300ms --update-parallelism 0 --rollback-parallelism 0";
+    waits(lab, &format!("service create --no-resolve-image --name page --replicas 2 {options} {PAGE}"), 2)?;
+    for (change, replicas) in [
+        ("service update --env-add A=1 page", 2),
+        ("service update --env-add A=2 page", 2),
+        ("service scale page=5", 5),
+        ("service rollback page", 2),
+        ("service update --env-add A=3 page", 2),
+        ("service rollback page", 2),
+        ("service scale page=6", 6),
+        ("service update --label-add a=b page", 6),
+    ] {
+        waits(lab, change, replicas)?;
+    }
+
+    lab.ok("service rm page")?;
+    Ok(())
+}
+
+pub(crate) fn scaling_keeps_update_paused(lab: &mut Lab) -> Result<()> {
+    let create = "service create --name page --replicas 3 --update-monitor 1s --restart-delay 200ms";
+    lab.ok(&format!("{create} --update-order start-first {PAGE}"))?;
+    let update = |options: &str| lab.fails(&format!("service update {options} page"));
+    ensure!(update("--args nonsense")?.contains("update paused"));
+
+    // The old tasks keep running next to the failing new task, and added replicas use the old version.
+    waits(lab, "service scale page=5", 5)?;
+    let printed = lab.ok("service scale page=4")?;
+    ensure!(printed.contains("an earlier update of page is still paused"), "{printed}");
+
+    let status = service(&lab.nodes[2], "page")?["UpdateStatus"].clone();
+    ensure!(status["State"].is_null() && status.to_string().contains("update paused"), "{status}");
+    let history = lab.ok("service history page")?;
+    ensure!(history.lines().nth(1).is_some_and(|line| line.contains("paused")), "{history}");
+
+    // Repeating the update retries it, and it fails again.
+    let printed = update("")?;
+    ensure!(printed.contains("update paused"), "{printed}");
+    ensure!(service(&lab.nodes[2], "page")?["UpdateStatus"]["StartedAt"] != status["StartedAt"], "{printed}");
+
+    // With stop-first, the failed slot has no task, so scaling must fail instead of waiting forever.
+    ensure!(update("--update-order stop-first")?.contains("update paused"));
+    let printed = lab.fails("service scale page=6")?;
+    let places = places(lab, "page")?;
+    let others = places.iter().filter(|(slot, _)| *slot > 1).count();
+    ensure!(printed.contains("update paused") && others == 5, "{printed}\n{places:?}");
+
+    lab.ok("service rollback --to 1 page")?;
+    lab.settle("page", 3)?;
+    lab.ok("service rm page")?;
+    Ok(())
+}
+
+/// Returns the nodes that run the tasks of a service, by slot.
+fn places(lab: &Lab, service: &str) -> Result<Vec<(i64, String)>> {
+    let place = |task: &Value| (task["Slot"].as_i64().unwrap_or(0), task["NodeID"].to_string());
+    let mut places: Vec<(i64, String)> = lab.nodes[0].running(service)?.iter().map(place).collect();
+    places.sort_unstable();
+    Ok(places)
+}
+
+pub(crate) fn rebalance_off_keeps_placement(lab: &mut Lab) -> Result<()> {
+    lab.ok("node update --availability drain node3")?;
+    let printed = lab.fails("service create --label shoal.rebalance=never page:1")?;
+    ensure!(printed.contains("it may be \"on\" (the default) or \"off\""), "{printed}");
+
+    lab.ok(&format!("service create --name still --replicas 4 --rebalance off --update-monitor 500ms {PAGE}"))?;
+    let before = places(lab, "still")?;
+    lab.ok("node update --availability active node3")?;
+    lab.settle("web", 3)?;
+
+    // Neither a reactivated node nor an update moves tasks. New tasks go to the node with the fewest tasks.
+    lab.ok("service update --force still")?;
+    ensure!(places(lab, "still")? == before, "{before:?} became {:?}", places(lab, "still")?);
+
+    let why = lab.ok("why still.1")?;
+    ensure!(why.contains("its service is not rebalanced"), "{why}");
+    lab.ok("service scale still=6")?;
+    let scaled = places(lab, "still")?;
+    ensure!(scaled[..4] == before[..], "{before:?} became {scaled:?}");
+    ensure!(scaled[4].1 == scaled[5].1 && before.iter().all(|(_, node)| *node != scaled[4].1), "{scaled:?}");
+
+    lab.ok("service scale still=4")?;
+    lab.ok("service update --rebalance on still")?;
+    until("the tasks are spread over all three nodes", || {
+        let mut nodes: Vec<String> = places(lab, "still")?.into_iter().map(|(_, node)| node).collect();
+        nodes.sort_unstable();
+        nodes.dedup();
+        ensure!(nodes.len() == 3, "{nodes:?}");
+        Ok(())
+    })?;
+
+    lab.ok("service rm still")?;
+    lab.settle("web", 3)
+}
+
+/// Returns the node name that `shoal plan` with these arguments shows for each slot of the service `seer`.
+fn planned(lab: &Lab, arguments: &str) -> Result<Vec<(String, String)>> {
+    let plan: Value = serde_json::from_str(&lab.ok(&format!("plan --json {arguments}"))?)?;
+    let slots = plan["assignments"].as_array().context("expected a list of slots")?.iter();
+    let slots = slots.filter_map(|one| Some((one["slot"].as_str()?.to_owned(), one["node"].as_str()?.to_owned())));
+    Ok(slots.filter(|(slot, _)| slot.starts_with("seer.")).collect())
+}
+
+/// Returns the name of the node on which each slot of the service `seer` runs.
+fn placed(lab: &Lab) -> Result<Vec<(String, String)>> {
+    let nodes = lab.nodes[0].api("GET", "/nodes", b"")?.1;
+    let name = |id: &str| {
+        let node = nodes.as_array()?.iter().find(|node| node["ID"] == id.trim_matches('"'))?;
+        Some(node["Description"]["Hostname"].as_str()?.to_owned())
+    };
+    let places = places(lab, "seer")?;
+    Ok(places.iter().filter_map(|(slot, node)| Some((format!("seer.{slot}"), name(node)?))).collect())
+}
+
+/// Waits until every node runs at least two slots of `seer` and no slot of any service has yet to move.
+///
+/// A move lasts until its old task has exited. Before that, a failure can leave the slot on its old node, so a
+/// forecast would be out of date a moment later.
+fn balanced(lab: &Lab) -> Result<Vec<(String, String)>> {
+    until("rebalancing has ended", || {
+        let placed = placed(lab)?;
+        let has_share = |name: &String| placed.iter().filter(|(_, node)| node == name).count() >= 2;
+        ensure!(lab.nodes.iter().all(|node| has_share(&node.name)), "{placed:?}");
+
+        let tasks = lab.nodes[0].api("GET", "/tasks", b"")?.1;
+        for task in tasks.as_array().context("expected a list of tasks")? {
+            ensure!((task["DesiredState"] == "running") == (task["Status"]["State"] == "running"), "{task}");
+        }
+
+        let plan: Value = serde_json::from_str(&lab.ok("plan --json")?)?;
+        ensure!(plan["moved"] == 0 && planned(lab, "")? == placed, "{plan}, but {placed:?}");
+        Ok(placed)
+    })
+}
+
+fn comes_true(lab: &Lab, predicted: &[(String, String)]) -> Result<()> {
+    until("the placement matches the prediction", || {
+        let planned = planned(lab, "")?;
+        let placed = placed(lab)?;
+        ensure!(planned == predicted && placed == predicted, "{predicted:?}, but {planned:?} and {placed:?}");
+        Ok(())
+    })
+}
+
+pub(crate) fn plan_predicts_drain_and_failure(lab: &mut Lab) -> Result<()> {
+    lab.ok(&format!("service create --name seer --replicas 7 --update-monitor 500ms {PAGE}"))?;
+
+    let before = balanced(lab)?;
+    let drained = planned(lab, "--drain node2")?;
+    ensure!(drained.len() == 7 && drained != before, "{before:?}\n{drained:?}");
+    lab.ok("node update --availability drain node2")?;
+    comes_true(lab, &drained)?;
+
+    // A node that returns gets its share, but not necessarily its former slots, so the next forecast starts from here.
+    lab.ok("node update --availability active node2")?;
+    let before = balanced(lab)?;
+    let lost = planned(lab, "--fail node3")?;
+    ensure!(lost.len() == 7 && lost != before, "{before:?}\n{lost:?}");
+    lab.nodes[2].kill()?;
+    comes_true(lab, &lost)?;
+
+    lab.nodes[2].start()?;
+    balanced(lab)?;
+    lab.ok("service rm seer")?;
+    Ok(())
+}

@@ -1,0 +1,89 @@
+//! Drives the dashboard of a three-host cluster with Chromium, at desktop and phone widths.
+//!
+//! These tests need root and share one cluster. Set `SHOAL_SCREENSHOTS` to a directory to save a picture of each view.
+
+mod access;
+mod browser;
+mod changes;
+mod demo;
+mod views;
+
+use anyhow::Result;
+
+use crate::support::harness::{self, named_by_function};
+use crate::support::office::{IDLE, Office};
+use browser::Browser;
+
+/// Markup that would run a script and add an element if it were not escaped.
+const MARKUP: &str = r#""'><img/src=x/onerror=document.title='owned'><u/id=injected>"#;
+const PASSWORD: &str = "t0psecret";
+
+const TESTS: &[(&str, harness::Test<Fixture>)] = named_by_function![
+    views::empty_cluster_suggests_commands,
+    views::missing_certificate_is_explained,
+    views::every_view_fits_and_escapes,
+    views::logs_are_merged_live_and_searchable,
+    views::forecast_leaves_out_services_that_have_ended,
+    views::keyboard_and_theme_work,
+    access::link_works_once_and_other_sites_are_rejected,
+    access::read_only_login_changes_nothing,
+    changes::actions_need_confirmation,
+    changes::rollout_is_shown_live,
+    changes::forecast_comes_true_when_a_node_dies,
+    changes::page_reconnects_after_a_restart,
+    access::revoking_closes_open_pages,
+    access::default_address_is_loopback,
+];
+
+/// The browser is declared first, so that it stops before its namespace is removed.
+struct Fixture {
+    browser: Browser,
+    office: Office,
+    has_services: bool,
+}
+
+impl Fixture {
+    fn create() -> Result<Self> {
+        let office = Office::create(&["--dashboard-listen", "0.0.0.0:7980"])?;
+        let browser = Browser::start(&office)?;
+        browser.sign_in(&office)?;
+        Ok(Self { browser, office, has_services: false })
+    }
+
+    /// Creates the services that most tests look at. Their labels, errors and logs contain [`MARKUP`].
+    fn with_services(&mut self) -> Result<(&Browser, &mut Office)> {
+        let office = &self.office;
+        if !std::mem::replace(&mut self.has_services, true) {
+            office.cluster.hosts[0].run_with(crate::support::PROGRAM.as_ref(), "secret create key -", PASSWORD)?;
+            office.ok(0, &["network", "create", "back"])?;
+            office.ok(0, &["node", "update", "--label-add", &format!("{MARKUP}={MARKUP}"), "node2"])?;
+
+            let stack = format!("--label com.docker.stack.namespace={MARKUP} --env MARKUP={MARKUP}");
+            let chatty = r#"trap 'exit 0' TERM; while :; do echo "slot $SHOAL_SLOT $MARKUP"; sleep 1 & wait; done"#;
+            let web =
+                format!("--name web --replicas 6 --publish 8080:80 --update-monitor 500ms --env PASSWORD={PASSWORD}");
+            office.create_service(&format!("{web} {stack}"), Some(chatty))?;
+
+            let volume = "--mount type=volume,source=data,target=/data --constraint node.hostname!=node1";
+            office.create_service(&format!("--name db --network back --secret key {volume} {stack}"), Some(IDLE))?;
+            office.create_service(&format!("--name waiting --constraint node.labels.zone==mars {stack}"), None)?;
+            office.create_service("--name dies --restart-condition none", Some("echo last words >&2; exit 7"))?;
+            office.create_service(
+                &format!("--name broken --restart-condition none --entrypoint /{}", MARKUP.replace(['"', '\''], "")),
+                None,
+            )?;
+            office.create_service("--name nightly --mode replicated-job --schedule @daily", Some("true"))?;
+            office.cluster.settle("web", 6)?;
+            office.cluster.settle("db", 1)?;
+        }
+        Ok((&self.browser, &mut self.office))
+    }
+}
+
+pub(crate) fn tests() -> Vec<harness::Trial> {
+    harness::sharing(TESTS, Fixture::create)
+}
+
+pub(crate) fn tests_of_demo() -> Vec<harness::Trial> {
+    vec![harness::trial("demo::page_survives_its_node", demo::page_survives_its_node)]
+}

@@ -1,0 +1,92 @@
+//! Tests the `shoal` binary on real nodes in network namespaces. See `docs/internals/testing.md`.
+
+#![expect(clippy::print_stdout, reason = "these tests print their measurements")]
+
+mod addresses;
+mod admission;
+mod certificates;
+mod chaos;
+mod clients;
+mod cluster;
+mod dashboard;
+mod demo;
+mod engine;
+mod https;
+mod monitoring;
+mod nat;
+mod network;
+mod operating;
+mod ports;
+mod remote;
+mod security;
+mod support;
+mod traffic;
+mod trust;
+mod upgrade;
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+
+use support::suites::{self, Suite};
+
+/// One test for each main feature. The other tests run only with `--ignored` or `--include-ignored`.
+///
+/// These tests must pass on a busy machine, and may use only the tools of `scripts/install-test-tools basic`.
+const QUICK: &[&str] = &[
+    "any_node_accepts_commands",
+    "docker_cli_works_on_any_node",
+    "every_node_resolves_service_names",
+    "services::failed_update_pauses_or_rolls_back",
+    "tasks::logs_are_merged_and_followed",
+    "jobs::job_runs_each_task_once",
+    "stacks::docker_cli_deploys_stack",
+    "options::volume_keeps_data_and_pins_tasks",
+    "bad_days::foreign_token_is_rejected",
+    "lone_days::tasks_run_again_after_reboot",
+    "rebalancing::only_the_tasks_of_a_lost_node_move",
+    "networks_isolate_tasks",
+    "published_port_opens_on_every_node",
+    "worker_reaches_only_its_own_tasks",
+    "containers::run_passes_streams_and_status_on_every_node",
+];
+
+fn main() -> Result<ExitCode> {
+    if traffic::run_as_task()? {
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    // The longest suites come first, so that all finish at about the same time.
+    let mut all = vec![
+        Suite::new("cluster/three", cluster::tests_in_lab()),
+        Suite::new("operating", operating::tests()),
+        Suite::new("engine", engine::tests()),
+        Suite::new("certificates", certificates::tests()),
+    ];
+    all.extend(upgrade::suites());
+    all.extend([
+        Suite::new("cluster/one", cluster::tests_on_one_node()),
+        Suite::new("trust", trust::tests()),
+        Suite::new("https", https::tests()),
+        Suite::new("ports", ports::tests()),
+        Suite::new("network", network::tests()),
+        Suite::new("clients", clients::tests()),
+        Suite::new("dashboard", dashboard::tests()),
+        Suite::new("monitoring", monitoring::tests()),
+        Suite::new("remote", remote::tests()),
+        Suite::new("admission", admission::tests()),
+        Suite::new("addresses", addresses::tests()),
+        Suite::new("security", security::tests()),
+        // A machine can run only one demo, and its tests look for leftovers on the whole machine.
+        Suite::new("cluster/demo", demo::tests()).alone(),
+        Suite::new("dashboard/demo", dashboard::tests_of_demo()).alone(),
+        // These suites judge how quickly nodes react.
+        Suite::new("nat", nat::tests()).alone(),
+        Suite::new("chaos", chaos::tests()).alone(),
+    ]);
+    // Choosing the sample takes a second.
+    if suites::may_run("traffic") {
+        all.push(Suite::new("traffic", traffic::tests()?).alone());
+    }
+    suites::run(all, QUICK)
+}

@@ -1,0 +1,26 @@
+//! Tests metrics, alerts and the audit log on three hosts, with a real Prometheus and a webhook receiver.
+//!
+//! These tests need root and share one cluster.
+
+mod alerts;
+mod audit;
+mod metrics;
+mod receiver;
+
+use crate::support::harness::{self, named_by_function};
+use crate::support::office::Office;
+
+const TESTS: &[(&str, harness::Test<Office>)] = named_by_function![
+    metrics::values_follow_the_cluster,
+    metrics::prometheus_uses_the_rules_and_the_dashboard,
+    audit::writes_commands_and_logs_name_their_user,
+    alerts::each_format_arrives_and_urls_stay_secret,
+    alerts::problems_are_sent_once_and_resolved,
+    alerts::failed_request_is_retried,
+    alerts::next_manager_sends_when_the_sender_dies,
+    audit::entries_survive_their_node,
+];
+
+pub(crate) fn tests() -> Vec<harness::Trial> {
+    harness::sharing(TESTS, || Office::create(&["--metrics-listen", "0.0.0.0:9323", "--socket-group", "daemon"]))
+}

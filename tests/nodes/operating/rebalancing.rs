@@ -1,0 +1,81 @@
+//! Tests which tasks move when a node is drained, loses power or returns.
+
+use std::collections::BTreeMap;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+
+use crate::operating::IDLE;
+use crate::support::hosts::Hosts;
+use crate::support::until;
+
+const SERVICES: usize = 9;
+const TASKS: usize = 18;
+const DELAY: Duration = Duration::from_secs(6);
+/// Longer than a move that should not happen would take to begin.
+const QUIET: Duration = Duration::from_secs(3);
+
+/// The name of the node of each running task, by task ID.
+type Tasks = BTreeMap<String, String>;
+
+pub(crate) fn only_the_tasks_of_a_lost_node_move(hosts: &mut Hosts) -> Result<()> {
+    let names: Vec<String> = (0..SERVICES).map(|number| format!("stays{number}")).collect();
+    for (number, name) in names.iter().enumerate() {
+        hosts.hosts[0].ok(&format!("service create --detach --name {name} --replicas {} {IDLE}", number % 3 + 1))?;
+    }
+    let names = names.join(" ");
+
+    let first = settled(hosts, &names, |on_third| on_third > 0)?;
+    hosts.hosts[0].ok("node update --availability drain node3")?;
+    let drained = settled(hosts, &names, |on_third| on_third == 0)?;
+    check_kept(&first, &drained)?;
+
+    hosts.hosts[0].ok("node update --availability active node3")?;
+    let active = settled(hosts, &names, |on_third| on_third >= 4)?;
+    check_kept(&active, &drained)?;
+
+    hosts.hosts[2].die();
+    let lost = settled(hosts, &names, |on_third| on_third == 0)?;
+    check_kept(&active, &lost)?;
+
+    let started = Instant::now();
+    hosts.hosts[2].up(&["--rebalance-delay", &format!("{}s", DELAY.as_secs())])?;
+    until("a task moves", || {
+        ensure!(running(hosts, &names)? != lost);
+        Ok(())
+    })?;
+    ensure!(started.elapsed() >= DELAY, "a task moved after {:?}", started.elapsed());
+    let returned = settled(hosts, &names, |on_third| on_third >= 4)?;
+    check_kept(&returned, &lost)?;
+
+    hosts.hosts[0].ok(&format!("service rm {names}")).map(drop)
+}
+
+/// Checks that every task in `these` is also in `others`, unless it runs on the third node.
+fn check_kept(these: &Tasks, others: &Tasks) -> Result<()> {
+    let is_kept = |(id, node): (&String, &String)| node == "node3" || others.contains_key(id);
+    ensure!(these.iter().all(is_kept), "tasks of the other nodes have changed: {these:?} and {others:?}");
+    Ok(())
+}
+
+/// Waits until all tasks run, the number on the third node is as expected, and nothing moves any more.
+fn settled(hosts: &Hosts, names: &str, is_expected: fn(usize) -> bool) -> Result<Tasks> {
+    until("the tasks have settled", || {
+        let tasks = running(hosts, names)?;
+        let on_third = tasks.values().filter(|node| *node == "node3").count();
+        ensure!(tasks.len() == TASKS && is_expected(on_third), "{tasks:?}");
+
+        thread::sleep(QUIET);
+        ensure!(running(hosts, names)? == tasks, "the tasks still move");
+        Ok(tasks)
+    })
+}
+
+fn running(hosts: &Hosts, names: &str) -> Result<Tasks> {
+    let format = "{{.ID}},{{.Node}},{{.CurrentState}}";
+    let listed = hosts.hosts[0].ok(&format!("service ps --filter desired-state=running --format {format} {names}"))?;
+
+    let tasks = listed.lines().filter_map(|line| line.split_once(",Running")?.0.split_once(','));
+    Ok(tasks.map(|(id, node)| (id.to_owned(), node.to_owned())).collect())
+}

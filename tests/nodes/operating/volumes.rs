@@ -1,0 +1,108 @@
+//! Tests that moves, drains and lost nodes neither lose the data of a volume nor leave its service stopped.
+
+use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
+
+use crate::operating::{IDLE, shell, wait_for_output};
+use crate::support::hosts::{Host, Hosts};
+use crate::support::until;
+
+/// A task that creates `/data/stopping` when it gets its stop signal, and does not exit while `/data/slow` exists.
+const SLOW_TO_STOP: &str = "--stop-grace-period 10m --update-monitor 100ms box:1 sh -c \
+    'trap \": > /data/stopping; while [ -e /data/slow ]; do sleep 0.1; done; exit\" TERM; while :; do sleep 0.1; done'";
+
+/// Runs a command once, and checks that its output contains all these parts.
+fn prints(host: &Host, line: &str, parts: &[&str]) -> Result<()> {
+    let printed = shell(host, &format!("{line}; echo status $?"))?;
+    ensure!(parts.iter().all(|part| printed.contains(part)), "`{line}` does not print {parts:?}: {printed}");
+    Ok(())
+}
+
+/// Waits until the task of `ledger` runs on a node.
+fn runs_on(host: &Host, node: &str) -> Result<()> {
+    let line = "shoal service ps -f desired-state=running --format '{{.Node}} {{.CurrentState}}' ledger";
+    wait_for_output(host, line, &[&format!("{node} Running")]).map(drop)
+}
+
+pub(crate) fn volumes_move_together_and_survive_a_drain(hosts: &mut Hosts) -> Result<()> {
+    let [first, second, third] = &hosts.hosts[..] else { unreachable!("the cluster has three hosts") };
+    let data = second.node.directory.join("data/volumes/books/_data");
+    shell(second, "shoal volume create --label tier=db books; shoal volume create keys")?;
+    std::fs::write(data.join("page"), "kept")?;
+    let mounts = "--mount source=books,target=/data --mount source=keys,target=/keys";
+    let rules = "--constraint node.hostname!=node1 --restart-condition none";
+    shell(first, &format!("shoal service create --name ledger {mounts} {rules} {SLOW_TO_STOP}"))?;
+
+    // Refused commands do not stop the task.
+    prints(first, "shoal volume place books node3", &["shoal volume move books node3", "status 1"])?;
+    prints(first, "shoal volume move books node1", &["constraint", "status 1"])?;
+    prints(first, "shoal node drain node2", &["books, keys", "--move-volumes", "status 1"])?;
+    prints(first, "shoal volume ls --format '{{.Name}} {{.Node}} {{.Services}}'", &["books node2 ledger"])?;
+    ensure!(!data.join("stopping").exists(), "a refused command stopped the task");
+
+    // The task starts again after the client is killed, although its restart policy forbids a restart.
+    let kill = "shoal volume move books node3 & until [ -e $data/stopping ]; do sleep 0.1; done; kill -9 $!; wait";
+    shell(first, &format!("data={}; touch $data/slow; {kill}; rm $data/slow $data/stopping", data.display()))?;
+    runs_on(first, "node2")?;
+
+    // The first copy is removed while the second volume is being copied. If the removal comes too late, it is refused,
+    // and the volumes move back.
+    let large = second.node.directory.join("data/volumes/keys/_data/large");
+    std::fs::write(&large, vec![1_u8; 32 << 20])?;
+    let arrived = third.node.directory.join("data/volumes/books/_data/page");
+    let wait = format!("until [ -e {} ] || ! kill -0 $!; do sleep 0.01; done", arrived.display());
+    let remove = format!("shoal volume move books node3 & {wait}; shoal volume rm --node node3 books; wait");
+    prints(first, &format!("{remove}; shoal volume move books node2"), &["status 0"])?;
+    ensure!(data.join("page").exists(), "the move removed the last copy");
+    std::fs::remove_file(large)?;
+    runs_on(first, "node2")?;
+
+    let drained = ["books lives on node3", "keys lives on node3", "safe to reboot", "status 0"];
+    prints(first, "shoal node drain --move-volumes node2", &drained)?;
+    prints(first, "shoal exec ledger.1 cat /data/page", &["kept"])?;
+    prints(third, "shoal volume ls --format '{{.Name}} {{.Labels}}'", &["books tier=db"])?;
+    ensure!(!data.exists(), "the old directory was not removed");
+
+    first.ok("node update --availability active node2")?;
+    prints(first, "shoal node update --availability drain node3", &["service ledger cannot move and stops"])?;
+    wait_for_output(second, "shoal status", &["service ledger waits for volume books on node node3"])?;
+    first.ok("node update --availability active node3")?;
+
+    first.ok("service rm ledger")?;
+    for volume in ["books", "keys"] {
+        until("the volume is no longer in use", || first.ok(&format!("volume rm --node node3 {volume}")))?;
+    }
+    Ok(())
+}
+
+pub(crate) fn lost_volume_is_given_up_beside_an_old_copy(hosts: &mut Hosts) -> Result<()> {
+    let first = &hosts.hosts[0];
+    shell(first, "shoal volume create notes; echo old > data/volumes/notes/_data/page")?;
+    first.ok("volume place --force notes node2")?;
+    let options = "--mount source=notes,target=/notes --constraint node.hostname!=node3";
+    first.ok(&format!("service create --name ledger {options} {IDLE}"))?;
+    shell(first, "shoal exec ledger.1 sh -c 'echo new > /notes/page'")?;
+
+    hosts.hosts[1].signal(Signal::SIGTERM)?;
+    hosts.hosts[1].ended()?;
+    let first = &hosts.hosts[0];
+    wait_for_output(first, "shoal volume ls", &["node2 (down)", "unknown"])?;
+    prints(first, "shoal volume place notes node1", &["older copy", "status 1"])?;
+    prints(first, "shoal volume rm --force notes", &["Gave up volume notes on node2", "status 0"])?;
+
+    runs_on(first, "node1")?;
+    prints(first, "shoal exec ledger.1 cat /notes/page", &["No such file"])?;
+    prints(first, "shoal volume prune --all; cat data/volumes/notes.old/_data/page", &["old\nstatus 0"])?;
+
+    // The node that returns keeps the lost data, but does not get the volume back.
+    hosts.hosts[1].up(&[])?;
+    hosts.agree()?;
+    let [first, second, _] = &hosts.hosts[..] else { unreachable!("the cluster has three hosts") };
+    wait_for_output(first, "shoal volume ls --format '{{.Name}} {{.Node}} {{.Copies}}'", &["notes node1 node2"])?;
+    prints(first, "shoal volume export --node node2 notes | tar -xO ./page", &["new\n"])?;
+
+    first.ok("volume rm --node node2 notes")?;
+    ensure!(!second.node.directory.join("data/volumes/notes").exists(), "the copy was not removed");
+    first.ok("service rm ledger")?;
+    until("the volume is no longer in use", || first.ok("volume rm notes notes.old")).map(drop)
+}

@@ -1,0 +1,30 @@
+//! Tests the commands that a laptop runs through SSH, against three machines with a real sshd.
+//!
+//! These tests need root and share the machines. `SHOAL_TEST_CLIENT` names a client-only build to run on the laptop.
+
+mod adding;
+mod connecting;
+mod machines;
+mod transfers;
+
+use crate::support::harness::{self, named_by_function};
+use machines::Machines;
+
+const TESTS: &[(&str, harness::Test<Machines>)] = named_by_function![
+    adding::failed_steps_leave_the_host_clean,
+    adding::killed_client_leaves_the_host_clean,
+    adding::three_commands_create_a_cluster,
+    connecting::docker_needs_only_shoal_on_the_host,
+    connecting::hosts_are_reached_or_explained,
+    connecting::contexts_have_the_lowest_priority,
+    connecting::silent_manager_is_skipped,
+    transfers::push_sends_only_missing_layers,
+    transfers::streams_arrive_complete,
+    transfers::port_forward_outlives_its_manager,
+    adding::unreachable_cluster_is_not_replaced,
+    adding::former_manager_returns_as_a_worker,
+];
+
+pub(crate) fn tests() -> Vec<harness::Trial> {
+    harness::sharing(TESTS, Machines::create)
+}

@@ -1,0 +1,138 @@
+//! A cluster of three managers with the demo's web service, and extra daemons next to it.
+
+use std::fs;
+use std::io::{BufWriter, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use shoal_cli::image_builder::{BuildConfig, build_from_executable};
+
+use super::hosts::Hosts;
+use super::{Node, PROGRAM, inside, signal, text, until};
+
+/// A running cluster, which is removed when it is dropped.
+pub(crate) struct Lab {
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) hosts: Hosts,
+    extra: Vec<Child>,
+}
+
+impl Lab {
+    /// Creates the cluster, with three replicas of the service `web` from the image `whoami:latest`.
+    pub(crate) fn start() -> Result<Self> {
+        let mut hosts = Hosts::create(Path::new(PROGRAM))?;
+        hosts.create_cluster()?;
+
+        let archive = hosts.path("whoami.tar");
+        let config = BuildConfig { exposed_ports: vec!["80/tcp".to_owned()], ..BuildConfig::default() };
+        let mut file = BufWriter::new(fs::File::create(&archive)?);
+        build_from_executable(Path::new(PROGRAM), "/bin/whoami", "whoami:latest", &config, &mut file)?;
+        file.flush()?;
+
+        let nodes = hosts.hosts.iter().map(|host| host.node.clone()).collect();
+        let lab = Self { nodes, hosts, extra: Vec::new() };
+        lab.ok(&format!("image load {}", archive.display()))?;
+        lab.ok("service create --detach --name web --replicas 3 --publish 8080:80 whoami:latest")?;
+        lab.settle("web", 3)?;
+        lab.hosts.agree()?;
+        Ok(lab)
+    }
+
+    /// Runs a command that must succeed against the first node, and returns its output.
+    pub(crate) fn ok(&self, line: &str) -> Result<String> {
+        let output = self.nodes[0].command(line)?;
+        ensure!(output.status.success(), "shoal {line}: {}", text(&output));
+        Ok(text(&output))
+    }
+
+    /// Runs a command that must fail against the first node, and returns its output.
+    pub(crate) fn fails(&self, line: &str) -> Result<String> {
+        let output = self.nodes[0].command(line)?;
+        ensure!(!output.status.success(), "shoal {line} succeeded: {}", text(&output));
+        let printed = text(&output);
+        ensure!(!printed.contains("panicked"), "shoal {line} panicked: {printed}");
+        Ok(printed)
+    }
+
+    /// Waits until every node sees exactly one running task in each slot of the service.
+    pub(crate) fn settle(&self, service: &str, replicas: usize) -> Result<()> {
+        until(&format!("{replicas} of {service} on every node"), || {
+            for node in &self.nodes {
+                let running = node.running(service)?;
+                let mut slots: Vec<i64> = running.iter().filter_map(|task| task["Slot"].as_i64()).collect();
+                slots.sort_unstable();
+                ensure!(slots == (1..=replicas as i64).collect::<Vec<_>>(), "{} sees {slots:?}", node.name);
+            }
+            Ok(())
+        })
+    }
+
+    /// Starts an extra daemon in a node's network namespace, with these arguments and its own data directory.
+    pub(crate) fn up(&mut self, node: usize, name: &str, arguments: &[&str]) -> Result<ExtraNode> {
+        self.up_with(node, name, arguments, &[])
+    }
+
+    /// Starts an extra daemon like [`Lab::up`], with these environment variables.
+    pub(crate) fn up_with(
+        &mut self,
+        node: usize,
+        name: &str,
+        arguments: &[&str],
+        environment: &[(&str, &str)],
+    ) -> Result<ExtraNode> {
+        let directory = self.nodes[0].directory.with_file_name(name);
+        fs::create_dir_all(&directory)?;
+        let log = directory.join("log");
+        let socket = directory.join("shoal.sock");
+
+        let mut command = Command::new(PROGRAM);
+        command.arg("--socket").arg(&socket).args(["up", "--name", name, "--interface", "stranger0"]);
+        command.args(["--dns-listen", "127.0.0.1:0"]).arg("--data-dir").arg(directory.join("data")).args(arguments);
+        command.envs(environment.iter().copied());
+        let file = fs::File::options().create(true).append(true).open(&log)?;
+        command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
+
+        let child = inside(&self.nodes[node].namespace, move || command.spawn())??;
+        let pid = i32::try_from(child.id())?;
+        self.extra.push(child);
+        Ok(ExtraNode { pid, log, socket, index: self.extra.len() - 1 })
+    }
+
+    /// Returns whether an extra daemon exited successfully, or `None` if it is still running.
+    pub(crate) fn ended(&mut self, outsider: &ExtraNode) -> Result<Option<bool>> {
+        Ok(self.extra[outsider.index].try_wait()?.map(|status| status.success()))
+    }
+
+    /// Stops an extra daemon and waits until it has exited.
+    pub(crate) fn stop(&mut self, outsider: &ExtraNode) -> Result<()> {
+        if self.ended(outsider)?.is_none() {
+            signal(outsider.pid, nix::sys::signal::Signal::SIGTERM)?;
+        }
+        until("the daemon exits", || self.ended(outsider)?.context("the daemon is still running").map(drop))
+    }
+}
+
+impl Drop for Lab {
+    fn drop(&mut self) {
+        for child in &mut self.extra {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
+
+/// An extra daemon that runs next to the lab's nodes.
+pub(crate) struct ExtraNode {
+    pub(crate) pid: i32,
+    pub(crate) log: PathBuf,
+    pub(crate) socket: PathBuf,
+    index: usize,
+}
+
+impl ExtraNode {
+    /// Returns the daemon's log.
+    pub(crate) fn log(&self) -> String {
+        fs::read_to_string(&self.log).unwrap_or_default()
+    }
+}

@@ -1,0 +1,424 @@
+//! Upgrades from each released version: mixed clusters, rollbacks, and the state that the release stored.
+//!
+//! These tests need root and the released binaries, which `.ci/released` builds.
+
+mod standalone;
+mod stored;
+mod tunnel;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::support::harness::{self, named_by_function};
+use crate::support::hosts::{Host, Hosts};
+use crate::support::load::Load;
+use crate::support::suites::Suite;
+use crate::support::{PROGRAM, skip, text, tools, until};
+
+/// A released version.
+struct Release {
+    commit: &'static str,
+    /// The newest format that the release reads.
+    format: u64,
+    binary: PathBuf,
+}
+
+type Test = fn(&Release) -> Result<()>;
+
+/// The tests of clusters in which a release runs next to the current binary.
+const MIXED: &[(&str, Test)] = named_by_function![
+    tunnel::quic_only_node_works_with_every_release,
+    upgrade_and_downgrade_in_every_order,
+    node_failure_during_upgrade,
+    upgrade_during_rollout_and_drain,
+    upgrade_during_partition,
+    old_binary_resumes_after_failed_upgrade,
+    upgrade_and_downgrade_with_full_disk,
+    old_release_rejects_newer_data,
+    released_worker_gets_clear_error,
+];
+
+/// Options that let a service update without failing requests.
+const SMOOTH: &str = "--update-order start-first --update-monitor 300ms --health-tcp 80 --health-start-interval 100ms \
+                      --health-start-period 20s";
+/// The image and the command of a page's container.
+const PAGE: &str = "page:1 perl /app.pl";
+
+/// Returns a suite of mixed clusters for each release, and one suite for the stored data of all releases.
+pub(crate) fn suites() -> Vec<Suite> {
+    let mut suites = Vec::new();
+    let mut stored = Vec::new();
+    for line in include_str!("../../releases.txt").lines().filter(|line| !line.starts_with('#')) {
+        let words: Vec<&str> = line.split(' ').collect();
+        let commit = words[1];
+        let format = words[2].parse().expect("a format is a number");
+
+        let mut mixed: Vec<_> = MIXED.iter().map(|&(name, test)| trial(commit, format, name, test)).collect();
+        if format >= standalone::FORMAT {
+            mixed.push(trial(
+                commit,
+                format,
+                "standalone::containers_keep_running",
+                standalone::containers_keep_running,
+            ));
+        }
+        suites.push(Suite::new(&format!("upgrade/{commit}"), mixed));
+        stored.push(trial(
+            commit,
+            format,
+            "stored::stored_state_opens_completely",
+            stored::stored_state_opens_completely,
+        ));
+    }
+
+    suites.push(Suite::new("upgrade/stored", stored));
+    suites
+}
+
+fn trial(commit: &'static str, format: u64, name: &str, test: Test) -> harness::Trial {
+    harness::trial(&format!("{commit}::{name}"), move || {
+        test(&Release { commit, format, binary: released_binary(commit)? })
+    })
+}
+
+fn released_binary(commit: &str) -> Result<PathBuf> {
+    let output =
+        Command::new("../.ci/released").args(["--for-tests", "--no-build", commit]).output().context(".ci/released")?;
+    if !output.status.success() {
+        return skip(text(&output).trim());
+    }
+    Ok(PathBuf::from(String::from_utf8(output.stdout)?.trim()))
+}
+
+/// Starts three nodes with this binary and two services. Tests update `page` and never change `still`.
+fn pages(program: &Path) -> Result<(Hosts, Vec<String>)> {
+    let mut hosts = Hosts::create(program)?;
+    hosts.create_cluster()?;
+    let still = create_pages(&hosts)?;
+    Ok((hosts, still))
+}
+
+/// Creates both services, and returns the tasks of `still`.
+fn create_pages(hosts: &Hosts) -> Result<Vec<String>> {
+    let archive = tools::perl_archive(&hosts.path("image"), "page:1", include_str!("support/page.pl"))?;
+    hosts.hosts[0].ok(&format!("image load {}", archive.display()))?;
+    // Without `--rebalance off`, a node failure would also move tasks of `still` on the other nodes.
+    for options in ["--name still --rebalance off", "--name page"] {
+        hosts.hosts[0].ok(&format!("service create --detach {options} --replicas 3 {SMOOTH} {PAGE}"))?;
+    }
+    hosts.settle("page", 3)?;
+    hosts.settle("still", 3)
+}
+
+/// Stops the clients, prints their results, and checks that no request failed.
+fn check_load(load: Load, what: &str) -> Result<()> {
+    let results = load.end()?;
+    println!(
+        "     {what}: {} requests, {} failed, {} retried, longest gap {:.2} s",
+        results.requests,
+        results.failed.len(),
+        results.again.len(),
+        results.gap.as_secs_f64()
+    );
+
+    let kinds: BTreeSet<&String> = results.again.iter().collect();
+    for kind in kinds.iter().take(12) {
+        println!("       {kind}");
+    }
+    ensure!(results.requests > 100 && results.failed.is_empty(), "{:#?}", results.failed);
+    Ok(())
+}
+
+/// Covers every order in which three nodes can be upgraded and downgraded. After each step, the test makes a change
+/// on an old or a new node, with either binary as the client.
+fn upgrade_and_downgrade_in_every_order(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
+    let (mut hosts, still) = pages(released)?;
+    let load = Load::start(hosts.hosts.iter().map(|host| &host.node), &["still", "page"]);
+    let steps = steps();
+
+    for (number, host) in steps.iter().enumerate() {
+        let is_old = hosts.hosts[*host].program == released;
+        hosts.hosts[*host].restart(if is_old { Path::new(PROGRAM) } else { released })?;
+        if number == 0 {
+            hold_format(&hosts.hosts[*host])?;
+        }
+        change(&hosts, number, released).with_context(|| format!("step {number}"))?;
+        hosts.ready().with_context(|| format!("step {number}"))?;
+        ensure!(hosts.settle("still", 3)? == still, "a container was restarted in step {number}");
+    }
+
+    hosts.agree()?;
+    let restarted = hosts.task_count("still")? - still.len();
+    check_load(load, &format!("{} restarts, {restarted} containers restarted", steps.len()))?;
+    ensure!(restarted == 0, "{}", hosts.hosts[0].ok("service ps still")?);
+    Ok(())
+}
+
+/// Holds the current format, so that nodes can still be downgraded after the last node is upgraded.
+fn hold_format(host: &Host) -> Result<()> {
+    host.ok("upgrade --hold")?;
+    Ok(())
+}
+
+/// Returns the host that switches versions in each step. The combinations of versions are the corners of a cube, and
+/// the steps traverse each edge once in each direction.
+fn steps() -> Vec<usize> {
+    fn walk(at: usize, gone: &mut BTreeSet<[usize; 2]>, steps: &mut Vec<usize>) {
+        for host in 0..3 {
+            let next = at ^ (1 << host);
+            if gone.insert([at.min(next), at.max(next)]) {
+                steps.push(host);
+                walk(next, gone, steps);
+                steps.push(host);
+            }
+        }
+    }
+
+    let mut steps = Vec::new();
+    walk(0, &mut BTreeSet::new(), &mut steps);
+    steps
+}
+
+/// Makes a change on one host, and waits until all nodes show it.
+fn change(hosts: &Hosts, step: usize, released: &Path) -> Result<()> {
+    let host = &hosts.hosts[step % 3];
+    let program = if step.is_multiple_of(2) { released } else { Path::new(PROGRAM) };
+    let (line, input, path, shown) = match step % 4 {
+        0 => (
+            format!("service update --detach --env-add STEP=s{step} page"),
+            "",
+            "/services/page",
+            format!("\"STEP=s{step}\""),
+        ),
+        1 => (format!("secret create secret{step} -"), "s3cret", "/secrets", format!("\"secret{step}\"")),
+        2 => {
+            let replicas = 3 + step % 3;
+            let shown = format!("\"Replicas\":{replicas}");
+            (format!("service scale --detach page={replicas}"), "", "/services/page", shown)
+        }
+        _ => (format!("node update --label-add step=s{step} node2"), "", "/nodes", format!("\"step\":\"s{step}\"")),
+    };
+
+    host.run_with(program, &line, input)?;
+    until(&format!("all nodes show the result of `{line}`"), || {
+        for host in &hosts.hosts {
+            let printed = host.get(path)?.to_string();
+            ensure!(printed.contains(&shown), "{}: {printed}", host.node.name);
+        }
+        Ok(())
+    })
+}
+
+/// A host fails while versions are mixed, and comes back with the current binary.
+fn node_failure_during_upgrade(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
+    let (mut hosts, _) = pages(released)?;
+    hosts.hosts[0].restart(Path::new(PROGRAM))?;
+    hosts.ready()?;
+    let dead = hosts.hosts[2].id()?;
+    let survivors = |host: &Host| -> Result<BTreeSet<String>> {
+        let tasks = host.node.running("still")?;
+        let others = tasks.iter().filter(|task| task["NodeID"] != *dead).filter_map(|task| task["ID"].as_str());
+        Ok(others.map(str::to_owned).collect())
+    };
+
+    let before = survivors(&hosts.hosts[0])?;
+    let load = Load::start(hosts.hosts[..2].iter().map(|host| &host.node), &["still", "page"]);
+    hosts.hosts[2].die();
+    until("the dead node's tasks run elsewhere", || {
+        for host in &hosts.hosts[..2] {
+            ensure!(survivors(host)?.len() == 3, "{} sees others", host.node.name);
+        }
+        Ok(())
+    })?;
+
+    hosts.hosts[1].restart(Path::new(PROGRAM))?;
+    until("the upgraded node sees the surviving tasks", || {
+        let lost: Vec<_> = before.difference(&survivors(&hosts.hosts[1])?).cloned().collect();
+        ensure!(lost.is_empty(), "{lost:?} ended: {}", hosts.hosts[1].ok("service ps --no-trunc still")?);
+        Ok(())
+    })?;
+
+    hosts.hosts[2].program = PathBuf::from(PROGRAM);
+    hosts.hosts[2].up(&[])?;
+    hosts.agree()?;
+    hosts.settle("still", 3)?;
+    check_load(load, "one of three hosts failed and returned")
+}
+
+/// A rollout and a drain complete although the daemons switch versions while tasks move.
+fn upgrade_during_rollout_and_drain(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
+    let (mut hosts, still) = pages(released)?;
+    let load = Load::start(hosts.hosts.iter().map(|host| &host.node), &["still", "page"]);
+    hosts.hosts[0].ok("service update --detach --env-add COLOUR=blue page")?;
+
+    for host in 0..3 {
+        hosts.hosts[host].restart(Path::new(PROGRAM))?;
+        hold_format(&hosts.hosts[host])?;
+    }
+
+    until("the rollout is completed", || {
+        for host in &hosts.hosts {
+            let service = host.get("/services/page")?;
+            ensure!(service["UpdateStatus"]["State"] == "completed", "{}", service["UpdateStatus"]);
+            ensure!(service["Spec"].to_string().contains("COLOUR=blue"), "{service}");
+        }
+        Ok(())
+    })?;
+    ensure!(hosts.settle("still", 3)? == still, "a container was restarted");
+
+    hosts.hosts[0].ok("node update --availability drain node2")?;
+    for host in [1, 0, 2] {
+        hosts.hosts[host].restart(released)?;
+    }
+
+    let drained = hosts.hosts[1].id()?;
+    until("node2 runs nothing", || {
+        for service in ["still", "page"] {
+            let tasks = hosts.hosts[0].node.running(service)?;
+            ensure!(tasks.len() == 3 && tasks.iter().all(|task| task["NodeID"] != *drained), "{tasks:?}");
+        }
+        Ok(())
+    })?;
+
+    hosts.hosts[2].ok("node update --availability active node2")?;
+    hosts.agree()?;
+    hosts.settle("still", 3)?;
+    check_load(load, "a rollout, a drain")
+}
+
+/// Each side of a partition upgrades and accepts commands. The sides converge after the partition heals.
+fn upgrade_during_partition(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
+    let (mut hosts, _) = pages(released)?;
+    hosts.set_link(2, "down")?;
+    until("both sides detect the partition", || {
+        for (host, down) in [(0, 1), (2, 2)] {
+            let printed = hosts.hosts[host].get("/nodes")?.to_string();
+            ensure!(printed.matches("\"down\"").count() == down, "{printed}");
+        }
+        Ok(())
+    })?;
+
+    for host in [0, 2] {
+        hosts.hosts[host].restart(Path::new(PROGRAM))?;
+        hosts.hosts[host].run_with(Path::new(PROGRAM), &format!("secret create side{host} -"), "s3cret")?;
+    }
+
+    hosts.hosts[1].ok("service scale --detach page=4")?;
+    hosts.set_link(2, "up")?;
+    hosts.agree()?;
+    hosts.settle("still", 3)?;
+    hosts.settle("page", 4)?;
+
+    for host in &hosts.hosts {
+        let secrets = host.ok("secret ls")?;
+        ensure!(secrets.contains("side0") && secrets.contains("side2"), "{}: {secrets}", host.node.name);
+    }
+    Ok(())
+}
+
+/// The new binary is not a valid executable. The old binary starts again without restarting any container.
+fn old_binary_resumes_after_failed_upgrade(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
+    let (mut hosts, still) = pages(released)?;
+    let broken = hosts.path("broken");
+    fs::write(&broken, "no program")?;
+    fs::set_permissions(&broken, fs::Permissions::from_mode(0o755))?;
+    let refused = format!("{:#}", hosts.hosts[1].restart(&broken).expect_err("the file is not an executable"));
+    ensure!(refused.contains("Exec format error"), "{refused}");
+
+    hosts.hosts[1].program = released.to_owned();
+    hosts.hosts[1].up(&[])?;
+    ensure!(hosts.settle("still", 3)? == still, "a container was restarted");
+    Ok(())
+}
+
+/// Without `upgrade --hold`, the format is raised once all nodes are upgraded. The old release then rejects the data
+/// without changing it, and the current binary can still use it.
+fn old_release_rejects_newer_data(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
+    let (mut hosts, still) = pages(released)?;
+    for host in &mut hosts.hosts {
+        host.restart(Path::new(PROGRAM))?;
+    }
+
+    until("the format is raised", || {
+        for host in &hosts.hosts {
+            let upgrade = host.get("/shoal/status")?["upgrade"].clone();
+            ensure!(upgrade["in_force"] == upgrade["newest"] && upgrade["in_force"] != release.format, "{upgrade}");
+        }
+        Ok(())
+    })?;
+
+    let log = hosts.hosts[2].node.directory.join("data/state/log");
+    let host = &mut hosts.hosts[2];
+    host.end()?;
+    let before = fs::read(&log)?;
+    released.clone_into(&mut host.program);
+    host.launch(&[])?;
+    ensure!(!host.ended()?, "{}", host.log());
+
+    let expected = match release.format {
+        1 => "only a newer shoal knows",
+        5 => "needs a shoal that reads format",
+        _ => "this release supports only formats up to",
+    };
+    ensure!(host.log().contains(expected), "release {}: {}", release.commit, host.log());
+    ensure!(fs::read(&log)? == before, "the log has changed");
+
+    host.program = PathBuf::from(PROGRAM);
+    host.up(&[])?;
+    ensure!(hosts.settle("still", 3)? == still, "a container was restarted");
+    Ok(())
+}
+
+/// A node with a full disk keeps serving with either version.
+fn upgrade_and_downgrade_with_full_disk(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
+    let mut hosts = Hosts::create(released)?;
+    hosts.hosts[1].disk(256)?;
+    hosts.create_cluster()?;
+    let still = create_pages(&hosts)?;
+    let filler = hosts.hosts[1].node.directory.join("data/filler");
+    let mut file = fs::File::create(&filler)?;
+    while file.write_all(&[0; 4096]).is_ok() {}
+
+    for program in [Path::new(PROGRAM), released] {
+        hosts.hosts[1].restart(program)?;
+        hosts.hosts[1].run_with(program, "service scale --detach page=4", "")?;
+        hosts.hosts[0].ok("service scale --detach page=3")?;
+        hosts.ready()?;
+        ensure!(hosts.settle("still", 3)? == still, "a container was restarted");
+    }
+
+    fs::remove_file(filler)?;
+    hosts.hosts[1].restart(Path::new(PROGRAM))?;
+    ensure!(hosts.settle("still", 3)? == still, "a container was restarted");
+    Ok(())
+}
+
+/// Workers of early releases try to run commands in the tasks of other nodes, and must get a clear error.
+fn released_worker_gets_clear_error(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
+    let mut hosts = Hosts::create(released)?;
+    hosts.create_cluster_with(["manager", "worker"])?;
+    hosts.hosts[0].restart(Path::new(PROGRAM))?;
+    let archive = tools::archive(&hosts.path("image"), "tools:1", &serde_json::json!({}))?;
+    hosts.hosts[0].ok(&format!("image load {}", archive.display()))?;
+    hosts.hosts[0].ok("service create --name web --constraint node.hostname==node1 tools:1 sleep 1000")?;
+
+    hosts.settle("web", 1)?;
+    let printed = text(&hosts.hosts[2].node.command("exec web.1 id -u")?);
+    ensure!(printed.contains("only managers reach the tasks of other nodes: run this on node1"), "{printed}");
+    ensure!(hosts.hosts[1].ok("exec web.1 id -u")? == "0\n");
+    Ok(())
+}

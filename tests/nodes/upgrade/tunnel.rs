@@ -1,0 +1,96 @@
+//! The tunnel between releases, with `--quic-only`, and across a restart.
+
+use std::net::{Ipv4Addr, UdpSocket};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use crate::support::hosts::{Host, Hosts};
+use crate::support::{PROGRAM, inside, until};
+use crate::upgrade::Release;
+
+/// The UDP payload of an IPv4 packet that fills the overlay's MTU.
+const FULL_PAYLOAD: usize = 1350 - 28;
+
+/// The first node runs the release, the second runs with `--quic-only`, and the third has the default settings.
+pub(crate) fn quic_only_node_works_with_every_release(release: &Release) -> Result<()> {
+    let mut hosts = Hosts::create(&release.binary)?;
+    hosts.create_cluster()?;
+    hosts.hosts[2].restart(Path::new(PROGRAM))?;
+    hosts.hosts[1].end()?;
+    hosts.hosts[1].program = PROGRAM.into();
+    hosts.hosts[1].up(&["--quic-only"])?;
+
+    until("the third node reports its tunnels", || {
+        let to_release = if release.format == 1 { "quic" } else { "channel" };
+        ensure!(member(&hosts.hosts[2], &hosts.hosts[0])?["tunnel"] == to_release);
+        ensure!(member(&hosts.hosts[2], &hosts.hosts[1])?["tunnel"] == "quic");
+        Ok(())
+    })?;
+
+    let sockets = hosts.hosts.iter().map(|host| until("the node has its address", || overlay_socket(host)));
+    let sockets = sockets.collect::<Result<Vec<_>>>()?;
+    let exchange_all = || {
+        for (from, to) in [(0, 1), (1, 0), (1, 2), (2, 1)] {
+            until("a full-size packet arrives", || {
+                sockets[from].send_to(&[1; FULL_PAYLOAD], sockets[to].local_addr()?)?;
+                let (length, sender) = sockets[to].recv_from(&mut [0; 2000])?;
+                ensure!(length == FULL_PAYLOAD && sender == sockets[from].local_addr()?);
+                Ok(())
+            })?;
+        }
+        anyhow::Ok(())
+    };
+
+    // The peers may use the previous daemon's data channels until they have all connected to the new daemon.
+    exchange_all()?;
+    count_other_datagrams(&hosts, release)?;
+
+    // A packet that is sent while no daemon runs waits in the interface.
+    hosts.hosts[1].end()?;
+    sockets[1].send_to(b"early", sockets[2].local_addr()?)?;
+    hosts.hosts[1].up(&["--quic-only"])?;
+    until("the packet that was sent during the restart arrives", || {
+        ensure!(sockets[2].recv(&mut [0; 2000])? == b"early".len());
+        Ok(())
+    })?;
+
+    exchange_all()?;
+    let others = hosts.hosts[1].shell("nft list counter ip wire others")?;
+    ensure!(others.contains("packets 0 "), "{others}");
+    Ok(())
+}
+
+/// Makes the second node count the datagrams on its tunnel port that lack both of QUIC's leading bits.
+fn count_other_datagrams(hosts: &Hosts, release: &Release) -> Result<()> {
+    // The first release asks its peers to randomise the second bit (RFC 9287).
+    let except =
+        if release.format == 1 { format!("ip daddr != {}", hosts.hosts[0].node.address) } else { String::new() };
+    let count = "@th,64,2 0 counter name others";
+
+    hosts.hosts[1].shell(&format!(
+        "nft 'table ip wire {{ counter others {{ }}; \
+         chain in {{ type filter hook input priority 0; udp dport 7946 {count}; }}; \
+         chain out {{ type filter hook output priority 0; {except} udp sport 7946 {count}; }}; }}'"
+    ))?;
+    Ok(())
+}
+
+/// Returns the entry for `host` in the status of `asked`.
+fn member(asked: &Host, host: &Host) -> Result<Value> {
+    let status = asked.get("/shoal/status")?;
+    let mut members = status["members"].as_array().into_iter().flatten();
+    members.find(|member| member["name"] == host.node.name.as_str()).cloned().context("the node is not a member")
+}
+
+/// Opens a socket on the node's own overlay address.
+fn overlay_socket(host: &Host) -> Result<UdpSocket> {
+    let shown = host.shell("ip -4 -brief address show shoal0")?;
+    let address: Ipv4Addr = shown.split_whitespace().nth(2).context("no address")?.trim_end_matches("/32").parse()?;
+
+    let socket = inside(&host.node.namespace, move || UdpSocket::bind((address, 0)))??;
+    socket.set_read_timeout(Some(Duration::from_millis(200)))?;
+    Ok(socket)
+}
