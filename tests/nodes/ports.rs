@@ -279,7 +279,7 @@ fn busy_port_opens_once_free(lab: &mut Lab) -> Result<()> {
     let bind = || Ok(inside(&second.node.namespace, || TcpListener::bind("127.0.0.1:8080"))??);
     let taken = until("the port is free", bind)?;
     lab.serve("web", 1, "-p 8080:80")?;
-    let reported = "port 8080/tcp of service web is not open on this node: process ports-";
+    let reported = "port 8080/tcp of service web is not open on this node: process nodes-";
     until("the node reports the process that uses the port", || {
         let status = second.ok("status")?;
         let listed = text(&second.node.command("service ls")?);

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
+use crate::support::hosts::Host;
 use crate::support::{Lab, Node, signal, skip, text, traces, until};
 
 pub(crate) fn missing_command_backs_off(lab: &mut Lab) -> Result<()> {
@@ -221,7 +222,7 @@ pub(crate) fn fenced_service_runs_on_majority_only(lab: &mut Lab) -> Result<()> 
 
     lab.hosts.set_link(2, "down")?;
     let started = std::time::Instant::now();
-    let runs = || cut.iter().any(|id| processes_of_tasks().contains_key(*id));
+    let runs = || cut.iter().any(|id| processes_of_tasks(lab).contains_key(*id));
     until("the tasks on node3 have stopped", || {
         ensure!(!runs());
         Ok(())
@@ -316,13 +317,16 @@ pub(crate) fn unreachable_seed_is_retried(lab: &mut Lab) -> Result<()> {
     lab.stop(&lonely)
 }
 
-/// Returns the oldest process of each task that has processes.
-fn processes_of_tasks() -> BTreeMap<String, i32> {
+/// Returns the oldest process of each task of the lab that has processes.
+fn processes_of_tasks(lab: &Lab) -> BTreeMap<String, i32> {
+    let nodes: Vec<String> = lab.hosts.hosts.iter().flat_map(Host::ids).collect();
     let mut found = BTreeMap::new();
     for pid in traces::pids() {
         let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
         let task = groups.lines().find_map(|line| line.split_once("/shoal/")?.1.split('/').nth(1).map(str::to_owned));
-        if let Some(task) = task {
+        if let Some(task) = task
+            && nodes.iter().any(|node| groups.contains(node))
+        {
             let oldest = found.entry(task).or_insert(pid);
             *oldest = pid.min(*oldest);
         }
@@ -332,29 +336,29 @@ fn processes_of_tasks() -> BTreeMap<String, i32> {
 }
 
 /// Returns the ID and the process of the `web` task that runs on a node.
-fn own_task(node: &Node) -> Result<(String, i32)> {
+fn own_task(lab: &Lab, node: &Node) -> Result<(String, i32)> {
     let (_, status) = node.api("GET", "/shoal/status", b"")?;
     let tasks = node.running("web")?;
     let own = tasks.iter().find(|task| task["NodeID"] == status["node"]["id"]).context("the node runs no task")?;
     let id = own["ID"].as_str().context("expected an ID")?.to_owned();
-    let pid = *processes_of_tasks().get(&id).with_context(|| format!("task {id} has no process"))?;
+    let pid = *processes_of_tasks(lab).get(&id).with_context(|| format!("task {id} has no process"))?;
     Ok((id, pid))
 }
 
 pub(crate) fn killed_daemon_leaves_tasks_running(lab: &mut Lab) -> Result<()> {
     let node = lab.nodes[1].clone();
-    let (id, pid) = own_task(&node)?;
+    let (id, pid) = own_task(lab, &node)?;
     node.kill()?;
-    ensure!(processes_of_tasks().get(&id) == Some(&pid), "the task died with the daemon");
+    ensure!(processes_of_tasks(lab).get(&id) == Some(&pid), "the task died with the daemon");
 
     node.start()?;
     lab.settle("web", 3)?;
 
     // The other nodes may have replaced the task in the meantime. If not, the daemon must adopt the process.
-    let (after, adopted) = own_task(&node)?;
+    let (after, adopted) = own_task(lab, &node)?;
     ensure!(after != id || adopted == pid, "task {id} was started again as process {adopted}, it was {pid}");
     until("replaced tasks have ended", || {
-        let processes = processes_of_tasks();
+        let processes = processes_of_tasks(lab);
         ensure!(processes.len() == 3, "{processes:?}");
         Ok(())
     })

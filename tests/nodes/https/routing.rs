@@ -138,7 +138,7 @@ pub(crate) fn requests_are_counted(site: &mut Site) -> Result<()> {
     ensure!(succeeded > Some(0) && timed >= succeeded, "{metrics}");
     ensure!(metrics.contains(&format!(r#"shoal_https_certificate_expiry_time_seconds{{host="{APP}"}}"#)));
 
-    let reference = fs::read_to_string(format!("{HERE}/../../docs/reference/metrics.md"))?;
+    let reference = fs::read_to_string(format!("{HERE}/../../../docs/reference/metrics.md"))?;
     for name in metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()) {
         ensure!(reference.contains(&format!("`{name}`")), "{name} is not documented");
     }

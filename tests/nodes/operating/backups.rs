@@ -83,7 +83,9 @@ fn start_held_export(host: &Host, hold: &Path) -> Result<Child> {
     fs::write(hold, "")?;
     let _ = fs::remove_file(&waits);
 
-    let mut export = Command::new(PROGRAM);
+    // A test run in the background of a script inherits an ignored SIGINT.
+    let mut export = Command::new("env");
+    export.args(["--default-signal=INT", PROGRAM]);
     export.arg("--socket").arg(host.node.socket()).args(["volume", "export", "--pause", "ledger", "--output"]);
     let export = export.arg(host.node.directory.join("held.tar")).stderr(Stdio::null()).spawn()?;
     until("the copy has started", || Ok(fs::metadata(&waits)?))?;

@@ -169,6 +169,7 @@ impl Drop for Hosts {
         for host in &mut self.hosts {
             host.remove();
         }
+        unmount_below(self.directory.path());
         let _ = ip(&format!("netns del {}", self.switch));
     }
 }
@@ -177,8 +178,7 @@ impl Host {
     /// Kills everything that runs on the host, and removes the host.
     pub(crate) fn remove(&mut self) {
         self.die();
-        // The data directory may be a separate mount.
-        let _ = umount2(&self.node.directory.join("data"), MntFlags::MNT_DETACH);
+        unmount_below(&self.node.directory);
         let _ = ip(&format!("netns del {}", self.node.namespace));
     }
 
@@ -284,7 +284,7 @@ impl Host {
     }
 
     /// Returns all IDs that the node has had. A node gets a new ID when it joins again.
-    fn ids(&self) -> Vec<String> {
+    pub(crate) fn ids(&self) -> Vec<String> {
         let printed = self.log();
         let ids =
             printed.lines().filter_map(|line| line.strip_prefix("node    ")?.split(' ').next().map(str::to_owned));
@@ -362,6 +362,17 @@ impl Host {
     /// Returns the log of all daemons that have run on this host.
     pub(crate) fn log(&self) -> String {
         fs::read_to_string(self.node.directory.join("log")).unwrap_or_default()
+    }
+}
+
+/// Removes the mounts that a reboot would remove, such as small disks and the secrets of killed tasks.
+fn unmount_below(directory: &Path) {
+    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    for point in mounts.lines().rev().filter_map(|line| line.split(' ').nth(4)) {
+        if Path::new(point).starts_with(directory) {
+            // If this fails, the suite reports the leftover.
+            let _ = umount2(point, MntFlags::MNT_DETACH);
+        }
     }
 }
 

@@ -31,7 +31,7 @@ pub(super) fn containers_keep_running(release: &Release) -> Result<()> {
 
 /// Creates a running and a stopped container, with a network, a volume and a committed image.
 pub(super) fn create(host: &Host) -> Result<()> {
-    docker(&host.node, &["network", "create", "--driver", "bridge", "--subnet", "192.0.2.0/24", "local1"])?;
+    docker(&host.node, &["network", "create", "--scope", "local", "--subnet", "192.0.2.0/24", "local1"])?;
     host.ok(&format!(
         "run --detach --name solo --restart always --network local1 --ip 192.0.2.20 --publish 8200:80 \
          --volume own:/data --env A=b --label x=y --memory 128m {PAGE}"
