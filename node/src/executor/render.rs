@@ -13,12 +13,12 @@ use shoal_cluster::TaskOrder;
 use shoal_cluster::intent::model::object::DataKind;
 use shoal_cluster::intent::model::service::file::FileMount;
 
-use self::bounded::Limits;
+pub(super) use self::meter::Budget;
 
 /// The kernel's limit on the size of one environment variable.
 pub(super) const TEXT_BYTES_MAX: usize = 128 * 1024;
 
-/// Files are expanded one at a time, so that many replicas do not multiply the memory that a template may use.
+/// Files are handled one at a time, so that replicas and requests do not multiply the memory of a template.
 static EXPANDING: Mutex<()> = Mutex::new(());
 
 /// The values that a template's functions return.
@@ -28,9 +28,10 @@ struct Sources {
     env: BTreeMap<String, String>,
 }
 
-/// Rejects contents that are not a valid template.
+/// Rejects contents that are not a valid template. This can block.
 pub(crate) fn check(kind: DataKind, contents: &[u8]) -> Result<(), String> {
-    bounded::check(swarm_template(), source(contents)?).map_err(|error| describe(kind, &error))
+    let _turn = EXPANDING.lock();
+    bounded::check(swarm_template(), source(contents)?, &Budget::of_file()).map_err(|error| describe(kind, &error))
 }
 
 /// Replaces each template in a task's files with its expansion. `fields` is the value of `.` in the templates.
@@ -51,7 +52,7 @@ pub(super) fn expand(
     for (file, contents) in files.iter_mut().filter(|(file, _)| templates.contains(&file.id)) {
         let _turn = EXPANDING.lock();
         let expanded = source(contents).and_then(|source| {
-            bounded::execute(file_template(&sources), source, fields, Limits::of_file(file.kind.bytes_max()))
+            bounded::execute(file_template(&sources), source, fields, &Budget::of_file(), file.kind.bytes_max())
                 .map_err(|error| describe(file.kind, &error))
         });
         let failed = |reason| format!("cannot expand the template in {} {}: {reason}", file.kind.word(), file.name);
@@ -61,9 +62,8 @@ pub(super) fn expand(
 }
 
 /// Expands a string of a task's spec, such as an environment variable.
-pub(super) fn text(text: &str, fields: &serde_json::Value) -> Result<String, String> {
-    bounded::execute(swarm_template(), text, fields, Limits::of_text(text, TEXT_BYTES_MAX))
-        .map_err(|error| error.to_string())
+pub(super) fn text(text: &str, fields: &serde_json::Value, budget: &Budget) -> Result<String, String> {
+    bounded::execute(swarm_template(), text, fields, budget, TEXT_BYTES_MAX).map_err(|error| error.to_string())
 }
 
 fn swarm_template() -> Template {
@@ -149,7 +149,7 @@ mod tests {
         let sources = Arc::new(Sources { files, env: [("A".to_owned(), "1".to_owned())].into() });
 
         let fields = json!({ "Task": { "Slot": "2" } });
-        bounded::execute(file_template(&sources), text, &fields, Limits::of_file(100))
+        bounded::execute(file_template(&sources), text, &fields, &Budget::of_file(), 100)
             .map_err(|error| error.to_string())
     }
 
@@ -193,7 +193,7 @@ mod tests {
             format!("{{{{range 900}}}}{long_body}{{{{end}}}}"),
             format!(r#"{calls}{{{{template "t" "twenty letters here."}}}}"#),
         ] {
-            assert!(text(&source, &json!({})).unwrap_err().contains("steps"), "{source:.40}");
+            assert!(text(&source, &json!({}), &Budget::of_spec()).unwrap_err().contains("steps"), "{source:.40}");
         }
     }
 
@@ -214,12 +214,13 @@ mod tests {
         for source in [
             "",
             " \n",
+            "{{range 2000}}{{.}},{{end}}",
             r#"{{printf "%5s|%[1]q|%03d|%v|%v" "a" 7 nil .Map}} {{"x" | printf "%s%s" "y" | len}}"#,
             r#"{{range $i, $v := slice .List 0}}{{if eq $i 1}}{{break}}{{end}}{{$v}}{{else}}none{{end}}"#,
             r#"{{block "b" .Map}}{{with $k := print .k}}{{$k}}{{end}}{{end}} {{or 1 (len 3)}} {{(or .Map).k}}"#,
         ] {
             let unlimited = gotmpl::execute(source, &gotmpl::to_value(&fields).unwrap()).unwrap();
-            assert_eq!(text(source, &fields).unwrap(), unlimited);
+            assert_eq!(text(source, &fields, &Budget::of_spec()).unwrap(), unlimited);
         }
     }
 
@@ -235,7 +236,7 @@ mod tests {
     fn missing_label_is_empty() {
         let fields = json!({ "Labels": { "a.b": "x" } });
         let source = r#"[{{index .Labels "a.b"}}] [{{index .Labels "missing"}}] [{{index . "Labels" "a.b"}}]"#;
-        assert_eq!(text(source, &fields).unwrap(), "[x] [] [x]");
+        assert_eq!(text(source, &fields, &Budget::of_spec()).unwrap(), "[x] [] [x]");
     }
 
     #[test]

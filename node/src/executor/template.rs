@@ -11,7 +11,7 @@ use shoal_cluster::intent::model::service::{Service, TaskSpec};
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, TaskId, TaskOrder, Views};
 
-use super::render;
+use super::render::{self, Budget};
 
 /// The format in which all nodes can expand more than simple placeholders.
 pub const ACTIONS_FORMAT: u16 = 7;
@@ -73,8 +73,8 @@ impl<'a> Values<'a> {
         fields_from(|field| self.of(field), &labels)
     }
 
-    fn expand(&self, text: &str) -> Result<String, String> {
-        replace(text, |field| self.of(field)).or_else(|_| render::text(text, &self.fields()))
+    fn expand(&self, text: &str, budget: &Budget) -> Result<String, String> {
+        replace(text, |field| self.of(field)).or_else(|_| render::text(text, &self.fields(), budget))
     }
 
     fn of(&self, field: TemplateField<'_>) -> String {
@@ -150,7 +150,7 @@ pub fn hostname(views: &Views, service: &Service, task: &TaskView) -> Option<Str
         architecture: &node.architecture,
         context: Context { node: task.node, node_name: node.name.as_str(), service: Some(service) },
     };
-    values.expand(template).ok().filter(|name| name.len() <= HOSTNAME_BYTES_MAX)
+    values.expand(template, &Budget::of_name()).ok().filter(|name| name.len() <= HOSTNAME_BYTES_MAX)
 }
 
 /// Expands templates with made-up values, so that the text can be validated before a task exists.
@@ -158,6 +158,25 @@ pub fn hostname(views: &Views, service: &Service, task: &TaskView) -> Option<Str
 /// # Errors
 /// Fails if a template is malformed or unsupported.
 pub fn sample(text: &str) -> Result<String, String> {
+    sample_within(text, &Budget::of_spec())
+}
+
+/// Rejects the templates of a spec if they need too much work or memory together. [`sample`] finds all other errors.
+pub(crate) fn check_cost(hostname: Option<&String>, others: &[&String]) -> Result<(), String> {
+    let shared = Budget::of_spec();
+    let texts = others.iter().copied().chain(hostname).map(|text| (text, shared.clone()));
+
+    for (text, budget) in texts.chain(hostname.map(|text| (text, Budget::of_name()))) {
+        if let Err(reason) = sample_within(text, &budget)
+            && budget.is_exceeded()
+        {
+            return Err(reason);
+        }
+    }
+    Ok(())
+}
+
+fn sample_within(text: &str, budget: &Budget) -> Result<String, String> {
     let unknown = match replace(text, |_| "x".to_owned()) {
         Ok(sample) => return Ok(sample),
         Err(unknown) => unknown,
@@ -171,7 +190,10 @@ pub fn sample(text: &str) -> Result<String, String> {
         TemplateField::TaskSlot => "1".to_owned(),
         _ => "x".repeat(8),
     };
-    let expanded = render::text(text, &fields_from(value, &labels));
+    let expanded = render::text(text, &fields_from(value, &labels), budget);
+    if budget.is_exceeded() {
+        return expanded;
+    }
     expanded.map_err(|reason| format!("{unknown} ({})", reason.chars().take(200).collect::<String>()))
 }
 
@@ -189,9 +211,15 @@ pub(super) fn expand(order: &mut TaskOrder, context: Context<'_>) -> Result<(), 
     let values = Values::on_this_node(order, service_name.as_str(), context);
     let value = |field: TemplateField<'_>| values.of(field);
 
+    // Other nodes could not compute a costlier host name for DNS.
+    if let Some(hostname) = &order.spec.hostname {
+        values.expand(hostname, &Budget::of_name())?;
+    }
+
+    let budget = Budget::of_spec();
     let mut total_bytes = 0;
     for text in templates(&mut order.spec) {
-        *text = values.expand(text)?;
+        *text = values.expand(text, &budget)?;
         total_bytes += text.len();
         if total_bytes > EXPANDED_BYTES_MAX {
             return Err(format!("the templates expand to more than {EXPANDED_BYTES_MAX} bytes in total: shorten them"));

@@ -122,7 +122,7 @@ async fn create(
     let name = name.map_err(|error| ApiError::BadRequest(format!("invalid {} name: {error}", kind.word())))?;
     let bytes = decode(kind, &spec.data.unwrap_or_default())?;
     if is_template {
-        check_template(kind, &bytes)?;
+        check_template(kind, &bytes).await?;
     }
 
     let id = ObjectId(random());
@@ -143,9 +143,11 @@ fn is_template(kind: DataKind, driver: Option<&Driver>) -> Result<bool, ApiError
     }
 }
 
-fn check_template(kind: DataKind, bytes: &[u8]) -> Result<(), ApiError> {
+async fn check_template(kind: DataKind, bytes: &[u8]) -> Result<(), ApiError> {
     let invalid = |reason| ApiError::BadRequest(format!("the {} is not a valid template: {reason}", kind.word()));
-    render::check(kind, bytes).map_err(invalid)
+    let bytes = bytes.to_vec();
+    let checked = tokio::task::spawn_blocking(move || render::check(kind, &bytes)).await;
+    checked.unwrap_or_else(|error| Err(error.to_string())).map_err(invalid)
 }
 
 /// Decodes and checks the data that a client sent. Error messages never include the data.
@@ -215,7 +217,7 @@ pub(crate) async fn replace(
     let id = data.id;
     let plain = Plain(decode(kind, &spec.data.unwrap_or_default())?);
     if data.spec.is_template {
-        check_template(kind, &plain.0)?;
+        check_template(kind, &plain.0).await?;
     }
     if kind == DataKind::Secret && is_certificate(data) {
         certificates::check_secret(&data.labels, &plain.0)?;

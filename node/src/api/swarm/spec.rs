@@ -19,6 +19,7 @@ mod profiles;
 mod refuse;
 mod rolling;
 mod show;
+mod templates;
 #[cfg(test)]
 pub(crate) mod tests;
 mod uses;

@@ -10,7 +10,7 @@ use shoal_containers::ContainerSpec;
 use shoal_dns::SHORT_ID_CHARS;
 
 use super::options::LogOptions;
-use crate::executor::render::bounded::{self, Limits};
+use crate::executor::render::{Budget, bounded};
 
 /// The container label that stores the [`LogContext`] as JSON.
 const LABEL: &str = "shoal.log-context";
@@ -78,7 +78,8 @@ impl LogContext {
 
     /// Rejects a tag with invalid syntax. Its fields are checked when a task starts.
     pub(in crate::executor) fn check(options: &LogOptions) -> Result<(), String> {
-        let parsed = options.tag.as_deref().map(|source| bounded::check(tag_template(), source)).transpose();
+        let parsed =
+            options.tag.as_deref().map(|source| bounded::check(tag_template(), source, &Budget::of_name())).transpose();
         parsed.map(drop).map_err(|reason| format!("invalid log option tag: {reason}"))
     }
 
@@ -105,8 +106,8 @@ impl LogContext {
             "DaemonName": "docker",
         });
 
-        let limits = Limits::of_text(source, TAG_BYTES_MAX);
-        let tag = bounded::execute(tag_template(), source, &fields, limits).map_err(|error| error.to_string())?;
+        let tag = bounded::execute(tag_template(), source, &fields, &Budget::of_name(), TAG_BYTES_MAX)
+            .map_err(|error| error.to_string())?;
         Ok(tag.replace(char::is_control, " "))
     }
 }

@@ -4,7 +4,7 @@ use std::{fmt, io, panic, thread};
 
 use gotmpl::{Template, TemplateError, Value};
 
-use super::meter;
+use super::meter::{self, Budget};
 
 /// The parser calls itself for each `else if` and `else with`, and has no limit for them.
 const BRANCHES_MAX: usize = 5_000;
@@ -25,28 +25,9 @@ pub(in crate::executor) enum Error {
     Thread(io::Error),
 }
 
-/// The limits of one execution.
-#[derive(Clone, Copy)]
-pub(in crate::executor) struct Limits {
-    steps: usize,
-    value_bytes: usize,
-    output_bytes: usize,
-}
-
-impl Limits {
-    /// Returns the limits for a secret or config.
-    pub(super) fn of_file(output_bytes: usize) -> Self {
-        Self { steps: 3_000_000, value_bytes: 32 << 20, output_bytes }
-    }
-
-    /// Returns the limits for a string in a spec. They grow with its length, because a spec has many strings.
-    pub(in crate::executor) fn of_text(source: &str, output_bytes: usize) -> Self {
-        Self { steps: (source.len() * 100).min(100_000), value_bytes: (source.len() * 4096).min(1 << 20), output_bytes }
-    }
-}
-
 /// Checks the syntax of a template.
-pub(in crate::executor) fn check(template: Template, source: &str) -> Result<(), Error> {
+pub(in crate::executor) fn check(template: Template, source: &str, budget: &Budget) -> Result<(), Error> {
+    budget.count_source(source)?;
     on_large_stack(|| parse(template, source).map(drop))
 }
 
@@ -55,12 +36,14 @@ pub(in crate::executor) fn execute(
     template: Template,
     source: &str,
     fields: &serde_json::Value,
-    limits: Limits,
+    budget: &Budget,
+    bytes_max: usize,
 ) -> Result<String, Error> {
+    budget.count_source(source)?;
     on_large_stack(|| {
         let fields = gotmpl::to_value(fields)?;
-        let template = meter::attach(parse(template, source)?, limits.steps, limits.value_bytes).func("index", index);
-        let mut output = Output { text: String::new(), bytes_max: limits.output_bytes, is_full: false };
+        let template = meter::attach(parse(template, source)?, budget).func("index", index);
+        let mut output = Output { text: String::new(), bytes_max, is_full: false };
 
         let executed = if template.lookup(template.name()).is_some() {
             template.execute_template_fmt(&mut output, template.name(), &fields)
@@ -70,7 +53,7 @@ pub(in crate::executor) fn execute(
         };
         match executed {
             Ok(()) => Ok(output.text),
-            Err(_) if output.is_full => Err(Error::TooLong(limits.output_bytes)),
+            Err(_) if output.is_full => Err(Error::TooLong(bytes_max)),
             Err(error) => Err(error.into()),
         }
     })
@@ -89,16 +72,17 @@ fn parse(template: Template, source: &str) -> Result<Template, Error> {
         return Err(Error::TooManyBranches);
     }
 
+    // Only one syntax tree is in memory at a time, and a syntax error takes precedence.
+    let balanced = check_blocks(source);
     let template = template.parse(source)?;
-    check_blocks(source)?;
-    Ok(template)
+    balanced.map(|()| template)
 }
 
 /// Rejects a missing or surplus `{{end}}`, as Go does. The parser accepts both, and drops the text after the latter.
 fn check_blocks(text: &str) -> Result<(), Error> {
     let reads_past = |suffix: &str| {
         let marked = format!(r#"{text} {suffix}{{{{define "end marker"}}}}.{{{{end}}}}"#);
-        Template::new("check").parse(&marked).is_ok_and(|template| template.lookup("end marker").is_some())
+        Template::new("").parse(&marked).is_ok_and(|template| template.lookup("end marker").is_some())
     };
 
     if reads_past("") && !reads_past("{{end}}") { Ok(()) } else { Err(Error::Unbalanced) }

@@ -17,11 +17,55 @@ const COUNT_BYTES: &str = "count bytes";
 const CHEAP_FUNCTIONS: [&str; 5] = ["and", "index", "len", "not", "or"];
 /// Looking up a name costs another step for each of this many bytes.
 const NAME_BYTES_PER_STEP: usize = 64;
+/// The cost of starting any template.
+const START_STEPS: usize = 100;
+/// The cost of a call of [`printf`], which parses a small template.
+const PRINTF_STEPS: usize = 20;
 /// The engine's limit on a width or precision in `printf`.
 const WIDTH_MAX: usize = u16::MAX as usize;
 
-/// Returns a template whose named templates fail after this many steps or bytes in total.
-pub(super) fn attach(mut template: Template, steps_max: usize, bytes_max: usize) -> Template {
+/// The steps and bytes that templates may still use. Clones share them.
+#[derive(Clone)]
+pub(in crate::executor) struct Budget {
+    steps: Arc<Counter>,
+    bytes: Arc<Counter>,
+}
+
+impl Budget {
+    /// Returns the budget of a secret or config.
+    pub(super) fn of_file() -> Self {
+        Self::new(4_000_000, 32 << 20)
+    }
+
+    /// Returns the budget that the strings of a spec share.
+    pub(in crate::executor) fn of_spec() -> Self {
+        Self::new(200_000, 4 << 20)
+    }
+
+    /// Returns the budget of a host name or a log tag. Every node expands the host name of every task.
+    pub(in crate::executor) fn of_name() -> Self {
+        Self::new(3_000, 256 << 10)
+    }
+
+    fn new(steps: usize, bytes: usize) -> Self {
+        Self {
+            steps: Arc::new(Counter { used: AtomicUsize::new(0), max: steps, unit: "steps" }),
+            bytes: Arc::new(Counter { used: AtomicUsize::new(0), max: bytes, unit: "bytes for intermediate values" }),
+        }
+    }
+
+    /// Counts the steps for parsing a template.
+    pub(super) fn count_source(&self, source: &str) -> Result<(), TemplateError> {
+        self.steps.add(START_STEPS + source.len())
+    }
+
+    pub(in crate::executor) fn is_exceeded(&self) -> bool {
+        self.steps.add(0).is_err() || self.bytes.add(0).is_err()
+    }
+}
+
+/// Returns a template whose named templates fail when they exceed the budget.
+pub(super) fn attach(mut template: Template, budget: &Budget) -> Template {
     let names: Vec<String> = template.templates().into_iter().map(str::to_owned).collect();
     for name in names {
         let mut tree = template.lookup(&name).expect("the template has listed this name").clone();
@@ -29,8 +73,7 @@ pub(super) fn attach(mut template: Template, steps_max: usize, bytes_max: usize)
         template = template.add_parse_tree(&name, tree);
     }
 
-    let steps = Counter { used: AtomicUsize::new(0), max: steps_max, unit: "steps" };
-    let bytes = Counter { used: AtomicUsize::new(0), max: bytes_max, unit: "bytes for intermediate values" };
+    let Budget { steps, bytes } = budget.clone();
     let nothing = Value::String(Arc::from(""));
     template
         .func("printf", printf)
@@ -57,7 +100,7 @@ impl Counter {
     fn add(&self, amount: usize) -> Result<(), TemplateError> {
         let Self { used, max, unit } = self;
         if used.fetch_add(amount, Ordering::Relaxed) + amount > *max {
-            return Err(TemplateError::Exec(format!("the template needs more than {max} {unit}: simplify its loops")));
+            return Err(TemplateError::Exec(format!("the limit of {max} {unit} is exceeded: simplify the template")));
         }
         Ok(())
     }
@@ -121,6 +164,7 @@ fn meter_expression(expression: &mut Expr) -> usize {
         Expr::Chain(_, inner, fields) => meter_expression(inner) + fields.iter().map(name_steps).sum::<usize>(),
         Expr::Field(_, fields) => fields.iter().map(name_steps).sum(),
         Expr::Variable(_, name, fields) => name_steps(name) + fields.iter().map(name_steps).sum::<usize>(),
+        Expr::Identifier(_, name) if name == "printf" => PRINTF_STEPS,
         Expr::Dot(_) | Expr::Identifier(..) | Expr::String(..) | Expr::Number(..) | Expr::Bool(..) | Expr::Nil(_) => 1,
     }
 }

@@ -79,6 +79,7 @@ impl AcceptError {
 /// Validates and converts a spec. The image has a digest only if the client provided it.
 pub(crate) fn accept(known: &KnownObjects, mut spec: DockerSpec) -> Result<ServiceSpec, AcceptError> {
     refuse::service(&spec)?;
+    super::templates::check_cost(&spec)?;
     let given = spec.clone();
     let volume_templates = volume_names::take(&mut spec)?;
     let outline = outline(&spec)?;

@@ -121,6 +121,22 @@ fn shares_round_trip_and_pin_no_node() {
 }
 
 #[test]
+fn templates_of_a_spec_share_one_limit() {
+    let costly = "{{range 9000}}{{end}}";
+    assert!(accepted(with("TaskTemplate/ContainerSpec/Env", json!([format!("A={costly}")]))).is_ok());
+
+    let binds = (0..40).map(|at| json!({ "Type": "bind", "Source": format!("/{costly}"), "Target": format!("/{at}") }));
+    for (path, value) in [
+        ("Env", json!(vec![format!("A={costly}"); 40])),
+        ("Mounts", binds.collect()),
+        ("Hostname", json!(format!("a{costly}"))),
+    ] {
+        let error = accepted(with(&format!("TaskTemplate/ContainerSpec/{path}"), value)).unwrap_err().to_string();
+        assert!(error.contains("steps is exceeded") && !error.contains("unknown template"), "{path}: {error}");
+    }
+}
+
+#[test]
 fn templates_are_validated_and_kept() {
     let container = "TaskTemplate/ContainerSpec";
     let spec = accepted(with(&format!("{container}/Hostname"), json!("{{.Node.Hostname}}-{{ .Task.Slot }}"))).unwrap();
