@@ -21,3 +21,10 @@ long_tests() {
     # Mixed clusters with all releases but the last.
     released_commits | sed '$d; s|^|upgrade/|'
 }
+
+require_everything() {
+    if ! has_privileges || ! command -v micromamba >/dev/null; then
+        echo "CI skips no test, so it needs micromamba, and root with the right to create namespaces and containers." >&2
+        exit 1
+    fi
+}

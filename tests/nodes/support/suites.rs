@@ -13,7 +13,7 @@ use libtest_mimic::{Arguments, Trial};
 
 use super::{harness, hosts, traces, until};
 
-/// A comma-separated list of the suites to run. `cluster` also selects `cluster/one`.
+/// A comma-separated list of the suites to run. `cluster` and `demo` both select `cluster/demo`.
 const SELECTION: &str = "SHOAL_SUITES";
 /// The one suite that a child process runs.
 const CHILD: &str = "SHOAL_SUITE_PROCESS";
@@ -38,7 +38,7 @@ impl Suite {
     }
 
     fn is_named(&self, name: &str) -> bool {
-        self.name == name || self.name.starts_with(&format!("{name}/"))
+        self.name == name || self.name.split('/').any(|part| part == name)
     }
 }
 

@@ -35,7 +35,7 @@ pub(crate) fn without_mount_setattr() -> ExitCode {
     let cases: Vec<Case> = cases.into_iter().filter(|case| AFFECTED.contains(&case.name)).collect();
     assert_eq!(cases.len(), AFFECTED.len());
 
-    super::run(Arguments::default(), &cases)
+    super::run(Arguments { include_ignored: true, ..Arguments::default() }, &cases)
 }
 
 /// Makes all system calls from `number` upwards fail with `ENOSYS`, in this process and its children.
