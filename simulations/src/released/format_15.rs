@@ -65,7 +65,7 @@ fn version_to(index: u64) -> u64 {
     index
 }
 
-fn create_data(kind: old::intent::object::DataKind, new: old::NewObject, contents: Vec<u8>) -> old::Command {
+fn create_data(kind: old::intent::model::object::DataKind, new: old::NewObject, contents: Vec<u8>) -> old::Command {
     old::Command::CreateData { kind, new, plain: old::signer::vault::Plain(contents), is_template: false }
 }
 
