@@ -17,7 +17,7 @@ use std::fmt::Debug;
 use std::net::SocketAddr;
 
 use shoal_cluster::{
-    Action, Command, CommandError, Config, Input, Instant, NodeId, Now, ObjectId, Receipt, RestoreError,
+    Action, Command, CommandError, Config, Input, Instant, NodeId, Now, ObjectId, Receipt, RestoreError, ServiceId,
 };
 
 use crate::options::Release;
@@ -40,6 +40,12 @@ pub(crate) trait Released: Debug {
 
     /// Returns the records that a restart needs.
     fn snapshot(&self) -> Vec<Vec<u8>>;
+
+    /// Returns the newest format that the core can read.
+    fn format(&self) -> u16;
+
+    /// Returns the node that the core's plan assigns a slot to.
+    fn assignment(&self, slot: (ServiceId, u32)) -> Option<NodeId>;
 
     fn incarnation(&self) -> u64;
 

@@ -26,6 +26,7 @@ use shoal_cluster::{Cluster, ServiceId, TaskOrder};
 use super::{replicas, writers};
 use crate::daemon::Daemon;
 use crate::node::Node;
+use crate::released::EARLY_FORMAT_MAX;
 use crate::workload;
 use crate::world::World;
 
@@ -79,14 +80,21 @@ impl Available {
         let slot = (order.service, order.slot);
         // The state of a released core cannot be read, so use another node's state in that case.
         let core = nodes[node].core().or_else(|| nodes.iter().find_map(Node::core));
-        // The releases have a known bug: the first part of a new report confirms the tasks from before a restart.
-        let is_misled = matches!(&nodes[node].daemon, Some(Daemon::Released(old)) if old.has_partial_report());
-        if is_misled || core.is_some_and(|core| is_excused(core, nodes, slot)) {
+        let own = nodes[node].id;
+        let is_allowed_for_release = match &nodes[node].daemon {
+            // These releases have a known bug: the first part of a new report confirms the tasks from before a restart.
+            Some(Daemon::Released(old)) if old.format() <= EARLY_FORMAT_MAX => old.has_partial_report(),
+            // Later releases stop a single writer before it moves, as the current core does.
+            Some(Daemon::Released(old)) => {
+                old.assignment(slot) != Some(own) && core.is_some_and(|core| writers::stops_first(core, &order.service))
+            }
+            Some(Daemon::Current(_)) | None => false,
+        };
+        if is_allowed_for_release || core.is_some_and(|core| is_excused(core, nodes, slot)) {
             self.missing.insert(slot);
             return Ok(());
         }
 
-        let own = nodes[node].id;
         let departs = |core: &&Cluster| {
             core.plan().assignments.get(&slot) != Some(&own) && writers::stops_first(core, &order.service)
         };

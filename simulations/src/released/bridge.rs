@@ -46,6 +46,14 @@ macro_rules! adapter {
                 self.0.snapshot()
             }
 
+            fn format(&self) -> u16 {
+                FORMAT
+            }
+
+            fn assignment(&self, (service, slot): (ServiceId, u32)) -> Option<NodeId> {
+                self.0.plan().assignments.get(&(old::ServiceId(service.0), slot)).map(|node| NodeId(node.0))
+            }
+
             fn incarnation(&self) -> u64 {
                 self.0.membership().own().incarnation
             }
