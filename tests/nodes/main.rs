@@ -67,8 +67,6 @@ fn main() -> Result<ExitCode> {
     all.extend([
         Suite::new("cluster/one", cluster::tests_on_one_node()),
         Suite::new("trust", trust::tests()),
-        Suite::new("https", https::tests()),
-        Suite::new("ports", ports::tests()),
         Suite::new("network", network::tests()),
         Suite::new("clients", clients::tests()),
         Suite::new("dashboard", dashboard::tests()),
@@ -81,6 +79,8 @@ fn main() -> Result<ExitCode> {
         Suite::new("cluster/demo", demo::tests()).alone(),
         Suite::new("dashboard/demo", dashboard::tests_of_demo()).alone(),
         // These suites judge how quickly nodes react.
+        Suite::new("https", https::tests()).alone(),
+        Suite::new("ports", ports::tests()).alone(),
         Suite::new("nat", nat::tests()).alone(),
         Suite::new("chaos", chaos::tests()).alone(),
     ]);
