@@ -82,7 +82,7 @@ impl Available {
         let core = nodes[node].core().or_else(|| nodes.iter().find_map(Node::core));
         let own = nodes[node].id;
         let is_allowed_for_release = match &nodes[node].daemon {
-            // These releases have a known bug: the first part of a new report confirms the tasks from before a restart.
+            // Early releases have a bug: the first part of a new report confirms the tasks from before a restart.
             Some(Daemon::Released(old)) if old.format() <= EARLY_FORMAT_MAX => old.has_partial_report(),
             // Later releases stop a single writer before it moves, as the current core does.
             Some(Daemon::Released(old)) => {
