@@ -318,11 +318,15 @@ impl Host {
         }
     }
 
-    /// Removes the cgroups of the node and its tasks, as a reboot would.
+    /// Kills the node's tasks and removes their cgroups, as a reboot would. Fails until the tasks have exited.
     pub(crate) fn remove_groups(&self) -> Result<()> {
         let ids = self.ids();
         for group in traces::cgroups().iter().filter(|group| ids.iter().any(|id| group.ends_with(id))) {
             for task in fs::read_dir(group)?.flatten().filter(|entry| entry.path().is_dir()) {
+                // A container that is still being created can outlive its shim.
+                for pid in fs::read_to_string(task.path().join("cgroup.procs"))?.lines().filter(|pid| *pid != "0") {
+                    let _ = signal(pid.parse()?, Signal::SIGKILL);
+                }
                 fs::remove_dir(task.path())?;
             }
             fs::remove_dir(group)?;
