@@ -483,7 +483,9 @@ fn udp_clients_move_when_task_stops(lab: &mut Lab) -> Result<()> {
 }
 
 fn requests_survive_node_failure(lab: &mut Lab) -> Result<()> {
-    lab.serve("web", 3, "-p 8080:80 --replicas-max-per-node 2")?;
+    // Without a health check, the replacement task would get connections before it listens.
+    let health = "--health-tcp 80 --health-start-period 60s --health-start-interval 250ms";
+    lab.serve("web", 3, &format!("-p 8080:80 --replicas-max-per-node 2 --env START_SECONDS=1 {health}"))?;
     let address = lab.hosts.hosts[0].node.address.clone();
     until("the service responds", || slots(&lab.outsider.node, &address, 8080, 9))?;
 

@@ -8,6 +8,7 @@ use IO::Socket::INET;
 $SIG{TERM} = sub { exit 0 };
 $SIG{PIPE} = "IGNORE";
 my $slot = $ENV{SLOT};
+sleep $ENV{START_SECONDS} if $ENV{START_SECONDS};
 if (!fork) {
     my $socket = IO::Socket::INET->new(LocalPort => 81, Proto => "udp") or die "port 81: $!";
     while (1) {
