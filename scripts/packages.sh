@@ -63,7 +63,8 @@ install_packages() {
 }
 
 can_be_root() {
-    [ "$(id -u)" = 0 ] || { command -v sudo >/dev/null && sudo true; }
+    [ "$(id -u)" != 0 ] || return 0
+    [ -n "${sudo_works=$(command -v sudo >/dev/null && sudo true && echo yes)}" ]
 }
 
 # Installs what a build needs. A user who cannot install packages may use any C compiler.
