@@ -10,6 +10,7 @@ mod containers;
 mod daemon;
 mod disk;
 pub mod dissemination;
+pub mod incidents;
 pub mod membership;
 pub mod nat;
 mod network;

@@ -37,6 +37,8 @@ enum Command {
     Mutations(cli::mutations::MutationArgs),
     /// Kill each role at each event of a rollout, for every rollout outcome
     Steps(cli::steps::StepsArgs),
+    /// Run ordinary incidents, and judge them only by what a user can observe
+    Incidents(cli::incidents::IncidentArgs),
     /// Simulate only membership, and measure detection times, false deaths and traffic
     Membership(membership::command::Args),
     /// Simulate how changes spread among many nodes, and measure the traffic
@@ -53,6 +55,7 @@ fn main() -> ExitCode {
         #[cfg(feature = "mutations")]
         Command::Mutations(args) => cli::mutations::mutations(&args),
         Command::Steps(args) => cli::steps::steps(&args),
+        Command::Incidents(args) => cli::incidents::incidents(&args),
         Command::Membership(args) => return membership::command::command(&args),
         Command::Dissemination(args) => return dissemination::command(&args),
     };

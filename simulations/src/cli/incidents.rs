@@ -1,0 +1,37 @@
+//! The `incidents` command runs every incident with many seeds.
+
+#![expect(clippy::print_stdout, reason = "the command's output")]
+
+use std::process::ExitCode;
+
+use anyhow::ensure;
+use shoal_simulations::incidents::{self, Findings};
+use shoal_simulations::options::Release;
+
+#[derive(clap::Args)]
+pub(crate) struct IncidentArgs {
+    /// First seed
+    #[arg(long, default_value_t = 1)]
+    first: u64,
+    /// Number of seeds
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..))]
+    seeds: u16,
+    /// Run this release on all nodes instead of the current core
+    #[arg(long)]
+    release: Option<Release>,
+}
+
+pub(crate) fn incidents(args: &IncidentArgs) -> anyhow::Result<ExitCode> {
+    ensure!(args.release.is_none() || cfg!(feature = "released"), "--release needs a build with `--features released`");
+    let seeds: Vec<u64> = (args.first..=u64::MAX).take(args.seeds.into()).collect();
+
+    let mut code = ExitCode::SUCCESS;
+    for Findings { incident, harms } in incidents::run(&seeds, args.release) {
+        println!("{:>4} of {} seeds failed: {incident}", harms.len(), seeds.len());
+        if let Some((seed, harm)) = harms.first() {
+            println!("     seed {seed}: {harm}");
+            code = ExitCode::FAILURE;
+        }
+    }
+    Ok(code)
+}

@@ -1,0 +1,127 @@
+//! The machines of an incident, and what an operator can do with them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_cluster::Command;
+use shoal_cluster::intent::model::node::{Availability, NodeSpec};
+use shoal_cluster::intent::model::service::{Service, ServiceSpec};
+use shoal_cluster::seed::Stream;
+
+use super::model::{Harm, Model};
+use crate::options::{Fault, Options, Release};
+use crate::world::World;
+
+/// How often the model looks at the containers, in microseconds.
+const SAMPLE_US: u64 = 100_000;
+
+pub(super) struct Site {
+    pub(super) world: World,
+    pub(super) model: Model,
+    pub(super) random: Stream,
+    /// The machines in an order that the seed has chosen.
+    pub(super) machines: Vec<usize>,
+}
+
+impl Site {
+    /// Creates a cluster of three to five managers.
+    pub(super) fn new(seed: u64, release: Option<Release>) -> Result<Self, Harm> {
+        let nodes = 3 + seed as usize % 3;
+        let options = Options {
+            faults: release.map(|_| Fault::MixedVersions).into_iter().collect(),
+            release: release.unwrap_or_default(),
+            released: nodes,
+            workers: 0,
+            same_blocks: false,
+            horizon_s: None,
+            ..Options::draw(seed, nodes)
+        };
+
+        let mut random = options.stream("incident");
+        let mut machines = Vec::from_iter(0..nodes);
+        machines.sort_by_cached_key(|_| random.next());
+        let mut site = Self { world: World::new(options, BTreeSet::new()), model: Model::default(), random, machines };
+        site.wait(8)?;
+        Ok(site)
+    }
+
+    pub(super) fn wait(&mut self, seconds: u64) -> Result<(), Harm> {
+        for _ in 0..seconds * 1_000_000 / SAMPLE_US {
+            self.world.run_until(self.world.at_us + SAMPLE_US);
+            let mut processes = Vec::new();
+            for (machine, node) in self.world.nodes.iter().enumerate() {
+                processes.extend(node.containers.running().map(|order| (machine, order.clone())));
+            }
+            self.model.observe(processes)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn boot(&mut self, machine: usize) {
+        if std::mem::take(&mut self.world.nodes[machine].unplugged) {
+            self.world.kill(machine, Duration::ZERO);
+        }
+    }
+
+    /// Boots a machine that reaches no other, because its link comes up late or because they have lost power.
+    pub(super) fn boot_alone(&mut self, machine: usize) -> Result<(), Harm> {
+        if self.random.below(2) == 0 {
+            self.world.network.split([machine].into());
+        } else {
+            for other in &self.machines {
+                self.world.unplug(*other);
+            }
+        }
+        self.boot(machine);
+        self.wait(30)
+    }
+
+    /// Repairs all links and clocks, and boots the remaining machines one after another.
+    pub(super) fn recover(&mut self) -> Result<(), Harm> {
+        self.world.network.join();
+        let mut order = self.machines.clone();
+        order.sort_by_cached_key(|_| self.random.next());
+        for machine in order {
+            self.world.nodes[machine].clock.set(0);
+            self.boot(machine);
+            let delay = self.random.below(8);
+            self.wait(delay)?;
+        }
+        self.wait(60)
+    }
+
+    pub(super) fn command(&mut self, machine: usize, command: Command) -> Result<(), Harm> {
+        match self.world.command(machine, command) {
+            Some(Ok(_)) => Ok(()),
+            answer => Err(Harm::CommandFailed(format!("{answer:?}"))),
+        }
+    }
+
+    /// Does what `service inspect` does.
+    pub(super) fn inspect(&mut self, machine: usize, name: &str) -> Result<Service, Harm> {
+        let mut services = self.world.core(machine).into_iter().flat_map(|core| core.intent().services());
+        let found = services.find(|service| service.spec.name.as_str() == name);
+        found.cloned().ok_or_else(|| Harm::CommandFailed(format!("no such service: {name}")))
+    }
+
+    pub(super) fn update(&mut self, machine: usize, name: &str, change: fn(&mut ServiceSpec)) -> Result<(), Harm> {
+        let Service { id, index, mut spec, .. } = self.inspect(machine, name)?;
+        change(&mut spec);
+        self.command(machine, Command::UpdateService { id, version: index, spec })
+    }
+
+    pub(super) fn set_availability(&mut self, machine: usize, availability: Availability) -> Result<(), Harm> {
+        let node = self.world.nodes[machine].id;
+        let current = self.world.core(machine).and_then(|core| core.intent().nodes().get(&node));
+        let version = current.map_or(0, |current| current.index);
+        let spec = NodeSpec { availability, ..NodeSpec::default() };
+        self.command(machine, Command::UpdateNode { node, version, spec })
+    }
+
+    /// Makes the only container of a service use its whole grace period when it is stopped. Returns its machine.
+    pub(super) fn stop_slowly(&mut self, name: &str) -> Result<usize, Harm> {
+        let (machine, order) = self.model.running(name, 1)?[0];
+        self.world.nodes[*machine].containers.hang(&order.id);
+        Ok(*machine)
+    }
+}
