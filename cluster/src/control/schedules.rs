@@ -97,7 +97,7 @@ impl ScheduleController {
                 continue;
             }
 
-            let source = (job.index, scheduled.handled_ms());
+            let source = (job.index, scheduled.reached_ms(ctx.now.wall_ms));
             let known = previous.remove(&job.id).filter(|timer| timer.source == source);
             let mut timer = known.unwrap_or_else(|| Timer::new(job, source));
 
@@ -187,7 +187,7 @@ fn advance(ctx: &Context, job: &Service, scheduled: &Scheduled, schedule: Option
     if is_busy && schedule.overlap == Overlap::Queue {
         return (runs, None);
     }
-    let Some(Due { tick_ms, missed }) = schedule.due(scheduled.handled_ms(), ctx.now.wall_ms) else {
+    let Some(Due { tick_ms, missed }) = schedule.due(scheduled.reached_ms(ctx.now.wall_ms), ctx.now.wall_ms) else {
         return (runs, None);
     };
 

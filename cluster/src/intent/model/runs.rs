@@ -78,6 +78,13 @@ pub enum Outcome {
 }
 
 impl Scheduled {
+    /// Returns the latest past time that the schedule is known to have reached. It is later than
+    /// [`Self::handled_ms`] only if a manager whose clock was in the past has rewound the schedule.
+    pub(crate) fn reached_ms(&self, now_ms: u64) -> u64 {
+        let known = self.runs.recent.iter().filter_map(|run| run.tick_ms).chain([self.since_ms]);
+        known.filter(|time_ms| *time_ms <= now_ms).fold(self.handled_ms(), u64::max)
+    }
+
     /// Returns the time after which the next tick is due.
     pub fn handled_ms(&self) -> u64 {
         // A manager that has applied this `since_ms` may also have corrected it, if it came from a wrong clock.
