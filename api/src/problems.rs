@@ -26,6 +26,8 @@ pub enum ProblemKind {
     ServiceDegraded,
     /// A host name has no valid certificate.
     HttpsCertificateMissing,
+    /// Two nodes have each created a volume with the same name.
+    VolumeDiverged,
     UpdatePaused,
     JobFailed,
     JobMissed,
@@ -40,10 +42,11 @@ pub enum ProblemKind {
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::NodeDown,
         Self::ServiceDegraded,
         Self::HttpsCertificateMissing,
+        Self::VolumeDiverged,
         Self::UpdatePaused,
         Self::JobFailed,
         Self::JobMissed,
@@ -58,6 +61,7 @@ impl ProblemKind {
         match self {
             Self::NodeDown => "node-down",
             Self::ServiceDegraded => "service-degraded",
+            Self::VolumeDiverged => "volume-diverged",
             Self::UpdatePaused => "update-paused",
             Self::JobFailed => "job-failed",
             Self::JobMissed => "job-missed",

@@ -50,7 +50,8 @@ use crate::control::stability::StabilityController;
 use crate::control::tasks::TaskController;
 use crate::control::trust::TrustController;
 use crate::control::upgrade::FormatController;
-use crate::control::{Context, commands, members, removal, volumes};
+use crate::control::volumes::VolumeController;
+use crate::control::{Context, commands, members, removal};
 use crate::crdt::Actor;
 use crate::gossip::Gossip;
 use crate::gossip::message::Message;
@@ -107,6 +108,7 @@ pub struct Cluster {
     rollout_controller: RolloutController,
     schedule_controller: ScheduleController,
     format_controller: FormatController,
+    volume_controller: VolumeController,
     trust_controller: TrustController,
     /// The cached views, or `None` if they are out of date.
     views: Option<Arc<Views>>,
@@ -210,6 +212,7 @@ impl Cluster {
             rollout_controller: RolloutController::default(),
             schedule_controller: ScheduleController::default(),
             format_controller: FormatController::default(),
+            volume_controller: VolumeController::default(),
             trust_controller: TrustController::new(&ctx.intent),
             views: None,
             views_computed_at: now.mono,
@@ -461,7 +464,7 @@ impl Cluster {
             changed |= self.rollout_controller.reconcile(ctx, changed);
         }
         changed |= self.schedule_controller.reconcile(ctx);
-        changed |= volumes::confirm(ctx);
+        changed |= self.volume_controller.reconcile(ctx);
         changed |= self.trust_controller.reconcile(ctx);
         changed
     }

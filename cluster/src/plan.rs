@@ -136,7 +136,8 @@ impl Plan {
 
     /// Returns `true` if the running slots of a service stay on their nodes.
     pub(crate) fn pins(&self, service: &Service) -> bool {
-        service.spec.is_pinned() || (service.spec.mode == Mode::Replicated && self.exclusive(&service.id).is_some())
+        is_pinned(service, self.version)
+            || (service.spec.mode == Mode::Replicated && self.exclusive(&service.id).is_some())
     }
 
     /// Returns `true` if a slot of the service stays on its node between two tasks.
@@ -182,6 +183,14 @@ const LAST_TASKS_FORMAT: u16 = 14;
 
 /// The first format with [`Inputs::cancels_failed_moves`].
 pub const FAILED_MOVES_FORMAT: u16 = 15;
+
+/// The first format in which anonymous volumes keep their slots from being rebalanced.
+const ANONYMOUS_DATA_FORMAT: u16 = 16;
+
+/// Returns `true` if a service's label or its anonymous volumes turn rebalancing off.
+fn is_pinned(service: &Service, version: u16) -> bool {
+    service.spec.is_pinned() || (version >= ANONYMOUS_DATA_FORMAT && service.spec.has_anonymous_data())
+}
 
 /// Returns the format whose planning rules apply. It does not depend on which nodes are up, so old and new releases
 /// agree during a rolling upgrade.

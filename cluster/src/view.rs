@@ -25,6 +25,7 @@ use crate::intent::model::service::container::{VolumeName, VolumeOptions};
 use crate::intent::model::service::driver::VolumeDriver;
 use crate::intent::model::update::Verdict;
 use crate::intent::model::verbatim::Settings;
+use crate::intent::model::volume_data::CreatedVolumes;
 use crate::intent::trust::credentials::Trust;
 use crate::intent::trust::role_log::Signatory;
 use crate::membership::member::{Member, MemberState, Role};
@@ -78,6 +79,8 @@ pub struct Views {
     pub completed: BTreeMap<ServiceId, SlotSet>,
     /// The node that stores each named volume.
     pub volumes: BTreeMap<VolumeName, NodeId>,
+    /// The volumes whose directory has existed on that node.
+    pub created_volumes: CreatedVolumes,
     /// The volumes that were created with driver options and are not tied to a node.
     pub shares: BTreeMap<VolumeName, VolumeOptions>,
     /// The volumes that operators have created with a plugin's driver.

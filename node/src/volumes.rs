@@ -6,12 +6,14 @@
 //!
 //! The placement of volumes on nodes is part of the intent and is not handled here. Synchronous calls block.
 
+pub mod archive_end;
 pub mod copies;
 pub mod driver;
 pub mod gates;
 pub mod holds;
 pub mod inventory;
 pub mod local;
+mod missing;
 pub mod plugins;
 pub mod references;
 pub mod staging;
@@ -60,6 +62,8 @@ pub struct Volumes {
     directory: PathBuf,
     /// Held while a volume is created or removed, or its metadata changes.
     changes: Mutex<()>,
+    /// Notified when the directory of a cluster's volume is created or found to be missing.
+    review_due: tokio::sync::Notify,
     pub gates: gates::Gates,
     pub plugins: Arc<Plugins>,
     pub references: references::References,
@@ -122,6 +126,11 @@ pub enum VolumeError {
     TooMany,
     #[error("the labels and options of a volume must not exceed {METADATA_BYTES_MAX} bytes")]
     TooLarge,
+    #[error(
+        "the data of volume {name} is missing (mount its disk, restore it with `shoal volume import`, or start empty \
+         with `shoal volume place --force {name} {node}`)"
+    )]
+    Missing { name: VolumeName, node: String },
     /// The volume is in use, is on another node or has another driver. Nothing was changed.
     #[error("{0}")]
     Conflict(String),
@@ -147,6 +156,7 @@ impl Volumes {
             directory,
             plugins,
             changes: Mutex::default(),
+            review_due: tokio::sync::Notify::new(),
             gates: gates::Gates::default(),
             references: references::References::default(),
             standalone_runtime: OnceLock::new(),
@@ -217,6 +227,9 @@ impl Volumes {
 
         // Create the data directory last, because its presence means that the volume exists.
         fs::create_dir_all(top.join(DATA)).map_err(failed)?;
+        if !about.is_local {
+            self.review_due.notify_one();
+        }
         Ok(Volume { name: name.clone(), data: top.join(DATA), about })
     }
 

@@ -38,6 +38,8 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     backups::node_is_restored_from_its_backup,
     volumes_move_together_and_survive_a_drain,
     lost_volume_is_given_up_beside_an_old_copy,
+    volumes::task_waits_for_a_missing_volume,
+    volumes::established_volume_wins_over_a_stale_copy,
     shared_volume_mounts_on_all_nodes,
     writers::killed_daemon_leaves_one_writer,
     slot_volumes::each_slot_stays_with_its_volume,

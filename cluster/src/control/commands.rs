@@ -56,6 +56,7 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, Comman
         }
         // This changes no replicated state. The caller passes the volumes to the agent.
         Command::HoldVolumes(_) => Ok(Receipt::Done),
+        Command::RecordVolumes(names) => Ok(volumes::record_data(ctx, &names)),
         Command::ReleaseVolume(name) => volumes::release(ctx, &name),
         Command::WriteShare { name, options } => volumes::write_share(ctx, &name, options.as_ref()),
         Command::TagImage(tag) => image_tags::write(ctx, &tag),

@@ -178,16 +178,20 @@ pub(crate) fn restore(ctx: &mut Context) {
 
 /// Claims this node's address block and volumes again if the claims were revoked and no other node holds them.
 fn restore_own_claims(ctx: &mut Context) {
-    let own_claim = Some(wire::encode(&ctx.own));
-    let is_lost = |Entry { key, version }: &Entry| {
-        matches!(key.kind(), Some(Kind::Block | Kind::Volume))
-            && version.value == own_claim
-            && ctx.intent.versions(key).iter().all(|other| other.value.is_none())
-    };
-    let lost: BTreeSet<Key> = ctx.intent.revoked_entries().filter(is_lost).map(|entry| entry.key).collect();
+    // The value of both kinds starts with the node that they name.
+    let own = wire::encode(&ctx.own);
+    let mut lost = alloc::collections::BTreeMap::new();
+    for Entry { key, version } in ctx.intent.revoked_entries() {
+        if matches!(key.kind(), Some(Kind::Block | Kind::Volume))
+            && version.value.as_ref().is_some_and(|value| value.starts_with(&own))
+            && ctx.intent.versions(&key).iter().all(|other| other.value.is_none())
+        {
+            lost.entry(key).or_insert(version.value);
+        }
+    }
 
-    for key in lost {
-        let entry = ctx.intent.write(ctx.now.wall_ms, key, own_claim.clone());
+    for (key, claim) in lost {
+        let entry = ctx.intent.write(ctx.now.wall_ms, key, claim);
         ctx.publish(entry);
     }
 }

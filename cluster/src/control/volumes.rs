@@ -1,44 +1,79 @@
-//! Confirms the volumes that workers have claimed or released.
+//! Confirms the claims of new volumes, and the releases by workers.
 //!
-//! One manager records the location of each claimed volume in intent, so that no other worker can take the volume. See
+//! A confirmed claim wins over a tentative claim, and no worker can take its volume. See
 //! `docs/internals/scheduling.md#volumes`.
 
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use super::Context;
+use crate::clock::Instant;
 use crate::hash;
-use crate::id::NodeId;
+use crate::intent::key::{Key, Kind};
 use crate::intent::model::service::container::VolumeName;
+use crate::intent::model::volume::Claim;
+use crate::signer::AuthorProof;
 
 /// The first format in which a manager may record a volume on another node. In earlier formats, a node can only claim
 /// volumes for itself.
 pub(super) const PLACEMENT_FORMAT: u16 = 3;
+/// How long a manager uses a volume that no other node is known to have heard of, before it confirms the claim anyway.
+const ALONE: Duration = Duration::from_secs(10 * 60);
 
-/// Confirms the claims and releases that this node is responsible for. Returns `true` if it wrote anything.
-pub(crate) fn confirm(ctx: &mut Context) -> bool {
-    if !ctx.is_ready() || ctx.intent.format() < PLACEMENT_FORMAT {
-        return false;
+#[derive(Debug, Default)]
+pub(crate) struct VolumeController {
+    /// When this node first saw each unconfirmed claim.
+    noticed: BTreeMap<VolumeName, Instant>,
+}
+
+impl VolumeController {
+    /// Confirms the claims and releases that this node is responsible for. Returns `true` if it wrote anything.
+    pub(crate) fn reconcile(&mut self, ctx: &mut Context) -> bool {
+        if !ctx.is_ready() || ctx.intent.format() < PLACEMENT_FORMAT {
+            return false;
+        }
+
+        let unconfirmed = ctx.intent.unconfirmed_volumes();
+        self.noticed.retain(|name, _| unconfirmed.contains_key(name));
+        let mut due = Vec::new();
+        for (name, claim) in unconfirmed {
+            let noticed = *self.noticed.entry(name.clone()).or_insert(ctx.now.mono);
+            if confirms(ctx, name, noticed) {
+                due.push((name.clone(), *claim));
+            }
+        }
+
+        for (name, claim) in &due {
+            match claim {
+                Some(claim) => {
+                    let entry = ctx.intent.write_claim(ctx.now.wall_ms, name, Claim { is_tentative: false, ..*claim });
+                    ctx.publish(entry);
+                }
+                None => release(ctx, name),
+            }
+        }
+        !due.is_empty()
+    }
+}
+
+/// Deletes all records of a volume.
+pub(super) fn release(ctx: &mut Context, name: &VolumeName) {
+    let entry = ctx.intent.release_volume(ctx.now.wall_ms, name);
+    ctx.publish(entry);
+    ctx.delete(Key::of(Kind::VolumeData, name));
+}
+
+/// Returns `true` if this node must confirm the claim or release of a volume now.
+fn confirms(ctx: &Context, name: &VolumeName, noticed: Instant) -> bool {
+    // A manager confirms its own claim, so that the confirmation cannot cross its release of the volume.
+    if let Some((version, claim)) = ctx.intent.claim_of(name)
+        && !matches!(version.proof, AuthorProof::Author(_))
+    {
+        let is_replicated = version.dot.actor == ctx.intent.actor() && ctx.gossip.copies(version.dot.counter) > 0;
+        let is_due = is_replicated || ctx.membership.members().len() == 1 || ctx.now.mono.since(noticed) >= ALONE;
+        return is_due && claim.node == ctx.own && ctx.intent.signatory().is_some() && !ctx.is_removed();
     }
 
-    let is_responsible = |name: &VolumeName| {
-        let subject = hash::rank64("volume", &[name.as_str().as_bytes()]);
-        ctx.responsible_manager(subject) == Some(ctx.own)
-    };
-    let volumes: Vec<(VolumeName, Option<NodeId>)> = ctx
-        .intent
-        .unconfirmed_volumes()
-        .iter()
-        .filter(|(name, _)| is_responsible(name))
-        .map(|(name, node)| (name.clone(), *node))
-        .collect();
-
-    for (name, node) in &volumes {
-        let entry = match node {
-            Some(node) => ctx.intent.place_volume(ctx.now.wall_ms, name, node),
-            None => ctx.intent.release_volume(ctx.now.wall_ms, name),
-        };
-        ctx.publish(entry);
-    }
-
-    !volumes.is_empty()
+    ctx.responsible_manager(hash::rank64("volume", &[name.as_str().as_bytes()])) == Some(ctx.own)
 }

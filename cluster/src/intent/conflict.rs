@@ -18,8 +18,7 @@ use super::trust::removal;
 use crate::clock::Stamp;
 use crate::crdt::{Dot, Register, Version};
 use crate::id::NodeId;
-use crate::wire::extension::Extensible;
-use crate::wire::{self, extension};
+use crate::wire::extension::{self, Extensible};
 
 /// One object that was written concurrently.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,7 +62,7 @@ impl ConflictingWrite {
         let written = match key.kind() {
             Some(Kind::Service) => read(value).map(|service| Written::Service(Box::new(service))),
             Some(Kind::Node) => read(value).map(Written::Node),
-            Some(Kind::Volume) => wire::decode(value).map(Written::Volume).ok(),
+            Some(Kind::Volume) => read(value).map(|claim: volume::Claim| Written::Volume(claim.node)),
             Some(Kind::Network) => read(value).map(Written::Network),
             Some(Kind::Secret | Kind::Config) => read(value).map(Written::Data),
             _ => None,
@@ -102,7 +101,7 @@ impl Conflicted {
 /// removal of a node overrides all other writes to it.
 fn is_conflict(key: &Key, register: &Register) -> bool {
     if key.kind() == Some(Kind::Volume) {
-        let mut nodes = volume::claims(register).map(|(_, node)| node);
+        let mut nodes = volume::claims(register).map(|(_, claim)| claim.node);
         return nodes.next().is_some_and(|first| nodes.any(|node| node != first));
     }
 
@@ -112,9 +111,10 @@ fn is_conflict(key: &Key, register: &Register) -> bool {
     let mut values = values.filter(|value| value.is_some() || !ignores_tombstones);
     let differ = values.next().is_some_and(|first| values.any(|value| value != first));
 
-    let resolves_itself =
-        matches!(key.kind(), Some(Kind::Block | Kind::Verdict | Kind::Format | Kind::ImageTag | Kind::Runs))
-            || key.kind().is_some_and(Kind::is_table);
+    let resolves_itself = matches!(
+        key.kind(),
+        Some(Kind::Block | Kind::Verdict | Kind::Format | Kind::ImageTag | Kind::Runs | Kind::VolumeData)
+    ) || key.kind().is_some_and(Kind::is_table);
     differ && !resolves_itself && !key.kind().is_some_and(Kind::is_trust_data) && !removal::has_removal(key, register)
 }
 
@@ -136,12 +136,22 @@ impl Intent {
     /// Returns every object with differing concurrent writes, sorted by key. This includes kinds that this release
     /// does not understand. Tombstones that are older than the winner by `horizon` or more are ignored.
     pub fn conflicts(&self, horizon: Duration) -> Vec<Conflict> {
-        let conflict = |key: &Key| {
-            let versions: Vec<ConflictingWrite> =
-                shown(self.versions(key), horizon).into_iter().map(ConflictingWrite::from).collect();
-            (versions.len() > 1).then(|| Conflict { key: key.clone(), versions })
-        };
-        self.conflicted.0.iter().filter_map(conflict).collect()
+        self.conflicted.0.iter().filter_map(|key| self.conflict(key, horizon)).collect()
+    }
+
+    fn conflict(&self, key: &Key, horizon: Duration) -> Option<Conflict> {
+        let register = self.registers.get(key)?;
+        let mut versions = shown(register.versions(), horizon);
+        let has_removal = versions.iter().any(|version| version.value.is_none());
+        if versions.len() < 2 || (self.served.is_merged_cleanly(key) && !has_removal) {
+            return None;
+        }
+
+        if key.kind() == Some(Kind::Volume) {
+            let (winner, _) = volume::winner(register)?;
+            versions.sort_by_key(|version| version.dot != winner.dot);
+        }
+        Some(Conflict { key: key.clone(), versions: versions.into_iter().map(ConflictingWrite::from).collect() })
     }
 }
 

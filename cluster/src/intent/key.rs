@@ -82,10 +82,12 @@ pub enum Kind {
     AcmeOrder,
     /// Maps a host or the id of a secret to its [`Certificate`](super::model::certificates::Certificate).
     HttpsCertificate,
+    /// Maps a volume name to the claim under which its node has [had its directory](super::model::volume_data).
+    VolumeData,
 }
 
 impl Kind {
-    const ALL: [Self; 29] = [
+    const ALL: [Self; 30] = [
         Self::Service,
         Self::Block,
         Self::Node,
@@ -115,6 +117,7 @@ impl Kind {
         Self::AcmeAccount,
         Self::AcmeOrder,
         Self::HttpsCertificate,
+        Self::VolumeData,
     ];
 
     /// Returns `true` if operators write objects of this kind directly.
@@ -175,6 +178,7 @@ impl Kind {
             Self::AcmeAccount => 27,
             Self::AcmeOrder => 28,
             Self::HttpsCertificate => 29,
+            Self::VolumeData => 30,
         }
     }
 }

@@ -119,6 +119,9 @@ impl Intent {
         self.conflicted.refresh(key, register);
         self.tombstones.refresh(key, register);
 
+        if matches!(key.kind(), Some(Kind::Volume | Kind::VolumeData)) {
+            self.refresh_created_volume(key);
+        }
         self.changes += 1;
         if key.kind().is_some_and(|kind| kind.is_trust_data() || matches!(kind, Kind::Part | Kind::HttpsCertificate)) {
             self.trust_changes += 1;
@@ -134,7 +137,12 @@ impl Intent {
                 | Kind::RoleLog,
             ) => self.spec_changes += 1,
             Some(Kind::Block) => self.block_changes += 1,
-            Some(Kind::Verdict) => self.verdict_changes += 1,
+            Some(Kind::Verdict) => {
+                self.verdict_changes += 1;
+                if let Some(service) = self.served.merged_with_verdict(key) {
+                    self.refresh(&service);
+                }
+            }
             _ => {}
         }
     }

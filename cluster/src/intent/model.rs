@@ -16,4 +16,5 @@ pub mod table;
 pub mod update;
 pub mod verbatim;
 pub(crate) mod verdicts;
-pub(crate) mod volume;
+pub mod volume;
+pub mod volume_data;

@@ -3,6 +3,7 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 
 use super::format::Formats;
 use super::index::index;
@@ -16,9 +17,11 @@ use super::model::object::ServedObjects;
 use super::model::runs::Runs;
 use super::model::service::Service;
 use super::model::service::container::VolumeName;
+use super::model::service::merge::Branch;
 use super::model::update::{Ruling, Verdict};
 use super::model::verbatim::Settings;
-use super::model::volume;
+use super::model::volume::{self, Claim};
+use super::model::volume_data::CreatedVolumes;
 use super::trust::credentials::Trust;
 use super::trust::removal::Removals;
 use crate::address::BLOCK_COUNT;
@@ -36,6 +39,8 @@ pub(super) struct Served {
     services: BTreeMap<String, Arc<Service>>,
     /// The names under which each id is served. An id has exactly one name unless its author is faulty or malicious.
     ids: BTreeMap<ServiceId, BTreeSet<String>>,
+    /// The services that are merged from concurrent versions, and whether those versions conflict.
+    merged: BTreeMap<String, bool>,
     blocks: BTreeMap<u16, NodeId>,
     /// The numbers of the blocks that each node owns.
     held: BTreeMap<NodeId, BTreeSet<u16>>,
@@ -43,8 +48,9 @@ pub(super) struct Served {
     pub(super) node_times: Arc<BTreeMap<NodeId, NodeTimes>>,
     pub(super) removals: Removals,
     volumes: BTreeMap<VolumeName, NodeId>,
-    /// Volume claims and releases by workers that no manager has confirmed yet.
-    unconfirmed_volumes: BTreeMap<VolumeName, Option<NodeId>>,
+    /// The claims and releases that a manager has yet to confirm.
+    unconfirmed_volumes: BTreeMap<VolumeName, Option<Claim>>,
+    pub(super) created_volumes: CreatedVolumes,
     pub(super) objects: ServedObjects,
     /// The verdict of each rollout and the time when it was first reached.
     rulings: BTreeMap<(ServiceId, RolloutId), (Ruling, Stamp)>,
@@ -118,7 +124,7 @@ impl Served {
         &self.volumes
     }
 
-    pub(super) fn unconfirmed_volumes(&self) -> &BTreeMap<VolumeName, Option<NodeId>> {
+    pub(super) fn unconfirmed_volumes(&self) -> &BTreeMap<VolumeName, Option<Claim>> {
         &self.unconfirmed_volumes
     }
 
@@ -166,7 +172,7 @@ impl Served {
             Some(Kind::AcmeAccount) => return self.certificates.accounts.refresh(key, register),
             Some(Kind::AcmeOrder) => return self.certificates.orders.refresh(key, register),
             Some(Kind::HttpsCertificate) => return self.certificates.stored.refresh(key, register),
-            Some(Kind::Share | Kind::RoleLog) | None => return,
+            Some(Kind::Share | Kind::RoleLog | Kind::VolumeData) | None => return,
         };
 
         self.formats.note(key, needs);
@@ -262,10 +268,18 @@ impl Served {
             }
         }
 
+        self.merged.remove(name);
+
         let value = register.winner()?.value.as_ref()?;
-        let Some((mut service, needs)) = service_of(value).filter(|(now, _)| now.spec.name.folded() == name) else {
+        let Some((mut service, mut needs)) = service_of(value).filter(|(now, _)| now.spec.name.folded() == name) else {
             return Some(FORMAT + 1);
         };
+
+        if let Some((merged, merged_needs)) = self.merge_versions(&service, register) {
+            self.merged.insert(String::from(name), merged.has_conflict);
+            service = merged.service;
+            needs = merged_needs;
+        }
 
         service.index = index(service.version, register);
         service.scheduled.take_if(|_| !service.spec.mode.is_job());
@@ -276,6 +290,55 @@ impl Served {
         self.ids.entry(service.id).or_default().insert(String::from(name));
         self.services.insert(String::from(name), Arc::new(service));
         needs
+    }
+
+    /// Merges the concurrent versions of the service that has won a register, and returns the newer format that they
+    /// need, if any. Returns `None` if the winner applies as it is, as it does in all formats that record no changes.
+    fn merge_versions(&self, winner: &Service, register: &Register) -> Option<(Branch, Option<u16>)> {
+        if register.versions().len() < 2 {
+            return None;
+        }
+
+        let mut branches = Vec::new();
+        let mut needs = None;
+        let mut has_other_service = false;
+        for version in register.versions().iter().rev() {
+            let Some(value) = &version.value else { continue };
+            match service_of(value) {
+                Some((service, newer)) if service.id == winner.id && service.spec.name == winner.spec.name => {
+                    needs = needs.max(newer);
+                    let ended = self.verdict(&service).ended();
+                    branches.push(Branch::new(service, version, ended));
+                }
+                Some(_) | None => has_other_service = true,
+            }
+        }
+        if branches.len() < 2 || branches.iter().all(|branch| branch.service.changes.is_empty()) {
+            return None;
+        }
+
+        let mut merged = branches.into_iter().reduce(Branch::merge)?;
+        merged.has_conflict |= has_other_service;
+        Some((merged, needs))
+    }
+
+    /// Returns `true` if a register has concurrent versions of a service, and all their changes apply.
+    pub(super) fn is_merged_cleanly(&self, key: &Key) -> bool {
+        key.kind() == Some(Kind::Service) && self.merged.get(&key.name) == Some(&false)
+    }
+
+    /// Returns the key of the merged service whose history depends on this key of a verdict.
+    pub(super) fn merged_with_verdict(&self, key: &Key) -> Option<Key> {
+        let name = &self.service(&key.verdict_of()?.0)?.spec.name;
+        self.merged.contains_key(name.folded()).then(|| Key::service(name))
+    }
+
+    pub(super) fn verdict(&self, service: &Service) -> Verdict {
+        match service.rollout {
+            None => Verdict::Completed,
+            Some(_) if service.spec.mode.is_job() => Verdict::Completed,
+            Some(rollout) => self.ruling(&service.id, rollout.id).map(|(ruling, _)| ruling.verdict).unwrap_or_default(),
+        }
     }
 
     /// A worker's write to its own register can only record that it has left. It never changes the node's spec.
@@ -294,17 +357,15 @@ impl Served {
         needs
     }
 
-    /// Among concurrent claims, a manager's claim wins, and then the later claim. Both nodes may hold data, so this is
-    /// treated like a conflict between two versions of a service.
     fn refresh_volume(&mut self, key: &Key, register: &Register) {
         let Ok(name) = VolumeName::new(&key.name) else { return };
-        let best = volume::claims(register).min_by_key(|(version, _)| is_by_worker(version));
+        let best = volume::winner(register).map(|(_, claim)| claim);
+        let best_node = best.map(|claim| claim.node);
 
-        let best_node = best.map(|(_, node)| node);
-        let workers_agree =
-            volume::claims(register).all(|(version, node)| is_by_worker(version) && Some(node) == best_node);
-        if workers_agree && register.winner().is_some() {
-            self.unconfirmed_volumes.insert(name.clone(), best_node);
+        let all_await_confirmation = volume::claims(register)
+            .all(|(version, claim)| (is_by_worker(version) || claim.is_tentative) && Some(claim.node) == best_node);
+        if all_await_confirmation && register.winner().is_some() {
+            self.unconfirmed_volumes.insert(name.clone(), best);
         } else {
             self.unconfirmed_volumes.remove(&name);
         }
@@ -371,7 +432,7 @@ fn ruling_of(key: &Key, version: &Version) -> Option<Ruling> {
 }
 
 /// Returns `true` if a version was signed as a worker. Such a version never wins over a manager's.
-fn is_by_worker(version: &Version) -> bool {
+pub(super) fn is_by_worker(version: &Version) -> bool {
     matches!(version.proof, AuthorProof::Author(_))
 }
 

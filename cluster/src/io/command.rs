@@ -3,6 +3,7 @@
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
+use alloc::vec::Vec;
 
 use super::{CertificateCommand, MonitoringCommand, TrustCommand};
 use crate::id::{NodeId, ObjectId, ServiceId};
@@ -67,6 +68,8 @@ pub enum Command {
     /// Stop this node's tasks that mount these volumes, and start no others. This replaces the previous set, and is
     /// not stored.
     HoldVolumes(BTreeSet<VolumeName>),
+    /// Record that the directories of these volumes are durable on this node.
+    RecordVolumes(Vec<VolumeName>),
     /// Delete the record of a volume's location, because the volume was removed or its node will not return.
     ReleaseVolume(VolumeName),
     CreateNetwork {
@@ -158,7 +161,7 @@ impl Command {
     /// Returns `true` if the command affects only the node that runs it, so workers accept it too.
     pub(crate) fn is_allowed_on_workers(&self) -> bool {
         matches!(self, Self::ClaimVolume(_) | Self::ReleaseVolume(_) | Self::Compare { .. } | Self::Move { .. })
-            || matches!(self, Self::HoldVolumes(_))
+            || matches!(self, Self::HoldVolumes(_) | Self::RecordVolumes(_))
             || self.is_leave()
     }
 

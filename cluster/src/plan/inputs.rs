@@ -151,7 +151,7 @@ fn service_input(
         exclusive.since_ms = exclusive.since_ms.max(service.created_ms);
     }
 
-    let pinned = is_pinned(service) || (!exclusive.is_empty() && spec.mode == Mode::Replicated);
+    let pinned = is_pinned(intent, service) || (!exclusive.is_empty() && spec.mode == Mode::Replicated);
     let mut input = ServiceInput {
         id: service.id,
         replicas: runners(intent, service),
@@ -183,8 +183,8 @@ pub(super) fn job(intent: &Intent, service: &Service) -> Option<Job> {
     service.spec.mode.is_job().then(|| Job { slots: service.spec.replicas, done: intent.completed(service) })
 }
 
-fn is_pinned(service: &Service) -> bool {
-    service.spec.is_pinned() && !mutation::on(Mutation::RebalanceForced)
+fn is_pinned(intent: &Intent, service: &Service) -> bool {
+    super::is_pinned(service, super::version(intent)) && !mutation::on(Mutation::RebalanceForced)
 }
 
 fn node_input(member: &Member, intent: &Intent) -> NodeInput {

@@ -46,6 +46,7 @@ pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts:
         assignments: cluster.plan.assignments.clone(),
         completed: cluster.intent.jobs().map(|job| (job.id, cluster.intent.completed(job))).collect(),
         volumes: cluster.intent.volumes().clone(),
+        created_volumes: Arc::clone(cluster.intent.created_volumes()),
         shares: cluster.intent.shares(),
         plugin_volumes: cluster.intent.plugin_volumes(),
         plugins: plugins(cluster),

@@ -24,6 +24,7 @@ use shoal_cluster::intent::model::job::{Completions, SlotSet};
 use shoal_cluster::intent::model::node::{Availability, NodeIntent, NodeSpec};
 use shoal_cluster::intent::model::object::{DataKind, DataSpec, NetworkSpec, Object, ObjectName, Part};
 use shoal_cluster::intent::model::runs::{Outcome, Run, Runs, Scheduled};
+use shoal_cluster::intent::model::service::changes;
 use shoal_cluster::intent::model::service::container::{
     ExtraHost, Log, Mount, MountSource, Ulimit, VolumeName, VolumeOptions,
 };
@@ -34,6 +35,7 @@ use shoal_cluster::intent::model::service::volume_template::{Part as NamePart, V
 use shoal_cluster::intent::model::service::{ImageRef, PlacementSpec, Reserved, Service, ServiceSpec, TaskSpec};
 use shoal_cluster::intent::model::update::{FailureAction, Rollout, Ruling, UpdateConfig, UpdateOrder, Verdict};
 use shoal_cluster::intent::model::verbatim::{Settings, Verbatim};
+use shoal_cluster::intent::model::volume;
 use shoal_cluster::intent::range::Range;
 use shoal_cluster::intent::trust::credentials::{Certificate, Item as Shared, Root, Shown, Token};
 use shoal_cluster::intent::trust::keyring::{Content, Handed, Purpose, Wrapped};
@@ -186,6 +188,7 @@ impl IntoService for ServiceSpec {
             scheduled: None,
             users: Default::default(),
             https_ms: Default::default(),
+            changes: Default::default(),
             spec: self,
         }
     }
@@ -329,6 +332,7 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         certificate_vectors(),
         stability_vectors(),
         recovery_vectors(),
+        format_16_vectors(),
     ]
     .concat()
 }
@@ -660,6 +664,22 @@ fn certificate_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value own certificate", extension::encode(&own)),
         ("keys of certificates", wire::encode(&[settings.key(), account.key(), order.key(), issued.key(), own.key()])),
         ("value https claims", extension::encode(&routed).split_off(wire::encode(&routed).len())),
+    ]
+}
+
+fn format_16_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    let node = NodeId([0x11; 32]);
+    let claim = volume::Claim { node, identity: Some(volume::Identity { since_ms: 1, moves: 2 }), is_tentative: true };
+
+    let mut updated = service();
+    let from = crate::support::spec("web", 0);
+    let dot = Dot::new(Actor { node, epoch: 3 }, 4);
+    let update = changes::Update { dot, wall_ms: 5, from: &from, to: &updated.spec, starts_rollout: true };
+    updated.changes = updated.changes.after(&update);
+
+    vec![
+        ("value volume identity", extension::encode(&claim)),
+        ("value changes", extension::encode(&updated).split_off(wire::encode(&updated).len())),
     ]
 }
 

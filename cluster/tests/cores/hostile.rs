@@ -95,6 +95,8 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
         (shoal_cluster::intent::model::image_tag::key("web:1"), value("value image tag")),
         (Key::service(&web), value("value scheduled job")),
         (Key::runs(&ServiceId([0x22; 16])), value("value runs")),
+        (Key::of(Kind::Volume, "data"), value("value volume identity")),
+        (Key::of(Kind::VolumeData, "data"), value("value volume identity")),
         (Key::of(Kind::Receiver, "a"), value("value receiver")),
         (Key::of(Kind::Delivery, receiver), value("value delivery")),
         (Key::of(Kind::SentAlert, SentAlert::name_of(&receiver, "a", "b")), value("value sent alert")),

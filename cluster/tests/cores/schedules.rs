@@ -13,13 +13,6 @@ use shoal_cluster::{Command, CommandError, Event, Input, Now, TaskEvent, TaskOrd
 
 const MINUTE_MS: u64 = 60_000;
 
-/// Returns a cluster that uses the newest format.
-fn cluster(nodes: usize) -> World {
-    let mut world = World::tuned(nodes, |config| config.meta.wire_version = FORMAT);
-    world.run_until("the format is raised", |world| world.agreed() && world.core(0).intent().format() == FORMAT);
-    world
-}
-
 fn every_minute(overlap: &str) -> ServiceSpec {
     let mut spec = spec("backup", 1);
     spec.mode = Mode::ReplicatedJob { concurrent: 1 };
@@ -30,7 +23,7 @@ fn every_minute(overlap: &str) -> ServiceSpec {
 }
 
 fn with_job(nodes: usize, spec: ServiceSpec) -> World {
-    let mut world = cluster(nodes);
+    let mut world = World::newest(nodes);
     world.apply(0, Command::CreateService(spec)).unwrap();
     wait(&mut world, 3);
     world
@@ -210,7 +203,7 @@ fn global_job_does_not_run_on_a_node_that_returns_later() {
 
 #[test]
 fn schedule_recovers_from_a_clock_in_the_future() {
-    let mut world = cluster(1);
+    let mut world = World::newest(1);
     let future = Now { wall_ms: world.now().wall_ms + 400 * 24 * 60 * MINUTE_MS, ..world.now() };
     world.nodes[0].core.as_mut().unwrap().apply(future, Command::CreateService(every_minute("skip"))).unwrap();
 

@@ -103,6 +103,7 @@ pub(super) fn page_of(problem: &Problem) -> Option<String> {
         }
         NodeDown | DiskFull | NodeCondition => Some(format!("/nodes/{}", problem.subject)),
         ServiceDegraded | UpdatePaused | JobFailed | JobMissed => Some(format!("/services/{}", problem.subject)),
+        ProblemKind::VolumeDiverged => Some("/conflicts".to_owned()),
         ProblemKind::CertificateExpiring | ProblemKind::Warning => None,
     }
 }

@@ -22,7 +22,7 @@ use crate::executor::Executor;
 use crate::network::ports::Ports;
 use crate::sys::host::DiskSpace;
 use crate::transport::Transport;
-use crate::volumes::Volumes;
+use crate::volumes::{Volumes, users};
 
 /// The time between two checks.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -76,6 +76,7 @@ pub fn watch(
                 }
             }
 
+            conditions.extend(watcher.missing_volumes(&views));
             let clock_skew = clock.borrow().clone();
             for text in watcher.warnings(&views).into_iter().chain(clock_skew) {
                 conditions.push(NodeCondition { text, blocks: BTreeSet::new() });
@@ -130,6 +131,14 @@ impl Watcher {
         warnings.extend(self.doctor.warnings());
         warnings.extend(self.orphaned_volumes(views));
         warnings
+    }
+
+    /// Reports the volumes whose directory has disappeared from this node.
+    fn missing_volumes(&self, views: &Views) -> impl Iterator<Item = NodeCondition> {
+        self.volumes.missing(self.own, views).into_iter().map(|(name, error)| NodeCondition {
+            text: error.to_string(),
+            blocks: users::services(views, &name).iter().map(|service| service.id).collect(),
+        })
     }
 
     /// Reports volumes that have data on this node but are placed on a removed node. This happens when a machine

@@ -9,11 +9,14 @@ use super::Executor;
 use crate::sys::error_chain::chain;
 use crate::volumes::{VolumeError, Volumes};
 
-/// Creates the volumes that a task mounts, unless they exist.
+/// Creates the volumes that a task mounts, unless they exist. Waits while the data of one of them is missing.
 ///
 /// # Errors
 /// Fails if a volume cannot be created or is placed on another node.
 pub(super) async fn create(executor: &Executor, order: &TaskOrder) -> Result<(), String> {
+    for name in order.spec.container.volumes() {
+        executor.volumes.wait_until_present(name, executor.node, &executor.views).await;
+    }
     check(&executor.views.borrow(), executor.node, order)?;
 
     check_drivers(&executor.volumes, &order.spec.container)?;

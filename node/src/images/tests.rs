@@ -93,6 +93,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         scheduled: None,
         users: Default::default(),
         https_ms: Default::default(),
+        changes: Default::default(),
         spec,
     };
 
@@ -134,6 +135,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         containers: Vec::new(),
         plugins: Default::default(),
         plugin_volumes: Default::default(),
+        created_volumes: Default::default(),
         conditions: BTreeMap::new(),
         shares: BTreeMap::new(),
         usage: BTreeMap::new(),

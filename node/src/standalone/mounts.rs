@@ -290,7 +290,7 @@ impl From<VolumeError> for Error {
         let message = error.to_string();
         match error {
             VolumeError::TooLarge => Self::Invalid(message),
-            VolumeError::TooMany | VolumeError::Conflict(_) => Self::Conflict(message),
+            VolumeError::TooMany | VolumeError::Missing { .. } | VolumeError::Conflict(_) => Self::Conflict(message),
             // Clients take a 404 from `create` to mean that they must pull the image.
             VolumeError::Plugin(error) if matches!(error.failure, Failure::NotFound(_)) => Self::Invalid(message),
             VolumeError::Plugin(_) | VolumeError::Io { .. } => Self::Failed(message),

@@ -42,6 +42,7 @@ pub(crate) fn new_service(id: ServiceId, spec: ServiceSpec) -> Service {
         scheduled: None,
         users: Default::default(),
         https_ms: Default::default(),
+        changes: Default::default(),
         spec,
     }
 }
@@ -172,6 +173,7 @@ pub(crate) fn views() -> Views {
         containers: Vec::new(),
         plugins: Default::default(),
         plugin_volumes: Default::default(),
+        created_volumes: Default::default(),
         conditions: BTreeMap::new(),
         shares: BTreeMap::new(),
         usage: BTreeMap::new(),

@@ -16,6 +16,7 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{NodeId, Views};
 
 use super::holds::Holds;
+use super::missing::MISSING_INTERVAL;
 use super::{Volume, VolumeError, Volumes, users};
 
 /// The label of a renamed copy. Its value is the name of the original volume.
@@ -171,24 +172,41 @@ fn names_for_copy(name: &VolumeName) -> impl Iterator<Item = VolumeName> {
     })
 }
 
-/// Reviews the copies whenever a volume changes its node, until the driver stops.
+/// Reviews this node's directories whenever a volume is created or changes its node, until the driver stops.
 pub async fn watch(volumes: Arc<Volumes>, holds: Holds) {
     let mut updates = holds.views.clone();
     loop {
         let views = Arc::clone(&updates.borrow_and_update());
-        let seen = (views.settled, views.volumes.clone());
+        let seen = (views.settled, views.upgrade.in_force);
+        let holders = views.volumes.clone();
+        let created = Arc::clone(&views.created_volumes);
+        let interval = review(Arc::clone(&volumes), &holds, views).await;
 
-        let volumes = Arc::clone(&volumes);
-        let own = holds.own;
-        if let Ok(outdated) = tokio::task::spawn_blocking(move || volumes.review_copies(own, &views)).await {
-            holds.set_outdated(outdated).await;
-        }
-
-        let changed = updates.wait_for(|views| views.settled != seen.0 || views.volumes != seen.1);
-        if let Ok(Err(_)) = tokio::time::timeout(INTERVAL, changed).await {
-            return;
+        let changed = updates.wait_for(|views| {
+            (views.settled, views.upgrade.in_force) != seen
+                || views.volumes != holders
+                || views.created_volumes != created
+        });
+        tokio::select! {
+            changed = changed => if changed.is_err() { return },
+            () = volumes.review_due.notified() => {}
+            () = tokio::time::sleep(interval) => {}
         }
     }
+}
+
+/// Holds the outdated and missing volumes, and records new directories. Returns the time until the next review.
+async fn review(volumes: Arc<Volumes>, holds: &Holds, views: Arc<Views>) -> Duration {
+    let own = holds.own;
+    let found = tokio::task::spawn_blocking(move || {
+        (volumes.review_copies(own, &views), volumes.missing(own, &views), volumes.unrecorded(own, &views))
+    });
+    let Ok((mut unusable, missing, unrecorded)) = found.await else { return INTERVAL };
+
+    unusable.extend(missing.iter().map(|(name, _)| name.clone()));
+    holds.set_unusable(unusable).await;
+    holds.record(unrecorded).await;
+    if missing.is_empty() { INTERVAL } else { MISSING_INTERVAL }
 }
 
 #[cfg(test)]

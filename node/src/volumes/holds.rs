@@ -23,7 +23,7 @@ pub struct Holds {
 #[derive(Debug, Default)]
 struct Held {
     moving: BTreeSet<VolumeName>,
-    outdated: BTreeSet<VolumeName>,
+    unusable: BTreeSet<VolumeName>,
 }
 
 impl Holds {
@@ -57,18 +57,26 @@ impl Holds {
         let _ = self.publish(&held).await;
     }
 
-    /// Replaces the set of volumes of which this node has an outdated copy.
-    pub(super) async fn set_outdated(&self, names: BTreeSet<VolumeName>) {
+    /// Replaces the set of volumes whose copy on this node is outdated or missing.
+    pub(super) async fn set_unusable(&self, names: BTreeSet<VolumeName>) {
         let mut held = self.held.lock().await;
-        if held.outdated != names {
-            held.outdated = names;
+        if held.unusable != names {
+            held.unusable = names;
             // This fails only if the node is stopping or was removed.
             let _ = self.publish(&held).await;
         }
     }
 
+    /// Tells the core that this node has the directories of these volumes, so that it notices their loss.
+    pub(super) async fn record(&self, names: Vec<VolumeName>) {
+        if !names.is_empty() {
+            // This fails only if the node is stopping or was removed.
+            let _ = commands::apply(&self.commands, Command::RecordVolumes(names)).await;
+        }
+    }
+
     async fn publish(&self, held: &Held) -> anyhow::Result<()> {
-        commands::apply(&self.commands, Command::HoldVolumes(&held.moving | &held.outdated)).await?;
+        commands::apply(&self.commands, Command::HoldVolumes(&held.moving | &held.unusable)).await?;
         Ok(())
     }
 }

@@ -106,7 +106,7 @@ impl Volumes {
             && let Some(holder) = views.volumes.get(name)
         {
             if holder == own || (found.is_some() && state.is_data_of(holder, views)) {
-                return Ok(());
+                return self.check_present(name, *own, views);
             }
 
             let holder = views.member(holder).map_or_else(|| holder.to_string(), |member| member.meta.name.to_string());

@@ -10,9 +10,11 @@ use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::conflict::Conflict;
 use shoal_cluster::intent::key::{Key, Kind};
 use shoal_cluster::intent::model::node::NodeIntent;
+use shoal_cluster::intent::model::volume::Claim;
 use shoal_cluster::record::Record;
 use shoal_cluster::{Cluster, NodeId, wire};
 
+use crate::workload;
 use crate::world::World;
 
 /// Returns the actor's latest write to a register, as far as the node knows.
@@ -89,7 +91,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
 
     if let Some((index, core)) = world.up().next() {
         let conflicts = core.conflicts();
-        if let Some(key) = keys.iter().find(|key| !is_shown(core, &conflicts, key)) {
+        if let Some(key) = keys.iter().find(|key| !is_shown(world, core, &conflicts, key)) {
             return Err(format!("node {index} does not show the authors of the conflict on {}", key.name));
         }
     }
@@ -98,13 +100,28 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
 
 /// Returns `true` unless the node hides the author of a conflicting value. Removing a node resolves all conflicts on
 /// that node's spec.
-fn is_shown(core: &Cluster, conflicts: &[Conflict], key: &Key) -> bool {
+fn is_shown(world: &World, core: &Cluster, conflicts: &[Conflict], key: &Key) -> bool {
     let values: Vec<_> = core.intent().versions(key).iter().filter(|version| version.value.is_some()).collect();
-    let differ = values.iter().any(|version| version.value != values[0].value);
+    let differ = values.iter().any(|one| values.iter().any(|other| contradict(world, key, one, other)));
     let shown = conflicts.iter().filter(|conflict| conflict.key == *key).flat_map(|conflict| &conflict.versions);
     let shown: BTreeSet<NodeId> = shown.map(|write| write.author).collect();
 
     let removes = |value: &Vec<u8>| wire::decode::<NodeIntent>(value).is_ok_and(|node| node.removed);
     let removed = key.kind() == Some(Kind::Node) && values.iter().flat_map(|version| &version.value).any(removes);
     !differ || removed || values.iter().all(|version| shown.contains(&version.dot.actor.node))
+}
+
+/// Returns `true` if two concurrent values cannot both apply.
+fn contradict(world: &World, key: &Key, one: &Version, other: &Version) -> bool {
+    match key.kind() {
+        Some(Kind::Volume) => Claim::of(one).map(|claim| claim.node) != Claim::of(other).map(|claim| claim.node),
+        // Every operator's update sets the write label. An update of a secret does not, and may be merged.
+        Some(Kind::Service) => {
+            let labels =
+                [one, other].map(|version| workload::number(&Entry { key: key.clone(), version: version.clone() }));
+            labels[0] != labels[1]
+                && [one, other].iter().all(|it| world.ledger.written.contains(&(key.clone(), it.dot)))
+        }
+        _ => one.value != other.value,
+    }
 }

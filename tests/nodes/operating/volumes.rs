@@ -88,6 +88,8 @@ pub(crate) fn lost_volume_is_given_up_beside_an_old_copy(hosts: &mut Hosts) -> R
     let first = &hosts.hosts[0];
     wait_for_output(first, "shoal volume ls", &["node2 (down)", "unknown"])?;
     prints(first, "shoal volume place notes node1", &["older copy", "status 1"])?;
+    let import = "shoal volume export --node node1 notes | shoal volume import --node node3 notes -";
+    prints(first, import, &["may have newer data", "status 1"])?;
     prints(first, "shoal volume rm --force notes", &["Gave up volume notes on node2", "status 0"])?;
 
     runs_on(first, "node1")?;
@@ -105,4 +107,55 @@ pub(crate) fn lost_volume_is_given_up_beside_an_old_copy(hosts: &mut Hosts) -> R
     ensure!(!second.node.directory.join("data/volumes/notes").exists(), "the copy was not removed");
     first.ok("service rm ledger")?;
     until("the volume is no longer in use", || first.ok("volume rm notes notes.old")).map(drop)
+}
+
+pub(crate) fn task_waits_for_a_missing_volume(hosts: &mut Hosts) -> Result<()> {
+    let [first, second, _] = &hosts.hosts[..] else { unreachable!("the cluster has three hosts") };
+    shell(second, "shoal volume create orders; echo kept > data/volumes/orders/_data/page")?;
+    first.ok(&format!("service create --name ledger --mount source=orders,target=/data {IDLE}"))?;
+    hosts.agree()?;
+
+    hosts.hosts[1].die();
+    shell(&hosts.hosts[1], "mv data/volumes/orders unmounted")?;
+    hosts.hosts[1].up(&[])?;
+    let [first, second, _] = &hosts.hosts[..] else { unreachable!("the cluster has three hosts") };
+    wait_for_output(first, "shoal status", &["the data of volume orders is missing", "ledger cannot start"])?;
+    for line in ["volume create orders", "volume place orders node2", "run --rm -v orders:/data box:1 true"] {
+        prints(second, &format!("shoal {line}"), &["is missing", "status 1"])?;
+    }
+    ensure!(!second.node.directory.join("data/volumes/orders").exists(), "the volume was created again");
+
+    shell(second, "mv unmounted data/volumes/orders")?;
+    wait_for_output(first, "shoal exec ledger.1 cat /data/page", &["kept"])?;
+
+    // Waiting does not count as an attempt.
+    shell(second, "shoal service scale ledger=0; rm -r data/volumes/orders")?;
+    second.ok("service update --detach --replicas 1 --restart-condition none ledger")?;
+    wait_for_output(first, "shoal status", &["shoal volume place --force orders node2"])?;
+    first.ok("volume place --force orders node2")?;
+    runs_on(first, "node2")?;
+
+    first.ok("service rm ledger")?;
+    until("the volume is no longer in use", || second.ok("volume rm orders")).map(drop)
+}
+
+pub(crate) fn established_volume_wins_over_a_stale_copy(hosts: &mut Hosts) -> Result<()> {
+    hosts.hosts[2].die();
+    shell(&hosts.hosts[1], "shoal volume create stock; echo kept > data/volumes/stock/_data/page")?;
+    hosts.set_link(2, "down")?;
+    hosts.hosts[2].up(&[])?;
+    shell(&hosts.hosts[2], "shoal volume create stock; echo stale > data/volumes/stock/_data/page")?;
+    hosts.set_link(2, "up")?;
+    hosts.agree()?;
+
+    let first = &hosts.hosts[0];
+    wait_for_output(first, "shoal status", &["conflicting copies on node2 and node3", "volume place stock node2"])?;
+    ensure!(first.get("/shoal/problems")?.to_string().contains("volume-diverged"));
+    prints(first, "shoal volume export stock | tar -xO ./page", &["kept"])?;
+    prints(first, "shoal volume export --node node3 stock | tar -xO ./page", &["stale"])?;
+
+    first.ok("volume place stock node2")?;
+    ensure!(!first.ok("status")?.contains("conflicting copies"));
+    first.ok("volume rm --node node3 stock")?;
+    first.ok("volume rm --node node2 stock").map(drop)
 }

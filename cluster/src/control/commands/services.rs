@@ -14,6 +14,7 @@ use crate::intent::key::Key;
 use crate::intent::model::monitoring::MONITORING_FORMAT;
 use crate::intent::model::runs::{Runs, SCHEDULE_FORMAT, Scheduled};
 use crate::intent::model::schedule::{self, Schedule};
+use crate::intent::model::service::changes::{CHANGES_FORMAT, Changes, Update};
 use crate::intent::model::service::{Service, ServiceSpec};
 use crate::intent::model::update::{Rollout, Verdict};
 use crate::io::{CommandError, Receipt};
@@ -51,6 +52,7 @@ pub(super) fn create(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt
         scheduled: scheduled(ctx, None, &spec),
         users: BTreeMap::new(),
         https_ms: https::claimed_since(ctx, None, &spec),
+        changes: Changes::default(),
         spec,
     };
     write(ctx, service)
@@ -159,6 +161,13 @@ pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, 
         current.history_with(verdict.ended(), &spec)
     };
 
+    let changes = if ctx.intent.format() >= CHANGES_FORMAT {
+        let from = ctx.intent.in_force(current);
+        current.changes.after(&Update { dot, wall_ms: ctx.now.wall_ms, from: &from, to: &spec, starts_rollout })
+    } else {
+        Changes::default()
+    };
+
     Service {
         id: current.id,
         version: current.version.saturating_add(1),
@@ -174,6 +183,7 @@ pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, 
         scheduled,
         users: current.users.clone(),
         https_ms: https::claimed_since(ctx, Some(current), &spec),
+        changes,
         spec,
     }
 }
@@ -218,6 +228,9 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
     }
 
     record_user(ctx, &mut service);
+    while !service.changes.is_empty() && extension::encode(&service).len() > VALUE_BYTES_MAX {
+        service.changes.drop_oldest();
+    }
     // The history leaves no room for the claims of many routes in a service that also publishes many ports.
     while !service.https_ms.is_empty() && extension::encode(&service).len() > VALUE_BYTES_MAX {
         if service.history.pop().is_none() {

@@ -3,7 +3,7 @@
 use super::services;
 use crate::control::Context;
 use crate::control::upgrade::check_format;
-use crate::control::volumes::PLACEMENT_FORMAT;
+use crate::control::volumes::{self, PLACEMENT_FORMAT};
 use crate::id::NodeId;
 use crate::intent::model::service::container::{VolumeName, VolumeOptions};
 use crate::intent::model::service::driver::{DRIVERS_FORMAT, VolumeDriver};
@@ -38,6 +38,14 @@ pub(super) fn place(ctx: &mut Context, name: &VolumeName, node: NodeId) -> Resul
     Ok(Receipt::Done)
 }
 
+pub(super) fn record_data(ctx: &mut Context, names: &[VolumeName]) -> Receipt {
+    for name in names {
+        let entry = ctx.intent.record_volume_data(ctx.now.wall_ms, name);
+        ctx.publish_all(entry);
+    }
+    Receipt::Done
+}
+
 pub(super) fn release(ctx: &mut Context, name: &VolumeName) -> Result<Receipt, CommandError> {
     let Some(holder) = ctx.intent.volumes().get(name) else {
         return Ok(Receipt::Done);
@@ -55,8 +63,7 @@ pub(super) fn release(ctx: &mut Context, name: &VolumeName) -> Result<Receipt, C
         return Err(CommandError::NotManager);
     }
 
-    let entry = ctx.intent.release_volume(ctx.now.wall_ms, name);
-    ctx.publish(entry);
+    volumes::release(ctx, name);
     Ok(Receipt::Done)
 }
 

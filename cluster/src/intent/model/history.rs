@@ -216,6 +216,7 @@ impl Extensible for Service {
         extension_field!(4, since 6, scheduled),
         extension_field!(5, since 8, users),
         extension_field!(6, since 9, https_ms),
+        extension_field!(7, since 16, changes),
     ];
 }
 
@@ -264,6 +265,7 @@ impl From<Service> for Packed {
             scheduled: _,
             users: _,
             https_ms: _,
+            changes: _,
             spec,
         } = service;
 
@@ -312,6 +314,7 @@ impl TryFrom<Packed> for Service {
             scheduled: None,
             users: Default::default(),
             https_ms: Default::default(),
+            changes: Default::default(),
             spec,
         })
     }

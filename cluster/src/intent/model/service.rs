@@ -17,6 +17,7 @@ use crate::limits::{CONSTRAINTS_MAX, REPLICAS_MAX, VALUE_BYTES_MAX};
 use crate::name::Name;
 use crate::wire::extension::{Extensible, Field, extension_field};
 
+pub mod changes;
 pub mod container;
 mod digest;
 pub mod dotted;
@@ -26,12 +27,14 @@ pub mod generic;
 pub mod health;
 pub mod host_network;
 pub mod https;
+pub(crate) mod merge;
 pub mod network;
 pub(crate) mod port_ranges;
 pub mod runtime;
+mod settings;
 mod task;
 pub mod volume_template;
-mod writers;
+pub(crate) mod writers;
 
 pub use task::{ImageRef, RESTART_DELAY_MAX, Resources, RestartCondition, RestartPolicy, TaskSpec};
 
@@ -86,6 +89,8 @@ pub struct Service {
     /// The time at which each route in the `shoal.https` label was claimed, in the label's order. The label has no
     /// effect while this list is empty.
     pub https_ms: Vec<u64>,
+    /// The writes that last changed each setting, from which concurrent versions are merged.
+    pub changes: changes::Changes,
     pub spec: ServiceSpec,
 }
 
@@ -228,6 +233,14 @@ impl ServiceSpec {
     /// Global services and jobs are never rebalanced anyway. See `docs/internals/scheduling.md#pinned-slots`.
     pub fn is_pinned(&self) -> bool {
         self.mode == Mode::Replicated && self.labels.get(REBALANCE_LABEL).is_some_and(|value| value == OFF)
+    }
+
+    /// Returns `true` if a move would restart the tasks on empty volumes, and the operator has not allowed that.
+    pub(crate) fn has_anonymous_data(&self) -> bool {
+        let mut mounts = self.task.container.mounts.iter();
+        self.mode == Mode::Replicated
+            && !self.labels.contains_key(REBALANCE_LABEL)
+            && mounts.any(|mount| matches!(mount.source, container::MountSource::Volume { name: None, .. }))
     }
 
     /// Validates the spec, including that it is small enough to be stored in one entry.

@@ -19,11 +19,7 @@ impl Intent {
     /// Returns the state of a service's current rollout. A service that never had a rollout is treated as completed.
     /// So is a job, because an updated job starts again instead of rolling out.
     pub fn verdict(&self, service: &Service) -> Verdict {
-        match service.rollout {
-            None => Verdict::Completed,
-            Some(_) if service.spec.mode.is_job() => Verdict::Completed,
-            Some(_) => self.ruling(service).map(|(ruling, _)| ruling.verdict).unwrap_or_default(),
-        }
+        self.served.verdict(service)
     }
 
     /// Returns the spec that applies to a service under its current verdict. See [`Service::in_force`].

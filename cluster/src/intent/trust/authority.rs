@@ -89,7 +89,7 @@ impl Entry {
         let author = self.version.dot.actor.node;
         let concerns_author = match self.key.kind() {
             // Readers of these kinds ignore claims on behalf of other nodes.
-            Some(Kind::Block | Kind::Volume | Kind::Completions) => true,
+            Some(Kind::Block | Kind::Volume | Kind::VolumeData | Kind::Completions) => true,
             Some(kind @ (Kind::Node | Kind::Shown)) => self.key == Key::of(kind, author),
             Some(
                 Kind::Service

@@ -17,6 +17,7 @@ use shoal_cluster::name::Name;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::seed::Stream;
 use shoal_cluster::signer::HashSigner;
+use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{
     Action, Cluster, Command, CommandError, Config, Event, Input, Instant, NodeId, Now, Receipt, TaskCommand,
     TaskEvent, TaskId, TaskOrder, wire,
@@ -94,6 +95,19 @@ impl World {
     /// Creates `count` nodes. The first node creates the cluster, and the others use it as their contact.
     pub fn new(count: usize) -> Self {
         Self::tuned(count, |_| {})
+    }
+
+    /// Returns a cluster that uses the newest format.
+    pub fn newest(count: usize) -> Self {
+        let mut world = Self::tuned(count, |config| config.meta.wire_version = FORMAT);
+        world.run_until("the format is raised", |world| world.agreed() && world.core(0).intent().format() == FORMAT);
+        world
+    }
+
+    /// Ends the partition, and waits until all nodes agree.
+    pub fn heal(&mut self) {
+        self.side.clear();
+        self.run_until("all nodes agree", Self::agreed);
     }
 
     /// Like [`Self::new`], but `tune` changes each node's configuration.

@@ -190,7 +190,9 @@ impl From<VolumeError> for ApiError {
         match error {
             VolumeError::Io { .. } => Self::internal(&error),
             VolumeError::TooLarge => Self::BadRequest(error.to_string()),
-            VolumeError::TooMany | VolumeError::Conflict(_) => Self::Conflict(error.to_string()),
+            VolumeError::TooMany | VolumeError::Missing { .. } | VolumeError::Conflict(_) => {
+                Self::Conflict(error.to_string())
+            }
             VolumeError::Plugin(error) => plugin::failed(error),
         }
     }

@@ -16,7 +16,7 @@ use shoal_cluster::membership::member::{Member, MemberState};
 
 use super::alerts;
 use crate::api::NodeHandle;
-use crate::api::shoal::{ca, status};
+use crate::api::shoal::{ca, conflicts, status};
 use crate::api::swarm::conditions;
 use crate::api::swarm::pending::PendingReasons;
 use crate::diagnostics::conditions::DISK_NEARLY_FULL;
@@ -87,6 +87,7 @@ pub(crate) fn of_cluster(views: &Views, now_ms: u64) -> Vec<Problem> {
     }));
 
     problems.extend(certificates::all(views, now_ms));
+    problems.extend(conflicts::diverged_volumes(views));
 
     let mut reasons = PendingReasons::new(views);
     for service in views.services.iter() {

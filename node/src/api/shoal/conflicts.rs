@@ -17,6 +17,7 @@ use crate::api::swarm::spec::{answer, show};
 use crate::api::swarm::{nodes, ports};
 use crate::api::{NodeHandle, lookup};
 use crate::driver::commands::Applied;
+use shoal_api::problems::{Problem, ProblemKind};
 use shoal_api::status::{ConcurrentWrite, Conflict, Stored};
 
 /// `GET /shoal/conflicts`
@@ -39,6 +40,43 @@ pub(crate) fn replaced(views: &Views, name: &Name) -> Option<String> {
     let authors: BTreeSet<String> = others.map(|write| write.author_name.unwrap_or(write.author)).collect();
     let authors = authors.into_iter().collect::<Vec<_>>().join(", ");
     Some(format!("this also replaces the changes made to {name} on {authors} while the nodes were disconnected"))
+}
+
+/// Returns a problem for each volume that several nodes have claimed.
+pub(crate) fn diverged_volumes(views: &Views) -> impl Iterator<Item = Problem> {
+    views.conflicts.iter().filter(|found| found.key.kind() == Some(Kind::Volume)).filter_map(|found| {
+        let mut nodes = found.versions.iter().filter_map(|version| match version.written(&found.key) {
+            Written::Volume(node) => Some(lookup::node_name(views, &node)),
+            _ => None,
+        });
+        let holder = nodes.next()?;
+        let others: BTreeSet<String> = nodes.filter(|node| *node != holder).collect();
+        let others = Vec::from_iter(others).join(", ");
+        let name = &found.key.name;
+
+        Some(Problem {
+            kind: ProblemKind::VolumeDiverged,
+            subject: name.clone(),
+            summary: format!("Volume {name} has conflicting copies on {holder} and {others}"),
+            cause: format!(
+                "The nodes could not reach each other. All copies are kept, and tasks use the copy on {holder}."
+            ),
+            advice: "Confirm that copy with this command, or add --force and name another node:".to_owned(),
+            command: format!("shoal volume place {name} {holder}"),
+        })
+    })
+}
+
+/// Returns the warnings of `shoal status` about conflicts.
+pub(crate) fn warnings(views: &Views) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for Problem { summary, cause, advice, command, .. } in diverged_volumes(views) {
+        warnings.push(format!("{summary}. {cause} {advice} `{command}`"));
+    }
+    if views.conflicts.len() > warnings.len() {
+        warnings.push("some objects have conflicting changes: run `shoal conflicts` to compare them".to_owned());
+    }
+    warnings
 }
 
 fn conflict(views: &Views, found: &Found) -> Conflict {

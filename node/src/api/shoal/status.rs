@@ -17,7 +17,7 @@ use shoal_cluster::{Command, CommandError, Views};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::{ca, drain};
+use super::{ca, conflicts, drain};
 use crate::api::http::body::Parsed;
 use crate::api::http::error::ApiError;
 use crate::api::monitoring::alerts;
@@ -85,6 +85,7 @@ fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
     warnings.extend(conditions::warnings(views));
     warnings.extend(schedules::warnings(views));
     warnings.extend(drain::stranded_volumes(views));
+    warnings.extend(conflicts::warnings(views));
     warnings.extend(ca::warning(views));
     warnings
 }

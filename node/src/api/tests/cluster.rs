@@ -223,6 +223,7 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
         | Command::HandOver
         | Command::PlaceVolumes { .. }
         | Command::HoldVolumes(_)
+        | Command::RecordVolumes(_)
         | Command::WriteShare { .. }
         | Command::TagImage(_)
         | Command::WritePluginVolume { .. }

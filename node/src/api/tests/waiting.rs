@@ -70,6 +70,8 @@ async fn isolated_node_suggests_a_new_seed() {
     let warnings =
         async |views| ask(&TestCluster::with(views), Method::GET, "/shoal/status", "").await.1["warnings"].clone();
     let mut down = views();
+    assert!(warnings(down.clone()).await.to_string().contains("shoal conflicts"));
+    down.conflicts.clear();
     assert_eq!(warnings(down.clone()).await, serde_json::json!([]));
 
     down.members[1].state = MemberState::Down;

@@ -5,6 +5,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
+use std::io::BufReader;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -17,17 +18,16 @@ use shoal_containers::Runtime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::mpsc;
+use tokio_util::io::SyncIoBridge;
 
 use super::backup;
 use crate::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, TaskError, VolumeRequest, WAITING_MAX};
-use crate::volumes::Volumes;
+use crate::volumes::{Volumes, archive_end};
 
 /// Options that only GNU tar supports.
 const GNU_OPTIONS: [&str; 4] = ["--sparse", "--acls", "--xattrs", "--xattrs-include=*"];
 /// With these options, all copies of an unchanged volume give the same archive.
 const GNU_CREATE_OPTIONS: [&str; 3] = ["--format=posix", "--sort=name", "--pax-option=delete=atime,delete=ctime"];
-/// A complete tar archive ends with this many zero bytes.
-const END_BYTES: usize = 1_024;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 /// The error output of `tar` is truncated to this length.
 const STDERR_BYTES_MAX: u64 = 1_000;
@@ -160,11 +160,13 @@ async fn unpack(into: &Path, mut archive: mpsc::Receiver<SessionInput>) -> anyho
     let mut input = tar.stdin.take().context("the stdin of `tar` is not piped")?;
     let stderr = tokio::spawn(read_stderr(tar.stderr.take()));
 
-    let mut zeros = 0;
-    loop {
-        let last = piece.iter().rev().take_while(|byte| **byte == 0).count();
-        zeros = if last == piece.len() { zeros + last } else { last };
+    let (mut copy, copied) = tokio::io::duplex(4 * PIECE_BYTES_MAX);
+    let copied = BufReader::with_capacity(PIECE_BYTES_MAX, SyncIoBridge::new(copied));
+    let end = tokio::task::spawn_blocking(move || archive_end::find(copied, is_gzip));
 
+    loop {
+        // This fails once the check has ended, and its result is read below.
+        let _ = copy.write_all(&piece).await;
         let written = input.write_all(&piece).await;
         let Some(SessionInput::Data(next)) = archive.recv().await else { break };
         if written.is_err() {
@@ -174,11 +176,10 @@ async fn unpack(into: &Path, mut archive: mpsc::Receiver<SessionInput>) -> anyho
         piece = next;
     }
     drop(input);
+    drop(copy);
 
     ensure!(tar.wait().await?.success(), "{}", stderr.await?);
-    // `tar` reports no error if an archive is truncated exactly between two files.
-    ensure!(is_gzip || zeros >= END_BYTES, "the archive is cut short");
-    Ok(())
+    Ok(end.await??)
 }
 
 async fn tar(directory: &Path, arguments: &[impl AsRef<OsStr>]) -> anyhow::Result<Child> {

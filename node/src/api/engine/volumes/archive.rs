@@ -119,9 +119,8 @@ pub(crate) async fn import(
         }
 
         // The node may only be restarting, and then the archive would replace newer data.
-        let is_explicit = params.flag("force") || named(&node, &params)?.is_some();
         if let Some(away) =
-            holder.filter(|holder| live.is_none() && !is_explicit && !views.removed.contains_key(holder))
+            holder.filter(|holder| live.is_none() && !params.flag("force") && !views.removed.contains_key(holder))
         {
             let away = lookup::node_name(&views, &away);
             return Err(ApiError::Conflict(format!(
@@ -207,9 +206,8 @@ pub(super) async fn send(
 
     // Hold back the last bytes, so that an archive whose source fails at the very end is not accepted as complete.
     let mut held = Bytes::new();
-    // The receiver cannot distinguish an interruption from the end of the input, and an archive that stops after a
-    // file that ends in zeros looks complete. Every piece therefore ends one byte into a block, where no archive can
-    // end.
+    // Earlier releases take an archive for complete if it is interrupted after a file that ends in zeros. Every piece
+    // therefore ends one byte into a block, where no archive can end.
     let mut length = PIECE_BYTES_MAX - TAR_BLOCK_BYTES + 1;
     while let Some(piece) = archive.try_next().await.map_err(|why| ApiError::Conflict(why.to_string()))? {
         held = [held, piece].concat().into();

@@ -91,6 +91,8 @@ async fn create_directory(
     labels: BTreeMap<String, String>,
 ) -> Result<ShownVolume, ApiError> {
     let views = node.views();
+    node.volumes.check_present(&name, node.about.id, &views)?;
+
     let is_claimed = !node.is_waiting() && !views.shares.contains_key(&name);
     if is_claimed && views.volumes.get(&name) != Some(&node.about.id) {
         node.apply(Command::ClaimVolume(name.clone())).await?;

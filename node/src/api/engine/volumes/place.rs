@@ -49,7 +49,18 @@ fn refusal(views: &Views, name: &VolumeName, to: NodeId, inventories: &Inventori
 
     let target = lookup::node_name(views, &to);
     let advice = match views.volumes.get(name) {
-        Some(holder) if *holder == to => return None,
+        Some(holder) if *holder == to && (copy_on(&to).is_some() || !views.created_volumes.contains(name)) => {
+            return None;
+        }
+        Some(holder)
+            if is_up(views, holder)
+                && views.created_volumes.contains(name)
+                && inventory(holder).is_some()
+                && copy_on(holder).is_none() =>
+        {
+            let holder = lookup::node_name(views, holder);
+            format!("The data is missing on {holder}: mount its disk, or restore a backup with `shoal volume import`")
+        }
         Some(holder) if is_up(views, holder) => {
             if is_empty(holder) && is_empty(&to) && users::live_tasks(views, name).is_empty() {
                 return None;

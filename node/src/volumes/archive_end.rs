@@ -1,0 +1,84 @@
+//! Checks that a tar archive is complete. `tar` reports no error if an archive stops exactly between two files.
+
+use std::cell::Cell;
+use std::io::{self, BufRead, Read};
+
+use flate2::bufread::MultiGzDecoder;
+
+const BLOCK_BYTES: usize = 512;
+/// The limit for the headers of one file, including its long names and extended attributes.
+const HEADER_BYTES_MAX: u64 = 16 << 20;
+
+/// Reads an archive up to its end marker. Fails if it has none.
+pub fn find(archive: impl BufRead, is_gzip: bool) -> io::Result<()> {
+    if is_gzip { read_entries(MultiGzDecoder::new(archive)) } else { read_entries(archive) }
+}
+
+fn read_entries(mut source: impl Read) -> io::Result<()> {
+    // The `tar` crate cannot parse the label that `tar --label` puts first.
+    let mut first = Vec::new();
+    source.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut first)?;
+    if first.len() == BLOCK_BYTES && tar::Header::from_byte_slice(&first).entry_type().as_byte() == b'V' {
+        first.clear();
+    }
+
+    let source = first.as_slice().chain(source);
+    let bytes_left = Cell::new(HEADER_BYTES_MAX);
+    for entry in tar::Archive::new(Strict { source, bytes_left: &bytes_left }).entries()? {
+        bytes_left.set(entry?.size().saturating_add(HEADER_BYTES_MAX));
+    }
+    Ok(())
+}
+
+/// A reader that fails at the end of its source, and after a number of bytes.
+struct Strict<'a, R> {
+    source: R,
+    bytes_left: &'a Cell<u64>,
+}
+
+impl<R: Read> Read for Strict<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.source.read(buffer)?;
+        if count == 0 && !buffer.is_empty() {
+            return Err(io::Error::other("the archive is cut short"));
+        }
+
+        let left = self.bytes_left.get().checked_sub(count as u64);
+        self.bytes_left.set(left.ok_or_else(|| io::Error::other("a header in the archive is too large"))?);
+        Ok(count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flate2::Compression;
+    use flate2::read::GzEncoder;
+
+    use super::*;
+
+    #[test]
+    fn archive_with_a_label_is_accepted() {
+        let mut label = tar::Header::new_old();
+        label.set_entry_type(tar::EntryType::new(b'V'));
+        label.set_cksum();
+        find(label.as_bytes().chain(&[0; 1_024][..]), false).unwrap();
+    }
+
+    #[test]
+    fn archive_that_is_cut_in_or_after_a_file_of_zeros_is_rejected() {
+        let mut builder = tar::Builder::new(Vec::new());
+        for name in ["wal", &"long".repeat(50)] {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(2_048);
+            builder.append_data(&mut header, name, &[0; 2_048][..]).unwrap();
+        }
+        let archive = builder.into_inner().unwrap();
+
+        for length in (0..=archive.len()).step_by(256) {
+            let has_marker = length >= archive.len() - 512;
+            let compressed = io::BufReader::new(GzEncoder::new(&archive[..length], Compression::fast()));
+            assert_eq!(find(&archive[..length], false).is_ok(), has_marker, "{length}");
+            assert_eq!(find(compressed, true).is_ok(), has_marker, "{length}");
+        }
+    }
+}
