@@ -43,6 +43,7 @@ mod held;
 mod jobs;
 mod location;
 mod reconcile;
+mod removed_writers;
 mod restart;
 mod rolling;
 mod room;
@@ -55,6 +56,7 @@ mod tests;
 use block::HostNumbers;
 use containers::Containers;
 use fence::Fence;
+use removed_writers::RemovedWriters;
 use restart::Restart;
 use rolling::Goals;
 use single_writer::SingleWriter;
@@ -126,6 +128,7 @@ pub struct Agent {
     awaited: BTreeSet<NodeId>,
     fence: Fence,
     single_writer: SingleWriter,
+    removed_writers: RemovedWriters,
     start_failures: StartFailures,
     /// The volumes that no task may use at the moment. See [`held`].
     held_volumes: BTreeSet<VolumeName>,
@@ -154,6 +157,7 @@ impl Agent {
             awaited: BTreeSet::new(),
             fence: Fence::default(),
             single_writer: SingleWriter::default(),
+            removed_writers: RemovedWriters::default(),
             start_failures: StartFailures::default(),
             held_volumes: BTreeSet::new(),
             actions: VecDeque::new(),
@@ -201,6 +205,7 @@ impl Agent {
         self.watch_fence(now, cluster);
         self.watch_writers(now, cluster, &mut goals);
 
+        self.removed_writers.update(now, cluster);
         self.stop_held(now, cluster);
         self.stop_unwanted(now, cluster, block, &mut goals);
         self.replace_outdated(now, cluster, &mut goals);

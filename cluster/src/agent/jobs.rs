@@ -1,13 +1,23 @@
 //! Records the completed slots of jobs in intent.
 //!
-//! A job's task is never moved while it runs. No node starts the slot again as long as a live node reports it as
-//! running. See `docs/internals/scheduling.md#jobs`.
+//! A job's task is never moved while it runs. No node starts the slot again until that task has exited, or its node
+//! has been down for some time. See `docs/internals/scheduling.md#jobs`.
 
+use core::time::Duration;
+
+use super::rolling::wake;
 use super::{Agent, AgentAction, Slot};
+use crate::clock::Now;
+use crate::id::NodeId;
 use crate::intent::model::service::Service;
 use crate::mutation::{self, Mutation};
 use crate::plan::StateRef;
 use crate::reports::task::TaskState;
+
+/// How long a node must be down before its task of a job is replaced. The task outlives a crash of the daemon.
+const RESTART_GRACE: Duration = Duration::from_secs(30);
+/// How often a waiting slot is checked. The exits of remote tasks do not wake the agent.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Agent {
     /// Records newly completed slots, and deletes the completions of jobs that were removed.
@@ -30,9 +40,9 @@ impl Agent {
         self.actions.extend(outlived.into_iter().map(AgentAction::ForgetCompletions));
     }
 
-    /// Returns `true` if a job's slot must not start now, because it has completed, runs on another live node, or
+    /// Returns `true` if a job's slot must not start now, because it has completed, may run on another node, or
     /// belongs to a revoked job. A local completion applies even before it has reached intent.
-    pub(super) fn holds_job(&self, job: &Service, slot: Slot, cluster: StateRef<'_>) -> bool {
+    pub(super) fn holds_job(&mut self, now: Now, job: &Service, slot: Slot, cluster: StateRef<'_>) -> bool {
         // Nodes drop a revoked job at different times, and the first to do so delete their completions.
         if cluster.intent.is_held_over(job) {
             return true;
@@ -40,13 +50,23 @@ impl Agent {
 
         let mut own = self.tasks.values().map(|task| &task.report).filter(|task| (task.service, task.slot) == slot);
         let done_here = own.any(|task| task.state == TaskState::Complete && task.revision == job.revision);
-        done_here || cluster.intent.is_completed(job, slot.1) || self.runs_elsewhere(job, slot, cluster)
+        if done_here || cluster.intent.is_completed(job, slot.1) {
+            return true;
+        }
+
+        let others = cluster.reports.iter().filter(|(node, _)| self.may_have_tasks(now, node, cluster));
+        let waits =
+            others.flat_map(|(_, report)| report.tasks_in(slot.0, slot.1..=slot.1)).any(|task| !task.state.is_final());
+        if waits {
+            wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
+        }
+        waits
     }
 
-    fn runs_elsewhere(&self, job: &Service, slot: Slot, cluster: StateRef<'_>) -> bool {
-        let others = cluster.reports.iter().filter(|(node, _)| **node != self.own && cluster.membership.is_up(node));
-        let mut tasks = others.flat_map(|(_, report)| report.tasks_in(slot.0, slot.1..=slot.1));
-        tasks.any(|task| task.revision == job.revision && task.state == TaskState::Running)
+    /// Returns `true` if another node may still run the tasks that it has last reported.
+    fn may_have_tasks(&self, now: Now, node: &NodeId, cluster: StateRef<'_>) -> bool {
+        let has_just_failed = self.fence.away_since(node).is_some_and(|since| now.mono.since(since) < RESTART_GRACE);
+        *node != self.own && (cluster.membership.is_up(node) || has_just_failed)
     }
 }
 

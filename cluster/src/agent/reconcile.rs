@@ -300,7 +300,7 @@ impl Agent {
                     || self.keeps_running_tasks(cluster, service, aim, goals)
                     || !goals.starts_beside(service, slot.1, before)
             });
-            let held = service.spec.mode.is_job() && self.holds_job(service, slot, cluster);
+            let held = service.spec.mode.is_job() && self.holds_job(now, service, slot, cluster);
             let away = !service.spec.mode.is_global() && self.is_away(cluster, slot.1, aim.task);
             if has_duplicates || waits || held || away || (mutation::on(Mutation::LostSlot) && slot.1 == 3) {
                 continue;
@@ -320,7 +320,9 @@ impl Agent {
             // A start-first task needs no room of its own, because it takes over the room of its predecessor.
             let beside = live.contains_key(&slot);
             let Some(block) = block.filter(|_| ready) else { continue };
-            if !self.is_only_writer(now, cluster, slot, service, &goals.of(service)) {
+            if !self.is_only_writer(now, cluster, slot, service, &goals.of(service))
+                || self.awaits_removed_writer(cluster, slot.1, aim.task)
+            {
                 continue;
             }
 
@@ -375,7 +377,7 @@ impl Agent {
     }
 
     /// Returns a task spec in which the templates in volume names are expanded for a slot on this node.
-    fn with_volume_names(&self, cluster: StateRef<'_>, slot: u32, task: &TaskSpec) -> TaskSpec {
+    pub(super) fn with_volume_names(&self, cluster: StateRef<'_>, slot: u32, task: &TaskSpec) -> TaskSpec {
         let hostname = cluster.membership.own().meta.name.as_str();
         let mut task = task.clone();
         task.container.expand_volumes(TemplateValues { slot, node: self.own, hostname });

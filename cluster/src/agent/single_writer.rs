@@ -268,7 +268,7 @@ impl Agent {
         };
 
         peers(cluster).filter(failed_recently).any(|peer| match cluster.reports.of(&peer.id) {
-            Some(report) => report.tasks_in(slot.0, slot.1..=slot.1).any(|task| !task.state.is_final()),
+            Some(report) => report.tasks.values().any(|task| self.is_rival(now, cluster, task, slot, goal)),
             // Reports are not stored, so a node that has just restarted does not know what the others run.
             None => peer.state == MemberState::Down,
         })
@@ -287,8 +287,15 @@ impl Agent {
         peers(cluster)
             .filter(|peer| peer.state.is_up() || is_still_stopping(peer))
             .filter_map(|peer| cluster.reports.of(&peer.id))
-            .flat_map(|report| report.tasks_in(slot.0, slot.1..=slot.1))
-            .any(|task| !task.state.is_final())
+            .flat_map(|report| report.tasks.values())
+            .any(|task| self.is_rival(now, cluster, task, slot, goal))
+    }
+
+    /// Returns `true` if a task on another node must exit before the slot starts here.
+    fn is_rival(&self, now: Now, cluster: StateRef<'_>, task: &TaskReport, slot: Slot, goal: &Goal<'_>) -> bool {
+        !task.state.is_final()
+            && ((task.service, task.slot) == slot
+                || self.removed_writers.includes(now, cluster, task, goal.target.task))
     }
 }
 

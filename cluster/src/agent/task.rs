@@ -11,6 +11,7 @@ use crate::id::RolloutDirection;
 use crate::intent::model::service::RestartPolicy;
 use crate::intent::model::service::container::VolumeName;
 use crate::intent::model::service::generic::Supplies;
+use crate::intent::model::service::writers::Storage;
 use crate::io::TaskOrder;
 use crate::limits::ERROR_BYTES_MAX;
 use crate::reports::task::{TaskReport, TaskState};
@@ -22,6 +23,7 @@ pub(super) struct Task {
     pub(super) restart: RestartPolicy,
     /// The named volumes of this node that the task mounts.
     pub(super) volumes: Vec<VolumeName>,
+    pub(super) written: Vec<Storage>,
     /// The generic resources that the task holds until it has finished.
     pub(super) resources: Supplies,
     /// Increases with each task since the daemon started.
@@ -68,6 +70,7 @@ impl Task {
             report,
             restart,
             volumes: order.spec.container.volumes().cloned().collect(),
+            written: order.spec.written_storage(),
             resources: order.resources.clone(),
             number,
             trial: None,

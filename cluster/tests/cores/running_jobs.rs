@@ -26,7 +26,7 @@ fn failure_moves_only_the_lost_job_tasks() {
     assert_ne!(predicted, planned, "the failure must move a runner of a healthy node");
 
     world.crash(3);
-    world.run(Duration::from_secs(30));
+    world.run(Duration::from_secs(45));
 
     let desired = world.views(0).tasks.iter().filter(|task| task.desired);
     let actual: Assignments = desired.map(|task| ((task.report.service, task.report.slot), task.node)).collect();

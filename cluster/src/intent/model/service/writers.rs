@@ -2,11 +2,40 @@
 //!
 //! See `docs/internals/design/0056-single-writer-moves.md`.
 
-use super::container::{Mount, MountSource};
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use super::container::{Mount, MountSource, VolumeName};
 use super::{PARTITION_LABEL, ServiceSpec, TaskSpec};
 use crate::intent::model::update::UpdateOrder;
 
+/// Data that outlives the tasks that write to it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Storage {
+    Volume(VolumeName),
+    /// A path on the host, or the device of a share, which volumes with different names can have in common.
+    Path(String),
+}
+
 impl TaskSpec {
+    /// Returns the storage that the task can write to.
+    pub(crate) fn written_storage(&self) -> Vec<Storage> {
+        let mut written = Vec::new();
+        for mount in self.container.mounts.iter().filter(|mount| !mount.read_only) {
+            match &mount.source {
+                MountSource::Bind(path) | MountSource::BindSlave(path) if !path.ends_with(".sock") => {
+                    written.push(Storage::Path(path.trim_end_matches('/').into()));
+                }
+                MountSource::Volume { name: Some(name), .. } => match self.container.volume_options.get(name) {
+                    Some(share) => written.push(Storage::Path(share.device.trim_end_matches('/').into())),
+                    None => written.push(Storage::Volume(name.clone())),
+                },
+                _ => {}
+            }
+        }
+        written
+    }
+
     /// Returns `true` if a mount is a writable volume whose data other nodes can also mount.
     ///
     /// This includes the volumes of all plugins, because intent does not record their scope.

@@ -1,0 +1,73 @@
+//! Makes a task wait for the tasks of removed services that write to the same storage.
+//!
+//! A stack that is removed and deployed again gets new services, while its old tasks may still be shutting down.
+
+use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::Agent;
+use crate::clock::{Instant, Now};
+use crate::id::ServiceId;
+use crate::intent::model::service::{Service, TaskSpec};
+use crate::plan::StateRef;
+use crate::reports::task::{TaskReport, TaskState};
+
+/// How long after its start a daemon assumes that a service which it has never seen writes to all storage.
+const UNKNOWN: Duration = Duration::from_secs(60);
+
+/// Remembers the specs of removed services, because reports do not list the mounts of tasks.
+#[derive(Clone, Debug, Default)]
+pub(super) struct RemovedWriters {
+    /// The current services, and the removed services whose tasks have not all exited.
+    services: BTreeMap<ServiceId, Arc<Service>>,
+    /// The change counter of the specs at the last update.
+    seen: Option<u64>,
+    /// The time of the first update.
+    began: Option<Instant>,
+}
+
+impl RemovedWriters {
+    pub(super) fn update(&mut self, now: Now, cluster: StateRef<'_>) {
+        self.began.get_or_insert(now.mono);
+        let changes = cluster.intent.spec_changes();
+        if self.seen.replace(changes) == Some(changes) {
+            return;
+        }
+
+        self.services.retain(|id, _| cluster.intent.service(id).is_some() || has_live_task(cluster, *id));
+        self.services.extend(cluster.intent.shared_services().map(|service| (service.id, Arc::clone(service))));
+    }
+
+    /// Returns `true` if a task on another node belongs to a removed service and may write to the storage of `spec`.
+    pub(super) fn includes(&self, now: Now, cluster: StateRef<'_>, task: &TaskReport, spec: &TaskSpec) -> bool {
+        if cluster.intent.service(&task.service).is_some() || cluster.intent.is_frozen(&task.service) {
+            return false;
+        }
+        let Some(removed) = self.services.get(&task.service) else {
+            return self.began.is_some_and(|began| now.mono.since(began) < UNKNOWN);
+        };
+
+        let earlier = removed.history.iter().find(|kept| kept.revision == task.revision);
+        let written = earlier.map_or(&removed.spec, |kept| &kept.spec).task.written_storage();
+        spec.written_storage().iter().any(|storage| written.contains(storage))
+    }
+}
+
+fn has_live_task(cluster: StateRef<'_>, service: ServiceId) -> bool {
+    let mut tasks = cluster.reports.iter().flat_map(|(_, report)| report.tasks_in(service, 0..=u32::MAX));
+    tasks.any(|task| !task.state.is_final())
+}
+
+impl Agent {
+    /// Returns `true` if a task of a removed service is stopping on this node and writes to the storage of a slot.
+    pub(super) fn awaits_removed_writer(&self, cluster: StateRef<'_>, slot: u32, spec: &TaskSpec) -> bool {
+        let stopping = self.tasks.values().filter(|task| task.report.state == TaskState::Stopping);
+        let removed = stopping.filter(|task| cluster.intent.service(&task.report.service).is_none());
+        let busy: Vec<_> = removed.flat_map(|task| &task.written).collect();
+
+        !busy.is_empty()
+            && self.with_volume_names(cluster, slot, spec).written_storage().iter().any(|it| busy.contains(&it))
+    }
+}
