@@ -98,8 +98,9 @@ fn check_page(browser: &Browser) -> Result<()> {
 pub(crate) fn logs_are_merged_live_and_searchable(fixture: &mut Fixture) -> Result<()> {
     let (browser, office) = fixture.with_services()?;
     browser.open("/logs")?;
-    browser.fill("input[type=search]", "SLOT 4")?;
+    // Unlike a user's click, WebDriver's click on an option sends no input event. The search applies both fields.
     browser.click("optgroup[label=Services] option:last-child")?;
+    browser.fill("input[type=search]", "SLOT 4")?;
 
     let lines = || browser.texts("#log .line");
     browser.shows("#log .line", "web.4 slot 4")?;
