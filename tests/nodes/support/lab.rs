@@ -24,10 +24,15 @@ impl Lab {
         let mut hosts = Hosts::create(Path::new(PROGRAM))?;
         hosts.create_cluster()?;
 
+        // Every node copies, hashes and unpacks the image, and half of an unoptimised program is symbols.
+        let program = hosts.path("whoami");
+        let output = Command::new("strip").arg("-o").arg(&program).arg(PROGRAM).output().context("cannot run strip")?;
+        ensure!(output.status.success(), "strip: {}", text(&output));
+
         let archive = hosts.path("whoami.tar");
         let config = BuildConfig { exposed_ports: vec!["80/tcp".to_owned()], ..BuildConfig::default() };
         let mut file = BufWriter::new(fs::File::create(&archive)?);
-        build_from_executable(Path::new(PROGRAM), "/bin/whoami", "whoami:latest", &config, &mut file)?;
+        build_from_executable(&program, "/bin/whoami", "whoami:latest", &config, &mut file)?;
         file.flush()?;
 
         let nodes = hosts.hosts.iter().map(|host| host.node.clone()).collect();
