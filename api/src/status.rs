@@ -94,6 +94,24 @@ pub struct NodeBehind {
     pub up: bool,
 }
 
+/// The response header with which a node warns that its state may be out of date.
+pub const WARNING_HEADER: &str = "shoal-warning";
+
+/// The response to `POST /shoal/failover/now`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TakenOver {
+    /// The names of the nodes that count as off.
+    pub nodes: Vec<String>,
+    /// The fenced services, which still need a majority.
+    pub fenced: Vec<String>,
+}
+
+/// The body of `/shoal/failover/delay`: how long a node must be down before its tasks are replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailoverDelay {
+    pub seconds: u64,
+}
+
 /// The request body of `POST /shoal/upgrade`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HoldFormat {

@@ -7,7 +7,7 @@ mod socket;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use axum::body::Body;
 use bollard::{BollardRequest, ClientVersion, Docker};
@@ -22,6 +22,7 @@ use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use shoal_api::API_VERSION;
+use shoal_api::status::WARNING_HEADER;
 use tokio::io::AsyncRead;
 use tokio::net::UnixStream;
 use tokio_util::io::ReaderStream;
@@ -52,6 +53,8 @@ pub struct Client {
     session: Option<Arc<Session>>,
     /// The user's registry credentials, as the name and value of a header.
     login: Option<(&'static str, HeaderValue)>,
+    /// The first warning in the headers of a response, which all clones share.
+    warning: Arc<OnceLock<String>>,
 }
 
 /// The reason why a request to a node failed.
@@ -95,7 +98,7 @@ impl Client {
 
         let docker = Docker::connect_with_unix(&socket.to_string_lossy(), CALL_TIMEOUT_SECONDS, &VERSION);
         let docker = docker.map_err(|error| Self::error_at(socket, error))?;
-        Ok(Self { docker, socket: socket.to_owned(), session: None, login: None })
+        Ok(Self { docker, socket: socket.to_owned(), session: None, login: None, warning: Arc::default() })
     }
 
     /// Creates a client for the node at the other end of an SSH session.
@@ -107,7 +110,7 @@ impl Client {
         let docker =
             Docker::connect_with_custom_transport(transport, Some("http://shoal"), CALL_TIMEOUT_SECONDS, &VERSION);
         let docker = docker.map_err(|error| Self::error_at(&socket, error))?;
-        Ok(Self { docker, socket, session: Some(session), login: None })
+        Ok(Self { docker, socket, session: Some(session), login: None, warning: Arc::default() })
     }
 
     /// Returns the node's host, if the client reaches it through SSH.
@@ -129,6 +132,11 @@ impl Client {
     pub async fn with_all_logins(&self) -> Self {
         let login = logins::build_header().await.map(|value| ("X-Registry-Config", value));
         Self { login, ..self.clone() }
+    }
+
+    /// Returns the node's warning that its responses may be out of date.
+    pub(crate) fn warning(&self) -> Option<&str> {
+        self.warning.get().map(String::as_str)
     }
 
     /// Returns the bollard client. Convert its errors with [`Client::error`].
@@ -251,6 +259,9 @@ impl Client {
 
     async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, ClientError> {
         let response = self.send(method, path, body.into(), &[(header::CONTENT_TYPE, JSON)]).await?;
+        if let Some(warning) = response.headers().get(WARNING_HEADER).and_then(|value| value.to_str().ok()) {
+            self.warning.get_or_init(|| warning.to_owned());
+        }
         let status = response.status();
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         let bytes = body.map_err(|error| self.invalid_response(error))?.to_bytes();

@@ -23,6 +23,7 @@ pub mod enter;
 mod events;
 mod examples;
 mod exec;
+mod failover;
 mod format;
 mod host_check;
 mod image;
@@ -214,6 +215,9 @@ pub enum ClientCommand {
     Upgrade(upgrade::UpgradeArgs),
     /// List conflicting writes made by nodes that could not reach each other.
     Conflicts(conflicts::ConflictsArgs),
+    /// Control when the work of missing nodes moves to other nodes.
+    #[command(subcommand)]
+    Failover(failover::FailoverCommand),
     /// Check this host or the running cluster for problems.
     ///
     /// Before `shoal up`, this command checks that the host has everything a node needs. In a cluster, it checks every
@@ -315,7 +319,7 @@ async fn execute(command: ClientCommand, selection: &TargetArgs) -> anyhow::Resu
         (_, client) => client?,
     };
 
-    match command {
+    let result = match command {
         ClientCommand::Container(command) => container::run(command, &client, &mut output).await,
         ClientCommand::Inspect(args) => inspect::run(&args, &client, &mut output).await,
         ClientCommand::Build(args) => build::run(*args, &client, &mut output).await,
@@ -324,7 +328,7 @@ async fn execute(command: ClientCommand, selection: &TargetArgs) -> anyhow::Resu
         ClientCommand::Service(command) => service::run(command, &client, &mut output).await,
         ClientCommand::Logs { lines, task } => logs::task(&task, &lines, &client).await,
         ClientCommand::Exec(args) => exec::run(args, &client).await,
-        ClientCommand::PortForward(args) => port_forward::run(&args, &target, client, &mut output).await,
+        ClientCommand::PortForward(args) => port_forward::run(&args, &target, client.clone(), &mut output).await,
         ClientCommand::Stats(args) => stats::run(&args, &client, &mut output).await,
         ClientCommand::Events(args) => events::run(&args, &client, &mut output).await,
         ClientCommand::Volume(command) => volume::run(command, &client, &mut output).await,
@@ -334,6 +338,7 @@ async fn execute(command: ClientCommand, selection: &TargetArgs) -> anyhow::Resu
         ClientCommand::Cert(command) => cert::run(command, &client, &mut output).await,
         ClientCommand::Node(command) => node::run(command, &client, &mut output).await,
         ClientCommand::Doctor => doctor::run(&client, &mut output).await,
+        ClientCommand::Failover(command) => failover::run(command, &client, &mut output).await,
         ClientCommand::Conflicts(args) => conflicts::run(&args, &client, &mut output).await,
         ClientCommand::Plan(args) => plan::plan(args, &client, &mut output).await,
         ClientCommand::Why(args) => plan::why(args, &client, &mut output).await,
@@ -350,7 +355,12 @@ async fn execute(command: ClientCommand, selection: &TargetArgs) -> anyhow::Resu
         ClientCommand::Unlock => lock::unlock(&client).await,
         ClientCommand::UnlockKey(args) => lock::key(&args, &client, &mut output).await,
         ClientCommand::Version { .. } => Ok(ExitCode::SUCCESS),
+    };
+
+    if let Some(warning) = client.warning() {
+        output.warning_once(warning);
     }
+    result
 }
 
 /// Prints an error and its causes as `shoal: …`, and returns the exit status for a failure.

@@ -49,6 +49,7 @@ mod rolling;
 mod room;
 mod single_writer;
 mod start_failures;
+mod takeover;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -61,6 +62,7 @@ use restart::Restart;
 use rolling::Goals;
 use single_writer::SingleWriter;
 use start_failures::StartFailures;
+use takeover::Takeover;
 use task::Task;
 
 /// One replica of one service.
@@ -82,6 +84,8 @@ pub enum AgentAction {
     ReportAttempts(AttemptsKey, Option<Attempts>),
     /// Report that this node cannot start a revision. `None` removes the item.
     ReportStartFailure(StartFailureKey, Option<StartFailure>),
+    /// Report the services whose slots this node does not take over yet.
+    ReportWaiting(BTreeSet<ServiceId>),
     /// Claim the IPv4 block with this number for this node.
     ClaimBlock(u16),
     /// Ask a node to confirm that its report is current, because a start or stop on this node depends on it.
@@ -130,6 +134,7 @@ pub struct Agent {
     single_writer: SingleWriter,
     removed_writers: RemovedWriters,
     start_failures: StartFailures,
+    takeover: Takeover,
     /// The volumes that no task may use at the moment. See [`held`].
     held_volumes: BTreeSet<VolumeName>,
     actions: VecDeque<AgentAction>,
@@ -159,6 +164,7 @@ impl Agent {
             single_writer: SingleWriter::default(),
             removed_writers: RemovedWriters::default(),
             start_failures: StartFailures::default(),
+            takeover: Takeover::default(),
             held_volumes: BTreeSet::new(),
             actions: VecDeque::new(),
         }
@@ -203,6 +209,7 @@ impl Agent {
         self.watch_start_failures(now, cluster, &mut goals);
         self.watch_moved(now, cluster, &mut goals);
         self.watch_fence(now, cluster);
+        self.watch_takeover(now, cluster);
         self.watch_writers(now, cluster, &mut goals);
 
         self.removed_writers.update(now, cluster);
@@ -214,6 +221,7 @@ impl Agent {
         self.await_successors(cluster);
         self.report_start_failures(cluster);
         self.report_attempts(cluster);
+        self.report_waiting();
         self.forget(cluster);
         self.release_locations(now, cluster);
         self.forget_failures(cluster);

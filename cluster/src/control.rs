@@ -6,6 +6,8 @@
 pub(crate) mod absence;
 pub(crate) mod commands;
 mod context;
+pub(crate) mod finished;
+pub(crate) mod forgetting;
 pub(crate) mod members;
 pub(crate) mod planning;
 pub(crate) mod recovery;
@@ -13,6 +15,7 @@ pub(crate) mod removal;
 pub(crate) mod rollouts;
 pub(crate) mod schedules;
 pub(crate) mod stability;
+pub(crate) mod standing;
 pub(crate) mod tasks;
 pub(crate) mod trust;
 pub(crate) mod upgrade;

@@ -78,6 +78,7 @@ pub struct Intent {
     held_over: BTreeSet<Key>,
     /// The nodes whose writes were revoked since the last call of [`Self::take_revoked_authors`].
     overruled: BTreeSet<NodeId>,
+    witnessed: trust::witness::Witnessed,
     /// The manager identity with which this node has last signed a write since it started.
     last_signatory: Option<Signatory>,
     /// The key of each surviving write, by actor and counter.
@@ -112,6 +113,7 @@ impl Intent {
             superseded: BTreeMap::new(),
             held_over: BTreeSet::new(),
             overruled: BTreeSet::new(),
+            witnessed: Default::default(),
             last_signatory: None,
             dots: BTreeMap::new(),
             vector: Vector::default(),

@@ -42,6 +42,8 @@ pub enum Input {
     PeerLost(NodeId),
     /// All peers whose tunnel and kernel have both stopped answering. See [`crate::membership::host_check`].
     SilentHosts(BTreeSet<NodeId>),
+    /// Whether the network link with this node's advertised address is down.
+    LinkDown(bool),
     /// The state of a task on this node has changed.
     Task(TaskEvent),
     /// All images on this node: `reference@digest` for each name, and only `digest` for an image without a name.

@@ -42,11 +42,14 @@ use core::time::Duration;
 
 use crate::agent::Agent;
 use crate::control::absence::Absence;
+use crate::control::finished::FinishedSlots;
+use crate::control::forgetting::ForgettingController;
 use crate::control::planning::{PlanController, PlanUpdate};
 use crate::control::recovery::RecoveryController;
 use crate::control::rollouts::{self, RolloutController};
 use crate::control::schedules::ScheduleController;
 use crate::control::stability::StabilityController;
+use crate::control::standing::StandingController;
 use crate::control::tasks::TaskController;
 use crate::control::trust::TrustController;
 use crate::control::upgrade::FormatController;
@@ -110,6 +113,9 @@ pub struct Cluster {
     format_controller: FormatController,
     volume_controller: VolumeController,
     trust_controller: TrustController,
+    standing_controller: StandingController,
+    forgetting_controller: ForgettingController,
+    finished_slots: FinishedSlots,
     /// The cached views, or `None` if they are out of date.
     views: Option<Arc<Views>>,
     views_computed_at: Instant,
@@ -171,7 +177,8 @@ impl Cluster {
         let membership = members::restore(actor, &config, stream("membership"), now.mono, restored);
 
         let contacts = config.contacts.iter().map(|(id, _)| id);
-        let alone = membership.members().keys().chain(contacts).all(|node| *node == own);
+        let alone =
+            membership.members().keys().chain(contacts).all(|node| *node == own || intent.out().contains_key(node));
         let gossip = Gossip::new(&config, alone, now.mono, stream);
 
         let mut plan = Plan::default();
@@ -182,6 +189,7 @@ impl Cluster {
 
         let mut agent = Agent::new(own, epoch);
         agent.avoided_blocks.clone_from(&config.avoided_blocks);
+        agent.inherit(&intent);
 
         let mut ctx = Context {
             own,
@@ -214,6 +222,9 @@ impl Cluster {
             format_controller: FormatController::default(),
             volume_controller: VolumeController::default(),
             trust_controller: TrustController::new(&ctx.intent),
+            standing_controller: StandingController::new(now.mono),
+            forgetting_controller: ForgettingController::default(),
+            finished_slots: FinishedSlots::default(),
             views: None,
             views_computed_at: now.mono,
             ctx,
@@ -240,6 +251,7 @@ impl Cluster {
                 ctx.gossip.lost(&peer);
             }
             Input::SilentHosts(hosts) => ctx.membership.set_silent_hosts(ctx.now.mono, &hosts),
+            Input::LinkDown(is_down) => self.standing_controller.is_link_down = is_down,
             Input::Task(event) => self.task_controller.handle_event(ctx, event),
             Input::Images(images) => ctx.reports.report_images(&images),
             Input::Usage(usage) => ctx.reports.report_usage(usage),
@@ -265,13 +277,25 @@ impl Cluster {
     pub fn apply(&mut self, now: Now, command: Command) -> Result<Receipt, CommandError> {
         self.advance_clock(now);
         let held = if let Command::HoldVolumes(names) = &command { Some(names.clone()) } else { None };
+        let takes_over = command == Command::TakeOver;
         let receipt = commands::run(&mut self.ctx, command)?;
+        if takes_over {
+            self.standing_controller.take_over(&self.ctx);
+        }
         if let Some(names) = held {
             self.task_controller.hold_volumes(names);
         }
 
         self.turn();
         Ok(receipt)
+    }
+
+    /// Returns the response to a message that is a member's probe.
+    ///
+    /// The response reveals no state, so the caller may send it while it waits for records to become durable.
+    pub fn answer_probe(&self, from: &NodeId, message: &[u8]) -> Option<Vec<u8>> {
+        let Ok(Some(Message::Membership(probe))) = Message::decode(message) else { return None };
+        Some(Message::Membership(self.ctx.membership.acknowledgement(from, &probe)?).encode())
     }
 
     /// Returns the next action. After each [`Self::handle`] and [`Self::apply`], call this until it returns `None`.
@@ -353,6 +377,7 @@ impl Cluster {
         let Context { own, intent, membership, reports, .. } = &self.ctx;
         let mut records = record::snapshot(self.epoch, membership.members().values(), intent, reports.of(own));
         records.extend(self.stability_controller.absence.record().map(|record| record.encode()));
+        records.extend(self.finished_slots.records().map(|record| record.encode()));
         records
     }
 
@@ -428,6 +453,7 @@ impl Cluster {
             }
         }
 
+        self.finished_slots.reconcile(&mut self.ctx);
         self.task_controller.retry_confirmations(&mut self.ctx);
         self.ctx.with_gossip(|gossip, replica| {
             gossip.open_rounds(replica);
@@ -442,6 +468,9 @@ impl Cluster {
         removal::reconcile(ctx);
         let format_changed = self.format_controller.reconcile(ctx);
         members::run_actions(ctx);
+        if self.standing_controller.reconcile(ctx) {
+            self.task_controller.mark_due();
+        }
 
         let update = self.plan_controller.reconcile(ctx, self.task_controller.is_due());
         if update != PlanUpdate::Skipped {
@@ -466,6 +495,7 @@ impl Cluster {
         changed |= self.schedule_controller.reconcile(ctx);
         changed |= self.volume_controller.reconcile(ctx);
         changed |= self.trust_controller.reconcile(ctx);
+        changed |= self.forgetting_controller.reconcile(ctx);
         changed
     }
 

@@ -258,6 +258,12 @@ impl Membership {
         self.gossip_if_due(now);
     }
 
+    /// Returns a response without updates if a message is a ping from a member.
+    pub(crate) fn acknowledgement(&self, from: &NodeId, message: &MembershipMessage) -> Option<MembershipMessage> {
+        let Body::Ping { number } = message.body else { return None };
+        (!self.is_outsider(from)).then(|| MembershipMessage { body: Body::Ack { number }, updates: Vec::new() })
+    }
+
     /// Runs the timers that are due. An early or repeated call is harmless.
     pub fn timeout(&mut self, now: Instant) {
         if self.own.state.is_up() {

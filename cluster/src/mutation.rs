@@ -134,11 +134,67 @@ pub enum Mutation {
     RebalancedAtOnce,
     /// Placement ignores the tasks that keep running in pending slots.
     StrandedIgnored,
+    /// The latest claim of a volume wins, even over an established volume.
+    LaterClaimWins,
+    /// A task does not wait for the tasks of removed services on the same data.
+    RemovedWritersIgnored,
+    /// Tasks with anonymous volumes are rebalanced.
+    AnonymousDataMoved,
+    /// The latest of several concurrent versions of a service wins as a whole.
+    LaterServiceWins,
+    /// A job's slot starts while its previous task is stopping on another node.
+    StoppingJobIgnored,
+    /// A job's task is replaced as soon as its daemon is down.
+    JobReplacedAtOnce,
+    /// A schedule continues from the time of a clock that was in the past.
+    PastClockTrusted,
+    /// Removing a manager discards all its writes that the removing manager lacks.
+    NoWitnesses,
+    /// A running task counts with a raised reservation that fits nowhere.
+    NewestReservationCounts,
+    /// A command may take the room of running tasks.
+    RoomTaken,
+    /// A node that boots alone acts as if it had seen the others fail.
+    DiskTrusted,
+    /// A node whose link is down acts as if it had seen the others fail.
+    LinkIgnored,
+    /// An isolated worker starts all replicas.
+    WorkerTakesOver,
+    /// A minority takes over jobs and writers to shares.
+    MinorityTakesAll,
+    /// Only the node that has finished a slot stores that.
+    FinishedSlotsNotStored,
+    /// The failover delay has no effect.
+    FailoverDelayIgnored,
+    /// The blocks, reports and keys of removed nodes are kept forever.
+    RemovedNodesKept,
 }
 
 impl Mutation {
-    /// All mutations that the simulator must catch.
-    pub const ALL: [Self; 63] = [
+    /// The mutations that the model of incidents must catch.
+    pub const OF_INCIDENTS: [Self; 18] = [
+        Self::HandedOverAtOnce,
+        Self::LaterClaimWins,
+        Self::RemovedWritersIgnored,
+        Self::AnonymousDataMoved,
+        Self::LaterServiceWins,
+        Self::StoppingJobIgnored,
+        Self::JobReplacedAtOnce,
+        Self::PastClockTrusted,
+        Self::NoWitnesses,
+        Self::NewestReservationCounts,
+        Self::RoomTaken,
+        Self::DiskTrusted,
+        Self::LinkIgnored,
+        Self::WorkerTakesOver,
+        Self::MinorityTakesAll,
+        Self::FinishedSlotsNotStored,
+        Self::FailoverDelayIgnored,
+        Self::RemovedNodesKept,
+    ];
+
+    /// The mutations that the checkers of random runs must catch.
+    pub const ALL: [Self; 62] = [
         Self::DroppedDelta,
         Self::ReusedDot,
         Self::VectorOverHole,
@@ -154,7 +210,6 @@ impl Mutation {
         Self::AcknowledgeBeforeDurable,
         Self::DoublePlacement,
         Self::BreakBeforeMake,
-        Self::HandedOverAtOnce,
         Self::LostSlot,
         Self::NamesOfTheDead,
         Self::SharedBlock,

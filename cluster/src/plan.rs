@@ -30,7 +30,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-pub(crate) use self::inputs::{capacity, manages, reserved};
+pub(crate) use self::inputs::{capacity, manages, reserved, stranded};
 use self::names::{Names, Owners};
 use self::placement::{Assignments, Binding, Exclusive, Inputs, Placed, ServiceInput};
 use self::plugins::Plugins;
@@ -59,6 +59,35 @@ pub struct StateRef<'a> {
     pub membership: &'a Membership,
     pub reports: &'a Reports,
     pub plan: &'a Plan,
+}
+
+impl StateRef<'_> {
+    /// Returns the placement that would follow if this version of a service were written.
+    pub(crate) fn placement_with(&self, service: &Service) -> placement::Placement {
+        let affinities = Affinities::with_plugins(self.intent, Plugins::new(self.membership, self.reports));
+        let exclusive = self.plan.exclusive(&service.id).cloned().unwrap_or_default();
+        let input = inputs::service_input(service, &service.spec, self.intent, &affinities, exclusive);
+
+        let mut inputs = Inputs::clone(self.plan.inputs());
+        inputs.pinned.retain(|(id, slot), _| *id != service.id || service.spec.has_slot(*slot));
+        let services = Arc::make_mut(&mut inputs.services);
+        services.retain(|other| other.id != service.id);
+        services.push(input);
+        placement::Placement::of(inputs)
+    }
+
+    /// Returns the members that may be on the other side of a partition, if this node lacks a majority.
+    pub(crate) fn other_side(&self) -> impl Iterator<Item = &Member> {
+        let members = self.membership.insiders();
+        members.filter(|member| !member.state.is_up() || !self.reports.standing(&member.id).is_isolated())
+    }
+
+    /// Returns `true` unless the constraints or volumes of a service rule out all of [`Self::other_side`].
+    pub(crate) fn could_run_on_other_side(&self, service: &ServiceId) -> bool {
+        let services = &self.plan.inputs().services;
+        let Ok(index) = services.binary_search_by_key(service, |service| service.id) else { return true };
+        self.other_side().any(|member| services[index].may_run_on(&inputs::node_input(member, self.intent)))
+    }
 }
 
 /// The state that is derived from intent, membership and reports.
@@ -189,7 +218,8 @@ const ANONYMOUS_DATA_FORMAT: u16 = 16;
 
 /// Returns `true` if a service's label or its anonymous volumes turn rebalancing off.
 fn is_pinned(service: &Service, version: u16) -> bool {
-    service.spec.is_pinned() || (version >= ANONYMOUS_DATA_FORMAT && service.spec.has_anonymous_data())
+    let keeps_data = version >= ANONYMOUS_DATA_FORMAT && !mutation::on(Mutation::AnonymousDataMoved);
+    service.spec.is_pinned() || (keeps_data && service.spec.has_anonymous_data())
 }
 
 /// Returns the format whose planning rules apply. It does not depend on which nodes are up, so old and new releases

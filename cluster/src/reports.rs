@@ -16,6 +16,7 @@ pub mod node;
 pub mod plugins;
 pub mod recovery;
 pub mod stability;
+pub mod standing;
 pub mod start_failures;
 pub mod task;
 pub mod usage;
@@ -111,6 +112,8 @@ pub struct Reports {
     /// The running tasks of each node that has ever run a task.
     running: BTreeMap<NodeId, Vec<Running>>,
     heads: Heads,
+    /// The removed nodes whose reports are no longer kept.
+    forgotten: BTreeSet<NodeId>,
 }
 
 impl Reports {
@@ -131,6 +134,7 @@ impl Reports {
             touched: Touched::default(),
             running: BTreeMap::new(),
             heads: Heads::default(),
+            forgotten: BTreeSet::new(),
         }
     }
 
@@ -345,11 +349,31 @@ impl Reports {
         self.nodes.get(node)?.range(*node, theirs, bytes)
     }
 
+    /// Drops the reports of these other nodes, and ignores them from now on. This replaces the previous set.
+    pub(crate) fn forget(&mut self, nodes: BTreeSet<NodeId>) {
+        let previous = core::mem::take(&mut self.forgotten);
+        for node in nodes.difference(&previous) {
+            self.touch(*node);
+            self.incoming.remove(node);
+            let services = self.nodes.remove(node).iter().flat_map(NodeReport::services).collect();
+            self.count_change(*node, Effect::whole(services));
+
+            self.running.remove(node);
+            self.unconfirmed.remove(node);
+            self.confirmed_at.remove(node);
+        }
+        self.forgotten = nodes;
+    }
+
+    pub(crate) fn is_forgotten(&self, node: &NodeId) -> bool {
+        self.forgotten.contains(node)
+    }
+
     /// Applies a range of another node's report.
     pub fn follow(&mut self, range: &ReportRange) -> Followed {
         let node = range.node;
         let upto = range.upto;
-        if node == self.own {
+        if node == self.own || self.is_forgotten(&node) {
             return Followed::Known;
         }
 

@@ -41,6 +41,7 @@ use crate::reports::condition::NodeCondition;
 use crate::reports::containers::ContainerReport;
 use crate::reports::listening::Listeners;
 use crate::reports::plugins::PluginStates;
+use crate::reports::standing::{Failover, Standing};
 use crate::reports::task::TaskReport;
 use crate::reports::usage::Usage;
 
@@ -52,6 +53,10 @@ pub struct Views {
     pub settled: bool,
     /// Whether this node sees a majority of the members. Without a majority, it runs no tasks of fenced services.
     pub majority: bool,
+    /// How far this node can trust its state.
+    pub standing: Standing,
+    /// The nodes that are up and lack a majority or have slots that wait for a failover.
+    pub failovers: BTreeMap<NodeId, Failover>,
     /// All known members including this node, in order of id and with their current roles.
     pub members: Vec<Member>,
     /// The overlay address block of each member, including this node.

@@ -137,3 +137,24 @@ power_on() {
     ip -n "$prefix-switch" link set "$1" up
     start_node "$1"
 }
+
+
+# Cuts the power of all nodes and boots them one after another, once for each order in BOOT_ORDERS, such as "123 321".
+# Runs the given command after each boot. The first node stays alone for long enough to start its own tasks.
+cut_all_power() {
+    local order node
+    for order in ${BOOT_ORDERS:-}; do
+        step "Cut the power of all nodes, and boot them in the order $order"
+        for node in "${nodes[@]}"; do
+            power_off "$node"
+        done
+
+        power_on "node${order:0:1}"
+        sleep 40
+        power_on "node${order:1:1}"
+        sleep 15
+        power_on "node${order:2:1}"
+        wait_until nodes_ready node1 3
+        "$@"
+    done
+}

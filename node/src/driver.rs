@@ -6,6 +6,7 @@
 
 pub(crate) mod batching;
 pub(crate) mod commands;
+mod disk;
 mod idle;
 pub(crate) mod lease;
 pub(crate) mod suspects;
@@ -17,6 +18,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::reports::containers::ContainerRequest;
 use shoal_cluster::reports::listening::Listeners;
@@ -97,6 +99,8 @@ pub struct Inputs {
     pub listening: watch::Receiver<BTreeMap<TaskId, Listeners>>,
     /// The global addresses of the host.
     pub host_addresses: watch::Receiver<Vec<IpAddr>>,
+    /// Whether this node's network link is down.
+    pub link_down: watch::Receiver<bool>,
     /// The volume plugins of the host.
     pub plugins: watch::Receiver<PluginStates>,
     /// The standalone containers on cluster networks.
@@ -111,7 +115,9 @@ pub struct Inputs {
 pub struct Driver {
     core: Cluster,
     clock: Clock,
-    store: Store,
+    store: Arc<Mutex<Store>>,
+    /// The events that arrived while the driver was waiting for the disk.
+    backlog: Vec<TransportEvent>,
     transport: Transport,
     tasks: mpsc::UnboundedSender<TaskCommand>,
     views: watch::Sender<Arc<Views>>,
@@ -136,7 +142,11 @@ impl Driver {
         let throttle = ViewThrottle::default();
         let idle = IdleDetector::new(tokio::time::Instant::now());
         let waiting = Vec::new();
-        (Self { core, clock, store, transport, tasks, views, throttle, idle, batch: None, waiting, lease }, watched)
+        let store = Arc::new(Mutex::new(store));
+        let backlog = Vec::new();
+        let driver =
+            Self { core, clock, store, backlog, transport, tasks, views, throttle, idle, batch: None, waiting, lease };
+        (driver, watched)
     }
 
     /// Returns a handle that lets readers request up-to-date views.
@@ -154,10 +164,17 @@ impl Driver {
         self.report_plugins(&mut inputs.plugins);
         // No task may start before the core knows the addresses of adopted containers.
         self.report_containers(&mut inputs.containers);
-        self.turn(Vec::new())?;
+        self.turn(&mut inputs.transport, Vec::new()).await?;
 
         loop {
-            self.lease.keep(&self.core);
+            if let Some(renewal) = self.lease.renewal(&self.core) {
+                self.on_disk(&mut inputs.transport, move || renewal.run()).await;
+            }
+            let has_backlog = !self.backlog.is_empty();
+            for event in std::mem::take(&mut self.backlog) {
+                self.handle_transport_event(event);
+            }
+
             let core_deadline = self.clock.deadline(self.core.poll_timeout());
             let deadline = self.waiting.iter().map(|waiting| waiting.until).fold(core_deadline, std::cmp::Ord::min);
 
@@ -200,6 +217,11 @@ impl Driver {
                     self.report_host_addresses(&mut inputs.host_addresses);
                     Vec::new()
                 }
+                Ok(()) = inputs.link_down.changed() => {
+                    let is_down = *inputs.link_down.borrow_and_update();
+                    self.core.handle(self.clock.now(), Input::LinkDown(is_down));
+                    Vec::new()
+                }
                 Ok(()) = inputs.plugins.changed() => {
                     self.report_plugins(&mut inputs.plugins);
                     Vec::new()
@@ -220,7 +242,8 @@ impl Driver {
                     let result = self.core.apply(self.clock.now(), command);
                     vec![PendingAnswer { sender: answer, result, previous_write }]
                 }
-                () = self.throttle.due() => {
+                () = std::future::ready(()), if has_backlog => Vec::new(),
+                () = self.throttle.due(), if !has_backlog => {
                     self.publish();
                     continue;
                 }
@@ -229,7 +252,7 @@ impl Driver {
                     Vec::new()
                 }
             };
-            self.turn(answers)?;
+            self.turn(&mut inputs.transport, answers).await?;
         }
     }
 
@@ -291,7 +314,11 @@ impl Driver {
     }
 
     /// Performs all pending actions of the core. Records are persisted first, with a single fsync.
-    fn turn(&mut self, answers: Vec<PendingAnswer>) -> Result<(), StoreError> {
+    async fn turn(
+        &mut self,
+        events: &mut mpsc::Receiver<TransportEvent>,
+        answers: Vec<PendingAnswer>,
+    ) -> Result<(), StoreError> {
         let mut records = Vec::new();
         let mut orders = Vec::new();
         let mut others = Vec::new();
@@ -309,7 +336,7 @@ impl Driver {
         let publishes = !self.core.has_views() && (is_awaited || self.may_publish());
 
         // Sending a response fails only if the client has disconnected.
-        if let Err(error) = self.persist(&records) {
+        if let Err(error) = self.persist(events, records).await {
             for answer in answers {
                 let _ = answer.sender.send(Err(ApplyError::Store(error.to_string())));
             }
@@ -355,29 +382,37 @@ impl Driver {
         let now = tokio::time::Instant::now();
         let others_up = self.core.others_up_count();
         let others = self.core.others_count();
+        let standing = self.core.reports().standing(&self.core.membership().own().id);
         for waiting in std::mem::take(&mut self.waiting) {
             let copies = waiting.writes.clone().map(|write| self.core.copies(write)).min().unwrap_or_default();
             if copies == 0 && others_up > 0 && now < waiting.until {
                 self.waiting.push(waiting);
             } else {
                 // The command stays applied even if the client has disconnected.
-                let _ = waiting.sender.send(Ok(Applied { receipt: waiting.receipt, copies, others_up, others }));
+                let _ =
+                    waiting.sender.send(Ok(Applied { receipt: waiting.receipt, copies, others_up, others, standing }));
             }
         }
     }
 
-    fn persist(&mut self, records: &[Vec<u8>]) -> Result<(), StoreError> {
+    async fn persist(
+        &mut self,
+        events: &mut mpsc::Receiver<TransportEvent>,
+        records: Vec<Vec<u8>>,
+    ) -> Result<(), StoreError> {
         if records.is_empty() {
             return Ok(());
         }
 
-        tokio::task::block_in_place(|| {
-            self.store.append(records)?;
-            if self.store.should_rewrite() {
-                self.store.rewrite(&self.core.snapshot())?;
-            }
-            Ok(())
-        })
+        let store = Arc::clone(&self.store);
+        self.on_disk(events, move || store.lock().append(&records)).await?;
+
+        if self.store.lock().should_rewrite() {
+            let store = Arc::clone(&self.store);
+            let snapshot = self.core.snapshot();
+            self.on_disk(events, move || store.lock().rewrite(&snapshot)).await?;
+        }
+        Ok(())
     }
 
     fn execute(&self, action: Action) {
@@ -469,7 +504,7 @@ mod tests {
 
         let task = TaskSpec::new(ImageRef { reference: "web".to_owned(), digest: None });
         driver.core.apply(clock.now(), Command::CreateService(ServiceSpec::new(name("web"), 1, task))).unwrap();
-        driver.turn(Vec::new()).unwrap();
+        driver.turn(&mut mpsc::channel(1).1, Vec::new()).await.unwrap();
         assert_eq!(executor.services_seen.get(), Some(&1));
     }
 }

@@ -5,6 +5,7 @@ pub(crate) mod containers;
 pub(crate) mod host_addresses;
 pub(crate) mod labels;
 mod linger;
+pub(crate) mod link;
 mod load_balancer;
 pub(crate) mod names;
 pub(crate) mod nat;

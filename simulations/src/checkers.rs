@@ -7,11 +7,13 @@ mod addresses;
 mod agreement;
 pub(crate) mod available;
 mod constraints;
+pub(crate) mod contents;
 pub(crate) mod copies;
 mod detection;
 mod drained;
 pub(crate) mod drift;
 mod durability;
+pub(crate) mod exceptions;
 pub(crate) mod fenced;
 mod followed;
 pub(crate) mod forecast;
@@ -39,6 +41,7 @@ pub(crate) mod upgraded;
 pub(crate) mod virtual_services;
 pub(crate) mod volumes;
 pub(crate) mod watch;
+mod witnessed;
 mod writers;
 
 use crate::world::World;
@@ -52,7 +55,7 @@ pub(crate) use tombstones::kept;
 type Checker = (&'static str, fn(&mut World) -> Result<(), String>);
 
 /// The checkers of a healed world, with the cheap checkers first.
-const ALL: [Checker; 22] = [
+const ALL: [Checker; 23] = [
     ("agreement", agreement::check),
     ("rebalancing", rebalancing::check),
     ("forged", forged::check),
@@ -68,6 +71,7 @@ const ALL: [Checker; 22] = [
     ("room", room::check),
     ("stranded", stranded::check),
     ("volumes", volumes::check),
+    ("contents", contents::check),
     ("names", names::check),
     ("addresses", addresses::check),
     ("virtual_services", virtual_services::check),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use shoal_cluster::intent::model::service::Reserved;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{TaskId, TaskOrder};
 
@@ -21,6 +22,8 @@ pub(crate) enum Phase {
 pub(crate) struct Container {
     pub(crate) order: TaskOrder,
     pub(crate) phase: Phase,
+    /// The reservation with which the container started.
+    pub(crate) reserved: Reserved,
     /// Whether the container ignores the stop signal and must be killed.
     pub(crate) hangs: bool,
     /// When the core ordered the start.
@@ -46,13 +49,13 @@ pub(crate) struct Containers {
 
 impl Containers {
     /// Creates a container. Returns `false` if it already exists.
-    pub(crate) fn start(&mut self, at_us: u64, order: TaskOrder) -> bool {
+    pub(crate) fn start(&mut self, at_us: u64, order: TaskOrder, reserved: Reserved) -> bool {
         if self.live.contains_key(&order.id) {
             return false;
         }
         self.live.insert(
             order.id,
-            Container { order, phase: Phase::Starting, hangs: false, ordered_us: at_us, since_us: None },
+            Container { order, reserved, phase: Phase::Starting, hangs: false, ordered_us: at_us, since_us: None },
         );
         true
     }

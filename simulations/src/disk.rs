@@ -11,6 +11,8 @@ pub(crate) struct Disk {
     records: Vec<Vec<u8>>,
     /// How many records the last snapshot had.
     snapshot: usize,
+    /// The records in the hypervisor's copy of the disk.
+    image: Option<Vec<Vec<u8>>>,
     /// The number of starts since the disk was last lost. It is made durable before the core is created.
     epoch: u64,
     /// The total number of starts, including those before the disk was lost.
@@ -36,6 +38,7 @@ impl Disk {
         Self {
             records: Vec::new(),
             snapshot: 0,
+            image: None,
             epoch: 0,
             starts: 0,
             lying,
@@ -98,8 +101,23 @@ impl Disk {
     /// Loses all data, including the epoch. The core must then find an unused epoch by itself.
     pub(crate) fn lose(&mut self) {
         self.records.clear();
+        self.image = None;
         self.snapshot = 0;
         self.epoch = 0;
+    }
+
+    pub(crate) fn save_image(&mut self) {
+        self.image = Some(self.records.clone());
+    }
+
+    pub(crate) fn take_image(&mut self) -> Option<Vec<Vec<u8>>> {
+        self.image.take()
+    }
+
+    /// Restores earlier records. The protocol assumes that the clock then leads to an epoch after `last_epoch`.
+    pub(crate) fn revert(&mut self, image: Vec<Vec<u8>>, last_epoch: u64) {
+        self.replace(image);
+        self.epoch = last_epoch;
     }
 
     /// Clears the disk's faults.

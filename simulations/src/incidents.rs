@@ -3,7 +3,10 @@
 //! The seed chooses the size of the cluster, the machines, the boot order, the kind of storage and the commands. The
 //! model has no exceptions. See `docs/internals/testing.md#incidents`.
 
+mod isolation;
 mod model;
+pub mod removals;
+mod reservations;
 mod site;
 
 use std::collections::BTreeMap;
@@ -19,12 +22,14 @@ use shoal_cluster::name::Name;
 
 pub use self::model::Harm;
 use self::site::Site;
+use crate::containers::Phase;
 use crate::options::Release;
 use crate::parallel;
 
 type Incident = fn(&mut Site) -> Result<(), Harm>;
 
-const INCIDENTS: [(&str, Incident); 9] = [
+const INCIDENTS: [(&str, Incident); 21] = [
+    ("a node is drained while clients use it", drain_under_load),
     ("a stale manager deploys a database again", stale_deployment),
     ("a node returns with a volume that nobody knew", forgotten_volume),
     ("a database is removed and deployed again", redeployment),
@@ -34,6 +39,17 @@ const INCIDENTS: [(&str, Incident); 9] = [
     ("a node is drained during a job", drain_during_job),
     ("a daemon crashes during a job", crash_during_job),
     ("a manager boots with its clock in the past", clock_at_boot),
+    ("a node boots before its network", isolation::late_link),
+    ("a manager loses its link", isolation::lost_link),
+    ("a worker is cut off", isolation::isolated_worker),
+    ("a manager is cut off from jobs and a share", isolation::isolated_manager),
+    ("one manager survives", isolation::last_manager),
+    ("all nodes boot one after another", isolation::staggered_boot),
+    ("a machine freezes within the failover delay", isolation::short_freeze),
+    ("a reservation has a typing error", reservations::typing_error),
+    ("a reservation needs the room of another service", reservations::greedy_service),
+    ("a stale manager removes a dead manager", removals::stale_removal),
+    ("a machine is replaced again and again", removals::replacements),
 ];
 
 /// Commands that each change another setting.
@@ -45,6 +61,9 @@ const EDITS: [fn(&mut ServiceSpec); 6] = [
     |spec| spec.task.limits.memory_bytes = Some(1 << 30),
     |spec| spec.task.force_update += 1,
 ];
+
+/// How long a moving task must serve next to its successor.
+const OVERLAP_MIN_MS: u64 = 900;
 
 /// The error of a clock that has no battery, in milliseconds.
 const PAST_MS: i64 = -400 * 24 * 60 * 60 * 1_000;
@@ -66,6 +85,15 @@ pub fn run(seeds: &[u64], release: Option<Release>) -> Vec<Findings> {
         all.push(Findings { incident, harms });
     }
     all
+}
+
+/// Returns the first incident that does harm with one of these seeds on the current core.
+pub fn first_harm(seeds: std::ops::RangeInclusive<u64>) -> Option<(&'static str, Harm)> {
+    seeds.into_iter().find_map(|seed| {
+        INCIDENTS.into_iter().find_map(|(incident, happen)| {
+            Some((incident, Site::new(seed, None).and_then(|mut site| happen(&mut site)).err()?))
+        })
+    })
 }
 
 fn service(name: &str) -> ServiceSpec {
@@ -218,6 +246,23 @@ fn expect_edits(site: &Site, edits: &[fn(&mut ServiceSpec)]) -> Result<(), Harm>
         return Err(Harm::ChangeLost("web".to_owned()));
     }
     Ok(())
+}
+
+/// Clients learn of the successor a little later, so the old container must not get its stop signal at once.
+fn drain_under_load(site: &mut Site) -> Result<(), Harm> {
+    deploy(site, site.machines[0], &service("web"))?;
+    let machine = site.model.running("web", 1)?[0].0;
+    site.set_availability(machine, Availability::Drain)?;
+
+    let mut overlap_ms = 0;
+    for _ in 0..1_000 {
+        site.world.run_until(site.world.at_us + 10_000);
+        let containers = site.world.nodes.iter().flat_map(|node| node.containers.iter());
+        if containers.filter(|container| container.phase == Phase::Running).count() == 2 {
+            overlap_ms += 10;
+        }
+    }
+    if overlap_ms < OVERLAP_MIN_MS { Err(Harm::StoppedEarly("web".to_owned())) } else { Ok(()) }
 }
 
 fn drain_during_job(site: &mut Site) -> Result<(), Harm> {

@@ -139,6 +139,18 @@ impl Release {
     }
 }
 
+/// How a run gets its shares, schedules, slot volumes and outages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum Features {
+    /// None of them, as in the recorded seeds
+    #[default]
+    Basic,
+    /// The seed chooses each
+    Drawn,
+    /// All of them
+    All,
+}
+
 /// All parameters of a run except its steps.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
@@ -203,6 +215,12 @@ pub struct Options {
     /// Whether most services have a volume for each slot.
     #[serde(default)]
     pub slot_volumes: bool,
+    /// Whether the generated steps include power cuts, late links, reverted disks, failed health checks, moves of
+    /// volumes and wrong reservations.
+    #[serde(skip)]
+    pub outages: bool,
+    #[serde(skip)]
+    pub features: Features,
     /// Whether all nodes run the current core, as they do in a build without released cores.
     #[serde(default)]
     pub current_only: bool,
@@ -309,6 +327,8 @@ impl Options {
             silent_hosts: Stream::new(&seed_bytes(seed), "silent hosts").below(4) != 0,
             schedules: false,
             slot_volumes: false,
+            outages: false,
+            features: Features::Basic,
             current_only: !cfg!(feature = "released"),
             compact_above,
             horizon_s,
@@ -316,9 +336,31 @@ impl Options {
         }
     }
 
+    /// Adds the optional features. Worlds with mixed versions get none, because the early releases lack them.
+    pub fn with_features(mut self, features: Features) -> Self {
+        self.features = features;
+        if features == Features::All {
+            self.faults.remove(&Fault::MixedVersions);
+            self.volumes = true;
+        }
+        if features == Features::Basic || self.has(Fault::MixedVersions) {
+            return self;
+        }
+
+        let mut random = self.stream("features");
+        let [shares, slot_volumes, outages, schedules] =
+            [3, 4, 2, 8].map(|one_in| features == Features::All || random.below(one_in) == 0);
+        if schedules {
+            self.add_schedules();
+        }
+        Self { shares, slot_volumes, outages, ..self }
+    }
+
     /// Adds scheduled jobs, and spreads the same number of commands over a fault phase that spans several ticks.
     pub fn add_schedules(&mut self) {
-        self.schedules = true;
+        if std::mem::replace(&mut self.schedules, true) {
+            return;
+        }
         self.safety_s *= 3;
         self.commands_percent /= 3;
     }
@@ -418,6 +460,9 @@ impl fmt::Display for Options {
         }
         if self.shares {
             write!(f, ", shares")?;
+        }
+        if self.outages {
+            write!(f, ", outages")?;
         }
         if self.schedules {
             write!(f, ", schedules")?;

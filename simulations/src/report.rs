@@ -1,12 +1,14 @@
 //! The report of a run: its outcome, its measurements, and the command that reproduces it.
 
 use core::fmt;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::options::{Options, Release};
+use crate::checkers::exceptions::{self, Exception};
+use crate::options::{Features, Options, Release};
 use crate::script::Script;
 use crate::world::World;
 
@@ -93,6 +95,7 @@ pub struct Report {
     pub shared_address_us: u64,
     /// How often each kind of event happened. The names are keys in the JSON output.
     pub counts: Vec<(&'static str, u64)>,
+    pub(crate) exceptions: BTreeSet<Exception>,
     /// Simulated time.
     pub simulated: Duration,
     /// Real time.
@@ -120,6 +123,7 @@ impl Report {
             stale_us: 0,
             shared_address_us: 0,
             counts: Vec::new(),
+            exceptions: BTreeSet::new(),
             simulated: Duration::ZERO,
             wall: Duration::ZERO,
             events: 0,
@@ -135,6 +139,7 @@ impl Report {
     /// Copies the world's counters into the report.
     pub(crate) fn close(&mut self, world: &World) {
         self.counts = world.counts.iter().map(|(what, count)| (*what, *count)).collect();
+        self.exceptions = exceptions::take();
         let network = &world.network;
         self.counts.extend([
             ("writes tried", world.ledger.tried),
@@ -186,6 +191,11 @@ impl Report {
         if *release != Release::default() {
             command += &format!(" --release {}", release.name());
         }
+        command += match self.options.features {
+            Features::Basic => " --features basic",
+            Features::Drawn => "",
+            Features::All => " --features all",
+        };
         if self.options.slot_volumes {
             command += " --slot-volumes";
         }

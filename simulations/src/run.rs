@@ -14,6 +14,7 @@ use shoal_cluster::plan::forecast::Change;
 
 use crate::checkers::available::Available;
 use crate::checkers::drift::{self, Drift};
+use crate::checkers::exceptions::Exception;
 use crate::checkers::{self, forecast, kept, over, rebalancing, schedules, survivor};
 use crate::options::Fault;
 use crate::progress;
@@ -201,6 +202,7 @@ fn settle_while(world: &mut World, holds: impl Fn(&World) -> Result<(), String>)
         if world.options.horizon_s.is_some() && world.at_us > stuck_at {
             world.upgrade_for_repair();
         }
+        confirm_failures(world, world.at_us > stuck_at);
         let violation = checkers::first_violation(world);
         if world.revokes() && !violation.as_ref().is_some_and(|what| what.starts_with("agreement")) {
             trust::restore_roles(world);
@@ -228,7 +230,7 @@ fn settle_while(world: &mut World, holds: impl Fn(&World) -> Result<(), String>)
         // A slot that cannot start tries one node after another, with a restart delay of up to a minute for each.
         let count_before = ever_avoided.len();
         ever_avoided.extend(world.up().take(1).flat_map(|(_, core)| drift::avoided(core)));
-        if ever_avoided.len() > count_before {
+        if Exception::LivenessExtended.when(ever_avoided.len() > count_before) {
             deadline = world.at_us + micros(world.options.liveness_max());
         }
 
@@ -240,6 +242,22 @@ fn settle_while(world: &mut World, holds: impl Fn(&World) -> Result<(), String>)
             return Err(Outcome::NoProgress(lines.collect()));
         }
         world.run_until(world.at_us + interval);
+    }
+}
+
+/// Does what an operator does when most machines are off, or when the others have no majority for a long time.
+fn confirm_failures(world: &mut World, is_stuck: bool) {
+    let running = world.nodes.iter().filter(|node| !node.unplugged).count();
+    if running == world.nodes.len() || (2 * running > world.nodes.len() && !is_stuck) {
+        return;
+    }
+
+    let isolated = world.up().find(|(node, core)| {
+        core.others_up_count() < running && core.reports().standing(&world.nodes[*node].id).is_isolated()
+    });
+    if let Some((node, _)) = isolated {
+        world.count("takeovers confirmed");
+        world.command(node, Command::TakeOver);
     }
 }
 

@@ -1,6 +1,7 @@
 //! Generates the steps of the fault phase from a seed.
 
 mod draft;
+mod outages;
 
 use crate::options::{Fault, Options};
 use crate::step::{Step, Timed};
@@ -40,6 +41,9 @@ pub fn draw(options: &Options) -> Vec<Timed> {
     }
     if options.changes_trust() {
         trust::draw(options, &mut steps);
+    }
+    if options.outages {
+        outages::draw(options, &mut steps);
     }
     if options.volumes {
         releases(options, &mut steps);

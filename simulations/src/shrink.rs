@@ -151,9 +151,11 @@ mod tests {
         options.faults = [Fault::Crash, Fault::Loss].into();
         let script = Script::drawn(options);
 
-        let shrunk = shrink(&script, Duration::from_secs(30), failure).expect("a node that keeps its tasks fails");
+        // A limit on the runs, unlike a limit on the time, gives the same result on a busy machine.
+        let runs = std::cell::Cell::new(0);
+        let limited = |script: &Script| (runs.replace(runs.get() + 1) < 16).then(|| failure(script)).flatten();
+        let shrunk = shrink(&script, Duration::from_secs(3_600), limited).expect("a node that keeps its tasks fails");
 
-        // The final size depends on the machine's speed, but the script always gets smaller.
         assert!(shrunk.script.steps.len() < script.steps.len() && shrunk.tried > 0, "{} tried", shrunk.tried);
         assert!(shrunk.script.options.faults.is_empty(), "{:?}", shrunk.script.options.faults);
         assert_eq!(run_one(&shrunk.script).outcome.kind(), run_one(&script).outcome.kind());

@@ -23,7 +23,7 @@ pub struct Timed {
 pub enum Step {
     /// An operator creates, updates, rolls back or removes a service. `node` is used only for shared services.
     Write { service: u64, node: usize, roll: u64 },
-    /// An operator changes the CPU reservation of a service that is not shared. Only scripts contain this step.
+    /// An operator changes the CPU reservation of a service that is not shared.
     Reserve { service: u64, millicpus: u32 },
     /// A client on `node` writes a change based on its last read of a shared service, and then reads the service
     /// again.
@@ -81,6 +81,14 @@ pub enum Step {
     LeaveAll { first: usize, count: usize, back_ms: u64 },
     /// A machine loses power and restarts with an empty log.
     LoseDisk { node: usize, down_ms: u64 },
+    /// The hypervisor takes a snapshot of a disk.
+    SnapshotDisk { node: usize },
+    /// A machine loses power and restarts from the snapshot of its disk.
+    RevertDisk { node: usize, down_ms: u64 },
+    /// An operator on node `at` moves a volume to `node`.
+    MoveVolume { volume: u64, node: usize, at: usize },
+    /// The health check of a running container fails.
+    Unhealthy { pick: u64 },
     /// A machine loses power and restarts with a different address.
     Readdress { node: usize, down_ms: u64 },
     /// A disk is full for `ms`.
@@ -131,6 +139,7 @@ impl Step {
             | Self::Storm { .. }
             | Self::LeaveAll { .. }
             | Self::LoseDisk { .. }
+            | Self::RevertDisk { .. }
             | Self::Readdress { .. }
             | Self::FillDisk { .. }
             | Self::FailSync { .. }
@@ -150,6 +159,9 @@ impl Step {
             | Self::SetClock { .. }
             | Self::Exit { .. }
             | Self::Hang { .. }
+            | Self::SnapshotDisk { .. }
+            | Self::MoveVolume { .. }
+            | Self::Unhealthy { .. }
             | Self::Refuse { .. }
             | Self::Garbage { .. }
             | Self::Replay { .. }

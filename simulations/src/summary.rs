@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::checkers::exceptions;
 use crate::options::Fault;
 use crate::report::{Outcome, Report};
 
@@ -99,6 +100,12 @@ impl<'a> Summary<'a> {
         }
         for (what, Spread { median, p99, worst }) in self.times() {
             line(what, format!("median {median:.2} s, p99 {p99:.2} s, worst {worst:.2} s"));
+        }
+
+        text.push_str("runs in which each exception of the checkers applied:\n");
+        for (exception, reason) in exceptions::TABLE {
+            let runs = self.reports.iter().filter(|report| report.exceptions.contains(&exception)).count();
+            let _infallible = writeln!(text, "  {runs:>6}  {reason}");
         }
 
         let coverage = self.coverage();

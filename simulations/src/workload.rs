@@ -16,17 +16,17 @@ pub(crate) mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_cluster::crdt::{Actor, Dot, Vector, Version};
+use shoal_cluster::crdt::Context;
+use shoal_cluster::crdt::{Actor, Dot, Version};
 use shoal_cluster::id::ObjectId;
 use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::{Key, Kind};
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::intent::model::service::Service;
-use shoal_cluster::intent::trust::role_log::Signatory;
 use shoal_cluster::name::Name;
 use shoal_cluster::{Cluster, Command, CommandError, Receipt};
 
-pub(crate) use self::specs::{BAD_EXIT, Flaw, flaw, is_flawed, is_of_job};
+pub(crate) use self::specs::{BAD_EXIT, Flaw, JOB, flaw, is_flawed, is_of_job};
 use self::specs::{spec, update, zone};
 use crate::checkers::virtual_services::free_port;
 use crate::checkers::{overruled, removed, watch};
@@ -87,14 +87,30 @@ pub(crate) struct Ledger {
     pub(crate) forged: Vec<Entry>,
     /// The keys that another operator rewrote by replacing the contents of a secret or config.
     pub(crate) rewritten: BTreeSet<Key>,
-    /// The keys with a write that was discarded, because a manager that had not received it revoked its author.
-    pub(crate) revoked_keys: BTreeSet<Key>,
+    /// The writes that a revocation has discarded, and the writes that they had replaced.
+    pub(crate) revoked: BTreeMap<Key, Context>,
     /// The stored writes that have overwritten each acknowledged write, directly or through one another.
     pub(crate) successors: BTreeMap<(Actor, u64), Vec<Dot>>,
-    /// The manager terms that the first node revoked, each with the writes that the node knew at that time.
-    pub(crate) revocations: Vec<(Signatory, Vector)>,
+    /// The manager terms that the first node revoked.
+    pub(crate) revocations: Vec<trust::Revocation>,
     /// The violations that were found while the world ran.
     pub(crate) violations: Vec<String>,
+}
+
+impl Ledger {
+    pub(crate) fn note_revoked(&mut self, core: &Cluster) {
+        for key in core.intent().revoked_keys() {
+            let writes = self.revoked.entry(key.clone()).or_default();
+            for version in core.intent().revoked_versions(key) {
+                writes.merge(&version.context);
+                writes.add(version.dot);
+            }
+        }
+    }
+
+    pub(crate) fn was_revoked(&self, key: &Key, dot: &Dot) -> bool {
+        self.revoked.get(key).is_some_and(|writes| writes.covers(dot))
+    }
 }
 
 /// Creates, updates, rolls back or removes a service. Only a shared service is written on `node`.
@@ -177,7 +193,9 @@ pub(crate) fn reserve(world: &mut World, service: u64, millicpus: u32) {
 
     world.ledger.tried = write;
     let answer = world.command(home, Command::UpdateService { id, version, spec });
-    note(world, home, &Key::service(&name), false, Some(write), answer);
+    if !matches!(answer, Some(Err(CommandError::VolumesApart { .. }))) {
+        note(world, home, &Key::service(&name), false, Some(write), answer);
+    }
 }
 
 /// Records the response to a write in the ledger.
@@ -190,6 +208,7 @@ fn note(
     answer: Option<Result<Receipt, CommandError>>,
 ) {
     match answer {
+        Some(Err(CommandError::TakesRoom { .. })) => world.count("reservations that would displace tasks"),
         None if shared => {}
         None => world.ledger.histories.entry(key.clone()).or_default().unanswered.push(wanted),
         Some(Ok(_)) => {

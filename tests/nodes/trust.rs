@@ -361,6 +361,7 @@ fn locked_manager_needs_peer_or_key(_: &mut ()) -> Result<()> {
         host.launch(&[])?;
     }
 
+    wait_for_output(&hosts.hosts[2], "failover now", "Taking over")?;
     wait_for_output(&hosts.hosts[2], "service ls", "3/3")?;
     wait_for_output(&hosts.hosts[0], "service ls", "unlock")?;
     let info = docker(&hosts.hosts[0].node, &["info", "--format", "{{.Swarm.LocalNodeState}}"])?;

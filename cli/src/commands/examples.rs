@@ -293,6 +293,16 @@ Examples:
   # Empty node2 for a short reboot, and let those services wait for it
   shoal node drain --force --timeout 2m node2";
 
+pub(super) const FAILOVER_NOW: &str = "\
+Examples:
+  # Two of three machines have lost power: run everything on the third
+  shoal failover now";
+
+pub(super) const FAILOVER_DELAY: &str = "\
+Examples:
+  # Do not replace the tasks of a machine that pauses for a live migration
+  shoal failover delay 90s";
+
 pub(super) const NODE_RM: &str = "\
 Examples:
   # Remove a node that is down

@@ -8,6 +8,7 @@ use anyhow::ensure;
 use bollard::models::UnlockKeyResponse;
 use clap::Args;
 use serde_json::{Value, json};
+use shoal_api::status::Stored;
 use shoal_api::units::parse_duration;
 
 use super::input;
@@ -24,6 +25,9 @@ pub struct UpdateArgs {
     /// Validity period of node certificates, such as 2160h. Certificates are renewed in the last third of the period.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     cert_expiry: Option<Duration>,
+    /// Replace the tasks of a node only after it has been down for three of these periods. See `shoal failover delay`.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    dispatcher_heartbeat: Option<Duration>,
 }
 
 #[derive(Debug, Default, Args)]
@@ -37,12 +41,20 @@ pub struct UnlockKeyArgs {
 }
 
 pub(super) async fn update(args: &UpdateArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    write(client, "", |spec| {
+    let stored = write(client, "", |spec| {
         spec["EncryptionConfig"] = json!({ "AutoLockManagers": args.autolock });
         spec["CAConfig"] = json!({ "NodeCertExpiry": args.cert_expiry.map(|valid| valid.as_nanos().max(1) as u64) });
+        if let Some(period) = args.dispatcher_heartbeat {
+            spec["Dispatcher"] = json!({ "HeartbeatPeriod": i64::try_from(period.as_nanos()).unwrap_or(i64::MAX) });
+        }
     })
     .await?;
 
+    if args.dispatcher_heartbeat.is_some() {
+        for warning in stored.warnings.unwrap_or_default() {
+            output.warning(warning);
+        }
+    }
     output.line("Cluster updated.")?;
     if args.autolock == Some(true) {
         key(&UnlockKeyArgs::default(), client, output).await
@@ -75,10 +87,8 @@ pub(super) async fn unlock(client: &Client) -> anyhow::Result<ExitCode> {
 }
 
 /// Reads the cluster's spec, applies `change` and writes the spec back.
-async fn write(client: &Client, query: &str, change: impl FnOnce(&mut Value)) -> anyhow::Result<()> {
+async fn write(client: &Client, query: &str, change: impl FnOnce(&mut Value)) -> anyhow::Result<Stored> {
     let mut swarm: Value = client.get_json("/swarm").await?;
     change(&mut swarm["Spec"]);
-    Ok(client
-        .post_without_response(&format!("/swarm/update?version={}{query}", swarm["Version"]["Index"]), &swarm["Spec"])
-        .await?)
+    Ok(client.post(&format!("/swarm/update?version={}{query}", swarm["Version"]["Index"]), &swarm["Spec"]).await?)
 }

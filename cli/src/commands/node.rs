@@ -59,7 +59,8 @@ pub enum NodeCommand {
         /// Node names or IDs.
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Do not prompt for confirmation, and remove a node even if it is up. Its tasks move to other nodes.
+        /// Do not prompt for confirmation, and remove a node even if it is up. This also discards the changes of a
+        /// manager that this node has not received.
         #[arg(short, long)]
         force: bool,
     },

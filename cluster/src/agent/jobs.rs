@@ -54,9 +54,11 @@ impl Agent {
             return true;
         }
 
+        let last_live =
+            if mutation::on(Mutation::StoppingJobIgnored) { TaskState::Running } else { TaskState::Stopping };
         let others = cluster.reports.iter().filter(|(node, _)| self.may_have_tasks(now, node, cluster));
         let waits =
-            others.flat_map(|(_, report)| report.tasks_in(slot.0, slot.1..=slot.1)).any(|task| !task.state.is_final());
+            others.flat_map(|(_, report)| report.tasks_in(slot.0, slot.1..=slot.1)).any(|task| task.state <= last_live);
         if waits {
             wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
         }
@@ -65,7 +67,8 @@ impl Agent {
 
     /// Returns `true` if another node may still run the tasks that it has last reported.
     fn may_have_tasks(&self, now: Now, node: &NodeId, cluster: StateRef<'_>) -> bool {
-        let has_just_failed = self.fence.away_since(node).is_some_and(|since| now.mono.since(since) < RESTART_GRACE);
+        let has_just_failed = self.fence.away_since(node).is_some_and(|since| now.mono.since(since) < RESTART_GRACE)
+            && !mutation::on(Mutation::JobReplacedAtOnce);
         *node != self.own && (cluster.membership.is_up(node) || has_just_failed)
     }
 }

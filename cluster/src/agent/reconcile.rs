@@ -320,7 +320,8 @@ impl Agent {
             // A start-first task needs no room of its own, because it takes over the room of its predecessor.
             let beside = live.contains_key(&slot);
             let Some(block) = block.filter(|_| ready) else { continue };
-            if !self.is_only_writer(now, cluster, slot, service, &goals.of(service))
+            if !self.may_take_over(now, cluster, service, slot, aim.task)
+                || !self.is_only_writer(now, cluster, slot, service, &goals.of(service))
                 || self.awaits_removed_writer(cluster, slot.1, aim.task)
             {
                 continue;
@@ -330,7 +331,7 @@ impl Agent {
             let Some(resources) = self.acquire(now, cluster, slot, aim.task, target) else { continue };
 
             let mut started = false;
-            if beside || room.take(service) {
+            if beside || room.take(service) || self.keeps_room(cluster, slot) {
                 self.claim_volumes(cluster, service, slot.1, aim.task);
                 let trial = goals.trial(service, aim.revision);
                 let task = self.with_volume_names(cluster, slot.1, aim.task);
@@ -412,6 +413,7 @@ impl Agent {
 
         self.actions.push_back(AgentAction::Report(task.report.clone()));
         self.tasks.insert(order.id, task);
+        self.takeover.resident.insert((service.id, slot));
         self.actions.push_back(AgentAction::Task(TaskCommand::Start(order)));
         true
     }

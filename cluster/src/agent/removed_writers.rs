@@ -11,6 +11,7 @@ use super::Agent;
 use crate::clock::{Instant, Now};
 use crate::id::ServiceId;
 use crate::intent::model::service::{Service, TaskSpec};
+use crate::mutation::{self, Mutation};
 use crate::plan::StateRef;
 use crate::reports::task::{TaskReport, TaskState};
 
@@ -68,6 +69,7 @@ impl Agent {
         let busy: Vec<_> = removed.flat_map(|task| &task.written).collect();
 
         !busy.is_empty()
+            && !mutation::on(Mutation::RemovedWritersIgnored)
             && self.with_volume_names(cluster, slot, spec).written_storage().iter().any(|it| busy.contains(&it))
     }
 }

@@ -6,15 +6,16 @@
 
 use alloc::collections::BTreeMap;
 
-use super::Agent;
 use super::task::Task;
+use super::{Agent, Slot};
 use crate::clock::Now;
 use crate::id::{NodeId, ServiceId};
-use crate::intent::model::service::Service;
+use crate::intent::model::service::{KEPT_RESERVATION_FORMAT, Service};
+use crate::mutation::{self, Mutation};
 use crate::plan::StateRef;
 use crate::plan::placement::{Amounts, Room};
 use crate::plan::rollout::Aim;
-use crate::plan::{capacity, reserved};
+use crate::plan::{capacity, reserved, stranded};
 use crate::reports::task::TaskState;
 
 /// The room that is left for new tasks.
@@ -38,13 +39,26 @@ impl Agent {
         for task in remaining {
             has_unassigned |= cluster.plan.assignments.get(&task.slot()).is_none();
             *room.tasks_per_service.entry(task.report.service).or_default() += 1;
-            let service = cluster.intent.service(&task.report.service);
-            let reserved = service.map(|service| reserved(&service.spec)).unwrap_or_default();
-            left = left.minus(Room::default().with(reserved));
+            left = left.minus(Room::default().with(self.held_by(task, cluster)));
         }
 
         room.left = has_unassigned.then_some(left);
         room
+    }
+
+    /// Returns the resources that a task holds. A raised reservation applies only once the slot has room for it.
+    fn held_by(&self, task: &Task, cluster: StateRef<'_>) -> Amounts {
+        let Some(service) = cluster.intent.service(&task.report.service) else { return Amounts::default() };
+        let has_room = cluster.plan.assignments.get(&task.slot()) == Some(&self.own);
+        if has_room { reserved(&service.spec) } else { stranded_on(&self.own, service, cluster) }
+    }
+
+    /// Returns `true` if a slot needs only the room of its previous task here, whatever other services have stranded.
+    pub(super) fn keeps_room(&self, cluster: StateRef<'_>, slot: Slot) -> bool {
+        let mut live = self.tasks.values().filter(|task| task.report.state < TaskState::Stopping).map(Task::slot);
+        cluster.plan.version >= KEPT_RESERVATION_FORMAT
+            && self.takeover.resident.contains(&slot)
+            && !live.any(|other| other.0 == slot.0 && cluster.plan.assignments.get(&other).is_none())
     }
 
     /// Stops an unassigned, outdated task of the service to make room for a task of the target revision. The rollout
@@ -78,22 +92,46 @@ impl Agent {
         let replicas = runs().filter(|task| task.report.service == service.id).count();
         let too_many = most > 0 && replicas > most;
 
-        let of = |task: &Task| cluster.intent.service(&task.report.service).map(|service| reserved(&service.spec));
-        let all = runs().filter_map(of).fold(Amounts::default(), Amounts::plus);
+        let all = runs().map(|task| self.held_by(task, cluster)).fold(Amounts::default(), Amounts::plus);
         let overfull = !all.fits(&capacity(&cluster.membership.own().meta));
 
         too_many || (overfull && reserved(&service.spec) != Amounts::default())
     }
 }
 
-/// Returns `true` if a node reports a running task of an unassigned slot. Such a node may have no room for its
-/// assigned slots, so waiting for it to start one could take forever.
+/// Returns the resources that a task of an unassigned slot holds. Earlier formats did not record the reservation with
+/// which it started, but that cannot have been more than its node has.
+fn stranded_on(node: &NodeId, service: &Service, cluster: StateRef<'_>) -> Amounts {
+    let held = stranded(service);
+    let fits = cluster.membership.members().get(node).is_none_or(|member| held.fits(&capacity(&member.meta)));
+    let counts = fits || cluster.plan.version < KEPT_RESERVATION_FORMAT;
+    if counts || mutation::on(Mutation::NewestReservationCounts) { held } else { Amounts::default() }
+}
+
+/// Returns `true` if the running tasks of unassigned slots may leave a node no room for its assigned slots, so that
+/// waiting for it to start one could take forever.
 pub(super) fn is_crowded(node: &NodeId, cluster: StateRef<'_>) -> bool {
+    let mut used = Room::default();
     let tasks = cluster.reports.of(node).into_iter().flat_map(|report| report.tasks.values());
-    tasks.filter(|task| task.state == TaskState::Running).any(|task| {
-        let wanted = cluster.intent.service(&task.service).is_some_and(|service| service.spec.has_slot(task.slot));
-        wanted && cluster.plan.assignments.get(&(task.service, task.slot)).is_none()
-    })
+    for task in tasks.filter(|task| task.state == TaskState::Running) {
+        if cluster.plan.assignments.get(&(task.service, task.slot)).is_none()
+            && let Some(service) = cluster.intent.service(&task.service).filter(|it| it.spec.has_slot(task.slot))
+        {
+            if cluster.plan.version < KEPT_RESERVATION_FORMAT || service.spec.placement.replicas_per_node_max > 0 {
+                return true;
+            }
+            used = used.with(stranded_on(node, service, cluster));
+        }
+    }
+    if used == Room::default() {
+        return false;
+    }
+
+    for service in cluster.plan.assignments.of(node).filter_map(|(id, _)| cluster.intent.service(&id)) {
+        used = used.with(reserved(&service.spec));
+    }
+    let member = cluster.membership.members().get(node);
+    member.is_none_or(|member| !used.fits(&cluster.plan.inputs().room(capacity(&member.meta))))
 }
 
 impl FreeRoom {

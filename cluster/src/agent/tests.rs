@@ -148,6 +148,7 @@ impl World {
             }
             AgentAction::ReportAttempts(key, attempts) => self.reports.report_attempts(key, attempts.as_ref()),
             AgentAction::ReportStartFailure(key, failure) => self.reports.report_start_failure(key, failure),
+            AgentAction::ReportWaiting(services) => self.reports.report_waiting(&services),
             AgentAction::ClaimBlock(number) => {
                 self.intent.claim_block(1, number);
             }

@@ -6,6 +6,7 @@ mod image_tags;
 mod monitoring;
 mod objects;
 mod ports;
+mod reservations;
 mod rows;
 mod services;
 mod trust;
@@ -54,8 +55,8 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, Comman
             // The checks do not depend on the volume, so either all volumes are placed or none.
             names.iter().try_fold(Receipt::Done, |_, name| volumes::place(ctx, name, node))
         }
-        // This changes no replicated state. The caller passes the volumes to the agent.
-        Command::HoldVolumes(_) => Ok(Receipt::Done),
+        // These commands do not change intent. The caller passes them to their controllers.
+        Command::HoldVolumes(_) | Command::TakeOver => Ok(Receipt::Done),
         Command::RecordVolumes(names) => Ok(volumes::record_data(ctx, &names)),
         Command::ReleaseVolume(name) => volumes::release(ctx, &name),
         Command::WriteShare { name, options } => volumes::write_share(ctx, &name, options.as_ref()),

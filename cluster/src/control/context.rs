@@ -14,6 +14,7 @@ use crate::membership::member::{Member, MemberState};
 use crate::outbox::Outbox;
 use crate::plan::{self, Plan, StateRef};
 use crate::reports::Reports;
+use crate::reports::standing::Standing;
 
 /// This node's replicated state, the plan derived from it, and the means to publish changes.
 #[derive(Debug)]
@@ -83,6 +84,10 @@ impl Context {
     /// Returns `true` if this node computes the plan and has caught up with the cluster, so controllers may write.
     pub(crate) fn is_ready(&self) -> bool {
         self.config.plans && self.gossip.is_settled()
+    }
+
+    pub(crate) fn standing(&self) -> Standing {
+        self.reports.standing(&self.own)
     }
 
     /// Returns `true` if this node was removed from the cluster or has left it permanently.

@@ -8,7 +8,7 @@
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use super::trust::roles;
+use super::trust::roles::{self, Reason};
 use super::{Context, upgrade};
 use crate::gossip::Gossip;
 use crate::gossip::message::{Message, Push};
@@ -40,7 +40,7 @@ pub(super) fn remove_node(ctx: &mut Context, node: NodeId, force: bool) -> Resul
         upgrade::check_format(ctx, REMOVAL_FORMAT)?;
     }
 
-    roles::revoke(ctx, node, true)?;
+    roles::revoke(ctx, node, if force { Reason::Distrusted } else { Reason::Removed })?;
     let entry = ctx.intent.remove_node(ctx.now.wall_ms, node);
     ctx.publish(entry);
     ctx.membership.remove(ctx.now.mono, node);
@@ -55,7 +55,7 @@ pub(super) fn retire(ctx: &mut Context) {
         ctx.publish(entry);
 
         // If the revocation fails, another manager retries it.
-        let _ = roles::revoke(ctx, own, true);
+        let _ = roles::revoke(ctx, own, Reason::Removed);
         // Push now, because a removed node has no peers left to push to.
         ctx.with_gossip(Gossip::push);
     }

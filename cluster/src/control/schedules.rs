@@ -17,7 +17,9 @@ use crate::intent::model::schedule::{Due, Overlap, Schedule};
 use crate::intent::model::service::Service;
 use crate::io::{CommandError, Event, Receipt};
 use crate::mutation::{self, Mutation};
+use crate::plan;
 use crate::plan::runs::{has_live_task, outcome};
+use crate::reports::standing::Standing;
 
 /// How long a node waits before it starts a tick that it noticed more than this long after its time.
 ///
@@ -101,7 +103,7 @@ impl ScheduleController {
             let known = previous.remove(&job.id).filter(|timer| timer.source == source);
             let mut timer = known.unwrap_or_else(|| Timer::new(job, source));
 
-            let is_due = timer.is_due(ctx.now);
+            let is_due = may_start_ticks(ctx, job) && timer.is_due(ctx.now);
             let has_work = is_due || scheduled.runs.open().is_some() || is_ahead(scheduled, ctx.now);
             if has_work && is_responsible(ctx, &job.id) {
                 let (runs, event) = advance(ctx, job, scheduled, timer.schedule.as_ref().filter(|_| is_due));
@@ -240,6 +242,20 @@ fn new_run(job: &Service, revision: u64, now: Now) -> Run {
 fn tick_revision(ctx: &Context, job: &Service, tick_ms: u64) -> u64 {
     let author: &[u8] = if mutation::on(Mutation::TickRepeated) { &ctx.own.0 } else { &[] };
     hash::rank64("tick", &[&job.id.0, &tick_ms.to_be_bytes(), author])
+}
+
+/// Returns `false` if a manager on the other side of a partition may be starting the same ticks.
+fn may_start_ticks(ctx: &Context, job: &Service) -> bool {
+    let cluster = ctx.state();
+    match ctx.standing() {
+        Standing::Majority | Standing::TakenOver => true,
+        _ if job.spec.runs_on_both_sides() || mutation::on(Mutation::MinorityTakesAll) => true,
+        Standing::Minority => {
+            cluster.other_side().all(|member| !plan::manages(&ctx.intent, member))
+                || !cluster.could_run_on_other_side(&job.id)
+        }
+        Standing::NoManager | Standing::Unsynced | Standing::LinkDown => false,
+    }
 }
 
 fn is_ahead(scheduled: &Scheduled, now: Now) -> bool {

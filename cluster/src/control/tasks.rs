@@ -126,6 +126,7 @@ fn run_action(ctx: &mut Context, action: AgentAction) {
             ctx.reports.report_attempts(key, attempts.as_ref());
         }
         AgentAction::ReportStartFailure(key, failure) => ctx.reports.report_start_failure(key, failure),
+        AgentAction::ReportWaiting(services) => ctx.reports.report_waiting(&services),
         AgentAction::ClaimBlock(number) => {
             let entry = ctx.intent.claim_block(ctx.now.wall_ms, number);
             ctx.publish(entry);

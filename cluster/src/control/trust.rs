@@ -148,10 +148,13 @@ impl TrustController {
         }
     }
 
-    /// Reports newly revoked writes, and restores this node's claims if they were among them.
+    /// Keeps or reports newly revoked writes, and restores this node's claims if they were among them.
     ///
     /// This must run before the agent, which would otherwise find its address block and its volumes missing.
     pub(crate) fn handle_revoked_writes(&mut self, ctx: &mut Context) {
+        let kept = ctx.intent.keep_witnessed(ctx.now.wall_ms);
+        ctx.publish_all(kept);
+
         for author in ctx.intent.take_revoked_authors() {
             ctx.outbox.notify(Event::WritesRevoked(author));
             if author == ctx.own {

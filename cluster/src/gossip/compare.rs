@@ -163,7 +163,9 @@ impl StateRef<'_> {
             vector.counter(&known.actor) < known.upto || known.ahead.iter().any(is_unknown)
         });
         lacks_writes
-            || theirs.reports.iter().any(|(node, theirs)| *node != own.node && self.reports.head(node) < *theirs)
+            || theirs.reports.iter().any(|(node, theirs)| {
+                *node != own.node && !self.reports.is_forgotten(node) && self.reports.head(node) < *theirs
+            })
     }
 
     /// Returns the number of writes that this node has and the peer lacks, for the nodes that the message covers.

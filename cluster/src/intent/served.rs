@@ -29,6 +29,7 @@ use crate::clock::Stamp;
 use crate::crdt::{Register, Version};
 use crate::hash;
 use crate::id::{NodeId, RolloutId, ServiceId};
+use crate::mutation::{self, Mutation};
 use crate::signer::AuthorProof;
 use crate::wire::extension::FORMAT;
 use crate::wire::{self, extension};
@@ -295,7 +296,7 @@ impl Served {
     /// Merges the concurrent versions of the service that has won a register, and returns the newer format that they
     /// need, if any. Returns `None` if the winner applies as it is, as it does in all formats that record no changes.
     fn merge_versions(&self, winner: &Service, register: &Register) -> Option<(Branch, Option<u16>)> {
-        if register.versions().len() < 2 {
+        if register.versions().len() < 2 || mutation::on(Mutation::LaterServiceWins) {
             return None;
         }
 

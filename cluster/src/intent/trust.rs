@@ -6,3 +6,4 @@ pub mod keyring;
 pub mod removal;
 pub(crate) mod revoked;
 pub mod role_log;
+pub(super) mod witness;

@@ -48,7 +48,7 @@ pub enum Command {
     /// Remove another node permanently.
     RemoveNode {
         node: NodeId,
-        /// Whether to remove the node even if it is up.
+        /// Whether to remove the node even if it is up, and to discard its writes that this node has not received.
         force: bool,
     },
     /// Record that a volume is stored on this node, which then creates it.
@@ -133,6 +133,8 @@ pub enum Command {
     },
     /// Hold the cluster at the active format so that nodes can still be downgraded, or release the hold.
     HoldFormat(bool),
+    /// Confirm that the members which do not respond are off, so that this side takes over all their work.
+    TakeOver,
     /// Announce that this node is about to leave. Its tasks move to other nodes, which start the replacements first.
     ///
     /// The caller sends [`Command::Leave`] when no task is left or after a timeout.
@@ -161,7 +163,7 @@ impl Command {
     /// Returns `true` if the command affects only the node that runs it, so workers accept it too.
     pub(crate) fn is_allowed_on_workers(&self) -> bool {
         matches!(self, Self::ClaimVolume(_) | Self::ReleaseVolume(_) | Self::Compare { .. } | Self::Move { .. })
-            || matches!(self, Self::HoldVolumes(_) | Self::RecordVolumes(_))
+            || matches!(self, Self::HoldVolumes(_) | Self::RecordVolumes(_) | Self::TakeOver)
             || self.is_leave()
     }
 

@@ -148,6 +148,11 @@ pub enum CommandError {
          `shoal service update --schedule-overlap replace {0}`"
     )]
     StillRunning(Name),
+    #[error(
+        "the reservations of service {name} would leave no room for running tasks of {displaced}: reserve less, run \
+         fewer replicas, or add a node"
+    )]
+    TakesRoom { name: Name, displaced: String },
     #[error("renaming services is not supported: cannot rename {from} to {to}")]
     Rename { from: Name, to: Name },
     #[error(transparent)]

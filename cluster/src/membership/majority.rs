@@ -54,6 +54,11 @@ impl Membership {
         2 * alive > all
     }
 
+    /// Returns `true` if recent probes suggest that this node itself is slow or badly connected.
+    pub(crate) fn doubts_itself(&self) -> bool {
+        !self.health.is_well()
+    }
+
     /// Returns `true` if most of this node's probes fail.
     pub(crate) fn is_cut_off(&self) -> bool {
         self.health.is_worst() || self.recent_probes.is_bad()

@@ -61,6 +61,15 @@ impl Membership {
         self.changes += 1;
     }
 
+    /// Drops the record of a removed node. The next snapshot drops it from the disk.
+    pub(crate) fn forget(&mut self, id: &NodeId) {
+        if self.is_outsider(id) && self.members.remove(id).is_some() {
+            self.contacts.remove(id);
+            self.changes += 1;
+            self.plan_changes += 1;
+        }
+    }
+
     /// Occasionally pings a removed node.
     ///
     /// That node may not know of its removal, or may have removed this node during a partition. The resulting exchange

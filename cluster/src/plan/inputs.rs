@@ -28,7 +28,7 @@ pub(super) fn services(intent: &Intent, plugins: Plugins<'_>) -> Arc<Vec<Service
     let mut shared_ports = super::ports::shared(intent);
     let inputs = intent.services().map(|service| {
         let exclusive = shared_ports.remove(&service.id).unwrap_or_default();
-        service_input(service, intent, &affinities, exclusive)
+        service_input(service, &intent.in_force(service), intent, &affinities, exclusive)
     });
     Arc::new(inputs.collect())
 }
@@ -135,13 +135,13 @@ pub(super) fn pinned(
     pins
 }
 
-fn service_input(
+pub(super) fn service_input(
     service: &Service,
+    spec: &ServiceSpec,
     intent: &Intent,
     affinities: &Affinities,
     mut exclusive: Exclusive,
 ) -> ServiceInput {
-    let spec = intent.in_force(service);
     let placement = &spec.placement;
     // Two tasks on one node cannot both bind the same host port.
     let is_one_per_node = super::version(intent) >= 3 && spec.endpoint.is_on_hosts();
@@ -157,7 +157,8 @@ fn service_input(
         replicas: runners(intent, service),
         job: job(intent, service),
         global: spec.mode.is_global() && !service.is_idle(),
-        reserved: reserved(&spec),
+        reserved: reserved(spec),
+        stranded: service.reserved_before.map(|_| stranded(service)),
         constraints: placement.constraints.clone(),
         platforms: placement.platforms.clone(),
         spread: placement.spread.clone(),
@@ -187,7 +188,7 @@ fn is_pinned(intent: &Intent, service: &Service) -> bool {
     super::is_pinned(service, super::version(intent)) && !mutation::on(Mutation::RebalanceForced)
 }
 
-fn node_input(member: &Member, intent: &Intent) -> NodeInput {
+pub(super) fn node_input(member: &Member, intent: &Intent) -> NodeInput {
     let meta = &member.meta;
     let spec = intent.nodes().get(&member.id).map(|node| &node.spec);
 
@@ -220,6 +221,12 @@ fn takes_tasks(availability: Availability) -> bool {
 /// Returns the resources that each task of a service reserves.
 pub(crate) fn reserved(spec: &ServiceSpec) -> Amounts {
     Amounts { nano_cpus: spec.reserved.nano_cpus, memory_bytes: spec.reserved.memory_bytes }
+}
+
+/// Returns the resources that a running task of a pending slot holds.
+pub(crate) fn stranded(service: &Service) -> Amounts {
+    let reserved = service.stranded_reservation();
+    Amounts { nano_cpus: reserved.nano_cpus, memory_bytes: reserved.memory_bytes }
 }
 
 /// Returns the total resources of a node.

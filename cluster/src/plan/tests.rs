@@ -78,6 +78,7 @@ pub(crate) fn service(number: u8, name: &str, replicas: u32, revision: u64) -> S
         scheduled: None,
         users: Default::default(),
         https_ms: Default::default(),
+        reserved_before: None,
         changes: Default::default(),
         spec,
     }

@@ -14,6 +14,7 @@ use super::listening::Listeners;
 use super::plugins::PluginStates;
 use super::recovery::{SNAPSHOT_TASKS_MAX, Snapshot, SnapshotKey};
 use super::stability::Stability;
+use super::standing::Failover;
 use super::start_failures::{StartFailure, StartFailureKey};
 use super::task::TaskReport;
 use super::usage::Usage;
@@ -68,6 +69,8 @@ pub enum ItemKey {
     Container(u8),
     /// Kind 13. The value is a [`Snapshot`].
     Snapshot(SnapshotKey),
+    /// Kind 14. The key is empty, and the value is a [`Failover`].
+    Failover,
     /// A kind that this release does not know.
     Other(u16, Vec<u8>),
 }
@@ -97,6 +100,7 @@ pub(super) enum ItemBody {
     Stability(Stability),
     Container(ContainerReport),
     Snapshot(Snapshot),
+    Failover(Failover),
     Other(Vec<u8>),
     Withdrawn,
 }
@@ -114,6 +118,7 @@ const START_FAILURE: u16 = 10;
 const STABILITY: u16 = 11;
 const CONTAINER: u16 = 12;
 const SNAPSHOT: u16 = 13;
+const FAILOVER: u16 = 14;
 
 impl Extensible for TaskReport {}
 impl Extensible for Failures {}
@@ -136,6 +141,7 @@ impl ItemKey {
             Self::Stability => (STABILITY, Vec::new()),
             Self::Container(host) => (CONTAINER, wire::encode(host)),
             Self::Snapshot(key) => (SNAPSHOT, wire::encode(key)),
+            Self::Failover => (FAILOVER, Vec::new()),
             Self::Other(kind, key) => (*kind, key.clone()),
         }
     }
@@ -156,6 +162,7 @@ impl ItemKey {
             STABILITY if key.is_empty() => Some(Self::Stability),
             CONTAINER => wire::decode(key).map(Self::Container).ok(),
             SNAPSHOT => wire::decode(key).map(Self::Snapshot).ok(),
+            FAILOVER if key.is_empty() => Some(Self::Failover),
             _ => None,
         };
         known.unwrap_or_else(|| Self::Other(kind, key.to_vec()))
@@ -221,6 +228,7 @@ impl ItemBody {
             ItemKey::Stability => (Self::Stability(wire::decode(value)?), None),
             ItemKey::Container(_) => decode_extensible(value, Self::Container)?,
             ItemKey::Snapshot(_) => decode_extensible(value, Self::Snapshot)?,
+            ItemKey::Failover => decode_extensible(value, Self::Failover)?,
             ItemKey::Other(..) => (Self::Other(value.to_vec()), None),
         })
     }

@@ -18,6 +18,7 @@ use super::listening::Listeners;
 use super::plugins::PluginStates;
 use super::recovery::{Snapshot, SnapshotKey};
 use super::stability::Stability;
+use super::standing::Failover;
 use super::start_failures::{StartFailure, StartFailureKey};
 use super::task::{PinnedTask, TaskReport, pinned_task, running};
 use super::usage::Usage;
@@ -54,6 +55,8 @@ pub struct NodeReport {
     pub start_failures: LiteMap<StartFailureKey, StartFailure>,
     /// `None` until the node has been active and connected for the rebalance delay.
     pub stability: Option<Stability>,
+    /// `None` while the node has a majority and starts all its slots.
+    pub failover: Option<Failover>,
     /// The standalone containers on cluster networks, by host number.
     pub containers: LiteMap<u8, ContainerReport>,
     /// The tasks that the node had when the current recovery began.
@@ -87,6 +90,7 @@ impl NodeReport {
             plugins: PluginStates::new(),
             start_failures: LiteMap::new(),
             stability: None,
+            failover: None,
             containers: LiteMap::new(),
             snapshots: LiteMap::new(),
             others: BTreeMap::new(),
@@ -246,6 +250,7 @@ impl NodeReport {
             ItemKey::Plugins => !self.plugins.is_empty(),
             ItemKey::StartFailure(key) => self.start_failures.contains_key(key),
             ItemKey::Stability => self.stability.is_some(),
+            ItemKey::Failover => self.failover.is_some(),
             ItemKey::Container(host) => self.containers.contains_key(host),
             ItemKey::Snapshot(key) => self.snapshots.contains_key(key),
             ItemKey::Other(kind, key) => self.others.contains_key(&(*kind, key.clone())),
@@ -273,6 +278,7 @@ impl NodeReport {
                 | ItemBody::HostAddresses(_)
                 | ItemBody::Plugins(_)
                 | ItemBody::Stability(_)
+                | ItemBody::Failover(_)
                 | ItemBody::Container(_)
                 | ItemBody::Withdrawn => true,
             }
@@ -296,6 +302,7 @@ impl NodeReport {
             ItemKey::Plugins => (!self.plugins.is_empty()).then(|| wire::encode(&self.plugins)),
             ItemKey::StartFailure(key) => self.start_failures.get(key).map(extension::encode),
             ItemKey::Stability => self.stability.as_ref().map(wire::encode),
+            ItemKey::Failover => self.failover.as_ref().map(extension::encode),
             ItemKey::Container(host) => self.containers.get(host).map(extension::encode),
             ItemKey::Snapshot(key) => self.snapshots.get(key).map(extension::encode),
             ItemKey::Other(kind, key) => self.others.get(&(*kind, key.clone())).cloned(),
@@ -404,6 +411,8 @@ impl NodeReport {
             }
             (ItemKey::Stability, ItemBody::Stability(stability)) => self.stability = Some(stability),
             (ItemKey::Stability, ItemBody::Withdrawn) => self.stability = None,
+            (ItemKey::Failover, ItemBody::Failover(failover)) => self.failover = Some(failover),
+            (ItemKey::Failover, ItemBody::Withdrawn) => self.failover = None,
             (ItemKey::Snapshot(key), ItemBody::Snapshot(snapshot)) => {
                 self.snapshots.insert(*key, snapshot);
             }
@@ -434,6 +443,7 @@ impl NodeReport {
                 | ItemKey::Plugins
                 | ItemKey::StartFailure(_)
                 | ItemKey::Stability
+                | ItemKey::Failover
                 | ItemKey::Container(_)
                 | ItemKey::Snapshot(_)
                 | ItemKey::Other(..),
@@ -515,6 +525,7 @@ impl NodeReport {
             | ItemKey::HostAddresses
             | ItemKey::Plugins
             | ItemKey::Stability
+            | ItemKey::Failover
             | ItemKey::Container(_)
             | ItemKey::Snapshot(_)
             | ItemKey::Other(..) => None,

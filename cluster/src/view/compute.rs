@@ -25,6 +25,7 @@ use crate::reports::attempts::{Attempts, AttemptsKey};
 use crate::reports::condition::NodeCondition;
 use crate::reports::listening::Listeners;
 use crate::reports::plugins::PluginStates;
+use crate::reports::standing::Failover;
 use crate::reports::usage::Usage;
 
 pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts: Vec<Conflict>) -> Views {
@@ -35,6 +36,8 @@ pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts:
         pool: cluster.plan.pool,
         settled: rounds.settling() == Settling::Settled,
         majority: cluster.membership.has_majority(),
+        standing: cluster.reports.standing(&cluster.membership.own().id),
+        failovers: failovers(cluster),
         members: cluster.membership.members().values().map(|member| with_current_role(cluster, member)).collect(),
         blocks: cluster.plan.blocks.clone(),
         services: cluster.intent.shared_services().cloned().collect(),
@@ -94,7 +97,7 @@ fn with_current_role(cluster: StateRef<'_>, member: &Member) -> Member {
 
 fn tasks(cluster: StateRef<'_>) -> Vec<TaskView> {
     let mut tasks = Vec::new();
-    for (node, reported) in cluster.reports.iter() {
+    for (node, reported) in cluster.reports.iter().filter(|(node, _)| !cluster.membership.is_outsider(node)) {
         let reachable = cluster.membership.is_up(node);
         tasks.extend(reported.tasks.values().map(|report| {
             let assigned = cluster.plan.assignments.get(&(report.service, report.slot)) == Some(node)
@@ -191,6 +194,11 @@ fn usage(cluster: StateRef<'_>) -> BTreeMap<TaskId, Usage> {
 fn conditions(cluster: StateRef<'_>) -> BTreeMap<NodeId, Vec<NodeCondition>> {
     let all = cluster.reports.iter().map(|(node, report)| (*node, report.all_conditions()));
     all.filter(|(node, conditions)| !conditions.is_empty() && cluster.membership.is_up(node)).collect()
+}
+
+fn failovers(cluster: StateRef<'_>) -> BTreeMap<NodeId, Failover> {
+    let reported = cluster.reports.iter().filter_map(|(node, report)| Some((*node, report.failover.clone()?)));
+    reported.filter(|(node, _)| cluster.membership.is_up(node)).collect()
 }
 
 fn plugins(cluster: StateRef<'_>) -> BTreeMap<NodeId, PluginStates> {

@@ -49,6 +49,7 @@ use shoal_cluster::reports::attempts::{Attempts, AttemptsKey, Next};
 use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::reports::item::{Failures, Item};
 use shoal_cluster::reports::listening::{Families, Listener, Listeners};
+use shoal_cluster::reports::standing::{Failover, Standing};
 use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::reports::{Head, ReportRange};
@@ -188,6 +189,7 @@ impl IntoService for ServiceSpec {
             scheduled: None,
             users: Default::default(),
             https_ms: Default::default(),
+            reserved_before: None,
             changes: Default::default(),
             spec: self,
         }
@@ -436,7 +438,8 @@ fn format_5_vectors() -> Vec<(&'static str, Vec<u8>)> {
 
     let mut signed = entry();
     signed.version.proof = AuthorProof::Manager(300, [0x44; 64].into());
-    let revoke = RoleChange::Revoke { of: term, for_good: true, acts: vec![id], pages: vec![mark] };
+    let revoke =
+        RoleChange::Revoke { of: term, for_good: true, acts: vec![id], pages: vec![mark], witnesses: Vec::new() };
     let root = Root { generation: 1, certificate: vec![0x30], key: key.clone(), earlier: vec![vec![0x31]] };
     let token = Token { manager: true, generation: 1, id, secret: Some(key.clone()), until_ms: Some(7), uses: Some(2) };
     let items = [Shared::Request, Shared::Unlock, Shared::DataKey].map(|item| item(key.clone()));
@@ -677,7 +680,16 @@ fn format_16_vectors() -> Vec<(&'static str, Vec<u8>)> {
     let update = changes::Update { dot, wall_ms: 5, from: &from, to: &updated.spec, starts_rollout: true };
     updated.changes = updated.changes.after(&update);
 
+    let of = Signatory::ManagerTerm { node, term: 300 };
+    let revoke = RoleChange::Revoke { of, for_good: true, acts: Vec::new(), pages: Vec::new(), witnesses: vec![of] };
+    let failover = Failover { standing: Standing::LinkDown, waiting: [updated.id].into() };
+    let raised = Service { reserved_before: Some(Default::default()), ..service() };
+
     vec![
+        ("value witnesses", extension::encode(&revoke)),
+        ("value keep", extension::encode(&RoleChange::Keep { of, writes: vec![ObjectId([0x55; 16])] })),
+        ("value failover", extension::encode(&failover)),
+        ("value reserved before", extension::encode(&raised).split_off(wire::encode(&raised).len())),
         ("value volume identity", extension::encode(&claim)),
         ("value changes", extension::encode(&updated).split_off(wire::encode(&updated).len())),
     ]

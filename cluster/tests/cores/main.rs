@@ -13,6 +13,7 @@ mod golden;
 mod gossip;
 mod hostile;
 mod intent;
+mod isolation;
 mod merges;
 mod objects;
 mod placement;

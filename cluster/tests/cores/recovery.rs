@@ -106,7 +106,7 @@ fn recovering() -> World {
 #[test]
 fn loss_of_a_node_matches_its_forecast() {
     let mut wrong_without_recovery = 0;
-    for seed in (0..8).chain([50, 84, 98]) {
+    for seed in (0..8).chain([128, 132, 158]) {
         let Trial { is_approximate, is_wrong } = trial(CURRENT, seed, 100);
         assert!(!is_approximate && !is_wrong, "seed {seed}: approximate {is_approximate}, wrong {is_wrong}");
         wrong_without_recovery += usize::from(trial(PREVIOUS, seed, 100).is_wrong);

@@ -208,3 +208,51 @@ fn old_format_lets_a_removed_node_return() {
     let mark = |node: &NodeIntent| node.removed;
     assert!(!world.views(1).nodes.values().any(mark));
 }
+
+/// Node 0 removes node 2 without knowing its service `shop`, which node 1 has stored. Node 2 also writes `late`.
+/// Returns the services that remain.
+fn services_after_stale_removal(force: bool) -> Vec<String> {
+    let mut world = World::newest(3);
+    world.side = [0].into();
+    world.apply(2, Command::CreateService(spec("shop", 1))).unwrap();
+    world.run(Duration::from_secs(30));
+    remove(&mut world, 0, 2, force).unwrap();
+
+    world.side = [2].into();
+    world.run(Duration::from_secs(60));
+    world.apply(2, Command::CreateService(spec("late", 1))).unwrap();
+    world.side.clear();
+    world.run(Duration::from_secs(60));
+
+    world.crash(0);
+    world.start(0);
+    assert_eq!(world.services(0), world.services(1));
+    world.services(0).into_iter().map(|(name, ..)| name).collect()
+}
+
+#[test]
+fn removal_keeps_the_writes_that_another_manager_has_stored() {
+    assert_eq!(services_after_stale_removal(false), ["shop"]);
+}
+
+#[test]
+fn forced_removal_discards_unknown_writes() {
+    assert!(services_after_stale_removal(true).is_empty());
+}
+
+#[test]
+fn removed_node_is_forgotten_but_stays_removed() {
+    let mut world = world(3, short_horizon);
+    world.crash(2);
+    remove(&mut world, 0, 2, true).unwrap();
+    world.run(Duration::from_secs(7 * 60));
+
+    let core = world.core(1);
+    assert!(core.reports().of(&node_id(2)).is_none());
+    assert!(!core.membership().members().contains_key(&node_id(2)));
+    assert!(core.intent().blocks().all(|(_, node)| node != node_id(2)));
+
+    world.start(2);
+    world.run_until("the node stops its tasks", |world| world.nodes[2].containers.is_empty());
+    assert_eq!(out(&mut world, 1), [2]);
+}

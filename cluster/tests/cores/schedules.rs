@@ -90,7 +90,7 @@ fn each_tick_runs_once_without_writing_the_service() {
 }
 
 #[test]
-fn any_surviving_manager_starts_the_tick() {
+fn last_manager_starts_the_tick_on_request() {
     for survivor in 0..3 {
         let mut world = with_job(3, every_minute("skip"));
         for node in (0..3).filter(|node| *node != survivor) {
@@ -98,6 +98,10 @@ fn any_surviving_manager_starts_the_tick() {
         }
 
         tick(&mut world);
+        assert_eq!(tasks(&world), []);
+
+        world.apply(survivor, Command::TakeOver).unwrap();
+        wait(&mut world, 5);
         assert_eq!(finish(&mut world, 0), 1);
         assert_eq!(outcomes(&world, survivor), [Some(Outcome::Succeeded)]);
     }
@@ -105,7 +109,9 @@ fn any_surviving_manager_starts_the_tick() {
 
 #[test]
 fn partition_keeps_one_run_and_a_concurrent_update() {
-    let mut world = with_job(2, every_minute("skip"));
+    let mut spec = every_minute("skip");
+    spec.labels.insert("shoal.partition".to_owned(), "available".to_owned());
+    let mut world = with_job(2, spec);
     world.side.insert(1);
     update(&mut world, 1, |spec| spec.task.env.push("NEW=1".to_owned())).unwrap();
 

@@ -153,9 +153,10 @@ fn remove_write_and_revoke(meanwhile: fn(&mut World)) {
     world.run_until("it is there again", |world| world.services(1).len() == 1);
 
     meanwhile(&mut world);
-    trust(&mut world, 0, TrustCommand::Demote(node_id(2))).unwrap();
-    heal(&mut world);
-    for at in 0..3 {
+    world.apply(0, Command::RemoveNode { node: node_id(2), force: true }).unwrap();
+    world.side.clear();
+    world.run(Duration::from_secs(90));
+    for at in 0..2 {
         assert_eq!(world.services(at), vec![]);
     }
 }
@@ -178,6 +179,8 @@ fn secret_reaches_its_node_and_one_spare() {
         world.crash(number);
     }
     let spare = *before[3..].iter().find(|number| **number != runs).unwrap();
+    world.run(Duration::from_secs(20));
+    world.apply(spare, Command::TakeOver).unwrap();
     world.run_until("the spare node runs the task", |world| !world.nodes[spare].containers.is_empty());
 }
 

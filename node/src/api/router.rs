@@ -10,6 +10,7 @@ use axum::{Json, Router};
 use serde_json::json;
 use shoal_cluster::CommandError;
 use shoal_cluster::intent::model::object::DataKind;
+use shoal_cluster::reports::standing::Standing;
 use tower::ServiceExt;
 
 use super::NodeHandle;
@@ -22,7 +23,9 @@ use super::http::body::drain;
 use super::http::error::{ApiError, abbreviate};
 use super::http::unsupported;
 use super::monitoring::{alerts, audit, dashboard, metrics, problems, resources};
-use super::shoal::{backup, ca, certificates, conflicts, doctor, plan, port_forward, status, tokens, validate};
+use super::shoal::{
+    backup, ca, certificates, conflicts, doctor, failover, plan, port_forward, status, tokens, validate,
+};
 use super::swarm::{data, lock, membership, nodes, ports, rollouts, schedules, services, settings, tasks};
 use crate::driver::commands::ApplyError;
 use axum::routing::{delete, get, post, put};
@@ -46,9 +49,14 @@ pub(super) fn router(node: NodeHandle) -> Router {
                     if node.is_locked() { ApiError::Locked } else { ApiError::NotInCluster }.into_response()
                 }
                 Ok(uri) => {
+                    let warning = staleness(&node, uri.path());
                     *request.uri_mut() = with_name_encoded(request.method(), uri);
                     let handle = async |request| paths.oneshot(request).await.unwrap_or_else(|never| match never {});
-                    audit::record(&node, request, handle).await
+                    let mut response = audit::record(&node, request, handle).await;
+                    if let Some(warning) = warning {
+                        response.headers_mut().insert(shoal_api::status::WARNING_HEADER, warning);
+                    }
+                    response
                 }
                 Err(error) => {
                     drain(request.into_body()).await;
@@ -59,6 +67,16 @@ pub(super) fn router(node: NodeHandle) -> Router {
     };
 
     Router::new().fallback(dispatch).layer(map_response(add_headers))
+}
+
+/// Returns a warning if a response about services or their data may be out of date.
+fn staleness(node: &NodeHandle, path: &str) -> Option<HeaderValue> {
+    if !matches!(path.split('/').nth(1), Some("services" | "tasks" | "secrets" | "configs")) {
+        return None;
+    }
+    let views = node.views();
+    let is_starting = !views.settled && views.listed().nth(1).is_some();
+    failover::out_of_date(if is_starting { Standing::Unsynced } else { views.standing })?.try_into().ok()
 }
 
 /// Returns `true` if a path refers to cluster state instead of this machine. A removed node rejects these paths,
@@ -130,6 +148,8 @@ fn cluster_routes() -> Router<NodeHandle> {
         .route("/shoal/volumes/{name}/relocation", get(volumes::relocate::check).merge(post(volumes::relocate::stream)))
         .route("/shoal/nodes/{id}/drain", get(super::shoal::drain::status))
         .route("/shoal/nodes/{id}/data", get(nodes::data))
+        .route("/shoal/failover/now", post(failover::take_over))
+        .route("/shoal/failover/delay", get(failover::delay).merge(post(failover::set_delay)))
         .route("/shoal/usage", get(status::usage))
         .route("/shoal/doctor", get(doctor::examine))
         .route("/shoal/conflicts", get(conflicts::list))

@@ -6,6 +6,7 @@ pub(crate) mod certificates;
 pub(crate) mod conflicts;
 pub(crate) mod doctor;
 pub(crate) mod drain;
+pub(crate) mod failover;
 mod health;
 pub(crate) mod plan;
 pub(crate) mod port_forward;

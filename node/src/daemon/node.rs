@@ -36,11 +36,11 @@ use crate::identity::follow::Follower;
 use crate::identity::{Identity, admission, authority};
 use crate::images::{self, ImageSources, Images};
 use crate::monitoring::Monitoring;
-use crate::network::host_addresses;
 use crate::network::nat::NatTraversal;
 use crate::network::ports::Ports;
 use crate::network::reconcile::{self, Targets};
 use crate::network::silence;
+use crate::network::{host_addresses, link};
 use crate::standalone::Standalone;
 use crate::store::{DataDirectory, Store};
 use crate::sys::host;
@@ -119,7 +119,6 @@ impl Node {
         let tag_writer = images::TagWriter { own, views: views.clone(), commands: commands.clone() };
         let images = run_images(images.with_tag_writer(tag_writer), args.image_high_water);
         let health = Arc::new(HealthStates::open(data.join("health")).context("cannot open the health check state")?);
-        let volumes = stores.volumes;
         let (listening_sender, listening) = watch::channel(Default::default());
         let executor = Arc::new(Executor {
             node: own,
@@ -130,7 +129,7 @@ impl Node {
             overlay,
             images: Arc::clone(&images),
             dns,
-            volumes: Arc::clone(&volumes),
+            volumes: Arc::clone(&stores.volumes),
             health: Arc::clone(&health),
             vault: Arc::clone(&vault),
             lease: data.join("lease"),
@@ -167,7 +166,8 @@ impl Node {
             conditions: conditions::watch(&executor, data, &transport, &ports),
             listening,
             host_addresses: host_addresses::watch(args.interface.clone()),
-            plugins: volumes.plugins.watch(),
+            link_down: link::watch(own, args.interface.clone(), views.clone()),
+            plugins: stores.volumes.plugins.watch(),
             containers: stores.standalone.networks.join_cluster(own, views.clone(), Arc::clone(&executor.overlay)),
             silent_hosts: silence::watch_hosts(Arc::clone(&executor.overlay), own, views.clone()),
             commands: command_requests,
@@ -187,7 +187,7 @@ impl Node {
             about,
             images,
             health,
-            volumes,
+            volumes: stores.volumes,
             standalone: stores.standalone,
             duplicates,
             ports,

@@ -1,5 +1,6 @@
 //! Sends operator commands to the driver and returns their results.
 
+use shoal_cluster::reports::standing::Standing;
 use shoal_cluster::{Command, CommandError, Receipt};
 use tokio::sync::{mpsc, oneshot};
 
@@ -21,6 +22,7 @@ pub struct Applied {
     pub others_up: usize,
     /// The number of other members, up or down, excluding members that have left.
     pub others: usize,
+    pub standing: Standing,
 }
 
 /// The reason why a command failed.

@@ -34,14 +34,14 @@ impl Lease {
         Self { file, touched: None, started: Instant::now() }
     }
 
-    /// Renews the lease if a renewal is due.
-    pub fn keep(&mut self, core: &Cluster) {
-        self.keep_if(|| core.membership().has_majority(), || runs_fenced_tasks(core));
+    /// Returns the renewal that is due, if any.
+    pub(super) fn renewal(&mut self, core: &Cluster) -> Option<Renewal> {
+        self.renewal_if(|| core.membership().has_majority(), || runs_fenced_tasks(core))
     }
 
     /// A new daemon takes over its predecessor's lease only if it has the majority or no fenced tasks. Otherwise a
     /// daemon that keeps restarting would keep them running on a node that is cut off.
-    fn keep_if(&mut self, has_majority: impl Fn() -> bool, runs_fenced_tasks: impl Fn() -> bool) {
+    fn renewal_if(&mut self, has_majority: impl Fn() -> bool, runs_fenced_tasks: impl Fn() -> bool) -> Option<Renewal> {
         let now = Instant::now();
         let is_due = match self.touched {
             Some(touched) => now - touched >= TOUCH_INTERVAL,
@@ -50,10 +50,21 @@ impl Lease {
             }
         };
         if !is_due {
-            return;
+            return None;
         }
 
         self.touched = Some(now);
+        Some(Renewal { file: self.file.clone() })
+    }
+}
+
+/// One update of the lease file, which blocks while the disk stalls.
+pub(super) struct Renewal {
+    file: PathBuf,
+}
+
+impl Renewal {
+    pub(super) fn run(self) {
         if let Err(error) = self.touch() {
             tracing::warn!(%error, file = %self.file.display(), "cannot renew the lease; fenced tasks will stop soon");
         }
@@ -92,7 +103,9 @@ mod tests {
             file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
 
             let mut lease = Lease { started: Instant::now() - age, ..Lease::new(path.clone()) };
-            lease.keep_if(|| has_majority, || runs_fenced_tasks);
+            if let Some(renewal) = lease.renewal_if(|| has_majority, || runs_fenced_tasks) {
+                renewal.run();
+            }
             file.metadata().unwrap().modified().unwrap() > SystemTime::UNIX_EPOCH
         };
 
@@ -105,7 +118,7 @@ mod tests {
     #[test]
     fn renewal_needs_no_file_descriptor() {
         let directory = tempfile::tempdir().unwrap();
-        let lease = Lease::new(directory.path().join("lease"));
+        let lease = Renewal { file: directory.path().join("lease") };
         lease.touch().unwrap();
         let file = File::options().write(true).open(&lease.file).unwrap();
         file.set_modified(SystemTime::UNIX_EPOCH).unwrap();

@@ -93,6 +93,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         scheduled: None,
         users: Default::default(),
         https_ms: Default::default(),
+        reserved_before: None,
         changes: Default::default(),
         spec,
     };
@@ -132,6 +133,8 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         certificates: Default::default(),
         listening: Default::default(),
         host_addresses: Default::default(),
+        standing: Default::default(),
+        failovers: Default::default(),
         containers: Vec::new(),
         plugins: Default::default(),
         plugin_volumes: Default::default(),

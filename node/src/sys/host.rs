@@ -161,7 +161,8 @@ pub fn address_of(name: &str) -> Option<IpAddr> {
 pub struct Assigned {
     pub interface: String,
     pub address: IpAddr,
-    is_running: bool,
+    /// Whether the interface has a carrier.
+    pub is_running: bool,
 }
 
 /// Returns the addresses of all interfaces that are up, except link-local IPv6 addresses, the overlay's shortcut and

@@ -42,6 +42,7 @@ pub(crate) fn new_service(id: ServiceId, spec: ServiceSpec) -> Service {
         scheduled: None,
         users: Default::default(),
         https_ms: Default::default(),
+        reserved_before: None,
         changes: Default::default(),
         spec,
     }
@@ -170,6 +171,8 @@ pub(crate) fn views() -> Views {
         certificates: Default::default(),
         listening: Default::default(),
         host_addresses: Default::default(),
+        standing: Default::default(),
+        failovers: Default::default(),
         containers: Vec::new(),
         plugins: Default::default(),
         plugin_volumes: Default::default(),

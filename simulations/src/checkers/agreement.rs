@@ -7,6 +7,7 @@ use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::conflict::Conflict;
 use shoal_cluster::{Cluster, NodeId};
 
+use super::exceptions::Exception;
 use crate::daemon::Daemon;
 use crate::world::World;
 
@@ -46,7 +47,11 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         }
 
         // With a tombstone horizon of seconds, a node may forget a removal before the conflicting write arrives.
-        let conflicts = if world.options.horizon_s.is_none() { lasting_conflicts(world, core) } else { Vec::new() };
+        let conflicts = if Exception::AgreementShortHorizon.when(world.options.horizon_s.is_some()) {
+            Vec::new()
+        } else {
+            lasting_conflicts(world, core)
+        };
         let state = NodeState { intent_digest: core.intent().digest(), plan_digest: core.plan().digest, conflicts };
         let Some((other, expected)) = &first else {
             first = Some((index, state));
@@ -74,7 +79,9 @@ fn lasting_conflicts(world: &World, core: &Cluster) -> Vec<Conflict> {
     let mut conflicts = core.conflicts();
     for Conflict { key, versions } in &mut conflicts {
         let is_collected = |dot| world.up().any(|(_, other)| other.intent().is_gone(key, &dot));
-        versions.retain(|write| write.value.is_some() || !is_collected(write.dot));
+        versions.retain(|write| {
+            write.value.is_some() || !Exception::AgreementCollectedRemoval.when(is_collected(write.dot))
+        });
     }
 
     conflicts.retain(|conflict| conflict.versions.iter().any(|write| write.value != conflict.versions[0].value));

@@ -23,6 +23,8 @@ use shoal_cluster::intent::model::service::Mode;
 use shoal_cluster::plan::rollout::{Goal, Stage};
 use shoal_cluster::{Cluster, ServiceId, TaskOrder};
 
+use super::exceptions::Exception;
+use super::room;
 use super::{replicas, writers};
 use crate::daemon::Daemon;
 use crate::node::Node;
@@ -55,7 +57,10 @@ impl Available {
             })
         };
 
-        let all = running.filter(plain).map(|order| (order.service, order.slot)).collect();
+        let all = running
+            .filter(|order| !Exception::AvailableNotPlain.when(!plain(order)))
+            .map(|order| (order.service, order.slot))
+            .collect();
         Self { all, ..Self::default() }
     }
 
@@ -90,7 +95,9 @@ impl Available {
             }
             Some(Daemon::Current(_)) | None => false,
         };
-        if is_allowed_for_release || core.is_some_and(|core| is_excused(core, nodes, slot)) {
+        if Exception::AvailableRelease.when(is_allowed_for_release)
+            || core.is_some_and(|core| is_excused(core, nodes, slot))
+        {
             self.missing.insert(slot);
             return Ok(());
         }
@@ -145,9 +152,6 @@ fn is_excused(core: &Cluster, nodes: &[Node], slot: (ServiceId, u32)) -> bool {
     let flawed = workload::is_flawed(core, service.effective(core.intent().verdict(service)).1);
 
     // Use the reports as the stopping node sees them, because the task of the unassigned slot may have exited since.
-    let reported = core.reports().of(at).into_iter().flat_map(|report| report.tasks.values());
-    let mut live = reported.filter(|task| !task.state.is_final());
-    let crowded = live.any(|task| core.plan().assignments.get(&(task.service, task.slot)).is_none());
-
-    over || flawed || crowded || replicas::crowded(nodes, core).contains(at)
+    let crowded = room::is_reported_full(nodes, core, &core.plan().assignments, at);
+    Exception::AvailableNoSuccessor.when(over || flawed || crowded || replicas::crowded(nodes, core).contains(at))
 }

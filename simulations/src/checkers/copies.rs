@@ -6,6 +6,7 @@ use shoal_cluster::crdt::{Context, Dot};
 use shoal_cluster::intent::Entry;
 use shoal_cluster::record::Record;
 
+use super::exceptions::Exception;
 use crate::world::World;
 
 /// Searches the other disks for every write that `node` believes to be replicated.
@@ -17,7 +18,7 @@ pub(crate) fn check(world: &World, node: usize) -> Result<(), String> {
     let own = core.intent().entries().map(|entry| entry.version.dot).filter(|dot| dot.actor == actor);
     let mut missing: Vec<Dot> = own.filter(|dot| core.copies(dot.counter) > 0).collect();
     let others = || world.nodes.iter().enumerate().filter(|(other, _)| *other != node).map(|(_, other)| other);
-    if others().any(|other| other.lost_us > world.nodes[node].started_us) {
+    if Exception::CopiesLostDisk.when(others().any(|other| other.lost_us > world.nodes[node].started_us)) {
         return Ok(());
     }
 

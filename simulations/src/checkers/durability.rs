@@ -7,6 +7,7 @@ use shoal_cluster::Cluster;
 use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::Key;
 
+use super::exceptions::Exception;
 use crate::workload::{self, History, Wanted};
 use crate::world::World;
 
@@ -18,11 +19,18 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         let held = workload::held(core, key);
         let last = history.acknowledged.unwrap_or(None);
         // A revoked removal leaves no trace if its author collects the tombstone while it is cut off.
-        let is_revoked = history.last.as_ref().is_some_and(|last| !core.intent().is_accepted(key, last));
-        let is_overruled =
-            is_revoked || world.ledger.revoked_keys.contains(key) || world.ledger.rewritten.contains(key);
-        let is_expected = held == last || history.unanswered.contains(&held);
-        if !is_expected && !is_overruled && !lost_to_concurrent_write(world, core, key, history) {
+        let is_revoked = history
+            .last
+            .as_ref()
+            .is_some_and(|last| !core.intent().is_accepted(key, last) || world.ledger.was_revoked(key, &last.dot));
+        if held == last || history.unanswered.contains(&held) || Exception::DurabilityRevoked.when(is_revoked) {
+            continue;
+        }
+
+        // The conflict with a removal ends when its tombstone is collected.
+        let is_reported = last.is_none() || core.conflicts().iter().any(|conflict| conflict.key == *key);
+        let is_overruled = Exception::DurabilitySecretUpdate.when(is_reported && world.ledger.rewritten.contains(key));
+        if !is_overruled && !Exception::DurabilityLostLog.when(lost_to_concurrent_write(world, core, key, history)) {
             return Err(format!("{} holds write {held:?}, but the last acknowledged write is {last:?}", key.name));
         }
     }

@@ -16,6 +16,7 @@ use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::Kind;
 use shoal_cluster::{Cluster, ServiceId, TaskOrder};
 
+use super::exceptions::Exception;
 use super::replicas;
 use crate::containers::Container;
 use crate::node::Node;
@@ -94,7 +95,11 @@ impl Done {
             .into_iter()
             .any(|((_, revision, _), other)| *revision != order.revision && other.since_us > first.since_us);
         let late = container.ordered_us > first.since_us + PROPAGATION_US;
-        if late && !is_excused && !died && !went_back && !first.is_forgotten { Work::Twice } else { Work::Again }
+        if late && !Exception::JobsRepeated.when(is_excused || died || went_back || first.is_forgotten) {
+            Work::Twice
+        } else {
+            Work::Again
+        }
     }
 }
 

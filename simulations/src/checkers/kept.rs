@@ -13,6 +13,7 @@ use shoal_cluster::intent::model::service::{Mode, Reserved, Service};
 use shoal_cluster::reports::stability::STABILITY_FORMAT;
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
+use super::exceptions::Exception;
 use super::{rebalancing, replicas, start_failures};
 use crate::workload::ZONE;
 use crate::world::World;
@@ -36,7 +37,8 @@ pub(crate) fn note(world: &World) -> Kept {
 pub(crate) fn note_bystanders(world: &World) -> Kept {
     note_services(world, |core, service| {
         let stays = core.plan().version >= STABILITY_FORMAT && service.spec.mode == Mode::Replicated;
-        service.spec.is_pinned() || (stays && service.spec.reserved == Reserved::default())
+        service.spec.is_pinned()
+            || (stays && !Exception::KeptReservation.when(service.spec.reserved != Reserved::default()))
     })
 }
 
@@ -84,12 +86,17 @@ pub(crate) fn check(world: &World, kept: &Kept, gone: Option<NodeId>) -> Result<
         let is_rebalanced = |to: &NodeId| {
             kept.held_up_nodes.contains(to) || (has_rollout_ended && has_evened_out(core, service, *node, *to))
         };
-        if !service.spec.is_pinned() && now.is_some_and(is_rebalanced) {
+        if !service.spec.is_pinned()
+            && now != Some(node)
+            && Exception::KeptRebalanced.when(now.is_some_and(is_rebalanced))
+        {
             continue;
         }
 
         // A node that runs more tasks than its limit allows keeps them all, whichever of their slots are assigned.
-        if now != Some(node) && !(now.is_none() && runs_over_limit(world, service, node, slot.1)) {
+        if now != Some(node)
+            && !(now.is_none() && Exception::KeptOverLimit.when(runs_over_limit(world, service, node, slot.1)))
+        {
             let name = &service.spec.name;
             return Err(format!(
                 "kept: slot {} of {name} should stay on {node}, but is now assigned to {now:?}",

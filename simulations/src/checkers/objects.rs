@@ -6,6 +6,7 @@ use shoal_cluster::intent::model::object::DataKind;
 use shoal_cluster::intent::trust::role_log::Signatory;
 use shoal_cluster::signer::AuthorProof;
 
+use super::exceptions::Exception;
 use crate::world::World;
 
 /// Returns `true` if a revocation has invalidated some of the writes that make up a secret or config.
@@ -26,10 +27,14 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     for (index, core) in world.up() {
         for (kind, register) in [(DataKind::Secret, Kind::Secret), (DataKind::Config, Kind::Config)] {
             let lacks = |id| {
-                !core.intent().encrypted().has(id) && !world.ledger.unshared.contains(id) && !has_revoked_parts(core)
+                !core.intent().encrypted().has(id)
+                    && !Exception::ObjectsLost.when(world.ledger.unshared.contains(id))
+                    && !Exception::ObjectsRevoked.when(has_revoked_parts(core))
             };
             let mut incomplete = core.intent().data(kind).values().filter(|data| lacks(&data.id));
-            if let Some(data) = incomplete.find(|data| !has_revoked_author(core, &Key::object(register, &data.name))) {
+            if let Some(data) = incomplete.find(|data| {
+                !Exception::ObjectsRevoked.when(has_revoked_author(core, &Key::object(register, &data.name)))
+            }) {
                 return Err(format!("node {index} is missing contents of the {} {}", kind.word(), data.name));
             }
         }

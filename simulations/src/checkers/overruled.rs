@@ -14,6 +14,7 @@ use shoal_cluster::intent::model::volume::Claim;
 use shoal_cluster::record::Record;
 use shoal_cluster::{Cluster, NodeId, wire};
 
+use super::exceptions::Exception;
 use crate::workload;
 use crate::world::World;
 
@@ -70,7 +71,9 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     // Skip collected writes. A node that collected a tombstone may have written the key again without having seen the
     // tombstone, and may have failed later.
     let mut written = std::mem::take(&mut world.ledger.written);
-    written.retain(|(_, dot)| !world.up().any(|(_, core)| core.intent().collected().covers(dot)));
+    written.retain(|(_, dot)| {
+        !world.up().any(|(_, core)| Exception::OverruledCollected.when(core.intent().collected().covers(dot)))
+    });
     world.ledger.written = written;
 
     let keys: BTreeSet<&Key> = world.ledger.written.iter().map(|(key, _)| key).collect();
@@ -80,7 +83,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
             let has = |dot: &Dot| versions.iter().any(|version| version.dot == *dot || version.context.covers(dot));
             let successors = world.ledger.successors.get(&(dot.actor, dot.counter));
             let there = has(dot) || successors.is_some_and(|later| later.iter().any(has));
-            if !there && !world.ledger.revoked_keys.contains(key) {
+            if !there && !Exception::DurabilityRevoked.when(world.ledger.was_revoked(key, dot)) {
                 return Err(format!(
                     "node {index} has neither write {dot:?} of {} nor a write that supersedes it",
                     key.name

@@ -6,6 +6,7 @@ use shoal_cluster::plan::placement::{Amounts, Phase};
 use shoal_cluster::reports::stability::{STABILITY_FORMAT, Stability};
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
+use super::exceptions::Exception;
 use super::{kept, start_failures};
 use crate::world::World;
 
@@ -65,7 +66,10 @@ pub(crate) fn respects_parallelism(world: &World, node: usize) -> Result<(), Str
     for input in inputs.services.iter().filter(|input| input.moves_max.is_some()) {
         let Some(service) = core.intent().service(&input.id) else { continue };
         let limit = service.spec.update.parallelism as usize;
-        if limit == 0 || input.reserved != Amounts::default() || start_failures::is_affected(core, &input.id) {
+        if limit == 0
+            || Exception::RebalancingReservation.when(input.reserved != Amounts::default())
+            || start_failures::is_affected(core, &input.id)
+        {
             continue;
         }
 

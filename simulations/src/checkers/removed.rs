@@ -12,6 +12,7 @@ use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::record::Record;
 
+use super::exceptions::Exception;
 use crate::world::World;
 
 #[derive(Debug)]
@@ -81,9 +82,11 @@ impl Removed {
                 // With an earlier stamp, the author has seen only a revoked successor, so the two versions conflict.
                 let tombstone = &removal.tombstone;
                 let has_seen = tombstone.context.covers(&version.dot) && tombstone.stamp > version.stamp;
-                young && counts && removal.stored_by.contains(&node) && has_seen
+                held && has_seen
+                    && removal.stored_by.contains(&node)
+                    && !Exception::RemovedOldTombstone.when(!young || !counts)
             };
-            if let Some(removal) = self.0.get(&key).into_iter().flatten().find(removes).filter(|_| held) {
+            if let Some(removal) = self.0.get(&key).into_iter().flatten().find(removes) {
                 let ago_ms = (at_us - removal.at_us) / 1_000;
                 found = Err(format!("restores {}, although it knew of its removal {ago_ms} ms ago", key.name));
             }

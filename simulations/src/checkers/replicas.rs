@@ -4,7 +4,7 @@
 //!
 //! - If the new revision of a slot keeps failing, older tasks may keep running on other nodes.
 //! - While a rollout is paused, slots keep their revision. No more slots are empty than may have been in progress.
-//! - If a node still runs tasks of unassigned slots, the slots assigned to that node may wait or keep running on their
+//! - If the tasks of unassigned slots fill a node, the slots assigned to that node may wait or keep running on their
 //!   old node. The rollout of their service may wait too. The slots that it has not reached may then be empty if the
 //!   previous revision is flawed or has finished in them. [`super::stranded`] checks that no other node has room.
 //! - A slot on a node that cannot start containers may be empty or outdated, but only if no other node is eligible.
@@ -22,6 +22,8 @@ use shoal_cluster::intent::model::update::{UpdateOrder, Verdict};
 use shoal_cluster::plan::rollout::{self, Goal};
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
+use super::exceptions::Exception;
+use super::room;
 use super::{rollouts, start_failures};
 use crate::node::Node;
 use crate::released::EARLY_FORMAT_MAX;
@@ -68,7 +70,9 @@ pub(crate) fn check(world: &mut World) -> Result<(), String> {
         if is_released && base_volumes_elsewhere(core, id, *number, at).is_some() {
             *slot = Slot { flawed: true, left: true, ..*slot };
         }
-        if start_failures::is_trapped(world, core, id, at) || (slot.flawed && is_passed_over(core, id, &at)) {
+        if Exception::ReplicasTrapped.when(start_failures::is_trapped(world, core, id, at))
+            || (slot.flawed && is_passed_over(core, id, &at))
+        {
             *slot = Slot { revision: None, flawed: true, left: true, ..*slot };
         }
     }
@@ -120,7 +124,9 @@ pub(crate) fn check(world: &mut World) -> Result<(), String> {
             // happen.
             let old = slot.revision != Some(order.revision);
             let waits = slot.at.is_some_and(|at| crowded.contains(&at));
-            let stays = slot.at.is_some_and(|at| stays_with_volumes(core, node.id, order, at))
+            let stays = slot
+                .at
+                .is_some_and(|at| Exception::ReplicasOldVolumes.when(stays_with_volumes(core, node.id, order, at)))
                 || is_ahead_of_stalled_update(core, order);
             let left = ((slot.left && old) || slot.lacks || slot.over || waits || stays)
                 && slot.at.is_some_and(|at| at != node.id);
@@ -140,7 +146,8 @@ pub(crate) fn check(world: &mut World) -> Result<(), String> {
     }
 
     // A slot may have to wait if its node still runs a task of an unassigned slot.
-    let excused = |slot: &Slot| slot.at.is_some_and(|at| crowded.contains(&at)) || slot.flawed;
+    let excused =
+        |slot: &Slot| slot.at.is_some_and(|at| crowded.contains(&at)) || Exception::ReplicasFlawed.when(slot.flawed);
     let wrong = |slot: &Slot| match (slot.at, slot.revision) {
         (Some(_), Some(_)) => slot.count != 1 && !(slot.count == 0 && excused(slot)),
         // The old task may run next to a failing start-first task.
@@ -169,15 +176,12 @@ fn has_current_task(world: &World, key: (ServiceId, u32), slot: &Slot) -> bool {
     orders.any(|order| (order.service, order.slot) == key && Some(order.revision) == slot.revision)
 }
 
-/// Returns the nodes on which tasks of unassigned slots run.
+/// Returns the nodes that the tasks of unassigned slots fill.
 pub(super) fn crowded(nodes: &[Node], core: &Cluster) -> BTreeSet<NodeId> {
-    let unassigned = |order: &TaskOrder| {
-        let replicated =
-            |service: &&Service| service.spec.mode == Mode::Replicated && service.spec.has_slot(order.slot);
-        core.intent().service(&order.service).filter(replicated).is_some()
-            && core.plan().assignments.get(&(order.service, order.slot)).is_none()
-    };
-    let crowded = nodes.iter().filter(|node| node.containers.running().any(unassigned));
+    let crowded = nodes.iter().filter(|node| {
+        let tasks = node.containers.running().map(|order| (order.id, order.service, order.slot));
+        room::is_full(node, core, &core.plan().assignments, tasks)
+    });
     crowded.map(|node| node.id).collect()
 }
 
@@ -284,9 +288,13 @@ fn wanted(core: &Cluster) -> BTreeMap<(ServiceId, u32), Slot> {
     let mut wanted = BTreeMap::new();
     let cut_off = !core.membership().has_majority();
 
-    for service in core.intent().services().filter(|service| !(cut_off && service.spec.is_fenced())) {
+    for service in core
+        .intent()
+        .services()
+        .filter(|service| !Exception::ReplicasNoMajority.when(cut_off && service.spec.is_fenced()))
+    {
         let verdict = core.intent().verdict(service);
-        let paused = matches!(verdict, Verdict::Paused | Verdict::RollbackPaused);
+        let paused = Exception::ReplicasPaused.when(matches!(verdict, Verdict::Paused | Verdict::RollbackPaused));
         let (revision, task) = service.effective(verdict);
         // With start-first, the old task keeps running next to a new task that never runs long enough.
         let goal = Goal::of(service, verdict);

@@ -9,6 +9,7 @@ use shoal_cluster::plan::rollout::{self, Goal, Progress};
 use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
+use super::exceptions::Exception;
 use crate::containers::{Container, Phase};
 use crate::node::Node;
 use crate::released::EARLY_FORMAT_MAX;
@@ -37,11 +38,17 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     }
 
     // A rollout without any assigned slot cannot make progress.
-    let has_slots = |service: &&Service| core.plan().assignments.slots(&service.id).next().is_some();
+    let has_slots = |service: &&Service| {
+        !Exception::RolloutsNoSlots.when(core.plan().assignments.slots(&service.id).next().is_none())
+    };
     // Without a majority, no task of a fenced service may start.
     let may_start = |service: &&Service| !service.spec.is_fenced() || core.membership().has_majority();
-    let mut rolling =
-        core.intent().rolling().filter(has_slots).filter(may_start).filter(|it| !lacks_only_a_manager(world, core, it));
+    let mut rolling = core
+        .intent()
+        .rolling()
+        .filter(has_slots)
+        .filter(may_start)
+        .filter(|it| !Exception::RolloutsNoManager.when(lacks_only_a_manager(world, core, it)));
     match rolling.find(|service| !waits_for_room(world, core, service) && !is_stalled(core, service)) {
         Some(service) => {
             Err(format!("the rollout of {} has not finished: {}", service.spec.name, state(core, service)))
@@ -61,7 +68,10 @@ fn lacks_only_a_manager(world: &World, core: &Cluster, service: &Service) -> boo
 
 /// Returns `true` if any node of a service [`waits_for_upgrade`].
 pub(super) fn is_stalled(core: &Cluster, service: &Service) -> bool {
-    core.plan().assignments.slots(&service.id).any(|(_, node)| waits_for_upgrade(core, service, &node))
+    core.plan()
+        .assignments
+        .slots(&service.id)
+        .any(|(_, node)| Exception::RolloutsRelease.when(waits_for_upgrade(core, service, &node)))
 }
 
 /// Returns `true` if a node runs a release with a known bug that keeps it from updating its slots of a service.
@@ -118,7 +128,8 @@ fn waits_for_room(world: &World, core: &Cluster, service: &Service) -> bool {
         let unassigned = |order: &TaskOrder| assignments.get(&(order.service, order.slot)).is_none();
         node.containers.running().any(|order| unassigned(order) && !makes_way(order))
     };
-    world.nodes.iter().filter(crowded).any(|node| nodes.contains(&node.id))
+    let full = super::replicas::crowded(&world.nodes, core);
+    world.nodes.iter().filter(crowded).any(|node| nodes.contains(&node.id) && full.contains(&node.id))
 }
 
 /// The slots that one direction of a rollout has moved.

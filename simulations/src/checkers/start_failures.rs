@@ -10,6 +10,7 @@ use shoal_cluster::plan::rollout::Goal;
 use shoal_cluster::reports::start_failures::{Cause, StartFailureKey};
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
+use super::exceptions::Exception;
 use super::writers;
 use crate::workload;
 use crate::world::World;
@@ -31,7 +32,7 @@ pub(crate) fn is_affected(core: &Cluster, id: &ServiceId) -> bool {
     let is_flawed = core.intent().service(id).is_some_and(|service| {
         service.in_use(core.intent().verdict(service)).any(|spec| workload::is_flawed(core, &spec.task))
     });
-    is_reported || is_flawed
+    Exception::StartFailures.when(is_reported || is_flawed)
 }
 
 /// Returns `true` if a node cannot start containers, and no other node is eligible for its slots of a service.

@@ -4,6 +4,7 @@ use shoal_cluster::plan::STRANDED_FORMAT;
 use shoal_cluster::plan::placement::{Amounts, Binding, NodeInput, ServiceInput};
 use shoal_cluster::{Cluster, ServiceId};
 
+use super::exceptions::Exception;
 use super::replicas;
 use crate::world::World;
 
@@ -13,7 +14,9 @@ type Slot = (ServiceId, u32);
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     let Some((_, core)) = world.up().next() else { return Err("no node is up".to_owned()) };
     let inputs = core.plan().inputs();
-    if core.intent().format() < STRANDED_FORMAT || inputs.services.iter().any(|job| holds_idle_room(core, job)) {
+    if core.intent().format() < STRANDED_FORMAT
+        || inputs.services.iter().any(|job| Exception::StrandedIdleRoom.when(holds_idle_room(core, job)))
+    {
         return Ok(());
     }
 
@@ -23,14 +26,16 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
             let slot = (service.id, number);
             let is_bound = service.binding(number).is_some_and(|binding| binding != Binding::New);
             let assigned = core.plan().assignments.get(&slot);
-            if is_bound || assigned.is_some_and(|at| !crowded.contains(at) || inputs.pinned.contains_key(&slot)) {
+            if Exception::StrandedTied.when(is_bound)
+                || assigned.is_some_and(|at| !crowded.contains(at) || inputs.pinned.contains_key(&slot))
+            {
                 continue;
             }
 
             let can_start = inputs.nodes.iter().find(|node| Some(&node.id) == assigned).is_some_and(|node| {
                 let mut present = running(world, node);
                 present.retain(|slot| core.plan().assignments.get(slot).is_none_or(|at| *at == node.id));
-                present.contains(&slot) || fits(core, service, node, &present)
+                present.contains(&slot) || fits(world, core, service, node, &present)
             });
             if !can_start && let Some(node) = inputs.nodes.iter().find(|node| could_run(world, core, service, node)) {
                 return Err(format!("slot {number} of service {} waits, but {} has room", service.id, node.hostname));
@@ -64,7 +69,7 @@ fn could_run(world: &World, core: &Cluster, service: &ServiceInput, node: &NodeI
     slots.extend(assignments.of(&node.id));
 
     let is_eligible = node.active && service.may_run_on(node) && !service.avoided.contains(&node.id);
-    is_eligible && fits(core, service, node, &slots)
+    is_eligible && fits(world, core, service, node, &slots)
 }
 
 /// Returns the slots of a node's running containers.
@@ -74,13 +79,16 @@ fn running(world: &World, node: &NodeInput) -> Vec<Slot> {
 }
 
 /// Returns `true` if a task of a service fits on a node next to these slots.
-fn fits(core: &Cluster, service: &ServiceInput, node: &NodeInput, slots: &[Slot]) -> bool {
-    let services = &core.plan().inputs().services;
+fn fits(world: &World, core: &Cluster, service: &ServiceInput, node: &NodeInput, slots: &[Slot]) -> bool {
+    let Some(machine) = world.nodes.iter().find(|machine| machine.id == node.id) else { return false };
     let mut free = node.capacity;
-    for other in slots.iter().filter_map(|(id, _)| services.iter().find(|other| other.id == *id)) {
+    for slot in slots {
+        let Some(other) = core.intent().service(&slot.0) else { continue };
+        let task = machine.containers.running().find(|order| (order.service, order.slot) == *slot);
+        let held = task.map_or(other.spec.reserved, |task| super::room::held(machine, core, other, &task.id));
         free = Amounts {
-            nano_cpus: free.nano_cpus.saturating_sub(other.reserved.nano_cpus),
-            memory_bytes: free.memory_bytes.saturating_sub(other.reserved.memory_bytes),
+            nano_cpus: free.nano_cpus.saturating_sub(held.nano_cpus),
+            memory_bytes: free.memory_bytes.saturating_sub(held.memory_bytes),
         };
     }
 

@@ -92,7 +92,7 @@ pub(crate) fn serves(world: &mut World, last: usize, id: ServiceId) -> Result<()
         commands.extend([Command::UpdateNode { node, version: 0, spec }, Command::RemoveNode { node, force: false }]);
     }
 
-    let revocations = trust::try_revocation(world, gone, last);
+    let revocations = trust::try_revocation(world, gone, last, false);
     apply_all(world, last, commands)?;
     world.ledger.revocations.extend(revocations.into_iter().filter(|_| gone != last));
     world.nodes[gone].removed_at = Some((last, world.at_us)).filter(|_| gone != last);

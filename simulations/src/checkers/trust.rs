@@ -13,6 +13,8 @@ use shoal_cluster::plan::placement::{Assignments, Inputs};
 use shoal_cluster::signer::{AuthorProof, HashSigner};
 use shoal_cluster::{Cluster, NodeId, ObjectId, ServiceId};
 
+use super::exceptions::Exception;
+use crate::workload::trust::Revocation;
 use crate::workload::trust::manages;
 use crate::world::World;
 
@@ -34,16 +36,24 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
 
     revocations(world, core.intent())?;
     let has_manager = world.up().any(|(index, _)| index < world.options.managers());
-    if world.nodes.len() <= NODES_MAX && has_manager {
+    if Exception::TrustLargeCluster.when(world.nodes.len() > NODES_MAX) {
+        return Ok(());
+    }
+    if has_manager {
         certificates(world, core)?;
     }
-    if world.nodes.len() <= NODES_MAX { keys(world, core, has_manager) } else { Ok(()) }
+    keys(world, core, has_manager)
 }
 
 fn revocations(world: &World, intent: &Intent) -> Result<(), String> {
-    for (term, known) in world.ledger.revocations.iter().filter(|(term, _)| !intent.role_log().is_live(term)) {
+    for Revocation { term, known, is_forced } in
+        world.ledger.revocations.iter().filter(|it| !intent.role_log().is_live(&it.term))
+    {
         let operators = intent.entries().filter(|entry| entry.key.kind().is_some_and(Kind::is_written_by_operators));
         for entry in operators.filter(|entry| !known.knows(&entry.version.dot)) {
+            if !is_forced && world.watch.witnessed.contains(&entry.version.dot) {
+                continue;
+            }
             let node = entry.version.dot.actor.node;
             if matches!(entry.version.proof, AuthorProof::Manager(number, _) if Signatory::ManagerTerm { node, term: number } == *term)
             {
@@ -59,6 +69,7 @@ fn certificates(world: &World, core: &Cluster) -> Result<(), String> {
     // The root's key may have been lost with the only disk that had it.
     let Some(root) = trust.root().filter(|root| core.intent().encrypted().rings().any(|(id, _)| id == root.key.ring))
     else {
+        Exception::TrustLostRoot.record();
         return Ok(());
     };
 

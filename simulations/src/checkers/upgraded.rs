@@ -12,6 +12,7 @@ use shoal_cluster::plan::FAILED_MOVES_FORMAT;
 use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{NodeId, ServiceId, TaskId, TaskOrder};
 
+use super::exceptions::Exception;
 use crate::workload;
 use crate::world::World;
 
@@ -65,11 +66,12 @@ pub(crate) fn check(world: &World, before: &Lasting) -> Result<(), String> {
 
     for (node, order) in before.containers.iter().filter(|(_, order)| !now.contains(&order.id)) {
         let was_reassigned = drift.is_some_and(|drift| drift.reassigned.contains(&(order.service, order.slot)));
-        if was_reassigned && has_drifted {
+        if Exception::UpgradedDrift.when(was_reassigned && has_drifted) {
             continue;
         }
         if was_reassigned && let Some(index) = stuck_moves.iter().position(|stuck| *stuck == (*node, order.service)) {
             stuck_moves.swap_remove(index);
+            Exception::UpgradedStuckMove.record();
             continue;
         }
 

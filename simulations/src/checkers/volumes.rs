@@ -157,6 +157,6 @@ fn is_outdated(core: &Cluster, order: &TaskOrder) -> bool {
     service.is_some_and(|service| service.effective(core.intent().verdict(service)).0 != order.revision)
 }
 
-fn is_global(core: &Cluster, order: &TaskOrder) -> bool {
+pub(super) fn is_global(core: &Cluster, order: &TaskOrder) -> bool {
     core.intent().service(&order.service).is_some_and(|service| service.spec.mode.is_global())
 }

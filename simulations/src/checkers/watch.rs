@@ -8,19 +8,21 @@ use std::net::Ipv6Addr;
 
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::record::Record;
-use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
 use super::SharedAddresses;
 use super::available::Available;
+use super::contents::Contents;
 use super::drift::Drift;
 use super::fenced::Fenced;
 use super::jobs::{self, Done};
 use super::over::{self, Over};
 use super::removed::Removed;
 use super::rollouts::{self, Moves};
+use super::room;
 use super::schedules::Ticks;
 use super::volumes::Claims;
+use super::witnessed::Witnessed;
 use super::writers::{self, Writers};
 use crate::containers::{Container, Phase};
 use crate::daemon::Daemon;
@@ -54,6 +56,8 @@ pub(crate) struct Watch {
     /// The volume claims that are known to be durable.
     pub(crate) claims: Claims,
     pub(crate) writers: Writers,
+    pub(crate) contents: Contents,
+    pub(crate) witnessed: Witnessed,
     /// Set when the first phase after the heal begins.
     pub(crate) drift: Option<Drift>,
 }
@@ -180,17 +184,11 @@ impl Watch {
         };
         let ran = self.slots.get(&slot).is_some_and(|ends| ends.iter().any(recent));
 
-        // No successor will come if the slot has no attempts left, or if its new node runs tasks of unassigned slots.
-        let there =
-            || assigned.and_then(|node| core.reports().of(node)).into_iter().flat_map(|report| report.tasks.values());
+        // No successor will come if the slot has no attempts left, or if its new node is full.
         let mut past =
             assigned.and_then(|node| core.reports().of(node)).into_iter().flat_map(|report| &report.attempts);
         let over = past.any(|((service, number, _), past)| (*service, *number) == slot && past.is_over());
-        let crowded = there().any(|task| {
-            let service = core.intent().service(&task.service).filter(|service| service.spec.has_slot(task.slot));
-            let placed = assignments.get(&(task.service, task.slot)).is_some();
-            task.state == TaskState::Running && service.is_some() && !placed
-        });
+        let crowded = assigned.is_some_and(|node| room::is_reported_full(nodes, core, assignments, node));
 
         if runs || ran || over || crowded {
             return Ok(());

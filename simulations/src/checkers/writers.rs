@@ -9,6 +9,7 @@ use shoal_cluster::intent::model::service::container::MountSource;
 use shoal_cluster::intent::model::update::{UpdateOrder, Verdict};
 use shoal_cluster::{Cluster, ServiceId, TaskOrder};
 
+use super::exceptions::Exception;
 use crate::containers::Container;
 use crate::node::Node;
 use crate::step::Step;
@@ -35,7 +36,7 @@ impl Writers {
     /// `true` if the check applied.
     pub(crate) fn starts(&self, nodes: &[Node], at: usize, order: &TaskOrder) -> Result<bool, String> {
         let applies = nodes[at].core().is_some_and(|core| stops_first(core, &order.service));
-        if self.suspended || !applies || !writes_data(&order.spec) {
+        if !applies || !writes_data(&order.spec) || Exception::WritersAfterFault.when(self.suspended) {
             return Ok(false);
         }
 

@@ -19,10 +19,19 @@ pub(crate) struct IncidentArgs {
     /// Run this release on all nodes instead of the current core
     #[arg(long)]
     release: Option<Release>,
+    /// Only replace a machine this many times, and measure what each removed node leaves behind
+    #[arg(long, value_name = "COUNT", conflicts_with = "release", value_parser = clap::value_parser!(u16).range(1..))]
+    replacements: Option<u16>,
 }
 
 pub(crate) fn incidents(args: &IncidentArgs) -> anyhow::Result<ExitCode> {
     ensure!(args.release.is_none() || cfg!(feature = "released"), "--release needs a build with `--features released`");
+    ensure!(args.release.is_none_or(|release| release == Release::Format15), "incidents need format 15 or later");
+    if let Some(count) = args.replacements {
+        println!("each of {count} removed nodes has left {} bytes", incidents::removals::measure(count.into())?);
+        return Ok(ExitCode::SUCCESS);
+    }
+
     let seeds: Vec<u64> = (args.first..=u64::MAX).take(args.seeds.into()).collect();
 
     let mut code = ExitCode::SUCCESS;

@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use anyhow::Context;
 use shoal_cluster::mutation::{self, Mutation};
+use shoal_simulations::incidents;
 use shoal_simulations::options::Options;
 use shoal_simulations::report::Report;
 use shoal_simulations::script::Script;
@@ -47,13 +48,20 @@ pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
     let mut known = read(&args.known);
     let mut tried = 0;
     let mut missed = Vec::new();
-    for mutation in Mutation::ALL {
+    for mutation in Mutation::ALL.into_iter().chain(Mutation::OF_INCIDENTS) {
         let name = format!("{mutation:?}");
         if args.only.as_ref().is_some_and(|only| !name.to_lowercase().contains(&only.to_lowercase())) {
             continue;
         }
 
         tried += 1;
+
+        if Mutation::OF_INCIDENTS.contains(&mutation) {
+            if !catch_in_incident(mutation, &name) {
+                missed.push(name);
+            }
+            continue;
+        }
         // A recorded run can have the same seed as a generated run.
         let mut before = scripts.iter().filter(|script| known.get(&name) == Some(&script.options.seed));
         let again = before.find_map(|script| catch(mutation, std::slice::from_ref(script)));
@@ -72,6 +80,19 @@ pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
     write(&args.known, &known)?;
     println!("{} of {tried} mutations caught in {:.1} s", tried - missed.len(), began.elapsed().as_secs_f64());
     Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
+}
+
+/// Returns `true` if the mutation does harm in an incident. The `incidents` command runs the same seeds without it.
+fn catch_in_incident(mutation: Mutation, name: &str) -> bool {
+    mutation::set(Some(mutation));
+    let found = incidents::first_harm(1..=20);
+    mutation::set(None);
+
+    match &found {
+        Some((incident, harm)) => println!("{name:<26} caught when {incident}: {harm}"),
+        None => println!("{name:<26} NOT CAUGHT by any incident"),
+    }
+    found.is_some()
 }
 
 /// Parses the name of a mutation.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 #[cfg(feature = "mutations")]
 use shoal_cluster::mutation::Mutation;
-use shoal_simulations::options::Options;
+use shoal_simulations::options::{Features, Options};
 use shoal_simulations::report::Report;
 use shoal_simulations::script::{NODES_MAX, Script};
 use shoal_simulations::shrink;
@@ -35,6 +35,9 @@ pub(crate) struct ShrinkArgs {
     /// The number of nodes with which the seed fails
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u16).range(1..=2000))]
     nodes: u16,
+    /// The features with which the seed fails
+    #[arg(long, value_enum, default_value = "drawn")]
+    features: Features,
     /// Stop searching after this many seconds
     #[arg(long, default_value_t = 120)]
     seconds: u64,
@@ -87,7 +90,7 @@ pub(crate) fn replay(args: &ReplayArgs) -> anyhow::Result<ExitCode> {
 pub(crate) fn shrink(args: &ShrinkArgs) -> anyhow::Result<ExitCode> {
     let script = match (&args.file, args.seed) {
         (Some(path), _) => Script::read(path)?,
-        (None, Some(seed)) => Script::drawn(Options::draw(seed, usize::from(args.nodes))),
+        (None, Some(seed)) => Script::drawn(Options::draw(seed, usize::from(args.nodes)).with_features(args.features)),
         (None, None) => bail!("specify a failing script or --seed"),
     };
     let Some(shrunk) = shrink::shrink(&script, Duration::from_secs(args.seconds), |script| args.failure(script)) else {

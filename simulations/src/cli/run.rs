@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use shoal_simulations::options::{Fault, Options, Release, Sabotage};
+use shoal_simulations::options::{Fault, Features, Options, Release, Sabotage};
 use shoal_simulations::report::Report;
 use shoal_simulations::script::Script;
 use shoal_simulations::workers;
@@ -42,6 +42,9 @@ pub(crate) struct RunArgs {
     /// Run no released cores, so that a seed gives the same run as in a build without them
     #[arg(long)]
     current_only: bool,
+    /// Which of shares, schedules, slot volumes and outages the runs have
+    #[arg(long, value_enum, default_value = "drawn")]
+    features: Features,
     /// Make most services write to a shared directory, so that they must stop before they move
     #[arg(long)]
     shares: bool,
@@ -113,11 +116,12 @@ fn scripts(args: &RunArgs) -> anyhow::Result<Vec<Script>> {
             options.faults.retain(|fault| !args.without.contains(fault));
             options.release = args.release;
             options.current_only |= args.current_only;
-            options.shares = args.shares;
+            options = options.with_features(args.features);
+            options.shares |= args.shares;
             if args.schedules {
                 options.add_schedules();
             }
-            options.slot_volumes = args.slot_volumes;
+            options.slot_volumes |= args.slot_volumes;
             options.sabotage = args.sabotage;
             Script::drawn(options)
         })

@@ -35,6 +35,12 @@ pub enum Harm {
     Replicas { name: String, running: usize, expected: usize },
     #[error("a container of {0} lacks a change that a command had accepted")]
     ChangeLost(String),
+    #[error("a container of {0} started although none was wanted")]
+    Unwanted(String),
+    #[error("a container of {0} was stopped before its clients could know its successor")]
+    StoppedEarly(String),
+    #[error("each removed node has left {0} bytes on the disk")]
+    Leftovers(usize),
     #[error("a command failed: {0}")]
     CommandFailed(String),
 }
@@ -42,6 +48,8 @@ pub enum Harm {
 #[derive(Default)]
 pub(super) struct Model {
     processes: Vec<Process>,
+    /// While this is set, no further container may start.
+    pub(super) expects_no_start: bool,
     /// The directories to which each service has written rows.
     rows: BTreeMap<String, BTreeSet<Directory>>,
     /// The tasks of each job that have begun their work.
@@ -55,6 +63,9 @@ impl Model {
         let mut working = BTreeSet::new();
         for process in &processes {
             let name = process.1.service_name.as_str();
+            if self.expects_no_start && self.processes.iter().all(|(_, known)| known.id != process.1.id) {
+                return Err(Harm::Unwanted(name.to_owned()));
+            }
             if !directories(process).all(|directory| written.insert(directory)) {
                 return Err(Harm::TwoWriters(name.to_owned()));
             }
@@ -110,6 +121,9 @@ impl Model {
 
 fn directories((machine, order): &Process) -> impl Iterator<Item = Directory> {
     order.spec.container.mounts.iter().filter_map(|mount| match &mount.source {
+        MountSource::Volume { name: Some(name), .. } if order.spec.container.volume_options.contains_key(name) => {
+            Some(Directory::Shared(name.to_string()))
+        }
         MountSource::Volume { name: Some(name), .. } => {
             Some(Directory::Volume { machine: *machine, name: name.to_string() })
         }

@@ -97,6 +97,11 @@ impl Site {
         }
     }
 
+    /// Does what `failover now` does. A released core does not wait for that.
+    pub(super) fn take_over(&mut self, machine: usize) -> Result<(), Harm> {
+        if self.world.nodes[machine].core().is_some() { self.command(machine, Command::TakeOver) } else { Ok(()) }
+    }
+
     /// Does what `service inspect` does.
     pub(super) fn inspect(&mut self, machine: usize, name: &str) -> Result<Service, Harm> {
         let mut services = self.world.core(machine).into_iter().flat_map(|core| core.intent().services());
@@ -104,7 +109,7 @@ impl Site {
         found.cloned().ok_or_else(|| Harm::CommandFailed(format!("no such service: {name}")))
     }
 
-    pub(super) fn update(&mut self, machine: usize, name: &str, change: fn(&mut ServiceSpec)) -> Result<(), Harm> {
+    pub(super) fn update(&mut self, machine: usize, name: &str, change: impl Fn(&mut ServiceSpec)) -> Result<(), Harm> {
         let Service { id, index, mut spec, .. } = self.inspect(machine, name)?;
         change(&mut spec);
         self.command(machine, Command::UpdateService { id, version: index, spec })

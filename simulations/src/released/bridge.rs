@@ -15,7 +15,8 @@ pub(super) fn convert<From: Serialize, To: DeserializeOwned>(value: &From) -> To
 /// Defines `Core`, an adapter that implements [`Released`](super::Released) for the crate that is imported as `old`.
 ///
 /// The releases have the same interface but distinct types, so the adapter cannot be generic. The calling module
-/// provides the parts that differ: `epoch`, `has_bytes`, `version_to`, `create_data`, `other_error` and `newer_input`.
+/// provides the parts that differ: `epoch`, `has_bytes`, `version_to`, `create_data`, `other_error`, `newer_input` and
+/// `newer_command`.
 macro_rules! adapter {
     () => {
         #[derive(Debug)]
@@ -27,7 +28,7 @@ macro_rules! adapter {
             }
 
             fn apply(&mut self, at: Now, command: Command) -> Result<Receipt, CommandError> {
-                match self.0.apply(now(at), command_to(command)) {
+                match self.0.apply(now(at), newer_command(&command).unwrap_or_else(|| command_to(command))) {
                     Ok(old::Receipt::Service { id, version }) => Ok(Receipt::Service { id: ServiceId(id.0), version }),
                     Ok(old::Receipt::Done) => Ok(Receipt::Done),
                     Err(error) => Err(error_from(error)),

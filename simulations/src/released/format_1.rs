@@ -88,3 +88,7 @@ fn other_error(_: &old::CommandError) -> Option<CommandError> {
 fn newer_input(_: &Input) -> Option<old::Input> {
     None
 }
+
+fn newer_command(_: &Command) -> Option<old::Command> {
+    None
+}

@@ -93,3 +93,20 @@ fn newer_input(input: &Input) -> Option<old::Input> {
     };
     Some(old::Input::Task(event))
 }
+
+/// Converts the commands that only incidents send.
+fn newer_command(command: &Command) -> Option<old::Command> {
+    Some(match command {
+        Command::RemoveNode { node: id, force } => old::Command::RemoveNode { node: node(*id), force: *force },
+        Command::Trust(shoal_cluster::TrustCommand::Demote(id)) => {
+            old::Command::Trust(old::TrustCommand::Demote(node(*id)))
+        }
+        Command::Trust(shoal_cluster::TrustCommand::Promote(id)) => {
+            old::Command::Trust(old::TrustCommand::Promote(node(*id)))
+        }
+        Command::UpdateSettings { version, verbatim } => {
+            old::Command::UpdateSettings { version: *version, verbatim: verbatim.clone() }
+        }
+        _ => return None,
+    })
+}

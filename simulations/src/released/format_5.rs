@@ -96,3 +96,7 @@ fn other_error(error: &old::CommandError) -> Option<CommandError> {
 fn newer_input(_: &Input) -> Option<old::Input> {
     None
 }
+
+fn newer_command(_: &Command) -> Option<old::Command> {
+    None
+}

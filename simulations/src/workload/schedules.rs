@@ -2,7 +2,7 @@
 
 use shoal_cluster::Command;
 use shoal_cluster::intent::model::schedule::{OVERLAP_LABEL, SCHEDULE_LABEL, TIMEZONE_LABEL};
-use shoal_cluster::intent::model::service::{Mode, Reserved};
+use shoal_cluster::intent::model::service::{Mode, PARTITION_LABEL, Reserved};
 use shoal_cluster::seed::Stream;
 
 use super::specs::make_job;
@@ -26,9 +26,14 @@ pub(super) fn draw(command: &mut Command, roll: u64) {
     }
     // A run can start at any time, so its reservations would move other services in a world that must be stable.
     spec.reserved = Reserved::default();
+    // A run must end well before the next tick, or the world is never stable.
+    spec.replicas = spec.replicas.min(3);
 
     let overlap = ["skip", "queue", "replace"][random.below(3) as usize];
     for (label, value) in [(SCHEDULE_LABEL, "* * * * *"), (TIMEZONE_LABEL, "Asia/Kolkata"), (OVERLAP_LABEL, overlap)] {
         spec.labels.insert(label.to_owned(), value.to_owned());
+    }
+    if random.below(3) > 0 {
+        spec.labels.entry(PARTITION_LABEL.to_owned()).or_insert_with(|| "available".to_owned());
     }
 }

@@ -92,7 +92,7 @@ pub(crate) fn flaw(order: &TaskOrder) -> Option<Flaw> {
 }
 
 /// The environment variable that makes a task exit successfully after a while.
-const JOB: &str = "JOB=work";
+pub(crate) const JOB: &str = "JOB=work";
 
 /// Returns `true` if a task exits by itself with code 0.
 pub(crate) fn is_of_job(order: &TaskOrder) -> bool {

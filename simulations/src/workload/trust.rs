@@ -14,6 +14,15 @@ use crate::options::Options;
 use crate::step::{Step, Timed};
 use crate::world::World;
 
+/// A manager term that the first node has ended.
+#[derive(Debug)]
+pub(crate) struct Revocation {
+    pub(crate) term: Signatory,
+    /// The writes that the first node knew at that time.
+    pub(crate) known: Vector,
+    pub(crate) is_forced: bool,
+}
+
 /// Generates the steps of these operators.
 pub(crate) fn draw(options: &Options, steps: &mut Vec<Timed>) {
     let mut random = options.stream("trust");
@@ -61,7 +70,7 @@ pub(crate) fn revoke(
     at: usize,
     command: Command,
 ) -> Option<Result<Receipt, CommandError>> {
-    let revocations = try_revocation(world, node, at);
+    let revocations = try_revocation(world, node, at, matches!(command, Command::RemoveNode { force: true, .. }));
     let answer = world.command(at, command);
     if let Some(Ok(_)) = answer {
         world.ledger.revocations.extend(revocations);
@@ -73,10 +82,14 @@ pub(crate) fn revoke(
 ///
 /// The result is empty unless `at` is the first node. Only that node is never revoked and never loses its disk, so
 /// only its revocations are final.
-pub(crate) fn try_revocation(world: &mut World, node: usize, at: usize) -> Vec<(Signatory, Vector)> {
+pub(crate) fn try_revocation(world: &mut World, node: usize, at: usize, is_forced: bool) -> Vec<Revocation> {
     world.count("revocations tried");
     let Some(intent) = world.nodes[at].core().map(Cluster::intent).filter(|_| at == 0) else { return Vec::new() };
-    intent.role_log().terms(world.nodes[node].id).map(|term| (term, intent.vector().clone())).collect()
+    intent
+        .role_log()
+        .terms(world.nodes[node].id)
+        .map(|term| Revocation { term, known: intent.vector().clone(), is_forced })
+        .collect()
 }
 
 /// Rotates the root.

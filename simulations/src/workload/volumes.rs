@@ -127,7 +127,11 @@ pub(crate) fn release(world: &mut World, volume: u64, node: usize) {
     }
 
     let name = name(volume);
-    match world.command(at, Command::ReleaseVolume(name.clone())) {
+    let answer = world.command(at, Command::ReleaseVolume(name.clone()));
+    if !matches!(answer, Some(Err(_))) {
+        world.watch.contents.chosen.insert(name.clone());
+    }
+    match answer {
         None => {}
         Some(Ok(_)) => {
             world.count("volumes given up");
@@ -135,5 +139,20 @@ pub(crate) fn release(world: &mut World, volume: u64, node: usize) {
         }
         Some(Err(CommandError::VolumeInUse { .. })) => world.count("volumes in use"),
         Some(Err(error)) => world.ledger.violations.push(refused(at, &error)),
+    }
+}
+
+/// Records that a volume has moved, as the last step of `volume move` does.
+pub(crate) fn place(world: &mut World, volume: u64, node: usize, at: usize) {
+    let at = world.manager(at);
+    if !world.nodes[at].is_responsive(world.at_us) {
+        return;
+    }
+
+    let name = name(volume);
+    world.watch.contents.chosen.insert(name.clone());
+    if let Some(Ok(_)) = world.command(at, Command::PlaceVolume { name: name.clone(), node: world.nodes[node].id }) {
+        world.count("volumes moved");
+        track_write(world, at, &Key::volume(&name));
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use shoal_cluster::TaskEvent;
 use shoal_cluster::crdt::{Actor, Dot, Version};
 use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::Key;
@@ -106,6 +107,10 @@ impl World {
                 self.count("wall clocks set");
             }
             Step::Exit { pick, code } => self.exit(pick, code),
+            Step::SnapshotDisk { node } => self.nodes[wrap(node)].disk.save_image(),
+            Step::RevertDisk { node, down_ms } => self.revert_disk(wrap(node), down_ms),
+            Step::MoveVolume { volume, node, at } => workload::volumes::place(self, volume, wrap(node), at),
+            Step::Unhealthy { pick } => self.fail_health_check(pick),
             Step::Hang { pick } => self.hang(pick),
             Step::Refuse { node, ms } => self.nodes[wrap(node)].refuses_until_us = self.at_us + ms * 1_000,
             Step::Install { node, released } => self.install(wrap(node), released),
@@ -126,6 +131,40 @@ impl World {
     pub(crate) fn kill(&mut self, node: usize, down: Duration) {
         self.stop_node(node, false);
         self.queue_at(down, Event::Restart { node });
+    }
+
+    /// Disconnects a machine in a way that its daemon can see, or connects all machines again.
+    pub(crate) fn set_link_down(&mut self, node: usize, is_down: bool) {
+        if is_down {
+            self.network.split([node].into());
+        } else {
+            self.network.join();
+        }
+        if self.nodes[node].core().is_some() {
+            self.input(node, Input::LinkDown(is_down));
+        }
+    }
+
+    /// The checkers rely on the disk of the first node.
+    fn revert_disk(&mut self, node: usize, down_ms: u64) {
+        if node > 0
+            && let Some(image) = self.nodes[node].disk.take_image()
+        {
+            self.lose_disk(node, down_ms);
+            let machine = &mut self.nodes[node];
+            machine.disk.revert(image, machine.begun);
+            self.count("disks reverted");
+        }
+    }
+
+    fn fail_health_check(&mut self, pick: u64) {
+        if let Some((node, id)) = self.pick_container(pick)
+            && self.nodes[node].is_responsive(self.at_us)
+        {
+            self.input(node, Input::Task(TaskEvent::Unhealthy(id)));
+            self.queue_at(Duration::from_millis(20), Event::Ended { node, id, exit_code: Some(143), error: "" });
+            self.count("containers that became unhealthy");
+        }
     }
 
     fn lose_disk(&mut self, node: usize, down_ms: u64) {
@@ -186,6 +225,16 @@ impl World {
         }
         self.index.insert(self.nodes[node].id, node);
         self.count("removed machines that joined again");
+        self.queue_at(Duration::ZERO, Event::Restart { node });
+    }
+
+    /// Switches a machine off, and lets a new machine join through the first node in its place.
+    pub(crate) fn replace_machine(&mut self, node: usize) {
+        self.stop_node(node, true);
+        let contact = (self.nodes[0].id, self.nodes[0].address());
+        self.index.remove(&self.nodes[node].id);
+        self.nodes[node].renew(contact);
+        self.index.insert(self.nodes[node].id, node);
         self.queue_at(Duration::ZERO, Event::Restart { node });
     }
 

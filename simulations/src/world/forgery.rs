@@ -72,7 +72,13 @@ fn forged(mut entry: Entry, dot: Dot, own: &HashSigner, roll: u64) -> Entry {
 fn usurped(mut entry: Entry, node: NodeId, epoch: u64) -> Vec<Entry> {
     let term = u32::MAX;
     let actor = Actor { node, epoch };
-    let revoke = RoleChange::Revoke { of: Signatory::Shared, for_good: true, acts: Vec::new(), pages: Vec::new() };
+    let revoke = RoleChange::Revoke {
+        of: Signatory::Shared,
+        for_good: true,
+        acts: Vec::new(),
+        pages: Vec::new(),
+        witnesses: Vec::new(),
+    };
     let role_entry = |change: &RoleChange| {
         let context = Context::default();
         let value = Some(extension::encode(change));

@@ -56,7 +56,9 @@ impl World {
                     self.ledger.violations.push(format!("volumes: node {node} {what}"));
                 }
 
-                if self.nodes[node].containers.start(self.at_us, order) {
+                let service = self.nodes[node].core().and_then(|core| core.intent().service(&order.service));
+                let reserved = service.map(|service| service.spec.reserved).unwrap_or_default();
+                if self.nodes[node].containers.start(self.at_us, order, reserved) {
                     self.queue_at(delay, Event::Started { node, id });
                 }
             }
@@ -126,6 +128,7 @@ impl World {
 
         self.count("containers started");
         self.watch.available.runs(&order);
+        self.watch.contents.runs(self.at_us, &self.nodes, node, &order);
         self.note(node, order.service);
         if let Err(what) = self.watch.runs(&self.nodes, node, &order) {
             self.ledger.violations.push(format!("addresses: {what}"));

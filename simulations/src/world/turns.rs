@@ -92,7 +92,7 @@ impl World {
             self.nodes[node].sent_incarnation = incarnation;
         }
         if let Some(core) = self.nodes[node].core().filter(|core| core.intent().role_log().revoked().next().is_some()) {
-            self.ledger.revoked_keys.extend(core.intent().revoked_keys().cloned());
+            self.ledger.note_revoked(core);
         }
 
         if let Some((drift, core)) = self.watch.drift.as_mut().zip(self.nodes[node].core()) {
@@ -134,6 +134,7 @@ impl World {
         let entries = removed::entries(&records);
         if records.is_empty() || self.nodes[node].disk.append(self.at_us, records).is_ok() {
             self.watch.done.stored(&self.nodes[node], &entries);
+            self.watch.witnessed.stored(self.at_us, &self.nodes[node], &entries);
             overruled::note_successors(self, &entries);
             removed::stored(self, node, entries);
             return true;
@@ -237,7 +238,7 @@ impl World {
     }
 
     /// Replaces a node's log with a snapshot.
-    pub(super) fn compact_now(&mut self, node: usize) {
+    pub(crate) fn compact_now(&mut self, node: usize) {
         let at_us = self.at_us;
         let node = &mut self.nodes[node];
         if let Some(daemon) = node.daemon.as_ref().filter(|_| node.disk.full_until_us <= at_us) {

@@ -24,7 +24,7 @@ impl Lab {
         let mut hosts = Hosts::create(Path::new(PROGRAM))?;
         hosts.create_cluster()?;
 
-        // Every node copies, hashes and unpacks the image, and half of an unoptimised program is symbols.
+        // Every node copies, hashes and unpacks the image, and a third of an unoptimised program is symbols.
         let program = hosts.path("whoami");
         let output = Command::new("strip").arg("-o").arg(&program).arg(PROGRAM).output().context("cannot run strip")?;
         ensure!(output.status.success(), "strip: {}", text(&output));

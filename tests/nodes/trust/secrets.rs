@@ -25,6 +25,7 @@ pub(crate) fn worker_gets_only_needed_keys(_: &mut ()) -> Result<()> {
     ensure!(!printed.contains("secrets"), "{printed}");
 
     hosts.hosts[0].die();
+    wait_for_output(&hosts.hosts[1], "failover now", "Taking over")?;
     until("the task reads the secret", || {
         ensure!(hosts.hosts[1].ok("exec spare.1 cat /run/secrets/spare")? == "spare");
         Ok(())

@@ -258,10 +258,10 @@ fn edit_map(map: &mut Option<HashMap<String, String>>, add: &[String], remove: &
 // Docker's API has no fields for these settings, so they are stored in service labels.
 #[derive(Debug, clap::Args)]
 pub(in crate::commands) struct PolicyArgs {
-    /// Behavior during a network partition [default: available].
+    /// Behavior during a network partition. By default, only jobs and writers to shares need a majority.
     #[arg(long, value_enum)]
     partition: Option<Partition>,
-    /// Move running tasks when nodes join or return [default: on].
+    /// Move running tasks when nodes join or return [default: on, or off with anonymous volumes].
     #[arg(long, value_enum)]
     rebalance: Option<Rebalance>,
 }

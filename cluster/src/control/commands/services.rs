@@ -5,7 +5,7 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 use core::mem::discriminant;
 
-use super::{check_index, https, objects, ports, volumes};
+use super::{check_index, https, objects, ports, reservations, volumes};
 use crate::control::Context;
 use crate::control::upgrade::{check_format, check_understood};
 use crate::hash;
@@ -53,6 +53,7 @@ pub(super) fn create(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt
         users: BTreeMap::new(),
         https_ms: https::claimed_since(ctx, None, &spec),
         changes: Changes::default(),
+        reserved_before: None,
         spec,
     };
     write(ctx, service)
@@ -183,6 +184,7 @@ pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, 
         scheduled,
         users: current.users.clone(),
         https_ms: https::claimed_since(ctx, Some(current), &spec),
+        reserved_before: reservations::before(ctx, current, &spec),
         changes,
         spec,
     }
@@ -227,6 +229,7 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
         service.spec.check()?;
     }
 
+    reservations::check(ctx, &service)?;
     record_user(ctx, &mut service);
     while !service.changes.is_empty() && extension::encode(&service).len() > VALUE_BYTES_MAX {
         service.changes.drop_oldest();

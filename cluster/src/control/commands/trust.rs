@@ -92,7 +92,7 @@ fn demote(ctx: &mut Context, node: NodeId) -> Result<(), CommandError> {
         return Err(TrustError::LastManager.into());
     }
 
-    roles::revoke(ctx, node, false)
+    roles::revoke(ctx, node, roles::Reason::Demoted)
 }
 
 fn rotate_token(ctx: &mut Context, manager: bool) {

@@ -9,6 +9,7 @@ use super::{write_item, write_value};
 use crate::control::Context;
 use crate::hash;
 use crate::id::{NodeId, ObjectId};
+use crate::intent::Intent;
 use crate::intent::key::{Key, Kind};
 use crate::intent::model::object::DataKind;
 use crate::intent::trust::credentials::Item;
@@ -142,9 +143,12 @@ pub(super) fn distribute_rings(ctx: &mut Context) {
     }
 }
 
-/// Grants each selected ring that this node has to the `nodes` that lack it.
+/// Grants each selected ring that this node has to the `nodes` that lack it, unless it is old and protects nothing.
 pub(super) fn grant_rings(ctx: &mut Context, nodes: &[NodeId], is_selected: impl Fn(&Context, &ObjectId) -> bool) {
-    let rings: Vec<_> = ctx.intent.encrypted().rings().filter(|(id, _)| is_selected(ctx, id)).collect();
+    let in_use = rings_in_use(&ctx.intent);
+    let current_era = ctx.intent.role_log().era();
+    let needed = ctx.intent.encrypted().rings().filter(|(id, era)| *era == current_era || in_use.contains(id));
+    let rings: Vec<_> = needed.filter(|(id, _)| is_selected(ctx, id)).collect();
 
     for (id, era) in rings {
         let lacking: Vec<&NodeId> =
@@ -156,6 +160,33 @@ pub(super) fn grant_rings(ctx: &mut Context, nodes: &[NodeId], is_selected: impl
         let Some(ring) = ring(ctx, &id) else { continue };
         for node in lacking {
             grant_key(ctx, &id, *node, Purpose::Ring(era), &ring);
+        }
+    }
+}
+
+/// Returns the rings that protect any current data.
+pub(super) fn rings_in_use(intent: &Intent) -> BTreeSet<ObjectId> {
+    let trust = intent.trust();
+    let keys = [trust.root().map(|root| &root.key), trust.request(), trust.unlock(), trust.data_key()];
+
+    let mut wrapped: Vec<&Wrapped> = keys.into_iter().flatten().collect();
+    wrapped.extend(trust.tokens().filter_map(|token| token.secret.as_ref()));
+    wrapped.extend(intent.monitoring().receivers.iter().map(|receiver| &receiver.url));
+    wrapped.extend(intent.certificates().accounts.iter().map(|account| &account.key));
+    wrapped.extend(intent.certificates().orders.iter().filter_map(|order| order.key.as_ref()));
+
+    let contents = intent.encrypted().contents().values().map(|content| content.ring);
+    wrapped.into_iter().map(|wrapped| wrapped.ring).chain(contents).collect()
+}
+
+/// Deletes the records of the keys that removed nodes have had, except those that [`is_unreadable`] depends on.
+pub(crate) fn delete_grants(ctx: &mut Context, nodes: &BTreeSet<NodeId>) {
+    let encrypted = ctx.intent.encrypted().clone();
+    let in_use = rings_in_use(&ctx.intent);
+
+    for (id, grant) in encrypted.all_handed().filter(|(_, grant)| nodes.contains(&grant.node)) {
+        if !in_use.contains(&id) || encrypted.sealed(&id, &ctx.own).is_some() {
+            ctx.delete(Key::handed(&id, &grant.node));
         }
     }
 }

@@ -38,13 +38,7 @@ pub(super) fn recover_rings(ctx: &mut Context) {
 ///
 /// The era in a revoked grant is ignored. A former manager could otherwise make its own ring the current ring.
 fn referenced_rings(intent: &Intent) -> BTreeMap<ObjectId, WriteHash> {
-    let trust = intent.trust();
-    let keys = [trust.root().map(|root| &root.key), trust.request(), trust.unlock(), trust.data_key()];
-    let tokens = trust.tokens().map(|token| token.secret.as_ref());
-    let credentials = keys.into_iter().chain(tokens).flatten().map(|wrapped| wrapped.ring);
-    let contents = intent.encrypted().contents().values().map(|content| content.ring);
-
-    let mut rings: BTreeMap<_, _> = credentials.chain(contents).map(|id| (id, UNKNOWN_ERA)).collect();
+    let mut rings: BTreeMap<_, _> = keys::rings_in_use(intent).into_iter().map(|id| (id, UNKNOWN_ERA)).collect();
     rings.extend(intent.encrypted().rings());
     rings
 }

@@ -217,6 +217,7 @@ impl Extensible for Service {
         extension_field!(5, since 8, users),
         extension_field!(6, since 9, https_ms),
         extension_field!(7, since 16, changes),
+        extension_field!(8, since 16, reserved_before),
     ];
 }
 
@@ -266,6 +267,7 @@ impl From<Service> for Packed {
             users: _,
             https_ms: _,
             changes: _,
+            reserved_before: _,
             spec,
         } = service;
 
@@ -314,6 +316,7 @@ impl TryFrom<Packed> for Service {
             scheduled: None,
             users: Default::default(),
             https_ms: Default::default(),
+            reserved_before: None,
             changes: Default::default(),
             spec,
         })

@@ -15,6 +15,7 @@ use crate::crdt::Register;
 use crate::id::ServiceId;
 use crate::intent::key::Key;
 use crate::intent::{Entry, Intent};
+use crate::mutation::{self, Mutation};
 use crate::wire::extension::{self, Extensible};
 
 /// The format that introduced scheduled jobs.
@@ -81,6 +82,10 @@ impl Scheduled {
     /// Returns the latest past time that the schedule is known to have reached. It is later than
     /// [`Self::handled_ms`] only if a manager whose clock was in the past has rewound the schedule.
     pub(crate) fn reached_ms(&self, now_ms: u64) -> u64 {
+        if mutation::on(Mutation::PastClockTrusted) {
+            return self.handled_ms();
+        }
+
         let known = self.runs.recent.iter().filter_map(|run| run.tick_ms).chain([self.since_ms]);
         known.filter(|time_ms| *time_ms <= now_ms).fold(self.handled_ms(), u64::max)
     }

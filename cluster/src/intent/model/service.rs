@@ -40,7 +40,7 @@ pub use task::{ImageRef, RESTART_DELAY_MAX, Resources, RestartCondition, Restart
 
 /// The service label that controls what happens on the minority side of a network partition.
 pub const PARTITION_LABEL: &str = "shoal.partition";
-/// The default value of [`PARTITION_LABEL`]: each side of a partition runs all tasks.
+/// The value of [`PARTITION_LABEL`] with which each side of a partition runs all tasks, even of jobs and writers.
 const AVAILABLE: &str = "available";
 /// The value of [`PARTITION_LABEL`] for services that run only on the side that has the majority of the members.
 const FENCED: &str = "fenced";
@@ -91,6 +91,8 @@ pub struct Service {
     pub https_ms: Vec<u64>,
     /// The writes that last changed each setting, from which concurrent versions are merged.
     pub changes: changes::Changes,
+    /// The reservation before it was last raised. A task keeps it while no node has room for the new reservation.
+    pub reserved_before: Option<Reserved>,
     pub spec: ServiceSpec,
 }
 
@@ -161,6 +163,23 @@ pub struct Reserved {
     pub memory_bytes: u64,
 }
 
+/// The first format with [`Service::reserved_before`].
+pub const KEPT_RESERVATION_FORMAT: u16 = 16;
+
+impl Reserved {
+    /// Returns the minimum of each resource.
+    pub(crate) fn least(self, other: Self) -> Self {
+        Self { nano_cpus: self.nano_cpus.min(other.nano_cpus), memory_bytes: self.memory_bytes.min(other.memory_bytes) }
+    }
+}
+
+impl Service {
+    /// Returns the reservation of a task that keeps running although its slot is pending.
+    pub(crate) fn stranded_reservation(&self) -> Reserved {
+        self.reserved_before.map_or(self.spec.reserved, |before| before.least(self.spec.reserved))
+    }
+}
+
 /// The rules for where a service's tasks may run. See `docs/internals/design/0010-placement.md`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementSpec {
@@ -222,6 +241,11 @@ impl ServiceSpec {
     /// sides. See `docs/internals/scheduling.md#fenced-services`.
     pub fn is_fenced(&self) -> bool {
         self.labels.get(PARTITION_LABEL).is_some_and(|value| value == FENCED)
+    }
+
+    /// Returns `true` if the operator has accepted that each side of a partition runs all tasks.
+    pub fn runs_on_both_sides(&self) -> bool {
+        self.labels.get(PARTITION_LABEL).is_some_and(|value| value == AVAILABLE)
     }
 
     /// Returns `true` if the service sets its own stop delay, usually for a proxy that polls the API for its tasks.

@@ -1,10 +1,11 @@
 //! Keeps fields that clients expect to read back unchanged, although shoal normalises or ignores them.
 //!
 //! Deployment tools compare what they read with what they would write. This crate stores the original text for them
-//! and never bases a decision on it. See `docs/internals/design/0049-docker-api-compatibility.md`.
+//! and bases a decision only on [`HEARTBEAT`]. See `docs/internals/design/0049-docker-api-compatibility.md`.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
+use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +34,21 @@ pub struct Settings {
 }
 
 impl Extensible for Settings {}
+
+/// The field with Swarm's heartbeat period, in nanoseconds. It is stored only if an operator has set it.
+pub const HEARTBEAT: &str = "/Dispatcher/HeartbeatPeriod";
+
+/// Swarm replaces the tasks of a node that has missed this many heartbeats.
+pub const HEARTBEATS_MISSED: u32 = 3;
+
+/// Swarm's default delay. A shorter heartbeat asks for a quicker failover, so it must not add a delay.
+pub const FAILOVER_DELAY_MIN: Duration = Duration::from_secs(15);
+
+/// Returns how long a node must be down before its tasks are replaced, under these settings.
+pub fn failover_delay(settings: &Verbatim) -> Duration {
+    let period = settings.get(HEARTBEAT).and_then(|text| text.parse().ok()).map(Duration::from_nanos);
+    period.map(|period| period * HEARTBEATS_MISSED).filter(|delay| *delay >= FAILOVER_DELAY_MIN).unwrap_or_default()
+}
 
 impl Intent {
     /// Returns the cluster-wide settings, or the defaults if none were written.

@@ -14,6 +14,7 @@ use crate::id::NodeId;
 use crate::intent::key::Key;
 use crate::intent::served::is_by_worker;
 use crate::intent::{Entry, Intent};
+use crate::mutation::{self, Mutation};
 use crate::wire::extension::{self, Extensible, Field, extension_field};
 
 /// The first format in which volumes have an identity.
@@ -71,6 +72,10 @@ pub(crate) fn claims(register: &Register) -> impl Iterator<Item = (&Version, Cla
 ///
 /// Claims from earlier formats count as locations of one volume, so that an upgrade never changes their winner.
 pub(crate) fn winner(register: &Register) -> Option<(&Version, Claim)> {
+    if mutation::on(Mutation::LaterClaimWins) {
+        return claims(register).next();
+    }
+
     let unidentified = claims(register).find(|(_, claim)| claim.identity.is_none());
     let assumed = Identity { since_ms: unidentified.map_or(0, |(version, _)| version.stamp.wall_ms), moves: 0 };
 

@@ -87,11 +87,20 @@ impl Intent {
     /// Ends a manager term or the use of the shared key. The signatory's writes that this node has remain accepted.
     ///
     /// Returns `None` and writes nothing if the signatory has made more role changes than a revocation can list.
-    pub fn revoke(&mut self, wall_ms: u64, of: Signatory, for_good: bool) -> Option<Vec<Entry>> {
+    pub fn revoke(
+        &mut self,
+        wall_ms: u64,
+        of: Signatory,
+        for_good: bool,
+        mut witnesses: Vec<Signatory>,
+    ) -> Option<Vec<Entry>> {
         let role_changes = self.role_log.changes_by(Some(of));
         if role_changes.len() > WRITE_HASHES_MAX {
             return None;
         }
+
+        // A witness takes the space of three hashes.
+        witnesses.truncate((WRITE_HASHES_MAX - role_changes.len()) / 3);
 
         let mut kept_writes: Vec<WriteHash> = Vec::new();
         for (key, register) in self.registers.iter().filter(|(key, _)| key.kind() != Some(Kind::RoleLog)) {
@@ -106,7 +115,8 @@ impl Intent {
         }
         let pages = entries.iter().map(|page| write_hash(&page.key, &page.version)).collect();
 
-        entries.push(self.write_role_change(wall_ms, &RoleChange::Revoke { of, for_good, acts: role_changes, pages }));
+        let revocation = RoleChange::Revoke { of, for_good, acts: role_changes, pages, witnesses };
+        entries.push(self.write_role_change(wall_ms, &revocation));
         Some(entries)
     }
 
@@ -219,7 +229,11 @@ impl Intent {
     pub(crate) fn apply_role_change(&mut self, key: &Key, version: &Version) {
         let Some((by, change)) = decode_role_change(key, version) else { return };
 
+        let is_revocation = matches!(change, RoleChange::Revoke { .. });
+        let terms: Vec<Signatory> = if is_revocation { self.role_log.live_terms().collect() } else { Vec::new() };
+
         if self.role_log.add(write_hash(key, version), by, version.stamp, change) == Effect::MayRevoke {
+            self.witnessed.terms.extend(terms.into_iter().filter(|term| !self.role_log.is_live(term)));
             for barred in self.role_log.barred() {
                 let key = Key::of(Kind::RoleLog, barred);
                 self.role_log.forget(&barred);
@@ -243,6 +257,9 @@ impl Intent {
             self.entries().filter(|entry| !self.is_accepted(&entry.key, &entry.version)).collect();
 
         for Entry { key, version } in unaccepted {
+            if let Some(by) = signatory(&version) {
+                self.witnessed.writes.entry(by).or_default().push(write_hash(&key, &version));
+            }
             if key.kind() == Some(Kind::Service) && version.value.is_some() && self.versions(&key).len() == 1 {
                 self.held_over.insert(key.clone());
             }

@@ -17,6 +17,9 @@
 //! received. Only the listed writes remain accepted. If there are several revocations of one term, a write must be
 //! listed by all of them.
 //!
+//! The author of a revocation may be out of date. Unless it distrusts the manager, it names the other managers as
+//! *witnesses*. Each witness adds the writes that it held when it learned of the revocation ([`RoleChange::Keep`]).
+//!
 //! Role changes are subject to revocation too, so they can invalidate each other. The [`validity`] module resolves
 //! this. Finally, a [`RoleChange::Close`] makes a revocation permanent: unlisted role changes by the revoked manager
 //! are then discarded on arrival, so that it cannot answer with a backdated revocation of its own.
@@ -36,10 +39,13 @@ use crate::clock::Stamp;
 use crate::hash;
 use crate::id::{NodeId, ObjectId};
 use crate::wire;
-use crate::wire::extension::Extensible;
+use crate::wire::extension::{self, Extensible, Field};
 
 /// The format that introduced the role log and the features that need it: per-node keys and certificate renewal.
 pub const ROLE_LOG_FORMAT: u16 = 5;
+
+/// The first format in which a revocation can name witnesses.
+pub(crate) const WITNESSES_FORMAT: u16 = 16;
 
 /// A hash that identifies one write.
 pub type WriteHash = ObjectId;
@@ -72,14 +78,33 @@ pub enum RoleChange {
         acts: Vec<WriteHash>,
         /// The [`RoleChange::Page`]s that list the signatory's other writes.
         pages: Vec<WriteHash>,
+        /// The terms whose managers may add writes to that list.
+        #[serde(with = "crate::wire::extension::outside_base", default)]
+        witnesses: Vec<Signatory>,
     },
     /// One part of the list of writes that a revocation keeps.
     Page(Vec<WriteHash>),
     /// Makes the revocations of these signatories permanent. Their unlisted role changes are discarded from now on.
     Close(Vec<Signatory>),
+    /// Adds writes to the revocations of `of` that name this change's author as a witness.
+    Keep { of: Signatory, writes: Vec<WriteHash> },
 }
 
-impl Extensible for RoleChange {}
+impl Extensible for RoleChange {
+    const EXTENSIONS: &'static [Field<Self>] = &[Field {
+        number: 1,
+        write: |change| match change {
+            Self::Revoke { witnesses, .. } => extension::encode_field(WITNESSES_FORMAT, witnesses),
+            _ => None,
+        },
+        read: |change, bytes| {
+            if let Self::Revoke { witnesses, .. } = change {
+                *witnesses = wire::decode(bytes)?;
+            }
+            Ok(None)
+        },
+    }];
+}
 
 /// A role change with its author and time.
 #[derive(Clone, Debug)]
@@ -118,6 +143,8 @@ struct Revoked {
     /// The writes that every complete revocation lists. A revocation is complete once all its pages have arrived.
     /// While none is complete, this is `None` and all writes are accepted.
     kept_writes: Option<BTreeSet<WriteHash>>,
+    /// The witnesses that every revocation names.
+    witnesses: Vec<Signatory>,
     /// Whether a valid [`RoleChange::Close`] names the signatory.
     is_closed: bool,
 }
@@ -151,7 +178,7 @@ impl RoleLog {
                 }
                 !is_simple
             }
-            RoleChange::Revoke { .. } | RoleChange::Close(_) => true,
+            RoleChange::Revoke { .. } | RoleChange::Close(_) | RoleChange::Keep { .. } => true,
         };
 
         self.authors.insert(by);
@@ -179,7 +206,7 @@ impl RoleLog {
 
     /// Returns the nodes that have a current term, sorted by id. A node appears once for each of its current terms.
     pub fn managers(&self) -> impl Iterator<Item = NodeId> {
-        self.granted.iter().filter(|term| !self.revoked.contains_key(term)).filter_map(Signatory::node)
+        self.live_terms().filter_map(|term| term.node())
     }
 
     /// Returns `true` if a node is a manager.
@@ -195,6 +222,22 @@ impl RoleLog {
     /// Returns `true` if a node was validly granted a term that has ended since.
     pub(crate) fn has_ended_term(&self, node: NodeId) -> bool {
         self.granted.range(all_terms(node)).any(|term| self.revoked.contains_key(term))
+    }
+
+    /// Returns the terms that have not ended.
+    pub(crate) fn live_terms(&self) -> impl Iterator<Item = Signatory> {
+        self.granted.iter().filter(|term| !self.revoked.contains_key(term)).copied()
+    }
+
+    /// Returns the terms whose managers may still keep writes of a revoked signatory.
+    pub(crate) fn witnesses(&self, of: &Signatory) -> &[Signatory] {
+        self.revoked.get(of).filter(|revoked| !revoked.is_closed).map_or(&[], |revoked| &revoked.witnesses)
+    }
+
+    /// Returns `true` if a term is invalid, and its grant is by a manager whose revocation names this witness.
+    pub(crate) fn may_grant_again(&self, lost: &Signatory, witness: &Signatory) -> bool {
+        let mut grants = self.records.values().filter(|record| record.grants() == Some(*lost));
+        self.has_only_invalid_grants(lost) && grants.any(|grant| self.witnesses(&grant.by).contains(witness))
     }
 
     /// Returns the revoked signatories.
@@ -264,6 +307,17 @@ impl RoleLog {
         self.named.contains(signatory) && !self.granted.contains(signatory)
     }
 
+    /// Returns the writes that valid changes keep, by revoked signatory and witness.
+    fn witnessed_writes(&self, valid: &BTreeSet<WriteHash>) -> BTreeMap<(Signatory, Signatory), Vec<WriteHash>> {
+        let mut witnessed: BTreeMap<_, Vec<WriteHash>> = BTreeMap::new();
+        for record in valid.iter().filter_map(|hash| self.records.get(hash)) {
+            if let RoleChange::Keep { of, writes } = &record.change {
+                witnessed.entry((*of, record.by)).or_default().extend(writes);
+            }
+        }
+        witnessed
+    }
+
     /// Recomputes the granted terms, the revocations and the missing pages from all role changes.
     fn recompute(&mut self) -> Effect {
         let granted_before = core::mem::take(&mut self.granted);
@@ -271,26 +325,30 @@ impl RoleLog {
         self.missing_pages.clear();
 
         let valid = validity::valid_changes(&self.records);
+        let witnessed = self.witnessed_writes(&valid);
         let mut closed: BTreeSet<Signatory> = BTreeSet::new();
         for record in valid.iter().filter_map(|hash| self.records.get(hash)) {
             match &record.change {
                 &RoleChange::Grant { node, term } => {
                     self.granted.insert(Signatory::ManagerTerm { node, term });
                 }
-                RoleChange::Revoke { of, acts: changes, pages, .. } => {
-                    let revoked = self.revoked.entry(*of).or_insert_with(|| Revoked::new(record.stamp, changes));
+                RoleChange::Revoke { of, acts: changes, pages, witnesses, .. } => {
+                    let revoked =
+                        self.revoked.entry(*of).or_insert_with(|| Revoked::new(record.stamp, changes, witnesses));
                     revoked.stamp = revoked.stamp.min(record.stamp);
                     revoked.restrict_changes(changes);
+                    revoked.witnesses.retain(|witness| witnesses.contains(witness));
+                    let added = witnesses.iter().filter_map(|witness| witnessed.get(&(*of, *witness)));
 
                     // A revocation restricts writes only when it is complete. A missing page could list any write.
                     let arrived: Option<Vec<_>> = pages.iter().map(|page| self.pages.get(page)).collect();
                     match arrived {
-                        Some(arrived) => revoked.restrict_writes(arrived.into_iter().flatten().copied()),
+                        Some(arrived) => revoked.restrict_writes(arrived.into_iter().chain(added).flatten().copied()),
                         None => self.missing_pages.extend(pages.iter().filter(|page| !self.pages.contains_key(page))),
                     }
                 }
                 RoleChange::Close(signatories) => closed.extend(signatories),
-                RoleChange::Page(_) => {}
+                RoleChange::Page(_) | RoleChange::Keep { .. } => {}
             }
         }
 
@@ -313,8 +371,14 @@ impl RoleLog {
 }
 
 impl Revoked {
-    fn new(stamp: Stamp, changes: &[WriteHash]) -> Self {
-        Self { stamp, kept_changes: changes.iter().copied().collect(), kept_writes: None, is_closed: false }
+    fn new(stamp: Stamp, changes: &[WriteHash], witnesses: &[Signatory]) -> Self {
+        Self {
+            stamp,
+            kept_changes: changes.iter().copied().collect(),
+            kept_writes: None,
+            witnesses: witnesses.to_vec(),
+            is_closed: false,
+        }
     }
 
     /// Keeps only the role changes that are also in `listed`.

@@ -66,6 +66,8 @@ pub struct ServiceInput {
     pub job: Option<Job>,
     /// The resources that each task reserves.
     pub reserved: Amounts,
+    /// The resources that a running task of a pending slot holds, if the reservation was raised since.
+    pub stranded: Option<Amounts>,
     pub constraints: Vec<Constraint>,
     /// The supported operating systems and architectures. An empty list matches every node.
     pub platforms: Vec<(String, String)>,
@@ -95,6 +97,7 @@ impl ServiceInput {
             global: false,
             job: None,
             reserved: Amounts::default(),
+            stranded: None,
             constraints: Vec::new(),
             platforms: Vec::new(),
             spread: Vec::new(),

@@ -31,7 +31,8 @@ impl Placement {
                 && let Some(node) = self.node_index(node)
             {
                 let used = usage.entry(node as u16).or_default();
-                *used = used.with(self.services[usize::from(self.slots.service[slot])].reserved);
+                let service = usize::from(self.slots.service[slot]);
+                *used = used.with(self.inputs.services[service].stranded.unwrap_or(self.services[service].reserved));
             }
         }
         usage

@@ -121,13 +121,19 @@ fn node_down(views: &Views, member: &Member) -> Problem {
         )
     };
 
+    let (advice, command) = if views.majority && !views.standing.is_isolated() {
+        ("Start shoal on that machine. If the machine will not return, remove it:", format!("shoal node rm {name}"))
+    } else {
+        ("Check the network of the reporting node, and see on that node which work waits:", "shoal status".to_owned())
+    };
+
     Problem {
         kind: ProblemKind::NodeDown,
         subject: name.to_string(),
         summary: format!("Node {name} is down"),
         cause,
-        advice: "Start shoal on that machine. If the machine will not return, remove it:".to_owned(),
-        command: format!("shoal node rm {name}"),
+        advice: advice.to_owned(),
+        command,
     }
 }
 

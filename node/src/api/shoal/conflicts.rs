@@ -76,6 +76,9 @@ pub(crate) fn warnings(views: &Views) -> Vec<String> {
     if views.conflicts.len() > warnings.len() {
         warnings.push("some objects have conflicting changes: run `shoal conflicts` to compare them".to_owned());
     }
+    if !views.revoked_writes.is_empty() {
+        warnings.push("changes by a former manager were discarded: run `shoal conflicts` to list them".to_owned());
+    }
     warnings
 }
 
@@ -138,7 +141,8 @@ impl From<Applied> for Stored {
             Applied { .. } => Some("no other node has confirmed it yet"),
         };
         let warning = warning.map(|why| format!("stored on this node's disk only: {why}"));
-        Self { warnings: warning.map(|warning| vec![warning]), stored_on: applied.copies + 1 }
+        let stored = Self { warnings: warning.map(|warning| vec![warning]), stored_on: applied.copies + 1 };
+        stored.and(super::failover::out_of_date(applied.standing))
     }
 }
 

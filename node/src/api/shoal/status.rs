@@ -17,7 +17,7 @@ use shoal_cluster::{Command, CommandError, Views};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::{ca, conflicts, drain};
+use super::{ca, conflicts, drain, failover};
 use crate::api::http::body::Parsed;
 use crate::api::http::error::ApiError;
 use crate::api::monitoring::alerts;
@@ -45,8 +45,12 @@ pub(crate) async fn status(State(node): State<NodeHandle>, RawQuery(query): RawQ
     let views = compared(&node).await;
     let about = &node.about;
     let tunnels = (about.tunnels)();
-    let mut members: Vec<MemberStatus> =
-        views.members.iter().map(|found| member(&views, found, tunnels.get(&found.id).copied())).collect();
+    let mut members: Vec<MemberStatus> = views
+        .members
+        .iter()
+        .filter(|found| found.id == about.id || !views.removed.contains_key(&found.id))
+        .map(|found| member(&views, found, tunnels.get(&found.id).copied()))
+        .collect();
     members.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
 
     let sources = node.monitoring.member.as_ref();
@@ -106,6 +110,8 @@ pub(crate) fn local_warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
         }
     }
 
+    warnings.extend(failover::warnings(views));
+    warnings.extend(without_block(views));
     warnings.extend(unanswered(views, &node.about));
     warnings.extend(ports::warnings(views, node));
     warnings.extend(alerts::warnings(views));
@@ -122,6 +128,15 @@ pub(crate) fn local_warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
         ));
     }
     warnings
+}
+
+/// Returns a warning if the address pool has no block left for a node.
+fn without_block(views: &Views) -> Option<String> {
+    let (node, _) = views.blocks.iter().find(|(_, block)| block.v4.is_none())?;
+    (views.blocks.len() > usize::from(views.pool.virtual_blocks().end)).then(|| {
+        let name = lookup::node_name(views, node);
+        format!("{name} cannot run tasks, because the address pool {} is full: remove a node", views.pool)
+    })
 }
 
 /// Returns this node's current advertised address.

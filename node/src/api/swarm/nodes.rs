@@ -33,6 +33,9 @@ const FORMER_MANAGER_WARNING: &str = "as a manager, that node had the root key a
                                       someone else may have access to its disk, run \
                                       `shoal ca rotate --distrust-old`";
 
+const DISCARDED_WARNING: &str = "--force discards the changes of that manager which this node has not received: \
+                                 `shoal conflicts` lists them once the other nodes are back";
+
 /// `GET /nodes`
 pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<Vec<Node>>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
@@ -115,6 +118,8 @@ pub(crate) async fn remove(
     let id = lookup::node(&views, node.about.id, &id)?.id;
     let stored: Stored = node.apply(Command::RemoveNode { node: id, force: params.flag("force") }).await?.into();
     let knew_keys = views.is_manager(&id).then(|| FORMER_MANAGER_WARNING.to_owned());
+    let may_discard = params.flag("force") && views.is_manager(&id) && views.standing.is_isolated();
+    let stored = stored.and(may_discard.then(|| DISCARDED_WARNING.to_owned()));
     Ok(Json(stored.and(volumes_lost(&views, &id)).and(secrets_known(&views, &id)).and(knew_keys)))
 }
 

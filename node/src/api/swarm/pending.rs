@@ -9,6 +9,7 @@ use shoal_cluster::reports::attempts::Attempts;
 use shoal_cluster::{NodeId, ServiceId, Views};
 
 use super::{attempts, conditions, waits};
+use crate::api::shoal::failover;
 
 /// Explains the slots of one snapshot of the views, and caches what they have in common.
 pub(crate) struct PendingReasons<'a> {
@@ -32,7 +33,10 @@ impl<'a> PendingReasons<'a> {
         let blocked = match views.assignments.get(&(service.id, slot)) {
             Some(node) => {
                 let full_nodes = self.full_nodes.get_or_insert_with(|| waits::full_nodes(views));
-                full_nodes.contains(node).then(|| waits::address_at(views, node))
+                full_nodes
+                    .contains(node)
+                    .then(|| waits::address_at(views, node))
+                    .or_else(|| failover::waits_at(views, node, &service.id))
             }
             None if is_over => waits::waits_for(views, service, slot),
             None => waits::waits_for(views, service, slot).or_else(|| self.obstacles(service)),

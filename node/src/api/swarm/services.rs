@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::Value;
 use shoal_cluster::intent::model::history::{Ended, Kept};
 use shoal_cluster::intent::model::service::container::{Mount, MountSource};
-use shoal_cluster::intent::model::service::{Service, ServiceSpec};
+use shoal_cluster::intent::model::service::{Mode, Service, ServiceSpec};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{Command, Receipt, ServiceId, Views};
 
@@ -148,11 +148,12 @@ pub(crate) async fn create(
     let used = ports::used_by_container(&node, &spec.endpoint.ports);
     let socket = docker_socket_warning(&spec);
     let writers = super::writers::warning(&spec, None);
+    let room = super::waits::fits_nowhere(&node.views(), &spec);
 
     let applied = node.apply(Command::CreateService(spec)).await?;
     match applied.receipt {
         Receipt::Service { id, .. } => {
-            let warnings = [image_warning, warning, used, converted, ignored, socket, writers];
+            let warnings = [image_warning, warning, used, converted, ignored, socket, writers, room];
             let stored = warnings.into_iter().fold(Stored::from(applied), Stored::and);
             let created = Created { id: id.to_string(), stored };
             Ok((StatusCode::CREATED, Extension(audit::Created(name.to_string())), Json(created)))
@@ -214,11 +215,12 @@ pub(crate) async fn update(
     let used = ports::used_by_container(&node, &spec.endpoint.ports);
     let socket = docker_socket_warning(&spec).filter(|_| !mounts_docker_socket(&previous));
     let writers = super::writers::warning(&spec, Some(&previous));
+    let room = super::waits::fits_nowhere(&node.views(), &spec);
     let replaced = conflicts::replaced(&node.views(), &name);
     let applied = node.apply(Command::UpdateService { id, version, spec }).await?;
     let paused = still_paused(&node.views(), &id);
 
-    let warnings = [image_warning, warning, used, converted, ignored, socket, writers, replaced, paused];
+    let warnings = [image_warning, warning, used, converted, ignored, socket, writers, room, replaced, paused];
     Ok(Json(warnings.into_iter().fold(Stored::from(applied), Stored::and)))
 }
 
@@ -288,10 +290,19 @@ pub(crate) fn wanted(views: &Views, service: &Service) -> u64 {
     views.assignments.slots(&service.id).count() as u64 + jobs::completed(views, service)
 }
 
-/// Returns the number of a service's desired tasks that are running on reachable nodes.
+/// Returns the number of a service's tasks that are running on reachable nodes, except for those that are moving away.
 pub(crate) fn running(views: &Views, service: ServiceId) -> u64 {
-    let tasks = views.tasks_of(&service).iter();
-    tasks.filter(|task| task.reachable && task.desired && task.report.state == TaskState::Running).count() as u64
+    // A task keeps serving if its slot has room on no node.
+    let is_stranded = |slot: u32| {
+        views.assignments.get(&(service, slot)).is_none()
+            && views
+                .services
+                .iter()
+                .any(|it| it.id == service && it.spec.mode == Mode::Replicated && it.spec.has_slot(slot))
+    };
+    let tasks =
+        views.tasks_of(&service).iter().filter(|task| task.reachable && task.report.state == TaskState::Running);
+    tasks.filter(|task| task.desired || is_stranded(task.report.slot)).count() as u64
 }
 
 /// Generates a name for an unnamed service from its image name and six random characters.

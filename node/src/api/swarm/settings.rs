@@ -9,7 +9,7 @@ use axum::extract::State;
 use bollard::models::{ClusterInfo, ObjectVersion, SwarmSpec};
 use serde_json::{Value, json};
 use shoal_cluster::address::BLOCK_PREFIX_V4;
-use shoal_cluster::intent::model::verbatim::Verbatim;
+use shoal_cluster::intent::model::verbatim::{HEARTBEAT, Verbatim, failover_delay};
 use shoal_cluster::limits::TASK_HISTORY_PER_SLOT;
 use shoal_cluster::{Command, ServiceId, TrustCommand, Views, hash};
 
@@ -51,6 +51,12 @@ pub(crate) async fn update(
         }
     }
 
+    // The shortest failover delay looks like Swarm's default period, which clients send back with every update.
+    let period = spec.dispatcher.as_ref().and_then(|dispatcher| dispatcher.heartbeat_period);
+    if let Some(stored) = views.settings.verbatim.get(HEARTBEAT).filter(|stored| stored.parse().ok() == period) {
+        verbatim.insert(HEARTBEAT.to_owned(), stored.clone());
+    }
+
     let mut changes = changes(&node, &spec, false)?;
     for (flag, manager) in [("rotateManagerToken", true), ("rotateWorkerToken", false)] {
         if params.flag(flag) {
@@ -84,7 +90,7 @@ pub(crate) fn without_effect(settings: &Verbatim) -> Vec<String> {
             POOLS => return Some(format!("{POOLS} applies only in part: shoal uses the first network, up to a /10")),
             SUBNET_SIZE => format!("each node gets a /{BLOCK_PREFIX_V4} from the address pool"),
             raft if raft.starts_with("/Raft/") => "shoal does not use Raft".to_owned(),
-            "/Dispatcher/HeartbeatPeriod" => "nodes probe each other at a fixed interval".to_owned(),
+            HEARTBEAT if failover_delay(settings).is_zero() => "only a period above 5s delays the failover".to_owned(),
             "/Orchestration/TaskHistoryRetentionLimit" => format!("each slot keeps {TASK_HISTORY_PER_SLOT} tasks"),
             _ => return None,
         };
@@ -160,7 +166,7 @@ pub(crate) fn accept(spec: &SwarmSpec) -> Result<Verbatim, ApiError> {
         "/Labels",
         FORCE_ROTATE,
         "/Orchestration/TaskHistoryRetentionLimit",
-        "/Dispatcher/HeartbeatPeriod",
+        HEARTBEAT,
         "/Raft/SnapshotInterval",
         "/Raft/KeepOldSnapshots",
         "/Raft/LogEntriesForSlowFollowers",

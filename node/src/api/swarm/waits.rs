@@ -4,9 +4,9 @@ use std::collections::{BTreeSet, HashMap};
 
 use shoal_cluster::address::TASK_HOSTS_COUNT;
 use shoal_cluster::intent::model::node::Availability;
-use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::service::generic::Supply;
+use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::membership::member::MemberState;
 use shoal_cluster::plan::placement::VolumeObstacle;
 use shoal_cluster::plan::volumes::VolumeAffinity;
@@ -153,4 +153,12 @@ pub(crate) fn state_of(views: &Views, node: &NodeId) -> Option<&'static str> {
         Availability::Pause => Some("is paused"),
         Availability::Drain => Some("is drained"),
     }
+}
+
+/// Returns a warning if a task's reservation is larger than every node.
+pub(crate) fn fits_nowhere(views: &Views, spec: &ServiceSpec) -> Option<String> {
+    let reserved = spec.reserved;
+    let mut nodes = views.listed().map(|member| &member.meta);
+    let fits = nodes.any(|node| reserved.nano_cpus <= node.nano_cpus && reserved.memory_bytes <= node.memory_bytes);
+    (!fits).then(|| format!("no node is large enough for the reservations of {}, so no new task can start", spec.name))
 }

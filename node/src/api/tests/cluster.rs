@@ -153,7 +153,7 @@ async fn run_commands(publish: watch::Sender<Arc<Views>>, mut requests: mpsc::Re
         let mut views = Views::clone(&publish.borrow());
         let result = apply(&mut views, &mut intent, command);
         publish.send_replace(Arc::new(views));
-        let applied = |receipt| Applied { receipt, copies: 0, others_up: 0, others: 1 };
+        let applied = |receipt| Applied { receipt, copies: 0, others_up: 0, others: 1, standing: Default::default() };
         let _ = response.send(result.map(applied).map_err(ApplyError::from));
     }
 }
@@ -221,6 +221,7 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
         | Command::RunJob(_)
         | Command::HoldFormat(_)
         | Command::HandOver
+        | Command::TakeOver
         | Command::PlaceVolumes { .. }
         | Command::HoldVolumes(_)
         | Command::RecordVolumes(_)

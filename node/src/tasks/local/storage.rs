@@ -162,7 +162,13 @@ mod tests {
                 while let Some(CommandRequest { command: Command::HoldVolumes(names), answer }) = requests.recv().await
                 {
                     count.send_replace(names.len());
-                    let _ = answer.send(Ok(Applied { receipt: Receipt::Done, copies: 0, others_up: 0, others: 0 }));
+                    let _ = answer.send(Ok(Applied {
+                        receipt: Receipt::Done,
+                        copies: 0,
+                        others_up: 0,
+                        others: 0,
+                        standing: Default::default(),
+                    }));
                 }
             });
 

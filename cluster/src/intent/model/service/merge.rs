@@ -69,6 +69,8 @@ impl Branch {
         }
         keep_in_history(&mut service, &main.service, main.ended);
         service.changes = changes;
+        let least = main.service.stranded_reservation().least(other.service.stranded_reservation());
+        service.reserved_before = Some(least).filter(|least| *least != service.spec.reserved);
         service.author = later.service.author;
         service.updated_ms = later.service.updated_ms;
         copy_user(&mut service, &later.service);

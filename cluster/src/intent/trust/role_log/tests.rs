@@ -19,7 +19,13 @@ fn grant(number: u8) -> RoleChange {
 
 /// Creates a demotion that lists the role changes with the numbers in `seen`.
 fn revoke(of: Signatory, seen: &[u8]) -> RoleChange {
-    RoleChange::Revoke { of, for_good: false, acts: seen.iter().copied().map(hash_of).collect(), pages: Vec::new() }
+    RoleChange::Revoke {
+        of,
+        for_good: false,
+        acts: seen.iter().copied().map(hash_of).collect(),
+        pages: Vec::new(),
+        witnesses: Vec::new(),
+    }
 }
 
 /// Returns the managers that remain after `changes`, and checks that the order of arrival does not matter.
@@ -97,8 +103,13 @@ fn revocation_needs_pages_and_close_is_final() {
         role_log.add(hash_of(number), Signatory::Shared, at, grant(number));
     }
 
-    let revocation =
-        RoleChange::Revoke { of: term(2), for_good: true, acts: vec![hash_of(8)], pages: vec![hash_of(4)] };
+    let revocation = RoleChange::Revoke {
+        of: term(2),
+        for_good: true,
+        acts: vec![hash_of(8)],
+        pages: vec![hash_of(4)],
+        witnesses: Vec::new(),
+    };
     role_log.add(hash_of(3), term(1), at, revocation);
     let accepted = |role_log: &RoleLog| [50, 51].map(|write| role_log.accepts(&term(2), || hash_of(write)));
     assert_eq!(accepted(&role_log), [true, true]);

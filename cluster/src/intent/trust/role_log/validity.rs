@@ -172,7 +172,7 @@ impl<'a> Resolver<'a> {
 
 impl Record {
     /// Returns the term that this record starts, if it is a grant.
-    fn grants(&self) -> Option<Signatory> {
+    pub(super) fn grants(&self) -> Option<Signatory> {
         match self.change {
             RoleChange::Grant { node, term } => Some(Signatory::ManagerTerm { node, term }),
             _ => None,

@@ -90,7 +90,8 @@ pub(super) fn describe(node: &NodeHandle, method: &Method, uri: &Uri) -> Option<
 
 /// Returns `true` if the only segment after a collection is an operation instead of the name of an object.
 fn is_verb(collection: &str, segment: &str) -> bool {
-    matches!(collection, "swarm" | "ca" | "build") || matches!(segment, "create" | "prune" | "load" | "get")
+    matches!(collection, "swarm" | "ca" | "build" | "failover")
+        || matches!(segment, "create" | "prune" | "load" | "get")
 }
 
 /// Returns the name of the object that a client has named or identified, or the client's text if there is none.

@@ -1,0 +1,249 @@
+//! Decides whether this node may start a slot that another node may still be running, or that may no longer be wanted.
+//!
+//! The rule is not part of the plan, so plans stay equal. See `docs/internals/scheduling.md#nodes-without-a-majority`.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::rolling::wake;
+use super::{Agent, AgentAction, Slot};
+use crate::clock::{Instant, Now};
+use crate::id::{NodeId, ServiceId};
+use crate::intent::Intent;
+use crate::intent::key::Key;
+use crate::intent::model::node::Availability;
+use crate::intent::model::service::{PARTITION_LABEL, Service, TaskSpec};
+use crate::intent::model::verbatim::failover_delay;
+use crate::membership::member::MemberState;
+use crate::mutation::{self, Mutation};
+use crate::plan::{self, StateRef};
+use crate::reports::standing::Standing;
+use crate::reports::task::TaskState;
+
+/// How long a node that has booted alone waits for a late link, before it starts the tasks that are its own.
+const LINK_WAIT: Duration = Duration::from_secs(30);
+
+/// A node that is cut off declares its neighbours down before it has probed the other members. While its probes lack
+/// replies, it waits this long to find out whether it still has a majority.
+const DOUBT_MAX: Duration = Duration::from_secs(20);
+
+/// How often a waiting slot is checked.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Takeover {
+    /// The time of the first reconciliation.
+    began: Option<Instant>,
+    /// The services that existed at that time.
+    known_at_start: BTreeSet<ServiceId>,
+    /// Whether this daemon has had a majority. Its tasks from before the boot then no longer show what is its own.
+    had_majority: bool,
+    /// The slots that have had a live task under this daemon, and have stayed on this node since.
+    pub(super) resident: BTreeSet<Slot>,
+    /// The slots that move here from a node on the same side of a partition.
+    handed_over: BTreeSet<Slot>,
+    /// The services as they were when this node started or lost the majority. `None` while it has a majority.
+    inherited: Option<BTreeMap<ServiceId, Inherited>>,
+    /// The slots that had a live task on a node that has been down for less than the failover delay.
+    delayed: BTreeSet<Slot>,
+    /// The services that wait in this reconciliation, and those that waited in the last.
+    waiting: BTreeSet<ServiceId>,
+    reported: BTreeSet<ServiceId>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Inherited {
+    version: u64,
+    revision: u64,
+}
+
+impl Agent {
+    /// Records the current services, to distinguish them from those that operators write on this side later.
+    pub(crate) fn inherit(&mut self, intent: &Intent) {
+        let services = intent.services().map(|it| (it.id, Inherited { version: it.version, revision: it.revision }));
+        self.takeover.inherited = Some(services.collect());
+    }
+
+    pub(super) fn watch_takeover(&mut self, now: Now, cluster: StateRef<'_>) {
+        if self.takeover.began.is_none() {
+            self.takeover.began = Some(now.mono);
+            self.takeover.known_at_start = cluster.intent.services().map(|service| service.id).collect();
+        }
+        self.takeover.delayed = self.delayed_slots(now, cluster);
+
+        for slots in [&mut self.takeover.resident, &mut self.takeover.handed_over] {
+            slots.retain(|slot| cluster.plan.assignments.get(slot) == Some(&self.own));
+        }
+        for (id, task) in &self.tasks {
+            if !task.report.state.is_final() && !self.already_exited.contains(id) {
+                self.takeover.resident.insert(task.slot());
+            }
+        }
+
+        if !cluster.reports.standing(&self.own).is_isolated() {
+            self.takeover.had_majority = true;
+            self.takeover.inherited = None;
+            self.takeover.handed_over.clear();
+            return;
+        }
+        if self.takeover.inherited.is_none() {
+            self.inherit(cluster.intent);
+        }
+
+        let side = cluster.membership.others_up().iter().filter(|node| is_on_this_side(cluster, node));
+        for task in side.filter_map(|node| cluster.reports.of(node)).flat_map(|report| report.tasks.values()) {
+            let slot = (task.service, task.slot);
+            if task.state == TaskState::Running && cluster.plan.assignments.get(&slot) == Some(&self.own) {
+                self.takeover.handed_over.insert(slot);
+            }
+        }
+    }
+
+    /// Returns `true` if a slot may start. Otherwise notes that its service waits, and schedules another check.
+    pub(super) fn may_take_over(
+        &mut self,
+        now: Now,
+        cluster: StateRef<'_>,
+        service: &Service,
+        slot: Slot,
+        task: &TaskSpec,
+    ) -> bool {
+        let Takeover { resident, handed_over, delayed, .. } = &self.takeover;
+        let may_start = resident.contains(&slot)
+            || handed_over.contains(&slot)
+            || (!delayed.contains(&slot) && self.is_allowed_by_standing(now, cluster, service, slot, task));
+
+        if !may_start {
+            self.takeover.waiting.insert(service.id);
+            wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
+        }
+        may_start
+    }
+
+    pub(super) fn report_waiting(&mut self) {
+        let waiting = core::mem::take(&mut self.takeover.waiting);
+        if waiting != self.takeover.reported {
+            self.takeover.reported.clone_from(&waiting);
+            self.actions.push_back(AgentAction::ReportWaiting(waiting));
+        }
+    }
+
+    fn is_allowed_by_standing(
+        &self,
+        now: Now,
+        cluster: StateRef<'_>,
+        service: &Service,
+        slot: Slot,
+        task: &TaskSpec,
+    ) -> bool {
+        let standing = cluster.reports.standing(&self.own);
+        if !standing.is_isolated() {
+            return true;
+        }
+
+        let is_unclaimed = service.spec.runs_on_both_sides() || is_tied_to_this_side(cluster, service, slot.1, task);
+        let is_guarded = !is_unclaimed
+            && !service.spec.labels.contains_key(PARTITION_LABEL)
+            && !mutation::on(Mutation::MinorityTakesAll);
+
+        // A service that is new here may exist on the other side as well, so even a command starts no writer.
+        if is_guarded && task.container.mounts.iter().any(|mount| task.is_writable_share(mount)) {
+            return false;
+        }
+        if self.is_requested_here(cluster, service) {
+            return true;
+        }
+        if is_guarded && service.spec.mode.is_job() {
+            return false;
+        }
+
+        let has_waited = self.takeover.began.is_some_and(|began| now.mono.since(began) >= LINK_WAIT);
+        let is_own = || !self.takeover.had_majority && self.ran_here_last(slot);
+        standing == Standing::Minority || (has_waited && (is_unclaimed || is_own()))
+    }
+
+    /// Returns `true` if a manager on this side has written the service, or has started this run of a job.
+    fn is_requested_here(&self, cluster: StateRef<'_>, service: &Service) -> bool {
+        let is_changed = match self.takeover.inherited.as_ref().and_then(|services| services.get(&service.id)) {
+            Some(inherited) if service.spec.mode.is_job() => inherited.revision != service.revision,
+            Some(inherited) => inherited.version != service.version,
+            None => true,
+        };
+
+        let key = if service.scheduled.is_some() { Key::runs(&service.id) } else { Key::service(&service.spec.name) };
+        let mut authors = cluster.intent.versions(&key).iter().map(|version| version.dot.actor);
+        is_changed
+            && authors.any(|author| {
+                cluster.membership.is_running(&author.node, author.epoch) && is_on_this_side(cluster, &author.node)
+            })
+    }
+
+    /// Returns `true` if this node has had a task in the slot, and did not hand the slot over.
+    fn ran_here_last(&self, slot: Slot) -> bool {
+        let last = self.tasks.values().filter(|task| task.slot() == slot).max_by_key(|task| task.number);
+        last.is_some_and(|task| task.report.state != TaskState::Shutdown)
+    }
+
+    fn delayed_slots(&self, now: Now, cluster: StateRef<'_>) -> BTreeSet<Slot> {
+        let mut slots = BTreeSet::new();
+        let configured = failover_delay(&cluster.intent.settings().verbatim);
+        let mut delay = configured;
+        if cluster.membership.doubts_itself() && cluster.reports.standing(&self.own) == Standing::Majority {
+            delay = delay.max(DOUBT_MAX);
+        }
+        if delay.is_zero() || is_taken_over(cluster) || mutation::on(Mutation::FailoverDelayIgnored) {
+            return slots;
+        }
+
+        for member in cluster.membership.members().values().filter(|member| member.state == MemberState::Down) {
+            let is_drained =
+                cluster.intent.nodes().get(&member.id).is_some_and(|it| it.spec.availability == Availability::Drain);
+            if is_drained || self.fence.away_since(&member.id).is_none_or(|since| now.mono.since(since) >= delay) {
+                continue;
+            }
+
+            if let Some(report) = cluster.reports.of(&member.id) {
+                let live = report.tasks.values().filter(|task| task.state < TaskState::Stopping);
+                slots.extend(live.map(|task| (task.service, task.slot)));
+            } else if !configured.is_zero() {
+                slots.extend(self.unaccounted_slots(cluster));
+            }
+        }
+        slots
+    }
+
+    /// Returns the slots that a missing node may run, if its report was lost because all other daemons have restarted.
+    fn unaccounted_slots(&self, cluster: StateRef<'_>) -> Vec<Slot> {
+        let is_reported = |(service, slot): Slot| {
+            cluster
+                .reports
+                .iter()
+                .any(|(_, report)| report.tasks_in(service, slot..=slot).any(|task| task.state != TaskState::Shutdown))
+        };
+        let could_run_there = |(id, slot): Slot| {
+            let service = cluster.intent.service(&id).filter(|_| self.takeover.known_at_start.contains(&id));
+            service.is_some_and(|it| it.scheduled.is_none() && !is_tied_to_this_side(cluster, it, slot, &it.spec.task))
+        };
+        cluster.plan.assignments.of(&self.own).filter(|slot| !is_reported(*slot) && could_run_there(*slot)).collect()
+    }
+}
+
+/// Returns `true` if a member that is up lacks a majority too. Other such members may not have been probed yet.
+fn is_on_this_side(cluster: StateRef<'_>, node: &NodeId) -> bool {
+    cluster.reports.is_confirmed(node) && cluster.reports.standing(node).is_isolated()
+}
+
+/// Returns `true` if an operator has confirmed on a manager that the missing members are off.
+fn is_taken_over(cluster: StateRef<'_>) -> bool {
+    let up = cluster.membership.members().values().filter(|member| member.state.is_up());
+    let mut trusted = up.filter(|it| it.id == cluster.membership.own().id || plan::manages(cluster.intent, it));
+    trusted.any(|member| cluster.reports.standing(&member.id) == Standing::TakenOver)
+}
+
+/// Returns `true` if no node on the other side of a partition could run a slot that is assigned here.
+fn is_tied_to_this_side(cluster: StateRef<'_>, service: &Service, slot: u32, task: &TaskSpec) -> bool {
+    service.spec.mode.is_global()
+        || task.container.volumes_of_slot(slot).any(|name| cluster.intent.volumes().contains_key(&name))
+        || !cluster.could_run_on_other_side(&service.id)
+}

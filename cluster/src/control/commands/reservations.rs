@@ -1,0 +1,68 @@
+//! Keeps the reservations of one service from taking tasks away from other services.
+
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+
+use crate::control::Context;
+use crate::id::{NodeId, ServiceId};
+use crate::intent::model::service::{KEPT_RESERVATION_FORMAT, Reserved, Service, ServiceSpec};
+use crate::io::CommandError;
+use crate::mutation::{self, Mutation};
+use crate::reports::task::TaskState;
+
+/// The maximum number of services that an error names.
+const NAMED_MAX: usize = 8;
+
+/// Returns the value of [`Service::reserved_before`] for the next version of a service.
+pub(super) fn before(ctx: &Context, current: &Service, next: &ServiceSpec) -> Option<Reserved> {
+    if ctx.intent.format() < KEPT_RESERVATION_FORMAT || mutation::on(Mutation::NewestReservationCounts) {
+        return None;
+    }
+
+    let is_placed = ctx.plan.assignments.slots(&current.id).count() >= current.spec.runners() as usize;
+    let held = if is_placed { current.spec.reserved } else { current.stranded_reservation() };
+    Some(held.least(next.reserved)).filter(|held| *held != next.reserved)
+}
+
+/// Rejects a version that would leave running tasks of other services without room. The same applies to the tasks of
+/// a global service itself, which cannot wait without a slot.
+pub(super) fn check(ctx: &Context, service: &Service) -> Result<(), CommandError> {
+    let spec = &service.spec;
+    let current = ctx.intent.service(&service.id).map(|current| &current.spec);
+    let is_raised = current.is_none_or(|current| current.reserved.least(spec.reserved) != spec.reserved);
+    let may_grow = is_raised || current.is_some_and(|it| it.replicas < spec.replicas || it.placement != spec.placement);
+
+    let applies = ctx.intent.format() >= KEPT_RESERVATION_FORMAT && !mutation::on(Mutation::RoomTaken);
+    if !applies || !may_grow || spec.reserved == Reserved::default() {
+        return Ok(());
+    }
+
+    let placement = ctx.state().placement_with(service);
+    let after = placement.assignments();
+    let inputs = placement.inputs();
+
+    let mut displaced = BTreeSet::new();
+    for (slot, node) in ctx.plan.assignments.iter().filter(|(slot, _)| after.get(slot).is_none()) {
+        let is_wanted = if slot.0 == service.id {
+            let input = inputs.services.iter().find(|input| input.id == service.id && input.global);
+            input.zip(inputs.nodes.iter().find(|at| at.id == node)).is_some_and(|(input, at)| input.may_run_on(at))
+        } else {
+            true
+        };
+
+        if is_wanted && has_live_task(ctx, &node, slot) {
+            displaced.extend(ctx.intent.service(&slot.0).map(|other| other.spec.name.as_str()));
+        }
+    }
+
+    if displaced.is_empty() {
+        return Ok(());
+    }
+    let names: Vec<&str> = displaced.into_iter().take(NAMED_MAX).collect();
+    Err(CommandError::TakesRoom { name: spec.name.clone(), displaced: names.join(", ") })
+}
+
+fn has_live_task(ctx: &Context, node: &NodeId, (service, slot): (ServiceId, u32)) -> bool {
+    let report = ctx.reports.of(node);
+    report.is_some_and(|report| report.tasks_in(service, slot..=slot).any(|task| task.state < TaskState::Stopping))
+}

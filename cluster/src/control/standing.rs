@@ -1,0 +1,183 @@
+//! Determines this node's [`Standing`]. See `docs/internals/scheduling.md#nodes-without-a-majority`.
+
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::Context;
+use crate::clock::Instant;
+use crate::id::NodeId;
+use crate::membership::member::{Member, MemberState};
+use crate::mutation::{self, Mutation};
+use crate::reports::standing::Standing;
+
+/// How long a node that has started without a majority waits, before it trusts its own records.
+const BOOT_WAIT: Duration = Duration::from_secs(5 * 60);
+
+/// The first format whose nodes report their standing.
+const STANDING_FORMAT: u16 = 16;
+
+#[derive(Debug)]
+pub(crate) struct StandingController {
+    pub(crate) is_link_down: bool,
+    /// When the node started or its link came up. `None` once it has caught up or has stopped waiting.
+    unsynced_since: Option<Instant>,
+    /// The members that an operator has confirmed to be off, and that have not returned since.
+    confirmed_off: BTreeSet<NodeId>,
+    /// The members that this node reached when it last lacked a majority.
+    side: BTreeSet<NodeId>,
+    /// Since when the node has a majority again, with which it has yet to catch up.
+    rejoined_at: Option<Instant>,
+}
+
+impl StandingController {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self {
+            is_link_down: false,
+            unsynced_since: Some(now),
+            confirmed_off: BTreeSet::new(),
+            side: BTreeSet::new(),
+            rejoined_at: None,
+        }
+    }
+
+    /// Records an operator's confirmation that the members which do not respond now are off.
+    pub(crate) fn take_over(&mut self, ctx: &Context) {
+        let missing = ctx.membership.insiders().filter(|member| !responds(ctx, member));
+        self.confirmed_off = missing.map(|member| member.id).collect();
+    }
+
+    /// Updates the standing in this node's report. Returns `true` if it has changed.
+    ///
+    /// The controller has no timer, because the probes of the membership protocol cause several turns per second.
+    pub(crate) fn reconcile(&mut self, ctx: &mut Context) -> bool {
+        if !ctx.is_ready() {
+            return false;
+        }
+
+        let standing = self.next(ctx);
+        if !standing.is_isolated() {
+            self.unsynced_since = None;
+            self.rejoined_at = None;
+        }
+
+        let is_changed = standing != ctx.standing();
+        if is_changed {
+            ctx.reports.report_standing(standing);
+        }
+        is_changed
+    }
+
+    fn next(&mut self, ctx: &mut Context) -> Standing {
+        if self.is_confirmation_valid(ctx) {
+            return Standing::TakenOver;
+        }
+        if ctx.membership.insiders().nth(1).is_none() {
+            return Standing::Majority;
+        }
+
+        if self.has_majority(ctx) || managers_with(ctx, Standing::TakenOver).next().is_some() {
+            if !ctx.standing().is_isolated() || self.catch_up(ctx) {
+                return Standing::Majority;
+            }
+        } else {
+            self.rejoined_at = None;
+            self.side = reached(ctx).collect();
+        }
+        self.without_majority(ctx)
+    }
+
+    /// A confirmation ends when all its members have returned, or when any other member fails.
+    fn is_confirmation_valid(&mut self, ctx: &Context) -> bool {
+        if self.confirmed_off.is_empty() {
+            return false;
+        }
+
+        let mut still_off = BTreeSet::new();
+        for member in ctx.membership.insiders().filter(|member| !responds(ctx, member)) {
+            if self.confirmed_off.contains(&member.id) {
+                still_off.insert(member.id);
+            } else if member.state == MemberState::Down {
+                still_off.clear();
+                break;
+            }
+        }
+        self.confirmed_off = still_off;
+        !self.confirmed_off.is_empty()
+    }
+
+    fn has_majority(&self, ctx: &Context) -> bool {
+        // After a start, members count as up although they have sent nothing, and those that had left may be back.
+        if self.unsynced_since.is_some() && !mutation::on(Mutation::DiskTrusted) {
+            let reached = reached(ctx).count();
+            if reached == 0 || 2 * reached < ctx.others_count() {
+                return false;
+            }
+        }
+
+        // Suspicions alone move no slot.
+        let members = ctx.membership.members();
+        ctx.membership.others_up().len() + 1 == members.len()
+            || ctx.membership.has_majority()
+            || members.values().all(|member| member.state != MemberState::Down)
+    }
+
+    /// Returns `true` once this node knows what the returning members know. In a busy cluster, the digests may never
+    /// be equal, so the wait is limited.
+    fn catch_up(&mut self, ctx: &mut Context) -> bool {
+        let returned: Vec<NodeId> = reached(ctx).filter(|node| !self.side.contains(node)).collect();
+        if self.rejoined_at.is_none() {
+            ctx.gossip.ask(&returned[..returned.len().min(3)]);
+        }
+
+        let since = *self.rejoined_at.get_or_insert(ctx.now.mono);
+        // A member that this node has declared down needs a moment to refute that.
+        let all_are_back = ctx.membership.members().values().all(|member| member.state != MemberState::Down);
+        ctx.now.mono.since(since) >= 2 * ctx.config.settle_timeout
+            || (all_are_back
+                && returned.iter().all(|node| ctx.reports.is_confirmed(node))
+                && returned.iter().any(|node| has_same_intent(ctx, node)))
+    }
+
+    fn without_majority(&mut self, ctx: &Context) -> Standing {
+        if self.is_link_down && !mutation::on(Mutation::LinkIgnored) {
+            self.unsynced_since = Some(ctx.now.mono);
+            return Standing::LinkDown;
+        }
+
+        // A manager on the other side may not have been probed yet. Its last report then still shows a majority.
+        let has_manager = ctx.active_managers().any(|node| {
+            let is_older = ctx.membership.members()[&node].meta.wire_version < STANDING_FORMAT;
+            node == ctx.own || is_older || ctx.reports.standing(&node).is_isolated()
+        });
+        if let Some(since) = self.unsynced_since {
+            let has_waited = has_manager && ctx.now.mono.since(since) >= BOOT_WAIT;
+            let is_informed = managers_with(ctx, Standing::Minority).any(|node| has_same_intent(ctx, &node));
+            if !has_waited && !is_informed && !mutation::on(Mutation::DiskTrusted) {
+                return Standing::Unsynced;
+            }
+            self.unsynced_since = None;
+        }
+
+        if has_manager || mutation::on(Mutation::WorkerTakesOver) { Standing::Minority } else { Standing::NoManager }
+    }
+}
+
+/// Returns the other members that are up and whose report has arrived. Reports are not stored on disk.
+fn reached(ctx: &Context) -> impl Iterator<Item = NodeId> {
+    ctx.membership.others_up().iter().copied().filter(|node| ctx.reports.of(node).is_some())
+}
+
+fn responds(ctx: &Context, member: &Member) -> bool {
+    member.state == MemberState::Alive && ctx.reports.of(&member.id).is_some()
+}
+
+/// Returns the other managers that are up and report this standing.
+fn managers_with(ctx: &Context, standing: Standing) -> impl Iterator<Item = NodeId> {
+    let others = ctx.active_managers().filter(|node| *node != ctx.own && ctx.reports.is_confirmed(node));
+    others.filter(move |node| ctx.reports.standing(node) == standing)
+}
+
+fn has_same_intent(ctx: &Context, node: &NodeId) -> bool {
+    ctx.gossip.rounds().peer(node).is_some_and(|peer| peer.hashes.intent == ctx.intent.digest())
+}

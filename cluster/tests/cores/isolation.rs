@@ -1,0 +1,132 @@
+//! Tests what nodes without a majority start. The simulator's incidents cover larger clusters.
+
+use std::time::Duration;
+
+use shoal_cluster::intent::model::node::{Availability, NodeSpec};
+use shoal_cluster::intent::model::service::{Mode, PARTITION_LABEL, RestartCondition, ServiceSpec};
+use shoal_cluster::intent::model::verbatim::HEARTBEAT;
+use shoal_cluster::{Command, Input, TaskEvent};
+
+use crate::support::{World, node_id, spec};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Returns a cluster that runs the only task of this service, and a node that does not have the task.
+fn cluster(count: usize, spec: ServiceSpec) -> (World, usize) {
+    let mut world = World::newest(count);
+    world.apply(0, Command::CreateService(spec)).unwrap();
+    world.run(Duration::from_secs(20));
+    assert_eq!(world.nodes.iter().map(|node| node.containers.len()).sum::<usize>(), 1);
+
+    let idle = world.nodes.iter().position(|node| node.containers.is_empty()).unwrap();
+    (world, idle)
+}
+
+fn job() -> ServiceSpec {
+    let mut job = spec("migration", 1);
+    job.mode = Mode::ReplicatedJob { concurrent: 1 };
+    job.task.restart.condition = RestartCondition::None;
+    job
+}
+
+fn tasks_after(world: &mut World, node: usize, time: Duration) -> usize {
+    world.run(time);
+    world.nodes[node].containers.len()
+}
+
+#[test]
+fn one_of_two_nodes_takes_over_a_stateless_service() {
+    let (mut world, idle) = cluster(2, spec("web", 1));
+    world.side.insert(idle);
+    assert_eq!(tasks_after(&mut world, idle, Duration::from_secs(10)), 1);
+}
+
+#[test]
+fn one_of_two_nodes_takes_over_a_job_only_on_request() {
+    let (mut world, idle) = cluster(2, job());
+    world.side.insert(idle);
+    assert_eq!(tasks_after(&mut world, idle, 10 * MINUTE), 0);
+
+    world.apply(idle, Command::TakeOver).unwrap();
+    assert_eq!(tasks_after(&mut world, idle, MINUTE), 1);
+}
+
+#[test]
+fn request_does_not_apply_to_the_next_partition() {
+    let (mut world, idle) = cluster(2, job());
+    world.side.insert(idle);
+    world.run(MINUTE);
+    world.apply(idle, Command::TakeOver).unwrap();
+    world.heal();
+    world.run(MINUTE);
+
+    let idle = world.nodes.iter().position(|node| node.containers.is_empty()).unwrap();
+    world.side.insert(idle);
+    assert_eq!(tasks_after(&mut world, idle, 2 * MINUTE), 0);
+}
+
+#[test]
+fn available_job_runs_on_both_sides() {
+    let mut job = job();
+    job.labels.insert(PARTITION_LABEL.to_owned(), "available".to_owned());
+    let (mut world, idle) = cluster(3, job);
+    world.side.insert(idle);
+    assert_eq!(tasks_after(&mut world, idle, MINUTE), 1);
+}
+
+#[test]
+fn manager_that_boots_alone_waits_five_minutes() {
+    let (mut world, idle) = cluster(3, spec("web", 1));
+    for node in 0..3 {
+        world.crash(node);
+    }
+    world.start(idle);
+    assert_eq!(tasks_after(&mut world, idle, 4 * MINUTE), 0);
+    assert_eq!(tasks_after(&mut world, idle, 2 * MINUTE), 1);
+}
+
+#[test]
+fn cluster_of_one_boots_at_once() {
+    let mut world = World::newest(1);
+    world.apply(0, Command::CreateService(spec("web", 1))).unwrap();
+    world.run(MINUTE);
+    world.crash(0);
+    world.nodes[0].containers.clear();
+    world.start(0);
+    assert_eq!(tasks_after(&mut world, 0, Duration::from_secs(1)), 1);
+}
+
+#[test]
+fn failover_delay_survives_a_restart_but_not_a_drain() {
+    let (mut world, idle) = cluster(2, spec("web", 1));
+    let verbatim = [(HEARTBEAT.to_owned(), (5 * MINUTE).as_nanos().to_string())].into();
+    world.apply(idle, Command::UpdateSettings { version: 1, verbatim }).unwrap();
+    world.side.insert(idle);
+    world.crash(idle);
+    world.start(idle);
+    assert_eq!(tasks_after(&mut world, idle, 7 * MINUTE), 0);
+
+    let spec = NodeSpec { availability: Availability::Drain, ..NodeSpec::default() };
+    world.apply(idle, Command::UpdateNode { node: node_id(1 - idle), version: 0, spec }).unwrap();
+    assert_eq!(tasks_after(&mut world, idle, MINUTE), 1);
+}
+
+#[test]
+fn slot_that_has_moved_away_is_no_longer_the_nodes_own() {
+    let mut web = spec("web", 1);
+    web.labels.insert("shoal.rebalance".to_owned(), "off".to_owned());
+    let (mut world, _) = cluster(3, web);
+    let first = world.nodes.iter().position(|node| !node.containers.is_empty()).unwrap();
+
+    world.crash(first);
+    world.run(MINUTE);
+    world.start(first);
+    for id in std::mem::take(&mut world.nodes[first].containers).into_keys() {
+        world.input(first, Input::Task(TaskEvent::Ended { id, exit_code: Some(1), error: String::new() }));
+    }
+    assert_eq!(tasks_after(&mut world, first, MINUTE), 0);
+
+    world.side.insert(first);
+    world.input(first, Input::LinkDown(true));
+    assert_eq!(tasks_after(&mut world, first, MINUTE), 0);
+}

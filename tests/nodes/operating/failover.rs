@@ -1,0 +1,97 @@
+//! Tests what happens when a node loses its link, the other nodes or, for a while, its disk.
+
+use std::path::Path;
+use std::process::Command;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use super::{IDLE, load_image, shell, wait_for_output};
+use crate::support::PROGRAM;
+use crate::support::harness::{self, named_by_function};
+use crate::support::hosts::{Host, Hosts};
+
+const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
+    node_with_a_stalled_disk_keeps_its_tasks,
+    failover_delay_follows_the_heartbeat,
+    tasks_without_room_still_count_as_running,
+    node_without_a_link_takes_over_only_on_request,
+];
+
+/// Much longer than the detection of a failed node takes.
+const STALL: Duration = Duration::from_secs(12);
+
+pub(crate) fn tests() -> Vec<harness::Trial> {
+    harness::sharing(TESTS, || {
+        let mut hosts = Hosts::create(Path::new(PROGRAM))?;
+        in_directory(
+            &hosts.hosts[1],
+            "truncate -s 512M xfs && mkfs.xfs -q xfs && mkdir data && mount -o loop xfs data",
+        )?;
+        hosts.create_cluster()?;
+        load_image(&hosts, "first")?;
+        hosts.hosts[0].ok(&format!("service create --name web --replicas 3 {IDLE}"))?;
+        Ok(hosts)
+    })
+}
+
+/// Runs a shell command in a host's directory, but in the test's own mount namespace.
+fn in_directory(host: &Host, line: &str) -> Result<()> {
+    let output = Command::new("sh").args(["-c", line]).current_dir(&host.node.directory).output()?;
+    ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+fn node_with_a_stalled_disk_keeps_its_tasks(hosts: &mut Hosts) -> Result<()> {
+    let before = hosts.settle("web", 3)?;
+
+    // Without the mount, this would freeze the machine's own file system.
+    in_directory(&hosts.hosts[1], "mountpoint -q data && fsfreeze --freeze data")?;
+    let written = hosts.hosts[0].ok("network create other");
+    thread::sleep(STALL);
+    let states = hosts.hosts[0].ok("node ls --format {{.Status}}");
+    in_directory(&hosts.hosts[1], "fsfreeze --unfreeze data")?;
+
+    written?;
+    ensure!(states?.matches("Ready").count() == 3, "the node looked dead");
+    ensure!(hosts.settle("web", 3)? == before && hosts.task_count("web")? == 3);
+    Ok(())
+}
+
+fn failover_delay_follows_the_heartbeat(hosts: &mut Hosts) -> Result<()> {
+    let first = &hosts.hosts[0];
+    wait_for_output(first, "shoal update --dispatcher-heartbeat 1s", &["has no effect"])?;
+    first.ok("update --dispatcher-heartbeat 20s")?;
+    wait_for_output(&hosts.hosts[2], "shoal failover delay", &["60s"])?;
+
+    wait_for_output(first, "shoal failover delay 25h", &["between 15s and 24h", "status 1"])?;
+    ensure!(first.ok("failover delay 0s")?.trim() == "0s");
+    hosts.agree()
+}
+
+fn tasks_without_room_still_count_as_running(hosts: &mut Hosts) -> Result<()> {
+    let first = &hosts.hosts[0];
+    first.ok("service update --detach --reserve-memory 90000G web")?;
+    wait_for_output(first, "shoal service ps --no-trunc web", &["insufficient"])?;
+    wait_for_output(first, "shoal service ls", &["3/3"])?;
+    first.ok("service update --detach --reserve-memory 0 web").map(drop)
+}
+
+fn node_without_a_link_takes_over_only_on_request(hosts: &mut Hosts) -> Result<()> {
+    hosts.settle("web", 3)?;
+    let third = &hosts.hosts[2];
+    hosts.set_link(2, "down")?;
+    wait_for_output(third, "shoal node ls --format {{.Status}} | grep -c Down", &["2\n"])?;
+    wait_for_output(third, "shoal status", &["has lost its network link", "tasks of web wait", "shoal failover now"])?;
+
+    let listed = shell(third, "shoal service ls")?;
+    ensure!(listed.contains("may be out of date") && listed.contains("1/3"), "{listed}");
+    ensure!(third.get("/containers/json")?.as_array().context("expected a list")?.len() == 1);
+    ensure!(!third.get("/shoal/problems")?.to_string().contains("node rm"));
+
+    third.ok("failover now")?;
+    wait_for_output(third, "shoal service ls", &["3/3"])?;
+    hosts.set_link(2, "up")?;
+    hosts.settle("web", 3).map(drop)
+}
