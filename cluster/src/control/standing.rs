@@ -26,7 +26,7 @@ pub(crate) struct StandingController {
     confirmed_off: BTreeSet<NodeId>,
     /// The members that this node reached when it last lacked a majority.
     side: BTreeSet<NodeId>,
-    /// Since when the node has a majority again, with which it has yet to catch up.
+    /// When members began to return, with which this node has yet to catch up.
     rejoined_at: Option<Instant>,
 }
 
@@ -76,14 +76,18 @@ impl StandingController {
             return Standing::Majority;
         }
 
-        if self.has_majority(ctx) || managers_with(ctx, Standing::TakenOver).next().is_some() {
-            if !ctx.standing().is_isolated() || self.catch_up(ctx) {
-                return Standing::Majority;
-            }
-        } else {
-            self.rejoined_at = None;
-            self.side = reached(ctx).collect();
+        // While members return, their views and this node's are both incomplete, so the standing must not change.
+        let has_majority = self.has_majority(ctx) || managers_with(ctx, Standing::TakenOver).next().is_some();
+        let are_returning = has_majority || reached(ctx).any(|node| !self.side.contains(&node));
+        if ctx.standing().is_isolated() && are_returning && !self.catch_up(ctx) {
+            return ctx.standing();
         }
+        if has_majority {
+            return Standing::Majority;
+        }
+
+        self.rejoined_at = None;
+        self.side = reached(ctx).collect();
         self.without_majority(ctx)
     }
 

@@ -116,9 +116,18 @@ fn loss_of_a_node_matches_its_forecast() {
 
 #[test]
 fn overcommitted_node_makes_the_forecast_approximate() {
-    // In this cluster, a slot never starts, so the recovery ends at its deadline.
-    let Trial { is_approximate, is_wrong } = trial(CURRENT, 183, 120);
-    assert!(is_approximate && is_wrong);
+    let mut world = cluster(CURRENT, 1, 100);
+    let is_approximate = |world: &World| {
+        Forecast::of(Inputs::clone(world.core(0).plan().inputs()), &[Change::Fail(node_id(1))]).is_approximate()
+    };
+    assert!(!is_approximate(&world));
+
+    let (slot, _) = tasks(&world).into_values().find(|(_, node)| *node == node_id(0)).unwrap();
+    let mut service = world.core(0).intent().service(&slot.0).unwrap().clone();
+    service.spec.reserved.nano_cpus *= 1_000;
+    world.apply(0, Command::UpdateService { id: service.id, version: service.index, spec: service.spec }).unwrap();
+    world.run(Duration::from_secs(20));
+    assert!(is_approximate(&world));
 }
 
 #[test]
