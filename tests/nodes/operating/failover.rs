@@ -73,7 +73,7 @@ fn failover_delay_follows_the_heartbeat(hosts: &mut Hosts) -> Result<()> {
 fn tasks_without_room_still_count_as_running(hosts: &mut Hosts) -> Result<()> {
     let first = &hosts.hosts[0];
     first.ok("service update --detach --reserve-memory 90000G web")?;
-    wait_for_output(first, "shoal service ps --no-trunc web", &["insufficient"])?;
+    wait_for_output(first, "shoal service ps --no-trunc web", &["no suitable node"])?;
     wait_for_output(first, "shoal service ls", &["3/3"])?;
     first.ok("service update --detach --reserve-memory 0 web").map(drop)
 }
