@@ -27,6 +27,12 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
             continue;
         }
 
+        // The removal of a revoked write conflicts with the version that repair restores. Both must be kept.
+        let is_kept = history.last.as_ref().is_some_and(|last| core.intent().versions(key).contains(last));
+        if Exception::DurabilityRevoked.when(last.is_none() && is_kept && world.ledger.revoked.contains_key(key)) {
+            continue;
+        }
+
         // The conflict with a removal ends when its tombstone is collected.
         let is_reported = last.is_none() || core.conflicts().iter().any(|conflict| conflict.key == *key);
         let is_overruled = Exception::DurabilitySecretUpdate.when(is_reported && world.ledger.rewritten.contains(key));
