@@ -56,7 +56,7 @@ pub(super) fn held(machine: &Node, core: &Cluster, service: &Service, task: &Tas
     machine.containers.find(task).map_or(wanted, |container| container.reserved)
 }
 
-/// Returns `true` if those of these tasks whose slots are pending leave a machine no room for its assigned slots.
+/// Returns `true` if unassigned tasks use so many resources that the machine's assigned slots do not fit.
 pub(super) fn is_full(
     machine: &Node,
     core: &Cluster,
