@@ -36,15 +36,18 @@ use self::dns_cache::LastNames;
 use self::duplicate::RunsElsewhere;
 use self::node::{End, Node};
 pub use self::token::to_join as token_to_join;
+use shoal_engine::executor;
+use shoal_engine::https;
+use shoal_engine::monitoring::audit::AuditLog;
+use shoal_engine::network::ports::Ports;
+use shoal_engine::store::DataDirectory;
+use shoal_engine::telemetry;
+use shoal_mesh::identity::{Identity, IdentityError};
+use shoal_server::{ApiSocket, Server};
+use shoal_sys::host;
+
 use self::tunnel_cache::LastTunnels;
 use self::unlock::UnlockOutcome;
-use crate::api::{self, ApiSocket, Server};
-use crate::identity::{Identity, IdentityError};
-use crate::monitoring::audit::AuditLog;
-use crate::network::ports::Ports;
-use crate::store::DataDirectory;
-use crate::sys::host;
-use crate::{executor, https, telemetry};
 
 /// Prepares the process while it has only one thread. Re-executes the process if it must hide a join token.
 pub fn prepare(args: &UpArgs) -> anyhow::Result<()> {
@@ -104,7 +107,7 @@ async fn run_node(args: &mut UpArgs) -> anyhow::Result<()> {
             args.token_file = None;
             socket
         }
-        None => api::bind(&args.socket).await?,
+        None => shoal_server::bind(&args.socket).await?,
     };
     if let Some(group) = &args.socket_group {
         socket.share_with(group)?;

@@ -3,7 +3,7 @@
 use crate::sources::{self, Module, production_modules, read, root};
 
 /// The folder of each crate, and the shoal crates that it may depend on.
-pub(crate) const CRATES: [(&str, &[&str]); 11] = [
+pub(crate) const CRATES: &[(&str, &[&str])] = &[
     ("cluster", &[]),
     ("api", &["cluster"]),
     ("dashboard", &["api", "cluster"]),
@@ -12,7 +12,15 @@ pub(crate) const CRATES: [(&str, &[&str]); 11] = [
     ("proxy", &[]),
     ("runtime/images", &[]),
     ("runtime/containers", &[]),
-    ("node", &["api", "cluster", "dashboard", "dns", "overlay", "proxy", "images", "containers"]),
+    ("node/sys", &["cluster", "overlay"]),
+    ("runtime/builder", &["api", "images", "sys"]),
+    ("node/mesh", &["api", "cluster", "images", "sys"]),
+    ("node/engine", &["api", "builder", "cluster", "containers", "dns", "images", "mesh", "overlay", "proxy", "sys"]),
+    (
+        "node/server",
+        &["api", "builder", "cluster", "containers", "dashboard", "engine", "images", "mesh", "proxy", "sys"],
+    ),
+    ("node", &["api", "cluster", "containers", "dns", "engine", "images", "mesh", "overlay", "proxy", "server", "sys"]),
     ("cli", &["api", "cluster", "overlay", "images", "containers", "node", "simulations"]),
     ("simulations", &["cluster"]),
 ];
@@ -48,14 +56,11 @@ const CORE_LAYERS: [(&str, &[&str]); 5] = [
     ),
 ];
 
-/// The modules of the daemon, from the bottom up. A module may import only the modules before it.
-const NODE_LAYERS: [&str; 18] = [
-    "sys",
+/// The modules of the engine, from the bottom up. A module may import only the modules before it.
+const ENGINE_LAYERS: &[&str] = &[
     "store",
     "telemetry",
     "events",
-    "identity",
-    "transport",
     "driver",
     "volumes",
     "images",
@@ -66,8 +71,6 @@ const NODE_LAYERS: [&str; 18] = [
     "diagnostics",
     "monitoring",
     "https",
-    "api",
-    "daemon",
 ];
 
 fn dependencies(folder: &str) -> Vec<String> {
@@ -133,13 +136,13 @@ fn core_modules_follow_their_layers() {
 }
 
 #[test]
-fn node_imports_never_point_upwards() {
+fn engine_imports_never_point_upwards() {
     let mut forbidden = Vec::new();
-    for module in production_modules("node") {
+    for module in production_modules("node/engine") {
         let Some(top) = module.path.first() else { continue };
-        let level = NODE_LAYERS.iter().position(|name| name == top);
-        let level = level.unwrap_or_else(|| panic!("add the module {top} to NODE_LAYERS"));
-        forbidden.extend(forbidden_imports(&module, &NODE_LAYERS[..level]));
+        let level = ENGINE_LAYERS.iter().position(|name| name == top);
+        let level = level.unwrap_or_else(|| panic!("add the module {top} to ENGINE_LAYERS"));
+        forbidden.extend(forbidden_imports(&module, &ENGINE_LAYERS[..level]));
     }
     assert!(forbidden.is_empty(), "{}", forbidden.join("\n"));
 }

@@ -4,14 +4,14 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use shoal_cluster::Command;
+use shoal_engine::driver::commands::{self, CommandRequest};
+use shoal_mesh::identity::Identity;
+use shoal_mesh::transport::Transport;
 use shoal_overlay::AddressChanges;
+use shoal_sys::host;
 use tokio::sync::mpsc;
 
 use super::UpArgs;
-use crate::driver::commands::{self, CommandRequest};
-use crate::identity::Identity;
-use crate::sys::host;
-use crate::transport::Transport;
 
 /// The shortest time between two checks of the address. Other nodes consider this node down after a few seconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -5,17 +5,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
+use shoal_api::text;
+use shoal_api::units::parse_duration;
 use shoal_cluster::address::Pool;
 use shoal_cluster::intent::model::service::generic::Supply;
 use shoal_cluster::limits::LABEL_BYTES_MAX;
 use shoal_cluster::name::Name;
 use shoal_dns::Network;
+use shoal_engine::telemetry::LogFormat;
 use shoal_images::registry::{RegistryConfig, logins_file};
-
-use crate::api;
-use crate::telemetry::LogFormat;
-use shoal_api::text;
-use shoal_api::units::parse_duration;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -121,7 +119,7 @@ pub struct UpArgs {
     pub limits_where_possible: bool,
     /// Directory with the sockets and spec files of volume plugins (repeatable).
     #[arg(long, env = "SHOAL_PLUGIN_DIR", value_name = "DIRECTORY", value_delimiter = ',',
-          default_values = crate::volumes::plugins::DIRECTORIES)]
+          default_values = shoal_engine::volumes::plugins::DIRECTORIES)]
     pub plugin_dir: Vec<PathBuf>,
     /// Time that a volume plugin may take to create, mount, unmount or remove a volume.
     #[arg(long, env = "SHOAL_PLUGIN_TIMEOUT", value_name = "DURATION", default_value = "2m",
@@ -155,7 +153,7 @@ pub struct UpArgs {
     #[arg(long, env = "SHOAL_DASHBOARD_LISTEN", value_name = "ADDRESS:PORT")]
     pub dashboard_listen: Option<SocketAddr>,
     /// URL under which browsers reach the dashboard, if they use a host name or a proxy.
-    #[arg(long, env = "SHOAL_DASHBOARD_URL", value_name = "URL", value_parser = api::parse_dashboard_url)]
+    #[arg(long, env = "SHOAL_DASHBOARD_URL", value_name = "URL", value_parser = shoal_server::parse_dashboard_url)]
     pub dashboard_url: Option<String>,
     /// Allow no changes through this node's dashboard.
     #[arg(long, env = "SHOAL_DASHBOARD_READ_ONLY")]
@@ -171,7 +169,7 @@ pub struct UpArgs {
     pub socket: PathBuf,
     /// The addresses that were passed to `docker swarm init` or `docker swarm join`.
     #[arg(skip)]
-    pub endpoints: api::Endpoints,
+    pub endpoints: shoal_server::Endpoints,
 }
 
 fn label(text: &str) -> Result<(String, String), String> {
@@ -189,8 +187,8 @@ impl UpArgs {
         Ok(Some([text::read_pem(certificate)?, text::read_pem(key)?]))
     }
 
-    pub fn dashboard(&self) -> api::DashboardConfig {
-        api::DashboardConfig {
+    pub fn dashboard(&self) -> shoal_server::DashboardConfig {
+        shoal_server::DashboardConfig {
             listen: self.dashboard_listen,
             url: self.dashboard_url.clone(),
             is_read_only: self.dashboard_read_only,

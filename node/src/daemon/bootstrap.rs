@@ -10,14 +10,14 @@ use anyhow::Context;
 use shoal_cluster::TrustCommand;
 use shoal_cluster::address::Pool;
 use shoal_cluster::membership::member::Role;
+use shoal_mesh::identity::root::NewRoot;
+use shoal_mesh::identity::{Identity, IdentityError, NodeKey, admission};
 use shoal_overlay::HostNetworks;
+use shoal_server::{JoinRequest, NodeHandle, Unlock};
+use shoal_sys::error_chain::chain;
+use shoal_sys::host;
 
 use super::{UpArgs, stop, token};
-use crate::api::{self, JoinRequest, NodeHandle, Unlock};
-use crate::identity::root::NewRoot;
-use crate::identity::{Identity, IdentityError, NodeKey, admission};
-use crate::sys::error_chain::chain;
-use crate::sys::host;
 
 /// How long a newly joined manager waits for its keys before it serves the API anyway.
 const KEYS_MAX: Duration = Duration::from_secs(5);
@@ -77,7 +77,7 @@ pub(super) async fn from_flags(args: &UpArgs, loaded: Option<Identity>) -> anyho
 fn initial_trust_commands(args: &UpArgs) -> anyhow::Result<Vec<TrustCommand>> {
     let mut commands = Vec::new();
     if let Some(expiry) = args.cert_expiry {
-        commands.push(api::shoal::ca::lifetime(expiry).map_err(anyhow::Error::msg)?);
+        commands.push(shoal_server::shoal::ca::lifetime(expiry).map_err(anyhow::Error::msg)?);
     }
     if let Some([certificate, key]) = args.ca()? {
         let root = NewRoot::read(&certificate, NewRoot::read_key(&key)?)?;

@@ -7,20 +7,20 @@ use std::sync::Arc;
 use anyhow::Context;
 use shoal_containers::{Runtime, ShimCommand};
 use shoal_dns::{DnsConfig, DnsServer, Upstreams};
+use shoal_engine::executor;
+use shoal_engine::monitoring::audit::AuditLog;
+use shoal_engine::network::nat;
+use shoal_engine::network::ports::Ports;
+use shoal_engine::standalone::{self, Standalone};
+use shoal_engine::volumes::Volumes;
+use shoal_engine::volumes::plugins::PluginConfig;
 use shoal_images::ImageStore;
+use shoal_mesh::identity::authority::{node_id_of, pool_of};
+use shoal_mesh::identity::{self, Identity};
 use shoal_overlay::{Overlay, OverlayConfig};
 
 use super::dns_cache::LastNames;
 use super::{UpArgs, ingress_cache, restart};
-use crate::executor;
-use crate::identity::authority::{node_id_of, pool_of};
-use crate::identity::{self, Identity};
-use crate::monitoring::audit::AuditLog;
-use crate::network::nat;
-use crate::network::ports::Ports;
-use crate::standalone::{self, Standalone};
-use crate::volumes::Volumes;
-use crate::volumes::plugins::PluginConfig;
 
 /// The components that a node has whether or not it is in a cluster.
 pub(super) struct Stores {
@@ -48,7 +48,7 @@ impl Stores {
         audit: Arc<AuditLog>,
     ) -> anyhow::Result<Self> {
         let images = open_images(data).await?;
-        crate::images::clean_up_builds(&images);
+        shoal_engine::images::clean_up_builds(&images);
         let runtime = open_runtime(args, data.join(executor::CONTAINERS)).await?;
         let volumes = open_volumes(args, data)?;
 

@@ -18,12 +18,12 @@ use shoal_cluster::intent::model::service::network::Port;
 use shoal_cluster::plan::names::Names;
 use shoal_cluster::{TaskId, Views};
 use shoal_dns::{Container, Details, DnsServer, Endpoint, Filters, ServiceDetails};
+use shoal_server::NodeHandle;
 use socket2::SockRef;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::restart;
-use crate::api::NodeHandle;
 
 /// The name of the cache file in the data directory.
 const FILE: &str = "names";
@@ -235,7 +235,7 @@ mod tests {
 
     #[test]
     fn cached_tasks_are_used_until_their_node_reports() {
-        let mut views = crate::testing::views();
+        let mut views = shoal_engine::testing::views();
         let [local, remote] = [0, 1].map(|number| views.blocks[&views.members[number].id].host(7));
         let mut report = views.tasks[0].clone();
         report.reachable = true;

@@ -9,13 +9,12 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use shoal_cluster::Cluster;
+use shoal_mesh::identity::Identity;
+use shoal_mesh::transport::Transport;
+use shoal_mesh::transport::duplicates::{ANNOUNCE_INTERVAL, DUPLICATE_ADVICE, DuplicateNodes};
+use shoal_mesh::transport::hello::{Hello, ask};
 
 use super::{UpArgs, stop};
-use crate::api;
-use crate::identity::Identity;
-use crate::transport::Transport;
-use crate::transport::duplicates::{ANNOUNCE_INTERVAL, DUPLICATE_ADVICE, DuplicateNodes};
-use crate::transport::hello::{Hello, ask};
 
 /// The marker file. Its first line is the original machine's address, and the other lines are members' addresses.
 const FILE: &str = "runs-elsewhere";
@@ -66,7 +65,7 @@ impl RunsElsewhere {
     /// Reports the duplicate in the log, on the API socket and to all members, until a stop signal arrives.
     pub(super) async fn stay_inactive(&self, args: &UpArgs) -> anyhow::Result<()> {
         tracing::error!("{self}");
-        let socket = api::bind(&args.socket).await?;
+        let socket = shoal_server::bind(&args.socket).await?;
 
         let client = Identity::load(&args.data_dir)?.gossip_client()?;
         let started_us = DuplicateNodes::default().started_us();
@@ -81,7 +80,7 @@ impl RunsElsewhere {
         };
 
         tokio::select! {
-            () = api::refuse(socket, self.to_string()) => {}
+            () = shoal_server::refuse(socket, self.to_string()) => {}
             () = announce => {}
             () = stop::stop_signal() => {}
         }

@@ -10,30 +10,30 @@ use std::time::Duration;
 use std::{env, fs};
 
 use anyhow::{Context, anyhow, ensure};
+use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::membership::member::Role;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::{Cluster, Command, Config, NodeId, Views};
+use shoal_engine::driver::Clock;
+use shoal_engine::driver::commands;
+use shoal_engine::driver::view_throttle::ViewThrottle;
+use shoal_engine::executor::health::HealthStates;
+use shoal_engine::images::Images;
+use shoal_engine::monitoring::Monitoring;
+use shoal_engine::tasks::{LocalTasks, Tasks};
 use shoal_images::registry::Registries;
+use shoal_mesh::identity::{Identity, NodeKey, admission, authority};
+use shoal_server::{ApiSocket, Endpoints, JoinRequest, MembershipState, NodeHandle, NodeInfo, Server};
+use shoal_sys::file;
+use shoal_sys::host;
+use shoal_sys::random::random;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use super::components::Stores;
 use super::node::HandleParts;
 use super::{UpArgs, bootstrap, node, restart, stop};
-use crate::api::{ApiSocket, Endpoints, JoinRequest, MembershipState, NodeHandle, NodeInfo, Server};
-use crate::driver::Clock;
-use crate::driver::commands;
-use crate::driver::view_throttle::ViewThrottle;
-use crate::executor::health::HealthStates;
-use crate::identity::{Identity, NodeKey, admission, authority};
-use crate::images::Images;
-use crate::monitoring::Monitoring;
-use crate::store::file;
-use crate::sys::host;
-use crate::sys::random::random;
-use crate::tasks::{LocalTasks, Tasks};
-use shoal_api::timestamp::now_ms;
 
 /// The timeout for admission, as in Docker. The same timeout then applies to the wait for the node to settle.
 const ENTER_MAX: Duration = Duration::from_secs(20);

@@ -11,11 +11,10 @@ use shoal_cluster::name::Name;
 use shoal_cluster::signer::Signer;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Command, CommandError, NodeId, TrustCommand, Views};
+use shoal_engine::driver::commands::{self, ApplyError, CommandRequest};
+use shoal_mesh::identity::admission::{Admits, MemberDirectory, Refusal};
+use shoal_mesh::identity::locked::UnlockKey;
 use tokio::sync::{mpsc, watch};
-
-use crate::driver::commands::{self, ApplyError, CommandRequest};
-use crate::identity::admission::{Admits, MemberDirectory, Refusal};
-use crate::identity::locked::UnlockKey;
 
 /// Releases before this format only support the default address pool.
 const FORMAT_OF_POOLS: u16 = 4;

@@ -4,14 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use shoal_api::timestamp::now_ms;
-
-use crate::executor::Executor;
-use crate::monitoring::audit::{AuditLog, copier};
-use crate::monitoring::queries::{Queries, QueryHandler};
-use crate::monitoring::task_counts::TaskCounts;
-use crate::monitoring::{MemberSources, Monitoring};
-use crate::tasks::{self, QueryFn};
-use crate::transport::Transport;
+use shoal_engine::executor::Executor;
+use shoal_engine::monitoring::audit::{AuditLog, copier};
+use shoal_engine::monitoring::queries::{Queries, QueryHandler};
+use shoal_engine::monitoring::task_counts::TaskCounts;
+use shoal_engine::monitoring::{MemberSources, Monitoring};
+use shoal_engine::tasks::{self, QueryFn};
+use shoal_mesh::transport::Transport;
 
 /// Starts copying the audit log and counting tasks. Also returns the handler for queries from other nodes.
 pub(super) fn start(

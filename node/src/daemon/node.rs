@@ -9,8 +9,37 @@ use shoal_cluster::membership::member::{Contacts, NodeMeta, Role};
 use shoal_cluster::name::Name;
 use shoal_cluster::{Cluster, Config, Views, record};
 use shoal_dns::DnsServer;
+use shoal_engine::diagnostics::conditions;
+use shoal_engine::diagnostics::doctor::Doctor;
+use shoal_engine::driver::commands::CommandRequest;
+use shoal_engine::driver::lease::Lease;
+use shoal_engine::driver::view_throttle::ViewRefresh;
+use shoal_engine::driver::{Clock, Driver, Inputs};
+use shoal_engine::executor::health::HealthStates;
+use shoal_engine::executor::usage;
+use shoal_engine::executor::{self, Executor};
+use shoal_engine::https::{self, Https};
+use shoal_engine::images::{self, ImageSources, Images};
+use shoal_engine::monitoring::Monitoring;
+use shoal_engine::network::nat::NatTraversal;
+use shoal_engine::network::ports::Ports;
+use shoal_engine::network::reconcile::{self, Targets};
+use shoal_engine::network::silence;
+use shoal_engine::network::{host_addresses, link};
+use shoal_engine::standalone::Standalone;
+use shoal_engine::store::{DataDirectory, Store};
+use shoal_engine::tasks::{self, QueryFn, TaskRouter, Tasks};
+use shoal_engine::volumes::holds::Holds;
+use shoal_engine::volumes::{Volumes, copies};
 use shoal_images::registry::Registries;
+use shoal_mesh::identity::follow::Follower;
+use shoal_mesh::identity::{Identity, admission, authority};
+use shoal_mesh::transport::duplicates::DuplicateNodes;
+use shoal_mesh::transport::{Transport, TransportEvent};
 use shoal_overlay::{HostNetworks, Overlay};
+use shoal_server::{MembershipState, NodeHandle, NodeInfo};
+use shoal_sys::host;
+use shoal_sys::random::random;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -21,35 +50,6 @@ use super::duplicate::RunsElsewhere;
 use super::members::ViewsDirectory;
 use super::seeds::Seeds;
 use super::{UpArgs, address, components, monitoring, node_info, restart, stop};
-use crate::api::{self, MembershipState, NodeHandle, NodeInfo};
-use crate::diagnostics::conditions;
-use crate::diagnostics::doctor::Doctor;
-use crate::driver::commands::CommandRequest;
-use crate::driver::lease::Lease;
-use crate::driver::view_throttle::ViewRefresh;
-use crate::driver::{Clock, Driver, Inputs};
-use crate::executor::health::HealthStates;
-use crate::executor::usage;
-use crate::executor::{self, Executor};
-use crate::https::{self, Https};
-use crate::identity::follow::Follower;
-use crate::identity::{Identity, admission, authority};
-use crate::images::{self, ImageSources, Images};
-use crate::monitoring::Monitoring;
-use crate::network::nat::NatTraversal;
-use crate::network::ports::Ports;
-use crate::network::reconcile::{self, Targets};
-use crate::network::silence;
-use crate::network::{host_addresses, link};
-use crate::standalone::Standalone;
-use crate::store::{DataDirectory, Store};
-use crate::sys::host;
-use crate::sys::random::random;
-use crate::tasks::{self, QueryFn, TaskRouter, Tasks};
-use crate::transport::duplicates::DuplicateNodes;
-use crate::transport::{Transport, TransportEvent};
-use crate::volumes::holds::Holds;
-use crate::volumes::{Volumes, copies};
 
 /// Maximum number of operator commands that are queued for the driver.
 const COMMANDS_WAITING_MAX: usize = 256;
@@ -70,7 +70,7 @@ pub(super) enum End {
 pub(super) struct Node {
     pub(super) handle: NodeHandle,
     pub(super) executor: Arc<Executor>,
-    driver: tokio::sync::Mutex<tokio::task::JoinHandle<Result<(), crate::store::StoreError>>>,
+    driver: tokio::sync::Mutex<tokio::task::JoinHandle<Result<(), shoal_engine::store::StoreError>>>,
     leaves: tokio::sync::Mutex<mpsc::Receiver<oneshot::Sender<()>>>,
     pub(super) transport: Transport,
 }
@@ -291,8 +291,14 @@ fn start_https(executor: &Executor, data: &std::path::Path, commands: mpsc::Send
 /// Starts the tasks that derive events and alerts from the views.
 fn follow_views(handle: &NodeHandle, executor: &Executor, started_ms: u64) {
     let runtime = executor.runtime.clone();
-    tokio::spawn(api::watch_events(handle.events.clone(), executor.node, runtime, handle.views.clone(), started_ms));
-    tokio::spawn(api::send_alerts(handle.clone()));
+    tokio::spawn(shoal_server::watch_events(
+        handle.events.clone(),
+        executor.node,
+        runtime,
+        handle.views.clone(),
+        started_ms,
+    ));
+    tokio::spawn(shoal_server::send_alerts(handle.clone()));
 }
 
 /// Opens the store and checks that this release can read all its records.

@@ -5,17 +5,17 @@ use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use shoal_api::timestamp::now_ms;
 use shoal_cluster::NodeId;
 use shoal_cluster::name::Name;
 use shoal_cluster::signer::Signer;
+use shoal_mesh::identity::Identity;
+use shoal_mesh::identity::authority;
+use shoal_mesh::transport::Transport;
 use shoal_overlay::Overlay;
+use shoal_server::{NodeHandle, NodeInfo, Tokens};
 
 use super::UpArgs;
-use crate::api::{NodeHandle, NodeInfo, Tokens};
-use crate::identity::Identity;
-use crate::identity::authority;
-use crate::transport::Transport;
-use shoal_api::timestamp::now_ms;
 
 /// Collects the information about this node that the API reports.
 pub(super) fn about(
@@ -70,7 +70,7 @@ pub(super) fn announce(args: &UpArgs, identity: &Identity, node: &NodeHandle, is
     }
 
     println!("node    {} ({})", about.id, about.name);
-    println!("shoal   {}", crate::identity::short(&identity.ca_fingerprint()));
+    println!("shoal   {}", shoal_mesh::identity::short(&identity.ca_fingerprint()));
     println!("socket  {}", args.socket.display());
     println!("dns     {}", about.dns.join(", "));
 

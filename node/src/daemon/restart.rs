@@ -26,12 +26,11 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use shoal_dns::DnsServer;
+use shoal_engine::network::ports::Ports;
+use shoal_engine::store::LOCK;
 use socket2::SockRef;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
-
-use crate::network::ports::Ports;
-use crate::store::LOCK;
 
 /// Marks a process as the socket holder. The value is the daemon's pid.
 const HOLDER_OF: &str = "SHOAL_KEEPER_OF";
@@ -264,9 +263,9 @@ mod tests {
     use std::net::{TcpListener, UdpSocket};
 
     use rustix::fs::{FlockOperation, flock};
+    use shoal_engine::store::DataDirectory;
 
     use super::*;
-    use crate::store::DataDirectory;
 
     /// An older release does not take over the sockets, but it locks the data directory before it binds its own.
     #[test]

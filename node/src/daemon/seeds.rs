@@ -10,10 +10,9 @@ use std::time::Duration;
 
 use shoal_cluster::membership::member::MemberState;
 use shoal_cluster::{NodeId, Views};
+use shoal_mesh::transport::Transport;
+use shoal_sys::file;
 use tokio::sync::watch;
-
-use crate::store::file;
-use crate::transport::Transport;
 
 /// The initial delay between attempts. It doubles up to [`RETRY_MAX`].
 const RETRY: Duration = Duration::from_secs(15);

@@ -4,10 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_cluster::{Command, NodeId, Views};
-
-use crate::api::NodeHandle;
-use crate::driver::commands::{self, ApplyError};
-use crate::executor::{self, Executor, drain, stop_delay};
+use shoal_engine::driver::commands::{self, ApplyError};
+use shoal_engine::executor::{self, Executor, drain, stop_delay};
+use shoal_server::NodeHandle;
 
 /// How long a stopping node waits for its tasks to move to other nodes. This allows time to pull an image and start a
 /// container. A second signal ends the wait.

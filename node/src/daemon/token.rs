@@ -12,9 +12,9 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, bail};
+use shoal_mesh::identity::Token;
 
 use super::UpArgs;
-use crate::identity::Token;
 
 /// The read limit for a token file. It is far longer than a token.
 const LINE_BYTES_MAX: u64 = 4096;
@@ -84,9 +84,9 @@ mod tests {
     use std::fs;
 
     use clap::Parser;
+    use shoal_mesh::identity::Secret;
 
     use super::*;
-    use crate::identity::Secret;
 
     fn read_from(file: &Path) -> anyhow::Result<Option<Token>> {
         read(&UpArgs::try_parse_from(["up", "--token-file", file.to_str().unwrap()])?)

@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 use shoal_cluster::NodeId;
 use shoal_cluster::address::Block;
 use shoal_cluster::plan::routes::{PeerRoute, Routes};
+use shoal_mesh::identity::Identity;
 use shoal_overlay::Overlay;
+use shoal_server::NodeHandle;
 
 use super::{UpArgs, address, components, engine, restart};
-use crate::api::NodeHandle;
-use crate::identity::Identity;
 
 /// The name of the cache file in the data directory.
 const FILE: &str = "tunnels";

@@ -1,13 +1,13 @@
 //! Waits until an operator or another manager unlocks a locked manager. Until then the node only serves its API.
 
 use anyhow::Context;
+use shoal_mesh::identity::locked::Locked;
+use shoal_mesh::identity::{Identity, admission};
+use shoal_server::{MembershipState, Server, Unlock};
 use tokio::sync::mpsc;
 
 use super::components::Stores;
 use super::{UpArgs, engine, restart, stop};
-use crate::api::{MembershipState, Server, Unlock};
-use crate::identity::locked::Locked;
-use crate::identity::{Identity, admission};
 
 /// The error for a wrong unlock key. The first sentence is Docker's text.
 const WRONG_KEY: &str = "swarm could not be unlocked: invalid key provided. If the key was rotated while this node was \

@@ -1,0 +1,4 @@
+//! Finds problems on this host: the checks of `shoal doctor`, and the conditions that a node reports.
+
+pub mod conditions;
+pub mod doctor;

@@ -1,0 +1,162 @@
+//! Detects node conditions: problems on this host that are reported to all nodes, for operators and for the plan.
+//!
+//! The host is checked every few seconds, and the driver receives the result through a watch channel. Conditions that
+//! block services are also saved to disk, so that a daemon restart does not move those services back to this node.
+
+mod clock;
+mod obstacles;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_cluster::reports::condition::NodeCondition;
+use shoal_cluster::{NodeId, ServiceId, Views};
+use shoal_mesh::transport::Transport;
+use shoal_sys::host::DiskSpace;
+use tokio::sync::watch;
+
+use self::obstacles::Obstacles;
+use crate::diagnostics::doctor::Doctor;
+use crate::executor::Executor;
+use crate::network::ports::Ports;
+use crate::volumes::{Volumes, users};
+
+/// The time between two checks.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// The usage in percent at which the conntrack table is reported as nearly full.
+const NEARLY_FULL: u64 = 95;
+
+/// Identifies the condition of a nearly full disk. Earlier releases report the same words, so they must not change.
+pub const DISK_NEARLY_FULL: &str = " is nearly full";
+
+/// Checks the host for conditions.
+struct Watcher {
+    own: NodeId,
+    data: PathBuf,
+    doctor: Doctor,
+    volumes: Arc<Volumes>,
+    obstacles: Obstacles,
+}
+
+/// Starts checking in the background. Checking stops when the receiver is dropped.
+pub fn watch(
+    executor: &Executor,
+    data: &Path,
+    transport: &Transport,
+    ports: &Arc<Ports>,
+) -> watch::Receiver<Vec<NodeCondition>> {
+    let own = executor.node;
+    let views = executor.views.clone();
+    let file = data.join("troubles");
+    let mut saved: Vec<NodeCondition> =
+        fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+    let (sender, receiver) = watch::channel(saved.clone());
+
+    let clock = clock::watch(own, transport.clone(), views.clone());
+    let obstacles = Obstacles::new(own, data, Arc::clone(ports), &saved);
+    let volumes = Arc::clone(&executor.volumes);
+    let doctor = Doctor::new(Arc::clone(&executor.overlay), transport.clone(), views.clone());
+    let mut watcher = Watcher { own, data: data.to_owned(), doctor, volumes, obstacles };
+
+    // Use a separate thread, because checking a path on an unresponsive network share blocks.
+    std::thread::spawn(move || {
+        while !sender.is_closed() {
+            std::thread::sleep(INTERVAL);
+
+            let views = Arc::clone(&views.borrow());
+            let mut conditions = group_by_text(watcher.obstacles.check(&views));
+            if conditions != saved {
+                saved.clone_from(&conditions);
+                if let Ok(bytes) = serde_json::to_vec(&saved) {
+                    // Ignore errors: the disk itself may be the problem.
+                    let _ = fs::write(&file, bytes);
+                }
+            }
+
+            conditions.extend(watcher.missing_volumes(&views));
+            let clock_skew = clock.borrow().clone();
+            for text in watcher.warnings(&views).into_iter().chain(clock_skew) {
+                conditions.push(NodeCondition { text, blocks: BTreeSet::new() });
+            }
+            sender.send_if_modified(|reported| {
+                let changed = *reported != conditions;
+                *reported = conditions;
+                changed
+            });
+        }
+    });
+
+    receiver
+}
+
+fn group_by_text(obstacles: BTreeMap<ServiceId, String>) -> Vec<NodeCondition> {
+    let mut services: BTreeMap<String, BTreeSet<ServiceId>> = BTreeMap::new();
+    for (service, text) in obstacles {
+        services.entry(text).or_default().insert(service);
+    }
+    services.into_iter().map(|(text, blocks)| NodeCondition { text, blocks }).collect()
+}
+
+impl Watcher {
+    /// Returns the problems that do not block any service.
+    ///
+    /// The messages must not contain numbers that change often, because every change is sent to all nodes.
+    fn warnings(&self, views: &Views) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if DiskSpace::of(&self.data).as_ref().is_some_and(DiskSpace::is_nearly_full) {
+            warnings.push(format!(
+                "the disk of {}{DISK_NEARLY_FULL}: free some space, for example with `shoal image prune --all`",
+                self.data.display()
+            ));
+        }
+
+        let conntrack = |name| {
+            fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}")).ok()?.trim().parse::<u64>().ok()
+        };
+        if let Some(count) = conntrack("count")
+            && let Some(max) = conntrack("max")
+            && max > 0
+            && count * 100 >= max * NEARLY_FULL
+        {
+            warnings.push(format!(
+                "the conntrack table is almost full, so connections are about to be dropped: run \
+                 `sysctl net.netfilter.nf_conntrack_max={}`",
+                2 * max
+            ));
+        }
+
+        warnings.extend(self.doctor.warnings());
+        warnings.extend(self.orphaned_volumes(views));
+        warnings
+    }
+
+    /// Reports the volumes whose directory has disappeared from this node.
+    fn missing_volumes(&self, views: &Views) -> impl Iterator<Item = NodeCondition> {
+        self.volumes.missing(self.own, views).into_iter().map(|(name, error)| NodeCondition {
+            text: error.to_string(),
+            blocks: users::services(views, &name).iter().map(|service| service.id).collect(),
+        })
+    }
+
+    /// Reports volumes that have data on this node but are placed on a removed node. This happens when a machine
+    /// rejoins the cluster as a new node.
+    fn orphaned_volumes(&self, views: &Views) -> Vec<String> {
+        let own = views.member(&self.own).map(|member| member.meta.name.to_string()).unwrap_or_default();
+
+        let mut warnings = Vec::new();
+        for (name, holder) in &views.volumes {
+            let has_data =
+                || self.volumes.has_contents(name) && self.volumes.copy_state(name).is_data_of(holder, views);
+            if views.removed.contains_key(holder) && *holder != self.own && has_data() {
+                warnings.push(format!(
+                    "it has the data of volume {name}, which is placed on a removed node: to use this data, run \
+                     `shoal volume place {name} {own}`"
+                ));
+            }
+        }
+        warnings
+    }
+}

@@ -1,0 +1,137 @@
+//! Creates a task's volumes before it starts, and checks that they belong on this node.
+
+use std::sync::Arc;
+
+use shoal_cluster::intent::model::service::container::{ContainerOptions, MountSource};
+use shoal_cluster::{NodeId, TaskOrder, Views};
+use shoal_sys::error_chain::chain;
+
+use super::Executor;
+use crate::volumes::{VolumeError, Volumes};
+
+/// Creates the volumes that a task mounts, unless they exist. Waits while the data of one of them is missing.
+///
+/// # Errors
+/// Fails if a volume cannot be created or is placed on another node.
+pub(super) async fn create(executor: &Executor, order: &TaskOrder) -> Result<(), String> {
+    for name in order.spec.container.volumes() {
+        executor.volumes.wait_until_present(name, executor.node, &executor.views).await;
+    }
+    check(&executor.views.borrow(), executor.node, order)?;
+
+    check_drivers(&executor.volumes, &order.spec.container)?;
+
+    let volumes = Arc::clone(&executor.volumes);
+    let id = order.id;
+    let container = order.spec.container.clone();
+    let created = tokio::task::spawn_blocking(move || -> Result<(), VolumeError> {
+        for (number, mount) in container.mounts.iter().enumerate() {
+            match &mount.source {
+                MountSource::Volume { name: Some(name), .. } if container.volume_options.contains_key(name) => {}
+                MountSource::Volume { .. } if container.volume_drivers.contains_key(&mount.target) => {}
+                MountSource::Volume { name: Some(name), labels, .. } => {
+                    volumes.ensure(name, labels)?;
+                }
+                MountSource::Volume { name: None, .. } => {
+                    volumes.ensure_of_task(&id, number)?;
+                }
+                MountSource::Bind(_) | MountSource::BindSlave(_) | MountSource::Tmpfs { .. } => {}
+            }
+        }
+        Ok(())
+    });
+    created.await.map_err(|error| chain(&error))?.map_err(|error| chain(&error))
+}
+
+/// Rejects a task whose volume exists on this node with another driver, because the task would not find its data.
+fn check_drivers(volumes: &Volumes, container: &ContainerOptions) -> Result<(), String> {
+    for name in container.volumes() {
+        let wanted = container.driver_of(name).map_or("local", |driver| driver.plugin());
+        let recorded = volumes.plugins.find(name).map(|volume| volume.driver.plugin().to_owned());
+        let existing =
+            recorded.or_else(|| (wanted != "local" && volumes.has_contents(name)).then(|| "local".to_owned()));
+
+        if let Some(existing) = existing.filter(|existing| existing != wanted) {
+            return Err(format!(
+                "volume {name} exists on this node with the driver {existing}, not {wanted}: use another name, or \
+                 remove the volume with `shoal volume rm {name}`"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Rejects a task whose volume is placed on another node, because it would start with an empty volume here.
+///
+/// This can happen when a slot runs an older revision that still mounts a volume which the service no longer uses.
+/// Global services are exempt, because they use a separate volume on each node.
+fn check(views: &Views, node: NodeId, order: &TaskOrder) -> Result<(), String> {
+    let global = views.services.iter().any(|service| service.id == order.service && service.spec.mode.is_global());
+    let mut volumes = order.spec.container.volumes().filter(|_| !global);
+    let away = volumes.find_map(|name| Some((name, views.volumes.get(name).filter(|holder| **holder != node)?)));
+    let Some((name, holder)) = away else { return Ok(()) };
+
+    let holder = views.member(holder).map_or_else(|| holder.to_string(), |member| member.meta.name.to_string());
+    Err(format!(
+        "volume {name} lives on node {holder} and would be empty on this node: move it here with `shoal volume move`, \
+         or restore a backup with `shoal volume import`"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::net::Ipv6Addr;
+
+    use shoal_cluster::TaskId;
+    use shoal_cluster::address::Addresses;
+    use shoal_cluster::intent::model::service::Mode;
+    use shoal_cluster::intent::model::service::container::{Mount, VolumeName};
+
+    use super::*;
+
+    #[test]
+    fn local_data_is_not_hidden_by_a_plugin() {
+        let top = tempfile::tempdir().unwrap();
+        let volumes = Volumes::open(top.path().to_owned()).unwrap();
+        let name = VolumeName::new("data").unwrap();
+        let mut container = ContainerOptions { mounts: vec![Mount::volume(name.clone())], ..Default::default() };
+        container.volume_drivers.entry("/data".to_owned()).or_default().name = "rclone".to_owned();
+        assert_eq!(check_drivers(&volumes, &container), Ok(()));
+
+        std::fs::write(volumes.ensure(&name, &BTreeMap::new()).unwrap().data.join("file"), "kept").unwrap();
+        assert!(check_drivers(&volumes, &container).unwrap_err().contains("with the driver local, not rclone"));
+    }
+
+    #[test]
+    fn volume_on_another_node_is_rejected() {
+        let mut views = crate::testing::views();
+        let name = VolumeName::new("data").unwrap();
+        let web = views.services[1].clone();
+        let source = MountSource::Volume { name: Some(name.clone()), no_copy: false, labels: BTreeMap::new() };
+        let mut spec = web.spec.task;
+        spec.container.mounts = vec![Mount { target: "/data".to_owned(), read_only: false, source }];
+        let order = TaskOrder {
+            id: TaskId([0; 16]),
+            service: web.id,
+            service_name: web.spec.name,
+            slot: 1,
+            revision: 1,
+            addresses: Addresses { v4: None, v6: Ipv6Addr::LOCALHOST },
+            fenced: false,
+            resources: Default::default(),
+            spec,
+        };
+
+        let [own, other] = [1, 2].map(|number| NodeId([number; 32]));
+        assert_eq!(check(&views, own, &order), Ok(()), "a new volume can be created on any node");
+
+        views.volumes.insert(name, other);
+        assert_eq!(check(&views, other, &order), Ok(()));
+        let refused = check(&views, own, &order).unwrap_err();
+        assert!(refused.contains("volume data lives on node node-b"), "{refused}");
+
+        views.services[1].spec.mode = Mode::Global;
+        assert_eq!(check(&views, own, &order), Ok(()), "a global service has a volume on each node");
+    }
+}

@@ -1,0 +1,96 @@
+//! Describes the certificate of each host for the CLI, the dashboard and the alerts.
+
+use shoal_api::certificates::{CertificateState, ShownCertificate};
+use shoal_cluster::Views;
+use shoal_cluster::intent::model::certificates::{Certificate, Source};
+use shoal_cluster::plan::certificates::Schedule;
+
+use super::managers;
+
+/// A user's own certificate is expiring in the last third of its lifetime, but not earlier than this before its end.
+const EXPIRING_MS_MAX: u64 = 30 * 24 * 3_600_000;
+
+/// Lists the hosts of all services, followed by the certificate secrets that no host uses.
+pub fn list(views: &Views, now_ms: u64) -> Vec<ShownCertificate> {
+    let settings = views.certificates.acme();
+    let schedule = Schedule { records: &views.certificates, settings: &settings, now_ms };
+    let mut shown: Vec<ShownCertificate> = views.https.hosts().map(|host| of_host(views, schedule, host)).collect();
+
+    for certificate in views.certificates.own() {
+        let mut unused = of_certificate(Some(certificate), now_ms);
+        if shown.iter().any(|used| used.secret == unused.secret) {
+            continue;
+        }
+
+        unused.name = certificate.names.join(", ");
+        unused.state = if unused.error.is_some() { CertificateState::Invalid } else { CertificateState::Unused };
+        shown.push(unused);
+    }
+    shown
+}
+
+pub fn of_host(views: &Views, schedule: Schedule<'_>, host: &str) -> ShownCertificate {
+    let mut shown = of_certificate(schedule.serving(host), schedule.now_ms);
+    shown.name = host.to_owned();
+
+    let ids = views.https.services_of(host);
+    let services = views.services.iter().filter(|service| ids.contains(&service.id));
+    shown.services = services.map(|service| service.spec.name.to_string()).collect();
+    if shown.secret.is_some() {
+        return shown;
+    }
+
+    let order = schedule.order(host);
+    let Some(next) = schedule.next_attempt(&order) else {
+        if shown.state != CertificateState::Valid {
+            shown.error = Some("ACME is turned off, and no secret has a certificate for this name".to_owned());
+        }
+        return shown;
+    };
+
+    // With ACME, only a failed renewal makes a certificate's age a problem.
+    if shown.state == CertificateState::Expiring {
+        shown.state = CertificateState::Valid;
+    }
+
+    let managers = managers(views);
+    let is_running = schedule.is_running(&order, &managers);
+    shown.ordering_on = views.member(&order.write.author).filter(|_| is_running).map(|it| it.meta.name.to_string());
+    shown.next_attempt_ms = (!is_running).then_some(next.at_ms.max(schedule.now_ms));
+    shown.delayed_by = next.limit.filter(|_| !is_running).map(|limit| limit.to_string());
+    shown.diagnosis = order.diagnosis;
+    shown.error = order.error;
+
+    let is_overdue = !is_running && schedule.is_overdue(host);
+    if shown.error.is_none() && (shown.state != CertificateState::Valid || is_overdue) {
+        let overdue = || is_overdue.then(|| "the renewal is overdue, but no manager has started it".to_owned());
+        let no_manager = managers.is_empty().then(|| "no manager is up".to_owned());
+        shown.error = no_manager.or_else(|| shown.delayed_by.clone()).or_else(overdue);
+    }
+    shown.state = match (shown.state, &shown.error) {
+        (CertificateState::Missing, None) => CertificateState::Ordering,
+        (CertificateState::Valid, Some(_)) => CertificateState::RenewalFailing,
+        (state, _) => state,
+    };
+    shown
+}
+
+fn of_certificate(certificate: Option<&Certificate>, now_ms: u64) -> ShownCertificate {
+    let Some(certificate) = certificate else { return ShownCertificate::default() };
+    let (secret, error) = match &certificate.source {
+        Source::Secret { name, error, .. } => (Some(name.to_string()), error.as_ref()),
+        Source::Acme { .. } => (None, None),
+    };
+    if let Some(reason) = error {
+        let error = Some(format!("the secret is not a valid certificate: {reason}"));
+        return ShownCertificate { secret, error, ..ShownCertificate::default() };
+    }
+
+    let state = match certificate.until_ms.saturating_sub(now_ms) {
+        0 => CertificateState::Expired,
+        left_ms if left_ms < (certificate.lifetime_ms() / 3).min(EXPIRING_MS_MAX) => CertificateState::Expiring,
+        _ => CertificateState::Valid,
+    };
+    let issuer = Some(certificate.issuer.clone());
+    ShownCertificate { state, secret, issuer, until_ms: Some(certificate.until_ms), ..ShownCertificate::default() }
+}

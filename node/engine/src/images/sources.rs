@@ -1,0 +1,120 @@
+//! Defines the interface through which the API resolves and pulls images.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use shoal_images::progress::Progress;
+use shoal_images::registry::{Login, Registries, RegistryError};
+use shoal_images::{Digest, Reference};
+use shoal_sys::error_chain::chain;
+
+use super::{ImageError, Images};
+
+/// A resolved digest and an optional warning for the user.
+pub type Found = (Digest, Option<String>);
+
+/// Resolves and fetches images from other nodes and from registries. Implementations apply their own timeouts.
+pub trait Sources: Send + Sync {
+    /// Resolves a name at its registry, or else from the managers' images, with a warning if the result may be stale.
+    fn find(&self, reference: Reference, login: Option<Login>) -> BoxFuture<'static, Result<Found, PullError>>;
+
+    /// Pulls the current image for a name. Returns the digest and whether the image was missing locally.
+    fn pull(
+        &self,
+        reference: Reference,
+        login: Option<Login>,
+        progress: Arc<Progress>,
+    ) -> BoxFuture<'static, Result<(Digest, bool), PullError>>;
+
+    /// Verifies credentials with a registry.
+    fn check_login(&self, registry: String, login: Login) -> BoxFuture<'static, Result<(), PullError>>;
+
+    /// Returns the client for requests that do not involve other nodes, such as pushing and searching.
+    fn registries(&self) -> Registries;
+}
+
+/// The reason why a pull failed. No partial image is registered. The messages are for users and include the causes.
+#[derive(Debug, thiserror::Error)]
+pub enum PullError {
+    /// The image does not exist, or does not exist for this platform.
+    #[error("{0}")]
+    NotFound(String),
+    /// Only workers have the image, and workers are not trusted to resolve names.
+    #[error("{0}")]
+    AtWorkers(String),
+    /// Only an older image with this name is available.
+    #[error("{0}")]
+    Outdated(String),
+    /// The registry requires credentials or rejected them.
+    #[error("{0}")]
+    Denied(String),
+    /// Any other failure.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// Implements [`Sources`] for this node's [`Images`].
+#[derive(Clone)]
+pub struct ImageSources(pub Arc<Images>);
+
+impl Sources for ImageSources {
+    fn find(&self, reference: Reference, login: Option<Login>) -> BoxFuture<'static, Result<Found, PullError>> {
+        let images = Arc::clone(&self.0);
+        Box::pin(async move { images.find(&reference, login.as_ref()).await.map_err(image_error) })
+    }
+
+    fn pull(
+        &self,
+        reference: Reference,
+        login: Option<Login>,
+        progress: Arc<Progress>,
+    ) -> BoxFuture<'static, Result<(Digest, bool), PullError>> {
+        let images = Arc::clone(&self.0);
+        Box::pin(async move { images.pull(&reference, login.as_ref(), &progress).await.map_err(image_error) })
+    }
+
+    fn check_login(&self, registry: String, login: Login) -> BoxFuture<'static, Result<(), PullError>> {
+        let images = Arc::clone(&self.0);
+        Box::pin(async move {
+            let checked = images.registries().check_login(&registry, &login).await;
+            checked.map_err(|error| api_error(&error))
+        })
+    }
+
+    fn registries(&self) -> Registries {
+        self.0.registries().clone()
+    }
+}
+
+fn image_error(error: ImageError) -> PullError {
+    match error {
+        ImageError::Registry(error) => api_error(&error),
+        ImageError::AtWorkers { .. } => PullError::AtWorkers(error.to_string()),
+        ImageError::Outdated { .. } => PullError::Outdated(error.to_string()),
+        ImageError::NoSource { .. } | ImageError::Away { .. } | ImageError::Unknown(_) | ImageError::Store(_) => {
+            PullError::Failed(chain(&error))
+        }
+    }
+}
+
+pub fn api_error(error: &RegistryError) -> PullError {
+    let text = chain(error);
+    match error {
+        RegistryError::NotFound { .. } | RegistryError::Platform { .. } => PullError::NotFound(text),
+        RegistryError::Denied { .. } => PullError::Denied(text),
+        RegistryError::Setup(_)
+        | RegistryError::Credentials(_)
+        | RegistryError::Unreachable { .. }
+        | RegistryError::Certificates { .. }
+        | RegistryError::TooMany { .. }
+        | RegistryError::Unavailable { .. }
+        | RegistryError::Status { .. }
+        | RegistryError::Size { .. }
+        | RegistryError::Digest { .. }
+        | RegistryError::Document(_)
+        | RegistryError::Blob(_)
+        | RegistryError::Store(_)
+        | RegistryError::Io(_)
+        | RegistryError::Slow { .. } => PullError::Failed(text),
+    }
+}

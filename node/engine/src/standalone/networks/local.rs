@@ -1,0 +1,351 @@
+//! Creates, stores and removes local networks.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest};
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use shoal_api::timestamp::{now_ms, rfc3339};
+use shoal_cluster::address::BLOCK_PREFIX_V4;
+use shoal_overlay::local::{BRIDGE_PREFIX, Bridge, BridgePolicy, host_subnets};
+use shoal_sys::file;
+
+use super::ipam::{self, Subnet, overlap};
+use super::{BRIDGE, HOST, NONE, Networks, check_count, invalid, not_found, parse, random_id};
+use crate::events::Kind;
+use crate::standalone::{Error, on_disk};
+
+const NETWORKS_MAX: usize = 1_000;
+const SUBNETS_MAX: usize = 16;
+const NAME_BYTES_MAX: usize = 255;
+/// The size limit of a network with all its labels and options.
+const STORED_BYTES_MAX: usize = 64 * 1024;
+
+const OPTION_MTU: &str = "com.docker.network.driver.mtu";
+const OPTION_NAME: &str = "com.docker.network.bridge.name";
+const OPTION_ICC: &str = "com.docker.network.bridge.enable_icc";
+const OPTION_MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade";
+const OPTION_HOST_ADDRESS: &str = "com.docker.network.bridge.host_binding_ipv4";
+/// Older Compose files set this option in addition to `EnableIPv6`.
+const OPTION_IPV6: &str = "com.docker.network.enable_ipv6";
+
+type ByName = BTreeMap<String, Arc<LocalNetwork>>;
+
+/// The contents of a network's file.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Stored {
+    created_ms: u64,
+    network: Network,
+}
+
+/// A bridge network.
+#[derive(Debug)]
+pub(super) struct LocalNetwork {
+    pub(super) id: String,
+    pub(super) name: String,
+    pub(super) subnets: Vec<Subnet>,
+    pub(super) has_ipv6: bool,
+    pub(super) bridge: Bridge,
+    pub(super) policy: BridgePolicy,
+    /// The address on which ports are published unless they name one.
+    pub(super) host_address: Option<IpAddr>,
+    stored: Stored,
+}
+
+impl LocalNetwork {
+    /// Completes a request with the subnets that it lacks. They overlap nothing in `used`.
+    fn new(id: String, request: NetworkCreateRequest, used: &[IpNet]) -> Result<Self, Error> {
+        let ipam = request.ipam.unwrap_or_default();
+        let mut configs = ipam.config.unwrap_or_default();
+        configs.retain(|config| *config != IpamConfig::default());
+        check_count("subnets", configs.len(), SUBNETS_MAX)?;
+
+        let subnets = configs.iter().map(Subnet::parse).collect::<Result<Vec<_>, _>>()?;
+        let config = |subnet: IpNet| IpamConfig { subnet: Some(subnet.to_string()), ..IpamConfig::default() };
+        if !subnets.iter().any(|subnet| subnet.gateway.is_ipv4()) {
+            configs.insert(0, config(ipam::free_subnet(used)?));
+        }
+        if request.enable_ipv6 == Some(true) && !subnets.iter().any(|subnet| subnet.gateway.is_ipv6()) {
+            configs.push(config(ipam::random_subnet_v6()));
+        }
+        for config in &mut configs {
+            config.gateway = Some(Subnet::parse(config)?.gateway.to_string());
+        }
+
+        let created_ms = now_ms();
+        let network = Network {
+            created: Some(rfc3339(created_ms)),
+            enable_ipv6: Some(request.enable_ipv6.unwrap_or_default()),
+            ipam: Some(Ipam { driver: Some("default".to_owned()), config: Some(configs), options: ipam.options }),
+            internal: Some(request.internal.unwrap_or_default()),
+            attachable: Some(request.attachable.unwrap_or_default()),
+            options: Some(request.options.unwrap_or_default()),
+            labels: Some(request.labels.unwrap_or_default()),
+            ..plain(id, &request.name, BRIDGE)
+        };
+        Self::parse(Stored { created_ms, network })
+    }
+
+    fn parse(stored: Stored) -> Result<Self, Error> {
+        let network = stored.network.clone();
+        let id = network.id.unwrap_or_default();
+        let has_ipv6 = network.enable_ipv6.unwrap_or_default();
+        let is_internal = network.internal.unwrap_or_default();
+
+        let configs = network.ipam.and_then(|ipam| ipam.config).unwrap_or_default();
+        let subnets = configs.iter().map(Subnet::parse).collect::<Result<Vec<_>, _>>()?;
+        let active = subnets.iter().filter(|subnet| has_ipv6 || subnet.gateway.is_ipv4());
+        let gateways: Vec<_> = active.flat_map(|one| IpNet::new(one.gateway, one.network.prefix_len())).collect();
+        let resolver = gateways.iter().map(IpNet::addr).find(IpAddr::is_ipv4).ok_or_else(|| invalid("subnet", ""))?;
+
+        let mut parsed = Self {
+            name: network.name.unwrap_or_default(),
+            bridge: Bridge { name: format!("{BRIDGE_PREFIX}{id:.9}"), mtu: 1500, gateways },
+            policy: BridgePolicy { resolver, is_internal, is_isolated: false, masquerades: true },
+            host_address: None,
+            id,
+            subnets,
+            has_ipv6,
+            stored,
+        };
+        for (option, value) in network.options.iter().flatten() {
+            parsed.set_option(option, value)?;
+        }
+        Ok(parsed)
+    }
+
+    fn set_option(&mut self, option: &str, value: &str) -> Result<(), Error> {
+        let switch = || match value.to_ascii_lowercase().as_str() {
+            "1" | "t" | "true" => Ok(true),
+            "0" | "f" | "false" => Ok(false),
+            _ => Err(invalid(option, value)),
+        };
+        let is_interface = (1..=15).contains(&value.len())
+            && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+            && !["all", "default"].contains(&value);
+        let mtu_min = if self.has_ipv6 { 1280 } else { 68 };
+
+        match option {
+            OPTION_MTU if parse::<u16>(option, value)? >= mtu_min => self.bridge.mtu = parse(option, value)?,
+            OPTION_NAME if is_interface => self.bridge.name = value.to_owned(),
+            OPTION_MTU | OPTION_NAME => return Err(invalid(option, value)),
+            OPTION_ICC => self.policy.is_isolated = !switch()?,
+            OPTION_MASQUERADE => self.policy.masquerades = switch()?,
+            OPTION_HOST_ADDRESS => self.host_address = Some(parse(option, value)?),
+            OPTION_IPV6 if switch()? == self.has_ipv6 => {}
+            _ if option.starts_with("com.docker.network.") => {
+                return Err(Error::Unsupported(format!("the network option {option:.100} is not supported")));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn path(&self, directory: &Path) -> PathBuf {
+        directory.join(format!("{}.json", self.id))
+    }
+
+    pub(super) async fn save(&self, directory: &Path) -> Result<(), Error> {
+        let path = self.path(directory);
+        let bytes = serde_json::to_vec(&self.stored).map_err(|error| Error::failed(&error))?;
+        check_count("bytes of labels and options", bytes.len(), STORED_BYTES_MAX)?;
+        on_disk("save the network", move || file::replace(&path, &bytes, file::SECRET_MODE).map(drop)).await
+    }
+}
+
+/// Reads the stored networks, and adds the default network if it has never been used.
+pub(super) fn load(directory: &Path) -> Result<ByName, Error> {
+    let listed = file::create_directory(directory).and_then(|()| fs::read_dir(directory));
+    let listed = listed.map_err(|error| Error::Failed(format!("cannot read {}: {error}", directory.display())))?;
+    let read = |path: &Path| anyhow::Ok(LocalNetwork::parse(serde_json::from_slice(&fs::read(path)?)?)?);
+
+    let mut networks = ByName::new();
+    for path in listed.flatten().map(|entry| entry.path()).filter(|path| path.extension() == Some("json".as_ref())) {
+        match read(&path) {
+            Ok(network) => drop(networks.insert(network.name.clone(), Arc::new(network))),
+            Err(error) => tracing::warn!(path = %path.display(), %error, "ignoring a damaged network"),
+        }
+    }
+
+    if !networks.contains_key(BRIDGE) {
+        let network = default_network(directory, &used_subnets(&networks))?;
+        networks.insert(BRIDGE.to_owned(), network);
+    }
+    Ok(networks)
+}
+
+fn default_network(directory: &Path, used: &[IpNet]) -> Result<Arc<LocalNetwork>, Error> {
+    // The daemon must start even if no subnet is free. The conflict is reported when a container needs the network.
+    let subnet = ipam::free_subnet(used).unwrap_or(ipam::FIRST_SUBNET);
+    let config = IpamConfig { subnet: Some(subnet.to_string()), ..IpamConfig::default() };
+    let ipam = Some(Ipam { config: Some(vec![config]), ..Ipam::default() });
+
+    let request = NetworkCreateRequest { name: BRIDGE.to_owned(), ipam, ..NetworkCreateRequest::default() };
+    LocalNetwork::new(predefined_id(directory, BRIDGE), request, used).map(Arc::new)
+}
+
+/// Returns the ID of a pre-defined network. Each daemon on a host has different IDs.
+pub(super) fn predefined_id(directory: &Path, name: &str) -> String {
+    format!("{:x}", Sha256::digest(directory.join(name).as_os_str().as_encoded_bytes()))
+}
+
+fn subnets_of(networks: &ByName) -> impl Iterator<Item = IpNet> {
+    networks.values().flat_map(|network| &network.subnets).map(|subnet| subnet.network)
+}
+
+fn used_subnets(networks: &ByName) -> Vec<IpNet> {
+    subnets_of(networks).chain(host_subnets().into_iter().map(IpNet::V4)).collect()
+}
+
+/// Returns a local network without subnets in Docker's format.
+fn plain(id: String, name: &str, driver: &str) -> Network {
+    Network {
+        id: Some(id),
+        name: Some(name.to_owned()),
+        created: Some(rfc3339(0)),
+        scope: Some("local".to_owned()),
+        driver: Some(driver.to_owned()),
+        enable_ipv4: Some(true),
+        enable_ipv6: Some(false),
+        ipam: Some(Ipam { driver: Some("default".to_owned()), config: Some(Vec::new()), options: None }),
+        internal: Some(false),
+        attachable: Some(false),
+        ingress: Some(false),
+        config_only: Some(false),
+        options: Some(Default::default()),
+        labels: Some(Default::default()),
+        ..Network::default()
+    }
+}
+
+impl Networks {
+    /// Returns the bridge networks and `none` in Docker's format.
+    pub fn list(&self) -> Vec<Network> {
+        let none = plain(predefined_id(&self.directory, NONE), NONE, "null");
+        self.state.lock().networks.values().map(|network| network.stored.network.clone()).chain([none]).collect()
+    }
+
+    /// Returns the user-defined networks that were created before this time.
+    pub fn created_before(&self, until_ms: u64) -> Vec<Network> {
+        let state = self.state.lock();
+        let old = state.networks.values().filter(|one| one.name != BRIDGE && one.stored.created_ms < until_ms);
+        old.map(|network| network.stored.network.clone()).collect()
+    }
+
+    /// Creates a bridge network and returns its ID. The bridge itself is created for the first container.
+    pub async fn create(&self, request: NetworkCreateRequest) -> Result<String, Error> {
+        let name = request.name.as_str();
+        if [BRIDGE, HOST, NONE, "default"].contains(&name) {
+            return Err(Error::Forbidden(format!("{name} is a pre-defined network and cannot be created")));
+        }
+        let is_forbidden = |character: char| character.is_control() || "/:".contains(character);
+        if name.trim().is_empty() || name.len() > NAME_BYTES_MAX || name.contains(is_forbidden) {
+            return Err(invalid("network name", name));
+        }
+        if request.enable_ipv4 == Some(false) {
+            return Err(Error::Unsupported("local networks without IPv4 (--ipv4=false) are not supported".to_owned()));
+        }
+
+        let _host = self.host.lock().await;
+        let existing = self.state.lock().networks.clone();
+        if existing.contains_key(name) {
+            return Err(Error::Conflict(format!("network with name {name} already exists")));
+        }
+        check_count("local networks", existing.len() + 1, NETWORKS_MAX)?;
+
+        let mut used = used_subnets(&existing);
+        used.extend(self.pool());
+        let network = Arc::new(LocalNetwork::new(random_id(), request, &used)?);
+        self.check_conflicts(&network, &existing)?;
+
+        network.save(&self.directory).await?;
+        self.state.lock().networks.insert(network.name.clone(), Arc::clone(&network));
+        self.emit(&network, "create");
+        Ok(network.id.clone())
+    }
+
+    fn check_conflicts(&self, network: &LocalNetwork, existing: &ByName) -> Result<(), Error> {
+        let bridge = &network.bridge;
+        if bridge.index().is_some() || existing.values().any(|other| other.bridge.name == bridge.name) {
+            return Err(Error::Conflict(format!("the interface name {} is in use", bridge.name)));
+        }
+
+        let mut taken: Vec<IpNet> = subnets_of(existing).collect();
+        if let Some(cluster) = self.cluster() {
+            let views = cluster.views();
+            taken.extend(views.blocks.values().filter_map(|block| IpNet::new(block.v4?.into(), BLOCK_PREFIX_V4).ok()));
+        }
+
+        for Subnet { network: subnet, .. } in &network.subnets {
+            if let Some(other) = taken.iter().find(|other| overlap(subnet, other)) {
+                return Err(Error::Forbidden(format!("the subnet {subnet} overlaps {other}, which is in use")));
+            }
+            taken.push(*subnet);
+        }
+        Ok(())
+    }
+
+    /// Removes a user-defined network. Returns [`Error::Forbidden`] if a running container uses it.
+    pub async fn remove(&self, id: &str) -> Result<(), Error> {
+        let mut host = self.host.lock().await;
+        let network = self.take_unused(id)?;
+
+        // The file goes last, so that the next daemon can find the bridge after a crash.
+        let path = network.path(&self.directory);
+        let delete = move || fs::remove_file(&path).and_then(|()| file::sync_directory(file::parent(&path)));
+        let removed = match self.remove_bridge(&mut host, &network).await {
+            Ok(()) => on_disk("remove the network", delete).await,
+            failed => failed,
+        };
+
+        if removed.is_ok() {
+            self.emit(&network, "destroy");
+        } else {
+            self.state.lock().networks.insert(network.name.clone(), network);
+        }
+        removed
+    }
+
+    fn take_unused(&self, id: &str) -> Result<Arc<LocalNetwork>, Error> {
+        let mut state = self.state.lock();
+        let network = state.networks.values().find(|network| network.id == id).cloned().ok_or_else(|| not_found(id))?;
+        if let Some(user) = state.user_of(&network.name) {
+            let name = &network.name;
+            return Err(Error::Forbidden(format!("network {name} has active endpoints: stop or disconnect {user}")));
+        }
+
+        state.networks.remove(&network.name);
+        Ok(network)
+    }
+
+    /// Gives the default network another subnet if it is unused and something else has taken its subnet.
+    pub(super) fn revise_default_network(&self) -> Result<(), Error> {
+        let pool = self.pool();
+        let mut state = self.state.lock();
+        let Some(current) = state.networks.get(BRIDGE) else { return Ok(()) };
+        if state.user_of(BRIDGE).is_some() || current.bridge.index().is_some() {
+            return Ok(());
+        }
+
+        let mut others = state.networks.clone();
+        others.remove(BRIDGE);
+        let mut used = used_subnets(&others);
+        used.extend(pool);
+
+        if current.subnets.iter().any(|subnet| used.iter().any(|other| overlap(&subnet.network, other))) {
+            ipam::free_subnet(&used)?;
+            state.networks.insert(BRIDGE.to_owned(), default_network(&self.directory, &used)?);
+        }
+        Ok(())
+    }
+
+    fn emit(&self, network: &LocalNetwork, action: &str) {
+        let attributes = [("name".to_owned(), network.name.clone()), ("type".to_owned(), BRIDGE.to_owned())];
+        self.events.local(Kind::Network, action, &network.id, attributes.into());
+    }
+}

@@ -1,0 +1,318 @@
+//! Durable storage for the node's state, as opaque records in an append-only log.
+//!
+//! A batch of records is atomic and is durable when [`Store::append`] returns. [`Store::open`] returns the records at
+//! the next start. The store also keeps the epoch, a counter that increases with every start.
+//!
+//! If the file system supports it, the store preallocates space after the end of the log. The node can then still
+//! write records after containers have filled the disk.
+
+pub mod backup;
+mod directory;
+mod log;
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
+use rustix::io::Errno;
+use shoal_sys::file;
+use tracing::{info, warn};
+
+pub use directory::{DataDirectory, LOCK};
+use log::Header;
+
+/// Maximum size of a record.
+pub const RECORD_BYTES_MAX: usize = 16 << 20;
+/// The log is never rewritten while it is smaller than this.
+const REWRITE_BYTES_MIN: usize = 1 << 20;
+/// The log is rewritten when it exceeds the size of its last snapshot by this factor.
+const REWRITE_FACTOR: usize = 4;
+/// Disk space that is preallocated after the end of the log. It is enough for thousands of records.
+const AHEAD_BYTES: u64 = 16 << 20;
+/// Target payload size of a frame in a snapshot.
+const SNAPSHOT_FRAME_BYTES: usize = 1 << 20;
+
+const _: () = assert!(RECORD_BYTES_MAX + SNAPSHOT_FRAME_BYTES + 4 <= log::FRAME_BYTES_MAX);
+
+/// An error from the store. Nothing on disk was changed, unless the variant says otherwise.
+#[derive(Debug, thiserror::Error)]
+pub enum StoreError {
+    #[error("{} is accessible to other users (mode {mode:o}) but contains this node's keys; run: chmod 700 {}", path.display(), path.display())]
+    Exposed { path: PathBuf, mode: u32 },
+    #[error("cannot use the data directory {}: {source}; fix its owner and mode, or choose another directory with --data-dir", path.display())]
+    Directory { path: PathBuf, source: io::Error },
+    #[error("another shoal process is using the data directory {}; stop it, or choose another directory with --data-dir", path.display())]
+    Locked { path: PathBuf },
+    #[error("cannot read {}: {source}; check the file's owner and mode, and check the disk for errors", path.display())]
+    Read { path: PathBuf, source: io::Error },
+    /// A write or its fsync failed. The data may or may not be present at the next start. The store rejects further
+    /// writes until then, because the contents of the disk are unknown after a failed fsync.
+    #[error("cannot write {}: {source}; free some space or replace the disk, then start the node again", path.display())]
+    Write { path: PathBuf, source: io::Error },
+    /// An earlier write failed with [`StoreError::Write`].
+    #[error("cannot write {} because an earlier write failed; restart the node", path.display())]
+    Failed { path: PathBuf },
+    #[error("{} is not a shoal log, or its header is damaged; restore it from a backup, or move the data directory away and join again", path.display())]
+    NotALog { path: PathBuf },
+    #[error("{} is a log of version {version}, and shoal {} only reads version 1; install the release that wrote it, or a later one", path.display(), env!("CARGO_PKG_VERSION"))]
+    OtherVersion { path: PathBuf, version: char },
+    #[error("{} contains the state of another cluster; choose another directory with --data-dir, or move this directory away", path.display())]
+    OtherCluster { path: PathBuf },
+    /// An acknowledged batch is damaged.
+    #[error("{} is damaged at byte {at}, before acknowledged records at byte {next}, so the disk has lost data; restore the file from a backup, or move the data directory away and join again", path.display())]
+    Damaged {
+        path: PathBuf,
+        /// Byte offset of the damaged batch.
+        at: usize,
+        /// Byte offset of the next intact batch.
+        next: usize,
+    },
+    /// The log exists, but the epoch file is missing or unreadable.
+    #[error("{} is missing or damaged, so this node could reuse old sequence numbers; restore the file from a backup, or move the data directory away and join again", path.display())]
+    Epoch { path: PathBuf },
+    /// A record exceeds [`RECORD_BYTES_MAX`], or a batch does not fit in one frame.
+    #[error("a batch of {bytes} bytes is too long for the store; the limit is {max} bytes")]
+    TooLong { bytes: usize, max: usize },
+}
+
+/// A node's log of records. The driver owns the only instance.
+#[derive(Debug)]
+pub struct Store {
+    log_path: PathBuf,
+    epoch_path: PathBuf,
+    file: File,
+    header: Header,
+    /// Length of the log in bytes.
+    length: usize,
+    /// Length of the log in bytes when it was opened or last rewritten.
+    snapshot: usize,
+    /// Whether the last preallocation failed because the disk is full.
+    is_full: bool,
+    failed: bool,
+}
+
+impl Store {
+    /// Opens the store in a locked data directory, or creates an empty store. `owner` is the fingerprint of the
+    /// cluster's CA.
+    ///
+    /// Returns all acknowledged records, oldest first. A torn last batch was never acknowledged, so it is truncated
+    /// with a warning. Damage before the last batch is an error.
+    pub fn open(directory: &DataDirectory, owner: [u8; 32]) -> Result<(Self, Vec<Vec<u8>>), StoreError> {
+        let folder = directory.path().join("state");
+        let log_path = folder.join("log");
+        let epoch_path = folder.join("epoch");
+        if !log_path.exists() {
+            return Self::create(&folder, log_path, epoch_path, owner).map(|store| (store, Vec::new()));
+        }
+
+        let bytes = read_from_disk(&log_path).map_err(|source| StoreError::Read { path: log_path.clone(), source })?;
+        let header = Header::decode(&bytes).ok_or_else(|| match Header::other_version(&bytes) {
+            Some(version) => StoreError::OtherVersion { path: log_path.clone(), version },
+            None => StoreError::NotALog { path: log_path.clone() },
+        })?;
+        if header.owner != owner {
+            return Err(StoreError::OtherCluster { path: log_path });
+        }
+
+        let scan = log::scan(&bytes, &header.salt).map_err(|damage| StoreError::Damaged {
+            path: log_path.clone(),
+            at: damage.at,
+            next: damage.next,
+        })?;
+        read_epoch(&epoch_path)?;
+
+        let file = open_for_append(&log_path, scan.end, bytes.len())?;
+        Ok((Self::new(log_path, epoch_path, file, header, scan.end), scan.records))
+    }
+
+    /// Creates an empty log. The epoch file is written first, because a log without an epoch file is an error.
+    fn create(folder: &Path, log_path: PathBuf, epoch_path: PathBuf, owner: [u8; 32]) -> Result<Self, StoreError> {
+        let failed = |path: &Path| {
+            let path = path.to_path_buf();
+            move |source| StoreError::Write { path, source }
+        };
+
+        file::create_directory(folder).map_err(failed(folder))?;
+        file::sync_directory(file::parent(folder)).map_err(failed(folder))?;
+        if !epoch_path.exists() {
+            file::replace(&epoch_path, b"0\n", file::SECRET_MODE).map_err(failed(&epoch_path))?;
+        }
+
+        let header = Header { salt: salt(), owner };
+        let bytes = header.encode();
+        let file = file::replace(&log_path, &bytes, file::SECRET_MODE).map_err(failed(&log_path))?;
+        Ok(Self::new(log_path, epoch_path, file, header, bytes.len()))
+    }
+
+    fn new(log_path: PathBuf, epoch_path: PathBuf, file: File, header: Header, length: usize) -> Self {
+        Self { log_path, epoch_path, file, header, length, snapshot: length, is_full: false, failed: false }
+    }
+
+    /// Appends a batch and makes it durable with one fsync. After an error the caller must stop acknowledging writes
+    /// and exit; see [`StoreError::Write`].
+    pub fn append<R: AsRef<[u8]>>(&mut self, records: &[R]) -> Result<(), StoreError> {
+        if records.is_empty() {
+            return Ok(());
+        }
+        self.check_usable(records, log::FRAME_BYTES_MAX)?;
+
+        let mut frame = Vec::new();
+        log::encode_frame(&mut frame, self.length, &self.header.salt, records);
+        let written = self.file.write_all(&frame).and_then(|()| self.file.sync_data());
+        self.check_written(written)?;
+
+        self.length += frame.len();
+        self.reserve_space();
+        Ok(())
+    }
+
+    /// Returns `true` if the log has grown enough that the caller should call [`Store::rewrite`].
+    pub fn should_rewrite(&self) -> bool {
+        self.length > REWRITE_BYTES_MIN.max(self.snapshot.saturating_mul(REWRITE_FACTOR))
+    }
+
+    /// Atomically replaces all records with `records`. After a crash the log holds either the old or the new records.
+    ///
+    /// If the new log cannot be written, the old log stays in use and the next rewrite is due when it has doubled.
+    pub fn rewrite<R: AsRef<[u8]>>(&mut self, records: &[R]) -> Result<(), StoreError> {
+        self.check_usable(records, usize::MAX)?;
+
+        let header = Header { salt: salt(), owner: self.header.owner };
+        let mut bytes = header.encode();
+        for batch in frames_of(records) {
+            log::encode_frame(&mut bytes, 0, &header.salt, batch);
+        }
+
+        let file = match file::draft(&self.log_path, &bytes, file::SECRET_MODE) {
+            Ok(file) => file,
+            Err(error) => {
+                warn!(path = %self.log_path.display(), %error, "cannot compact the log; continuing with the existing log");
+                self.snapshot = 2 * self.length / REWRITE_FACTOR;
+                return Ok(());
+            }
+        };
+
+        let published = file::publish(&self.log_path);
+        self.check_written(published)?;
+
+        self.file = file;
+        self.header = header;
+        self.length = bytes.len();
+        self.snapshot = bytes.len();
+        self.reserve_space();
+        Ok(())
+    }
+
+    /// Preallocates space after the end of the log. Logs one warning when the disk becomes full.
+    fn reserve_space(&mut self) {
+        let allocated = fallocate(&self.file, FallocateFlags::KEEP_SIZE, self.length as u64, AHEAD_BYTES);
+        let is_full = matches!(allocated, Err(Errno::NOSPC | Errno::DQUOT));
+        if is_full && !self.is_full {
+            warn!(path = %self.log_path.display(), left_bytes_max = AHEAD_BYTES, "the disk is full: remove unused images, volumes or files; until then this node writes its state to the space that it reserved");
+        }
+        self.is_full = is_full;
+    }
+
+    /// Increments the epoch durably and returns it. No earlier start of this node had the same epoch.
+    pub fn bump_epoch(&mut self) -> Result<u64, StoreError> {
+        let epoch = read_epoch(&self.epoch_path)?
+            .checked_add(1)
+            .ok_or_else(|| StoreError::Epoch { path: self.epoch_path.clone() })?;
+
+        let text = format!("{epoch}\n");
+        file::replace(&self.epoch_path, text.as_bytes(), file::SECRET_MODE)
+            .or_else(|_| file::overwrite(&self.epoch_path, text.as_bytes()))
+            .map_err(|source| StoreError::Write { path: self.epoch_path.clone(), source })?;
+        Ok(epoch)
+    }
+
+    /// Returns an error if an earlier write failed, or if a record or the batch is too large.
+    fn check_usable<R: AsRef<[u8]>>(&self, records: &[R], batch_bytes_max: usize) -> Result<(), StoreError> {
+        if self.failed {
+            return Err(StoreError::Failed { path: self.log_path.clone() });
+        }
+
+        let mut batch = 0usize;
+        for record in records {
+            let bytes = record.as_ref().len();
+            if bytes > RECORD_BYTES_MAX {
+                return Err(StoreError::TooLong { bytes, max: RECORD_BYTES_MAX });
+            }
+            batch = batch.saturating_add(log::record_bytes(record.as_ref()));
+        }
+
+        if batch > batch_bytes_max { Err(StoreError::TooLong { bytes: batch, max: batch_bytes_max }) } else { Ok(()) }
+    }
+
+    /// Marks the store as failed if a write failed, because the contents of the disk are then unknown.
+    fn check_written<T>(&mut self, written: io::Result<T>) -> Result<T, StoreError> {
+        written.map_err(|source| {
+            self.failed = true;
+            StoreError::Write { path: self.log_path.clone(), source }
+        })
+    }
+}
+
+/// Splits the records of a snapshot into batches that each fit in a frame.
+fn frames_of<R: AsRef<[u8]>>(records: &[R]) -> impl Iterator<Item = &[R]> {
+    let mut rest = records;
+    std::iter::from_fn(move || {
+        if rest.is_empty() {
+            return None;
+        }
+
+        let mut bytes = 0;
+        let full = rest.iter().position(|record| {
+            bytes += log::record_bytes(record.as_ref());
+            bytes > SNAPSHOT_FRAME_BYTES
+        });
+
+        let (batch, left) = rest.split_at(full.unwrap_or(rest.len()).max(1));
+        rest = left;
+        Some(batch)
+    })
+}
+
+/// Opens the log for appending and cleans up after a crash: truncates a torn batch and removes a partial snapshot.
+fn open_for_append(path: &Path, end: usize, length: usize) -> Result<File, StoreError> {
+    let failed = |source| StoreError::Write { path: path.to_path_buf(), source };
+
+    let unfinished = path.with_extension("new");
+    if unfinished.exists() {
+        info!(path = %unfinished.display(), "removing an incomplete snapshot");
+        fs::remove_file(&unfinished).map_err(failed)?;
+    }
+
+    let file = OpenOptions::new().append(true).open(path).map_err(failed)?;
+    if end < length {
+        warn!(path = %path.display(), bytes = length - end, "truncating a write that was torn by a crash; no acknowledged data is lost");
+        file.set_len(end as u64).and_then(|()| file.sync_all()).map_err(failed)?;
+    }
+    Ok(file)
+}
+
+/// Reads a file from the disk instead of the page cache. After a failed fsync the kernel marks pages as clean even
+/// though they never reached the disk, so the cached pages are dropped first.
+fn read_from_disk(path: &Path) -> io::Result<Vec<u8>> {
+    let file = File::open(path)?;
+    // Flush any data that a killed daemon left in the cache. If that fails, the data is dropped below.
+    let _ = file.sync_data();
+    fadvise(&file, 0, None, Advice::DontNeed)?;
+    fs::read(path)
+}
+
+/// Reads the epoch of the previous start.
+fn read_epoch(path: &Path) -> Result<u64, StoreError> {
+    fs::read_to_string(path)
+        .ok()
+        .and_then(|text| text.trim().parse().ok())
+        .ok_or_else(|| StoreError::Epoch { path: path.to_path_buf() })
+}
+
+fn salt() -> [u8; log::SALT_BYTES] {
+    shoal_sys::random::random()
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

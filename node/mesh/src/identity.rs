@@ -1,0 +1,264 @@
+//! The node's identity: its key, its certificate and the CA of its cluster.
+//!
+//! This module stores the [`Identity`] in `<data>/identity/`, builds TLS configurations from it, parses join tokens
+//! and issues certificates to joining nodes. The directory is created atomically, so it is either complete or absent.
+
+pub mod admission;
+pub mod authority;
+mod cipher;
+mod credentials;
+mod files;
+pub mod follow;
+pub mod issuer;
+mod key;
+pub mod locked;
+pub(crate) mod pending_connections;
+pub mod root;
+mod signer;
+mod subject;
+mod tls;
+mod token;
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rcgen::{DistinguishedName, DnType, KeyPair};
+use rustls::pki_types::CertificateDer;
+use shoal_cluster::address::Pool;
+use shoal_cluster::id::NodeId;
+use shoal_cluster::signer::vault::SecretKey;
+use shoal_sys::random::random;
+
+use self::credentials::Credentials;
+
+pub use authority::{Role, SERVER_NAME, fingerprint, node_id_of};
+pub use key::{NodeKey, node_id_of_peer, peer_id_of};
+pub use tls::{ADMIT_ALPN, GOSSIP_ALPN, UNLOCK_ALPN, provider, server_name};
+pub use token::{Secret, Token};
+
+/// An error from loading, creating or using an identity. Nothing on disk was changed.
+#[derive(Debug, thiserror::Error)]
+pub enum IdentityError {
+    /// The node has not created or joined a cluster yet.
+    #[error("{} does not contain a node identity yet", path.display())]
+    Missing { path: PathBuf },
+    #[error("{} already contains a node identity; start the node without --seed and --token, or choose another directory with --data-dir", path.display())]
+    Exists { path: PathBuf },
+    #[error("{} contains state but no identity; restore its `identity` directory from a backup, or choose another directory with --data-dir", path.display())]
+    Orphaned { path: PathBuf },
+    #[error("{} belongs to the cluster with CA {ours}, but the token is for CA {theirs}; choose another directory with --data-dir, or omit --token to start the existing node", path.display())]
+    OtherCluster {
+        path: PathBuf,
+        /// The short fingerprint of this node's CA.
+        ours: String,
+        /// The short fingerprint in the token.
+        theirs: String,
+    },
+    #[error("cannot read {}: {source}; run shoal as the owner of the data directory, or fix the file's owner and mode", path.display())]
+    Unreadable { path: PathBuf, source: std::io::Error },
+    #[error("cannot write {}: {source}; free some disk space, or fix the owner and mode of the data directory", path.display())]
+    Unwritable { path: PathBuf, source: std::io::Error },
+    #[error("{} is accessible to other users (mode {mode:o}), so its secret may have leaked; if you trust everyone who had access, run: chmod 600 {}", path.display(), path.display())]
+    Exposed { path: PathBuf, mode: u32 },
+    /// A file is invalid or does not match the other files.
+    #[error("{} {what}; restore the directory from a backup, or move the data directory away and join again", path.display())]
+    Damaged { path: PathBuf, what: &'static str },
+    /// The node's keys are encrypted with the unlock key.
+    #[error("the keys of this manager are locked")]
+    Locked,
+    #[error("this node cannot admit other nodes because it does not have the CA's key; use a manager")]
+    NoAuthority,
+    /// The key in a signing request, or the CA's key, uses another algorithm.
+    #[error("the key is not an ed25519 key")]
+    NotEd25519,
+    #[error("cannot create or parse a certificate or key: {0}")]
+    Certificate(#[from] rcgen::Error),
+    /// rustls rejected a certificate or key.
+    #[error("tls: {0}")]
+    Tls(#[from] rustls::Error),
+}
+
+/// A node's identity in one cluster.
+pub struct Identity {
+    name: String,
+    key: NodeKey,
+    /// The first root certificate, which identifies the cluster.
+    ca: CertificateDer<'static>,
+    /// Later root certificates that have issued a certificate to this node.
+    roots: Vec<CertificateDer<'static>>,
+    credentials: Arc<Credentials>,
+    contacts: Contacts,
+    /// The key of the first root. The first node generates it, and managers that join before format 5 receive it.
+    authority: Option<KeyPair>,
+    secrets: Option<Secrets>,
+    data_key: Option<SecretKey>,
+}
+
+/// Members and their listen addresses at the time when a node was admitted.
+pub type Contacts = Vec<(NodeId, Vec<SocketAddr>)>;
+
+/// The secrets of the join tokens, one for each role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Secrets {
+    pub manager: Secret,
+    pub worker: Secret,
+}
+
+/// The secrets that only managers hold.
+pub struct Authority {
+    /// The CA's key as PKCS#8 DER.
+    pub ca_key: Vec<u8>,
+    pub secrets: Secrets,
+}
+
+impl fmt::Debug for Authority {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Authority(…)")
+    }
+}
+
+impl fmt::Debug for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Identity").field("node", &self.node_id()).field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+impl Identity {
+    /// Creates a new cluster. Generates the node key, the CA and the join tokens, and saves them in
+    /// `<data>/identity/`.
+    pub fn create_cluster(data: &Path, name: &str, pool: Pool) -> Result<Self, IdentityError> {
+        let key = NodeKey::generate();
+        let (ca, ca_key) = authority::generate_root(pool)?;
+        let leaf = authority::issue_leaf(&ca, &ca_key, authority::long_lived_subject(key.node_id(), Role::Manager))?;
+        let secrets = Secrets { manager: Secret::generate(), worker: Secret::generate() };
+
+        let admitted = admission::Admitted {
+            leaf,
+            ca,
+            roots: Vec::new(),
+            authority: Some(Authority { ca_key: ca_key.serialize_der(), secrets }),
+            data_key: Some(SecretKey(random())),
+            members: Contacts::new(),
+        };
+        Self::adopt(data, name, key, &admitted)
+    }
+
+    /// Checks that the key and the certificates from an admission match, and saves them in `<data>/identity/`.
+    pub fn adopt(data: &Path, name: &str, key: NodeKey, admitted: &admission::Admitted) -> Result<Self, IdentityError> {
+        let identity = files::assemble(&files::folder(data), name, key, admitted)?;
+        files::save(data, &identity)?;
+        Ok(identity)
+    }
+
+    /// Deletes the identity and the cluster state after the node has left. Images and volumes are kept.
+    pub fn forget(data: &Path) -> std::io::Result<()> {
+        files::forget(data)
+    }
+
+    /// Loads the identity from `<data>/identity/`. Returns [`IdentityError::Missing`] if there is none yet.
+    pub fn load(data: &Path) -> Result<Self, IdentityError> {
+        files::load(data, &files::read_secrets(&files::folder(data))?)
+    }
+
+    /// Returns an error if the token is for a different cluster than this identity.
+    pub fn check_token(&self, data: &Path, token: &Token) -> Result<(), IdentityError> {
+        if self.roots.iter().chain([&self.ca]).any(|root| fingerprint(root) == token.fingerprint) {
+            return Ok(());
+        }
+
+        let ours = short(&self.ca_fingerprint());
+        let theirs = short(&token.fingerprint);
+        Err(IdentityError::OtherCluster { path: data.to_path_buf(), ours, theirs })
+    }
+
+    pub fn node_id(&self) -> NodeId {
+        self.key.node_id()
+    }
+
+    /// Returns the name that the node had when it created or joined the cluster.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns `true` if the node's certificate has the manager role. The node's actual role is defined by intent.
+    pub fn has_manager_certificate(&self) -> bool {
+        authority::role_of(&self.leaf()) == Some(Role::Manager)
+    }
+
+    /// Returns the members that were listed at admission. The list is empty for the node that created the cluster.
+    ///
+    /// It is stored with the identity so that a node can find the cluster even if it was killed before its core had
+    /// persisted any member.
+    pub fn contacts(&self) -> &[(NodeId, Vec<SocketAddr>)] {
+        &self.contacts
+    }
+
+    /// Returns the SHA-256 fingerprint of the first root certificate, which identifies the cluster.
+    pub fn ca_fingerprint(&self) -> [u8; 32] {
+        fingerprint(&self.ca)
+    }
+
+    /// Returns the join token for `role` that is used before format 5, if this node has it.
+    pub fn token(&self, role: Role) -> Option<Token> {
+        let secrets = self.secrets?;
+        let secret = match role {
+            Role::Manager => secrets.manager,
+            Role::Worker => secrets.worker,
+        };
+        Some(Token { fingerprint: self.ca_fingerprint(), secret })
+    }
+
+    /// Returns the role that a token secret grants, or `None` if the secret is wrong. Both secrets are always
+    /// compared, so the timing reveals nothing.
+    pub(crate) fn role_for(&self, secret: &Secret) -> Option<Role> {
+        let secrets = self.secrets.as_ref()?;
+        let is_manager = secrets.manager == *secret;
+        let is_worker = secrets.worker == *secret;
+        if is_manager { Some(Role::Manager) } else { is_worker.then_some(Role::Worker) }
+    }
+
+    /// Issues a leaf certificate for the key in a signing request (self-signed PKCS#10 DER).
+    pub fn issue(&self, request: &[u8], role: Role) -> Result<(NodeId, CertificateDer<'static>), IdentityError> {
+        let authority = self.authority.as_ref().ok_or(IdentityError::NoAuthority)?;
+        let node = authority::requester(request)?;
+        Ok((node, authority::issue_leaf(&self.ca, authority, authority::long_lived_subject(node, role))?))
+    }
+
+    /// Returns the secrets that a new manager needs, if this node has them.
+    pub fn authority(&self) -> Option<Authority> {
+        let ca_key = self.authority.as_ref()?.serialize_der();
+        Some(Authority { ca_key, secrets: self.secrets? })
+    }
+
+    pub fn key(&self) -> &NodeKey {
+        &self.key
+    }
+
+    /// Returns the node's certificate.
+    pub fn leaf(&self) -> CertificateDer<'static> {
+        let [leaf, _] = self.credentials.chain();
+        leaf
+    }
+
+    /// Returns the first root certificate.
+    pub fn ca(&self) -> &CertificateDer<'static> {
+        &self.ca
+    }
+}
+
+/// Abbreviates a fingerprint for display. The prefix is long enough to distinguish clusters.
+pub fn short(fingerprint: &[u8; 32]) -> String {
+    token::base32(&fingerprint[..10])
+}
+
+/// Returns a distinguished name that contains only a common name.
+fn name_of(common: &str) -> DistinguishedName {
+    let mut name = DistinguishedName::new();
+    name.push(DnType::CommonName, common);
+    name
+}
+
+#[cfg(test)]
+mod tests;

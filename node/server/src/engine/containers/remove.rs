@@ -1,0 +1,92 @@
+//! Handles `docker rm` and `docker container prune`.
+//!
+//! Removing a container deletes its log and writable layer. As in Swarm, a task stays in its slot's history.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use serde_json::{Value, json};
+use shoal_engine::standalone::Error;
+use shoal_engine::tasks::TaskRequest;
+
+use super::{Target, ask, control, labels, list, target};
+use crate::engine::standalone::{complete, show};
+use crate::http::error::ApiError;
+use crate::http::filters::Filters;
+use crate::http::params::{Params, Segment};
+use crate::{NodeHandle, lookup};
+
+/// `DELETE /containers/{id}?force&v&link`
+pub(crate) async fn remove(
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
+    if params.flag("link") {
+        let path = format!("/{}", id.trim_start_matches('/'));
+        complete(&node, |all| async move { all.networks.remove_link(&path).await }).await?;
+        return Ok(StatusCode::NO_CONTENT);
+    }
+
+    let task = match target(&node, &id)? {
+        Target::Task(task) => task,
+        Target::Standalone(container) => {
+            let force = params.flag("force");
+            let volumes = params.flag("v");
+            complete(&node, |all| async move { all.remove(&container, force, volumes).await }).await?;
+            return Ok(StatusCode::NO_CONTENT);
+        }
+    };
+
+    let refused = |why: &str| Err(ApiError::Conflict(format!("cannot remove container {}: {why}", task.report.id)));
+    if task.node != node.about.id {
+        return refused(&format!("run this on {}, the container's node", lookup::node_name(&node.views(), &task.node)));
+    }
+
+    if !task.report.state.is_final() {
+        if !params.flag("force") {
+            return refused("it is running: stop it first, or use --force");
+        }
+        control::kill_and_wait(&node, &task).await?;
+    }
+
+    ask(&node, &task, TaskRequest::Remove).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `POST /containers/prune?filters`: removes this node's exited containers.
+pub(crate) async fn prune(State(node): State<NodeHandle>, params: Params) -> Result<Json<Value>, ApiError> {
+    let filters = Filters::read(&params, &["label", "label!", "until"])?;
+    let until_ms = filters.until_ms()?;
+    let views = node.views();
+    let mut deleted = Vec::new();
+
+    let mut bytes = 0;
+    for container in list::all(&node, &views).await? {
+        if !container.runs() && container.created_ms() < until_ms && filters.prunes(&labels(&views, container.task)) {
+            bytes += container.listed(&node, &views).written_bytes().await;
+            ask(&node, container.task, TaskRequest::Remove).await?;
+            deleted.push(container.id());
+        }
+    }
+
+    for container in node.standalone.list() {
+        let record = container.record();
+        let labels = record.config.labels.clone().unwrap_or_default();
+        if record.state.is_active() || record.created_ms >= until_ms || !filters.prunes(&labels) {
+            continue;
+        }
+
+        let written = show::listed(&node, &container).written_bytes().await;
+        let id = container.id.clone();
+        match complete(&node, |all| async move { all.remove(&container, false, false).await }).await {
+            // The container has started in the meantime.
+            Err(ApiError::Standalone(Error::Conflict(_))) => continue,
+            result => result?,
+        }
+        bytes += written;
+        deleted.push(id);
+    }
+
+    Ok(Json(json!({ "ContainersDeleted": deleted, "SpaceReclaimed": bytes })))
+}

@@ -1,0 +1,169 @@
+//! Handles the log endpoints of services, tasks and containers. Logs from all nodes are merged by time.
+//!
+//! The stream uses Docker's format. Each line is a frame with an 8-byte header: the stream number, three zero bytes
+//! and the length as a big-endian `u32`. Output from a terminal has no headers. If a node's logs are unavailable, a
+//! line on standard error with the label `shoal.note` reports this, and the other logs continue.
+
+mod attributes;
+mod follow;
+mod options;
+pub(super) mod standalone;
+
+use std::convert::Infallible;
+use std::fmt::Write as _;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use bytes::{BufMut, Bytes, BytesMut};
+use shoal_api::services::NOTE_LABEL;
+use shoal_cluster::intent::model::service::container::ContainerOptions;
+use shoal_cluster::view::TaskView;
+use shoal_cluster::{NodeId, ServiceId, TaskId};
+use shoal_engine::executor::logs::LogOptions;
+use tokio::sync::mpsc;
+
+use super::containers::{self, Target};
+use crate::http::error::ApiError;
+use crate::http::params::{Params, Segment};
+use crate::{NodeHandle, lookup};
+use follow::{Scope, follow};
+use options::Options;
+
+/// Maximum number of frame batches queued for the client.
+const WAITING_MAX: usize = 4;
+
+const UNREADABLE: &str = "configured logging driver does not support reading: use a --log-driver other than none, \
+                          without the option cache-disabled";
+
+/// Docker's stream numbers.
+pub(crate) const STDOUT: u8 = 1;
+pub(crate) const STDERR: u8 = 2;
+
+/// `GET /services/{id}/logs`
+pub(crate) async fn service(
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let options = Options::read(&params)?;
+    let views = node.views();
+    let service = lookup::service(&views, &id)?;
+    check_readable(&service.spec.task.container)?;
+    let tty = service.spec.task.container.tty;
+    Ok(answer(node.clone(), Scope::Service(service.id), options, tty))
+}
+
+/// `GET /tasks/{id}/logs`
+pub(crate) async fn task(
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let options = Options::read(&params)?;
+    let task = lookup::task(&node.views(), &id)?.clone();
+    of_task(node, &task, options).await
+}
+
+/// `GET /containers/{id}/logs`
+pub(crate) async fn container(
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let options = Options::read(&params)?;
+    match containers::target(&node, &id)? {
+        Target::Task(task) => of_task(node, &task, options).await,
+        Target::Standalone(container) => standalone::answer(&node, &container, options).await,
+    }
+}
+
+async fn of_task(node: NodeHandle, task: &TaskView, options: Options) -> Result<Response, ApiError> {
+    if let Some(spec) = containers::spec_of(&node.views(), task) {
+        check_readable(&spec.container)?;
+    }
+
+    // Fetch the details first, to return 404 for a missing container and to learn whether it has a terminal.
+    let details = containers::details(&node, task).await?;
+    Ok(answer(node, Scope::Task(task.report.id), options, details.spec.tty))
+}
+
+fn check_readable(container: &ContainerOptions) -> Result<(), ApiError> {
+    if LogOptions::parse(container).is_ok_and(|options| options.is_unreadable) {
+        return Err(ApiError::UseInstead(UNREADABLE));
+    }
+    Ok(())
+}
+
+fn answer(node: NodeHandle, scope: Scope, options: Options, tty: bool) -> Response {
+    let (sender, frames) = mpsc::channel(WAITING_MAX);
+    tokio::spawn(follow(node, scope, options, tty, sender));
+    let stream = futures::stream::unfold(frames, |mut frames| async move {
+        let frame: Bytes = frames.recv().await?;
+        Some((Ok::<_, Infallible>(frame), frames))
+    });
+    ([(header::CONTENT_TYPE, content_type(tty))], Body::from_stream(stream)).into_response()
+}
+
+/// Returns Docker's content type for a raw or multiplexed stream.
+pub(crate) fn content_type(tty: bool) -> &'static str {
+    if tty { "application/vnd.docker.raw-stream" } else { "application/vnd.docker.multiplexed-stream" }
+}
+
+/// The origin of a log line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Owner {
+    task: TaskId,
+    node: NodeId,
+    service: ServiceId,
+}
+
+impl From<&TaskView> for Owner {
+    fn from(task: &TaskView) -> Self {
+        Self { task: task.report.id, node: task.node, service: task.report.service }
+    }
+}
+
+impl Owner {
+    /// Formats the labels that Docker puts in front of a line when `details` is set.
+    fn details(&self, is_note: bool) -> String {
+        let mut text = format!(
+            "com.docker.swarm.node.id={},com.docker.swarm.service.id={},com.docker.swarm.task.id={}",
+            self.node, self.service, self.task
+        );
+
+        if is_note {
+            // Writing to a String cannot fail.
+            let _ = write!(text, ",{NOTE_LABEL}=1");
+        }
+        text
+    }
+}
+
+/// Appends one frame to `out`. The header is omitted for a terminal.
+pub(crate) fn frame(out: &mut BytesMut, stream: u8, tty: bool, parts: &[&[u8]]) {
+    if !tty {
+        let length = parts.iter().map(|part| part.len()).sum::<usize>();
+        out.put_slice(&[stream, 0, 0, 0]);
+        out.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+    }
+    for part in parts {
+        out.put_slice(part);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frames_use_dockers_header() {
+        let mut out = BytesMut::new();
+        frame(&mut out, STDERR, false, &[b"2026 ", b"hello\n"]);
+        assert_eq!(&out[..], b"\x02\0\0\0\0\0\0\x0b2026 hello\n");
+        out.clear();
+        frame(&mut out, STDOUT, true, &[b"hello\n"]);
+        assert_eq!(&out[..], b"hello\n");
+    }
+}

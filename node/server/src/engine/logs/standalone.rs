@@ -1,0 +1,73 @@
+//! Reads the log of a standalone container, which spans all its runs.
+
+use std::io;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use bytes::{Bytes, BytesMut};
+use futures::{Stream, StreamExt, TryStreamExt};
+use shoal_api::timestamp::{now_ms, parse_rfc3339};
+use shoal_containers::log::{LogLine, LogQuery};
+use shoal_containers::{LogStream, RuntimeError};
+use shoal_engine::standalone::Container;
+
+use super::options::Options;
+use super::{STDERR, STDOUT, UNREADABLE, attributes, content_type, frame};
+use crate::NodeHandle;
+use crate::http::error::ApiError;
+
+/// Returns batches of lines. A followed log ends with the current run.
+pub(crate) async fn read(
+    node: &NodeHandle,
+    container: &Container,
+    query: LogQuery,
+) -> Result<impl Stream<Item = io::Result<Vec<LogLine>>> + use<>, ApiError> {
+    let opened = match node.standalone.runtime.logs(&container.id, query.clone()).await {
+        Err(RuntimeError::Missing(_)) => LogStream::stored(&container.storage(), query).await,
+        result => result,
+    };
+
+    let log = opened.map_err(|error| ApiError::internal(&error))?;
+    Ok(futures::stream::unfold(log, |mut log| async move { Some((log.next().await?, log)) }))
+}
+
+pub(super) async fn answer(node: &NodeHandle, container: &Container, options: Options) -> Result<Response, ApiError> {
+    let record = container.record();
+    if record.log_options()?.is_unreadable {
+        return Err(ApiError::UseInstead(UNREADABLE));
+    }
+
+    let Options { tail, since, until, stdout, stderr, follow, timestamps, details } = options;
+    let left_ms = until.as_deref().and_then(parse_rfc3339).map(|until| until.saturating_sub(now_ms()));
+    let follow = follow && left_ms != Some(0);
+    let end = async move {
+        match left_ms.filter(|_| follow) {
+            Some(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
+            None => std::future::pending().await,
+        }
+    };
+
+    let mut prefix = String::new();
+    if details {
+        let encoded = attributes::encode(&node.standalone.log_context(container)?.attributes);
+        prefix = format!("{} ", encoded.trim_start_matches(','));
+    }
+
+    let tty = record.has_tty();
+    let tail = tail.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX));
+    let batches = read(node, container, LogQuery { tail, since, until, stdout, stderr, follow }).await?;
+    let frames = batches.take_until(end).map_ok(move |lines| encode(&lines, tty, timestamps, &prefix));
+    Ok(([(header::CONTENT_TYPE, content_type(tty))], Body::from_stream(frames)).into_response())
+}
+
+fn encode(lines: &[LogLine], tty: bool, timestamps: bool, prefix: &str) -> Bytes {
+    let mut out = BytesMut::new();
+    for line in lines {
+        let stream = if line.stream == "stderr" { STDERR } else { STDOUT };
+        let time = if timestamps { format!("{} ", line.time) } else { String::new() };
+        frame(&mut out, stream, tty, &[time.as_bytes(), prefix.as_bytes(), line.log.as_bytes()]);
+    }
+    out.freeze()
+}

@@ -1,0 +1,136 @@
+//! Handles `POST /containers/create`.
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use bollard::models::{HostConfig, NetworkingConfig};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use shoal_engine::standalone::{LIKE_LABEL, NewContainer};
+use shoal_images::Image;
+
+use super::complete;
+use crate::engine::{attachments, containers, images};
+use crate::http::body::{Parsed, from_value};
+use crate::http::error::{ApiError, abbreviate};
+use crate::http::params::Params;
+use crate::monitoring::audit::Created;
+use crate::{NodeHandle, lookup};
+
+/// The fields of the request that are not part of the container's `Config`.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct OtherFields {
+    host_config: HostConfig,
+    networking_config: NetworkingConfig,
+    /// Clients before API 1.44 send the address of the first network here.
+    mac_address: String,
+}
+
+/// `POST /containers/create?name=NAME&platform=PLATFORM`
+pub(crate) async fn create(
+    State(node): State<NodeHandle>,
+    params: Params,
+    Parsed(body): Parsed<Map<String, Value>>,
+) -> Result<Response, ApiError> {
+    let mut request = parse(body)?;
+    for mode in [&mut request.host.network_mode, &mut request.host.pid_mode, &mut request.host.ipc_mode] {
+        resolve_container(&node, mode)?;
+    }
+
+    let image_id = choose_image(&node, &mut request, params.text("platform")).await?;
+    let mut warnings = Vec::new();
+    let has_ports = request.host.port_bindings.as_ref().is_some_and(|ports| !ports.is_empty());
+    if has_ports && request.host.network_mode.as_deref() == Some("host") {
+        warnings.push("published ports have no effect on the host network");
+    }
+
+    let name = params.text("name").map(str::to_owned);
+    let container = complete(&node, |all| async move { all.create(name.as_deref(), image_id, request).await }).await?;
+
+    let audited = Extension(Created(container.record().name.clone()));
+    Ok((StatusCode::CREATED, audited, Json(json!({ "Id": container.id, "Warnings": warnings }))).into_response())
+}
+
+fn parse(mut body: Map<String, Value>) -> Result<NewContainer, ApiError> {
+    for (name, value) in &mut body {
+        match (name.to_ascii_lowercase().as_str(), value) {
+            ("cmd" | "entrypoint", word @ Value::String(_)) => *word = json!([word.take()]),
+            // These maps are sets, and clients send various values.
+            ("volumes" | "exposedports", Value::Object(set)) => set.values_mut().for_each(|value| *value = json!({})),
+            _ => {}
+        }
+    }
+
+    let body = Value::Object(body);
+    let OtherFields { mut host_config, mut networking_config, mac_address } = from_value(body.clone())?;
+    let mode = host_config.network_mode.take().filter(|mode| !mode.is_empty());
+    let mode = host_config.network_mode.insert(mode.unwrap_or_else(|| "default".to_owned()));
+
+    if !mac_address.is_empty() {
+        let endpoints = networking_config.endpoints_config.get_or_insert_default();
+        let only = endpoints.keys().next().filter(|_| endpoints.len() == 1).cloned();
+        endpoints.entry(only.unwrap_or_else(|| mode.clone())).or_default().mac_address = Some(mac_address);
+    }
+    Ok(NewContainer::new(from_value(body)?, host_config, networking_config))
+}
+
+/// Replaces the name in a mode such as `container:NAME` with the container's ID.
+fn resolve_container(node: &NodeHandle, mode: &mut Option<String>) -> Result<(), ApiError> {
+    if let Some(name) = mode.as_deref().and_then(|mode| mode.strip_prefix("container:")) {
+        // Clients would respond to status 404 by pulling the image.
+        let target = containers::target(node, name).map_err(|error| ApiError::BadRequest(error.to_string()))?;
+        *mode = Some(format!("container:{}", target.id()));
+    }
+    Ok(())
+}
+
+/// Returns the ID of the requested image, or of the service's image for `shoal run --like`.
+async fn choose_image(
+    node: &NodeHandle,
+    request: &mut NewContainer,
+    platform: Option<&str>,
+) -> Result<String, ApiError> {
+    if let Some(name) = request.config.image.as_deref().filter(|name| !name.is_empty()) {
+        let image = images::find(node, name).await?;
+        if let Some(platform) = platform.filter(|platform| !is_for(&image, platform)) {
+            return Err(ApiError::NotFound(format!(
+                "image with reference {name} was found but does not match the specified platform {}",
+                abbreviate(platform)
+            )));
+        }
+        return Ok(image.config_digest.to_string());
+    }
+
+    let Some(name) = request.config.labels.as_ref().and_then(|labels| labels.get(LIKE_LABEL)) else {
+        return Err(ApiError::BadRequest("no image specified".to_owned()));
+    };
+    node.member_sources()?;
+    let views = node.views();
+    let service = lookup::service(&views, name)?;
+    Ok(node.standalone.make_like(request, service, attachments::names(&views, service)).await?)
+}
+
+/// Compares an image with a platform such as `linux`, `arm64` or `linux/arm64/v8`.
+fn is_for(image: &Image, platform: &str) -> bool {
+    let own = [image.config.os().to_string(), image.config.architecture().to_string()];
+    let platform = platform.to_ascii_lowercase().replace("x86_64", "amd64").replace("aarch64", "arm64");
+    platform.split('/').take(2).all(|part| own.iter().any(|own| own == part))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forms_of_older_clients_are_accepted() {
+        let body = json!({ "cmd": "date", "Volumes": { "/data": null }, "MacAddress": "02:00:00:00:00:01" });
+        let request = parse(body.as_object().unwrap().clone()).unwrap();
+
+        assert_eq!(request.config.cmd.unwrap(), ["date"]);
+        assert_eq!(request.config.volumes.unwrap(), ["/data"]);
+        let endpoints = request.networking.endpoints_config.unwrap();
+        assert_eq!(endpoints["default"].mac_address.as_deref(), Some("02:00:00:00:00:01"));
+    }
+}

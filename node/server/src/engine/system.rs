@@ -1,0 +1,221 @@
+//! Handles `/_ping`, `/version` and `/info`.
+
+use std::fs;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use bollard::models::{
+    LocalNodeState, PeerNode, PluginsInfo, SwarmInfo, SystemInfo, SystemInfoCgroupDriverEnum,
+    SystemInfoCgroupVersionEnum, SystemVersion, SystemVersionComponents, SystemVersionPlatform,
+};
+use shoal_api::timestamp::{now_ms, rfc3339};
+use shoal_api::{API_VERSION, API_VERSION_MIN, release};
+use shoal_cluster::intent::model::service::generic::LABEL_PREFIX;
+use shoal_cluster::membership::member::{Member, Role};
+use shoal_cluster::wire::extension::FORMAT;
+use shoal_cluster::{CommandError, Views};
+
+use super::containers;
+use crate::NodeHandle;
+use crate::swarm::nodes::machine;
+use crate::swarm::plugins;
+use crate::swarm::settings;
+
+/// Formats an API version, such as `1.44`.
+pub(crate) fn version_text(version: (u32, u32)) -> String {
+    format!("{}.{}", version.0, version.1)
+}
+
+/// `GET /_ping`
+pub(crate) async fn ping(State(node): State<NodeHandle>) -> Response {
+    let swarm = match node.role() {
+        _ if node.is_locked() => "locked",
+        _ if node.is_waiting() => "inactive",
+        Role::Manager => "active/manager",
+        Role::Worker => "active/worker",
+    };
+
+    let headers = [
+        (header::CACHE_CONTROL, "no-cache, no-store, must-revalidate"),
+        (header::PRAGMA, "no-cache"),
+        (header::HeaderName::from_static("swarm"), swarm),
+    ];
+    (headers, "OK").into_response()
+}
+
+/// `GET /version`
+pub(crate) async fn version(State(node): State<NodeHandle>) -> Json<SystemVersion> {
+    let views = node.views();
+    let (os, arch) = platform(&views, &node);
+    let details = [
+        ("ApiVersion", version_text(API_VERSION)),
+        ("MinAPIVersion", version_text(API_VERSION_MIN)),
+        ("Os", os.clone()),
+        ("Arch", arch.clone()),
+        ("KernelVersion", kernel()),
+        ("GitCommit", release::commit().to_owned()),
+        ("Format", FORMAT.to_string()),
+        ("GoVersion", String::new()),
+        ("BuildTime", String::new()),
+        ("Experimental", "false".to_owned()),
+    ];
+
+    // The Docker CLI shows the component with this name as the server.
+    let engine = SystemVersionComponents {
+        name: "Engine".to_owned(),
+        version: software().to_owned(),
+        details: Some(details.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()),
+    };
+
+    Json(SystemVersion {
+        platform: Some(SystemVersionPlatform { name: format!("shoal {}", software()) }),
+        components: Some(vec![engine]),
+        version: Some(software().to_owned()),
+        api_version: Some(version_text(API_VERSION)),
+        min_api_version: Some(version_text(API_VERSION_MIN)),
+        git_commit: Some(release::commit().to_owned()),
+        go_version: Some(String::new()),
+        os: Some(os),
+        arch: Some(arch),
+        kernel_version: Some(kernel()),
+        experimental: Some(false),
+        build_time: Some(String::new()),
+    })
+}
+
+/// `GET /info`
+pub(crate) async fn info(State(node): State<NodeHandle>) -> Json<SystemInfo> {
+    let views = node.views();
+    let about = &node.about;
+    let here = || views.tasks.iter().filter(|task| task.node == about.id && containers::was_started(&node, task));
+    let count = |count: usize| Some(i64::try_from(count).unwrap_or(i64::MAX));
+    let records: Vec<_> = node.standalone.list().iter().map(|container| container.record()).collect();
+    let all = here().count() + records.len();
+    let paused = records.iter().filter(|record| record.state.is_paused()).count();
+    let running = here().filter(|task| !task.report.state.is_final()).count()
+        + records.iter().filter(|record| record.state.is_running()).count();
+    let own = views.member(&about.id);
+    let (os, arch) = platform(&views, &node);
+    let warnings = settings::without_effect(&views.settings.verbatim);
+
+    Json(SystemInfo {
+        id: Some(about.id.to_string()),
+        containers: count(all),
+        containers_running: count(running - paused),
+        containers_paused: count(paused),
+        containers_stopped: count(all - running),
+        images: count(super::images::count(&node).await),
+        driver: Some("overlayfs".to_owned()),
+        driver_status: Some(Vec::new()),
+        docker_root_dir: Some(about.data_dir.display().to_string()),
+        plugins: Some(PluginsInfo {
+            network: Some(["bridge", "host", "null", "overlay"].map(str::to_owned).to_vec()),
+            volume: Some(plugins::drivers(views.plugins.get(&about.id))),
+            log: Some(shoal_engine::executor::logs::DRIVERS.map(str::to_owned).to_vec()),
+            ..PluginsInfo::default()
+        }),
+        memory_limit: Some(true),
+        cpu_cfs_period: Some(true),
+        cpu_cfs_quota: Some(true),
+        pids_limit: Some(true),
+        ipv4_forwarding: Some(true),
+        debug: Some(tracing::enabled!(tracing::Level::DEBUG)),
+        nfd: fs::read_dir("/proc/self/fd").ok().and_then(|files| count(files.count())),
+        index_server_address: Some("https://index.docker.io/v1/".to_owned()),
+        system_time: Some(rfc3339(now_ms())),
+        cgroup_driver: Some(SystemInfoCgroupDriverEnum::CGROUPFS),
+        cgroup_version: Some(cgroup_version()),
+        kernel_version: Some(kernel()),
+        operating_system: os_release("PRETTY_NAME=").or_else(|| Some("Linux".to_owned())),
+        os_version: os_release("VERSION_ID="),
+        os_type: Some(os),
+        architecture: Some(machine(&arch)),
+        ncpu: own.map(|own| i64::try_from(own.meta.nano_cpus / 1_000_000_000).unwrap_or(i64::MAX)),
+        generic_resources: own.and_then(|own| crate::swarm::spec::generic_resources_of(&own.meta)),
+        mem_total: own.map(|own| i64::try_from(own.meta.memory_bytes).unwrap_or(i64::MAX)),
+        name: Some(about.name.to_string()),
+        labels: Some(own.map(engine_labels).unwrap_or_default()),
+        experimental_build: Some(false),
+        server_version: Some(software().to_owned()),
+        swarm: Some(swarm_block(&views, &node)),
+        live_restore_enabled: Some(true),
+        security_options: Some(vec!["name=seccomp,profile=builtin".to_owned()]),
+        warnings: Some(warnings.iter().map(|warning| format!("WARNING: {warning}")).collect()),
+        ..SystemInfo::default()
+    })
+}
+
+fn swarm_block(views: &Views, node: &NodeHandle) -> SwarmInfo {
+    if node.is_waiting() {
+        let state = if node.is_locked() { LocalNodeState::LOCKED } else { LocalNodeState::INACTIVE };
+        return SwarmInfo {
+            node_id: Some(String::new()),
+            node_addr: Some(String::new()),
+            error: Some(String::new()),
+            local_node_state: Some(state),
+            control_available: Some(false),
+            ..SwarmInfo::default()
+        };
+    }
+
+    let is_manager = node.role() == Role::Manager;
+    let count = |count: usize| Some(i64::try_from(count).unwrap_or(i64::MAX));
+    let managers = || views.listed().filter(|member| member.meta.role == Role::Manager);
+    let peer =
+        |member: &Member| PeerNode { node_id: Some(member.id.to_string()), addr: Some(member.meta.gossip.to_string()) };
+    let own = views.member(&node.about.id);
+    let is_removed = node.is_removed();
+    let state = if is_removed {
+        LocalNodeState::ERROR
+    } else if views.settled {
+        LocalNodeState::ACTIVE
+    } else {
+        LocalNodeState::PENDING
+    };
+
+    SwarmInfo {
+        node_id: Some(node.about.id.to_string()),
+        node_addr: own.map(|own| own.meta.gossip.ip().to_canonical().to_string()),
+        local_node_state: Some(state),
+        control_available: Some(is_manager),
+        error: Some(if is_removed { CommandError::Removed.to_string() } else { String::new() }),
+        remote_managers: Some(managers().map(peer).collect()),
+        nodes: count(views.listed().count()),
+        managers: count(managers().count()),
+        cluster: Some(settings::cluster(node)),
+    }
+}
+
+fn software() -> &'static str {
+    env!("CARGO_PKG_VERSION")
+}
+
+fn platform(views: &Views, node: &NodeHandle) -> (String, String) {
+    let own = views.member(&node.about.id).map(|own| (own.meta.os.clone(), own.meta.architecture.clone()));
+    own.unwrap_or_else(|| (std::env::consts::OS.to_owned(), std::env::consts::ARCH.to_owned()))
+}
+
+/// Returns the labels of `shoal up --label`, without the labels that announce generic resources.
+fn engine_labels(member: &Member) -> Vec<String> {
+    let labels = member.meta.labels.iter().filter(|(key, _)| !key.starts_with(LABEL_PREFIX));
+    labels.map(|(key, value)| format!("{key}={value}")).collect()
+}
+
+fn kernel() -> String {
+    fs::read_to_string("/proc/sys/kernel/osrelease").map_or_else(|_| String::new(), |text| text.trim().to_owned())
+}
+
+/// Returns the value of the line in `/etc/os-release` that starts with `prefix`.
+fn os_release(prefix: &str) -> Option<String> {
+    let release = fs::read_to_string("/etc/os-release").ok()?;
+    Some(release.lines().find_map(|line| line.strip_prefix(prefix))?.trim_matches('"').to_owned())
+}
+
+fn cgroup_version() -> SystemInfoCgroupVersionEnum {
+    match fs::exists("/sys/fs/cgroup/cgroup.controllers") {
+        Ok(true) => SystemInfoCgroupVersionEnum::_2,
+        Ok(false) | Err(_) => SystemInfoCgroupVersionEnum::_1,
+    }
+}

@@ -1,0 +1,194 @@
+//! Runs the schedules of three managers against shared records, one second at a time.
+
+use shoal_api::problems::ProblemKind;
+use shoal_cluster::intent::model::object::ObjectName;
+use shoal_cluster::intent::trust::keyring::Wrapped;
+use shoal_engine::testing::cluster::node;
+
+use super::*;
+
+const DELAY_SECONDS: u64 = 30;
+
+struct Managers {
+    now: Instant,
+    schedules: BTreeMap<NodeId, Schedule>,
+    receiver: Receiver,
+    records: Monitoring,
+    problems: Vec<Problem>,
+    /// The managers whose requests fail.
+    blocked: BTreeSet<NodeId>,
+    attempts: usize,
+    /// The occurrence of each accepted message, and whether the message was a resolution.
+    received: Vec<(u64, bool)>,
+}
+
+impl Managers {
+    fn new() -> Self {
+        let now = Instant::now();
+        let receiver = Receiver {
+            id: ObjectId([1; 16]),
+            name: ObjectName::new("hook").unwrap(),
+            format: "json".to_owned(),
+            host: "example.com".to_owned(),
+            url: Wrapped { ring: ObjectId([2; 16]), encrypted: Vec::new() },
+            delay_ms: DELAY_SECONDS * 1_000,
+        };
+        Self {
+            now,
+            schedules: (1..=3).map(|number| (node(number), Schedule::new(node(number), now))).collect(),
+            receiver,
+            records: Monitoring::default(),
+            problems: Vec::new(),
+            blocked: BTreeSet::new(),
+            attempts: 0,
+            received: Vec::new(),
+        }
+    }
+
+    fn run(&mut self, has_problem: bool, seconds: u64) {
+        let text = || "db".to_owned();
+        let kind = ProblemKind::ServiceDegraded;
+        let problem =
+            Problem { kind, subject: text(), summary: text(), cause: text(), advice: text(), command: text() };
+        self.problems = has_problem.then_some(problem).into_iter().collect();
+
+        for _ in 0..seconds {
+            self.now += Duration::from_secs(1);
+            for (sender, alert) in self.due() {
+                self.deliver(sender, alert);
+            }
+        }
+    }
+
+    /// Lets all managers decide at the same time, so that none of them sees what another has just sent.
+    fn due(&mut self) -> Vec<(NodeId, SentAlert)> {
+        let observed = Observation {
+            now: self.now,
+            now_ms: 0,
+            managers: self.schedules.keys().copied().collect(),
+            problems: &self.problems,
+            records: &self.records,
+            is_hidden: &|_| false,
+        };
+        let due = self.schedules.iter_mut().filter_map(|(id, schedule)| {
+            schedule.observe(&observed);
+            Some((*id, schedule.due(&observed, &self.receiver)?.alert))
+        });
+        due.collect()
+    }
+
+    fn deliver(&mut self, sender: NodeId, alert: SentAlert) {
+        self.attempts += 1;
+        let last = self.records.deliveries.iter().next().cloned();
+
+        if self.blocked.contains(&sender) {
+            let (failures, in_a_row) = last.map_or((1, 1), |last| (last.failures + 1, last.in_a_row + 1));
+            let delivery =
+                Delivery { receiver: alert.receiver, failures, in_a_row, failed_on: sender, error: String::new() };
+            self.records.deliveries = [delivery].into_iter().collect();
+        } else {
+            self.received.push((alert.occurrence, alert.is_resolved));
+            self.records.deliveries = last.map(|last| Delivery { in_a_row: 0, ..last }).into_iter().collect();
+            self.records.alerts = [alert].into_iter().collect();
+        }
+    }
+
+    fn sender(&self) -> NodeId {
+        self.schedules.values().next().unwrap().sender(&self.receiver, None).unwrap()
+    }
+}
+
+#[test]
+fn each_change_is_sent_once() {
+    let mut managers = Managers::new();
+    for has_problem in [true, false, true] {
+        managers.run(has_problem, 300);
+    }
+    assert_eq!(managers.received, [(1, false), (1, true), (2, false)]);
+}
+
+#[test]
+fn flapping_sends_nothing() {
+    let mut managers = Managers::new();
+    let flap = |managers: &mut Managers| {
+        for has_problem in [true, false].repeat(10) {
+            managers.run(has_problem, DELAY_SECONDS - 1);
+        }
+    };
+
+    flap(&mut managers);
+    assert_eq!(managers.received, []);
+
+    managers.run(true, 2 * DELAY_SECONDS);
+    flap(&mut managers);
+    assert_eq!(managers.received, [(1, false)]);
+}
+
+#[test]
+fn next_manager_takes_over_without_a_new_delay() {
+    let mut managers = Managers::new();
+    managers.run(true, DELAY_SECONDS);
+    managers.schedules.remove(&managers.sender());
+    managers.run(true, 2);
+    assert_eq!(managers.received, [(1, false)]);
+
+    managers.schedules.remove(&managers.sender());
+    managers.run(true, 300);
+    managers.run(false, 300);
+    assert_eq!(managers.received, [(1, false), (1, true)]);
+}
+
+#[test]
+fn returning_manager_lets_a_running_request_finish() {
+    let mut managers = Managers::new();
+    managers.run(true, DELAY_SECONDS);
+    managers.schedules.insert(node(4), Schedule::new(node(4), managers.now));
+    managers.run(true, TIMEOUT.as_secs());
+    assert_eq!(managers.attempts, 0);
+
+    managers.run(true, 300);
+    assert_eq!(managers.received, [(1, false)]);
+}
+
+#[test]
+fn retries_back_off_and_move_to_a_manager_that_gets_through() {
+    let mut managers = Managers::new();
+    managers.blocked = (1..=3).map(node).collect();
+    managers.run(true, 3_600);
+    assert!((15..25).contains(&managers.attempts), "{} attempts", managers.attempts);
+
+    managers.blocked.remove(&node(2));
+    managers.run(true, 3_600);
+    assert_eq!(managers.received, [(1, false)]);
+
+    let attempts = managers.attempts;
+    managers.run(false, 300);
+    assert_eq!(managers.attempts, attempts + 1, "the manager that got through keeps sending");
+}
+
+#[test]
+fn suspended_manager_waits_for_current_records() {
+    let mut managers = Managers::new();
+    managers.run(true, DELAY_SECONDS);
+    managers.now += Duration::from_secs(600);
+    managers.run(true, TIMEOUT.as_secs());
+    assert_eq!(managers.attempts, 0);
+}
+
+#[test]
+fn retry_takes_the_next_message() {
+    let mut managers = Managers::new();
+    managers.run(true, 1);
+    managers.problems.push(Problem { subject: "web".to_owned(), ..managers.problems[0].clone() });
+    managers.blocked = managers.schedules.keys().copied().collect();
+
+    let mut subjects = BTreeSet::new();
+    for _ in 0..2 * DELAY_SECONDS {
+        managers.now += Duration::from_secs(1);
+        for (sender, alert) in managers.due() {
+            subjects.insert(alert.subject.clone());
+            managers.deliver(sender, alert);
+        }
+    }
+    assert_eq!(Vec::from_iter(subjects), ["db", "web"]);
+}

@@ -1,0 +1,222 @@
+//! Records API requests in the audit log, and handles `GET /shoal/audit`.
+
+mod describe;
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Request, State};
+use axum::http::Method;
+use axum::response::Response;
+use futures::StreamExt;
+use parking_lot::Mutex;
+use serde_json::Value;
+use shoal_api::audit::{AuditEntries, AuditEntry, ENTRIES_MAX};
+use shoal_api::timestamp::now_ms;
+use shoal_cluster::membership::member::Role;
+use shoal_engine::monitoring::audit::{AuditLog, Filter, Newest};
+use shoal_engine::monitoring::queries::Query;
+use tokio::task::spawn_blocking;
+
+use crate::http::error::ApiError;
+use crate::http::params::Params;
+use crate::http::peer::Peer;
+use crate::{NodeHandle, lookup};
+
+/// The number of entries in a response, unless the request asks for another number.
+const ENTRIES_DEFAULT: u64 = 100;
+
+tokio::task_local! {
+    /// The user whose request the current task handles.
+    static USER: String;
+}
+
+/// Marks a request that the dashboard makes for the user of a login.
+#[derive(Clone, Debug)]
+pub(crate) struct DashboardUser(pub(crate) String);
+
+/// Receives the name of the object that a request creates, or the program that it runs. The handler reads the body,
+/// and no other part of the body is recorded.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NamedObject(Arc<Mutex<Option<String>>>);
+
+impl NamedObject {
+    pub(crate) fn read_from(&self, body: &Value) {
+        let field = |name: &str| body.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
+        let name = field("name").and_then(|(_, name)| name.as_str());
+        let program = || field("cmd")?.1.get(0)?.as_str()?.split_whitespace().next();
+        *self.0.lock() = name.or_else(program).filter(|text| !text.is_empty()).map(str::to_owned);
+    }
+}
+
+/// Returns the user whose request is being handled, if that request is recorded.
+pub(crate) fn current_user() -> Option<String> {
+    USER.try_with(String::clone).ok()
+}
+
+/// Passes a request to `handle`, and records it unless it only reads state that is not sensitive.
+pub(crate) async fn record<F>(node: &NodeHandle, mut request: Request, handle: impl FnOnce(Request) -> F) -> Response
+where
+    F: Future<Output = Response>,
+{
+    let Some(described) = describe::describe(node, request.method(), request.uri()) else {
+        return handle(request).await;
+    };
+
+    let time_ms = now_ms();
+    let dashboard_user = request.extensions().get::<DashboardUser>().cloned();
+    let peer = request.extensions().get::<Peer>().copied();
+    let user = match (dashboard_user, peer) {
+        (Some(DashboardUser(user)), _) => via_dashboard(&user),
+        (None, Some(peer)) => user_of(node, peer).await,
+        (None, None) => "unknown".to_owned(),
+    };
+
+    let entry = new_entry(node, &user, &described.action, &described.target);
+    let mut recording = Recording {
+        log: &node.monitoring.audit,
+        entry: AuditEntry { time_ms, ..entry },
+        object: NamedObject::default(),
+    };
+    if request.method() != Method::GET {
+        // Write the entry before anything is changed, so that a crash cannot hide the change.
+        recording.log.record(&mut recording.entry);
+        request.extensions_mut().insert(recording.object.clone());
+    }
+
+    let response = USER.scope(user, handle(request)).await;
+    recording.entry.status = Some(response.status().as_u16());
+    if let Some(Created(name)) = response.extensions().get() {
+        recording.entry.target.clone_from(name);
+    }
+    if let Some(Changes(changes)) = response.extensions().get() {
+        recording.entry.target.extend(changes.iter().flat_map(|change| [" ", change]));
+    }
+    response
+}
+
+/// An extension of a response that lists the changes to an object that has no history, such as `role=worker`.
+#[derive(Clone, Debug)]
+pub(crate) struct Changes(pub(crate) Vec<&'static str>);
+
+/// An extension of a response that names the created object, if the request did not have to name it.
+#[derive(Clone, Debug)]
+pub(crate) struct Created(pub(crate) String);
+
+/// Writes the final version of an entry when it is dropped, which also happens if the client disconnects.
+struct Recording<'a> {
+    log: &'a AuditLog,
+    entry: AuditEntry,
+    object: NamedObject,
+}
+
+impl Drop for Recording<'_> {
+    fn drop(&mut self) {
+        let target = &mut self.entry.target;
+        match self.object.0.lock().take() {
+            Some(name) if target.is_empty() => *target = name,
+            Some(program) if self.entry.action.ends_with("exec") => *target = format!("{target} {program}"),
+            Some(_) | None => {}
+        }
+        self.log.record(&mut self.entry);
+    }
+}
+
+pub(super) fn new_entry(node: &NodeHandle, user: &str, action: &str, target: &str) -> AuditEntry {
+    AuditEntry {
+        time_ms: now_ms(),
+        node: node.about.name.to_string(),
+        user: user.to_owned(),
+        action: action.to_owned(),
+        target: target.to_owned(),
+        ..AuditEntry::default()
+    }
+}
+
+pub(super) fn via_dashboard(user: &str) -> String {
+    format!("{user} via dashboard")
+}
+
+/// Names the user of a client. The users of a container have no meaning on the host, so its task is named instead.
+async fn user_of(node: &NodeHandle, peer: Peer) -> String {
+    let views = node.views();
+    let own = node.about.id;
+    let standalone = Arc::clone(&node.standalone);
+    let lookup = move || {
+        let Some(cgroups) = peer.container_cgroups() else { return peer.user() };
+        if let Some(container) = standalone.list().iter().find(|container| cgroups.contains(&container.id)) {
+            return format!("container:{}", container.record().name);
+        }
+
+        let mut local = views.tasks.iter().filter(|task| task.node == own);
+        match local.find(|task| cgroups.contains(&task.report.id.to_string())) {
+            Some(task) => format!("task:{}", describe::task_name(&views, task)),
+            None => format!("{} in a container", peer.user()),
+        }
+    };
+    spawn_blocking(lookup).await.unwrap_or_else(|_| "unknown".to_owned())
+}
+
+/// `GET /shoal/audit?tail=N&since=TIME&until=TIME&user=NAME&node=NAME&text=TEXT`
+pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<AuditEntries>, ApiError> {
+    let milliseconds = |name| Ok::<_, ApiError>(params.time(name)?.map(|time| time.as_millis() as u64));
+    let tail =
+        if params.text("tail") == Some("all") { u64::MAX } else { params.bound("tail")?.unwrap_or(ENTRIES_DEFAULT) };
+    let filter = Filter {
+        limit: tail.min(ENTRIES_MAX as u64) as usize,
+        since_ms: milliseconds("since")?,
+        until_ms: milliseconds("until")?,
+        user: params.text("user").map(str::to_owned),
+        node: params.text("node").map(str::to_owned),
+        text: params.text("text").map(str::to_owned),
+    };
+
+    match &node.monitoring.member {
+        Some(_) if node.role() == Role::Manager && !node.is_removed() => of_cluster(&node, &filter).await,
+        _ => of_this_node(&node, filter).await,
+    }
+    .map(Json)
+}
+
+async fn of_cluster(node: &NodeHandle, filter: &Filter) -> Result<AuditEntries, ApiError> {
+    let views = node.views();
+    let queries = views.listed().map(|member| (member.id, Query::Audit(filter.clone()))).collect();
+    let mut responses = std::pin::pin!(node.member_sources()?.queries.ask_each::<Vec<AuditEntry>>(queries));
+
+    let mut newest = Newest::new(filter.limit);
+    let mut found = AuditEntries::default();
+    while let Some((id, response)) = responses.next().await {
+        let name = lookup::node_name(&views, &id);
+        match response {
+            Ok(entries) if views.is_manager(&id) => {
+                for entry in entries {
+                    newest.add(entry);
+                }
+            }
+            Ok(entries) => {
+                // A worker can only describe itself.
+                let node_id = id.to_string();
+                for entry in entries.into_iter().filter(|entry| entry.node_id == node_id) {
+                    newest.add(AuditEntry { node: name.clone(), ..entry });
+                }
+            }
+            Err(reason) => drop(found.unanswered.insert(name, reason)),
+        }
+    }
+
+    found.entries = newest.into_entries();
+    Ok(found)
+}
+
+async fn of_this_node(node: &NodeHandle, filter: Filter) -> Result<AuditEntries, ApiError> {
+    let log = Arc::clone(&node.monitoring.audit);
+    let own = node.about.id;
+    let searched =
+        spawn_blocking(move || log.search(own, &filter)).await.map_err(|error| ApiError::internal(&error))?;
+    let entries = searched.map_err(|error| ApiError::internal(&error))?;
+
+    let views = node.views();
+    let others = views.listed().filter(|member| member.id != own);
+    let unanswered = others.map(|member| (member.meta.name.to_string(), "run this on a manager".to_owned()));
+    Ok(AuditEntries { entries, unanswered: unanswered.collect() })
+}

@@ -1,0 +1,170 @@
+//! Runs the dashboard on a TCP port, and handles `/shoal/dashboard`, which creates its links.
+
+mod backend;
+mod snapshot;
+
+use std::fs;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use axum::extract::State;
+use axum::{Extension, Json};
+use reqwest::Url;
+use shoal_api::dashboard::{Link, NewLink};
+use shoal_api::status::Stored;
+use shoal_cluster::{Command, MonitoringCommand};
+use shoal_dashboard::{Dashboard, Grant, Settings};
+use tokio::net::TcpListener;
+use tokio::sync::OnceCell;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use self::backend::NodeBackend;
+use super::audit;
+use crate::NodeHandle;
+use crate::http::body::Parsed;
+use crate::http::error::ApiError;
+use crate::http::server::CurrentNode;
+use crate::http::tcp;
+use crate::shoal::status;
+
+/// The port on the loopback address. If it is in use, the kernel chooses another port.
+const DEFAULT_PORT: u16 = 7980;
+const VALID_DEFAULT: Duration = Duration::from_secs(12 * 3_600);
+const VALID_MAX: Duration = Duration::from_secs(90 * 86_400);
+
+/// The flags of `shoal up` that concern the dashboard.
+#[derive(Clone, Debug)]
+pub struct DashboardConfig {
+    /// `None` opens a port on the loopback address when the first link is created.
+    pub listen: Option<SocketAddr>,
+    /// The origin under which browsers reach the dashboard, such as `https://shoal.example.com`.
+    pub url: Option<String>,
+    pub is_read_only: bool,
+    pub data_dir: PathBuf,
+}
+
+pub(crate) struct DashboardServer {
+    config: DashboardConfig,
+    dashboard: Arc<Dashboard>,
+    address: OnceCell<SocketAddr>,
+    closing: CancellationToken,
+    server: TaskTracker,
+}
+
+impl DashboardServer {
+    pub(crate) fn new(config: DashboardConfig, node: CurrentNode) -> Arc<Self> {
+        let settings = Settings { origin: config.url.clone(), is_read_only: config.is_read_only };
+        let dashboard = Dashboard::new(Box::new(NodeBackend(node)), settings);
+        Arc::new(Self {
+            config,
+            dashboard,
+            address: OnceCell::new(),
+            closing: CancellationToken::new(),
+            server: TaskTracker::new(),
+        })
+    }
+
+    /// Starts the history of the charts. Opens the port if it is configured, or if the previous daemon had opened it.
+    pub(crate) async fn start(&self) -> anyhow::Result<()> {
+        tokio::spawn(Arc::clone(&self.dashboard).record_usage());
+
+        if let Some(address) = self.config.listen {
+            self.listen().await.with_context(|| {
+                format!("cannot serve the dashboard on {address}: free the address or change --dashboard-listen")
+            })?;
+        } else if self.last_port().is_some()
+            && let Err(error) = self.listen().await
+        {
+            tracing::warn!(%error, "cannot serve the dashboard");
+        }
+        Ok(())
+    }
+
+    /// Closes the port and the connections of all browsers.
+    pub(crate) async fn close(&self) {
+        self.closing.cancel();
+        self.server.close();
+        self.server.wait().await;
+    }
+
+    async fn listen(&self) -> io::Result<SocketAddr> {
+        let open = || async {
+            let listener = match self.config.listen {
+                Some(address) => TcpListener::bind(address).await?,
+                None => self.bind_loopback().await?,
+            };
+
+            let address = listener.local_addr()?;
+            self.server.spawn(tcp::serve(listener, Arc::clone(&self.dashboard).router(), self.closing.clone()));
+            Ok(address)
+        };
+        self.address.get_or_try_init(open).await.copied()
+    }
+
+    async fn bind_loopback(&self) -> io::Result<TcpListener> {
+        let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, self.last_port().unwrap_or(DEFAULT_PORT))).await {
+            Ok(listener) => listener,
+            Err(_) => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?,
+        };
+
+        // If the disk is full, open pages merely do not reconnect after a restart.
+        let _ = fs::write(self.port_file(), listener.local_addr()?.port().to_string());
+        Ok(listener)
+    }
+
+    fn last_port(&self) -> Option<u16> {
+        fs::read_to_string(self.port_file()).ok()?.parse().ok()
+    }
+
+    fn port_file(&self) -> PathBuf {
+        self.config.data_dir.join("dashboard-port")
+    }
+}
+
+/// `POST /shoal/dashboard`
+pub(crate) async fn create_link(
+    State(node): State<NodeHandle>,
+    Extension(server): Extension<Arc<DashboardServer>>,
+    Parsed(request): Parsed<NewLink>,
+) -> Result<Json<Link>, ApiError> {
+    node.check_manager()?;
+    let valid = request.valid_ms.map_or(VALID_DEFAULT, Duration::from_millis);
+    if valid.is_zero() || valid > VALID_MAX {
+        return Err(ApiError::BadRequest("the TTL must be greater than 0s and at most 2160h".to_owned()));
+    }
+
+    let address = server.listen().await.map_err(|error| ApiError::internal(&error))?;
+    let origin = server.config.url.clone().unwrap_or_else(|| {
+        let advertised = status::advertised(&node.views(), &node.about).parse::<SocketAddr>();
+        let ip = advertised.ok().filter(|_| address.ip().is_unspecified()).unwrap_or(address).ip();
+        format!("http://{}", SocketAddr::new(ip, address.port()))
+    });
+
+    let is_read_only = request.read_only || server.config.is_read_only;
+    let path =
+        server.dashboard.create_link(Grant { user: audit::current_user().unwrap_or_default(), is_read_only, valid });
+    Ok(Json(Link { url: format!("{origin}{path}"), address, read_only: is_read_only }))
+}
+
+/// `DELETE /shoal/dashboard`: signs out all browsers, and revokes the unused links of all managers.
+pub(crate) async fn sign_out_all(
+    State(node): State<NodeHandle>,
+    Extension(server): Extension<Arc<DashboardServer>>,
+) -> Result<Json<Stored>, ApiError> {
+    let revocation = server.dashboard.revoke_links();
+    node.apply(Command::Monitoring(MonitoringCommand::RemoveLogins(None))).await?;
+    Ok(Json(node.apply(Command::Monitoring(MonitoringCommand::AddLogin(revocation))).await?.into()))
+}
+
+/// Parses the value of `--dashboard-url` into an origin.
+pub fn parse_url(text: &str) -> Result<String, &'static str> {
+    let is_origin = |url: &Url| matches!(url.scheme(), "http" | "https") && url.path() == "/" && url.query().is_none();
+    let url = Url::parse(text).ok().filter(is_origin);
+    let url = url.ok_or("expected a URL without a path, such as https://shoal.example.com")?;
+    Ok(url.origin().ascii_serialization())
+}

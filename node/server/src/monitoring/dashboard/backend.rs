@@ -1,0 +1,106 @@
+//! Connects the dashboard to this node.
+
+use std::collections::BTreeMap;
+
+use axum::extract::Request;
+use axum::response::Response;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt};
+use shoal_api::audit::AuditEntry;
+use shoal_cluster::intent::model::monitoring::Login;
+use shoal_cluster::membership::member::Role;
+use shoal_cluster::{Command, MonitoringCommand, ObjectId, ServiceId};
+use shoal_dashboard::snapshot::Snapshot;
+use shoal_dashboard::{Backend, Usage};
+
+use super::snapshot;
+use crate::NodeHandle;
+use crate::http::server::CurrentNode;
+use crate::monitoring::audit::{self, DashboardUser};
+
+pub(super) struct NodeBackend(pub(super) CurrentNode);
+
+impl NodeBackend {
+    /// Returns the node if it is a manager, and otherwise a message for the browser.
+    fn manager(&self) -> Result<NodeHandle, &'static str> {
+        match self.0.get() {
+            None => Err("This node is starting."),
+            Some(node) if node.is_locked() => Err("This node is locked. Run shoal unlock, or use another manager."),
+            Some(node) if node.is_waiting() || node.is_removed() => Err("This node is not in a cluster."),
+            Some(node) if node.role() == Role::Worker => Err("This node is a worker. Use a manager instead."),
+            Some(node) => Ok(node),
+        }
+    }
+
+    /// Applies a change to the logins, and records it in the audit log.
+    fn change_logins(
+        &self,
+        user: &str,
+        action: &str,
+        command: MonitoringCommand,
+    ) -> BoxFuture<'static, Result<(), String>> {
+        let node = self.manager();
+        let entry = node.as_ref().ok().map(|node| audit::new_entry(node, &audit::via_dashboard(user), action, ""));
+
+        Box::pin(async move {
+            let node = node?;
+            let applied = node.apply(Command::Monitoring(command)).await;
+            let status = Some(if applied.is_ok() { 200 } else { 503 });
+            node.monitoring.audit.record(&mut AuditEntry { status, ..entry.unwrap_or_default() });
+            applied.map(drop).map_err(|error| error.to_string())
+        })
+    }
+}
+
+impl Backend for NodeBackend {
+    fn cluster_id(&self) -> Result<String, &'static str> {
+        self.manager().map(|node| shoal_mesh::identity::short(&node.about.shoal))
+    }
+
+    fn snapshot(&self) -> Result<Snapshot, &'static str> {
+        self.manager().map(|node| snapshot::of(&node, &node.views()))
+    }
+
+    fn changes(&self) -> BoxStream<'static, ()> {
+        let views = self.manager().ok().map(|node| node.views);
+        let next = |views: Option<tokio::sync::watch::Receiver<_>>| async move {
+            let mut views = views?;
+            views.changed().await.ok()?;
+            Some(((), Some(views)))
+        };
+        futures::stream::unfold(views, next).boxed()
+    }
+
+    fn reported_usage(&self) -> BTreeMap<ServiceId, Usage> {
+        let Ok(views) = self.manager().map(|node| node.views()) else { return BTreeMap::new() };
+
+        let mut services: BTreeMap<ServiceId, Usage> = BTreeMap::new();
+        for task in views.tasks.iter().filter(|task| task.reachable && !task.report.state.is_final()) {
+            if let Some(usage) = views.usage.get(&task.report.id) {
+                let total = services.entry(task.report.service).or_default();
+                total.cpus += f64::from(usage.millicpus) / 1_000.0;
+                // Reports are rounded down to whole MiB, so half a MiB is missing on average.
+                total.memory_bytes += (u64::from(usage.memory_mib) << 20) + (1 << 19);
+            }
+        }
+        services
+    }
+
+    fn request(&self, user: &str, mut request: Request) -> BoxFuture<'static, Response> {
+        request.extensions_mut().insert(DashboardUser(user.to_owned()));
+        self.0.clone().handle(request).boxed()
+    }
+
+    fn login(&self, id: &ObjectId) -> Option<Login> {
+        self.manager().ok()?.views().monitoring.logins.get(&id.to_string()).cloned()
+    }
+
+    fn add_login(&self, login: Login) -> BoxFuture<'static, Result<(), String>> {
+        self.change_logins(&login.user.clone(), "dashboard sign-in", MonitoringCommand::AddLogin(login))
+    }
+
+    fn remove_login(&self, login: &Login) -> BoxFuture<'static, Result<(), String>> {
+        self.change_logins(&login.user, "dashboard sign-out", MonitoringCommand::RemoveLogins(Some(login.id)))
+    }
+}

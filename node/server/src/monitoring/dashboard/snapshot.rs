@@ -1,0 +1,223 @@
+//! Converts the views to the snapshot from which the dashboard renders its pages.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_api::services::STACK_LABEL;
+use shoal_api::timestamp::now_ms;
+use shoal_cluster::intent::model::node::Availability;
+use shoal_cluster::intent::model::object::BUILT_IN;
+use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::intent::model::service::health::HealthTest;
+use shoal_cluster::intent::model::service::network::{Port, PublishMode};
+use shoal_cluster::membership::member::{Member, Role};
+use shoal_cluster::reports::attempts::Next;
+use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::view::TaskView;
+use shoal_cluster::{NodeId, Views};
+use shoal_dashboard::snapshot::{self as shown, Snapshot, State};
+use shoal_engine::network::ports;
+
+use crate::NodeHandle;
+use crate::engine::volumes::cluster::services_by_volume;
+use crate::monitoring::problems;
+use crate::swarm::pending::PendingReasons;
+use crate::swarm::spec::{image_text, mode_word};
+use crate::swarm::{conditions, jobs, rollouts, schedules, services, tasks};
+
+/// The maximum number of slots without a task that are listed for each service.
+const WAITING_MAX: usize = 2_000;
+/// The maximum number of published ports that are listed for each service.
+const PORTS_MAX: usize = 16;
+
+/// The position of each node in [`Snapshot::nodes`].
+type NodeIndex = BTreeMap<NodeId, usize>;
+
+pub(super) fn of(node: &NodeHandle, views: &Views) -> Snapshot {
+    let mut members: Vec<&Member> = views.listed().filter(|member| !views.removed.contains_key(&member.id)).collect();
+    members.sort_by_cached_key(|member| shown::natural_order(member.meta.name.as_str()));
+    let index: NodeIndex = members.iter().enumerate().map(|(position, member)| (member.id, position)).collect();
+
+    let mut nodes: Vec<shown::Node> = members.iter().map(|member| show_node(views, member)).collect();
+    for service in views.services.iter() {
+        for position in views.assignments.slots(&service.id).filter_map(|(_, id)| index.get(&id)) {
+            nodes[*position].reserved.add(service.spec.reserved);
+        }
+    }
+
+    let mut reasons = PendingReasons::new(views);
+    Snapshot {
+        served_by: node.about.name.to_string(),
+        plan: views.agreement.plan,
+        intent: views.agreement.intent,
+        conflicts: views.conflicts.len() + views.revoked_writes.len(),
+        problems: problems::with_warnings(node, views),
+        services: views.services.iter().map(|service| show_service(views, &index, &mut reasons, service)).collect(),
+        volumes: volumes(views, &index),
+        networks: networks(views),
+        nodes,
+    }
+}
+
+fn show_node(views: &Views, member: &Member) -> shown::Node {
+    let meta = &member.meta;
+    let spec = views.nodes.get(&member.id).map(|node| &node.spec);
+    let labels = spec.into_iter().flat_map(|spec| &spec.labels).chain(&meta.labels);
+
+    shown::Node {
+        id: member.id,
+        name: meta.name.to_string(),
+        state: member.state,
+        is_manager: meta.role == Role::Manager,
+        counts_for_majority: meta.counts,
+        availability: spec.map_or(Availability::Active, |spec| spec.availability),
+        address: meta.gossip.ip().to_canonical().to_string(),
+        version: meta.software.clone(),
+        platform: format!("{}/{}", meta.os, meta.architecture),
+        capacity: shown::Amounts { nano_cpus: meta.nano_cpus, memory_bytes: meta.memory_bytes },
+        reserved: shown::Amounts::default(),
+        labels: labels.map(|(key, value)| format!("{key}={value}")).collect(),
+        conditions: conditions::of(views, &member.id).collect(),
+    }
+}
+
+fn show_service(
+    views: &Views,
+    index: &NodeIndex,
+    reasons: &mut PendingReasons<'_>,
+    service: &Service,
+) -> shown::Service {
+    let spec = &service.spec;
+    let verdict = views.verdict(&service.id);
+    let (revision, task_spec) = service.effective(verdict);
+    let slots = tasks::numbers(views, service);
+
+    let reported = views.tasks_of(&service.id);
+    let mut tasks: Vec<shown::Task> = reported.iter().map(|task| show_task(index, task, revision)).collect();
+    let taken = reported.iter().filter(|task| task.reachable && !task.report.state.is_final());
+    let taken: BTreeSet<u32> = taken.map(|task| task.report.slot).collect();
+    for slot in slots.iter().filter(|slot| !taken.contains(slot)).take(WAITING_MAX) {
+        tasks.extend(waiting_task(views, index, reasons, service, *slot));
+    }
+    tasks.sort_by_key(|task| (task.slot, task.state.is_history()));
+
+    let rollout = views.rollouts.get(&service.id).zip(rollouts::status(views, service));
+    shown::Service {
+        id: service.id,
+        name: spec.name.to_string(),
+        stack: spec.labels.get(STACK_LABEL).cloned(),
+        mode: mode_word(spec.mode),
+        is_job: spec.mode.is_job(),
+        is_global: spec.mode.is_global(),
+        is_fenced: spec.is_fenced(),
+        has_health_check: task_spec.health.as_ref().is_some_and(|check| check.test != HealthTest::None),
+        image: image_text(&task_spec.image).split('@').next().unwrap_or_default().to_owned(),
+        updated_ms: service.updated_ms,
+        has_history: !service.history.is_empty(),
+        replicas: spec.replicas,
+        wanted: slots.len() as u64,
+        running: services::running(views, service.id),
+        completed: jobs::completed(views, service),
+        reserved: spec.reserved,
+        ports: service
+            .in_force(verdict.is_back())
+            .endpoint
+            .ports
+            .iter()
+            .take(PORTS_MAX)
+            .filter_map(show_port)
+            .collect(),
+        rollout: rollout.map(|(view, status)| shown::Rollout {
+            verdict,
+            message: status.message.unwrap_or_default(),
+            updated: view.arrived,
+            total: view.slots,
+        }),
+        schedule: schedules::status(service, now_ms()),
+        tasks,
+    }
+}
+
+fn show_task(index: &NodeIndex, task: &TaskView, revision: u64) -> shown::Task {
+    let report = &task.report;
+    let state = match report.state {
+        TaskState::Complete => State::Complete,
+        TaskState::Failed => State::Failed,
+        TaskState::Shutdown => State::Stopped,
+        _ if !task.reachable => State::Lost,
+        TaskState::Accepted | TaskState::Preparing => State::Preparing,
+        TaskState::Starting => State::Starting,
+        TaskState::Running => State::Running,
+        TaskState::Stopping => State::Stopping,
+    };
+
+    shown::Task {
+        id: Some(report.id),
+        slot: report.slot,
+        node: index.get(&task.node).copied(),
+        state,
+        is_outdated: report.revision != revision,
+        since_ms: Some(report.since_ms),
+        detail: tasks::error_of(task).unwrap_or_default(),
+    }
+}
+
+/// Describes a slot that has no live task. Returns `None` if the slot has completed.
+fn waiting_task(
+    views: &Views,
+    index: &NodeIndex,
+    reasons: &mut PendingReasons<'_>,
+    service: &Service,
+    slot: u32,
+) -> Option<shown::Task> {
+    let node = views.assignments.get(&(service.id, slot));
+    let state = match views.attempts.get(&(service.id, slot)) {
+        Some(past) if past.next == Next::Done => return None,
+        Some(past) if past.next == Next::GivenUp => State::GivenUp,
+        Some(past) if past.in_a_row > 0 && node.is_some() => State::Restarting,
+        _ => State::Pending,
+    };
+
+    Some(shown::Task {
+        id: None,
+        slot,
+        node: node.and_then(|id| index.get(id)).copied(),
+        state,
+        is_outdated: false,
+        since_ms: None,
+        detail: reasons.of(service, slot).unwrap_or_default(),
+    })
+}
+
+fn show_port(port: &Port) -> Option<String> {
+    let on_hosts = if port.mode == PublishMode::Host { " (host)" } else { "" };
+    Some(format!("{} → {}{on_hosts}", ports::shown(port.outside()?), port.target))
+}
+
+fn volumes(views: &Views, index: &NodeIndex) -> Vec<shown::Volume> {
+    let mut services = services_by_volume(views);
+    let show = |(name, node): (&VolumeName, &NodeId)| shown::Volume {
+        name: name.to_string(),
+        node: index.get(node).copied(),
+        services: services.remove(name.as_str()).into_iter().flatten().collect(),
+    };
+    views.volumes.iter().map(show).collect()
+}
+
+fn networks(views: &Views) -> Vec<shown::Network> {
+    let new = |name: &str, is_internal| {
+        (name.to_owned(), shown::Network { name: name.to_owned(), is_internal, services: Vec::new() })
+    };
+    let created = views.networks.values().map(|network| new(network.name.as_str(), network.spec.internal));
+    let mut networks: BTreeMap<String, shown::Network> = created.chain([new(BUILT_IN, false)]).collect();
+
+    for spec in views.services.iter().map(|service| &service.spec) {
+        let default = (spec.networks.is_empty() && !spec.task.container.host_network).then_some(BUILT_IN);
+        for name in spec.networks.iter().map(|attachment| attachment.network.as_str()).chain(default) {
+            if let Some(network) = networks.get_mut(name) {
+                network.services.push(spec.name.to_string());
+            }
+        }
+    }
+    networks.into_values().collect()
+}

@@ -1,0 +1,155 @@
+//! Tests the problems of fixed views.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use shoal_cluster::id::RolloutId;
+use shoal_cluster::intent::model::runs::{Outcome, Run, Runs, Scheduled};
+use shoal_cluster::intent::model::schedule::SCHEDULE_LABEL;
+use shoal_cluster::intent::model::service::Mode;
+use shoal_cluster::intent::model::update::{Rollout, Verdict};
+use shoal_cluster::plan::placement::{Inputs, Placement, ServiceInput};
+use shoal_cluster::reports::attempts::{Attempts, Next};
+use shoal_cluster::reports::condition::NodeCondition;
+use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::view::RolloutView;
+use shoal_engine::testing::cluster::{NOW_MS, node, node_input};
+
+use super::*;
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// Returns views in which `db` has no task, and `web` has two of three tasks. All slots are assigned.
+fn views() -> Views {
+    let mut views = shoal_engine::testing::views();
+    let services = views.services.iter().map(|service| ServiceInput::plain(service.id, service.spec.replicas));
+    views.inputs = Arc::new(Inputs::new(services.collect(), vec![node_input(1, "node-a"), node_input(2, "node-b")]));
+    views.assignments = Placement::of(Inputs::clone(&views.inputs)).assignments();
+    views
+}
+
+fn kinds(views: &Views, subject: &str, now_ms: u64) -> Vec<&'static str> {
+    let problems = of_cluster(views, now_ms).into_iter().filter(|problem| problem.subject == subject);
+    problems.map(|problem| problem.kind.word()).collect()
+}
+
+fn with_verdict(verdict: Verdict) -> Views {
+    let mut views = views();
+    let web = &mut views.services[1];
+    web.rollout = Some(Rollout { id: RolloutId(1), started_ms: 1, backward: false });
+    let rollout =
+        RolloutView { verdict, task: None, ruled_ms: None, written_since: false, slots: 3, arrived: 1, failed: 0 };
+    views.rollouts.insert(web.id, rollout);
+    views
+}
+
+fn hourly_job(recent: Vec<Run>) -> Views {
+    let mut views = views();
+    let job = &mut views.services[0];
+    job.spec.mode = Mode::ReplicatedJob { concurrent: 1 };
+    job.spec.labels.insert(SCHEDULE_LABEL.to_owned(), "@hourly".to_owned());
+    job.scheduled = Some(Scheduled { since_ms: 1, runs: Runs { handled_ms: HOUR_MS, since_ms: 1, recent } });
+    views
+}
+
+fn run(outcome: Option<Outcome>) -> Run {
+    let end = outcome.map(|outcome| (outcome, 9));
+    Run { revision: 1, order: 1, spec: 1, tick_ms: None, started_ms: 1, missed: 0, skipped: 0, end }
+}
+
+#[test]
+fn down_node_and_missing_tasks_are_reported() {
+    let summaries: Vec<String> = of_cluster(&views(), NOW_MS).into_iter().map(|problem| problem.summary).collect();
+    let expected =
+        ["Node node-c is down", "Service db has 0 of 1 tasks running", "Service web has 2 of 3 tasks running"];
+    assert_eq!(summaries, expected);
+}
+
+#[test]
+fn removed_node_and_completed_slot_are_no_problem() {
+    let mut views = views();
+    views.removed.insert(node(3), node(3));
+    views.attempts.insert((views.services[0].id, 1), Attempts { next: Next::Done, ..Attempts::default() });
+
+    assert_eq!(kinds(&views, "node-c", NOW_MS), [""; 0]);
+    assert_eq!(kinds(&views, "db", NOW_MS), [""; 0]);
+}
+
+#[test]
+fn healthy_update_is_no_problem() {
+    let mut views = with_verdict(Verdict::Progressing);
+    assert_eq!(kinds(&views, "web", NOW_MS), [""; 0]);
+
+    views.attempts.insert((views.services[1].id, 3), Attempts { in_a_row: 1, ..Attempts::default() });
+    assert_eq!(kinds(&views, "web", NOW_MS), ["service-degraded"], "the new task has failed");
+    assert_eq!(kinds(&with_verdict(Verdict::Paused), "web", NOW_MS), ["service-degraded", "update-paused"]);
+}
+
+#[test]
+fn job_has_failed_until_a_run_succeeds() {
+    let failed = run(Some(Outcome::Failed));
+    assert_eq!(kinds(&hourly_job(vec![run(None), failed]), "db", HOUR_MS), ["job-failed"]);
+    assert_eq!(kinds(&hourly_job(vec![run(Some(Outcome::Succeeded)), failed]), "db", HOUR_MS), [""; 0]);
+}
+
+#[test]
+fn overdue_missed_and_skipped_runs_are_reported() {
+    assert_eq!(kinds(&hourly_job(Vec::new()), "db", 2 * HOUR_MS), [""; 0]);
+    assert_eq!(kinds(&hourly_job(Vec::new()), "db", 3 * HOUR_MS), ["job-missed"]);
+    assert_eq!(kinds(&hourly_job(vec![Run { missed: 1, ..run(None) }]), "db", HOUR_MS), ["job-missed"]);
+    assert_eq!(kinds(&hourly_job(vec![Run { skipped: 1, ..run(None) }]), "db", HOUR_MS), ["job-missed"]);
+}
+
+#[test]
+fn conditions_of_a_down_node_are_not_resolved() {
+    let mut views = views();
+    let condition = |text: &str| NodeCondition { text: text.to_owned(), blocks: BTreeSet::new() };
+    views.conditions.insert(node(1), vec![condition("the disk of /data is nearly full: free it"), condition("other")]);
+
+    assert_eq!(kinds(&views, "node-a", NOW_MS), ["disk-full", "node-condition"]);
+    assert!(is_hidden(&views, "disk-full", "node-c"));
+    assert!(!is_hidden(&views, "disk-full", "node-a") && !is_hidden(&views, "node-down", "node-c"));
+}
+
+#[test]
+fn skipped_run_does_not_suggest_another_run() {
+    let problems = of_cluster(&hourly_job(vec![Run { skipped: 1, ..run(None) }]), HOUR_MS);
+    assert!(problems.iter().any(|problem| problem.command == "shoal service ps db"), "{problems:?}");
+}
+
+#[test]
+fn update_whose_task_does_not_start_becomes_a_problem() {
+    let mut views = with_verdict(Verdict::Progressing);
+    let task = views.tasks.last_mut().unwrap();
+    (task.reachable, task.desired) = (true, true);
+    (task.report.state, task.report.since_ms) = (TaskState::Starting, NOW_MS);
+
+    assert_eq!(kinds(&views, "web", NOW_MS + 60_000), [""; 0]);
+    assert_eq!(kinds(&views, "web", NOW_MS + HOUR_MS), ["service-degraded"]);
+}
+
+#[test]
+fn crash_loop_is_a_problem_until_a_task_is_stable() {
+    let mut views = views();
+    let task = views.tasks.last_mut().unwrap();
+    (task.reachable, task.report.since_ms) = (true, NOW_MS);
+    assert_eq!(kinds(&views, "web", NOW_MS), [""; 0]);
+
+    views.attempts.insert((views.services[1].id, 3), Attempts { in_a_row: 3, ..Attempts::default() });
+    assert_eq!(kinds(&views, "web", NOW_MS + 5_000), ["service-degraded"]);
+    assert_eq!(kinds(&views, "web", NOW_MS + HOUR_MS), [""; 0]);
+}
+
+#[test]
+fn skipped_run_is_a_problem_until_a_run_ends_in_time() {
+    let in_time = run(Some(Outcome::Succeeded));
+    let slow = Run { skipped: 1, ..in_time };
+    assert_eq!(kinds(&hourly_job(vec![run(None), slow]), "db", HOUR_MS), ["job-missed"]);
+    assert_eq!(kinds(&hourly_job(vec![in_time, slow]), "db", HOUR_MS), [""; 0]);
+}
+
+#[test]
+fn minority_says_that_it_may_be_disconnected() {
+    let cause = |majority| of_cluster(&Views { majority, ..views() }, NOW_MS).remove(0).cause;
+    assert!(cause(false).contains("minority") && !cause(true).contains("minority"));
+}

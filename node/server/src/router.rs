@@ -1,0 +1,268 @@
+//! Routes requests to their handlers, checks the API version and adds the common response headers.
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::uri::PathAndQuery;
+use axum::http::{HeaderValue, Method, Uri, header};
+use axum::middleware::map_response;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{delete, get, post, put};
+use axum::{Json, Router};
+use serde_json::json;
+use shoal_api::{API_VERSION, API_VERSION_MIN};
+use shoal_cluster::CommandError;
+use shoal_cluster::intent::model::object::DataKind;
+use shoal_cluster::reports::standing::Standing;
+use shoal_engine::driver::commands::ApplyError;
+use shoal_engine::driver::commands::out_of_date;
+use tower::ServiceExt;
+
+use super::NodeHandle;
+use super::engine::standalone::{control, create};
+use super::engine::system::version_text;
+use super::engine::{
+    archive, attach, containers, disk, distribution, events, exec, images, logs, networks, system, volumes,
+};
+use super::http::body::drain;
+use super::http::error::{ApiError, abbreviate};
+use super::http::unsupported;
+use super::monitoring::{alerts, audit, dashboard, metrics, problems, resources};
+use super::shoal::{
+    backup, ca, certificates, conflicts, doctor, failover, plan, port_forward, status, tokens, validate,
+};
+use super::swarm::{data, lock, membership, nodes, ports, rollouts, schedules, services, settings, tasks};
+
+/// Builds the router for all requests. Every path is accepted with or without a version prefix such as `/v1.44`.
+pub(super) fn router(node: NodeHandle) -> Router {
+    let paths = paths(node.clone());
+    let dispatch = move |mut request: Request| {
+        let paths = paths.clone();
+        let node = node.clone();
+        async move {
+            node.view_refresh.catch_up().await;
+            match without_version(request.uri()) {
+                Ok(uri) if is_cluster_path(uri.path()) && node.is_removed() => {
+                    drain(request.into_body()).await;
+                    ApiError::from(ApplyError::from(CommandError::Removed)).into_response()
+                }
+                Ok(uri) if node.is_waiting() && requires_membership(uri.path()) => {
+                    drain(request.into_body()).await;
+                    if node.is_locked() { ApiError::Locked } else { ApiError::NotInCluster }.into_response()
+                }
+                Ok(uri) => {
+                    let warning = staleness(&node, uri.path());
+                    *request.uri_mut() = with_name_encoded(request.method(), uri);
+                    let handle = async |request| paths.oneshot(request).await.unwrap_or_else(|never| match never {});
+                    let mut response = audit::record(&node, request, handle).await;
+                    if let Some(warning) = warning {
+                        response.headers_mut().insert(shoal_api::status::WARNING_HEADER, warning);
+                    }
+                    response
+                }
+                Err(error) => {
+                    drain(request.into_body()).await;
+                    error.into_response()
+                }
+            }
+        }
+    };
+
+    Router::new().fallback(dispatch).layer(map_response(add_headers))
+}
+
+/// Returns a warning if a response about services or their data may be out of date.
+fn staleness(node: &NodeHandle, path: &str) -> Option<HeaderValue> {
+    if !matches!(path.split('/').nth(1), Some("services" | "tasks" | "secrets" | "configs")) {
+        return None;
+    }
+    let views = node.views();
+    let is_starting = !views.settled && views.listed().nth(1).is_some();
+    out_of_date(if is_starting { Standing::Unsynced } else { views.standing })?.try_into().ok()
+}
+
+/// Returns `true` if a path refers to cluster state instead of this machine. A removed node rejects these paths,
+/// because its copy of the state is out of date.
+fn is_cluster_path(path: &str) -> bool {
+    const PREFIXES: [&str; 6] = ["nodes", "services", "tasks", "secrets", "configs", "shoal"];
+    const EXCEPTIONS: [&str; 4] = ["/shoal/audit", "/shoal/blobs", "/shoal/status", "/swarm/leave"];
+
+    let has_prefix = path.split('/').nth(1).is_some_and(|first| PREFIXES.contains(&first));
+    path == "/swarm" || has_prefix && !EXCEPTIONS.contains(&path)
+}
+
+/// Returns `true` if only a cluster member can handle the request.
+fn requires_membership(path: &str) -> bool {
+    is_cluster_path(path) || matches!(path, "/shoal/status" | "/swarm/update" | "/swarm/unlockkey")
+}
+
+fn paths(node: NodeHandle) -> Router {
+    cluster_routes()
+        .merge(local_routes())
+        .merge(archive::routes())
+        .merge(images::routes())
+        .merge(networks::routes())
+        .merge(volumes::routes())
+        .fallback(not_found)
+        .method_not_allowed_fallback(not_allowed)
+        .with_state(node)
+}
+
+fn cluster_routes() -> Router<NodeHandle> {
+    Router::new()
+        .route("/swarm", get(settings::inspect))
+        .route("/swarm/init", post(membership::init))
+        .route("/swarm/join", post(membership::join))
+        .route("/swarm/update", post(settings::update))
+        .route("/swarm/unlockkey", get(lock::key))
+        .route("/swarm/unlock", post(lock::unlock))
+        .route("/swarm/leave", post(membership::leave))
+        .route("/nodes", get(nodes::list))
+        .route("/nodes/{id}", get(nodes::inspect).merge(delete(nodes::remove)))
+        .route("/nodes/{id}/update", post(nodes::update))
+        .route("/services", get(services::list))
+        .route("/services/create", post(services::create))
+        .route("/services/{id}", get(services::inspect).merge(delete(services::remove)))
+        .route("/services/{id}/update", post(services::update))
+        .route("/services/{id}/logs", get(logs::service))
+        .route("/tasks", get(tasks::list))
+        .route("/tasks/{id}", get(tasks::inspect))
+        .route("/tasks/{id}/logs", get(logs::task))
+        .nest("/secrets", data::routes(DataKind::Secret))
+        .nest("/configs", data::routes(DataKind::Config))
+        .route("/shoal/status", get(status::status))
+        .route("/shoal/join", get(tokens::show).merge(post(tokens::change)))
+        .route("/shoal/backup", post(backup::create))
+        .route("/shoal/ca", get(ca::show).merge(post(ca::rotate)))
+        .route("/shoal/ca/request", post(ca::request))
+        .route("/shoal/certificates", get(certificates::list))
+        .route("/shoal/certificates/{host}", get(certificates::explain))
+        .route("/shoal/certificates/{host}/renew", post(certificates::renew))
+        .route("/shoal/acme", get(certificates::settings).merge(post(certificates::configure)))
+        .route("/shoal/secrets/{id}", post(|node, id, spec| data::replace(DataKind::Secret, node, id, spec)))
+        .route("/shoal/secrets/{id}/compare", post(data::compare_secret))
+        .route("/shoal/configs/{id}", post(|node, id, spec| data::replace(DataKind::Config, node, id, spec)))
+        .route("/shoal/upgrade", post(status::hold_format))
+        .route("/shoal/volumes", get(volumes::cluster::list))
+        .route("/shoal/volumes/{name}", post(volumes::place::place).merge(delete(volumes::remove::remove_copy)))
+        .route("/shoal/volumes/{name}/archive", get(volumes::archive::export).merge(put(volumes::archive::import)))
+        .route("/shoal/volumes/{name}/move", post(volumes::relocate::relocate))
+        .route("/shoal/volumes/{name}/relocation", get(volumes::relocate::check).merge(post(volumes::relocate::stream)))
+        .route("/shoal/nodes/{id}/drain", get(super::shoal::drain::status))
+        .route("/shoal/nodes/{id}/data", get(nodes::data))
+        .route("/shoal/failover/now", post(failover::take_over))
+        .route("/shoal/failover/delay", get(failover::delay).merge(post(failover::set_delay)))
+        .route("/shoal/usage", get(status::usage))
+        .route("/shoal/doctor", get(doctor::examine))
+        .route("/shoal/conflicts", get(conflicts::list))
+        .route("/shoal/plan", get(plan::plan))
+        .route("/shoal/ports", get(ports::conditions))
+        .route("/shoal/services/{id}/history", get(rollouts::history))
+        .route("/shoal/services/{id}/run", post(schedules::run))
+        .route("/shoal/services/{id}/port-forward", post(port_forward::connect))
+        .route("/shoal/validate", post(validate::service))
+        .route("/shoal/why", get(plan::why))
+        .route("/shoal/problems", get(problems::list))
+        .route("/shoal/resources", get(resources::list))
+        .route("/shoal/audit", get(audit::list))
+        .route("/shoal/alerts", get(alerts::list).merge(post(alerts::add)))
+        .route("/shoal/alerts/{name}", delete(alerts::remove))
+        .route("/shoal/alerts/{name}/test", post(alerts::test))
+        .route("/shoal/dashboard", post(dashboard::create_link).merge(delete(dashboard::sign_out_all)))
+}
+
+fn local_routes() -> Router<NodeHandle> {
+    Router::new()
+        .route("/_ping", get(system::ping))
+        .route("/version", get(system::version))
+        .route("/info", get(system::info))
+        .route("/metrics", get(metrics::show))
+        .route("/events", get(events::events))
+        .route("/system/df", get(disk::usage))
+        .route("/distribution/{*rest}", get(distribution::inspect))
+        .route("/containers/json", get(containers::list))
+        .route("/containers/create", post(create::create))
+        .route("/containers/prune", post(containers::prune))
+        .route("/containers/{id}", delete(containers::remove))
+        .route("/containers/{id}/json", get(containers::inspect))
+        .route("/containers/{id}/stats", get(containers::stats))
+        .route("/containers/{id}/top", get(containers::top))
+        .route("/containers/{id}/start", post(control::start))
+        .route("/containers/{id}/restart", post(control::restart))
+        .route("/containers/{id}/pause", post(control::pause))
+        .route("/containers/{id}/unpause", post(control::unpause))
+        .route("/containers/{id}/rename", post(control::rename))
+        .route("/containers/{id}/update", post(control::update))
+        .route("/containers/{id}/kill", post(containers::kill))
+        .route("/containers/{id}/stop", post(containers::stop))
+        .route("/containers/{id}/wait", post(containers::wait))
+        .route("/containers/{id}/logs", get(logs::container))
+        .route("/containers/{id}/attach", post(attach::attach))
+        .route("/containers/{id}/attach/ws", get(attach::websocket::attach))
+        .route("/containers/{id}/resize", post(attach::resize))
+        .route("/containers/{id}/exec", post(exec::create))
+        .route("/exec/{id}/start", post(exec::start))
+        .route("/exec/{id}/resize", post(exec::resize))
+        .route("/exec/{id}/json", get(exec::inspect))
+        .route("/plugins", get(async || Json(json!([]))))
+}
+
+async fn not_found(method: Method, uri: Uri, body: Body) -> ApiError {
+    drain(body).await;
+    unsupported::refusal(&method, uri.path(), ApiError::NoSuchPath)
+}
+
+async fn not_allowed(method: Method, uri: Uri, body: Body) -> ApiError {
+    drain(body).await;
+    unsupported::refusal(&method, uri.path(), ApiError::MethodNotAllowed)
+}
+
+/// Adds the headers that Docker Engine sends with every response.
+async fn add_headers(mut response: Response) -> Response {
+    let headers = response.headers_mut();
+    if let Ok(version) = HeaderValue::from_str(&version_text(API_VERSION)) {
+        headers.insert("api-version", version);
+    }
+    headers.insert("ostype", HeaderValue::from_static("linux"));
+    headers.insert("docker-experimental", HeaderValue::from_static("false"));
+    headers.insert(header::SERVER, HeaderValue::from_static(concat!("shoal/", env!("CARGO_PKG_VERSION"))));
+    response
+}
+
+/// Encodes the slashes in a container's name. Clients send names as `inspect` shows them: `/web`, or `/web/db` for a
+/// link.
+fn with_name_encoded(method: &Method, uri: Uri) -> Uri {
+    let Some(rest) = uri.path().strip_prefix("/containers/") else { return uri };
+    let path = match rest.strip_prefix('/') {
+        _ if method == Method::DELETE => rest.replace('/', "%2F"),
+        Some(rest) => format!("%2F{rest}"),
+        None => return uri,
+    };
+    format!("/containers/{path}?{}", uri.query().unwrap_or_default()).parse().unwrap_or(uri)
+}
+
+/// Strips the version prefix from a path. Unsupported versions are rejected with Docker's error messages.
+fn without_version(uri: &Uri) -> Result<Uri, ApiError> {
+    let Some((version, rest)) = uri.path().strip_prefix("/v").and_then(|path| path.split_once('/')) else {
+        return Ok(uri.clone());
+    };
+    let Some((major, minor)) = version.split_once('.') else { return Ok(uri.clone()) };
+    let (Ok(major), Ok(minor)) = (major.parse::<u32>(), minor.parse::<u32>()) else { return Ok(uri.clone()) };
+
+    let newest = version_text(API_VERSION);
+    let oldest = version_text(API_VERSION_MIN);
+    if (major, minor) > API_VERSION {
+        let text =
+            format!("client version {} is too new. Maximum supported API version is {newest}", abbreviate(version));
+        return Err(ApiError::BadRequest(text));
+    }
+
+    if (major, minor) < API_VERSION_MIN {
+        let text =
+            format!("client version {} is too old. Minimum supported API version is {oldest}", abbreviate(version));
+        return Err(ApiError::BadRequest(text));
+    }
+
+    let query = uri.query().map_or_else(String::new, |query| format!("?{query}"));
+    let path = PathAndQuery::try_from(format!("/{rest}{query}")).map_err(|_| ApiError::NoSuchPath)?;
+    Ok(Uri::from(path))
+}

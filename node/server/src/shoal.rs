@@ -1,0 +1,16 @@
+//! The endpoints under `/shoal/`, which have no equivalent in Docker.
+
+pub(crate) mod backup;
+pub mod ca;
+pub mod certificates;
+pub(crate) mod conflicts;
+pub mod doctor;
+pub mod drain;
+pub(crate) mod failover;
+mod health;
+pub mod plan;
+pub(crate) mod port_forward;
+mod privileges;
+pub mod status;
+pub mod tokens;
+pub(crate) mod validate;

@@ -1,0 +1,164 @@
+//! Handles `/shoal/certificates` and `/shoal/acme`, and validates the secrets that are labelled as certificates.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::State;
+use reqwest::Url;
+use shoal_api::certificates::{Acme, CertificateState, ShownCertificate, UpdateAcme};
+use shoal_api::status::Stored;
+use shoal_api::timestamp::{now_ms, rfc3339};
+use shoal_cluster::intent::model::certificates::{AcmeSettings, CERTIFICATE_LABEL, LETS_ENCRYPT, Order};
+use shoal_cluster::plan::certificates::Schedule;
+use shoal_cluster::{CertificateCommand, Command, Views};
+use shoal_engine::https::certificates::bundle::{Bundle, chain_to_pem, parse_certificates};
+use shoal_engine::https::certificates::{managers, probe, status, with_schedule};
+
+use crate::NodeHandle;
+use crate::http::body::Parsed;
+use crate::http::error::{ApiError, abbreviate};
+use crate::http::params::Segment;
+
+const URL_BYTES_MAX: usize = 1_024;
+const EMAIL_BYTES_MAX: usize = 254;
+const TRUSTED_BYTES_MAX: usize = 32 * 1024;
+
+/// `GET /shoal/certificates`
+pub(crate) async fn list(State(node): State<NodeHandle>) -> Json<Vec<ShownCertificate>> {
+    Json(status::list(&node.views(), now_ms()))
+}
+
+/// `GET /shoal/certificates/{host}`: if an order has failed, this node also checks DNS and port 80 now.
+pub(crate) async fn explain(
+    State(node): State<NodeHandle>,
+    Segment(host): Segment,
+) -> Result<Json<ShownCertificate>, ApiError> {
+    let views = node.views();
+    let host = find(&views, &host)?;
+    let mut shown = with_schedule(&views, |schedule| status::of_host(&views, schedule, host));
+
+    if shown.secret.is_none() && shown.state != CertificateState::Valid && views.certificates.acme().is_enabled {
+        shown.diagnosis = probe::diagnose(&views, host).await;
+    }
+    Ok(Json(shown))
+}
+
+/// `POST /shoal/certificates/{host}/renew`: requests an attempt now, unless a rate limit forbids it.
+pub(crate) async fn renew(State(node): State<NodeHandle>, Segment(host): Segment) -> Result<Json<Stored>, ApiError> {
+    node.check_manager()?;
+    let views = node.views();
+    let host = find(&views, &host)?;
+
+    let order = with_schedule(&views, |schedule| requested(&views, schedule, host)).map_err(ApiError::Conflict)?;
+    let command = CertificateCommand::WriteOrder { order: Box::new(order), key: None };
+    Ok(Json(node.apply(Command::Certificate(command)).await?.into()))
+}
+
+fn requested(views: &Views, schedule: Schedule<'_>, host: &str) -> Result<Order, String> {
+    if let Some(secret) = status::of_host(views, schedule, host).secret {
+        return Err(format!(
+            "the certificate for {host} is in a secret: replace it with `shoal secret update {secret} FILE`"
+        ));
+    }
+
+    let order = schedule.order(host);
+    if schedule.is_running(&order, &managers(views)) {
+        return Err(format!("a certificate for {host} is being ordered: run `shoal why {host}` to see the result"));
+    }
+
+    let order = Order { is_requested: true, is_running: false, ..order };
+    let next = schedule.next_attempt(&order).ok_or("ACME is turned off: run `shoal cert config --acme on` first")?;
+    match next.limit {
+        Some(limit) => Err(format!("cannot order a certificate for {host} before {}: {limit}", rfc3339(next.at_ms))),
+        None => Ok(order),
+    }
+}
+
+fn find<'a>(views: &'a Views, host: &str) -> Result<&'a str, ApiError> {
+    views.https.hosts().find(|known| known.eq_ignore_ascii_case(host)).ok_or_else(|| {
+        let host = abbreviate(host);
+        ApiError::NotFound(format!("no service has the host name {host}: run `shoal cert ls` to list the names"))
+    })
+}
+
+/// `GET /shoal/acme`
+pub(crate) async fn settings(State(node): State<NodeHandle>) -> Json<Acme> {
+    let AcmeSettings { is_enabled, directory, email, trusted_pem } = node.views().certificates.acme();
+    Json(Acme { enabled: is_enabled, directory, email, directory_ca: trusted_pem })
+}
+
+/// `POST /shoal/acme`
+pub(crate) async fn configure(
+    State(node): State<NodeHandle>,
+    Parsed(update): Parsed<UpdateAcme>,
+) -> Result<Json<Stored>, ApiError> {
+    node.check_manager()?;
+    let settings = updated(node.views().certificates.acme(), update).map_err(ApiError::BadRequest)?;
+    Ok(Json(node.apply(Command::Certificate(CertificateCommand::Configure(settings))).await?.into()))
+}
+
+fn updated(mut settings: AcmeSettings, update: UpdateAcme) -> Result<AcmeSettings, String> {
+    settings.is_enabled = update.enabled.unwrap_or(settings.is_enabled);
+    if let Some(directory) = update.directory {
+        settings.directory = if directory.is_empty() { LETS_ENCRYPT.to_owned() } else { parse_directory(&directory)? };
+    }
+    if let Some(email) = update.email {
+        settings.email = (!email.is_empty()).then(|| parse_email(email)).transpose()?;
+    }
+    if let Some(pem) = update.directory_ca {
+        settings.trusted_pem = (!pem.is_empty()).then(|| parse_trusted(&pem)).transpose()?;
+    }
+    Ok(settings)
+}
+
+/// Every node can read the settings, so the URL must not contain a password.
+fn parse_directory(text: &str) -> Result<String, String> {
+    let is_valid = |url: &Url| {
+        let has_login = !url.username().is_empty() || url.password().is_some();
+        url.scheme() == "https" && !has_login && url.fragment().is_none() && url.as_str().len() <= URL_BYTES_MAX
+    };
+
+    // The ACME library panics on a URL that the `http` crate rejects.
+    let url = Url::parse(text).ok().filter(|url| is_valid(url) && url.as_str().parse::<hyper::Uri>().is_ok());
+    url.map(String::from)
+        .ok_or_else(|| format!("invalid ACME directory: use an https URL without a login, such as {LETS_ENCRYPT}"))
+}
+
+fn parse_email(email: String) -> Result<String, String> {
+    let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"@,?<>:\"\\".contains(&byte);
+    let is_part = |part: &str| !part.is_empty() && part.bytes().all(is_allowed);
+    let is_valid = email.split_once('@').is_some_and(|(user, domain)| is_part(user) && is_part(domain));
+
+    if !is_valid || email.len() > EMAIL_BYTES_MAX {
+        return Err(format!("invalid email address {}: use one address, such as ops@example.com", abbreviate(&email)));
+    }
+    Ok(email)
+}
+
+/// Keeps only the certificates, so that a private key in the same file is not stored.
+fn parse_trusted(pem: &str) -> Result<String, String> {
+    let invalid = |reason: String| format!("invalid CA certificate for the ACME directory: {reason}");
+    let pem = chain_to_pem(&parse_certificates(pem.as_bytes()).map_err(invalid)?);
+    if pem.len() > TRUSTED_BYTES_MAX {
+        return Err(invalid(format!("it is larger than {TRUSTED_BYTES_MAX} bytes")));
+    }
+    Ok(pem)
+}
+
+/// Rejects a secret that is labelled as a certificate but cannot be served.
+pub(crate) fn check_secret(labels: &BTreeMap<String, String>, contents: &[u8]) -> Result<(), ApiError> {
+    let reason = match labels.get(CERTIFICATE_LABEL).map(String::as_str) {
+        None | Some("false") => return Ok(()),
+        Some("true") => match Bundle::parse(contents) {
+            Ok(bundle) if bundle.until_ms > now_ms() => return Ok(()),
+            Ok(bundle) => format!("it expired at {}", rfc3339(bundle.until_ms)),
+            Err(reason) => reason,
+        },
+        Some(_) => return Err(ApiError::BadRequest(format!("the label {CERTIFICATE_LABEL} must be true or false"))),
+    };
+
+    Err(ApiError::BadRequest(format!(
+        "the secret is not a valid certificate: {reason}; a secret with the label {CERTIFICATE_LABEL} must contain a \
+         certificate, its intermediates and its key, as in `cat fullchain.pem privkey.pem`"
+    )))
+}

@@ -1,0 +1,41 @@
+//! Handles `GET /shoal/doctor`, which asks every node to test its tunnels. A worker tests only itself.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::State;
+use shoal_cluster::membership::member::Member;
+use shoal_engine::diagnostics::doctor::NO_TUNNEL;
+
+use crate::NodeHandle;
+use crate::swarm::conditions;
+
+/// Nodes with an older format do not support the request.
+const FORMAT_MIN: u16 = 4;
+
+/// Returns the findings, keyed by node name.
+pub async fn examine(State(node): State<NodeHandle>) -> Json<BTreeMap<String, Vec<String>>> {
+    let views = node.views();
+    let is_manager = node.check_manager().is_ok();
+    let is_asked =
+        |member: &&Member| member.id == node.about.id || is_manager && !views.removed.contains_key(&member.id);
+    let asked: Vec<_> = views.members.iter().filter(is_asked).map(|member| findings(&node, member)).collect();
+    Json(futures::future::join_all(asked).await.into_iter().collect())
+}
+
+async fn findings(node: &NodeHandle, member: &Member) -> (String, Vec<String>) {
+    let Member { id, meta, state, .. } = member;
+    let found = if !state.is_up() {
+        Err(format!("the node is down, or {} is unreachable over TCP", meta.gossip))
+    } else if meta.wire_version < FORMAT_MIN {
+        Err("the node's release does not support `shoal doctor`: upgrade it".to_owned())
+    } else {
+        (node.task_router)(*id).examine().await.map_err(|error| error.to_string())
+    };
+
+    let mut found = found.unwrap_or_else(|why| vec![format!("not examined: {why}")]);
+    // Add the node's reported conditions, except for tunnel conditions, which the test above supersedes.
+    let reported: Vec<String> = conditions::of(&node.views(), id).filter(|text| !found.contains(text)).collect();
+    found.extend(reported.into_iter().filter(|text| !text.starts_with(NO_TUNNEL)));
+    (meta.name.to_string(), found)
+}

@@ -1,0 +1,206 @@
+//! Handles `/shoal/plan` and `/shoal/why`, which forecast and explain task placement.
+
+use std::collections::{BTreeMap, HashMap};
+
+use axum::Json;
+use axum::extract::State;
+use shoal_api::status::{Assigned, Moved, NodePlan, PlanAnswer, Reserved, WhyAnswer};
+use shoal_api::timestamp::now_ms;
+use shoal_cluster::plan::forecast::{Change, Forecast, Move};
+use shoal_cluster::plan::placement::{Assignments, Inputs, Placement, Why};
+use shoal_cluster::plan::volumes::VolumeAffinity;
+use shoal_cluster::{NodeId, ServiceId, Views};
+
+use crate::http::error::{ApiError, abbreviate};
+use crate::http::params::Params;
+use crate::swarm::{attempts, conditions, ports, waits};
+use crate::{NodeHandle, lookup};
+
+/// Maximum number of changes in one forecast, and of nodes in one `join` change.
+const CHANGES_MAX: usize = 1_000;
+/// Maximum number of moved slots in one response.
+const MOVES_MAX: usize = 10_000;
+/// Maximum number of assignments in one response.
+const ASSIGNED_MAX: usize = 100_000;
+/// Appended to the explanation of a slot that has a node but cannot start there yet.
+const WAITS: &str = "; it waits for room there, which a running task of an unassigned slot still occupies";
+
+/// `GET /shoal/plan?change=fail:NODE,drain:NODE,join:N:LABEL=VALUE:…`
+pub(crate) async fn plan(State(node): State<NodeHandle>, params: Params) -> Result<Json<PlanAnswer>, ApiError> {
+    let views = node.views();
+    let texts = params.text("change").unwrap_or_default().split(',').filter(|text| !text.is_empty());
+    let changes: Vec<Change> =
+        texts.take(CHANGES_MAX).map(|text| change(&views, node.about.id, text)).collect::<Result<_, _>>()?;
+
+    // This takes about a second for the largest clusters.
+    let computed = tokio::task::spawn_blocking(move || answer(&views, &changes)).await;
+    computed.map(Json).map_err(|error| ApiError::internal(&error))
+}
+
+/// `GET /shoal/why?service=NAME&slot=N`. For a global service, `slot` can be a node name.
+pub(crate) async fn why(State(node): State<NodeHandle>, params: Params) -> Result<Json<WhyAnswer>, ApiError> {
+    let views = node.views();
+    let service = lookup::service(&views, params.text("service").unwrap_or_default())?;
+    let named = params.text("slot").filter(|_| service.spec.mode.is_global());
+    let on_node =
+        named.and_then(|text| views.assignments.slots(&service.id).find(|(_, at)| lookup::is_node(&views, at, text)));
+
+    let slot = match on_node {
+        Some((slot, _)) => slot,
+        None => u32::try_from(params.number("slot")?).unwrap_or(u32::MAX),
+    };
+
+    let id = service.id;
+    let name = service.spec.name.to_string();
+    let fence = waits::fence_of(&views, service);
+    let alone = waits::exclusive_note(&views, service);
+    let waits = waits::waits_for(&views, service, slot);
+
+    let inputs = Inputs::clone(&views.inputs);
+    let computed = tokio::task::spawn_blocking(move || Placement::of(inputs)).await;
+    let placement = computed.map_err(|error| ApiError::internal(&error))?;
+    let why = placement.why(&id, slot);
+
+    // The slot has no node because it waits for a volume.
+    let is_unplaced = matches!(&why, None | Some(Why::Pending(_) | Why::WaitsForVolume(_)));
+    if is_unplaced
+        && service.spec.has_slot(slot)
+        && let Some(waits) = waits
+    {
+        let why = why.filter(|why| matches!(why, Why::Pending(_)));
+        let why = why.map_or_else(|| waits.clone(), |why| format!("{waits}: {why}"));
+        return Ok(Json(WhyAnswer { service: name, slot, node: None, why, refused: Vec::new(), health: None }));
+    }
+
+    let why = why.ok_or_else(|| ApiError::not_found("slot", &format!("{name}.{slot}")))?;
+    let assignments = placement.assignments();
+    let at = assignments.get(&(id, slot)).copied();
+
+    let waits = match &why {
+        Why::Pending(_) => &alone,
+        _ if views.waits(&assignments, &(id, slot)) => WAITS,
+        _ => "",
+    };
+
+    let runs = views.tasks.iter().any(|task| {
+        (task.report.service, task.report.slot) == (id, slot) && task.reachable && !task.report.state.is_final()
+    });
+    let past = if runs { None } else { attempts::words(&views, service, slot, now_ms()) };
+    let error = past.as_ref().and_then(|_| attempts::last_error(&views, (id, slot)));
+    let fence = fence.filter(|_| !runs).map(str::to_owned);
+    let full = at.filter(|at| !runs && waits::full_nodes(&views).contains(at));
+    let address = full.map(|at| waits::address_at(&views, &at));
+    let port = ports::waits_for(&views, service);
+
+    let mut explanation = format!("{why}{waits}");
+    let details = [address, fence, past, error, port].into_iter().flatten();
+    for detail in details.chain(conditions::blocking(&views, id)) {
+        explanation.push_str("; ");
+        explanation.push_str(&detail);
+    }
+
+    if let Some(hint) = super::privileges::hint(&node, &views, service, slot).await {
+        explanation.push_str("; ");
+        explanation.push_str(&hint);
+    }
+
+    let refused = match &why {
+        Why::Displaced { refused } => refused.clone(),
+        _ => Vec::new(),
+    };
+
+    Ok(Json(WhyAnswer {
+        service: name,
+        slot,
+        node: at.map(|at| lookup::node_name(&views, &at)),
+        why: explanation,
+        refused: refused.iter().map(|node| lookup::node_name(&views, node)).collect(),
+        health: super::health::failed_probe(&node, &views, (id, slot)).await,
+    }))
+}
+
+/// Parses one hypothetical change, such as `fail:NODE`.
+fn change(views: &Views, own: NodeId, text: &str) -> Result<Change, ApiError> {
+    let wrong = || {
+        let expected = "expected fail:NODE, drain:NODE or join:COUNT[:LABEL=VALUE…]";
+        ApiError::BadRequest(format!("invalid change {:?}: {expected}", abbreviate(text)))
+    };
+
+    let (kind, rest) = text.split_once(':').ok_or_else(wrong)?;
+    match kind {
+        "fail" => Ok(Change::Fail(lookup::node(views, own, rest)?.id)),
+        "drain" => Ok(Change::Drain(lookup::node(views, own, rest)?.id)),
+        "join" => {
+            let (count, labels) = rest.split_once(':').unwrap_or((rest, ""));
+            let count = count.parse().ok().filter(|count| *count <= CHANGES_MAX as u32).ok_or_else(wrong)?;
+            let label = |label: &str| label.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
+            let labels = labels.split(':').filter(|label| !label.is_empty()).map(|text| label(text).ok_or_else(wrong));
+            Ok(Change::Join { count, labels: labels.collect::<Result<BTreeMap<_, _>, _>>()? })
+        }
+        _ => Err(wrong()),
+    }
+}
+
+fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
+    let forecast = Forecast::of(Inputs::clone(&views.inputs), changes);
+    let planned = forecast.after.assignments();
+    let before = views.with_running_jobs(forecast.before.assignments(), &[]);
+    let after = views.with_running_jobs(planned.clone(), changes);
+    let moves = Move::between(&before, &after);
+    let there: HashMap<NodeId, &String> =
+        forecast.after.inputs().nodes.iter().map(|input| (input.id, &input.hostname)).collect();
+    let named = |node: &NodeId| there.get(node).map_or_else(|| lookup::node_name(views, node), |name| (*name).clone());
+
+    let shown = moves.iter().take(MOVES_MAX).map(|one| Moved {
+        slot: format!("{}.{}", service_name(views, &one.slot.0), one.slot.1),
+        from: one.from.map(|node| named(&node)),
+        to: one.to.map(|node| named(&node)),
+        why: forecast.why(one).map(|why| explain_move(views, &one.slot, &why)).unwrap_or_default(),
+    });
+
+    let inputs = [forecast.before.inputs(), forecast.after.inputs()];
+    let mut ids: Vec<NodeId> = inputs.iter().flat_map(|inputs| inputs.nodes.iter().map(|node| node.id)).collect();
+    ids.sort_unstable();
+    ids.dedup();
+    let nodes = ids.iter().map(|id| NodePlan { name: named(id), tasks: slots(&before, id), then: slots(&after, id) });
+
+    PlanAnswer {
+        digest: super::status::hex(&planned.digest()),
+        nodes: nodes.collect(),
+        moved: moves.len() as u64,
+        moves: shown.collect(),
+        pending: forecast.after.pending().saturating_sub(after.len() - planned.len()) as u64,
+        assignments: assigned(views, &after, named),
+        reserved: Reserved::of(forecast.after.inputs(), &planned),
+        approximate: forecast.is_approximate(),
+    }
+}
+
+/// Explains where a slot would go, and names the volume for which it would wait.
+fn explain_move(views: &Views, slot: &(ServiceId, u32), why: &Why) -> String {
+    match (why, views.slot_affinities.get(slot)) {
+        (Why::WaitsForVolume(obstacle), Some(VolumeAffinity::At { volume, .. })) => match obstacle.of_node() {
+            Some(state) => format!("waits for volume {volume}, whose node {state}"),
+            None => why.to_string(),
+        },
+        _ => why.to_string(),
+    }
+}
+
+/// Lists the node of each slot, sorted by service name.
+fn assigned(views: &Views, assignments: &Assignments, named: impl Fn(&NodeId) -> String) -> Vec<Assigned> {
+    let slots = views.services.iter().flat_map(|service| {
+        assignments.slots(&service.id).map(|(slot, node)| (format!("{}.{slot}", service.spec.name), node))
+    });
+    slots.take(ASSIGNED_MAX).map(|(slot, node)| Assigned { slot, node: named(&node) }).collect()
+}
+
+fn slots(assignments: &Assignments, node: &NodeId) -> u64 {
+    assignments.of(node).count() as u64
+}
+
+/// Returns a service's name, or its ID if the service no longer exists.
+pub(crate) fn service_name(views: &Views, id: &ServiceId) -> String {
+    let service = views.services.iter().find(|service| service.id == *id);
+    service.map_or_else(|| id.to_string(), |service| service.spec.name.to_string())
+}

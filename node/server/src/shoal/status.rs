@@ -1,0 +1,292 @@
+//! Handles `/shoal/status`, `/shoal/usage` and `/shoal/upgrade`.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{RawQuery, State};
+use axum::http::StatusCode;
+use shoal_api::status::{
+    DigestReport, HoldFormat, MemberStatus, NodeBehind, NodeStatus, Reserved, Status, UpgradeStatus,
+};
+use shoal_api::timestamp::now_ms;
+use shoal_cluster::address::{BLOCK_PREFIX_V4, BLOCK_PREFIX_V6};
+use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::membership::member::{Member, MemberState};
+use shoal_cluster::reports::usage::Usage;
+use shoal_cluster::view::PeerAgreement;
+use shoal_cluster::{Command, CommandError, Views};
+use shoal_engine::driver::commands::CommandRequest;
+use shoal_engine::monitoring::paths;
+use shoal_mesh::transport::duplicates::DUPLICATE_ADVICE;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::{ca, conflicts, drain, failover};
+use crate::http::body::Parsed;
+use crate::http::error::ApiError;
+use crate::monitoring::alerts;
+use crate::swarm::nodes::role_word;
+use crate::swarm::services::{running, wanted};
+use crate::swarm::{conditions, ports, schedules, tasks};
+use crate::{NodeHandle, NodeInfo, lookup};
+
+/// Timeout for collecting fresh digests from the other members.
+const COMPARE_MAX: Duration = Duration::from_millis(500);
+/// Number of members to ask first. If these disagree, the plan is still changing and asking the rest is pointless.
+const SAMPLE: usize = 8;
+/// Time after startup before the node warns that no other member responds.
+const SEARCH: Duration = Duration::from_secs(20);
+
+/// `GET /shoal/status`
+pub async fn status(State(node): State<NodeHandle>, RawQuery(query): RawQuery) -> Json<Status> {
+    let views = compared(&node).await;
+    let about = &node.about;
+    let tunnels = (about.tunnels)();
+    let mut members: Vec<MemberStatus> = views
+        .members
+        .iter()
+        .filter(|found| found.id == about.id || !views.removed.contains_key(&found.id))
+        .map(|found| member(&views, found, tunnels.get(&found.id).copied()))
+        .collect();
+    members.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
+
+    let sources = node.monitoring.member.as_ref();
+    let wants_all = query.is_some_and(|query| query.split('&').any(|pair| pair == "paths=all"));
+    let overlay = || sources?.overlay.upgrade();
+    let paths = match sources.filter(|_| wants_all && node.check_manager().is_ok()) {
+        Some(sources) => paths::of_all_nodes(&sources.queries, &views).await,
+        None => overlay().map(|overlay| paths::local(&about.id, &overlay, &views)).unwrap_or_default(),
+    };
+
+    Json(Status {
+        shoal: shoal_mesh::identity::short(&about.shoal),
+        agreed: agreed(&views, about),
+        warnings: warnings(&views, &node),
+        node: own(&views, &node),
+        intent: hex(&views.agreement.intent),
+        plan: hex(&views.agreement.plan),
+        members,
+        services: views.services.len() as u64,
+        tasks_wanted: views.services.iter().map(|service| wanted_now(&views, service)).sum(),
+        tasks_running: views.services.iter().map(|service| running(&views, service.id)).sum(),
+        reserved: Reserved::of(&views.inputs, &views.assignments),
+        upgrade: upgrade(&views),
+        paths,
+        relay: overlay().map(|overlay| paths::relay(&overlay)).unwrap_or_default(),
+    })
+}
+
+/// Returns the number of a service's tasks that should be running. A job needs no tasks for its completed slots.
+fn wanted_now(views: &Views, service: &Service) -> u64 {
+    if service.spec.mode.is_job() { tasks::numbers(views, service).len() as u64 } else { wanted(views, service) }
+}
+
+fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
+    let mut warnings = local_warnings(views, node);
+    warnings.extend(conditions::warnings(views));
+    warnings.extend(schedules::warnings(views));
+    warnings.extend(drain::stranded_volumes(views));
+    warnings.extend(conflicts::warnings(views));
+    warnings.extend(ca::warning(views));
+    warnings
+}
+
+/// Returns the warnings that are not among the [problems](crate::monitoring::problems) that cause alerts.
+pub(crate) fn local_warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if node.is_removed() {
+        warnings.push(CommandError::Removed.to_string());
+    }
+
+    for (id, duplicate) in node.copies.known() {
+        if let Some(Member { meta, .. }) = views.member(&id) {
+            warnings.push(format!(
+                "{} runs at {} and was started again at {duplicate}: {DUPLICATE_ADVICE}",
+                meta.name, meta.gossip
+            ));
+        }
+    }
+
+    warnings.extend(failover::warnings(views));
+    warnings.extend(without_block(views));
+    warnings.extend(unanswered(views, &node.about));
+    warnings.extend(ports::warnings(views, node));
+    warnings.extend(alerts::warnings(views));
+    if node.monitoring.audit.failures() > 0 {
+        warnings
+            .push("the audit log is incomplete: the daemon's log has the entries that could not be written".to_owned());
+    }
+
+    for id in (node.about.throttled)() {
+        let name = lookup::node_name(views, &id);
+        warnings.push(format!(
+            "{name} sends far more traffic than a member needs and is rate limited: run \
+             `shoal node rm --force {name}` to remove it"
+        ));
+    }
+    warnings
+}
+
+/// Returns a warning if the address pool has no block left for a node.
+fn without_block(views: &Views) -> Option<String> {
+    let (node, _) = views.blocks.iter().find(|(_, block)| block.v4.is_none())?;
+    (views.blocks.len() > usize::from(views.pool.virtual_blocks().end)).then(|| {
+        let name = lookup::node_name(views, node);
+        format!("{name} cannot run tasks, because the address pool {} is full: remove a node", views.pool)
+    })
+}
+
+/// Returns this node's current advertised address.
+pub fn advertised(views: &Views, about: &NodeInfo) -> String {
+    views.member(&about.id).map_or_else(|| about.advertised.clone(), |own| own.meta.gossip.to_string())
+}
+
+/// Returns a warning if no other member responds, which happens when all machines restart with new addresses.
+fn unanswered(views: &Views, about: &NodeInfo) -> Option<String> {
+    let is_missed = |member: &&Member| member.id != about.id && !views.removed.contains_key(&member.id);
+    let others: Vec<&Member> = views.members.iter().filter(is_missed).collect();
+    let are_down = !others.is_empty() && others.iter().all(|member| member.state == MemberState::Down);
+    let is_new = now_ms().saturating_sub(about.started_ms) < u64::try_from(SEARCH.as_millis()).unwrap_or(u64::MAX);
+
+    (are_down && !is_new).then(|| {
+        format!(
+            "none of the other members ({}) answers at its last address. If their addresses have changed, restart \
+             this node with one of the new addresses: shoal up --seed ADDRESS:7946 (for the system service, set \
+             SHOAL_SEED=ADDRESS:7946 in /etc/default/shoal)",
+            others.len()
+        )
+    })
+}
+
+/// `POST /shoal/upgrade`
+pub(crate) async fn hold_format(
+    State(node): State<NodeHandle>,
+    Parsed(HoldFormat { hold }): Parsed<HoldFormat>,
+) -> Result<StatusCode, ApiError> {
+    node.apply(Command::HoldFormat(hold)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn upgrade(views: &Views) -> UpgradeStatus {
+    let upgrade = &views.upgrade;
+    let newest = upgrade.members.values().copied().max().unwrap_or_default();
+    let behind = upgrade.behind(newest).into_iter().filter_map(|id| views.member(&id)).map(|member| NodeBehind {
+        name: member.meta.name.to_string(),
+        version: member.meta.software.clone(),
+        format: member.meta.wire_version,
+        up: member.state.is_up(),
+    });
+
+    let mut behind: Vec<NodeBehind> = behind.collect();
+    behind.sort_by(|one, other| one.name.cmp(&other.name));
+    let frozen = views.services.iter().filter(|service| upgrade.frozen.contains_key(&service.id));
+
+    UpgradeStatus {
+        in_force: upgrade.in_force,
+        possible: upgrade.possible,
+        newest,
+        held: upgrade.held.is_some_and(|held| held < upgrade.possible),
+        behind,
+        frozen: frozen.map(|service| service.spec.name.to_string()).collect(),
+    }
+}
+
+/// `GET /shoal/usage`: returns the last reported resource usage of each task, keyed by task ID.
+pub async fn usage(State(node): State<NodeHandle>) -> Json<BTreeMap<String, Usage>> {
+    Json(node.views().usage.iter().map(|(task, usage)| (task.to_string(), *usage)).collect())
+}
+
+/// Returns the views. If the members' digests differ, they may just be stale, so this first requests fresh digests.
+async fn compared(node: &NodeHandle) -> Arc<Views> {
+    let mut views = node.views.clone();
+    let ask = async {
+        for (most, enough) in [(SAMPLE, SAMPLE / 2), (usize::MAX, usize::MAX)] {
+            let is_enough = |views: &Arc<Views>| {
+                let agreeing = views.agreement.peers.values().filter(|peer| agrees(views, peer));
+                agreeing.count() >= enough || agreed(views, &node.about)
+            };
+            if !is_enough(&node.views()) {
+                let request = CommandRequest { command: Command::Compare { most }, answer: oneshot::channel().0 };
+                // If the command queue is full, the driver is busy and the comparison can be skipped.
+                let _ = node.commands.try_send(request);
+                let _ = views.wait_for(is_enough).await;
+            }
+        }
+    };
+
+    let _ = timeout(COMPARE_MAX, ask).await;
+    node.views()
+}
+
+/// Returns `true` if this node has settled and all members that are up last reported the same digests as this node.
+fn agreed(views: &Views, about: &NodeInfo) -> bool {
+    let others = views.members.iter().filter(|member| member.id != about.id && member.state.is_up());
+    let agrees = |member: &Member| views.agreement.peers.get(&member.id).is_some_and(|peer| agrees(views, peer));
+    let is_removed = views.removed.contains_key(&about.id);
+    views.settled && !is_removed && others.into_iter().all(agrees)
+}
+
+pub(crate) fn agrees(views: &Views, peer: &PeerAgreement) -> bool {
+    peer.intent == views.agreement.intent && peer.plan == views.agreement.plan
+}
+
+fn own(views: &Views, node: &NodeHandle) -> NodeStatus {
+    let about = &node.about;
+    NodeStatus {
+        id: about.id.to_string(),
+        name: about.name.to_string(),
+        role: role_word(node.role()).to_owned(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        settled: views.settled,
+        started_ms: about.started_ms,
+        rss_bytes: shoal_sys::host::resident_bytes(),
+        traffic: (about.traffic)(),
+        data_dir: about.data_dir.display().to_string(),
+        advertised: advertised(views, about),
+        dns: about.dns.clone(),
+    }
+}
+
+fn member(views: &Views, member: &Member, tunnel: Option<&str>) -> MemberStatus {
+    let state = match member.state {
+        MemberState::Alive => "alive",
+        MemberState::Suspect => "suspect",
+        MemberState::Down => "down",
+        MemberState::Left => "left",
+    };
+
+    let block = views.blocks.get(&member.id);
+    let said = views.agreement.peers.get(&member.id).map(|peer| DigestReport {
+        intent: hex(&peer.intent),
+        plan: hex(&peer.plan),
+        agrees: agrees(views, peer),
+        behind: peer.behind,
+        age_ms: peer.age_ms,
+    });
+
+    MemberStatus {
+        id: member.id.to_string(),
+        name: member.meta.name.to_string(),
+        state: state.to_owned(),
+        incarnation: member.incarnation,
+        role: role_word(member.meta.role).to_owned(),
+        gossip: member.meta.gossip.to_string(),
+        block_v4: block.and_then(|block| block.v4).map(|v4| format!("{v4}/{BLOCK_PREFIX_V4}")),
+        block_v6: block.map(|block| format!("{}/{BLOCK_PREFIX_V6}", block.v6)),
+        said,
+        tunnel: tunnel.map(str::to_owned),
+    }
+}
+
+/// Encodes bytes as lowercase hexadecimal.
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len() * 2);
+    for byte in bytes {
+        // Writing to a String cannot fail.
+        let _ = write!(text, "{byte:02x}");
+    }
+    text
+}

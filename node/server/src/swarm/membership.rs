@@ -1,0 +1,245 @@
+//! Handles `/swarm/init`, `/swarm/join` and `/swarm/leave` with the same behaviour as Docker Engine.
+//!
+//! Each handler validates the request, passes it to the daemon, and responds when the daemon has finished.
+
+use std::net::{IpAddr, SocketAddr};
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::IntoResponse;
+use bollard::models::{NodeSpecAvailabilityEnum, SwarmSpec};
+use serde::{Deserialize, Serialize};
+use shoal_cluster::address::Pool;
+use shoal_cluster::intent::model::node::Availability;
+use shoal_cluster::intent::model::verbatim::Verbatim;
+use shoal_cluster::name::Name;
+use shoal_cluster::{NodeId, TrustCommand};
+use shoal_engine::driver::commands::ApplyError;
+use shoal_mesh::identity::Token;
+use shoal_mesh::identity::admission::DEFAULT_PORT;
+use shoal_sys::host;
+use tokio::sync::{mpsc, oneshot};
+
+use super::settings::addresses::AddressOptions;
+use super::{lock, nodes, settings};
+use crate::http::body::Parsed;
+use crate::http::error::{ApiError, abbreviate};
+use crate::http::params::Params;
+use crate::{NodeHandle, Unlock};
+
+/// The port on which Swarm managers admit nodes.
+const SWARM_PORT: u16 = 2377;
+
+/// A node's membership state, with the channel for requests that change it.
+#[derive(Clone, Debug)]
+pub enum MembershipState {
+    /// The node waits for a request to create or join a cluster.
+    Waits(mpsc::Sender<JoinRequest>),
+    /// The node is a manager that waits for its unlock key.
+    Locked(mpsc::Sender<Unlock>),
+    /// The node is a member. A message asks it to leave permanently, and the reply arrives once it has left.
+    Member(mpsc::Sender<oneshot::Sender<()>>),
+}
+
+/// A request to create or join a cluster.
+#[derive(Debug)]
+pub struct JoinRequest {
+    /// The seed addresses and the join token, or `None` to create a cluster.
+    pub join: Option<(Vec<String>, Token)>,
+    /// Overrides the node name that the daemon was started with.
+    pub name: Option<Name>,
+    pub endpoints: Endpoints,
+    /// The node's initial availability.
+    pub availability: Availability,
+    /// For a new cluster, overrides the address pool that the daemon was started with.
+    pub pool: Option<Pool>,
+    /// The settings of a new cluster.
+    pub settings: Verbatim,
+    /// Non-default settings for a new cluster's root certificate, certificate lifetime and autolock.
+    pub trust: Vec<TrustCommand>,
+    /// Receives the node's ID once the node is active, or an error message.
+    pub answer: oneshot::Sender<Result<NodeId, String>>,
+}
+
+/// The addresses that a node was given when it created or joined its cluster.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Endpoints {
+    /// An additional address on which a manager admits nodes.
+    pub listen: Option<SocketAddr>,
+    /// The address at which other nodes reach this node.
+    pub advertise: Option<IpAddr>,
+    /// The address at which other nodes reach this node's tunnel.
+    pub data_path: Option<IpAddr>,
+}
+
+/// The request body of both `init` and `join`. `NodeName` is a shoal extension.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct JoinBody {
+    listen_addr: String,
+    advertise_addr: String,
+    data_path_addr: String,
+    availability: Option<NodeSpecAvailabilityEnum>,
+    node_name: Option<Name>,
+    force_new_cluster: bool,
+    auto_lock_managers: bool,
+    data_path_port: u32,
+    default_addr_pool: Vec<String>,
+    subnet_size: u32,
+    spec: SwarmSpec,
+    remote_addrs: Vec<String>,
+    join_token: String,
+}
+
+/// `POST /swarm/init`
+pub(crate) async fn init(
+    State(node): State<NodeHandle>,
+    Parsed(mut body): Parsed<JoinBody>,
+) -> Result<Json<String>, ApiError> {
+    // Swarm users pass this flag to recover a lost quorum. shoal has no quorum, so there is nothing to do.
+    if body.force_new_cluster && !node.is_waiting() && !node.is_removed() {
+        tracing::warn!("--force-new-cluster has no effect: any manager accepts commands without a quorum");
+        return node.check_manager().map(|()| Json(node.about.id.to_string()));
+    }
+    if body.auto_lock_managers {
+        body.spec.encryption_config.get_or_insert_default().auto_lock_managers = Some(true);
+    }
+    Ok(Json(enter(&node, body, None).await?.to_string()))
+}
+
+/// `POST /swarm/join`
+pub(crate) async fn join(
+    State(node): State<NodeHandle>,
+    Parsed(body): Parsed<JoinBody>,
+) -> Result<StatusCode, ApiError> {
+    if !node.is_waiting() {
+        return Err(ApiError::AlreadyInCluster);
+    }
+
+    let token = body.join_token.parse::<Token>().map_err(|error| ApiError::BadRequest(error.to_string()))?;
+    if body.remote_addrs.is_empty() {
+        return Err(ApiError::BadRequest("RemoteAddrs is empty: specify the address of a manager".to_owned()));
+    }
+
+    let seeds = body.remote_addrs.iter().flat_map(|remote| seeds(remote)).collect();
+    enter(&node, body, Some((seeds, token))).await.map(|_| StatusCode::OK)
+}
+
+async fn enter(node: &NodeHandle, body: JoinBody, join: Option<(Vec<String>, Token)>) -> Result<NodeId, ApiError> {
+    let MembershipState::Waits(daemon) = &node.standing else { return Err(ApiError::AlreadyInCluster) };
+    let trust = if join.is_none() { settings::changes(node, &body.spec, true)? } else { Vec::new() };
+    let reachable = |field, text| match address(field, text)? {
+        Some(address) if address.ip().is_unspecified() => Err(no_address(field, text)),
+        address => Ok(address.map(|address| address.ip())),
+    };
+
+    let endpoints = Endpoints {
+        listen: address("ListenAddr", &body.listen_addr)?,
+        advertise: reachable("AdvertiseAddr", &body.advertise_addr)?,
+        data_path: reachable("DataPathAddr", &body.data_path_addr)?,
+    };
+
+    let availability = nodes::accept_availability(body.availability);
+    let mut settings = settings::accept(&body.spec)?;
+    let addresses = AddressOptions {
+        data_path_port: body.data_path_port,
+        default_addr_pool: body.default_addr_pool,
+        subnet_size: body.subnet_size,
+    };
+    let pool = addresses.accept(&mut settings)?;
+    for warning in settings::without_effect(&settings) {
+        tracing::warn!("{warning}");
+    }
+
+    let (answer, entered) = oneshot::channel();
+    // The daemon closes the channel once another request has made it a member.
+    let request = JoinRequest { join, name: body.node_name, endpoints, availability, pool, settings, trust, answer };
+    daemon.send(request).await.map_err(|_| ApiError::AlreadyInCluster)?;
+    entered.await.map_err(|_| ApiError::AlreadyInCluster)?.map_err(ApiError::Unavailable)
+}
+
+/// `POST /swarm/leave`: hands over this node's tasks and leaves the cluster permanently. Responds after leaving.
+pub(crate) async fn leave(State(node): State<NodeHandle>, params: Params) -> Result<impl IntoResponse, ApiError> {
+    let MembershipState::Member(daemon) = &node.standing else {
+        if node.is_locked() {
+            if !params.flag("force") {
+                return Err(ApiError::Locked);
+            }
+            return lock::ask(&node, None).await.map(|()| [(header::CONNECTION, "close")]);
+        }
+        return Err(ApiError::Unavailable("This node is not part of a swarm".to_owned()));
+    };
+
+    let others_are_up = node.views().members.iter().any(|member| member.id != node.about.id && member.state.is_up());
+    if !others_are_up && !node.is_removed() && node.check_manager().is_ok() && !params.flag("force") {
+        return Err(ApiError::Unavailable(
+            "no other node of this cluster is up: leaving could lose its services, secrets and configs. Start another \
+             node, or use `--force` to suppress this message."
+                .to_owned(),
+        ));
+    }
+
+    let (answer, left) = oneshot::channel();
+    daemon.send(answer).await.map_err(|_| ApplyError::Stopping)?;
+    left.await.map_err(|_| ApplyError::Stopping)?;
+    Ok([(header::CONNECTION, "close")])
+}
+
+/// Splits `HOST[:PORT]`. An IPv6 address without a port does not need brackets.
+fn split(text: &str) -> Option<(&str, u16)> {
+    let text = text.trim_start_matches("tcp://");
+    let (host, port) = match text.rsplit_once(':') {
+        Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, port.parse().ok()?),
+        _ => (text, SWARM_PORT),
+    };
+    Some((host.trim_matches(['[', ']']), port))
+}
+
+/// Parses an address or interface name with an optional port. Returns `None` if the text is empty.
+fn address(field: &str, text: &str) -> Result<Option<SocketAddr>, ApiError> {
+    let read = || {
+        let (name, port) = split(text)?;
+        let name = if name.is_empty() { "0.0.0.0" } else { name };
+        Some(SocketAddr::new(name.parse().ok().or_else(|| host::address_of(name))?, port))
+    };
+
+    if text.is_empty() {
+        return Ok(None);
+    }
+    read().map(Some).ok_or_else(|| no_address(field, text))
+}
+
+fn no_address(field: &str, text: &str) -> ApiError {
+    ApiError::BadRequest(format!(
+        "invalid {field} {:?}: expected an address, or the name of an interface that has an address",
+        abbreviate(text)
+    ))
+}
+
+/// Returns the addresses to try for admission. For Swarm's port, shoal's default port is tried first, because a
+/// manager started with `shoal up` does not listen on Swarm's port.
+fn seeds(remote: &str) -> Vec<String> {
+    let Some((host, port)) = split(remote) else { return vec![remote.to_owned()] };
+    let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+    let own = (port == SWARM_PORT).then_some(DEFAULT_PORT);
+    own.into_iter().chain([port]).map(|port| format!("{host}:{port}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_addresses_and_interface_names() {
+        let read = |text| address("ListenAddr", text).ok().flatten().map(|address| address.to_string());
+        for (text, meant) in
+            [("lo", "127.0.0.1:2377"), ("lo:5", "127.0.0.1:5"), (":5", "0.0.0.0:5"), ("::1", "[::1]:2377")]
+        {
+            assert_eq!(read(text).as_deref(), Some(meant));
+        }
+        assert_eq!(["nothing0", "lo:x", ""].map(read), [None, None, None]);
+        assert_eq!(seeds("first"), ["first:7946", "first:2377"]);
+        assert_eq!(seeds("[::1]:5000"), ["[::1]:5000"]);
+    }
+}

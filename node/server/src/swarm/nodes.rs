@@ -1,0 +1,300 @@
+//! Handles `/nodes`, which presents cluster members as Docker nodes.
+
+use axum::extract::State;
+use axum::{Extension, Json};
+use bollard::models::{
+    EngineDescription, ManagerStatus, Node, NodeDescription, NodeSpec, NodeSpecAvailabilityEnum, NodeSpecRoleEnum,
+    NodeState, NodeStatus, ObjectVersion, Platform, Reachability, ResourceObject, TlsInfo,
+};
+use shoal_api::status::Stored;
+use shoal_api::timestamp::rfc3339;
+use shoal_cluster::intent::model::node::{Availability, NodeIntent, NodeSpec as IntendedSpec};
+use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::intent::model::service::generic::LABEL_PREFIX;
+use shoal_cluster::membership::member::{Member, MemberState, Role};
+use shoal_cluster::{Command, NodeId, TrustCommand, Views};
+
+use super::conditions;
+use crate::http::body::Parsed;
+use crate::http::error::ApiError;
+use crate::http::filters::Filters;
+use crate::http::params::{Params, Segment};
+use crate::monitoring::audit::Changes;
+use crate::shoal::{ca, drain};
+use crate::{NodeHandle, lookup};
+
+const FILTERS: &[&str] = &["id", "name", "role", "membership", "label", "node.label", "engine.label"];
+
+/// The version of a node whose spec was never written. Clients take 0 for a missing version.
+const FIRST_INDEX: u64 = 1;
+const NAME_WARNING: &str = "Name has no effect: a node is named with `shoal up --name`";
+/// The warning shown when a manager is demoted or removed.
+const FORMER_MANAGER_WARNING: &str = "as a manager, that node had the root key and the join tokens: if \
+                                      someone else may have access to its disk, run \
+                                      `shoal ca rotate --distrust-old`";
+
+const DISCARDED_WARNING: &str = "--force discards the changes of that manager which this node has not received: \
+                                 `shoal conflicts` lists them once the other nodes are back";
+
+/// `GET /nodes`
+pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<Vec<Node>>, ApiError> {
+    let filters = Filters::read(&params, FILTERS)?;
+    let views = node.views();
+    let leader = leader(&views);
+    let root = ca::tls_info(&node, &views);
+    let chosen = views.listed().filter(|member| matches(&filters, member, wanted(&views, member)));
+    Ok(Json(chosen.map(|member| show(&views, member, leader, &root)).collect()))
+}
+
+/// `GET /nodes/{id or name}`
+pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Json<Node>, ApiError> {
+    let views = node.views();
+    let member = lookup::node(&views, node.about.id, &id)?;
+    Ok(Json(show(&views, member, leader(&views), &ca::tls_info(&node, &views))))
+}
+
+/// `POST /nodes/{id or name}/update?version=N`
+pub(crate) async fn update(
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+    params: Params,
+    Parsed(spec): Parsed<NodeSpec>,
+) -> Result<(Extension<Changes>, Json<Stored>), ApiError> {
+    let (id, role) = {
+        let views = node.views();
+        let member = lookup::node(&views, node.about.id, &id)?;
+        (member.id, member.meta.role)
+    };
+
+    let version = match params.number("version")? {
+        FIRST_INDEX if !node.views().nodes.contains_key(&id) => 0,
+        version => version,
+    };
+    let has_name = spec.name.is_some_and(|name| !name.is_empty());
+
+    let change = match (spec.role, role) {
+        (Some(NodeSpecRoleEnum::MANAGER), Role::Worker) => Some(TrustCommand::Promote(id)),
+        (Some(NodeSpecRoleEnum::WORKER), Role::Manager) => Some(TrustCommand::Demote(id)),
+        _ => None,
+    };
+
+    let availability = accept_availability(spec.availability);
+    let spec = IntendedSpec { availability, labels: spec.labels.unwrap_or_default().into_iter().collect() };
+
+    let before = node.views().nodes.get(&id).map(|node| node.spec.clone()).unwrap_or_default();
+    let changes = Extension(describe_changes(&before, &spec, change.as_ref()));
+
+    let begins_drain = availability == Availability::Drain && before.availability != Availability::Drain;
+    let mut warnings = if begins_drain { drain::warnings(node.views(), id).await? } else { Vec::new() };
+    warnings.extend(has_name.then(|| NAME_WARNING.to_owned()));
+    let warn = |stored: Stored| warnings.into_iter().map(Some).fold(stored, Stored::and);
+
+    // Update the spec before the role. This checks the version, and a node that demotes itself cannot write later.
+    let updated = node.apply(Command::UpdateNode { node: id, version, spec }).await?;
+    let Some(change) = change else { return Ok((changes, Json(warn(updated.into())))) };
+    let stored = warn(node.trust(change).await?.into());
+    Ok((changes, Json(stored.and((role == Role::Manager).then(|| FORMER_MANAGER_WARNING.to_owned())))))
+}
+
+fn describe_changes(before: &IntendedSpec, after: &IntendedSpec, role: Option<&TrustCommand>) -> Changes {
+    let availability = (after.availability != before.availability).then_some(match after.availability {
+        Availability::Active => "availability=active",
+        Availability::Pause => "availability=pause",
+        Availability::Drain => "availability=drain",
+    });
+    let role =
+        role.map(|change| if matches!(change, TrustCommand::Promote(_)) { "role=manager" } else { "role=worker" });
+    let labels = (after.labels != before.labels).then_some("labels");
+    Changes([availability, role, labels].into_iter().flatten().collect())
+}
+
+/// `DELETE /nodes/{id or name}?force=1`: removes a node permanently. Removing a node that is up requires `force`.
+pub(crate) async fn remove(
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+    params: Params,
+) -> Result<Json<Stored>, ApiError> {
+    let views = node.views();
+    let id = lookup::node(&views, node.about.id, &id)?.id;
+    let stored: Stored = node.apply(Command::RemoveNode { node: id, force: params.flag("force") }).await?.into();
+    let knew_keys = views.is_manager(&id).then(|| FORMER_MANAGER_WARNING.to_owned());
+    let may_discard = params.flag("force") && views.is_manager(&id) && views.standing.is_isolated();
+    let stored = stored.and(may_discard.then(|| DISCARDED_WARNING.to_owned()));
+    Ok(Json(stored.and(volumes_lost(&views, &id)).and(secrets_known(&views, &id)).and(knew_keys)))
+}
+
+/// Returns a warning that lists the secrets a node could read.
+fn secrets_known(views: &Views, node: &NodeId) -> Option<String> {
+    // A node admitted with format 5 or later has a certificate that names its token, and never had the data key.
+    let had_data_key = views.trust.certificate(node).is_none_or(|own| own.token.is_none());
+    let known = views.secrets.values().filter(|secret| views.encrypted.was_open_to(&secret.id, node, had_data_key));
+    let names: Vec<&str> = known.map(|secret| secret.name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!("that node could read these secrets: {}. Run `shoal secret update` to replace them", names.join(", "))
+    })
+}
+
+/// `GET /shoal/nodes/{id or name}/data`: describes the data that only this node has, or returns `null`.
+pub(crate) async fn data(
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+) -> Result<Json<Option<String>>, ApiError> {
+    let views = node.views();
+    Ok(Json(volumes_lost(&views, &lookup::node(&views, node.about.id, &id)?.id)))
+}
+
+/// Returns a warning that lists a node's volumes and the services that depend on them.
+fn volumes_lost(views: &Views, node: &NodeId) -> Option<String> {
+    let there = views.volumes.iter().filter(|(_, holder)| *holder == node);
+    let volumes: Vec<&str> = there.map(|(name, _)| name.as_str()).collect();
+    let is_there = |service: &&Service| {
+        !service.spec.mode.is_global() && service.spec.volumes().iter().any(|name| volumes.contains(&name.as_str()))
+    };
+
+    let services: Vec<&str> =
+        views.services.iter().filter(is_there).map(|service| service.spec.name.as_str()).collect();
+    let wait = if services.is_empty() {
+        String::new()
+    } else {
+        format!(" These services wait for them: {}.", services.join(", "))
+    };
+
+    (!volumes.is_empty()).then(|| {
+        format!(
+            "these volumes are only on that node: {}.{wait} While the node is a member, `shoal volume move` moves a \
+             volume elsewhere. After its machine has joined again, `shoal volume place` assigns a volume to it. \
+             `shoal volume import` restores a backup",
+            volumes.join(", ")
+        )
+    })
+}
+
+/// Returns a member's desired state.
+fn wanted<'a>(views: &'a Views, member: &Member) -> Option<&'a NodeIntent> {
+    views.nodes.get(&member.id)
+}
+
+fn matches(filters: &Filters, member: &Member, wanted: Option<&NodeIntent>) -> bool {
+    let label = |key: &str| wanted.and_then(|wanted| wanted.spec.labels.get(key)).map(String::as_str);
+    filters.any("id", |id| member.id.to_string().starts_with(id))
+        && filters.any("name", |name| member.meta.name.folded().starts_with(&name.to_ascii_lowercase()))
+        && filters.any("role", |role| role == role_word(member.meta.role))
+        && filters.any("membership", |membership| membership == "accepted")
+        && ["label", "node.label"].into_iter().all(|name| filters.labels(name, label))
+        && filters.labels("engine.label", |key: &str| member.meta.labels.get(key).map(String::as_str))
+}
+
+/// Returns Docker's name for a role.
+pub(crate) fn role_word(role: Role) -> &'static str {
+    match role {
+        Role::Manager => "manager",
+        Role::Worker => "worker",
+    }
+}
+
+/// Converts Docker's availability. The default is `active`.
+pub(crate) fn accept_availability(given: Option<NodeSpecAvailabilityEnum>) -> Availability {
+    match given {
+        None | Some(NodeSpecAvailabilityEnum::EMPTY | NodeSpecAvailabilityEnum::ACTIVE) => Availability::Active,
+        Some(NodeSpecAvailabilityEnum::PAUSE) => Availability::Pause,
+        Some(NodeSpecAvailabilityEnum::DRAIN) => Availability::Drain,
+    }
+}
+
+/// Converts an availability to Docker's type.
+pub(crate) fn availability(availability: Availability) -> NodeSpecAvailabilityEnum {
+    match availability {
+        Availability::Active => NodeSpecAvailabilityEnum::ACTIVE,
+        Availability::Pause => NodeSpecAvailabilityEnum::PAUSE,
+        Availability::Drain => NodeSpecAvailabilityEnum::DRAIN,
+    }
+}
+
+/// Returns the manager that is shown as the leader: the oldest manager that is up. It has no special role, but scripts
+/// use the leader flag to run something on exactly one node.
+fn leader(views: &Views) -> Option<NodeId> {
+    let manages = |member: &&Member| member.meta.role == Role::Manager && !views.removed.contains_key(&member.id);
+    let joined_ms = |id: &NodeId| views.node_times.get(id).map(|times| times.created_ms).filter(|ms| *ms > 0);
+    let up = views.members.iter().filter(manages).filter(|member| member.state.is_up());
+    up.map(|member| member.id).min_by_key(|id| (joined_ms(id).unwrap_or(u64::MAX), *id))
+}
+
+fn show(views: &Views, member: &Member, leader: Option<NodeId>, root: &TlsInfo) -> Node {
+    let wanted = wanted(views, member);
+    let times = views.node_times.get(&member.id).copied().unwrap_or_default();
+    let meta = &member.meta;
+    let amount = |amount: u64| Some(i64::try_from(amount).unwrap_or(i64::MAX));
+
+    let role = match meta.role {
+        Role::Manager => NodeSpecRoleEnum::MANAGER,
+        Role::Worker => NodeSpecRoleEnum::WORKER,
+    };
+
+    let availability = availability(wanted.map(|wanted| wanted.spec.availability).unwrap_or_default());
+    let labels = wanted.map(|wanted| &wanted.spec.labels);
+    Node {
+        id: Some(member.id.to_string()),
+        version: Some(ObjectVersion { index: Some(wanted.map_or(FIRST_INDEX, |wanted| wanted.index)) }),
+        spec: Some(NodeSpec {
+            labels: Some(labels.into_iter().flatten().map(|(key, value)| (key.clone(), value.clone())).collect()),
+            role: Some(role),
+            availability: Some(availability),
+            ..NodeSpec::default()
+        }),
+        description: Some(NodeDescription {
+            hostname: Some(meta.name.to_string()),
+            platform: Some(Platform { architecture: Some(machine(&meta.architecture)), os: Some(meta.os.clone()) }),
+            resources: Some(ResourceObject {
+                nano_cpus: amount(meta.nano_cpus),
+                memory_bytes: amount(meta.memory_bytes),
+                generic_resources: super::spec::generic_resources_of(meta),
+            }),
+            engine: Some(EngineDescription {
+                engine_version: Some(meta.software.clone()),
+                labels: Some(
+                    meta.labels.clone().into_iter().filter(|(key, _)| !key.starts_with(LABEL_PREFIX)).collect(),
+                ),
+                plugins: Some(super::plugins::describe(views, &member.id)),
+            }),
+            tls_info: ca::tls_info_of(root, views, &member.id),
+        }),
+        status: Some(status(views, member)),
+        manager_status: (meta.role == Role::Manager).then(|| manager_status(member, leader)),
+        created_at: Some(rfc3339(times.created_ms)),
+        updated_at: Some(rfc3339(times.updated_ms.max(times.created_ms))),
+    }
+}
+
+fn status(views: &Views, member: &Member) -> NodeStatus {
+    let (state, message) = match member.state {
+        MemberState::Alive => (NodeState::READY, None),
+        MemberState::Suspect => (NodeState::READY, Some("missed a probe")),
+        MemberState::Down => (NodeState::DOWN, Some("not responding")),
+        MemberState::Left => (NodeState::DOWN, Some("left the cluster")),
+    };
+
+    NodeStatus {
+        state: Some(state),
+        message: message.map(str::to_owned).or_else(|| conditions::of(views, &member.id).next()),
+        addr: Some(member.meta.gossip.ip().to_canonical().to_string()),
+    }
+}
+
+fn manager_status(member: &Member, leader: Option<NodeId>) -> ManagerStatus {
+    let reachability = if member.state.is_up() { Reachability::REACHABLE } else { Reachability::UNREACHABLE };
+    ManagerStatus {
+        leader: Some(leader == Some(member.id)),
+        reachability: Some(reachability),
+        addr: Some(member.meta.gossip.to_string()),
+    }
+}
+
+/// Converts an architecture to the kernel's name for it, which Docker shows for nodes.
+pub(crate) fn machine(architecture: &str) -> String {
+    match architecture {
+        "amd64" => "x86_64",
+        "arm64" => "aarch64",
+        other => other,
+    }
+    .to_owned()
+}

@@ -1,0 +1,340 @@
+//! Handles `/services`.
+
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use axum::{Extension, Json};
+use bollard::models::{
+    ObjectVersion, Service as DockerService, ServiceEndpoint, ServiceServiceStatus, ServiceSpec as DockerSpec,
+};
+use serde::Serialize;
+use serde_json::Value;
+use shoal_api::SOCKET;
+use shoal_api::schedules::ScheduleStatus;
+use shoal_api::status::{Conflict, Created, Stored};
+use shoal_api::timestamp::{now_ms, rfc3339};
+use shoal_cluster::intent::model::history::{Ended, Kept};
+use shoal_cluster::intent::model::service::container::{Mount, MountSource};
+use shoal_cluster::intent::model::service::{Mode, Service, ServiceSpec};
+use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::{Command, Receipt, ServiceId, Views};
+use shoal_engine::executor::is_docker_socket;
+use shoal_sys::random::random;
+
+use super::rollouts::{still_paused, update_status};
+use super::spec::{
+    KnownObjects, accept, answer, answer_each, hide_defaults, mode_word, show, show_template_of, with_network_ids,
+    without_effect,
+};
+use super::virtual_addresses::VirtualAddresses;
+use super::{jobs, ports, schedules};
+use crate::engine::distribution::pin;
+use crate::engine::images::login;
+use crate::engine::networks::convert;
+use crate::http::body::Parsed;
+use crate::http::error::ApiError;
+use crate::http::filters::{Filters, in_map};
+use crate::http::params::{Params, Segment};
+use crate::monitoring::audit;
+use crate::shoal::conflicts;
+use crate::{NodeHandle, lookup};
+
+const FILTERS: &[&str] = &["id", "name", "label", "mode", "runtime"];
+
+/// `GET /services`
+pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Response, ApiError> {
+    let filters = Filters::read(&params, FILTERS)?;
+    let views = node.views();
+    let addresses = VirtualAddresses::of(&views);
+
+    let chosen = views.services.iter().filter(|service| matches(&filters, service)).map(|service| Inspected {
+        service: DockerService {
+            service_status: params.flag("status").then(|| status(&views, service)),
+            ..shown(&views, &addresses, service, false)
+        },
+        previous: previous(&views, service),
+        conflict: None,
+        schedule: schedules::status(service, now_ms()),
+    });
+
+    answer_each(&node, |emit| {
+        for service in chosen {
+            emit(service);
+        }
+    })
+}
+
+/// Returns the spec before the last write. A write that changed nothing has no history entry, so its spec is reused.
+fn previous(views: &Views, service: &Service) -> Option<DockerSpec> {
+    let last = service.history.first().filter(|kept| kept.version.saturating_add(1) == service.version);
+    let last = last.map(|last| instead_of_failed_update(service).unwrap_or(last));
+    let stored = last.map(|kept| &kept.spec).or((service.version > 1).then_some(&service.spec))?;
+    let written = show(stored);
+    let mut spec = written.clone();
+    hide_defaults(&mut spec, &written, &stored.verbatim);
+    with_network_ids(views, spec.task_template.as_mut()?);
+    Some(spec)
+}
+
+/// If the previous version was rolled back automatically, returns the version that the tasks ran instead.
+fn instead_of_failed_update(service: &Service) -> Option<&Kept> {
+    let has_failed = service.history.first().is_some_and(|last| last.ended == Ended::RolledBack);
+    service.base().filter(|_| has_failed)
+}
+
+fn matches(filters: &Filters, service: &Service) -> bool {
+    let labels = service.spec.labels.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
+    filters.any("id", |id| service.id.to_string().starts_with(id))
+        && filters.any("name", |name| service.spec.name.folded().starts_with(&name.to_ascii_lowercase()))
+        && filters.labels("label", in_map(&labels))
+        && filters.any("mode", |mode| mode == mode_word(service.spec.mode))
+        && filters.any("runtime", |runtime| runtime == "container")
+}
+
+/// `GET /services/{id or name}`: returns Docker's response, plus `Conflict` if there are concurrent writes.
+pub(crate) async fn inspect(
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+    params: Params,
+) -> Result<Json<Value>, ApiError> {
+    let views = node.views();
+    let service = lookup::service(&views, &id)?;
+
+    let inspected = Inspected {
+        service: DockerService {
+            // The shoal CLI reads this field when it waits for a job.
+            service_status: service.spec.mode.is_job().then(|| status(&views, service)),
+            ..shown(&views, &VirtualAddresses::of(&views), service, params.flag("insertDefaults"))
+        },
+        previous: previous(&views, service),
+        conflict: conflicts::of_service(&views, &service.spec.name),
+        schedule: schedules::status(service, now_ms()),
+    };
+
+    answer(&node, &inspected)
+}
+
+/// A service with its previous spec, its concurrent writes and its schedule.
+#[derive(Debug, Serialize)]
+struct Inspected {
+    #[serde(flatten)]
+    service: DockerService,
+    #[serde(rename = "PreviousSpec", skip_serializing_if = "Option::is_none")]
+    previous: Option<DockerSpec>,
+    #[serde(rename = "Conflict", skip_serializing_if = "Option::is_none")]
+    conflict: Option<Conflict>,
+    #[serde(rename = "Schedule", skip_serializing_if = "Option::is_none")]
+    schedule: Option<ScheduleStatus>,
+}
+
+/// `POST /services/create`
+pub(crate) async fn create(
+    State(node): State<NodeHandle>,
+    headers: HeaderMap,
+    Parsed(mut spec): Parsed<DockerSpec>,
+) -> Result<(StatusCode, Extension<audit::Created>, Json<Created>), ApiError> {
+    if spec.name.as_deref().unwrap_or_default().is_empty() {
+        spec.name = Some(generate_name(&spec));
+    }
+
+    let converted = convert::for_service(&node, &mut spec).await?;
+    let ignored = without_effect(&spec);
+    let mut spec = accept(&KnownObjects::of(&node.views()), spec)?;
+    schedules::check(None, &spec)?;
+    let (image, image_warning) = pin(&node, spec.task.image, None, login(&headers)?).await?;
+    spec.task.image = image;
+    let name = spec.name.clone();
+    let warning = ports::not_served(&spec.endpoint.ports);
+    let used = ports::used_by_container(&node, &spec.endpoint.ports);
+    let socket = docker_socket_warning(&spec);
+    let writers = super::writers::warning(&spec, None);
+    let room = super::waits::fits_nowhere(&node.views(), &spec);
+
+    let applied = node.apply(Command::CreateService(spec)).await?;
+    match applied.receipt {
+        Receipt::Service { id, .. } => {
+            let warnings = [image_warning, warning, used, converted, ignored, socket, writers, room];
+            let stored = warnings.into_iter().fold(Stored::from(applied), Stored::and);
+            let created = Created { id: id.to_string(), stored };
+            Ok((StatusCode::CREATED, Extension(audit::Created(name.to_string())), Json(created)))
+        }
+        Receipt::Done => Err(ApiError::Internal(format!("service {name} was created, but its ID is unknown"))),
+    }
+}
+
+fn mounts_docker_socket(spec: &ServiceSpec) -> bool {
+    spec.task.container.mounts.iter().any(|Mount { source, .. }| {
+        matches!(source, MountSource::Bind(path) | MountSource::BindSlave(path) if is_docker_socket(path.as_ref()))
+    })
+}
+
+/// Returns a warning if the service mounts Docker's socket.
+fn docker_socket_warning(spec: &ServiceSpec) -> Option<String> {
+    mounts_docker_socket(spec).then(|| {
+        format!(
+            "tasks get their node's shoal socket in place of docker.sock, unless the host has a Docker socket: \
+             mount {SOCKET} to get shoal's socket on every host"
+        )
+    })
+}
+
+/// `POST /services/{id or name}/update?version=N`
+pub(crate) async fn update(
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+    params: Params,
+    headers: HeaderMap,
+    Parsed(mut spec): Parsed<DockerSpec>,
+) -> Result<Json<Stored>, ApiError> {
+    let version = params.number("version")?;
+    let views = node.views();
+    let service = lookup::service(&views, &id)?;
+    let id = service.id;
+    let name = service.spec.name.clone();
+    let current = service.spec.task.image.clone();
+    let previous = service.spec.clone();
+    let working_version = instead_of_failed_update(service).map(|kept| kept.version);
+
+    // Do not keep the snapshot alive while waiting for the registry.
+    drop(views);
+
+    if let Some(rollback) = params.text("rollback").filter(|rollback| !matches!(*rollback, "" | "none")) {
+        let to = rolled_back_to(rollback)?.or(working_version);
+        let replaced = conflicts::replaced(&node.views(), &name);
+        let applied = node.apply(Command::RollbackService { id, version, to }).await?;
+        return Ok(Json(Stored::from(applied).and(replaced)));
+    }
+
+    let converted = convert::for_service(&node, &mut spec).await?;
+    let ignored = without_effect(&spec);
+    let mut spec = accept(&KnownObjects::of(&node.views()), spec)?;
+    schedules::check(Some(&lookup::service(&node.views(), &id.to_string())?.spec), &spec)?;
+    let (image, image_warning) = pin(&node, spec.task.image, Some(&current), login(&headers)?).await?;
+    spec.task.image = image;
+    let warning = ports::not_served(&spec.endpoint.ports);
+    let used = ports::used_by_container(&node, &spec.endpoint.ports);
+    let socket = docker_socket_warning(&spec).filter(|_| !mounts_docker_socket(&previous));
+    let writers = super::writers::warning(&spec, Some(&previous));
+    let room = super::waits::fits_nowhere(&node.views(), &spec);
+    let replaced = conflicts::replaced(&node.views(), &name);
+    let applied = node.apply(Command::UpdateService { id, version, spec }).await?;
+    let paused = still_paused(&node.views(), &id);
+
+    let warnings = [image_warning, warning, used, converted, ignored, socket, writers, room, replaced, paused];
+    Ok(Json(warnings.into_iter().fold(Stored::from(applied), Stored::and)))
+}
+
+/// Parses the `rollback` parameter. Docker defines `previous`, and shoal also accepts a version number.
+fn rolled_back_to(text: &str) -> Result<Option<u64>, ApiError> {
+    match text.parse() {
+        Ok(version) => Ok(Some(version)),
+        Err(_) if text == "previous" => Ok(None),
+        Err(_) => Err(ApiError::BadRequest(format!(
+            "unrecognized rollback option {}, expected none, previous or a version number",
+            crate::http::error::abbreviate(text)
+        ))),
+    }
+}
+
+/// `DELETE /services/{id or name}`
+pub(crate) async fn remove(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Json<Stored>, ApiError> {
+    let id = lookup::service(&node.views(), &id)?.id;
+    Ok(Json(node.apply(Command::RemoveService(id)).await?.into()))
+}
+
+fn shown(views: &Views, addresses: &VirtualAddresses, service: &Service, with_defaults: bool) -> DockerService {
+    // After a rollback, show the earlier spec that the tasks actually run.
+    let verdict = views.verdict(&service.id);
+    let (_, task) = service.effective(verdict);
+    let endpoint = service.in_force(verdict.is_back()).into_owned().endpoint;
+    let mut spec = show(&ServiceSpec { endpoint, ..service.spec.clone() });
+    let mut template = show_template_of(views, service, task);
+    with_network_ids(views, &mut template);
+    let written = spec.clone();
+    spec.task_template = Some(template);
+    if !with_defaults {
+        hide_defaults(&mut spec, &written, &service.spec.verbatim);
+    }
+
+    DockerService {
+        id: Some(service.id.to_string()),
+        version: Some(ObjectVersion { index: Some(service.index) }),
+        created_at: Some(rfc3339(service.created_ms)),
+        updated_at: Some(rfc3339(service.updated_ms)),
+        endpoint: Some(ServiceEndpoint {
+            spec: spec.endpoint_spec.clone(),
+            ports: Some(ports::held(views, service)).filter(|ports| !ports.is_empty()),
+            virtual_ips: addresses.show(views, service),
+        }),
+        update_status: schedules::update_status(service).or_else(|| update_status(views, service)),
+        job_status: jobs::status(service),
+        spec: Some(spec),
+        ..DockerService::default()
+    }
+}
+
+fn status(views: &Views, service: &Service) -> ServiceServiceStatus {
+    ServiceServiceStatus {
+        running_tasks: Some(running(views, service.id)),
+        desired_tasks: Some(wanted(views, service)),
+        completed_tasks: Some(jobs::completed(views, service)),
+    }
+}
+
+/// Returns the desired number of concurrent tasks. For a global service, this is the number of assigned nodes. For a
+/// global job, it also includes the completed tasks.
+pub(crate) fn wanted(views: &Views, service: &Service) -> u64 {
+    if !service.spec.mode.is_global() {
+        return u64::from(service.spec.runners());
+    }
+    views.assignments.slots(&service.id).count() as u64 + jobs::completed(views, service)
+}
+
+/// Returns the number of a service's tasks that are running on reachable nodes, except for those that are moving away.
+pub(crate) fn running(views: &Views, service: ServiceId) -> u64 {
+    // A task keeps serving if its slot has room on no node.
+    let is_stranded = |slot: u32| {
+        views.assignments.get(&(service, slot)).is_none()
+            && views
+                .services
+                .iter()
+                .any(|it| it.id == service && it.spec.mode == Mode::Replicated && it.spec.has_slot(slot))
+    };
+    let tasks =
+        views.tasks_of(&service).iter().filter(|task| task.reachable && task.report.state == TaskState::Running);
+    tasks.filter(|task| task.desired || is_stranded(task.report.slot)).count() as u64
+}
+
+/// Generates a name for an unnamed service from its image name and six random characters.
+fn generate_name(spec: &DockerSpec) -> String {
+    const RANDOM_CHARS: usize = 6;
+    const STEM_CHARS_MAX: usize = 40;
+    let image = spec.task_template.as_ref().and_then(|task| task.container_spec.as_ref()?.image.as_deref());
+    let path = image.unwrap_or_default().split('@').next().unwrap_or_default();
+    let last = path.rsplit('/').next().unwrap_or_default().split(':').next().unwrap_or_default();
+    let stem: String = last.chars().filter(char::is_ascii_alphanumeric).take(STEM_CHARS_MAX).collect();
+    let id = ServiceId(random()).to_string();
+    let random: String = id.chars().rev().take(RANDOM_CHARS).collect();
+    format!("{}-{random}", if stem.is_empty() { "service" } else { &stem })
+}
+
+#[cfg(test)]
+mod tests {
+    use bollard::models::{TaskSpec, TaskSpecContainerSpec};
+    use shoal_cluster::name::Name;
+
+    use super::*;
+
+    #[test]
+    fn generated_names_are_valid_and_unique() {
+        for image in ["example.org:5000/a/we_b.c:1@sha256:00", "", "-", &"x".repeat(300)] {
+            let container = TaskSpecContainerSpec { image: Some(image.to_owned()), ..Default::default() };
+            let task = TaskSpec { container_spec: Some(container), ..Default::default() };
+            let spec = DockerSpec { task_template: Some(task), ..Default::default() };
+            let one = generate_name(&spec);
+            let other = generate_name(&spec);
+            assert!(Name::new(&one).is_ok(), "{one}");
+            assert_ne!(one, other);
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! Handles `/swarm`, which shows and updates the cluster's settings in Docker's format.
+
+pub(crate) mod addresses;
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use bollard::models::{ClusterInfo, ObjectVersion, SwarmSpec};
+use serde_json::{Value, json};
+use shoal_api::status::Stored;
+use shoal_api::timestamp::rfc3339;
+use shoal_cluster::address::BLOCK_PREFIX_V4;
+use shoal_cluster::intent::model::verbatim::{HEARTBEAT, Verbatim, failover_delay};
+use shoal_cluster::limits::TASK_HISTORY_PER_SLOT;
+use shoal_cluster::{Command, ServiceId, TrustCommand, Views, hash};
+
+use self::addresses::{POOLS, PORT, SUBNET_SIZE, written};
+use crate::NodeHandle;
+use crate::http::body::Parsed;
+use crate::http::error::ApiError;
+use crate::http::params::Params;
+use crate::shoal::ca;
+
+/// The counter that a client changes to rotate the root certificate.
+const FORCE_ROTATE: &str = "/CAConfig/ForceRotate";
+
+/// `GET /swarm`. Tools distinguish managers from workers by whether this request succeeds.
+pub(crate) async fn inspect(State(node): State<NodeHandle>) -> Result<Json<Value>, ApiError> {
+    node.check_manager()?;
+    let mut swarm = json!(cluster(&node));
+    let tokens = node.tokens();
+    swarm["JoinTokens"] = json!({ "Worker": tokens.worker, "Manager": tokens.manager });
+    Ok(Json(swarm))
+}
+
+/// `POST /swarm/update?version=N`
+pub(crate) async fn update(
+    State(node): State<NodeHandle>,
+    params: Params,
+    Parsed(spec): Parsed<SwarmSpec>,
+) -> Result<Json<Stored>, ApiError> {
+    let mut verbatim = accept(&spec)?;
+    let version = params.number("version")?;
+    let views = node.views();
+
+    let warnings = without_effect(&verbatim);
+    for field in [PORT, POOLS, SUBNET_SIZE, FORCE_ROTATE] {
+        if let Some(value) = views.settings.verbatim.get(field) {
+            verbatim.entry(field.to_owned()).or_insert_with(|| value.clone());
+        }
+    }
+
+    // The shortest failover delay looks like Swarm's default period, which clients send back with every update.
+    let period = spec.dispatcher.as_ref().and_then(|dispatcher| dispatcher.heartbeat_period);
+    if let Some(stored) = views.settings.verbatim.get(HEARTBEAT).filter(|stored| stored.parse().ok() == period) {
+        verbatim.insert(HEARTBEAT.to_owned(), stored.clone());
+    }
+
+    let mut changes = changes(&node, &spec, false)?;
+    for (flag, manager) in [("rotateManagerToken", true), ("rotateWorkerToken", false)] {
+        if params.flag(flag) {
+            changes.push(TrustCommand::RotateToken { manager });
+        }
+    }
+
+    if params.flag("rotateManagerUnlockKey")
+        && views.trust.unlock().is_some()
+        && !changes.contains(&TrustCommand::Unlock)
+    {
+        changes.push(TrustCommand::Lock);
+    }
+
+    // With a stale version, `UpdateSettings` below fails, so nothing may be changed before it.
+    if version == views.settings.index {
+        for change in changes {
+            node.trust(change).await?;
+        }
+    }
+
+    let stored = Stored::from(node.apply(Command::UpdateSettings { verbatim, version }).await?);
+    Ok(Json(warnings.into_iter().map(Some).fold(stored, Stored::and)))
+}
+
+/// Returns a warning for each stored setting that has no effect.
+pub(crate) fn without_effect(settings: &Verbatim) -> Vec<String> {
+    let warning = |field: &String| {
+        let why = match field.as_str() {
+            PORT => "tunnels use the UDP port of `shoal up --listen`".to_owned(),
+            POOLS => return Some(format!("{POOLS} applies only in part: shoal uses the first network, up to a /10")),
+            SUBNET_SIZE => format!("each node gets a /{BLOCK_PREFIX_V4} from the address pool"),
+            raft if raft.starts_with("/Raft/") => "shoal does not use Raft".to_owned(),
+            HEARTBEAT if failover_delay(settings).is_zero() => "only a period above 5s delays the failover".to_owned(),
+            "/Orchestration/TaskHistoryRetentionLimit" => format!("each slot keeps {TASK_HISTORY_PER_SLOT} tasks"),
+            _ => return None,
+        };
+        Some(format!("{} has no effect: {why}", field.trim_start_matches('/').replace('/', ".")))
+    };
+    settings.keys().filter_map(warning).collect()
+}
+
+/// Returns the value of `ForceRotate` that a client last wrote, or else the number of rotations.
+fn force_rotate(views: &Views) -> u64 {
+    written(views, FORCE_ROTATE).unwrap_or_else(|| views.trust.root().map_or(0, |root| root.generation))
+}
+
+/// Returns the commands that apply a spec's root certificate, certificate lifetime and autolock settings. Omitted
+/// fields stay unchanged. If the cluster `is_new`, a given root replaces the generated root, which is then distrusted.
+pub(crate) fn changes(node: &NodeHandle, spec: &SwarmSpec, is_new: bool) -> Result<Vec<TrustCommand>, ApiError> {
+    let views = node.views();
+    let config = spec.ca_config.clone().unwrap_or_default();
+    let mut changes = Vec::new();
+
+    let lifetime =
+        config.node_cert_expiry.filter(|ns| *ns != 0).map(|ns| Duration::from_nanos(ns.try_into().unwrap_or(0)));
+    if let Some(lifetime) = lifetime
+        && lifetime.as_millis() != u128::from(views.trust.lifetime_ms())
+    {
+        changes.push(ca::lifetime(lifetime).map_err(ApiError::BadRequest)?);
+    }
+
+    let certificate = config.signing_ca_cert.as_deref().filter(|pem| !pem.is_empty());
+    let key = config.signing_ca_key.as_deref().filter(|pem| !pem.is_empty());
+    let is_forced = config.force_rotate.is_some_and(|count| count != 0 && count != force_rotate(&views));
+    if certificate.is_some() || key.is_some() || is_forced {
+        let root = ca::new_root(node, certificate, key)?;
+        if root.certificate() != ca::root(node, &views) {
+            changes.push(root.rotation(is_new));
+        }
+    }
+
+    let autolock = spec.encryption_config.as_ref().and_then(|config| config.auto_lock_managers);
+    if let Some(autolock) = autolock
+        && autolock != views.trust.unlock().is_some()
+    {
+        changes.push(if autolock { TrustCommand::Lock } else { TrustCommand::Unlock });
+    }
+    Ok(changes)
+}
+
+/// Returns the spec fields that are only stored to be read back. Rejects fields that would be misleading to ignore.
+pub(crate) fn accept(spec: &SwarmSpec) -> Result<Verbatim, ApiError> {
+    let given = json!(spec);
+    let defaults = defaults();
+    let unset = [json!(false), json!(0), json!(""), json!([]), json!({})];
+    let explicit = |field: &str| {
+        given.pointer(field).filter(|value| !unset.contains(value) && Some(*value) != defaults.pointer(field))
+    };
+
+    if explicit("/CAConfig/ExternalCAs").is_some() {
+        let how = "--external-ca (CAConfig.ExternalCAs) is not supported, because the cluster would depend on that \
+                   server: have your CA sign the output of `shoal ca request`, then pass the certificate to \
+                   `shoal ca rotate --ca-cert`";
+        return Err(ApiError::UseInstead(how));
+    }
+
+    if explicit("/TaskDefaults/LogDriver").is_some() {
+        return Err(ApiError::not_supported(
+            "a default log driver (TaskDefaults.LogDriver)",
+            "set --log-driver on each service",
+        ));
+    }
+
+    let kept = [
+        "/Name",
+        "/Labels",
+        FORCE_ROTATE,
+        "/Orchestration/TaskHistoryRetentionLimit",
+        HEARTBEAT,
+        "/Raft/SnapshotInterval",
+        "/Raft/KeepOldSnapshots",
+        "/Raft/LogEntriesForSlowFollowers",
+        "/Raft/ElectionTick",
+        "/Raft/HeartbeatTick",
+    ];
+
+    Ok(kept.iter().filter_map(|field| Some(((*field).to_owned(), explicit(field)?.to_string()))).collect())
+}
+
+/// Returns the default cluster spec. `Raft` and `Dispatcher` have Swarm's default values.
+fn defaults() -> Value {
+    json!({
+        "Name": "default",
+        "Labels": {},
+        "Orchestration": { "TaskHistoryRetentionLimit": TASK_HISTORY_PER_SLOT },
+        "Raft": {
+            "SnapshotInterval": 10_000, "KeepOldSnapshots": 0, "LogEntriesForSlowFollowers": 500,
+            "ElectionTick": 10, "HeartbeatTick": 1,
+        },
+        "Dispatcher": { "HeartbeatPeriod": 5_000_000_000_u64 },
+        "TaskDefaults": {},
+    })
+}
+
+/// Returns the cluster's settings and CA state in Docker's format.
+pub(crate) fn cluster(node: &NodeHandle) -> ClusterInfo {
+    let views = node.views();
+    let about = &node.about;
+    let mut spec = defaults();
+    for (field, text) in &views.settings.verbatim {
+        if let (Some(field), Ok(value)) = (spec.pointer_mut(field), serde_json::from_str(text)) {
+            *field = value;
+        }
+    }
+
+    let valid_ns = views.trust.lifetime_ms().saturating_mul(1_000_000);
+    let rotations = Some(force_rotate(&views)).filter(|count| *count > 0);
+    spec["CAConfig"] = json!({ "NodeCertExpiry": valid_ns, "ForceRotate": rotations });
+    spec["EncryptionConfig"] = json!({ "AutoLockManagers": views.trust.unlock().is_some() });
+
+    ClusterInfo {
+        id: Some(ServiceId(hash::id128("shoal", &[&about.shoal])).to_string()),
+        version: Some(ObjectVersion { index: Some(views.settings.index) }),
+        created_at: Some(rfc3339(about.founded_ms)),
+        updated_at: Some(rfc3339(about.founded_ms.max(views.settings.updated_ms))),
+        spec: shoal_api::lenient::read_model(spec).ok(),
+        tls_info: Some(ca::tls_info(node, &views)),
+        root_rotation_in_progress: Some(ca::is_rotating(&views)),
+        data_path_port: written(&views, PORT).or_else(|| Some(views.member(&about.id)?.meta.tunnel.port().into())),
+        default_addr_pool: written(&views, POOLS).or_else(|| Some(vec![views.pool.to_string()])),
+        subnet_size: written(&views, SUBNET_SIZE).or(Some(u32::from(BLOCK_PREFIX_V4))),
+    }
+}

@@ -1,0 +1,131 @@
+//! Serializes responses that contain specs, using Docker's field names. Workers redact fields that may hold secrets.
+//!
+//! The field `Hidden` lists the redacted fields. A spec with that field cannot be written, so a client that sends a
+//! redacted spec to a manager gets an error instead of deleting the values it never saw.
+
+use std::collections::BTreeSet;
+
+use axum::Json;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use serde::Serialize;
+use serde_json::Value;
+use shoal_api::spelling::{containers, of_docker};
+use shoal_cluster::membership::member::Role;
+
+use crate::NodeHandle;
+use crate::http::error::ApiError;
+
+/// Container fields that workers redact.
+const SECRET: [&str; 4] = ["Args", "Command", "Env", "Healthcheck"];
+/// The mount field that workers redact, because the options of a share can include a password.
+const SECRET_OF_MOUNTS: &str = "/VolumeOptions/DriverConfig";
+/// The field that lists the redacted fields.
+const HIDDEN: &str = "Hidden";
+
+/// Serializes services or tasks for a client of `node`.
+pub(crate) fn answer<T: Serialize>(node: &NodeHandle, specs: &T) -> Result<Json<Value>, ApiError> {
+    value_of(node, specs).map(Json).map_err(|error| ApiError::internal(&error))
+}
+
+/// Serializes a list whose items `visit` produces one at a time. Holding thousands of items at once would use too much
+/// memory.
+pub(crate) fn answer_each<T: Serialize>(
+    node: &NodeHandle,
+    visit: impl FnOnce(&mut dyn FnMut(T)),
+) -> Result<Response, ApiError> {
+    let mut text = vec![b'['];
+    let mut written = Ok(());
+    visit(&mut |item| {
+        if written.is_ok() {
+            if text.len() > 1 {
+                text.push(b',');
+            }
+            written = value_of(node, &item).and_then(|value| serde_json::to_writer(&mut text, &value));
+        }
+    });
+
+    written.map_err(|error| ApiError::internal(&error))?;
+    text.push(b']');
+    Ok(([(CONTENT_TYPE, "application/json")], text).into_response())
+}
+
+/// Rejects a spec that a worker has redacted.
+pub(crate) fn reject_redacted(spec: &mut Value) -> Result<(), ApiError> {
+    let mut is_whole = true;
+    containers(spec, &mut |container| is_whole &= !container.contains_key(HIDDEN));
+    let text =
+        "this spec came from a worker and lacks the fields listed in ContainerSpec.Hidden: read it from a manager";
+    if is_whole { Ok(()) } else { Err(ApiError::BadRequest(text.to_owned())) }
+}
+
+fn value_of<T: Serialize>(node: &NodeHandle, specs: &T) -> serde_json::Result<Value> {
+    let mut value = serde_json::to_value(specs)?;
+    of_docker(&mut value);
+    if node.role() == Role::Worker {
+        redact(&mut value, &node.about.id.to_string());
+    }
+    Ok(value)
+}
+
+/// Redacts fields that may hold secrets, except in the tasks that run on node `own`.
+fn redact(value: &mut Value, own: &str) {
+    if let Value::Array(items) = value {
+        for item in items {
+            redact(item, own);
+        }
+        return;
+    }
+
+    if value["NodeID"] == own {
+        return;
+    }
+
+    containers(value, &mut |container| {
+        let mut hidden: BTreeSet<&str> =
+            SECRET.into_iter().filter(|field| container.remove(*field).is_some()).collect();
+        for mount in container.get_mut("Mounts").and_then(Value::as_array_mut).into_iter().flatten() {
+            if let Some(driver) = mount.pointer_mut(SECRET_OF_MOUNTS) {
+                *driver = Value::Null;
+                hidden.insert("Mounts");
+            }
+        }
+
+        if !hidden.is_empty() {
+            let fields = hidden.into_iter().collect::<Vec<_>>().join(", ");
+            container.insert(HIDDEN.to_owned(), format!("{fields}: this node is a worker, ask a manager").into());
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_local_tasks_are_not_redacted() {
+        let container = json!({
+            "Image": "web", "Env": ["KEY=1"], "Args": ["--key=1"], "Healthcheck": { "Test": ["CMD", "curl", "-ukey"] },
+            "Mounts": [{ "Source": "data", "VolumeOptions": { "DriverConfig": { "Options": { "o": "password=1" } } } }],
+        });
+
+        let task = |node: &str| json!({ "NodeID": node, "Spec": { "ContainerSpec": container } });
+        let spec = json!({ "Labels": { "Env": "kept" }, "TaskTemplate": { "ContainerSpec": container } });
+        let conflict = json!({ "versions": [{ "spec": spec }, { "spec": null }] });
+        let service = json!({ "Spec": spec, "PreviousSpec": spec, "Conflict": conflict });
+        let mut shown = json!([task("own"), task("other"), service, [conflict]]);
+        redact(&mut shown, "own");
+        assert_eq!(shown[0], task("own"));
+
+        let left = &shown[1]["Spec"]["ContainerSpec"];
+        let hidden = "Args, Env, Healthcheck, Mounts: this node is a worker, ask a manager";
+        let mount = json!({ "Source": "data", "VolumeOptions": { "DriverConfig": null } });
+        assert_eq!(*left, json!({ "Image": "web", "Mounts": [mount], "Hidden": hidden }));
+
+        let rest = json!([shown[1], shown[2], shown[3]]).to_string();
+        assert!(!rest.contains("KEY") && !rest.contains("key") && !rest.contains("password"), "{rest}");
+        assert_eq!(shown[2]["Spec"]["Labels"]["Env"], "kept");
+    }
+}

@@ -1,0 +1,397 @@
+//! Handles `/tasks`, which lists the tasks that nodes report and the slots that have no task yet.
+//!
+//! A slot without a task is shown as a pending task. Its ID is derived from the slot, so that it stays the same
+//! between requests.
+
+use std::collections::{BTreeSet, HashMap};
+
+use axum::Json;
+use axum::extract::State;
+use axum::response::Response;
+use bollard::models::{
+    ContainerStatus, ObjectVersion, Task, TaskSpec as DockerTaskSpec, TaskSpecContainerSpec, TaskState as DockerState,
+    TaskStatus,
+};
+use serde::Serialize;
+use serde_json::Value;
+use shoal_api::timestamp::rfc3339;
+use shoal_cluster::intent::model::service::{Mode, Service, TaskSpec};
+use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::view::TaskView;
+use shoal_cluster::{NodeId, ServiceId, TaskId, Views, hash};
+
+use super::pending::PendingReasons;
+use super::spec::{answer, answer_each, show_spec_of_task};
+use super::{attempts, jobs, ports};
+use crate::engine::attachments;
+use crate::http::error::ApiError;
+use crate::http::filters::{Filters, in_map};
+use crate::http::params::{Params, Segment};
+use crate::{NodeHandle, lookup};
+
+const FILTERS: &[&str] = &["id", "name", "label", "service", "node", "desired-state", "_up-to-date", "runtime"];
+/// Maximum number of pending slots in one response. This keeps the list readable if a service cannot be placed.
+const PENDING_MAX: usize = 10_000;
+
+/// The parsed filters of a task list request.
+#[derive(Debug, Default)]
+struct TaskFilter {
+    services: Option<BTreeSet<ServiceId>>,
+    nodes: Option<BTreeSet<NodeId>>,
+    up_to_date: Option<bool>,
+    filters: Filters,
+}
+
+/// A task with its `NetworksAttachments` field, which the models lack.
+#[derive(Debug, Serialize)]
+struct TaskWithNetworks {
+    #[serde(flatten)]
+    task: Task,
+    #[serde(rename = "NetworksAttachments", skip_serializing_if = "Vec::is_empty")]
+    networks: Vec<Value>,
+}
+
+/// `GET /tasks`
+pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Response, ApiError> {
+    let views = node.views();
+    let filter = TaskFilter::read(&params, &views, node.about.id)?;
+    answer_each(&node, |show| visit(&views, &filter, show))
+}
+
+/// `GET /tasks/{id}`
+pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Json<Value>, ApiError> {
+    let views = node.views();
+    let task = match find(&views, &id, None) {
+        Some(task) => Some(task),
+        None => find(&views, &lookup::task(&views, &id)?.report.id.to_string(), None),
+    };
+    answer(&node, &task.ok_or_else(|| ApiError::not_found("task", &id))?)
+}
+
+/// Returns the task with this ID. Passing the task's node makes the search faster.
+pub(crate) fn find(views: &Views, id: &str, on: Option<NodeId>) -> Option<impl Serialize + use<>> {
+    let mut found = None;
+    visit(views, &TaskFilter { nodes: on.map(|node| [node].into()), ..TaskFilter::default() }, &mut |shown| {
+        if shown.task.id.as_deref() == Some(id) {
+            found = Some(shown);
+        }
+    });
+    found
+}
+
+impl TaskFilter {
+    fn read(params: &Params, views: &Views, own: NodeId) -> Result<Self, ApiError> {
+        let filters = Filters::read(params, FILTERS)?;
+        let services: BTreeSet<_> = filters
+            .values("service")
+            .map(|text| Ok(lookup::service(views, text)?.id))
+            .collect::<Result<_, ApiError>>()?;
+
+        // As in Swarm, label filters match the service's labels. Clients use this to find the tasks of a stack.
+        let labelled = |service: &&Service| {
+            let labels = service.spec.labels.clone().into_iter().collect();
+            filters.labels("label", in_map(&labels)) && (services.is_empty() || services.contains(&service.id))
+        };
+
+        let chosen = filters.values("label").next().is_some() || !services.is_empty();
+        let services = views.services.iter().filter(labelled).map(|service| service.id).collect();
+        let nodes: BTreeSet<_> = filters
+            .values("node")
+            .map(|text| Ok(lookup::node(views, own, text)?.id))
+            .collect::<Result<_, ApiError>>()?;
+
+        filters.check("desired-state", is_desired_state)?;
+        Ok(Self {
+            services: chosen.then_some(services),
+            nodes: (!nodes.is_empty()).then_some(nodes),
+            up_to_date: filters.flag("_up-to-date")?,
+            filters,
+        })
+    }
+
+    fn service(&self, id: ServiceId) -> bool {
+        self.services.as_ref().is_none_or(|services| services.contains(&id))
+    }
+
+    /// Returns `true` if the node filter matches. `None` stands for a task that has no node yet.
+    fn node(&self, id: Option<NodeId>) -> bool {
+        self.nodes.as_ref().is_none_or(|nodes| id.is_some_and(|id| nodes.contains(&id)))
+    }
+
+    fn revision(&self, views: &Views, revision: u64, service: Option<&Service>) -> bool {
+        // While a rollout is paused, every running revision counts as up to date.
+        let is_current = |service: &Service| {
+            let verdict = views.verdict(&service.id);
+            verdict.is_paused() || service.effective(verdict).0 == revision
+        };
+        self.up_to_date.is_none_or(|filter| filter == service.is_some_and(is_current))
+    }
+
+    fn task(&self, task: &Task, service_name: Option<&str>) -> bool {
+        let id = task.id.as_deref().unwrap_or_default();
+        let name = format!("{}.{}", service_name.unwrap_or_default(), task.slot.unwrap_or_default());
+        let desired = task.desired_state.map_or(String::new(), |state| word(state).to_owned());
+        self.filters.any("id", |prefix| id.starts_with(prefix))
+            && self.filters.any("name", |prefix| name.starts_with(prefix))
+            && self.filters.any("desired-state", |state| state == desired)
+            && self.filters.any("runtime", |runtime| runtime == "container")
+    }
+}
+
+/// Returns `true` if `text` is a valid desired state.
+fn is_desired_state(text: &str) -> bool {
+    matches!(text, "running" | "shutdown" | "accepted" | "ready" | "complete" | "remove")
+}
+
+fn word(state: DockerState) -> &'static str {
+    match state {
+        DockerState::RUNNING => "running",
+        DockerState::COMPLETE => "complete",
+        // shoal produces no other desired state.
+        _ => "shutdown",
+    }
+}
+
+/// Calls `show` for each matching task. There can be thousands, so they are not collected.
+fn visit(views: &Views, filter: &TaskFilter, show: &mut dyn FnMut(TaskWithNetworks)) {
+    let mut show = |service: Option<&Service>, task: Task, networks| {
+        if filter.task(&task, service.map(|service| service.spec.name.as_str())) {
+            show(TaskWithNetworks { task, networks });
+        }
+    };
+
+    visit_reported(views, filter, &mut show);
+    if filter.nodes.is_none() {
+        visit_pending(views, filter, &mut show);
+    }
+}
+
+/// A callback that receives a task's service (if it still exists), the task and its networks.
+type Show<'a> = dyn FnMut(Option<&Service>, Task, Vec<Value>) + 'a;
+
+fn visit_reported(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
+    let services: HashMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();
+    // Clients sort a slot's tasks by creation time, which nodes do not report. Synthesize times so that live tasks
+    // come first and the other tasks keep their order from the views, newest first.
+    let mut order: Vec<&TaskView> = views.tasks.iter().collect();
+    order.sort_by_key(|task| (task.report.service, task.report.slot, !is_live(task)));
+
+    let mut last: Option<(ServiceId, u32, u64)> = None;
+    for task in order {
+        let report = &task.report;
+        let created_ms = match last {
+            Some((service, slot, ms)) if (service, slot) == (report.service, report.slot) => {
+                report.since_ms.min(ms.saturating_sub(1))
+            }
+            _ => report.since_ms,
+        };
+
+        last = Some((report.service, report.slot, created_ms));
+        let service = services.get(&report.service).copied();
+        let revision = filter.revision(views, report.revision, service);
+
+        if revision && filter.service(report.service) && filter.node(Some(task.node)) {
+            let networks = service.map(|service| attachments::of_task(views, service, task));
+            shown(service, show(views, task, service, created_ms), networks.unwrap_or_default());
+        }
+    }
+}
+
+/// Returns `true` if a task is desired, reachable and neither stopping nor finished.
+fn is_live(task: &TaskView) -> bool {
+    task.desired && task.reachable && !task.report.state.is_final() && task.report.state != TaskState::Stopping
+}
+
+/// Returns `true` if a task of a service with a stop delay still serves clients while its slot moves to another node.
+///
+/// Proxies route only to tasks whose desired state is `running`, and would otherwise find no task during the move.
+fn awaits_successor(task: &TaskView, service: Option<&Service>) -> bool {
+    let is_wanted = |service: &Service| service.spec.has_stop_delay() && service.spec.has_slot(task.report.slot);
+    task.reachable && task.report.state == TaskState::Running && service.is_some_and(is_wanted)
+}
+
+fn show(views: &Views, task: &TaskView, service: Option<&Service>, created_ms: u64) -> Task {
+    let report = &task.report;
+    let job = service.is_some_and(|service| service.spec.mode.is_job());
+    let desired = if job && (is_live(task) || report.state == TaskState::Complete) {
+        DockerState::COMPLETE
+    } else if is_live(task) || awaits_successor(task, service) {
+        DockerState::RUNNING
+    } else {
+        DockerState::SHUTDOWN
+    };
+
+    Task {
+        id: Some(report.id.to_string()),
+        version: Some(ObjectVersion { index: Some(report.since_ms) }),
+        created_at: Some(rfc3339(created_ms)),
+        updated_at: Some(rfc3339(report.since_ms)),
+        labels: Some(Default::default()),
+        spec: Some(task_spec(views, service, report.revision)),
+        service_id: Some(report.service.to_string()),
+        slot: service.map_or_else(|| Some(i64::from(report.slot)), |service| slot_shown(service, report.slot)),
+        node_id: Some(task.node.to_string()),
+        status: Some(status(views, task, service)),
+        desired_state: Some(desired),
+        job_iteration: job.then(|| jobs::iteration(report.revision)),
+        ..Task::default()
+    }
+}
+
+/// Returns the task spec of a revision, or `None` if the revision is no longer in the service's history.
+pub(crate) fn spec_of(service: &Service, revision: u64) -> Option<&TaskSpec> {
+    let run = service.scheduled.as_ref().and_then(|scheduled| scheduled.runs.find(revision));
+    let revision = run.map_or(revision, |run| run.spec);
+
+    let kept = service.history.iter().map(|kept| (kept.revision, &kept.spec.task));
+    let mut all = std::iter::once((service.spec_revision(), &service.spec.task)).chain(kept);
+    all.find_map(|(number, spec)| (number == revision).then_some(spec))
+}
+
+/// Returns a task's spec in Docker's format, or an empty spec if it is unknown.
+fn task_spec(views: &Views, service: Option<&Service>, revision: u64) -> DockerTaskSpec {
+    let spec = service.and_then(|service| Some(show_spec_of_task(views, service, spec_of(service, revision)?)));
+    spec.unwrap_or_else(|| DockerTaskSpec {
+        container_spec: Some(TaskSpecContainerSpec { image: Some(String::new()), ..Default::default() }),
+        ..DockerTaskSpec::default()
+    })
+}
+
+fn status(views: &Views, task: &TaskView, service: Option<&Service>) -> TaskStatus {
+    let report = &task.report;
+    let (state, message) = match report.state {
+        TaskState::Accepted => (DockerState::ACCEPTED, "accepted"),
+        TaskState::Preparing => (DockerState::PREPARING, "preparing"),
+        TaskState::Starting => (DockerState::STARTING, "starting"),
+        TaskState::Running => (DockerState::RUNNING, "started"),
+        TaskState::Stopping => (DockerState::RUNNING, "stopping"),
+        TaskState::Complete => (DockerState::COMPLETE, "finished"),
+        TaskState::Failed => (DockerState::FAILED, "started"),
+        TaskState::Shutdown => (DockerState::SHUTDOWN, "shutdown"),
+    };
+
+    let last = attempts::end_of(views, report);
+    let error = error_of(task).into_iter().chain(last).reduce(|error, last| format!("{error}; {last}"));
+    let started = report.state >= TaskState::Running;
+
+    TaskStatus {
+        timestamp: Some(rfc3339(report.since_ms)),
+        state: Some(state),
+        message: Some(message.to_owned()),
+        err: error,
+        container_status: started.then(|| ContainerStatus {
+            container_id: Some(report.id.to_string()),
+            pid: None,
+            exit_code: report.exit_code.map(i64::from),
+        }),
+        port_status: service
+            .filter(|_| is_live(task) && report.state == TaskState::Running)
+            .and_then(|of| ports::of_task(views, of)),
+    }
+}
+
+/// Returns the reason why a task has failed or is lost.
+pub(crate) fn error_of(task: &TaskView) -> Option<String> {
+    let report = &task.report;
+    match (report.error.as_str(), report.exit_code) {
+        _ if !task.reachable && !report.state.is_final() => Some("its node is down".to_owned()),
+        ("", Some(code)) if report.state == TaskState::Failed => Some(format!("task: non-zero exit ({code})")),
+        ("", _) => None,
+        // The error can quote an image, and the Docker CLI prints it as it is.
+        (error, _) => Some(shoal_api::escape::line(error)),
+    }
+}
+
+/// Shows slots without a task as pending tasks. Skips slots whose last task is listed and will not be restarted.
+fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
+    let taken: BTreeSet<(ServiceId, u32)> = views
+        .tasks
+        .iter()
+        .filter(|task| task.desired && task.reachable)
+        .map(|task| (task.report.service, task.report.slot))
+        .collect();
+
+    let mut latest_ms: HashMap<(ServiceId, u32), u64> = HashMap::new();
+    for TaskView { report, .. } in &views.tasks {
+        let latest = latest_ms.entry((report.service, report.slot)).or_default();
+        *latest = report.since_ms.max(*latest);
+    }
+
+    // A pending task is dated after the slot's other tasks, so that clients show those as its history.
+    let since_ms = |service: &Service, slot: u32| {
+        let latest = latest_ms.get(&(service.id, slot)).map_or(0, |latest| latest.saturating_add(1));
+        service.updated_ms.max(latest)
+    };
+
+    let revision = |service: &Service| service.effective(views.verdict(&service.id)).0;
+    let services = views
+        .services
+        .iter()
+        .filter(|service| filter.service(service.id) && filter.revision(views, revision(service), Some(service)));
+
+    let slots = services.flat_map(|service| numbers(views, service).into_iter().map(move |slot| (service, slot)));
+    let free = slots.filter(|(service, slot)| !taken.contains(&(service.id, *slot)));
+    let free = free.filter(|(service, slot)| !attempts::is_finished_with_task(views, (service.id, *slot)));
+
+    let mut reasons = PendingReasons::new(views);
+    for (service, slot) in free.take(PENDING_MAX) {
+        let state = attempts::state(views, (service.id, slot));
+        let over = matches!(state, Some(DockerState::FAILED | DockerState::COMPLETE));
+        let at = views.assignments.get(&(service.id, slot));
+        let error = reasons.of(service, slot);
+        let since = since_ms(service, slot);
+        let task = pending_task(views, service, slot, since);
+
+        // The Docker CLI reads the nodes of a global job's tasks only once, so they must be set from the start.
+        let node_id = at.filter(|_| service.spec.mode.is_global() || state.is_some()).map(ToString::to_string);
+        let status = pending_status(since, state, error);
+        let desired_state = if over { Some(DockerState::SHUTDOWN) } else { task.desired_state };
+        shown(Some(service), Task { status: Some(status), desired_state, node_id, ..task }, Vec::new());
+    }
+}
+
+/// Returns the slot number that Docker shows. Tasks of global services have none.
+fn slot_shown(service: &Service, slot: u32) -> Option<i64> {
+    (!service.spec.mode.is_global()).then_some(i64::from(slot))
+}
+
+/// Returns a service's slot numbers. For a global service, each slot stands for a node.
+pub(crate) fn numbers(views: &Views, service: &Service) -> Vec<u32> {
+    match service.spec.mode {
+        Mode::Replicated => (1..=service.spec.replicas).collect(),
+        Mode::ReplicatedJob { .. } => jobs::open(views, service),
+        Mode::Global | Mode::GlobalJob => views.assignments.slots(&service.id).map(|(slot, _)| slot).collect(),
+    }
+}
+
+fn pending_status(since_ms: u64, state: Option<DockerState>, error: Option<String>) -> TaskStatus {
+    let message = if state.is_some() { "started before" } else { "waiting for a node" };
+    TaskStatus {
+        timestamp: Some(rfc3339(since_ms)),
+        state: state.or(Some(DockerState::PENDING)),
+        message: Some(message.to_owned()),
+        err: error,
+        ..TaskStatus::default()
+    }
+}
+
+fn pending_task(views: &Views, service: &Service, slot: u32, since_ms: u64) -> Task {
+    let (revision, task) = service.effective(views.verdict(&service.id));
+    let parts: [&[u8]; 3] = [&service.id.0, &slot.to_be_bytes(), &revision.to_be_bytes()];
+    let since = rfc3339(since_ms);
+    let job = service.spec.mode.is_job();
+
+    Task {
+        id: Some(TaskId(hash::id128("pending-task", &parts)).to_string()),
+        version: Some(ObjectVersion { index: Some(service.index) }),
+        created_at: Some(since.clone()),
+        updated_at: Some(since.clone()),
+        labels: Some(Default::default()),
+        spec: Some(show_spec_of_task(views, service, task)),
+        service_id: Some(service.id.to_string()),
+        slot: slot_shown(service, slot),
+        desired_state: Some(if job { DockerState::COMPLETE } else { DockerState::RUNNING }),
+        job_iteration: job.then(|| jobs::iteration(revision)),
+        ..Task::default()
+    }
+}

@@ -1,0 +1,51 @@
+//! Shows the virtual IP address of a service in Docker's format, which lists it once for each network.
+
+use std::collections::BTreeMap;
+
+use bollard::models::ServiceEndpointVirtualIps;
+use shoal_cluster::address::Addresses;
+use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::{ServiceId, Views};
+
+use crate::engine::{attachments, host_network, networks};
+
+/// The virtual addresses of all services.
+pub(crate) struct VirtualAddresses(BTreeMap<ServiceId, Addresses>);
+
+impl VirtualAddresses {
+    pub(crate) fn of(views: &Views) -> Self {
+        Self(views.virtual_addresses())
+    }
+
+    /// Returns a service's virtual address in CIDR notation, once for each of its networks.
+    pub(crate) fn show(&self, views: &Views, service: &Service) -> Option<Vec<ServiceEndpointVirtualIps>> {
+        if host_network::is_used_by(views, service) {
+            return None;
+        }
+
+        let address = attachments::with_prefix(views, *self.0.get(&service.id)?);
+        let on = |network: &String| ServiceEndpointVirtualIps {
+            network_id: networks::id_of(views, network),
+            addr: Some(address.clone()),
+        };
+        Some(attachments::names(views, service).iter().map(on).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_network_lists_the_virtual_address() {
+        let views = shoal_engine::testing::views();
+        let all = VirtualAddresses::of(&views);
+        for service in views.services.iter() {
+            let shown = all.show(&views, service).expect("the service has a virtual address");
+            assert_eq!(shown.len(), service.spec.networks.len().max(1));
+            assert!(shown.iter().all(|one| one.network_id.is_some()));
+            let address = shown[0].addr.as_deref().expect("the entry has an address");
+            assert!(address.starts_with("10.1") && address.ends_with("/10"), "{address}");
+        }
+    }
+}

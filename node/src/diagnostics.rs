@@ -1,4 +1,0 @@
-//! Finds problems on this host: the checks of `shoal doctor`, and the conditions that a node reports.
-
-pub(crate) mod conditions;
-pub(crate) mod doctor;
