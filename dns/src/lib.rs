@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_cluster::plan::names::Names;
+use shoal_sys::supervisor;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::AbortHandle;
@@ -141,8 +142,9 @@ impl DnsServer {
         let bound = udp.local_addr()?;
         self.shared.own.lock().push(bound);
 
-        let udp = self.reading.spawn(server::udp::serve(udp, self.shared.clone())).abort_handle();
-        let tcp = tokio::spawn(server::tcp::serve(tcp, self.shared.clone())).abort_handle();
+        let udp = supervisor::supervised("dns-udp", server::udp::serve(udp, self.shared.clone()));
+        let udp = self.reading.spawn(udp).abort_handle();
+        let tcp = supervisor::spawn("dns-tcp", server::tcp::serve(tcp, self.shared.clone())).abort_handle();
         self.listeners.lock().insert(bound, [udp, tcp]);
         tracing::debug!(address = %bound, "DNS server is listening");
         Ok(bound)

@@ -44,7 +44,7 @@ use shoal_engine::store::DataDirectory;
 use shoal_engine::telemetry;
 use shoal_mesh::identity::{Identity, IdentityError};
 use shoal_server::{ApiSocket, Server};
-use shoal_sys::host;
+use shoal_sys::{host, supervisor};
 
 use self::tunnel_cache::LastTunnels;
 use self::unlock::UnlockOutcome;
@@ -69,6 +69,7 @@ pub fn run(args: UpArgs) -> anyhow::Result<()> {
 
 async fn run_daemon(mut args: UpArgs) -> anyhow::Result<()> {
     telemetry::start(args.log_format, &args.log)?;
+    supervisor::enable();
     if let Some(result) = restart::run_if_socket_holder(&args.socket, &args.data_dir) {
         return result;
     }
@@ -117,6 +118,7 @@ async fn run_node(args: &mut UpArgs) -> anyhow::Result<()> {
 
     let audit = Arc::new(AuditLog::open(directory.path()));
     let has_left = enter_and_run(args, &directory, identity, early, Arc::clone(&audit), &server).await;
+    supervisor::begin_shutdown();
     server.finish().await;
     if !has_left? {
         return Ok(());
@@ -207,7 +209,10 @@ async fn finish_entering(
 
 /// Runs a cluster member until it stops. Returns `true` if it has permanently left the cluster.
 async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, server: &Server) -> anyhow::Result<bool> {
-    let failure = match node.wait().await {
+    let end = node.wait().await;
+    supervisor::begin_shutdown();
+
+    let failure = match end {
         Ok(End::Leave(done)) => {
             stop::stop(&node.handle, &node.executor, true).await;
             node.handle.standalone.networks.leave_cluster().await;

@@ -46,7 +46,6 @@ pub use crate::firewall::load_balancer::{
 };
 pub use crate::firewall::requirements::{has_nft, outdated_software};
 pub use crate::firewall::rules::{Policy, ServicePolicy};
-pub use crate::ingress::shortcut::RECEIVER as SHORTCUT_INTERFACE;
 pub use crate::ingress::{IngressState, session_rank};
 pub use crate::link::address_changes::AddressChanges;
 pub use crate::link::netlink::LinkError;

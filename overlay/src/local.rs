@@ -5,7 +5,7 @@
 mod bridge;
 mod link;
 
-pub use self::bridge::{BRIDGE_PREFIX, Bridge};
+pub use self::bridge::Bridge;
 pub use self::link::{Address, Link, Uplink, update_links};
 pub use crate::firewall::local::{BridgePolicy, LocalFirewall, LocalPolicy, PortForward, RulesError};
 pub use crate::link::routing::host_subnets;

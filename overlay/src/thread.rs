@@ -8,6 +8,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 
+use shoal_sys::supervisor::supervised;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::runtime;
@@ -38,7 +39,7 @@ impl Drop for JoinOnDrop {
 }
 
 /// Starts a thread in the current network namespace and waits until it reports that it is ready.
-pub(crate) fn start<W, F>(name: &str, work: W) -> Result<JoinOnDrop, OverlayError>
+pub(crate) fn start<W, F>(name: &'static str, work: W) -> Result<JoinOnDrop, OverlayError>
 where
     W: FnOnce(Ready) -> F + Send + 'static,
     F: Future<Output = ()>,
@@ -47,7 +48,7 @@ where
     let thread = thread::Builder::new()
         .name(name.to_owned())
         .spawn(move || match runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => runtime.block_on(async move { work(Ready(ready)).await }),
+            Ok(runtime) => runtime.block_on(supervised(name, async move { work(Ready(ready)).await })),
             Err(error) => Ready(ready).report(Err(OverlayError::Thread(error))),
         })
         .map_err(OverlayError::Thread)?;

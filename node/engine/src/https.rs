@@ -49,7 +49,7 @@ impl Https {
     pub fn start(sources: Sources) -> Self {
         let (requests, received) = mpsc::channel(REQUESTS_WAITING_MAX);
         let (warning_sender, warnings) = watch::channel(Vec::new());
-        tokio::spawn(Supervisor::new(sources, warning_sender).run(received));
+        shoal_sys::supervisor::spawn("https-proxy", Supervisor::new(sources, warning_sender).run(received));
         Self { requests: Some(requests), warnings: Some(warnings) }
     }
 

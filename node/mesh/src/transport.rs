@@ -33,6 +33,7 @@ use libp2p::swarm::NetworkBehaviour;
 use libp2p::{Stream, StreamProtocol, Swarm, Transport as _, connection_limits, tcp};
 use parking_lot::Mutex;
 use shoal_cluster::id::NodeId;
+use shoal_sys::supervisor;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::identity::admission::Joiner;
@@ -209,7 +210,7 @@ impl Transport {
         });
 
         let (commands, requests) = mpsc::unbounded_channel();
-        tokio::spawn(EventLoop::new(swarm, handshake, shared.clone(), events, requests).run());
+        supervisor::spawn("transport", EventLoop::new(swarm, handshake, shared.clone(), events, requests).run());
         Ok((Self { commands, shared }, receiver))
     }
 

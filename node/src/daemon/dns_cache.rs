@@ -19,6 +19,7 @@ use shoal_cluster::plan::names::Names;
 use shoal_cluster::{TaskId, Views};
 use shoal_dns::{Container, Details, DnsServer, Endpoint, Filters, ServiceDetails};
 use shoal_server::NodeHandle;
+use shoal_sys::supervisor;
 use socket2::SockRef;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -186,7 +187,7 @@ impl LastNames {
         };
 
         let (sender, receiver) = watch::channel(filled(&views.borrow_and_update()));
-        tokio::spawn(async move {
+        supervisor::spawn("cached-names", async move {
             while let Ok(Ok(())) = timeout_at(end, views.changed()).await {
                 let _ = sender.send(filled(&views.borrow_and_update()));
             }

@@ -11,6 +11,7 @@ use shoal_engine::monitoring::task_counts::TaskCounts;
 use shoal_engine::monitoring::{MemberSources, Monitoring};
 use shoal_engine::tasks::{self, QueryFn};
 use shoal_mesh::transport::Transport;
+use shoal_sys::supervisor;
 
 /// Starts copying the audit log and counting tasks. Also returns the handler for queries from other nodes.
 pub(super) fn start(
@@ -34,10 +35,10 @@ pub(super) fn start(
     let handler = handler.into_fn();
     let send = tasks::querier(own, Arc::clone(&handler), transport.clone(), views.clone());
     let queries = Queries { own, send, views: views.clone() };
-    tokio::spawn(copier::run(Arc::clone(&audit), queries.clone()));
+    supervisor::spawn_permanent("audit-copies", copier::run(Arc::clone(&audit), queries.clone()));
 
     let task_counts = Arc::new(TaskCounts::default());
-    tokio::spawn(Arc::clone(&task_counts).follow(own, views.clone(), now_ms()));
+    supervisor::spawn_permanent("task-counts", Arc::clone(&task_counts).follow(own, views.clone(), now_ms()));
 
     let overlay = Arc::downgrade(&executor.overlay);
     let member = MemberSources {

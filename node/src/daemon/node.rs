@@ -40,6 +40,7 @@ use shoal_overlay::{HostNetworks, Overlay};
 use shoal_server::{MembershipState, NodeHandle, NodeInfo};
 use shoal_sys::host;
 use shoal_sys::random::random;
+use shoal_sys::supervisor;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -152,10 +153,10 @@ impl Node {
 
         // Start the background tasks.
         stores.standalone.join_cluster(&executor);
-        tokio::spawn(executor::run(Arc::clone(&executor), task_commands));
+        supervisor::spawn_permanent("executor", executor::run(Arc::clone(&executor), task_commands));
         start_network(&executor, data, &transport, &ports, last_names);
-        tokio::spawn(Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
-        tokio::spawn(address::follow(advertised.ip(), transport.clone(), commands.clone()));
+        supervisor::spawn("seeds", Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
+        supervisor::spawn("address", address::follow(advertised.ip(), transport.clone(), commands.clone()));
 
         // Start the driver.
         let inputs = Inputs {
@@ -173,7 +174,7 @@ impl Node {
             commands: command_requests,
         };
         let view_refresh = driver.view_refresh();
-        let driver = tokio::spawn(driver.run(inputs));
+        let driver = supervisor::spawn("driver", driver.run(inputs));
 
         // Build the handle through which the API uses the node.
         let about = node_info::about(args, &identity, advertised, dns_addresses, &transport, &executor.overlay, vault)?;
@@ -207,8 +208,8 @@ impl Node {
 
         tokio::select! {
             ended = &mut *driver => {
-                ended.context("the driver panicked; see the log above")??;
-                Ok(End::Stop)
+                ended??;
+                anyhow::bail!("the driver has lost its connection to the transport")
             }
             Some(done) = leaves.recv() => Ok(End::Leave(done)),
             () = stop::stop_signal() => Ok(End::Stop),
@@ -275,7 +276,10 @@ fn start_network(
         ports: Arc::clone(ports),
         has_cached_names: !last_names.is_empty(),
     };
-    tokio::spawn(reconcile::run(targets, last_names.fill(executor.views.clone()), executor::template::hostname));
+    supervisor::spawn_permanent(
+        "network",
+        reconcile::run(targets, last_names.fill(executor.views.clone()), executor::template::hostname),
+    );
 }
 
 /// Starts managing certificates and the HTTPS proxy.
@@ -291,14 +295,11 @@ fn start_https(executor: &Executor, data: &std::path::Path, commands: mpsc::Send
 /// Starts the tasks that derive events and alerts from the views.
 fn follow_views(handle: &NodeHandle, executor: &Executor, started_ms: u64) {
     let runtime = executor.runtime.clone();
-    tokio::spawn(shoal_server::watch_events(
-        handle.events.clone(),
-        executor.node,
-        runtime,
-        handle.views.clone(),
-        started_ms,
-    ));
-    tokio::spawn(shoal_server::send_alerts(handle.clone()));
+    supervisor::spawn_permanent(
+        "events",
+        shoal_server::watch_events(handle.events.clone(), executor.node, runtime, handle.views.clone(), started_ms),
+    );
+    supervisor::spawn_permanent("alerts", shoal_server::send_alerts(handle.clone()));
 }
 
 /// Opens the store and checks that this release can read all its records.
@@ -376,16 +377,16 @@ fn serve_identity(
     let members = ViewsDirectory { own: executor.node, views: executor.views.clone(), commands, vault };
 
     let follower = Follower::new(data, Arc::clone(identity), Arc::clone(&members.vault))?;
-    tokio::spawn(follower.run(members.views.clone()));
-    tokio::spawn(admission::serve(Arc::clone(identity), Arc::new(members), joiners));
+    supervisor::spawn_permanent("identity", follower.run(members.views.clone()));
+    supervisor::spawn_permanent("admission", admission::serve(Arc::clone(identity), Arc::new(members), joiners));
     Ok(())
 }
 
 /// Starts the tasks that remove unused images and prefetch images.
 fn run_images(images: Images, high_water: u8) -> Arc<Images> {
     let images = Arc::new(images);
-    tokio::spawn(images::space::watch(Arc::clone(&images), high_water));
-    tokio::spawn(images::prefetch::run(Arc::clone(&images), high_water));
+    supervisor::spawn_permanent("image-space", images::space::watch(Arc::clone(&images), high_water));
+    supervisor::spawn_permanent("image-prefetch", images::prefetch::run(Arc::clone(&images), high_water));
     images
 }
 
@@ -397,7 +398,7 @@ fn serve_tasks(
     query_handler: QueryFn,
 ) -> TaskRouter {
     let holds = Holds::new(executor.node, executor.views.clone(), commands);
-    tokio::spawn(copies::watch(Arc::clone(&executor.volumes), holds.clone()));
+    supervisor::spawn_permanent("volume-copies", copies::watch(Arc::clone(&executor.volumes), holds.clone()));
 
     let runtime = executor.runtime.clone();
     let health = Arc::clone(&executor.health);
@@ -435,7 +436,7 @@ impl HandleParts {
         let images_changed = Arc::new(Notify::new());
         let changed = Arc::clone(&images_changed);
         let images = Arc::clone(&self.images);
-        tokio::spawn(async move {
+        supervisor::spawn_permanent("image-list", async move {
             loop {
                 changed.notified().await;
                 images.changed();

@@ -7,6 +7,11 @@ use std::path::Path;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use shoal_cluster::name::Name;
 
+/// The interface on which the overlay's shortcut receives packets.
+pub const SHORTCUT_INTERFACE: &str = "shoal-in";
+/// The prefix of the names that the daemon chooses for bridges.
+pub const BRIDGE_PREFIX: &str = "shbr-";
+
 /// Returns the OCI name of the host's architecture.
 pub fn architecture() -> &'static str {
     match std::env::consts::ARCH {
@@ -178,8 +183,8 @@ pub fn assigned() -> impl Iterator<Item = Assigned> {
 
     nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|entry| {
         let is_listed = entry.flags.contains(InterfaceFlags::IFF_UP)
-            && entry.interface_name != shoal_overlay::SHORTCUT_INTERFACE
-            && !entry.interface_name.starts_with(shoal_overlay::local::BRIDGE_PREFIX);
+            && entry.interface_name != SHORTCUT_INTERFACE
+            && !entry.interface_name.starts_with(BRIDGE_PREFIX);
         let address = entry.address.filter(|_| is_listed)?;
         let v6 = || Some(address.as_sockaddr_in6()?.ip()).filter(|v6| !v6.is_unicast_link_local()).map(IpAddr::V6);
         let address = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip())).or_else(v6)?;

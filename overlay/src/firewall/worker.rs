@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use shoal_cluster::TaskId;
 use shoal_cluster::address::{Addresses, Pool};
+use shoal_sys::supervisor;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
@@ -100,8 +101,8 @@ impl Firewall {
 
         let thread = thread::start("shoal-rules", move |ready: Ready| async move {
             ready.report(Ok(()));
-            tokio::spawn(monitor);
-            tokio::spawn(cleaner.run(requests));
+            supervisor::spawn("firewall-monitor", monitor);
+            supervisor::spawn("conntrack", cleaner.run(requests));
             worker.run(receive).await;
         })?;
         Ok(Self { wanted: Some(wanted), applied, warnings, virtual_addresses, _thread: thread })

@@ -15,7 +15,7 @@ use crate::link::sysctl;
 
 pub(crate) const SENDER: &str = "shoal-out";
 /// The receiving end of the pair. It has the node's overlay address, like the TUN.
-pub const RECEIVER: &str = "shoal-in";
+pub(crate) const RECEIVER: &str = shoal_sys::host::SHORTCUT_INTERFACE;
 /// The gateway through which IPv6 packets enter the pair: a discard address (RFC 6666).
 pub(crate) const PEER_V6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0x7947);
 /// Without ARP, an interface sends frames to its own address, so both ends need the same one.

@@ -12,9 +12,6 @@ use crate::link::netlink::{LinkError, Netlink, netlink_error};
 use crate::link::netns::Namespace;
 use crate::link::{sysctl, veth};
 
-/// The prefix of the names that the daemon chooses for bridges.
-pub const BRIDGE_PREFIX: &str = "shbr-";
-
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bridge {
     pub name: String,

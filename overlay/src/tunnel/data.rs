@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use quinn::Endpoint;
 use shoal_cluster::plan::routes::Routes;
+use shoal_sys::supervisor;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
@@ -80,7 +81,7 @@ impl Shard {
     /// Reads the shard's socket until this thread's runtime stops.
     fn spawn(self) -> io::Result<()> {
         let socket = thread::watch(&self.socket.udp)?;
-        tokio::spawn(Inbound::new(self).read_socket(socket));
+        supervisor::spawn("tunnel-inbound", Inbound::new(self).read_socket(socket));
         Ok(())
     }
 }
@@ -109,8 +110,8 @@ pub(crate) async fn run(parts: Resources, mut routes: watch::Receiver<Option<Arc
         if let Some(routes) = wanted {
             peers.set_routes(&routes);
             if let Some(outbound) = outbound.take() {
-                sending = Some(tokio::spawn(outbound));
-                tokio::spawn(Arc::clone(&peers).accept());
+                sending = Some(supervisor::spawn("tunnel-outbound", outbound));
+                supervisor::spawn("tunnel-accept", Arc::clone(&peers).accept());
             }
         }
     };
@@ -164,9 +165,9 @@ fn start(
     first.clone().spawn().map_err(OverlayError::Thread)?;
     let readable = thread::watch(&first.tun.0).map_err(OverlayError::Thread)?;
     let outbound = Outbound::new(first.clone(), senders).read_tun(readable);
-    tokio::spawn(Arc::clone(&peers).maintain_channels());
-    tokio::spawn(Arc::clone(&peers).watch_hosts());
-    tokio::spawn(async move {
+    supervisor::spawn("tunnel-channels", Arc::clone(&peers).maintain_channels());
+    supervisor::spawn("tunnel-hosts", Arc::clone(&peers).watch_hosts());
+    supervisor::spawn("tunnel-connections", async move {
         while let Some((peer, connection)) = connections.recv().await {
             tokio::spawn(Inbound::new(first.clone()).read_connection(peer, connection));
         }

@@ -20,6 +20,7 @@ use parking_lot::{Mutex, MutexGuard};
 use quinn::{Connection, Endpoint};
 use shoal_cluster::id::NodeId;
 use shoal_cluster::plan::routes::Routes;
+use shoal_sys::supervisor;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -288,7 +289,10 @@ impl Peers {
                 }
                 None => {
                     let changed = Arc::new(Notify::new());
-                    let dialler = tokio::spawn(Arc::clone(self).keep_connected(id, Arc::clone(&changed), is_starting));
+                    let dialler = supervisor::spawn(
+                        "tunnel-dial",
+                        Arc::clone(self).keep_connected(id, Arc::clone(&changed), is_starting),
+                    );
                     let path = PathState::default();
                     state.peers.insert(id, Peer { endpoint: route.endpoint, changed, dialler, up: None, path });
                     self.relays.add_peer(id);

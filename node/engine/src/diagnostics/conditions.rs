@@ -16,6 +16,7 @@ use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_mesh::transport::Transport;
 use shoal_sys::host::DiskSpace;
+use shoal_sys::supervisor;
 use tokio::sync::watch;
 
 use self::obstacles::Obstacles;
@@ -62,7 +63,7 @@ pub fn watch(
     let mut watcher = Watcher { own, data: data.to_owned(), doctor, volumes, obstacles };
 
     // Use a separate thread, because checking a path on an unresponsive network share blocks.
-    std::thread::spawn(move || {
+    supervisor::spawn_thread("conditions", move || {
         while !sender.is_closed() {
             std::thread::sleep(INTERVAL);
 

@@ -11,6 +11,7 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::{NodeId, TaskId, Views};
 use shoal_containers::Stats;
+use shoal_sys::supervisor;
 use tokio::sync::watch;
 
 use crate::executor::Executor;
@@ -27,7 +28,7 @@ pub fn watch(executor: &Executor) -> watch::Receiver<BTreeMap<TaskId, Usage>> {
     let views = executor.views.clone();
     let (sender, receiver) = watch::channel(BTreeMap::new());
 
-    tokio::spawn(async move {
+    supervisor::spawn("usage", async move {
         let mut last: BTreeMap<TaskId, Stats> = BTreeMap::new();
         while !sender.is_closed() {
             tokio::time::sleep(Duration::from_millis(INTERVAL_MS)).await;

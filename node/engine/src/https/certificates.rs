@@ -21,6 +21,7 @@ use shoal_cluster::signer::Signer;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{CertificateCommand, Command, NodeId, Views};
 use shoal_proxy::Credentials;
+use shoal_sys::supervisor;
 use tokio::sync::{mpsc, watch};
 
 use crate::driver::commands::{self, ApplyError, CommandRequest};
@@ -33,7 +34,7 @@ pub fn start(
     commands: mpsc::Sender<CommandRequest>,
 ) -> watch::Receiver<Arc<Credentials>> {
     let node = LocalNode { own, vault, views, commands: commands.downgrade() };
-    tokio::spawn(controller::run(node.clone()));
+    supervisor::spawn("certificates", controller::run(node.clone()));
     credentials::follow(node)
 }
 

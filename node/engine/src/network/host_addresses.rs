@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use shoal_cluster::limits::HOST_ADDRESSES_MAX;
 use shoal_sys::host;
+use shoal_sys::supervisor;
 use tokio::sync::watch;
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -16,7 +17,7 @@ pub fn watch(overlay: String) -> watch::Receiver<Vec<IpAddr>> {
     let (sender, receiver) = watch::channel(read());
 
     // Listing interfaces waits for a kernel lock, which can take seconds while many containers start or stop.
-    std::thread::spawn(move || {
+    supervisor::spawn_thread("host-addresses", move || {
         while !sender.is_closed() {
             std::thread::sleep(INTERVAL);
 

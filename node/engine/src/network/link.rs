@@ -7,6 +7,7 @@ use std::time::Duration;
 use shoal_cluster::membership::member::MemberState;
 use shoal_cluster::{NodeId, Views};
 use shoal_sys::host::{self, Assigned};
+use shoal_sys::supervisor;
 use tokio::sync::watch;
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -15,7 +16,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// overlay's interface.
 pub fn watch(own: NodeId, overlay: String, mut views: watch::Receiver<Arc<Views>>) -> watch::Receiver<bool> {
     let (sender, receiver) = watch::channel(false);
-    tokio::spawn(async move {
+    supervisor::spawn("link", async move {
         let mut link = Link::default();
         while let Ok(mut assigned) = tokio::task::spawn_blocking(|| Vec::from_iter(host::assigned())).await {
             assigned.retain(|entry| entry.interface != overlay);

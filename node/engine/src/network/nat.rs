@@ -16,6 +16,7 @@ use shoal_mesh::transport::Transport;
 use shoal_mesh::transport::nat::Alternatives;
 use shoal_overlay::{Overlay, PathHints, PeerPath, Via};
 use shoal_sys::file;
+use shoal_sys::supervisor;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -70,7 +71,7 @@ impl NatTraversal {
     ) {
         let mut traversal = Self { own, transport, overlay, observed: load(data), listening: None };
         traversal.update(&views.borrow());
-        tokio::spawn(traversal.run(data.to_owned(), views));
+        supervisor::spawn("nat", traversal.run(data.to_owned(), views));
     }
 
     async fn run(mut self, data: PathBuf, views: watch::Receiver<Arc<Views>>) {

@@ -26,6 +26,7 @@ use shoal_cluster::NodeId;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::network::{Outside, Port, Protocol, PublishMode};
 use shoal_sys::error_chain::chain;
+use shoal_sys::supervisor;
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -170,13 +171,13 @@ impl Ports {
         let (sender, receiver) = watch::channel(Arc::new(backends));
         let permits = self.permits.of_port();
         let listener = match outside.0 {
-            Protocol::Udp => tokio::spawn(udp::serve(Datagrams::new(socket.into())?, receiver, permits)),
-            _ => tokio::spawn(tcp::serve(
-                TcpListener::from_std(socket.into())?,
-                receiver,
-                permits,
-                self.connections.clone(),
-            )),
+            Protocol::Udp => {
+                supervisor::spawn("udp-port", udp::serve(Datagrams::new(socket.into())?, receiver, permits))
+            }
+            _ => supervisor::spawn(
+                "tcp-port",
+                tcp::serve(TcpListener::from_std(socket.into())?, receiver, permits, self.connections.clone()),
+            ),
         };
         Ok(Open { address, backends: sender, listener: AbortOnDropHandle::new(listener) })
     }

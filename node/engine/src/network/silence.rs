@@ -9,6 +9,7 @@ use shoal_cluster::address::{Addresses, Block};
 use shoal_cluster::membership::host_check::Silence;
 use shoal_cluster::{NodeId, Views};
 use shoal_overlay::{Overlay, SilentPeers};
+use shoal_sys::supervisor;
 use tokio::sync::watch;
 
 use crate::driver::suspects;
@@ -24,7 +25,7 @@ pub fn watch_hosts(
     let mut checked = BTreeSet::new();
     views.mark_changed();
 
-    tokio::spawn(async move {
+    supervisor::spawn("silent-hosts", async move {
         loop {
             tokio::select! {
                 changed = views.changed() => {

@@ -7,6 +7,7 @@ use std::{fs, io};
 
 use futures::future::join_all;
 use shoal_containers::{ContainerState, remove_tree};
+use shoal_sys::supervisor;
 
 use super::{CONTAINERS, Container, Error, Record, Standalone, Status, StopOptions, health, on_disk, record, restart};
 use crate::executor::oom::{self, OomKills};
@@ -56,8 +57,8 @@ impl Standalone {
             tracing::warn!(%error, "cannot save the boot ID, so the next daemon will behave as after a reboot");
         }
 
-        tokio::spawn(Arc::clone(self).report_oom_kills());
-        tokio::spawn(Arc::clone(self).keep_retrying_saves());
+        supervisor::spawn("oom-kills", Arc::clone(self).report_oom_kills());
+        supervisor::spawn("container-records", Arc::clone(self).keep_retrying_saves());
         Ok(())
     }
 

@@ -15,6 +15,7 @@ use libp2p::Stream;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::{NodeId, Views};
 use shoal_mesh::transport::{Transport, serve_streams};
+use shoal_sys::supervisor;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
@@ -48,15 +49,18 @@ pub fn serve(
     views: watch::Receiver<Arc<Views>>,
 ) {
     let streams = transport.accept_task_streams(REFUSALS_MAX);
-    tokio::spawn(serve_streams(streams, SERVES_MAX, SERVES_EACH_MAX, REFUSALS_MAX, move |asker, stream, has_slot| {
-        let tasks = Arc::clone(&tasks);
-        let queries = Arc::clone(&queries);
-        let mut views = views.clone();
-        async move {
-            let refusal = if has_slot { refusal(&mut views, asker, own).await } else { Some(TaskError::Busy) };
-            serve_request(stream, tasks.as_ref(), |query| queries(asker, query), refusal).await
-        }
-    }));
+    supervisor::spawn(
+        "task-requests",
+        serve_streams(streams, SERVES_MAX, SERVES_EACH_MAX, REFUSALS_MAX, move |asker, stream, has_slot| {
+            let tasks = Arc::clone(&tasks);
+            let queries = Arc::clone(&queries);
+            let mut views = views.clone();
+            async move {
+                let refusal = if has_slot { refusal(&mut views, asker, own).await } else { Some(TaskError::Busy) };
+                serve_request(stream, tasks.as_ref(), |query| queries(asker, query), refusal).await
+            }
+        }),
+    );
 }
 
 /// Returns the error for `asker` if it may not access this node's tasks.

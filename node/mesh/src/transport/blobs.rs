@@ -24,6 +24,7 @@ use futures::{AsyncRead as _, AsyncReadExt, AsyncWriteExt};
 use libp2p::Stream;
 use shoal_cluster::id::NodeId;
 use shoal_images::UnfinishedBlob;
+use shoal_sys::supervisor;
 use tokio::io::ReadBuf;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -188,9 +189,12 @@ impl Transport {
     /// Serves blobs to peers until the transport stops.
     pub fn serve_blobs(&self, source: Arc<dyn BlobSource>) {
         let streams = self.accept_blob_streams(WAITING_MAX);
-        tokio::spawn(serve_streams(streams, SERVES_MAX, SERVES_EACH_MAX, WAITING_MAX, move |_, stream, has_slot| {
-            serve(stream, Arc::clone(&source), has_slot)
-        }));
+        supervisor::spawn(
+            "blobs",
+            serve_streams(streams, SERVES_MAX, SERVES_EACH_MAX, WAITING_MAX, move |_, stream, has_slot| {
+                serve(stream, Arc::clone(&source), has_slot)
+            }),
+        );
     }
 }
 

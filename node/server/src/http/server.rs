@@ -8,6 +8,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::response::Response;
 use axum::routing::get;
+use shoal_sys::supervisor;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -61,7 +62,7 @@ impl Server {
         let limits = connections::Limits::default();
         let serving =
             connections::serve(socket, Router::new().fallback(dispatch), limits, stopping.clone().cancelled_owned());
-        Self { node, dashboard, stopping, serving: tokio::spawn(serving) }
+        Self { node, dashboard, stopping, serving: supervisor::spawn("api", serving) }
     }
 
     /// Opens the TCP ports for the metrics and the dashboard, if they are configured.
@@ -73,7 +74,10 @@ impl Server {
 
             let current = CurrentNode(self.node.subscribe());
             let metrics = get(move |request: Request| current.clone().handle(request));
-            tokio::spawn(tcp::serve(listener, Router::new().route("/metrics", metrics), CancellationToken::new()));
+            supervisor::spawn(
+                "metrics",
+                tcp::serve(listener, Router::new().route("/metrics", metrics), CancellationToken::new()),
+            );
         }
         self.dashboard.start().await
     }

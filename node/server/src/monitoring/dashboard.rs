@@ -18,6 +18,7 @@ use shoal_api::dashboard::{Link, NewLink};
 use shoal_api::status::Stored;
 use shoal_cluster::{Command, MonitoringCommand};
 use shoal_dashboard::{Dashboard, Grant, Settings};
+use shoal_sys::supervisor;
 use tokio::net::TcpListener;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
@@ -71,7 +72,7 @@ impl DashboardServer {
 
     /// Starts the history of the charts. Opens the port if it is configured, or if the previous daemon had opened it.
     pub(crate) async fn start(&self) -> anyhow::Result<()> {
-        tokio::spawn(Arc::clone(&self.dashboard).record_usage());
+        supervisor::spawn("dashboard-usage", Arc::clone(&self.dashboard).record_usage());
 
         if let Some(address) = self.config.listen {
             self.listen().await.with_context(|| {
@@ -100,7 +101,10 @@ impl DashboardServer {
             };
 
             let address = listener.local_addr()?;
-            self.server.spawn(tcp::serve(listener, Arc::clone(&self.dashboard).router(), self.closing.clone()));
+            self.server.spawn(supervisor::supervised(
+                "dashboard",
+                tcp::serve(listener, Arc::clone(&self.dashboard).router(), self.closing.clone()),
+            ));
             Ok(address)
         };
         self.address.get_or_try_init(open).await.copied()

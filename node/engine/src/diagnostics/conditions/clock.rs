@@ -9,6 +9,7 @@ use shoal_api::timestamp::now_ms;
 use shoal_cluster::limits::SKEW_MAX_MS;
 use shoal_cluster::{NodeId, Views};
 use shoal_mesh::transport::Transport;
+use shoal_sys::supervisor;
 use tokio::sync::watch;
 
 use crate::tasks::clock_of;
@@ -27,7 +28,7 @@ pub(super) fn watch(
     views: watch::Receiver<Arc<Views>>,
 ) -> watch::Receiver<Option<String>> {
     let (sender, receiver) = watch::channel(None);
-    tokio::spawn(async move {
+    supervisor::spawn("clocks", async move {
         while !sender.is_closed() {
             tokio::time::sleep(INTERVAL).await;
 

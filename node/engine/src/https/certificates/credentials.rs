@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use shoal_cluster::{ObjectId, Views};
 use shoal_proxy::{Certificate, Credentials};
+use shoal_sys::supervisor;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -31,7 +32,7 @@ pub(super) fn follow(mut node: LocalNode) -> watch::Receiver<Arc<Credentials>> {
     let mut used = node.views();
     let (sender, receiver) = watch::channel(Arc::new(served.update(&node, &used)));
 
-    tokio::spawn(async move {
+    supervisor::spawn("https-keys", async move {
         let mut recheck_at = Instant::now() + RECHECK;
         while !matches!(timeout_at(recheck_at, node.views.changed()).await, Ok(Err(_))) {
             let views = node.views();

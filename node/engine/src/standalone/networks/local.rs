@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_cluster::address::BLOCK_PREFIX_V4;
-use shoal_overlay::local::{BRIDGE_PREFIX, Bridge, BridgePolicy, host_subnets};
+use shoal_overlay::local::{Bridge, BridgePolicy, host_subnets};
 use shoal_sys::file;
+use shoal_sys::host::BRIDGE_PREFIX;
 
 use super::ipam::{self, Subnet, overlap};
 use super::{BRIDGE, HOST, NONE, Networks, check_count, invalid, not_found, parse, random_id};

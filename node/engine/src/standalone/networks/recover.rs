@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use serde::de::DeserializeOwned;
+use shoal_sys::supervisor;
 
 use super::members::CONFIG_FILE;
 use super::run::{RUN_FILE, Run};
@@ -32,7 +33,7 @@ impl Networks {
         let _ = self.update_host().await;
         self.remove_unused().await;
 
-        tokio::spawn(keep_repairing(Arc::downgrade(self)));
+        supervisor::spawn("local-networks", keep_repairing(Arc::downgrade(self)));
     }
 
     fn load(&self, member: Member, pid: Option<i32>) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use shoal_cluster::limits::PLUGINS_MAX;
 use shoal_cluster::reports::plugins::{PluginState, PluginStates};
+use shoal_sys::supervisor;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -29,7 +30,7 @@ impl Plugins {
         self.states.send_replace(known.collect());
 
         let receiver = self.states.subscribe();
-        tokio::spawn(Arc::clone(self).scan());
+        supervisor::spawn("plugins", Arc::clone(self).scan());
         receiver
     }
 
@@ -47,7 +48,7 @@ impl Plugins {
             watchers.retain(|_, watcher| !watcher.is_finished());
             for name in self.states().into_keys().chain(found) {
                 if watchers.len() < PLUGINS_MAX && !watchers.contains_key(&name) {
-                    watchers.insert(name.clone(), tokio::spawn(Arc::clone(&self).follow(name)));
+                    watchers.insert(name.clone(), supervisor::spawn("plugin", Arc::clone(&self).follow(name)));
                 }
             }
             sleep(SCAN_INTERVAL).await;
