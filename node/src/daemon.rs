@@ -216,7 +216,7 @@ async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, serve
         Ok(End::Leave(done)) => {
             stop::stop(&node.handle, &node.executor, true).await;
             node.handle.standalone.networks.leave_cluster().await;
-            node.executor.overlay.remove_rules().await;
+            node.overlay.remove_rules().await;
             let forgotten = Identity::forget(&args.data_dir);
 
             server.stop();
@@ -234,12 +234,12 @@ async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, serve
             // The socket holder would keep these connections open, and pages would look current while they are not.
             server.close_dashboard().await;
 
-            let dns = &node.executor.dns;
+            let dns = &node.dns;
             let socket_holder = restart::hand_over(dns, &node.handle.ports).await;
             LastNames::write(directory.path(), &node.handle, dns, socket_holder);
             LastTunnels::write(directory.path(), &node.handle, socket_holder);
-            node.executor.overlay.suspend().await;
-            ingress_cache::write(directory.path(), &node.executor.overlay);
+            node.overlay.suspend().await;
+            ingress_cache::write(directory.path(), &node.overlay);
             // Exit without running destructors, so that neither peers nor containers notice a shutdown.
             std::process::exit(0)
         }

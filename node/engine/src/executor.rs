@@ -65,13 +65,11 @@ pub const CONTAINERS: &str = "containers";
 /// A task that waits this long for its firewall rules is logged.
 const RULES_DUE: Duration = Duration::from_secs(3);
 
-/// The configuration and components that all task supervisors share.
-pub struct Executor {
+/// The components and settings that [`Executor::new`] needs.
+pub struct Parts {
     pub node: NodeId,
     /// The node's name, used in the environment and templates of tasks.
     pub node_name: String,
-    /// The parent cgroup of this node's containers.
-    pub cgroup_parent: String,
     /// If `true`, resource limits that this host cannot enforce are ignored. Otherwise they make the task fail.
     pub limits_where_possible: bool,
     pub runtime: Runtime,
@@ -92,15 +90,64 @@ pub struct Executor {
     pub events: mpsc::UnboundedSender<TaskEvent>,
     /// The ports on which each task listens.
     pub listening: watch::Sender<BTreeMap<TaskId, Listeners>>,
+}
+
+/// The state that all task supervisors share. [`Parts`] describes most fields.
+pub struct Executor {
+    node: NodeId,
+    node_name: String,
+    limits_where_possible: bool,
+    runtime: Runtime,
+    overlay: Arc<Overlay>,
+    images: Arc<Images>,
+    dns: Arc<DnsServer>,
+    volumes: Arc<Volumes>,
+    health: Arc<HealthStates>,
+    vault: Arc<dyn Signer>,
+    lease: PathBuf,
+    files: PathBuf,
+    socket: PathBuf,
+    views: watch::Receiver<Arc<Views>>,
+    events: mpsc::UnboundedSender<TaskEvent>,
+    listening: watch::Sender<BTreeMap<TaskId, Listeners>>,
+    /// The parent cgroup of this node's tasks.
+    cgroup_parent: String,
     /// Cancelled when the node shuts down. This stops all tasks and prevents new tasks from starting.
-    pub stopping: CancellationToken,
+    stopping: CancellationToken,
     /// Cancelled once the tasks of the previous daemon are adopted and its leftovers are removed.
-    pub recovered: CancellationToken,
-    pub supervisors: TaskTracker,
-    pub forwarders: logs::Forwarders,
+    recovered: CancellationToken,
+    supervisors: TaskTracker,
+    forwarders: logs::Forwarders,
 }
 
 impl Executor {
+    /// Creates an executor. It does nothing until it is passed to [`run`].
+    pub fn new(parts: Parts) -> Arc<Self> {
+        Arc::new(Self {
+            node: parts.node,
+            node_name: parts.node_name,
+            limits_where_possible: parts.limits_where_possible,
+            runtime: parts.runtime,
+            overlay: parts.overlay,
+            images: parts.images,
+            dns: parts.dns,
+            volumes: parts.volumes,
+            health: parts.health,
+            vault: parts.vault,
+            lease: parts.lease,
+            files: parts.files,
+            socket: parts.socket,
+            views: parts.views,
+            events: parts.events,
+            listening: parts.listening,
+            cgroup_parent: format!("shoal/{}", parts.node),
+            stopping: CancellationToken::new(),
+            recovered: CancellationToken::new(),
+            supervisors: TaskTracker::new(),
+            forwarders: logs::Forwarders::default(),
+        })
+    }
+
     /// Sends an event to the core. During shutdown the core may already be gone, and the event is dropped.
     fn emit(&self, event: TaskEvent) {
         let _ = self.events.send(event);

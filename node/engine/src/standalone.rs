@@ -31,9 +31,10 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
-use shoal_cluster::TaskId;
+use shoal_cluster::{NodeId, TaskId, Views};
 use shoal_containers::{Runtime, RuntimeError};
 use shoal_images::ImageStore;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub use self::container::{Container, WaitCondition};
@@ -153,8 +154,8 @@ impl Standalone {
     }
 
     /// Gives containers access to the secrets and tasks of the node's cluster.
-    pub fn join_cluster(&self, executor: &Arc<Executor>) {
-        self.mounts.follow(executor.node, executor.views.clone());
+    pub fn join_cluster(&self, own: NodeId, views: watch::Receiver<Arc<Views>>, executor: &Arc<Executor>) {
+        self.mounts.follow(own, views);
         self.executor.get_or_init(|| Arc::clone(executor));
     }
 

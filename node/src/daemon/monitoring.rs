@@ -4,7 +4,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use shoal_api::timestamp::now_ms;
-use shoal_engine::executor::Executor;
 use shoal_engine::monitoring::audit::{AuditLog, copier};
 use shoal_engine::monitoring::queries::{Queries, QueryHandler};
 use shoal_engine::monitoring::task_counts::TaskCounts;
@@ -13,22 +12,24 @@ use shoal_engine::tasks::{self, QueryFn};
 use shoal_mesh::transport::Transport;
 use shoal_sys::supervisor;
 
+use super::node::Shared;
+
 /// Starts copying the audit log and counting tasks. Also returns the handler for queries from other nodes.
 pub(super) fn start(
-    executor: &Executor,
+    shared: &Shared,
     transport: &Transport,
     data: &Path,
     audit: Arc<AuditLog>,
 ) -> (Monitoring, QueryFn) {
-    let own = executor.node;
-    let views = &executor.views;
-    let runtime = executor.runtime.clone();
+    let own = shared.own;
+    let views = &shared.views;
+    let runtime = shared.runtime.clone();
 
     let handler = QueryHandler {
         own,
         data: data.to_owned(),
         runtime: runtime.clone(),
-        overlay: Arc::downgrade(&executor.overlay),
+        overlay: Arc::downgrade(&shared.overlay),
         audit: Arc::clone(&audit),
         views: views.clone(),
     };
@@ -40,13 +41,13 @@ pub(super) fn start(
     let task_counts = Arc::new(TaskCounts::default());
     supervisor::spawn_permanent("task-counts", Arc::clone(&task_counts).follow(own, views.clone(), now_ms()));
 
-    let overlay = Arc::downgrade(&executor.overlay);
+    let overlay = Arc::downgrade(&shared.overlay);
     let member = MemberSources {
         queries,
         runtime,
         overlay,
         transport: transport.clone(),
-        dns: Arc::clone(&executor.dns),
+        dns: Arc::clone(&shared.dns),
         task_counts,
     };
     (Monitoring { audit, member: Some(member) }, handler)

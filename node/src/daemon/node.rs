@@ -7,7 +7,9 @@ use anyhow::Context;
 use shoal_cluster::limits::ENGINE_LABELS_BYTES_MAX;
 use shoal_cluster::membership::member::{Contacts, NodeMeta, Role};
 use shoal_cluster::name::Name;
-use shoal_cluster::{Cluster, Config, Views, record};
+use shoal_cluster::signer::Signer;
+use shoal_cluster::{Cluster, Config, NodeId, Views, record};
+use shoal_containers::Runtime;
 use shoal_dns::DnsServer;
 use shoal_engine::diagnostics::conditions;
 use shoal_engine::diagnostics::doctor::Doctor;
@@ -42,8 +44,6 @@ use shoal_sys::host;
 use shoal_sys::random::random;
 use shoal_sys::supervisor;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::components::{EarlyServices, Stores};
 use super::dns_cache::LastNames;
@@ -71,9 +71,20 @@ pub(super) enum End {
 pub(super) struct Node {
     pub(super) handle: NodeHandle,
     pub(super) executor: Arc<Executor>,
+    pub(super) overlay: Arc<Overlay>,
+    pub(super) dns: Arc<DnsServer>,
     driver: tokio::sync::Mutex<tokio::task::JoinHandle<Result<(), shoal_engine::store::StoreError>>>,
     leaves: tokio::sync::Mutex<mpsc::Receiver<oneshot::Sender<()>>>,
     pub(super) transport: Transport,
+}
+
+/// The components that several steps of the start-up need. Each step passes on only those that it uses.
+pub(super) struct Shared {
+    pub(super) own: NodeId,
+    pub(super) views: watch::Receiver<Arc<Views>>,
+    pub(super) runtime: Runtime,
+    pub(super) overlay: Arc<Overlay>,
+    pub(super) dns: Arc<DnsServer>,
 }
 
 impl Node {
@@ -121,15 +132,14 @@ impl Node {
         let images = run_images(images.with_tag_writer(tag_writer), args.image_high_water);
         let health = Arc::new(HealthStates::open(data.join("health")).context("cannot open the health check state")?);
         let (listening_sender, listening) = watch::channel(Default::default());
-        let executor = Arc::new(Executor {
+        let executor = Executor::new(executor::Parts {
             node: own,
             node_name: identity.name().to_owned(),
-            cgroup_parent: format!("shoal/{own}"),
             limits_where_possible: args.limits_where_possible,
-            runtime: stores.runtime,
-            overlay,
+            runtime: stores.runtime.clone(),
+            overlay: Arc::clone(&overlay),
             images: Arc::clone(&images),
-            dns,
+            dns: Arc::clone(&dns),
             volumes: Arc::clone(&stores.volumes),
             health: Arc::clone(&health),
             vault: Arc::clone(&vault),
@@ -139,48 +149,54 @@ impl Node {
             views: views.clone(),
             events: task_event_sender,
             listening: listening_sender,
-            stopping: CancellationToken::new(),
-            recovered: CancellationToken::new(),
-            supervisors: TaskTracker::new(),
-            forwarders: Default::default(),
         });
 
         // Serve requests from other nodes.
+        let shared = Shared { own, views: views.clone(), runtime: stores.runtime, overlay, dns };
         transport.serve_blobs(images.blob_source());
-        let (monitoring, query_handler) = monitoring::start(&executor, &transport, data, stores.audit);
-        let task_router = serve_tasks(&executor, &transport, commands.clone(), query_handler);
-        serve_identity(data, &identity, &executor, commands.clone(), listeners.joiners)?;
+        let (monitoring, query_handler) = monitoring::start(&shared, &transport, data, stores.audit);
+        let task_router = serve_tasks(&shared, &stores.volumes, &health, &transport, commands.clone(), query_handler);
+        serve_identity(data, &identity, &vault, &shared, commands.clone(), listeners.joiners)?;
 
         // Start the background tasks.
-        stores.standalone.join_cluster(&executor);
+        stores.standalone.join_cluster(own, views.clone(), &executor);
         supervisor::spawn_permanent("executor", executor::run(Arc::clone(&executor), task_commands));
-        start_network(&executor, data, &transport, &ports, last_names);
+        start_network(&shared, data, &transport, &ports, last_names);
         supervisor::spawn("seeds", Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
         supervisor::spawn("address", address::follow(advertised.ip(), transport.clone(), commands.clone()));
 
         // Start the driver.
+        let doctor = Doctor::new(Arc::clone(&shared.overlay), transport.clone(), views.clone());
         let inputs = Inputs {
             transport: listeners.events,
             tasks: task_events,
             images: image_list,
             usage: usage::watch(&executor),
-            conditions: conditions::watch(&executor, data, &transport, &ports),
+            conditions: conditions::watch(
+                own,
+                views.clone(),
+                Arc::clone(&stores.volumes),
+                doctor,
+                data,
+                &transport,
+                &ports,
+            ),
             listening,
             host_addresses: host_addresses::watch(args.interface.clone()),
             link_down: link::watch(own, args.interface.clone(), views.clone()),
             plugins: stores.volumes.plugins.watch(),
-            containers: stores.standalone.networks.join_cluster(own, views.clone(), Arc::clone(&executor.overlay)),
-            silent_hosts: silence::watch_hosts(Arc::clone(&executor.overlay), own, views.clone()),
+            containers: stores.standalone.networks.join_cluster(own, views.clone(), Arc::clone(&shared.overlay)),
+            silent_hosts: silence::watch_hosts(Arc::clone(&shared.overlay), own, views.clone()),
             commands: command_requests,
         };
         let view_refresh = driver.view_refresh();
         let driver = supervisor::spawn("driver", driver.run(inputs));
 
         // Build the handle through which the API uses the node.
-        let about = node_info::about(args, &identity, advertised, dns_addresses, &transport, &executor.overlay, vault)?;
+        let about = node_info::about(args, &identity, advertised, dns_addresses, &transport, &shared.overlay, vault)?;
         let (leave_sender, leaves) = mpsc::channel(1);
         let handle = HandleParts {
-            https: start_https(&executor, data, commands.clone()),
+            https: start_https(&shared, &about.vault, data, commands.clone()),
             views,
             view_refresh,
             commands,
@@ -196,9 +212,10 @@ impl Node {
             monitoring,
         }
         .into_handle();
-        follow_views(&handle, &executor, started_ms);
+        follow_views(&handle, &shared, started_ms);
 
-        Ok(Self { handle, executor, driver: driver.into(), leaves: leaves.into(), transport })
+        let Shared { overlay, dns, .. } = shared;
+        Ok(Self { handle, executor, overlay, dns, driver: driver.into(), leaves: leaves.into(), transport })
     }
 
     /// Waits until the node must stop. Returns an error if the driver fails, for example because of the disk.
@@ -260,44 +277,49 @@ impl PeerListeners {
 
 /// Starts applying the views to the overlay, the DNS server and the published ports.
 fn start_network(
-    executor: &Executor,
+    shared: &Shared,
     data: &std::path::Path,
     transport: &Transport,
     ports: &Arc<Ports>,
     last_names: LastNames,
 ) {
-    NatTraversal::start(executor.node, data, transport.clone(), Arc::clone(&executor.overlay), executor.views.clone());
+    NatTraversal::start(shared.own, data, transport.clone(), Arc::clone(&shared.overlay), shared.views.clone());
 
     let targets = Targets {
-        own: executor.node,
+        own: shared.own,
         transport: transport.clone(),
-        overlay: Arc::clone(&executor.overlay),
-        dns: Arc::clone(&executor.dns),
+        overlay: Arc::clone(&shared.overlay),
+        dns: Arc::clone(&shared.dns),
         ports: Arc::clone(ports),
         has_cached_names: !last_names.is_empty(),
     };
     supervisor::spawn_permanent(
         "network",
-        reconcile::run(targets, last_names.fill(executor.views.clone()), executor::template::hostname),
+        reconcile::run(targets, last_names.fill(shared.views.clone()), executor::template::hostname),
     );
 }
 
 /// Starts managing certificates and the HTTPS proxy.
-fn start_https(executor: &Executor, data: &std::path::Path, commands: mpsc::Sender<CommandRequest>) -> Https {
-    let own = executor.node;
-    let views = executor.views.clone();
-    let credentials = https::certificates::start(own, Arc::clone(&executor.vault), views.clone(), commands);
+fn start_https(
+    shared: &Shared,
+    vault: &Arc<dyn Signer>,
+    data: &std::path::Path,
+    commands: mpsc::Sender<CommandRequest>,
+) -> Https {
+    let own = shared.own;
+    let views = shared.views.clone();
+    let credentials = https::certificates::start(own, Arc::clone(vault), views.clone(), commands);
 
-    let silent_peers = executor.overlay.silent_peers();
+    let silent_peers = shared.overlay.silent_peers();
     Https::start(https::Sources { own, data_dir: data.to_owned(), views, silent_peers, credentials })
 }
 
 /// Starts the tasks that derive events and alerts from the views.
-fn follow_views(handle: &NodeHandle, executor: &Executor, started_ms: u64) {
-    let runtime = executor.runtime.clone();
+fn follow_views(handle: &NodeHandle, shared: &Shared, started_ms: u64) {
+    let runtime = shared.runtime.clone();
     supervisor::spawn_permanent(
         "events",
-        shoal_server::watch_events(handle.events.clone(), executor.node, runtime, handle.views.clone(), started_ms),
+        shoal_server::watch_events(handle.events.clone(), shared.own, runtime, handle.views.clone(), started_ms),
     );
     supervisor::spawn_permanent("alerts", shoal_server::send_alerts(handle.clone()));
 }
@@ -369,12 +391,13 @@ async fn listen_for_dns(dns: &DnsServer, wanted: &[SocketAddr]) -> anyhow::Resul
 fn serve_identity(
     data: &std::path::Path,
     identity: &Arc<Identity>,
-    executor: &Executor,
+    vault: &Arc<dyn Signer>,
+    shared: &Shared,
     commands: mpsc::Sender<CommandRequest>,
     joiners: mpsc::Receiver<admission::Joiner>,
 ) -> anyhow::Result<()> {
-    let vault = Arc::clone(&executor.vault);
-    let members = ViewsDirectory { own: executor.node, views: executor.views.clone(), commands, vault };
+    let vault = Arc::clone(vault);
+    let members = ViewsDirectory { own: shared.own, views: shared.views.clone(), commands, vault };
 
     let follower = Follower::new(data, Arc::clone(identity), Arc::clone(&members.vault))?;
     supervisor::spawn_permanent("identity", follower.run(members.views.clone()));
@@ -392,24 +415,26 @@ fn run_images(images: Images, high_water: u8) -> Arc<Images> {
 
 /// Serves managers' requests about this node's tasks, and returns a router to the tasks of all nodes.
 fn serve_tasks(
-    executor: &Executor,
+    shared: &Shared,
+    volumes: &Arc<Volumes>,
+    health: &Arc<HealthStates>,
     transport: &Transport,
     commands: mpsc::Sender<CommandRequest>,
     query_handler: QueryFn,
 ) -> TaskRouter {
-    let holds = Holds::new(executor.node, executor.views.clone(), commands);
-    supervisor::spawn_permanent("volume-copies", copies::watch(Arc::clone(&executor.volumes), holds.clone()));
+    let holds = Holds::new(shared.own, shared.views.clone(), commands);
+    supervisor::spawn_permanent("volume-copies", copies::watch(Arc::clone(&shared.volumes), holds.clone()));
 
-    let runtime = executor.runtime.clone();
-    let health = Arc::clone(&executor.health);
-    let volumes = Arc::clone(&executor.volumes);
-    let doctor = Doctor::new(Arc::clone(&executor.overlay), transport.clone(), executor.views.clone());
+    let runtime = shared.runtime.clone();
+    let health = Arc::clone(health);
+    let volumes = Arc::clone(volumes);
+    let doctor = Doctor::new(Arc::clone(&shared.overlay), transport.clone(), shared.views.clone());
     let examine: tasks::Examine = Arc::new(move || doctor.examine());
     let local: Arc<dyn Tasks> =
         Arc::new(tasks::LocalTasks::new(runtime, health, volumes, Some(examine)).with_holds(holds));
 
-    tasks::serve(executor.node, transport, Arc::clone(&local), query_handler, executor.views.clone());
-    tasks::router(executor.node, local, transport.clone(), executor.views.clone())
+    tasks::serve(shared.own, transport, Arc::clone(&local), query_handler, shared.views.clone());
+    tasks::router(shared.own, local, transport.clone(), shared.views.clone())
 }
 
 /// The components from which a [`NodeHandle`] is built.

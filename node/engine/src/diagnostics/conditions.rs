@@ -21,7 +21,6 @@ use tokio::sync::watch;
 
 use self::obstacles::Obstacles;
 use crate::diagnostics::doctor::Doctor;
-use crate::executor::Executor;
 use crate::network::ports::Ports;
 use crate::volumes::{Volumes, users};
 
@@ -44,13 +43,14 @@ struct Watcher {
 
 /// Starts checking in the background. Checking stops when the receiver is dropped.
 pub fn watch(
-    executor: &Executor,
+    own: NodeId,
+    views: watch::Receiver<Arc<Views>>,
+    volumes: Arc<Volumes>,
+    doctor: Doctor,
     data: &Path,
     transport: &Transport,
     ports: &Arc<Ports>,
 ) -> watch::Receiver<Vec<NodeCondition>> {
-    let own = executor.node;
-    let views = executor.views.clone();
     let file = data.join("troubles");
     let mut saved: Vec<NodeCondition> =
         fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
@@ -58,8 +58,6 @@ pub fn watch(
 
     let clock = clock::watch(own, transport.clone(), views.clone());
     let obstacles = Obstacles::new(own, data, Arc::clone(ports), &saved);
-    let volumes = Arc::clone(&executor.volumes);
-    let doctor = Doctor::new(Arc::clone(&executor.overlay), transport.clone(), views.clone());
     let mut watcher = Watcher { own, data: data.to_owned(), doctor, volumes, obstacles };
 
     // Use a separate thread, because checking a path on an unresponsive network share blocks.

@@ -3,7 +3,8 @@
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::file::RELOAD_LABEL;
 use shoal_cluster::{TaskId, TaskOrder};
-use shoal_containers::ContainerSpec;
+use shoal_containers::{ContainerSpec, Runtime};
+use shoal_sys::error_chain::chain;
 
 use super::files::{self, TaskFiles};
 use super::{Executor, expand_templates};
@@ -27,6 +28,18 @@ pub fn order(executor: &Executor, service: &Service, id: TaskId) -> Result<TaskO
     order.spec.labels.remove(RELOAD_LABEL);
     expand_templates(executor, &mut order)?;
     Ok(order)
+}
+
+/// Fetches the image of an order, and returns the image's ID.
+pub(crate) async fn fetch_image(executor: &Executor, order: &TaskOrder) -> Result<String, String> {
+    let wanted = &order.spec.image;
+    let fetched = executor.images.ensure(&wanted.reference, wanted.digest.as_deref()).await;
+    fetched.map(|(image, _)| image.config_digest.to_string()).map_err(|error| chain(&error))
+}
+
+/// Returns the runtime of the tasks, for a container that joins a task's namespaces.
+pub(crate) fn task_runtime(executor: &Executor) -> &Runtime {
+    &executor.runtime
 }
 
 /// Adds the secrets and configs to a spec. Keep the result until the container has been created.

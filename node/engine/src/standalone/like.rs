@@ -25,8 +25,7 @@ impl Standalone {
         let executor = self.executor()?;
         let order = one_off::order(executor, service, task_id(&request.id)).map_err(Error::Invalid)?;
         let task = &order.spec;
-        let fetched = executor.images.ensure(&task.image.reference, task.image.digest.as_deref()).await;
-        let (image, _) = fetched.map_err(|error| Error::failed(&error))?;
+        let image_id = one_off::fetch_image(executor, &order).await.map_err(Error::Failed)?;
 
         let NewContainer { config, host, networking, .. } = request;
         config.image = Some(task.image.reference.clone());
@@ -49,7 +48,7 @@ impl Standalone {
         }
 
         request.like = Some(order).filter(|order| !order.spec.container.files.is_empty());
-        Ok(image.config_digest.to_string())
+        Ok(image_id)
     }
 
     pub(super) fn executor(&self) -> Result<&Arc<Executor>, Error> {

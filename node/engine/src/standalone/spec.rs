@@ -7,6 +7,7 @@ use shoal_containers::{ContainerSpec, ContainerState, Namespace, Runtime};
 
 use super::{Container, Error, Record, Standalone, config, given, on_disk, resources, security};
 use crate::executor::logs::LogContext;
+use crate::executor::one_off;
 
 impl Standalone {
     /// Validates a new or updated record.
@@ -101,7 +102,7 @@ impl Standalone {
 
     /// Returns the runtime and the PID of a running container or local task.
     fn process_of(&self, id: &str) -> Result<(&Runtime, i32), Error> {
-        let of_tasks = self.executor.get().map(|executor| &executor.runtime);
+        let of_tasks = self.executor.get().map(|executor| one_off::task_runtime(executor));
         for runtime in [&self.runtime].into_iter().chain(of_tasks) {
             if let Some(ContainerState::Running { pid }) = runtime.status(id).map(|status| status.state) {
                 return Ok((runtime, pid));
