@@ -9,7 +9,8 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::reports::plugins::Scope;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -62,6 +63,25 @@ impl Failure {
     }
 }
 
+/// The body of a request.
+#[derive(Serialize)]
+#[serde(untagged, rename_all_fields = "PascalCase")]
+enum Arguments<'a> {
+    Empty {},
+    Volume {
+        name: &'a VolumeName,
+    },
+    Create {
+        name: &'a VolumeName,
+        opts: &'a BTreeMap<String, String>,
+    },
+    Mount {
+        #[serde(rename = "ID")]
+        id: &'a str,
+        name: &'a VolumeName,
+    },
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Client {
     pub(super) address: Address,
@@ -76,12 +96,13 @@ impl Client {
 
     /// Performs the handshake and returns the plugin's scope, which is local unless the plugin says otherwise.
     pub(super) async fn activate(&self) -> Result<Scope, Failure> {
-        let answer = self.call("Plugin.Activate", json!({})).await?;
-        if !field(&answer, "Implements").as_array().is_some_and(|kinds| kinds.contains(&json!("VolumeDriver"))) {
+        let answer = self.call("Plugin.Activate", Arguments::Empty {}).await?;
+        if !field(&answer, "Implements").as_array().is_some_and(|kinds| kinds.iter().any(|kind| kind == "VolumeDriver"))
+        {
             return Err(Failure::NotImplemented);
         }
 
-        let answer = match self.call("VolumeDriver.Capabilities", json!({})).await {
+        let answer = match self.call("VolumeDriver.Capabilities", Arguments::Empty {}).await {
             Err(Failure::NotImplemented | Failure::Rejected(_)) => return Ok(Scope::Local),
             answer => answer?,
         };
@@ -91,7 +112,7 @@ impl Client {
 
     /// Returns the mount point of an existing volume, which may be empty.
     pub(super) async fn get(&self, name: &VolumeName) -> Result<String, Failure> {
-        let answer = self.call("VolumeDriver.Get", json!({ "Name": name })).await?;
+        let answer = self.call("VolumeDriver.Get", Arguments::Volume { name }).await?;
         match field(&answer, "Volume") {
             Value::Null => Err(Failure::Rejected("no such volume".to_owned())),
             volume => Ok(field(volume, "Mountpoint").as_str().unwrap_or_default().to_owned()),
@@ -100,27 +121,27 @@ impl Client {
 
     /// Returns `true` if the plugin's list of volumes includes this volume.
     pub(super) async fn lists(&self, name: &VolumeName) -> Result<bool, Failure> {
-        let answer = self.call("VolumeDriver.List", json!({})).await?;
+        let answer = self.call("VolumeDriver.List", Arguments::Empty {}).await?;
         let mut volumes = field(&answer, "Volumes").as_array().into_iter().flatten();
         Ok(volumes.any(|volume| field(volume, "Name") == name.as_str()))
     }
 
     pub(super) async fn create(&self, name: &VolumeName, options: &BTreeMap<String, String>) -> Result<(), Failure> {
-        self.call("VolumeDriver.Create", json!({ "Name": name, "Opts": options })).await.map(drop)
+        self.call("VolumeDriver.Create", Arguments::Create { name, opts: options }).await.map(drop)
     }
 
     pub(super) async fn remove(&self, name: &VolumeName) -> Result<(), Failure> {
-        self.call("VolumeDriver.Remove", json!({ "Name": name })).await.map(drop)
+        self.call("VolumeDriver.Remove", Arguments::Volume { name }).await.map(drop)
     }
 
     /// Mounts a volume and returns the mount point, which has not been validated.
     pub(super) async fn mount(&self, name: &VolumeName, id: &str) -> Result<String, Failure> {
-        let answer = self.call("VolumeDriver.Mount", json!({ "Name": name, "ID": id })).await?;
+        let answer = self.call("VolumeDriver.Mount", Arguments::Mount { id, name }).await?;
         Ok(field(&answer, "Mountpoint").as_str().unwrap_or_default().to_owned())
     }
 
     pub(super) async fn unmount(&self, name: &VolumeName, id: &str) -> Result<(), Failure> {
-        self.call("VolumeDriver.Unmount", json!({ "Name": name, "ID": id })).await.map(drop)
+        self.call("VolumeDriver.Unmount", Arguments::Mount { id, name }).await.map(drop)
     }
 
     /// Returns the process that listens on the plugin's Unix socket.
@@ -129,7 +150,8 @@ impl Client {
         UnixStream::connect(path).await.ok()?.peer_cred().ok()?.pid()
     }
 
-    async fn call(&self, method: &str, body: Value) -> Result<Value, Failure> {
+    async fn call(&self, method: &str, arguments: Arguments<'_>) -> Result<Value, Failure> {
+        let body = serde_json::to_vec(&arguments).expect("the arguments consist of strings");
         let unreachable = |error: io::Error| Failure::Unreachable(error.to_string());
         let call = async {
             match &self.address {
@@ -147,14 +169,14 @@ impl Client {
 async fn post(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     method: &str,
-    body: Value,
+    body: Vec<u8>,
 ) -> Result<(StatusCode, Bytes), Failure> {
     let invalid = |error: hyper::Error| Failure::Invalid(error.to_string());
     let request = Request::post(format!("/{method}"))
         .header(header::HOST, "plugin.moby.localhost")
         .header(header::ACCEPT, MEDIA_TYPE)
         .header(header::CONTENT_TYPE, MEDIA_TYPE)
-        .body(Full::new(Bytes::from(body.to_string())))
+        .body(Full::new(Bytes::from(body)))
         .expect("the method and the headers are constants");
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(invalid)?;
