@@ -29,6 +29,14 @@ const INHERITED: &[&str] = &[
     "SSL_CERT_FILE",
     "SSL_CERT_DIR",
 ];
+/// Restricts buildah to local images, because shoal pulls the base images itself.
+const SIGNATURE_POLICY: &str = r#"{
+    "default": [{ "type": "reject" }],
+    "transports": {
+        "containers-storage": { "": [{ "type": "insecureAcceptAnything" }] },
+        "dir": { "": [{ "type": "insecureAcceptAnything" }] }
+    }
+}"#;
 
 /// A major and a minor version of buildah.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -129,11 +137,7 @@ pub(super) fn configure(workspace: &Workspace) -> io::Result<()> {
     // A JSON string is also a TOML string.
     let quoted = |path: PathBuf| json!(path.to_string_lossy());
     fs::write(workspace.path("empty"), "")?;
-
-    let accept = json!({ "": [{ "type": "insecureAcceptAnything" }] });
-    let transports = json!({ "dir": accept, "containers-storage": accept });
-    let policy = json!({ "default": [{ "type": "reject" }], "transports": transports });
-    fs::write(workspace.path("policy.json"), policy.to_string())?;
+    fs::write(workspace.path("policy.json"), SIGNATURE_POLICY)?;
 
     let storage = format!(
         "[storage]\ndriver = \"overlay\"\ngraphroot = {}\nrunroot = {}\n",

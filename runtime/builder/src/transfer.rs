@@ -11,6 +11,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use oci_spec::image::{ImageIndex, ImageManifest};
 use serde_json::{Value, json};
+use shoal_images::manifest::{BlobEntry, NewManifest};
 use shoal_images::{Digest, Image, ImageHold, ImageStore, Part};
 
 use super::buildah::{Version, stdout_of};
@@ -53,6 +54,7 @@ impl Build {
         // The configuration in the OCI layout lacks Docker's fields, so only the layers are taken from there.
         let mut config = self.config_of(&id.hex()).await?;
         ensure!(Digest::of(&config) == id, "the configuration from buildah does not match the image ID");
+        // The document stays untyped, so that it keeps the fields that shoal does not know.
         let mut document: Value = serde_json::from_slice(&config)?;
 
         // With `--label`, newer versions of buildah would substitute variables in the values.
@@ -122,12 +124,12 @@ fn write_base(store: &ImageStore, image: &Image, directory: &Path, version: Vers
         if !link.exists() {
             symlink(store.blob_path(&blob.digest).canonicalize()?, link)?;
         }
-        layers.push(json!({ "mediaType": LAYER_TYPE, "digest": blob.digest, "size": blob.size_bytes }));
+        layers.push(BlobEntry { media_type: LAYER_TYPE.into(), digest: blob.digest, size: blob.size_bytes });
     }
 
-    let config = json!({ "mediaType": CONFIG_TYPE, "digest": id, "size": config.len() });
-    let manifest = json!({ "schemaVersion": 2, "mediaType": MANIFEST_TYPE, "config": config, "layers": layers });
-    fs::write(directory.join("manifest.json"), manifest.to_string())?;
+    let config = BlobEntry { media_type: CONFIG_TYPE.into(), digest: id, size: config.len() as u64 };
+    let manifest = NewManifest::new(MANIFEST_TYPE.into(), config, layers);
+    fs::write(directory.join("manifest.json"), serde_json::to_vec(&manifest)?)?;
     Ok(id)
 }
 

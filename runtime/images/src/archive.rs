@@ -29,6 +29,7 @@ use super::{
     },
     tar_stream::TarError,
 };
+pub(super) use docker::ManifestEntry;
 pub(super) use spool::Spool;
 
 /// An image that was loaded from an archive.

@@ -18,6 +18,8 @@ mod document;
 mod layer;
 mod limits;
 #[cfg(feature = "store")]
+pub mod manifest;
+#[cfg(feature = "store")]
 mod platform;
 #[cfg(feature = "store")]
 pub mod progress;

@@ -8,16 +8,44 @@ use std::{
     io::{self, Read, Write},
 };
 
-use serde_json::{Value, json};
+use oci_spec::image::MediaType;
+use serde::Serialize;
 use tar::{Builder, EntryType, Header};
 
 use super::{
+    archive::ManifestEntry,
     digest::Digest,
+    manifest::{BlobEntry, SCHEMA_VERSION, to_sorted_json},
     reference::Reference,
     store::{ImageStore, StoreError},
 };
 
-const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
+/// The contents of `oci-layout`.
+const LAYOUT: &[u8] = br#"{"imageLayoutVersion":"1.0.0"}"#;
+
+/// The contents of `index.json`.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Index {
+    schema_version: u32,
+    manifests: Vec<IndexEntry>,
+}
+
+#[derive(Serialize)]
+struct IndexEntry {
+    #[serde(flatten)]
+    manifest: BlobEntry,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    annotations: Option<Annotations>,
+}
+
+#[derive(Serialize)]
+struct Annotations {
+    #[serde(rename = "io.containerd.image.name")]
+    name: String,
+    #[serde(rename = "org.opencontainers.image.ref.name")]
+    tag: Option<String>,
+}
 
 /// An error from saving images. The output is incomplete.
 #[derive(Debug, thiserror::Error)]
@@ -45,11 +73,11 @@ impl ImageStore {
             let parts = image.layers.iter().map(|layer| layer.blob.digest);
             blobs.extend(parts.chain([image.digest, image.config_digest]));
             manifests.push(self.descriptor(&image.digest, reference.as_ref())?);
-            entries.push(json!({
-                "Config": path(&image.config_digest),
-                "RepoTags": reference.iter().map(ToString::to_string).collect::<Vec<_>>(),
-                "Layers": image.layers.iter().map(|layer| path(&layer.blob.digest)).collect::<Vec<_>>(),
-            }));
+            entries.push(ManifestEntry {
+                config: path(&image.config_digest),
+                repo_tags: Some(reference.iter().map(ToString::to_string).collect()),
+                layers: Some(image.layers.iter().map(|layer| path(&layer.blob.digest)).collect()),
+            });
         }
 
         directory(&mut tar, "blobs/")?;
@@ -59,13 +87,12 @@ impl ImageStore {
             append(&mut tar, &path(&digest), bytes, blob)?;
         }
 
-        let index = json!({ "schemaVersion": 2, "manifests": manifests });
-        for (name, document) in [
-            ("index.json", index),
-            ("manifest.json", Value::from(entries)),
-            ("oci-layout", json!({ "imageLayoutVersion": "1.0.0" })),
+        let index = Index { schema_version: SCHEMA_VERSION, manifests };
+        for (name, bytes) in [
+            ("index.json", to_sorted_json(&index)?),
+            ("manifest.json", to_sorted_json(&entries)?),
+            ("oci-layout", LAYOUT.to_vec()),
         ] {
-            let bytes = document.to_string().into_bytes();
             append(&mut tar, name, bytes.len() as u64, &bytes[..])?;
         }
 
@@ -78,16 +105,12 @@ impl ImageStore {
         Ok(found)
     }
 
-    fn descriptor(&self, digest: &Digest, reference: Option<&Reference>) -> Result<Value, SaveError> {
-        let (_, bytes) = self.blob(digest)?;
-        let mut descriptor = json!({ "mediaType": MANIFEST_TYPE, "digest": digest, "size": bytes });
-        if let Some(reference) = reference {
-            descriptor["annotations"] = json!({
-                "io.containerd.image.name": reference.canonical(),
-                "org.opencontainers.image.ref.name": reference.tag(),
-            });
-        }
-        Ok(descriptor)
+    fn descriptor(&self, digest: &Digest, reference: Option<&Reference>) -> Result<IndexEntry, SaveError> {
+        let (_, size) = self.blob(digest)?;
+        let manifest = BlobEntry { media_type: MediaType::ImageManifest, digest: *digest, size };
+        let annotations = reference
+            .map(|reference| Annotations { name: reference.canonical(), tag: reference.tag().map(str::to_owned) });
+        Ok(IndexEntry { manifest, annotations })
     }
 }
 

@@ -6,13 +6,14 @@
 
 use std::io::{Read, Write};
 
-use oci_spec::image::{Descriptor as OciDescriptor, ImageManifestBuilder, MediaType, SCHEMA_VERSION, Sha256Digest};
-use serde::Deserialize;
+use oci_spec::image::MediaType;
+use serde::{Deserialize, Serialize};
 
 use super::{LoadError, Plan, parse_reference, spool::Spooled};
 use crate::{
     digest::Digest,
     document::{DocumentError, parse_config, parse_json},
+    manifest::{BlobEntry, NewManifest},
     reference::Reference,
     store::temp::Temp,
 };
@@ -20,14 +21,14 @@ use crate::{
 pub(super) const MANIFEST: &str = "manifest.json";
 
 /// One image in `manifest.json`.
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct ManifestEntry {
-    config: String,
+pub(crate) struct ManifestEntry {
+    pub(crate) config: String,
     #[serde(default)]
-    repo_tags: Option<Vec<String>>,
+    pub(crate) repo_tags: Option<Vec<String>>,
     #[serde(default)]
-    layers: Option<Vec<String>>,
+    pub(crate) layers: Option<Vec<String>>,
 }
 
 /// Reads `manifest.json`. Returns no entries if the archive does not contain that file.
@@ -99,16 +100,10 @@ fn generate_manifest(plan: &Plan<'_>, entry: &ManifestEntry) -> Result<Vec<u8>, 
     let mut layers = Vec::new();
     for (path, diff_id) in paths.iter().zip(&diff_ids) {
         let layer = plan.spool.by_path(path)?;
-        layers.push(descriptor(layer_type(layer, path, diff_id)?, layer)?);
+        layers.push(descriptor(layer_type(layer, path, diff_id)?, layer));
     }
 
-    let manifest = ImageManifestBuilder::default()
-        .schema_version(SCHEMA_VERSION)
-        .media_type(MediaType::ImageManifest)
-        .config(descriptor(MediaType::ImageConfig, config)?)
-        .layers(layers)
-        .build()
-        .map_err(|error| LoadError::Io(std::io::Error::other(error)))?;
+    let manifest = NewManifest::new(MediaType::ImageManifest, descriptor(MediaType::ImageConfig, config), layers);
     serde_json::to_vec(&manifest).map_err(|error| LoadError::Io(error.into()))
 }
 
@@ -138,11 +133,6 @@ fn layer_type(layer: &Spooled, path: &str, diff_id: &Digest) -> Result<MediaType
     Err(LoadError::Digest { path: path.chars().take(200).collect(), expected: *diff_id, found: layer.digest })
 }
 
-fn descriptor(media_type: MediaType, blob: &Spooled) -> Result<OciDescriptor, LoadError> {
-    let digest: Sha256Digest = blob
-        .digest
-        .hex()
-        .parse()
-        .map_err(|error: oci_spec::OciSpecError| LoadError::Io(std::io::Error::other(error)))?;
-    Ok(OciDescriptor::new(media_type, blob.bytes, digest))
+fn descriptor(media_type: MediaType, blob: &Spooled) -> BlobEntry {
+    BlobEntry { media_type, digest: blob.digest, size: blob.bytes }
 }

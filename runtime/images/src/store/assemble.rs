@@ -12,7 +12,6 @@ use std::{
 
 use flate2::{Compression, write::GzEncoder};
 use oci_spec::image::MediaType;
-use serde_json::{Value, json};
 
 use super::{ImageHold, ImageStore, StoreError, io_error, temp::TempFile};
 use crate::{
@@ -20,6 +19,7 @@ use crate::{
     digest::{Digest, HashingWriter},
     document::{Image, Manifest},
     layer::{self, LayerError},
+    manifest::{BlobEntry, NewManifest, to_sorted_json},
     tar_stream::TarError,
 };
 
@@ -111,14 +111,11 @@ impl ImageStore {
         let _activity = self.blobs.activity.read();
 
         let config_part = self.stage_blob(config).map_err(failed())?;
-        let descriptors: io::Result<Vec<Value>> = layers.iter().map(|layer| self.layer_descriptor(layer)).collect();
-        let manifest = json!({
-            "schemaVersion": 2,
-            "mediaType": MediaType::ImageManifest,
-            "config": { "mediaType": MediaType::ImageConfig, "digest": config_part.digest, "size": config.len() },
-            "layers": descriptors.map_err(failed())?,
-        });
-        let manifest = manifest.to_string().into_bytes();
+        let descriptors: io::Result<Vec<_>> = layers.iter().map(|layer| self.layer_descriptor(layer)).collect();
+        let config_entry =
+            BlobEntry { media_type: MediaType::ImageConfig, digest: config_part.digest, size: config.len() as u64 };
+        let manifest = NewManifest::new(MediaType::ImageManifest, config_entry, descriptors.map_err(failed())?);
+        let manifest = to_sorted_json(&manifest).map_err(failed())?;
         let manifest_part = self.stage_blob(&manifest[..]).map_err(failed())?;
 
         let digest = manifest_part.digest;
@@ -140,10 +137,10 @@ impl ImageStore {
         }
     }
 
-    fn layer_descriptor(&self, layer: &Part) -> io::Result<Value> {
+    fn layer_descriptor(&self, layer: &Part) -> io::Result<BlobEntry> {
         let file = self.open_part(layer)?;
         let size = file.metadata()?.len();
         let media_type = compression::layer_type(file).map_err(io::Error::other)?;
-        Ok(json!({ "mediaType": media_type, "digest": layer.digest, "size": size }))
+        Ok(BlobEntry { media_type, digest: layer.digest, size })
     }
 }
