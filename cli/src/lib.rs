@@ -7,14 +7,12 @@
 
 pub mod client;
 mod commands;
-mod compose;
 #[cfg(feature = "node")]
 mod daemon;
 #[cfg(feature = "node")]
 mod demo;
 mod logins;
 mod remote;
-mod security;
 
 use std::process::ExitCode;
 

@@ -21,7 +21,8 @@ pub(crate) const CRATES: &[(&str, &[&str])] = &[
         &["api", "builder", "cluster", "containers", "dashboard", "engine", "images", "mesh", "proxy", "sys"],
     ),
     ("node", &["api", "cluster", "containers", "dns", "engine", "images", "mesh", "overlay", "proxy", "server", "sys"]),
-    ("cli", &["api", "cluster", "overlay", "images", "containers", "node", "simulations"]),
+    ("cli/compose", &["api", "cluster"]),
+    ("cli", &["api", "cluster", "compose", "overlay", "images", "containers", "node", "simulations"]),
     ("simulations", &["cluster"]),
 ];
 

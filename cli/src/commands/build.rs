@@ -9,13 +9,13 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::Args;
 use serde_json::json;
+use shoal_compose::{Build, Dockerfile};
 use shoal_images::Reference;
 
 use super::messages::{Messages, show_status};
 use super::output::Output;
 use super::service::{env, labels};
 use crate::client::{Client, encoded};
-use crate::compose::{Build, Dockerfile};
 
 #[derive(Debug, Args)]
 pub struct BuildArgs {

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use clap::Args;
 use shoal_cluster::intent::model::service::ServiceSpec;
+use shoal_compose::FILE_BYTES_MAX;
 use shoal_node::accept_outline;
 use shoal_simulations::what_if::{self, Fault, NodeSelector, Services};
 
 use super::{input, stack};
-use crate::compose::FILE_BYTES_MAX;
 
 #[derive(Debug, Args)]
 pub struct SimulateArgs {

@@ -27,6 +27,7 @@ use anyhow::{Context, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::Value;
 use shoal_cluster::CommandError;
+use shoal_compose::NAMESPACE_LABEL;
 
 use super::build::build;
 use super::examples;
@@ -36,7 +37,6 @@ use super::objects::{Failures, ListArgs, ObjectKind};
 use super::output::Output;
 use super::service::{self, TaskListArgs, WaitArgs};
 use crate::client::Client;
-use crate::compose::NAMESPACE_LABEL;
 use crate::remote::target::TargetArgs;
 #[cfg(feature = "node")]
 pub(super) use files::read_with;

@@ -7,6 +7,7 @@ use anyhow::{Context, ensure};
 use axum::body::Body;
 use hyper::body::Incoming;
 use hyper::{Method, Response};
+use shoal_compose::{Build, Dockerfile};
 use tokio::io::AsyncReadExt;
 use tokio_util::io::ReaderStream;
 
@@ -14,7 +15,6 @@ use super::ignore::Rules;
 use crate::client::{Client, encoded};
 use crate::commands::input;
 use crate::commands::pack::{self, Packer, Selection};
-use crate::compose::{Build, Dockerfile};
 
 const DOCKERFILE: &str = "Dockerfile";
 const IGNORE_FILE: &str = ".dockerignore";

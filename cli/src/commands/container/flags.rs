@@ -13,11 +13,11 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use shoal_api::paths::clean;
 use shoal_api::units::{parse_cpus, parse_duration, parse_memory};
+use shoal_compose::security::PROFILE_BYTES_MAX;
 
 use super::ports;
 use crate::commands::input;
 use crate::commands::service::{env, labels, mounts, ulimit};
-use crate::security::PROFILE_BYTES_MAX;
 
 #[derive(Debug, Args)]
 pub(super) struct ContainerFlags {

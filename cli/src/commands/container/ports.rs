@@ -4,8 +4,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use anyhow::{Error, ensure};
-
-use crate::compose::ports::{number, protocol};
+use shoal_compose::ports::{number, protocol};
 
 /// One published port.
 #[derive(Debug)]

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use shoal_compose::{ENV_FILE_BYTES_MAX, env_file};
+
 use crate::commands::input;
-use crate::compose::{ENV_FILE_BYTES_MAX, env_file};
 
 /// Returns the variables of a file as `NAME=value`. As in Docker, a name without a value gets its value from this
 /// process's environment, and is skipped if it is not set there.

@@ -14,11 +14,10 @@ use bollard::models::{
 use clap::{Args, ValueEnum};
 use shoal_api::services::{DEVICES, USERNS};
 use shoal_api::units::{parse_cpus, parse_duration, parse_memory};
+use shoal_compose::{NEW_PRIVILEGES, security};
 
 use super::options::{labels, split_command};
 use crate::commands::input;
-use crate::compose::NEW_PRIVILEGES;
-use crate::security;
 
 #[derive(Debug, Args)]
 pub(super) struct SharedArgs {

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use bollard::models::EndpointPortConfig;
+use shoal_compose::ports::{self, Short};
 
 use super::fields::Fields;
-use crate::compose::ports::{self, Short};
 
 /// Parses all values of a port option. Each value can use the short or the long syntax.
 pub(super) fn all(flag: &'static str, texts: &[String]) -> anyhow::Result<Vec<EndpointPortConfig>> {

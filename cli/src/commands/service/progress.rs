@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bollard::models::{Service, ServiceUpdateStatusStateEnum as UpdateState, Task, TaskSpec, TaskState};
 use shoal_api::services::GIVEN_UP;
+use shoal_compose::is_scheduled;
 
 use super::{failure, mode};
-use crate::compose::is_scheduled;
 
 /// Progress bars are shown only for services with at most this many tasks.
 const BARS_MAX: usize = 20;

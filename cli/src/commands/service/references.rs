@@ -4,9 +4,9 @@ use std::collections::HashMap;
 
 use bollard::models::NetworkAttachmentConfig;
 use shoal_api::units::parse_mode;
+use shoal_compose::FileReference;
 
 use super::fields::Fields;
-use crate::compose::FileReference;
 
 /// Parses `NAME` or `name=NAME,alias=ALIAS,driver-opt=KEY=VALUE`. Options that shoal does not support are passed on,
 /// so that the node returns an error that names them.

@@ -5,11 +5,11 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use bollard::models::ServiceSpec;
 use clap::Args;
+use shoal_compose::is_scheduled;
 
 use super::{WaitArgs, change, converge_all, find};
 use crate::client::Client;
 use crate::commands::output::Output;
-use crate::compose::is_scheduled;
 
 #[derive(Debug, Args)]
 pub struct RestartArgs {

@@ -8,12 +8,12 @@ use bollard::models::{
     TaskSpecContainerSpecConfigs, TaskSpecContainerSpecSecrets,
 };
 use clap::{Args, ValueEnum};
+use shoal_compose::{FileReference, merge_duplicates};
 
 use super::ports;
 use super::references;
 use crate::client::Client;
 use crate::commands::objects::ObjectKind;
-use crate::compose::{FileReference, merge_duplicates};
 
 #[derive(Debug, Args)]
 pub(super) struct UseArgs {

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use shoal_api::status::Stored;
+use shoal_compose::Stack;
 
 use super::existing::Existing;
 use super::rollout::Rollout;
@@ -13,7 +14,6 @@ use crate::client::Client;
 use crate::commands::objects::ObjectKind;
 use crate::commands::output::Output;
 use crate::commands::service::WaitArgs;
-use crate::compose::Stack;
 
 /// Part of the error for removing a network, secret or config that tasks may still need.
 const IN_USE: &str = "is in use by the following services";

@@ -11,9 +11,9 @@ use serde_json::{Map, Value, json};
 use shoal_api::paths::clean;
 use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::plan::ports::is_chosen;
+use shoal_compose::capabilities;
 
 use crate::commands::service::is_job;
-use crate::compose::capabilities;
 
 /// The fields in which zero has a different meaning than an absent value.
 const ZERO_IS_MEANINGFUL: [&str; 2] = ["Replicas", "Parallelism"];

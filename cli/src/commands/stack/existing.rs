@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bollard::models::{Network, Secret, Service, ServiceSpec, Task};
+use shoal_compose::NAMESPACE_LABEL;
 
 use crate::commands::objects::ObjectKind;
-use crate::compose::NAMESPACE_LABEL;
 
 /// The existing objects, by name. Configs use the `Secret` type because their JSON has the same shape.
 #[derive(Debug, Default)]

@@ -9,12 +9,12 @@ use anyhow::Context;
 use bollard::models::ServiceSpec;
 use clap::Args;
 use serde_json::json;
+use shoal_compose::{Dependency, FILE_BYTES_MAX, Network, ReadContext, SecretOrConfig, Stack};
 
 use super::name::StackName;
 use crate::client::Client;
 use crate::commands::input;
 use crate::commands::output::Output;
-use crate::compose::{self, Dependency, FILE_BYTES_MAX, Network, ReadContext, SecretOrConfig, Stack};
 
 #[derive(Debug, Args)]
 pub struct ConfigArgs {
@@ -90,7 +90,7 @@ pub(in crate::commands) fn read_with(
     };
 
     let names: Vec<String> = files.iter().map(|path| path.display().to_string()).collect();
-    compose::read(&texts, &context).with_context(|| names.join(", "))
+    shoal_compose::read(&texts, &context).with_context(|| names.join(", "))
 }
 
 /// Converts a stack to JSON, without the contents of its secrets and configs.

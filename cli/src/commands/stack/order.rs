@@ -1,7 +1,8 @@
 //! Decides from the state of a service's dependencies whether the service may be deployed.
 
+use shoal_compose::{Condition, Dependency};
+
 use crate::commands::service::Progress;
-use crate::compose::{Condition, Dependency};
 
 /// The reason why a service will not converge.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,6 +7,7 @@ use std::collections::{BTreeSet, HashMap};
 use anyhow::{bail, ensure};
 use bollard::models::{Secret, ServiceSpec, ServiceUpdateStatus, ServiceUpdateStatusStateEnum as UpdateState};
 use shoal_cluster::intent::model::service::file::RELOAD_LABEL;
+use shoal_compose::{Condition, IMAGE_LABEL, Network, SecretOrConfig, Stack, is_scheduled};
 use shoal_images::Reference;
 
 use super::existing::{Existing, Owned, stack_of};
@@ -15,7 +16,6 @@ use super::{diff, ports};
 use crate::commands::data::decoded;
 use crate::commands::objects::ObjectKind;
 use crate::commands::service::{Progress, force_update, is_job};
-use crate::compose::{Condition, IMAGE_LABEL, Network, SecretOrConfig, Stack, is_scheduled};
 
 /// The service label of a job that has not run since a deployment changed one of its secrets or configs.
 pub(super) const RERUN_LABEL: &str = "shoal.stack.rerun";

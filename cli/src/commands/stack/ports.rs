@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bollard::models::{EndpointPortConfig, EndpointPortConfigPublishModeEnum as PublishMode, ServiceSpec};
+use shoal_compose::Stack;
 
 use super::existing::{Existing, stack_of};
 use super::step::{Change, Step};
 use crate::commands::objects::ObjectKind;
-use crate::compose::Stack;
 
 /// Returns a port in the form `8080/tcp`, or `None` if the node chooses its number.
 fn key(port: &EndpointPortConfig) -> Option<String> {

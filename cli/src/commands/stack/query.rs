@@ -7,6 +7,7 @@ use bollard::models::{Network, Secret, Service, Task};
 use futures::StreamExt;
 use serde_json::Value;
 use shoal_api::services::Compared;
+use shoal_compose::{IMAGE_LABEL, NAMESPACE_LABEL, SecretOrConfig, Stack};
 
 use super::existing::{Existing, stack_of};
 use super::name::StackName;
@@ -14,7 +15,6 @@ use crate::client::{Client, encoded};
 use crate::commands::objects::{FilterArgs, ObjectKind};
 use crate::commands::output::Output;
 use crate::commands::{data, service};
-use crate::compose::{IMAGE_LABEL, NAMESPACE_LABEL, SecretOrConfig, Stack};
 
 /// Maximum number of concurrent image lookups.
 const CONCURRENT_REQUESTS_MAX: usize = 8;

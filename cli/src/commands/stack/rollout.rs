@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::Instant;
 
+use shoal_compose::{Condition, Stack};
+
 use super::board::Board;
 use super::existing::Existing;
 use super::order::{Failure, Readiness, readiness};
@@ -17,7 +19,6 @@ use super::writer::Writer;
 use crate::client::Client;
 use crate::commands::output::Output;
 use crate::commands::service::{INTERRUPTED, INTERVAL, Progress, WaitArgs, failure};
-use crate::compose::{Condition, Stack};
 
 /// The result of one attempt to deploy the services that are ready.
 enum Advance {

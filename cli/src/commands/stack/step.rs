@@ -3,9 +3,9 @@
 use std::fmt;
 
 use bollard::models::ServiceSpec;
+use shoal_compose::{Network, SecretOrConfig};
 
 use crate::commands::objects::ObjectKind;
-use crate::compose::{Network, SecretOrConfig};
 
 /// The planned change to one object.
 #[derive(Clone, Debug, PartialEq)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bollard::models::{Service, Task};
 use serde_json::Value;
+use shoal_compose::{Condition, Dependency};
 use tokio::time::timeout;
 
 use super::board::Row;
@@ -13,7 +14,6 @@ use super::step::Step;
 use crate::client::{Client, encoded};
 use crate::commands::output::Output;
 use crate::commands::service::{Progress, Stability, failure};
-use crate::compose::{Condition, Dependency};
 
 /// Maximum number of different task errors that are reported for one service.
 const REPORTS_MAX: usize = 3;

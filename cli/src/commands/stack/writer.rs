@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use bollard::models::{MountType, NetworkCreateRequest, SecretSpec, ServiceSpec, Task, TaskState};
 use shoal_api::status::{Created, Stored};
+use shoal_compose::{Network, SecretOrConfig, Stack};
 
 use super::apply::remove;
 use super::existing::{Existing, stack_of};
@@ -20,7 +21,6 @@ use crate::commands::objects::{Failures, ObjectKind};
 use crate::commands::output::Output;
 use crate::commands::service::{self, INTERVAL, image_of, is_job};
 use crate::commands::{data, network};
-use crate::compose::{Network, SecretOrConfig, Stack};
 
 /// Part of the error that shoal and Docker return when an update would change the contents of a secret or config.
 const CONTENTS_CHANGED: &str = "only updates to Labels are allowed";

@@ -3,10 +3,10 @@
 use bollard::models::{
     ObjectVersion, SecretSpec, Service, ServiceUpdateStatus, TaskSpecContainerSpec, TaskSpecContainerSpecSecrets,
 };
+use shoal_compose::{NAMESPACE_LABEL, ReadContext, read};
 
 use super::*;
 use crate::commands::data;
-use crate::compose::{NAMESPACE_LABEL, ReadContext, read};
 
 const SHOP: &str = r#"
 services:

@@ -216,7 +216,7 @@ mod tests {
             check: &|_| Ok(()),
         };
         let texts: Vec<String> = files.iter().map(|services| format!("services: {{ {services} }}")).collect();
-        let stack = crate::compose::read(&texts, &context).unwrap();
+        let stack = crate::read(&texts, &context).unwrap();
 
         let mut lines = Vec::new();
         for (name, list) in &stack.dependencies {

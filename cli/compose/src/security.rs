@@ -13,10 +13,10 @@ use bollard::models::{
 use shoal_api::services::APPARMOR;
 
 /// The size limit of a profile's file. The profile is stored without its whitespace.
-pub(crate) const PROFILE_BYTES_MAX: usize = 1024 * 1024;
+pub const PROFILE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Selects the seccomp filter: `default`, `unconfined`, or the path of a profile that `read` can read.
-pub(crate) fn set_seccomp(
+pub fn set_seccomp(
     container: &mut TaskSpecContainerSpec,
     value: &str,
     read: impl FnOnce(&Path, usize) -> io::Result<Vec<u8>>,
@@ -36,7 +36,7 @@ pub(crate) fn set_seccomp(
 }
 
 /// Selects the AppArmor profile: `default`, `unconfined`, or the name of a profile on the nodes.
-pub(crate) fn set_apparmor(container: &mut TaskSpecContainerSpec, value: &str) {
+pub fn set_apparmor(container: &mut TaskSpecContainerSpec, value: &str) {
     let is_default = matches!(value, "default" | "docker-default");
     container.privileges.get_or_insert_default().app_armor =
         is_default.then_some(AppArmor { mode: Some(AppArmorMode::DEFAULT) });

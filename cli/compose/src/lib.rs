@@ -1,7 +1,7 @@
 //! Converts Compose files to the request bodies of the Docker Engine API.
 //!
 //! [`read`] returns a [`Stack`] of the same bodies that the Docker CLI would send, so a node validates a stack by the
-//! same rules whichever client deploys it. This module does no I/O: it reads variables and files through callbacks.
+//! same rules whichever client deploys it. This crate does no I/O: it reads variables and files through callbacks.
 //!
 //! Every key is either supported, rejected with an error that names it, or reported in a warning. No key that affects
 //! a service is ignored silently. See `docs/guides/stacks.md`.
@@ -23,6 +23,7 @@ mod mounts;
 mod networks;
 pub mod ports;
 mod readings;
+pub mod security;
 mod service;
 mod tree;
 mod words;
