@@ -5,6 +5,7 @@ pub mod audit;
 pub mod ca;
 pub mod certificates;
 pub mod dashboard;
+pub mod error;
 pub mod escape;
 pub mod extra_hosts;
 pub mod lenient;

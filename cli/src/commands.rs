@@ -64,10 +64,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use shoal_client::ClientError;
 #[cfg(feature = "node")]
 use shoal_node::UpArgs;
 
-use crate::client::ClientError;
+use crate::remote::session::ssh_host;
 use crate::remote::target::{Target, TargetArgs};
 use objects::ObjectKind;
 use output::Output;
@@ -313,7 +314,7 @@ async fn execute(command: ClientCommand, selection: &TargetArgs) -> anyhow::Resu
         (ClientCommand::Doctor, Err(error)) if matches!(error.downcast_ref(), Some(ClientError::NotRunning(_))) => {
             return host_check::run(&mut output);
         }
-        (ClientCommand::Doctor, Ok(client)) if client.ssh_host().is_some() && client.is_waiting().await? => {
+        (ClientCommand::Doctor, Ok(client)) if ssh_host(&client).is_some() && client.info().await?.is_waiting() => {
             anyhow::bail!("the node is not in a cluster: run `shoal doctor` on its host, or use `shoal node add`");
         }
         (_, client) => client?,

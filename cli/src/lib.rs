@@ -5,7 +5,6 @@
 
 #![allow(unreachable_pub, reason = "in this program, `pub` marks the items that a module offers to other modules")]
 
-pub mod client;
 mod commands;
 #[cfg(feature = "node")]
 mod daemon;

@@ -1,48 +1,64 @@
-//! Reads and writes registry credentials in Docker's `config.json`, and encodes them for requests to a node.
+//! Reads and writes registry credentials in Docker's `config.json`.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use anyhow::{Context, bail};
 use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE};
-use hyper::header::HeaderValue;
+use base64::engine::general_purpose::STANDARD;
+use bollard::models::AuthConfig;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
+use shoal_client::{Client, Credentials};
 use shoal_images::Reference;
-use shoal_images::registry::find_login;
 pub use shoal_images::registry::logins_file as file;
+use shoal_images::registry::{Login, find_login};
 
 /// The key under which Docker stores the credentials for Docker Hub.
 const HUB_KEY: &str = "https://index.docker.io/v1/";
 
-/// Returns the `X-Registry-Auth` header for the registry of an image, if the user has credentials for it.
-pub async fn header(image: &str) -> Option<HeaderValue> {
-    let login = find_login(&file()?, image.parse::<Reference>().ok()?.domain()).await.ok()??;
-    encode(&json!({ "username": login.username, "password": login.password }))
+/// The sections of the file that name registries.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Registries {
+    auths: Option<BTreeMap<String, IgnoredAny>>,
+    cred_helpers: Option<BTreeMap<String, IgnoredAny>>,
 }
 
-/// Returns the `X-Registry-Config` header, which has the user's credentials for all registries.
-pub async fn build_header() -> Option<HeaderValue> {
-    let file = file()?;
-    let document: Value = serde_json::from_slice(&std::fs::read(&file).ok()?).ok()?;
-    let sections = ["auths", "credHelpers"].into_iter().filter_map(|section| document[section].as_object());
+/// Returns a client that sends the user's credentials for the registry of `image`, if they can be read.
+pub async fn logged_in(client: &Client, image: Option<&str>) -> Client {
+    let credentials = match image.map(str::parse::<Reference>) {
+        Some(Ok(reference)) => for_registry(reference.domain()).await.unwrap_or_default(),
+        Some(Err(_)) | None => None,
+    };
+    client.with_credentials(credentials)
+}
 
-    let mut logins = json!({});
-    for (key, _) in sections.flatten() {
+pub async fn for_registry(host: &str) -> anyhow::Result<Option<Credentials>> {
+    let Some(file) = file() else { return Ok(None) };
+    Ok(find_login(&file, host).await?.map(|login| Credentials::Registry(auth_config(login, None))))
+}
+
+pub async fn for_all_registries() -> Option<Credentials> {
+    let file = file()?;
+    let registries: Registries = serde_json::from_slice(&std::fs::read(&file).ok()?).ok()?;
+
+    let mut logins = BTreeMap::new();
+    for (key, _) in registries.auths.into_iter().chain(registries.cred_helpers).flatten() {
         let address = key.split_once("://").map_or(key.as_str(), |(_, address)| address);
         let host = if key == HUB_KEY { "docker.io" } else { address.split('/').next().unwrap_or(address) };
         if let Ok(Some(login)) = find_login(&file, host).await {
-            logins[key] = json!({ "username": login.username, "password": login.password, "serveraddress": key });
+            logins.insert(key.clone(), auth_config(login, Some(key)));
         }
     }
-    encode(&logins)
+    Some(Credentials::AllRegistries(logins))
 }
 
-fn encode(credentials: &Value) -> Option<HeaderValue> {
-    let mut header = HeaderValue::try_from(URL_SAFE.encode(credentials.to_string())).ok()?;
-    header.set_sensitive(true);
-    Some(header)
+fn auth_config(login: Login, serveraddress: Option<String>) -> AuthConfig {
+    AuthConfig { username: Some(login.username), password: Some(login.password), serveraddress }
 }
 
 /// Adds credentials to the file and keeps its other contents. Only the owner can read the new file.

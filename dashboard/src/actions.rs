@@ -4,11 +4,11 @@
 //! changed the object, therefore changes nothing.
 
 use askama::Template;
+use axum::BoxError;
 use axum::http::StatusCode;
-use serde_json::{Value, json};
-use shoal_api::services::ServiceVersion;
+use bollard::models::{NodeSpecAvailabilityEnum as Availability, ObjectVersion};
 use shoal_api::status::Stored;
-use shoal_api::storage::{BlockedService, DrainStatus};
+use shoal_api::storage::BlockedService;
 use shoal_cluster::limits::REPLICAS_MAX;
 
 use crate::address::Address;
@@ -29,8 +29,7 @@ enum Action {
 struct Request<'a> {
     action: Action,
     name: &'a str,
-    /// The object's path in the API.
-    api_path: String,
+    id: String,
     /// The path of the object's page.
     page: String,
     section: &'static str,
@@ -81,16 +80,10 @@ impl<'a> Request<'a> {
             _ => return Err(Content::not_found("This page")),
         };
 
-        if matches!(action, Action::Drain | Action::Activate) {
+        if action.applies_to_node() {
             let node = &snapshot.nodes[snapshot.node_position(name).ok_or_else(|| Content::not_found("This node"))?];
             let page = format!("/nodes/{}", node.name);
-            return Ok(Self {
-                action,
-                name: &node.name,
-                api_path: format!("/nodes/{}", node.id),
-                page,
-                section: "Nodes",
-            });
+            return Ok(Self { action, name: &node.name, id: node.id.to_string(), page, section: "Nodes" });
         }
 
         let service = snapshot.service(name).ok_or_else(|| Content::not_found("This service"))?;
@@ -99,13 +92,15 @@ impl<'a> Request<'a> {
             return Err(Content::message(StatusCode::CONFLICT, "Not possible", text));
         }
         let page = format!("/services/{}", service.name);
-        Ok(Self {
-            action,
-            name: &service.name,
-            api_path: format!("/services/{}", service.id),
-            page,
-            section: "Services",
-        })
+        Ok(Self { action, name: &service.name, id: service.id.to_string(), page, section: "Services" })
+    }
+
+    /// Checks that the object still has the version that the user has confirmed.
+    fn check_version(&self, current: Option<ObjectVersion>, confirmed: u64) -> Result<(), BoxError> {
+        if current.and_then(|version| version.index) == Some(confirmed) {
+            return Ok(());
+        }
+        Err(format!("{} has changed since you opened the confirmation: check it and try again", self.name).into())
     }
 
     fn report(&self, status: StatusCode, messages: Vec<String>) -> Content {
@@ -118,6 +113,10 @@ impl<'a> Request<'a> {
 }
 
 impl Action {
+    fn applies_to_node(self) -> bool {
+        matches!(self, Self::Drain | Self::Activate)
+    }
+
     fn word(self) -> &'static str {
         match self {
             Self::Scale => "scale",
@@ -158,18 +157,19 @@ pub(crate) async fn confirm(context: &Context<'_>) -> Content {
 
     match confirmation(context, &request).await {
         Ok(page) => Content { is_live: false, ..Content::new(request.section, &page.title, &page) },
-        Err(error) => request.report(StatusCode::CONFLICT, vec![error]),
+        Err(error) => request.report(StatusCode::CONFLICT, vec![error.to_string()]),
     }
 }
 
-async fn confirmation(context: &Context<'_>, request: &Request<'_>) -> Result<Confirmation, String> {
-    let Request { action, name, api_path, .. } = request;
-    let object: Value = context.api.get(api_path).await?;
+async fn confirmation(context: &Context<'_>, request: &Request<'_>) -> Result<Confirmation, BoxError> {
+    let Request { action, name, id, .. } = request;
+    let api = &context.api;
+    let version = if action.applies_to_node() { api.node(id).await?.version } else { api.service(id).await?.version };
     let mut page = Confirmation {
         title: format!("{} {name}?", action.label()),
         text: String::new(),
         button: action.label(),
-        version: object["Version"]["Index"].as_u64().unwrap_or_default(),
+        version: version.and_then(|version| version.index).unwrap_or_default(),
         replicas: None,
         changes: None,
         warnings: Vec::new(),
@@ -186,7 +186,7 @@ async fn confirmation(context: &Context<'_>, request: &Request<'_>) -> Result<Co
         }
         Action::Restart => "All tasks are replaced, following the update settings of the service.".to_owned(),
         Action::Rollback => {
-            let versions: Vec<ServiceVersion> = context.api.get(&format!("/shoal{api_path}/history?specs=1")).await?;
+            let versions = api.service_history(id, true).await?;
             let (current, earlier) = versions.split_first().ok_or("the service has no versions")?;
             // A version that was rolled back automatically has never worked, so a rollback skips it.
             let has_failed = earlier.first().is_some_and(|last| last.state == "rolled back");
@@ -204,7 +204,7 @@ async fn confirmation(context: &Context<'_>, request: &Request<'_>) -> Result<Co
             }
         }
         Action::Drain => {
-            let status: DrainStatus = context.api.get(&format!("/shoal{api_path}/drain")).await?;
+            let status = api.drain_status(id).await?;
             page.warnings =
                 status.blocked.iter().map(BlockedService::describe).map(|text| capitalised(&text)).collect();
             format!("The node stops accepting tasks, and gives up its {}.", counted(status.running.len(), "task"))
@@ -224,32 +224,38 @@ pub(crate) async fn submit(context: &Context<'_>, form: &Address) -> Outcome {
     match apply(context, &request, form).await.map(|stored| stored.warnings.unwrap_or_default()) {
         Ok(warnings) if warnings.is_empty() => Outcome::Redirect(request.page),
         Ok(warnings) => Outcome::Page(request.report(StatusCode::OK, warnings)),
-        Err(error) => Outcome::Page(request.report(StatusCode::CONFLICT, vec![error])),
+        Err(error) => Outcome::Page(request.report(StatusCode::CONFLICT, vec![error.to_string()])),
     }
 }
 
-async fn apply(context: &Context<'_>, request: &Request<'_>, form: &Address) -> Result<Stored, String> {
+async fn apply(context: &Context<'_>, request: &Request<'_>, form: &Address) -> Result<Stored, BoxError> {
     let version: u64 = form.get("version").parse().map_err(|_| "the form has no version")?;
-    let mut object: Value = context.api.get(&request.api_path).await?;
-    if object["Version"]["Index"] != version {
-        return Err(format!("{} has changed since you opened the confirmation: check it and try again", request.name));
+    let Request { action, id, .. } = request;
+    let api = &context.api;
+
+    if action.applies_to_node() {
+        let node = api.node(id).await?;
+        request.check_version(node.version, version)?;
+        let mut spec = node.spec.unwrap_or_default();
+        spec.availability = Some(if *action == Action::Drain { Availability::DRAIN } else { Availability::ACTIVE });
+        return Ok(api.update_node(id, version, &spec).await?);
     }
 
-    let mut path = format!("{}/update?version={version}", request.api_path);
-    let spec = &mut object["Spec"];
-    match request.action {
+    let service = api.service(id).await?;
+    request.check_version(service.version, version)?;
+    let mut spec = service.spec.unwrap_or_default();
+    match action {
         Action::Scale => {
             let replicas = form.get("replicas").trim().parse::<u32>().ok().filter(|replicas| *replicas <= REPLICAS_MAX);
             let replicas = replicas.ok_or(format!("the number of replicas must be between 0 and {REPLICAS_MAX}"))?;
-            spec["Mode"]["Replicated"]["Replicas"] = json!(replicas);
+            spec.mode.get_or_insert_default().replicated.get_or_insert_default().replicas = Some(replicas.into());
         }
         Action::Restart => {
-            let counter = &mut spec["TaskTemplate"]["ForceUpdate"];
-            *counter = json!(counter.as_u64().unwrap_or_default().wrapping_add(1));
+            let task = spec.task_template.get_or_insert_default();
+            task.force_update = Some(task.force_update.unwrap_or_default().wrapping_add(1));
         }
-        Action::Rollback => path.push_str("&rollback=previous"),
-        Action::Drain => spec["Availability"] = json!("drain"),
-        Action::Activate => spec["Availability"] = json!("active"),
+        Action::Rollback => return Ok(api.roll_back_service(id, version, &spec, None).await?),
+        Action::Drain | Action::Activate => unreachable!("these actions apply to nodes"),
     }
-    context.api.post(&path, spec).await
+    Ok(api.update_service(id, version, &spec).await?)
 }

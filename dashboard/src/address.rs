@@ -39,11 +39,6 @@ impl Address {
     }
 }
 
-/// Encodes text for a query.
-pub(crate) fn encoded(text: &str) -> String {
-    form_urlencoded::byte_serialize(text.as_bytes()).collect()
-}
-
 /// Returns `true` if one of the texts contains a search term, in any ASCII letter case.
 pub(crate) fn matches<'a>(term: &str, texts: impl IntoIterator<Item = &'a str>) -> bool {
     let term = term.trim().to_ascii_lowercase();

@@ -76,7 +76,7 @@ pub struct Settings {
 }
 
 pub struct Dashboard {
-    backend: Box<dyn Backend>,
+    backend: Arc<dyn Backend>,
     settings: Settings,
     links: Links,
     history: UsageHistory,
@@ -86,7 +86,13 @@ pub struct Dashboard {
 impl Dashboard {
     pub fn new(backend: Box<dyn Backend>, settings: Settings) -> Arc<Self> {
         let tabs = Arc::new(Semaphore::new(TABS_MAX));
-        Arc::new(Self { backend, settings, links: Links::default(), history: UsageHistory::default(), tabs })
+        Arc::new(Self {
+            backend: backend.into(),
+            settings,
+            links: Links::default(),
+            history: UsageHistory::default(),
+            tabs,
+        })
     }
 
     pub fn router(self: Arc<Self>) -> Router {

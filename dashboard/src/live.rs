@@ -13,7 +13,6 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::StreamExt;
 use serde::Serialize;
-use serde_json::json;
 use shoal_cluster::intent::model::monitoring::Login;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, sleep_until};
@@ -34,6 +33,12 @@ const PAUSE_MAX: Duration = Duration::from_millis(600);
 /// The wait after a change, in which related changes and the resulting events arrive.
 const SETTLE: Duration = Duration::from_millis(30);
 
+#[derive(Serialize)]
+struct PageUpdate<'a> {
+    parts: Vec<Option<&'a str>>,
+    version: &'a str,
+}
+
 /// The sending side of a stream. Sending waits for a slow browser.
 #[derive(Clone)]
 pub(crate) struct Events(mpsc::Sender<Bytes>);
@@ -47,7 +52,7 @@ impl Events {
 }
 
 fn encode(name: &str, data: &impl Serialize) -> Bytes {
-    format!("event: {name}\ndata: {}\n\n", json!(data)).into()
+    format!("event: {name}\ndata: {}\n\n", serde_json::to_string(data).expect("events contain only strings")).into()
 }
 
 /// Handles `GET /live/PATH`, which streams the updates of the page at `/PATH`.
@@ -110,7 +115,7 @@ async fn update(
 
             if started >= heartbeat || html != sent {
                 events
-                    .send("page", &json!({ "version": *assets::VERSION, "parts": changed_parts(&sent, &html) }))
+                    .send("page", &PageUpdate { parts: changed_parts(&sent, &html), version: &assets::VERSION })
                     .await;
                 heartbeat = started + HEARTBEAT;
             }

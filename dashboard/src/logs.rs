@@ -7,17 +7,18 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use askama::Template;
-use axum::http::header;
 use futures::stream::{BoxStream, SelectAll};
 use futures::{StreamExt, stream};
 use shoal_api::escape::short_line;
+use shoal_client::Client;
+use shoal_client::options::{LogOptions, LogSource};
+use shoal_client::streams::Log;
 use shoal_cluster::intent::model::monitoring::Login;
 use tokio::time::{Instant, timeout_at};
 
 use self::decoder::{Decoder, Line};
 use crate::Dashboard;
 use crate::address::Address;
-use crate::api::Api;
 use crate::live::Events;
 use crate::snapshot::{Service, Snapshot};
 
@@ -68,7 +69,7 @@ pub(crate) async fn follow(dashboard: &Dashboard, login: &Login, address: &Addre
         return;
     }
 
-    let api = Api { backend: &*dashboard.backend, user: &login.user };
+    let api = dashboard.api(login);
     let term = search::folded(address.get("q"));
     let mut names = HashMap::new();
     let mut followed = HashSet::new();
@@ -82,7 +83,7 @@ pub(crate) async fn follow(dashboard: &Dashboard, login: &Login, address: &Addre
         services.truncate(SERVICES_MAX);
         followed.retain(|id| services.iter().any(|service| service.id == *id));
         services.retain(|service| followed.insert(service.id));
-        lines.extend(open(api, services, !term.is_empty()).await);
+        lines.extend(open(&api, services, !term.is_empty()).await);
         drop(snapshot);
 
         let (batch, skipped) = collect(&mut lines, &term, batch_time).await;
@@ -99,20 +100,17 @@ pub(crate) async fn follow(dashboard: &Dashboard, login: &Login, address: &Addre
     }
 }
 
-async fn open(api: Api<'_>, services: Vec<&Service>, is_search: bool) -> SelectAll<BoxStream<'static, Line>> {
+async fn open(api: &Client, services: Vec<&Service>, is_search: bool) -> SelectAll<BoxStream<'static, Line>> {
     let tasks: usize = services.iter().map(|service| service.tasks.len()).sum();
     let tail = (if is_search { SEARCHED_LINES } else { TAIL_LINES } / tasks.max(1)).max(5);
 
+    let options =
+        LogOptions { follow: true, tail: Some(tail as u64), timestamps: true, details: true, ..LogOptions::default() };
     let mut streams = SelectAll::new();
     for service in services {
-        let path =
-            format!("/services/{}/logs?stdout=1&stderr=1&timestamps=1&details=1&follow=1&tail={tail}", service.id);
-        streams.push(match api.open(&path).await {
-            Ok(response) => {
-                let content_type = response.headers().get(header::CONTENT_TYPE);
-                let mut decoder =
-                    Decoder::new(content_type.is_some_and(|value| value.as_bytes().ends_with(b"raw-stream")));
-                let chunks = response.into_body().into_data_stream();
+        streams.push(match api.logs(LogSource::Service(&service.id.to_string()), options).await {
+            Ok(Log { is_raw, chunks }) => {
+                let mut decoder = Decoder::new(is_raw);
                 chunks.flat_map(move |chunk| stream::iter(decoder.push(&chunk.unwrap_or_default()))).boxed()
             }
             // The stream stays open, so that the error is shown only once.

@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use shoal_api::audit::AuditEntries;
 use shoal_api::resources::{ClusterResources, NodeResources};
-use shoal_api::status::{FailedProbe, WhyAnswer};
+use shoal_api::status::FailedProbe;
 use shoal_api::storage::ClusterVolumes;
 use shoal_api::timestamp::now_ms;
+use shoal_client::Client;
+use shoal_client::options::{AuditOptions, Filters, UsageScope};
 use shoal_cluster::intent::model::monitoring::Login;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::Dashboard;
-use crate::address::{Address, encoded};
-use crate::api::Api;
+use crate::address::Address;
 use crate::format::fraction;
 use crate::snapshot::{Service, State};
 use crate::usage::Usage;
@@ -59,15 +60,15 @@ pub(crate) async fn poll(
     address: &Address,
     measured: &watch::Sender<Measurements>,
 ) {
-    let api = Api { backend: &*dashboard.backend, user: &login.user };
+    let api = &dashboard.api(login);
     let mut previous = None;
 
     loop {
         let pause = match address.segments().as_slice() {
-            ["nodes"] => read_usage(api, "", &mut previous, measured).await,
-            ["nodes", name] => read_usage(api, &format!("node={}", encoded(name)), &mut previous, measured).await,
+            ["nodes"] => read_usage(api, UsageScope::Hosts, &mut previous, measured).await,
+            ["nodes", name] => read_usage(api, UsageScope::Node(name), &mut previous, measured).await,
             ["services", name] => {
-                let pause = read_usage(api, &format!("service={}", encoded(name)), &mut previous, measured).await;
+                let pause = read_usage(api, UsageScope::Service(name), &mut previous, measured).await;
                 let snapshot = dashboard.backend.snapshot().ok();
                 if let Some(service) = snapshot.as_ref().and_then(|snapshot| snapshot.service(name)) {
                     record_total(dashboard, service, &measured.borrow());
@@ -77,14 +78,14 @@ pub(crate) async fn poll(
                 pause
             }
             ["volumes"] => {
-                let volumes = api.get("/shoal/volumes").await;
+                let volumes = api.cluster_volumes(&Filters::none()).await.map_err(|error| error.to_string());
                 measured.send_modify(|measured| measured.volumes = Some(volumes));
                 VOLUMES_INTERVAL
             }
             ["audit"] => {
-                let audit = api
-                    .get(&format!("/shoal/audit?tail={AUDIT_ENTRIES}&text={}", encoded(address.get("q").trim())))
-                    .await;
+                let text = Some(address.get("q").trim());
+                let options = AuditOptions { tail: AUDIT_ENTRIES, text, ..AuditOptions::default() };
+                let audit = api.audit(options).await.map_err(|error| error.to_string());
                 measured.send_modify(|measured| measured.audit = Some(audit));
                 AUDIT_INTERVAL
             }
@@ -96,12 +97,12 @@ pub(crate) async fn poll(
 
 /// Takes one reading, and returns the time until the next reading.
 async fn read_usage(
-    api: Api<'_>,
-    query: &str,
+    api: &Client,
+    scope: UsageScope<'_>,
     previous: &mut Option<ClusterResources>,
     measured: &watch::Sender<Measurements>,
 ) -> Duration {
-    let current: ClusterResources = api.get(&format!("/shoal/resources?{query}")).await.unwrap_or_default();
+    let current = api.resources(scope).await.unwrap_or_default();
     let (hosts, tasks) = rates(previous.as_ref(), &current);
     measured.send_modify(|measured| {
         measured.hosts = Some(hosts);
@@ -111,7 +112,7 @@ async fn read_usage(
     let count: usize = current.nodes.values().map(|node| node.tasks.len()).sum();
     match previous.replace(current) {
         None => FIRST_INTERVAL,
-        Some(_) if query.is_empty() => HOSTS_INTERVAL,
+        Some(_) if scope == UsageScope::Hosts => HOSTS_INTERVAL,
         Some(_) => TASKS_INTERVAL + INTERVAL_PER_TASK * count as u32,
     }
 }
@@ -155,10 +156,10 @@ fn record_total(dashboard: &Dashboard, service: &Service, measured: &Measurement
     }
 }
 
-async fn failed_probe(api: Api<'_>, service: &Service) -> Option<FailedProbe> {
+async fn failed_probe(api: &Client, service: &Service) -> Option<FailedProbe> {
     let is_unhealthy = |state| matches!(state, State::Starting | State::Restarting | State::GivenUp);
     let slot = service.tasks.iter().find(|task| is_unhealthy(task.state))?.slot;
-    api.get::<WhyAnswer>(&format!("/shoal/why?service={}&slot={slot}", service.id)).await.ok()?.health
+    api.why(&service.id.to_string(), &slot.to_string()).await.ok()?.health
 }
 
 #[cfg(test)]

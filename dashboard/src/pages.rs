@@ -15,10 +15,10 @@ mod what_if;
 
 use askama::Template;
 use axum::http::StatusCode;
+use shoal_client::Client;
 use shoal_cluster::intent::model::monitoring::Login;
 
 use crate::address::Address;
-use crate::api::Api;
 use crate::measurements::Measurements;
 use crate::snapshot::Snapshot;
 use crate::usage::UsageHistory;
@@ -32,7 +32,7 @@ pub(crate) struct Context<'a> {
     pub(crate) snapshot: &'a Snapshot,
     pub(crate) measurements: &'a Measurements,
     pub(crate) history: &'a UsageHistory,
-    pub(crate) api: Api<'a>,
+    pub(crate) api: Client,
 }
 
 /// A rendered page without its frame.
@@ -61,7 +61,7 @@ impl<'a> Context<'a> {
         snapshot: &'a Snapshot,
         measurements: &'a Measurements,
     ) -> Self {
-        let api = Api { backend: &*dashboard.backend, user: &login.user };
+        let api = dashboard.api(login);
         Self { login, address, snapshot, measurements, history: &dashboard.history, api }
     }
 
@@ -108,5 +108,7 @@ pub(crate) async fn render(context: &Context<'_>) -> Content {
         ["confirm", ..] => Ok(actions::confirm(context).await),
         _ => Ok(Content::not_found("This page")),
     };
-    rendered.unwrap_or_else(|error| Content::message(StatusCode::SERVICE_UNAVAILABLE, "Cannot show this page", &error))
+    rendered.unwrap_or_else(|error| {
+        Content::message(StatusCode::SERVICE_UNAVAILABLE, "Cannot show this page", &error.to_string())
+    })
 }

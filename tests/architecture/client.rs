@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::sources::root;
 
-const PORTABLE: [&str; 4] = ["shoal-api", "shoal-cluster", "shoal-compose", "shoal-images"];
+const PORTABLE: [&str; 5] = ["shoal-api", "shoal-client", "shoal-cluster", "shoal-compose", "shoal-images"];
 const LINUX_ONLY: [&str; 7] = ["caps", "libcgroups", "libcontainer", "netlink-sys", "procfs", "rtnetlink", "syscalls"];
 
 /// Returns the crates in a build of the program that need Linux.

@@ -6,7 +6,8 @@ use crate::sources::{self, Module, production_modules, read, root};
 pub(crate) const CRATES: &[(&str, &[&str])] = &[
     ("cluster", &[]),
     ("api", &["cluster"]),
-    ("dashboard", &["api", "cluster"]),
+    ("api/client", &["api", "cluster"]),
+    ("dashboard", &["api", "client", "cluster"]),
     ("dns", &["cluster", "sys"]),
     ("overlay", &["cluster", "sys"]),
     ("proxy", &[]),
@@ -22,7 +23,7 @@ pub(crate) const CRATES: &[(&str, &[&str])] = &[
     ),
     ("node", &["api", "cluster", "containers", "dns", "engine", "images", "mesh", "overlay", "proxy", "server", "sys"]),
     ("cli/compose", &["api", "cluster"]),
-    ("cli", &["api", "cluster", "compose", "overlay", "images", "containers", "node", "simulations"]),
+    ("cli", &["api", "client", "cluster", "compose", "overlay", "images", "containers", "node", "simulations"]),
     ("simulations", &["cluster"]),
 ];
 

@@ -5,14 +5,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use shoal_api::alerts::{AddReceiver, AlertFormat, ReceiverAdded, ShownReceiver, URL_BYTES_MAX};
-use shoal_api::status::Stored;
+use shoal_api::alerts::{AddReceiver, AlertFormat, ShownReceiver, URL_BYTES_MAX};
 use shoal_api::units::parse_duration;
+use shoal_client::Client;
 
 use super::format::FormatArgs;
 use super::output::Output;
 use super::{examples, input, report};
-use crate::client::{Client, encoded};
 
 #[derive(Debug, Subcommand)]
 pub enum AlertCommand {
@@ -78,7 +77,7 @@ async fn add(args: AddArgs, client: &Client, output: &mut Output) -> anyhow::Res
     let delay_ms = args.delay.map(|delay| delay.as_millis() as u64);
     let request = AddReceiver { url, name: args.name, format: args.format, delay_ms };
 
-    let added: ReceiverAdded = client.post("/shoal/alerts", &request).await?;
+    let added = client.add_alert_receiver(&request).await?;
     output.stored(&added.stored);
     output.line(&added.name)?;
     output.note(&format!("Run `shoal alert test {}` to check that alerts arrive.", added.name));
@@ -86,7 +85,7 @@ async fn add(args: AddArgs, client: &Client, output: &mut Output) -> anyhow::Res
 }
 
 async fn list(format: &FormatArgs, quiet: bool, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-    let receivers: Vec<ShownReceiver> = client.get_json("/shoal/alerts").await?;
+    let receivers = client.alert_receivers().await?;
     if quiet {
         return Ok(output.lines(&names_of(receivers))?);
     }
@@ -110,7 +109,7 @@ async fn list(format: &FormatArgs, quiet: bool, client: &Client, output: &mut Ou
 async fn remove(names: &[String], client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let mut status = ExitCode::SUCCESS;
     for name in names {
-        match client.delete::<Stored>(&format!("/shoal/alerts/{}", encoded(name))).await {
+        match client.remove_alert_receiver(name).await {
             Ok(stored) => {
                 output.stored(&stored);
                 output.line(name)?;
@@ -123,13 +122,13 @@ async fn remove(names: &[String], client: &Client, output: &mut Output) -> anyho
 
 async fn test(mut names: Vec<String>, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     if names.is_empty() {
-        names = names_of(client.get_json("/shoal/alerts").await?);
+        names = names_of(client.alert_receivers().await?);
         anyhow::ensure!(!names.is_empty(), "there are no receivers: add one with `shoal alert add URL`");
     }
 
     let mut status = ExitCode::SUCCESS;
     for name in names {
-        match client.post_without_response(&format!("/shoal/alerts/{}/test", encoded(&name)), &()).await {
+        match client.test_alert_receiver(&name).await {
             Ok(()) => output.line(&format!("{name} has accepted the test alert"))?,
             Err(error) => status = report(&error.into()),
         }

@@ -3,12 +3,13 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use shoal_api::audit::{AuditEntries, AuditEntry, ENTRIES_MAX};
+use shoal_api::audit::{AuditEntry, ENTRIES_MAX};
 use shoal_api::timestamp::rfc3339;
+use shoal_client::Client;
+use shoal_client::options::AuditOptions;
 
 use super::format::FormatArgs;
 use super::output::Output;
-use crate::client::{Client, encoded};
 
 #[derive(Debug, Args)]
 pub struct AuditArgs {
@@ -38,18 +39,15 @@ fn count(text: &str) -> Result<usize, &'static str> {
 }
 
 pub(super) async fn run(args: &AuditArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let mut path = format!("/shoal/audit?tail={}", args.tail);
-    let filters = [
-        ("since", &args.since),
-        ("until", &args.until),
-        ("user", &args.user),
-        ("node", &args.node),
-        ("text", &args.text),
-    ];
-    for (name, value) in filters {
-        path.extend(value.as_ref().map(|value| format!("&{name}={}", encoded(value))));
-    }
-    let found: AuditEntries = client.get_json(&path).await?;
+    let options = AuditOptions {
+        tail: args.tail,
+        since: args.since.as_deref(),
+        until: args.until.as_deref(),
+        user: args.user.as_deref(),
+        node: args.node.as_deref(),
+        text: args.text.as_deref(),
+    };
+    let found = client.audit(options).await?;
 
     let row = |entry: AuditEntry| {
         let result = entry.result();

@@ -10,16 +10,15 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::Args;
 use futures::TryStreamExt;
-use http_body_util::BodyExt;
-use hyper::Method;
-use shoal_api::snapshot::{HEADER, SnapshotReport};
+use shoal_api::snapshot::SnapshotReport;
 use shoal_api::units::parse_duration;
+use shoal_client::streams::Backup;
+use shoal_client::{Client, ClientError};
 use tokio::fs::File;
 use tokio::io::{AsyncBufRead, AsyncWriteExt};
 use tokio_util::io::StreamReader;
 
 use super::output::Output;
-use crate::client::Client;
 
 /// Only the owner can read an archive, because it contains data or keys.
 const MODE: u32 = 0o600;
@@ -37,6 +36,13 @@ pub struct ArchiveArgs {
     pause_timeout: Duration,
 }
 
+impl ArchiveArgs {
+    /// Returns the longest time for which the node may pause tasks.
+    pub(super) fn pause(&self) -> Option<Duration> {
+        self.pause.then_some(self.pause_timeout)
+    }
+}
+
 #[derive(Debug, Args)]
 pub struct BackupArgs {
     #[command(flatten)]
@@ -51,8 +57,7 @@ pub(super) async fn run(args: &BackupArgs, client: &Client, output: &mut Output)
         restrict_redirected_output().context("cannot make the output file private")?;
     }
 
-    let path = format!("/shoal/backup?images={}", args.images);
-    download(Method::POST, &path, &args.archive, client, output).await?;
+    download(client.back_up_node(args.images, args.archive.pause()), &args.archive, output).await?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -62,12 +67,10 @@ fn restrict_redirected_output() -> io::Result<()> {
     if stdout.metadata()?.is_file() { stdout.set_permissions(PermissionsExt::from_mode(MODE)) } else { Ok(()) }
 }
 
-/// Requests an archive, reports how it was captured, and writes it. `path` must already have a query.
+/// Requests an archive, reports how it was captured, and writes it.
 pub(super) async fn download(
-    method: Method,
-    path: &str,
+    request: impl Future<Output = Result<Backup, ClientError>>,
     args: &ArchiveArgs,
-    client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<()> {
     ensure!(
@@ -75,10 +78,7 @@ pub(super) async fn download(
         "refusing to write an archive to a terminal: use -o FILE or redirect the output"
     );
 
-    let pause = if args.pause { format!("&pause={}", args.pause_timeout.as_millis()) } else { String::new() };
-    let response = client.open_with(method, &format!("{path}{pause}")).await?;
-    let report: Option<SnapshotReport> =
-        response.headers().get(HEADER).and_then(|value| serde_json::from_slice(value.as_bytes()).ok());
+    let Backup { report, chunks } = request.await?;
 
     match report {
         Some(report) if !report.consistent => output.warning(
@@ -98,7 +98,7 @@ pub(super) async fn download(
             "the archive is incomplete, perhaps because a task wrote to the volume: use --pause, or see the node's log"
         })
     };
-    let archive = StreamReader::new(response.into_body().into_data_stream().map_err(broken));
+    let archive = StreamReader::new(chunks.map_err(broken));
 
     match args.output.as_deref() {
         Some(file) if !file.exists() || file.is_file() => {

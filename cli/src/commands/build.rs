@@ -8,14 +8,15 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
-use serde_json::json;
+use futures::TryStreamExt;
+use shoal_client::Client;
 use shoal_compose::{Build, Dockerfile};
 use shoal_images::Reference;
 
-use super::messages::{Messages, show_status};
+use super::messages::show_status;
 use super::output::Output;
 use super::service::{env, labels};
-use crate::client::{Client, encoded};
+use crate::logins;
 
 #[derive(Debug, Args)]
 pub struct BuildArgs {
@@ -81,41 +82,20 @@ pub(super) async fn run(args: BuildArgs, client: &Client, output: &mut Output) -
 
 /// Builds an image and returns its ID. The builder's output goes to standard error.
 pub(super) async fn build(build: &Build, quiet: bool, client: &Client, output: &mut Output) -> anyhow::Result<String> {
-    let path = path(build)?;
-    let client = client.with_all_logins().await;
-    let mut messages = Messages::new(context::send(build, &path, &client).await?);
+    for tag in &build.tags {
+        tag.parse::<Reference>().with_context(|| format!("invalid image name {tag:?}"))?;
+    }
+    let client = client.with_credentials(logins::for_all_registries().await);
+    let mut messages = context::send(build, &client).await?;
 
     let mut id = None;
-    while let Some(message) = messages.next().await.inspect_err(|_| output.clear_progress())? {
-        if let Some(built) = message["aux"]["ID"].as_str() {
-            id = Some(built.to_owned());
-        }
-
-        match message["stream"].as_str() {
+    while let Some(message) = messages.try_next().await.inspect_err(|_| output.clear_progress())? {
+        match &message.stream {
             _ if quiet => {}
             Some(text) => output.note(text.trim_end_matches(['\r', '\n'])),
             None => show_status(&message, output),
         }
+        id = message.aux.and_then(|built| built.id).or(id);
     }
     id.context("the build ended without an image: see the node's log")
-}
-
-/// Returns the path and query of the request, without the name of the Dockerfile.
-fn path(build: &Build) -> anyhow::Result<String> {
-    let mut path = format!("/build?nocache={}&pull={}", build.no_cache, build.pull);
-    for tag in &build.tags {
-        tag.parse::<Reference>().with_context(|| format!("invalid image name {tag:?}"))?;
-        path += &format!("&t={}", encoded(tag));
-    }
-
-    let args = Some(json!(build.args).to_string());
-    let labels = Some(json!(build.labels).to_string());
-    let options =
-        [("buildargs", &args), ("labels", &labels), ("target", &build.target), ("networkmode", &build.network)];
-    for (name, value) in options {
-        if let Some(value) = value {
-            path += &format!("&{name}={}", encoded(value));
-        }
-    }
-    Ok(path)
 }

@@ -9,12 +9,12 @@ use shoal_api::ca::{Ca, Holder, Rotation};
 use shoal_api::text::read_pem;
 use shoal_api::timestamp::rfc3339;
 use shoal_api::units::{duration, parse_duration};
+use shoal_client::Client;
 
 use super::examples;
 use super::lock::{self, UnlockKeyArgs};
 use super::output::Output;
 use super::table::table;
-use crate::client::Client;
 
 /// How often the progress of a rotation is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -60,9 +60,9 @@ pub struct RotateArgs {
 
 pub(super) async fn run(command: CaCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     match command {
-        CaCommand::Show { pem: true } => output.text(client.get_json::<Ca>("/shoal/ca").await?.pem.trim_end())?,
-        CaCommand::Show { pem: false } => output.lines(&lines(&client.get_json("/shoal/ca").await?))?,
-        CaCommand::Request => output.text(client.post::<String>("/shoal/ca/request", &()).await?.trim_end())?,
+        CaCommand::Show { pem: true } => output.text(client.ca().await?.pem.trim_end())?,
+        CaCommand::Show { pem: false } => output.lines(&lines(&client.ca().await?))?,
+        CaCommand::Request => output.text(client.create_ca_request().await?.trim_end())?,
         CaCommand::Rotate(args) => rotate(&args, client, output).await?,
     }
     Ok(ExitCode::SUCCESS)
@@ -72,17 +72,17 @@ async fn rotate(args: &RotateArgs, client: &Client, output: &mut Output) -> anyh
     let certificate = args.ca_cert.as_deref().map(read_pem).transpose()?;
     let key = args.ca_key.as_deref().map(read_pem).transpose()?;
     let rotation = Rotation { certificate, key, distrust: args.distrust_old };
-    output.stored(&client.post("/shoal/ca", &rotation).await?);
+    output.stored(&client.rotate_ca(&rotation).await?);
 
     // Print the new unlock key before waiting. The wait may fail, and the old key no longer works.
-    if args.distrust_old && client.get_json::<Ca>("/shoal/ca").await?.autolock {
+    if args.distrust_old && client.ca().await?.autolock {
         output.line("The unlock key has changed.")?;
         lock::key(&UnlockKeyArgs::default(), client, output).await?;
     }
 
     let deadline = Instant::now() + args.timeout;
     loop {
-        let ca: Ca = client.get_json("/shoal/ca").await?;
+        let ca = client.ca().await?;
         let has_pending_nodes = ca.nodes.iter().any(|node| node.up && !node.present);
         let is_retiring_old_root = ca.earlier > 0 && ca.nodes.iter().all(|node| node.present);
         if args.detach || !(has_pending_nodes || is_retiring_old_root) {

@@ -4,16 +4,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use shoal_api::certificates::{Acme, CertificateState, ShownCertificate, UpdateAcme};
+use shoal_api::certificates::{CertificateState, ShownCertificate, UpdateAcme};
 use shoal_api::escape::short_line;
 use shoal_api::text::read_pem;
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_api::units::duration;
+use shoal_client::Client;
 
 use super::examples;
 use super::output::Output;
 use super::table::table;
-use crate::client::{Client, encoded};
 
 /// The length of an error in the table.
 const ERROR_BYTES_MAX: usize = 60;
@@ -71,7 +71,7 @@ enum Switch {
 pub(super) async fn run(command: CertCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     match command {
         CertCommand::Ls { json, no_trunc } => {
-            let certificates: Vec<ShownCertificate> = client.get_json("/shoal/certificates").await?;
+            let certificates = client.certificates().await?;
             if json {
                 output.json(&certificates)?;
             } else {
@@ -79,7 +79,7 @@ pub(super) async fn run(command: CertCommand, client: &Client, output: &mut Outp
             }
         }
         CertCommand::Renew { host } => {
-            output.stored(&client.post(&format!("/shoal/certificates/{}/renew", encoded(&host)), &()).await?);
+            output.stored(&client.renew_certificate(&host).await?);
             output.line(&format!("Ordering a certificate for {host}. Run `shoal why {host}` to see the result."))?;
         }
         CertCommand::Config(args) => configure(args, client, output).await?,
@@ -117,10 +117,10 @@ async fn configure(args: ConfigArgs, client: &Client, output: &mut Output) -> an
         directory_ca: args.directory_ca.map(read).transpose()?,
     };
     if update != UpdateAcme::default() {
-        output.stored(&client.post("/shoal/acme", &update).await?);
+        output.stored(&client.update_acme(&update).await?);
     }
 
-    let acme: Acme = client.get_json("/shoal/acme").await?;
+    let acme = client.acme().await?;
     let trusted = if acme.directory_ca.is_some() { "system roots and a custom root" } else { "system roots" };
     Ok(output.lines(&[
         format!("ACME:          {}", if acme.enabled { "on" } else { "off" }),

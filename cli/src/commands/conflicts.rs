@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use clap::Args;
 use shoal_api::status::Conflict;
 use shoal_api::timestamp::rfc3339;
+use shoal_client::Client;
 
 use super::output::Output;
 use super::table::table;
-use crate::client::Client;
 use crate::commands::words::ago;
 
 #[derive(Debug, Args)]
@@ -19,7 +19,7 @@ pub struct ConflictsArgs {
 }
 
 pub(super) async fn run(args: &ConflictsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let conflicts: Vec<Conflict> = client.get_json("/shoal/conflicts").await?;
+    let conflicts = client.conflicts().await?;
     if args.json {
         output.json(&conflicts)?;
         return Ok(ExitCode::SUCCESS);

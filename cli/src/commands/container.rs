@@ -12,12 +12,11 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use clap::{Args, Subcommand};
 use futures::StreamExt;
-use hyper::Method;
+use shoal_client::{Client, ClientError};
 
 use super::examples;
 use super::objects::Failures;
 use super::output::Output;
-use crate::client::{Client, ClientError, encoded};
 
 /// Maximum number of containers that one command stops or removes at the same time.
 const CONCURRENT_REQUESTS_MAX: usize = 32;
@@ -102,11 +101,16 @@ pub(super) async fn run(command: ContainerCommand, client: &Client, output: &mut
         ContainerCommand::Run(args) => run::run(&args, client, output).await,
         ContainerCommand::Ps(args) => list::run(&args, client, output).await,
         ContainerCommand::Start(args) => start(&args, client, output).await,
-        ContainerCommand::Stop(args) => stop("stop", &args, client, output).await,
-        ContainerCommand::Restart(args) => stop("restart", &args, client, output).await,
+        ContainerCommand::Stop(StopArgs { signal, timeout, containers }) => {
+            let requests = containers.iter().map(|name| client.stop_container(name, signal.as_deref(), timeout));
+            report_each(&containers, requests, CONCURRENT_REQUESTS_MAX, output).await
+        }
+        ContainerCommand::Restart(StopArgs { signal, timeout, containers }) => {
+            let requests = containers.iter().map(|name| client.restart_container(name, signal.as_deref(), timeout));
+            report_each(&containers, requests, 1, output).await
+        }
         ContainerCommand::Kill { signal, containers } => {
-            let action = format!("kill?signal={}", encoded(&signal));
-            let requests = containers.iter().map(|name| control(name, &action, client));
+            let requests = containers.iter().map(|name| client.kill_container(name, &signal));
             report_each(&containers, requests, CONCURRENT_REQUESTS_MAX, output).await
         }
         ContainerCommand::Rm { force, volumes, containers } => {
@@ -124,35 +128,12 @@ async fn start(args: &StartArgs, client: &Client, output: &mut Output) -> anyhow
     }
 
     // Start the containers in order, because a container may share the network of an earlier container.
-    let requests = args.containers.iter().map(|name| control(name, "start", client));
+    let requests = args.containers.iter().map(|name| client.start_container(name));
     report_each(&args.containers, requests, 1, output).await
 }
 
-async fn stop(verb: &str, args: &StopArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let signal = args.signal.iter().map(|signal| format!("signal={}", encoded(signal)));
-    let timeout = args.timeout.map(|seconds| format!("t={seconds}"));
-    let action = format!("{verb}?{}", signal.chain(timeout).collect::<Vec<_>>().join("&"));
-
-    let concurrency = if verb == "stop" { CONCURRENT_REQUESTS_MAX } else { 1 };
-    let requests = args.containers.iter().map(|name| control(name, &action, client));
-    report_each(&args.containers, requests, concurrency, output).await
-}
-
-/// Returns the API path of a container.
-fn path(name: &str) -> String {
-    format!("/containers/{}", encoded(name))
-}
-
-/// Posts an action such as `start`. It is not an error if the container is already in the requested state.
-async fn control(name: &str, action: &str, client: &Client) -> Result<(), ClientError> {
-    match client.open_with(Method::POST, &format!("{}/{action}", path(name))).await {
-        Err(error) if !error.is_status(304) => Err(error),
-        _ => Ok(()),
-    }
-}
-
 async fn remove(name: &str, force: bool, volumes: bool, client: &Client) -> Result<(), ClientError> {
-    match client.delete_without_response(&format!("{}?force={force}&v={volumes}", path(name))).await {
+    match client.remove_container(name, force, volumes).await {
         Err(error) if force && error.is_status(404) => Ok(()),
         removed => removed,
     }

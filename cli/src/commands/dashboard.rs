@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use clap::Args;
 use nix::unistd::{User, geteuid};
-use shoal_api::dashboard::{Link, NewLink};
+use shoal_api::dashboard::NewLink;
 use shoal_api::units::parse_duration;
+use shoal_client::Client;
 
 use super::output::Output;
-use crate::client::Client;
+use crate::remote::session::ssh_host;
 
 #[derive(Debug, Args)]
 pub struct DashboardArgs {
@@ -31,18 +32,18 @@ pub struct DashboardArgs {
 
 pub(super) async fn run(args: &DashboardArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     if args.revoke {
-        output.stored(&client.delete("/shoal/dashboard").await?);
+        output.stored(&client.revoke_dashboard_logins().await?);
         output.line("All browsers are signed out.")?;
         return Ok(ExitCode::SUCCESS);
     }
 
     let request = NewLink { read_only: args.read_only, valid_ms: Some(args.ttl.as_millis() as u64) };
-    let link: Link = client.post("/shoal/dashboard", &request).await?;
+    let link = client.create_dashboard_link(&request).await?;
     output.line(&link.url)?;
     output.note("The link works once, within five minutes.");
 
     let is_loopback = link.url.starts_with(&format!("http://{}/", link.address)) && link.address.ip().is_loopback();
-    if let Some(host) = client.ssh_host().filter(|_| is_loopback) {
+    if is_loopback && let Some(host) = ssh_host(client) {
         let forward = format!("{}:{}", link.address.port(), link.address);
         output.note(&format!("To open it, run this first: ssh -N -L {forward} {}", host.arguments().join(" ")));
         return Ok(ExitCode::SUCCESS);

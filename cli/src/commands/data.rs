@@ -7,8 +7,10 @@ use std::process::ExitCode;
 use anyhow::{Context, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bollard::models::{Driver, IdResponse, Secret, SecretSpec};
+use bollard::models::{Driver, Secret, SecretSpec};
 use clap::Subcommand;
+use shoal_client::Client;
+use shoal_client::options::Resource;
 use shoal_cluster::limits::{CONFIG_BYTES_MAX, SECRET_BYTES_MAX};
 
 use super::examples;
@@ -17,7 +19,6 @@ use super::input;
 use super::objects::{self, ListArgs, ObjectKind};
 use super::output::Output;
 use super::service::labels;
-use crate::client::Client;
 use crate::commands::words::{ago, joined};
 
 #[derive(Debug, Subcommand)]
@@ -89,23 +90,24 @@ pub(super) async fn run(
                 templating: templating(template_driver),
                 ..spec(name, &bytes(kind, &file)?)
             };
-            output.line(&create(kind, &spec, client).await?)?;
+            output.line(&client.create_data(kind.data(), &spec).await?.id)?;
             Ok(ExitCode::SUCCESS)
         }
         DataCommand::Update { name, file } => {
             let spec = spec(name.clone(), &bytes(kind, &file)?);
-            let stored = client.post(&format!("/shoal{}", kind.path(&name)), &spec).await?;
+            let stored = client.replace_data(kind.data(), &name, &spec).await?;
             output.line(&name)?;
             output.stored(&stored);
             Ok(ExitCode::SUCCESS)
         }
         DataCommand::Ls(args) => list(kind, &args, client, output).await,
         DataCommand::Inspect { pretty: false, how, names } => {
-            objects::inspect(kind.collection(), &names, &how, client, output).await
+            let resource = if kind == ObjectKind::Config { Resource::Config } else { Resource::Secret };
+            objects::inspect(resource, &names, &how, client, output).await
         }
         DataCommand::Inspect { pretty: true, names, .. } => {
             for name in names {
-                let shown = pretty(kind, &client.get_json(&kind.path(&name)).await?)?;
+                let shown = pretty(kind, &client.data(kind.data(), &name).await?)?;
                 output.data(&shown)?;
             }
             Ok(ExitCode::SUCCESS)
@@ -137,14 +139,8 @@ pub(super) fn decoded(spec: &SecretSpec) -> Option<Vec<u8>> {
     STANDARD.decode(spec.data.as_deref()?).ok()
 }
 
-/// Creates a secret or config and returns its ID.
-pub(super) async fn create(kind: ObjectKind, spec: &SecretSpec, client: &Client) -> anyhow::Result<String> {
-    let created: IdResponse = client.post(&format!("{}/create", kind.collection()), spec).await?;
-    Ok(created.id)
-}
-
 async fn list(kind: ObjectKind, args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let mut found: Vec<Secret> = client.get_json(&args.filter.path(kind)).await?;
+    let mut found = client.list_data(kind.data(), &args.filter.filters()).await?;
     found.sort_by_cached_key(|data| data.spec.as_ref().and_then(|spec| spec.name.clone()));
 
     let id = |data: &Secret| data.id.clone().unwrap_or_default();

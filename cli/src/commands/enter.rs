@@ -1,11 +1,14 @@
 //! Handles `shoal up` on a machine whose node is already running but is not in a cluster. Instead of starting a second
 //! node, the command makes the running node create or join a cluster.
 
-use serde_json::json;
+use std::time::Duration;
+
+use bollard::models::{SwarmSpec, SwarmSpecCaConfig};
+use shoal_client::Client;
+use shoal_client::models::MembershipRequest;
 use shoal_node::{UpArgs, token_to_join};
 
 use super::output::Output;
-use crate::client::Client;
 
 /// Makes the waiting node create or join a cluster. Returns `false` if no node is waiting.
 pub fn run(args: &UpArgs) -> anyhow::Result<bool> {
@@ -18,24 +21,37 @@ async fn create_or_join(args: &UpArgs) -> anyhow::Result<bool> {
         return Ok(false);
     };
     // A daemon that is starting or stopping does not respond.
-    if !matches!(tokio::time::timeout(std::time::Duration::from_secs(2), client.is_waiting()).await, Ok(Ok(true))) {
+    let info = tokio::time::timeout(Duration::from_secs(2), client.info()).await;
+    if !matches!(info, Ok(Ok(info)) if info.is_waiting()) {
         return Ok(false);
     }
 
     let token = token_to_join(args)?.map(|token| token.to_string());
     let [certificate, key] = args.ca()?.unwrap_or_default();
-    let valid_ns = args.cert_expiry.map(|valid| valid.as_nanos() as u64);
-    let body = json!({
-        "AutoLockManagers": args.autolock,
-        "Spec": { "CAConfig": { "SigningCACert": certificate, "SigningCAKey": key, "NodeCertExpiry": valid_ns } },
-        "NodeName": args.name, "ListenAddr": args.listen, "AdvertiseAddr": args.advertise_addr,
-        "RemoteAddrs": args.seed, "JoinToken": token,
-        "DefaultAddrPool": args.address_pool.map(|pool| [pool.to_string()]),
-    });
+    let ca = SwarmSpecCaConfig {
+        signing_ca_cert: Some(certificate),
+        signing_ca_key: Some(key),
+        node_cert_expiry: args.cert_expiry.map(|valid| i64::try_from(valid.as_nanos())).transpose()?,
+        ..SwarmSpecCaConfig::default()
+    };
+    let request = MembershipRequest {
+        node_name: args.name.clone(),
+        listen_addr: Some(args.listen),
+        advertise_addr: args.advertise_addr,
+        remote_addrs: args.seed.clone(),
+        join_token: token,
+        default_addr_pool: args.address_pool.iter().map(ToString::to_string).collect(),
+        auto_lock_managers: args.autolock,
+        spec: SwarmSpec { ca_config: Some(ca), ..SwarmSpec::default() },
+    };
 
-    let (path, outcome) =
-        if token.is_some() { ("/swarm/join", "joined the cluster") } else { ("/swarm/init", "created a new cluster") };
-    client.post_without_response(path, &body).await?;
+    let outcome = if request.join_token.is_some() {
+        client.join_cluster(&request).await?;
+        "joined the cluster"
+    } else {
+        client.init_cluster(&request).await?;
+        "created a new cluster"
+    };
     Output::new().text(&format!(
         "The node that was waiting on this machine has {outcome}. It keeps the flags that it was started with.\n\
          To add more machines, run `shoal join-token` on a manager."

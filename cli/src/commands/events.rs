@@ -1,22 +1,20 @@
 //! `shoal events` streams the events of a node.
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
-use futures::StreamExt;
-use http_body_util::BodyExt;
+use futures::TryStreamExt;
 use serde_json::Value;
+use shoal_api::lenient::read_model;
 use shoal_api::timestamp::rfc3339;
+use shoal_client::Client;
+use shoal_client::models::Event;
+use shoal_client::options::Filters;
 
 use super::logs::time;
 use super::objects::filter;
 use super::output::Output;
-use crate::client::{Client, encoded};
-
-/// Maximum size of one event in the stream.
-const LINE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, Args)]
 pub struct EventsArgs {
@@ -39,45 +37,21 @@ pub struct EventsArgs {
 }
 
 pub(super) async fn run(args: &EventsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let mut filters: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (key, value) in &args.filter {
-        filters.entry(key).or_default().push(value);
-    }
-    let mut path = format!("/events?filters={}", encoded(&serde_json::to_string(&filters)?));
-    for (name, value) in [("since", &args.since), ("until", &args.until)] {
-        if let Some(value) = value {
-            path += &format!("&{name}={}", encoded(value));
-        }
-    }
-
-    let mut body = client.open(&path).await?.into_body().into_data_stream();
-    let mut buffer = Vec::new();
-    while let Some(chunk) = body.next().await {
-        buffer.extend_from_slice(&chunk.context("lost the connection to the node")?);
-        anyhow::ensure!(buffer.len() <= LINE_BYTES_MAX, "invalid response from the node: an event is too long");
-
-        while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = buffer.drain(..=end).collect();
-            let event: Value = serde_json::from_slice(&line).context("invalid response from the node")?;
-            match &args.format {
-                Some(template) => super::format::each(template, &[event], output)?,
-                None if args.json => output.line(&event.to_string())?,
-                None => output.line(&describe(&event))?,
-            }
+    let filters = Filters::from_pairs(&args.filter);
+    let mut events = client.events::<Value>(args.since.as_deref(), args.until.as_deref(), &filters).await?;
+    while let Some(event) = events.try_next().await? {
+        match &args.format {
+            Some(template) => super::format::each(template, &[event], output)?,
+            None if args.json => output.line(&event.to_string())?,
+            None => output.line(&describe(&read_model(event).context("invalid response from the node")?))?,
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Formats an event as a human-readable line.
-fn describe(event: &Value) -> String {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let attributes = event["Actor"]["Attributes"].as_object().into_iter().flatten();
-    let attributes: Vec<String> = attributes.map(|(key, value)| format!("{key}={}", text(value))).collect();
-
-    let time = rfc3339(event["timeNano"].as_u64().unwrap_or_default() / 1_000_000);
-    let kind = text(&event["Type"]);
-    let action = text(&event["Action"]);
-    let id = text(&event["Actor"]["ID"]);
-    format!("{time} {kind} {action} {id} ({})", attributes.join(", "))
+fn describe(event: &Event) -> String {
+    let attributes: Vec<String> = event.actor.attributes.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let time = rfc3339(event.time_ns / 1_000_000);
+    format!("{time} {} {} {} ({})", event.kind, event.action, event.actor.id, attributes.join(", "))
 }

@@ -3,11 +3,12 @@
 use std::process::ExitCode;
 
 use anyhow::Context;
+use bollard::models::{ExecConfig, ExecStartConfig};
 use clap::Args;
-use serde_json::{Value, json};
+use shoal_client::Client;
+use shoal_client::options::Process;
 
 use super::session::{Session, exit_code};
-use crate::client::{Client, encoded};
 
 #[derive(Debug, Args)]
 pub struct ExecArgs {
@@ -42,24 +43,30 @@ pub struct ExecArgs {
 
 pub(super) async fn run(args: ExecArgs, client: &Client) -> anyhow::Result<ExitCode> {
     let session = Session::new(args.interactive, args.tty)?;
-    let size = session.size();
-    let request = json!({
-        "AttachStdin": args.interactive, "AttachStdout": !args.detach, "AttachStderr": !args.detach,
-        "Tty": args.tty, "ConsoleSize": size, "Env": args.env, "User": args.user, "WorkingDir": args.workdir,
-        "Privileged": args.privileged, "Cmd": args.command,
-    });
-    let created: Value = client.post(&format!("/containers/{}/exec", encoded(&args.task)), &request).await?;
-    let id = created["Id"].as_str().context("the node did not return an exec ID")?;
+    let config = ExecConfig {
+        attach_stdin: Some(args.interactive),
+        attach_stdout: Some(!args.detach),
+        attach_stderr: Some(!args.detach),
+        tty: Some(args.tty),
+        console_size: session.console_size(),
+        env: Some(args.env),
+        user: args.user,
+        working_dir: args.workdir,
+        privileged: Some(args.privileged),
+        cmd: Some(args.command),
+        detach_keys: None,
+    };
+    let id = client.create_exec(&args.task, &config).await?.id;
     if args.detach {
-        client.post_without_response(&format!("/exec/{id}/start"), &json!({ "Detach": true })).await?;
+        client.start_exec_detached(&id).await?;
         return Ok(ExitCode::SUCCESS);
     }
 
-    let start = json!({ "Tty": args.tty, "ConsoleSize": size });
-    let stream = client.hijack(&format!("/exec/{id}/start"), &start).await?;
-    session.forward(stream, &format!("/exec/{id}"), client).await?;
+    let start = ExecStartConfig { detach: None, tty: config.tty, console_size: config.console_size };
+    let stream = client.start_exec(&id, &start).await?;
+    session.forward(stream, Process::Exec(&id), client).await?;
 
-    let inspected: Value = client.get_json(&format!("/exec/{id}/json")).await?;
-    let code = inspected["ExitCode"].as_i64().context("the command's exit code is unknown: its node may be down")?;
+    let inspected = client.inspect_exec(&id).await?;
+    let code = inspected.exit_code.context("the command's exit code is unknown: its node may be down")?;
     Ok(exit_code(code))
 }

@@ -4,14 +4,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Subcommand;
-use shoal_api::status::{FailoverDelay, Stored, TakenOver};
+use shoal_api::status::{FailoverDelay, TakenOver};
 use shoal_api::units::parse_duration;
+use shoal_client::Client;
 
 use super::examples;
 use super::output::Output;
-use crate::client::Client;
-
-const DELAY_PATH: &str = "/shoal/failover/delay";
 
 #[derive(Debug, Subcommand)]
 pub enum FailoverCommand {
@@ -40,7 +38,7 @@ pub(super) async fn run(command: FailoverCommand, client: &Client, output: &mut 
 }
 
 async fn take_over(client: &Client, output: &mut Output) -> anyhow::Result<()> {
-    let TakenOver { nodes, fenced } = client.post("/shoal/failover/now", &()).await?;
+    let TakenOver { nodes, fenced } = client.fail_over().await?;
     if nodes.is_empty() {
         output.line("All nodes are up, so there is nothing to take over.")?;
         return Ok(());
@@ -56,11 +54,10 @@ async fn take_over(client: &Client, output: &mut Output) -> anyhow::Result<()> {
 async fn delay(duration: Option<Duration>, client: &Client, output: &mut Output) -> anyhow::Result<()> {
     if let Some(duration) = duration {
         let seconds = duration.as_secs().saturating_add((duration.subsec_nanos() > 0).into());
-        let stored: Stored = client.post(DELAY_PATH, &FailoverDelay { seconds }).await?;
-        output.stored(&stored);
+        output.stored(&client.set_failover_delay(seconds).await?);
     }
 
-    let FailoverDelay { seconds } = client.get_json(DELAY_PATH).await?;
+    let FailoverDelay { seconds } = client.failover_delay().await?;
     output.line(&format!("{seconds}s"))?;
     Ok(())
 }

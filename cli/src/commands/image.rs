@@ -11,14 +11,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use axum::body::Body;
 use bollard::models::{ImageDeleteResponseItem, ImageSummary};
-use bollard::query_parameters::{
-    ImportImageOptionsBuilder, PruneImagesOptionsBuilder, RemoveImageOptionsBuilder, TagImageOptionsBuilder,
-};
 use clap::Subcommand;
-use futures::TryStreamExt;
+use futures::{TryFutureExt, TryStreamExt};
 use shoal_api::timestamp::rfc3339;
 use shoal_api::units::{progress_bar, size};
+use shoal_client::Client;
+use shoal_client::options::{Filters, Resource};
 use shoal_images::Reference;
 use tokio::io::AsyncRead;
 use tokio_util::io::ReaderStream;
@@ -26,9 +26,8 @@ use tokio_util::io::ReaderStream;
 use super::examples;
 use super::format::InspectArgs;
 use super::input::confirm;
-use super::objects::{self, FilterArgs, ListArgs};
+use super::objects::{self, ListArgs};
 use super::output::Output;
-use crate::client::{Client, encoded};
 use crate::commands::words::{ago, short_id};
 
 /// Size of the read buffer for archives.
@@ -129,10 +128,10 @@ pub(super) async fn run(command: ImageCommand, client: &Client, output: &mut Out
         ImageCommand::Prune { all, force, filter } => {
             let which = if all { "that no service uses, even if no other node has them" } else { "that have no tag" };
             confirm(force, &format!("This will remove all images on this node {which}"))?;
-            prune(all, FilterArgs { filters: filter }, client, output).await
+            prune(&Filters::from_pairs(&filter).and("dangling", &(!all).to_string()), client, output).await
         }
         ImageCommand::Ls { no_trunc, args } => list(no_trunc, &args, client, output).await,
-        ImageCommand::Inspect { how, images } => inspect(&images, &how, client, output).await,
+        ImageCommand::Inspect { how, images } => objects::inspect(Resource::Image, &images, &how, client, output).await,
         ImageCommand::Rm { force, images } => remove(&images, force, client, output).await,
     }
 }
@@ -155,12 +154,11 @@ async fn load(file: &Path, client: &Client, output: &mut Output) -> anyhow::Resu
         counter.fetch_add(chunk.len() as u64, Ordering::Relaxed);
     });
 
-    let options = ImportImageOptionsBuilder::default().quiet(true).build();
-    let mut messages = std::pin::pin!(client.docker().import_image_stream(options, stream, None));
+    let mut messages = std::pin::pin!(client.load_images(Body::from_stream(stream)).try_flatten_stream());
     let mut tick = tokio::time::interval(PROGRESS_INTERVAL);
     loop {
         let message = tokio::select! {
-            message = messages.try_next() => message.map_err(|error| client.error(error))?,
+            message = messages.try_next() => message?,
             _ = tick.tick() => {
                 let sent = sent_bytes.load(Ordering::Relaxed);
                 let sent = total_bytes.map_or_else(|| size(sent), |total| progress_bar(sent, total, BAR_CHARS));
@@ -179,15 +177,12 @@ async fn tag(image: &str, name: &str, client: &Client) -> anyhow::Result<ExitCod
     let reference: Reference = name.parse().with_context(|| format!("invalid image name {name:?}"))?;
     let repository = reference.familiar_name();
     let tag = reference.tag().unwrap_or_default();
-    let options = TagImageOptionsBuilder::default().repo(&repository).tag(tag).build();
-    client.docker().tag_image(image, Some(options)).await.map_err(|error| client.error(error))?;
+    client.tag_image(image, &repository, tag).await?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn prune(all: bool, mut filter: FilterArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    filter.add("dangling", &(!all).to_string());
-    let options = PruneImagesOptionsBuilder::default().filters(&filter.map()).build();
-    let pruned = client.docker().prune_images(Some(options)).await.map_err(|error| client.error(error))?;
+async fn prune(filters: &Filters, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let pruned = client.prune_images(filters).await?;
 
     for item in pruned.images_deleted.into_iter().flatten() {
         show_removed(item, output)?;
@@ -208,7 +203,7 @@ fn show_removed(item: ImageDeleteResponseItem, output: &mut Output) -> std::io::
 }
 
 async fn list(no_trunc: bool, args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let images: Vec<ImageSummary> = client.get_json(&format!("/images/json{}", args.filter.query())).await?;
+    let images = client.images(&args.filter.filters()).await?;
     let rows: Vec<_> = images.iter().flat_map(|image| rows(image, no_trunc)).collect();
     let columns = [
         ("REPOSITORY", "Repository"),
@@ -239,25 +234,9 @@ fn rows(image: &ImageSummary, no_trunc: bool) -> Vec<[String; 5]> {
     tags.map(|(repository, tag)| row(repository, tag)).collect()
 }
 
-async fn inspect(
-    names: &[String],
-    how: &InspectArgs,
-    client: &Client,
-    output: &mut Output,
-) -> anyhow::Result<ExitCode> {
-    let mut images = Vec::new();
-    for name in names {
-        images.push(client.get_json::<serde_json::Value>(&format!("/images/{}/json", encoded(name))).await?);
-    }
-    how.print(&images, output)?;
-    Ok(ExitCode::SUCCESS)
-}
-
 async fn remove(names: &[String], force: bool, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     for name in names {
-        let options = RemoveImageOptionsBuilder::default().force(force).build();
-        let removed = client.docker().remove_image(name, Some(options), None).await;
-        for item in removed.map_err(|error| client.error(error))? {
+        for item in client.remove_image(name, force).await? {
             show_removed(item, output)?;
         }
     }

@@ -5,11 +5,12 @@ use std::process::ExitCode;
 use anyhow::{bail, ensure};
 use clap::{Args, ValueEnum};
 use serde_json::Value;
+use shoal_client::Client;
+use shoal_client::options::Resource;
 
 use super::format::InspectArgs;
 use super::objects::Failures;
 use super::output::Output;
-use crate::client::{Client, encoded};
 
 /// The statuses for a name that is invalid for a type, for a missing object, and for a type that needs a manager.
 const NO_MATCH_STATUSES: [u16; 3] = [400, 404, 503];
@@ -40,18 +41,17 @@ enum Kind {
 }
 
 impl Kind {
-    fn path(self, name: &str) -> String {
-        let name = encoded(name);
+    fn resource(self) -> Resource {
         match self {
-            Self::Container => format!("/containers/{name}/json"),
-            Self::Image => format!("/images/{name}/json"),
-            Self::Network => format!("/networks/{name}"),
-            Self::Volume => format!("/volumes/{name}"),
-            Self::Service => format!("/services/{name}?insertDefaults=true"),
-            Self::Task => format!("/tasks/{name}"),
-            Self::Node => format!("/nodes/{name}"),
-            Self::Secret => format!("/secrets/{name}"),
-            Self::Config => format!("/configs/{name}"),
+            Self::Container => Resource::Container,
+            Self::Image => Resource::Image,
+            Self::Network => Resource::Network,
+            Self::Volume => Resource::Volume,
+            Self::Service => Resource::Service,
+            Self::Task => Resource::Task,
+            Self::Node => Resource::Node,
+            Self::Secret => Resource::Secret,
+            Self::Config => Resource::Config,
         }
     }
 }
@@ -73,11 +73,11 @@ pub(super) async fn run(args: &InspectAnyArgs, client: &Client, output: &mut Out
 async fn find(name: &str, kind: Option<Kind>, client: &Client) -> anyhow::Result<Value> {
     ensure!(!name.is_empty(), "the name is empty");
     if let Some(kind) = kind {
-        return Ok(client.get_json(&kind.path(name)).await?);
+        return Ok(client.inspect(kind.resource(), name).await?);
     }
 
     for &kind in Kind::value_variants() {
-        match client.get_json::<Value>(&kind.path(name)).await {
+        match client.inspect(kind.resource(), name).await {
             // The node accepts the name of a service for any of the service's containers.
             Ok(object) if kind == Kind::Container && service_of(&object) == Some(name) => {}
             Ok(object) => return Ok(object),

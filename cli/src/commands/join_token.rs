@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, ValueEnum};
-use shoal_api::status::{Join, NewToken};
+use shoal_api::status::NewToken;
 use shoal_api::units::parse_duration;
+use shoal_client::Client;
 
 use super::output::Output;
-use crate::client::Client;
 
 #[derive(Debug, Args)]
 pub struct JoinTokenArgs {
@@ -40,11 +40,11 @@ pub(super) enum Role {
 
 pub(super) async fn run(args: &JoinTokenArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let valid_ms = args.expires.map(|valid| valid.as_millis() as u64);
-    let join: Join = if args.rotate || args.uses.is_some() || valid_ms.is_some() {
+    let join = if args.rotate || args.uses.is_some() || valid_ms.is_some() {
         let request = NewToken { manager: args.role == Role::Manager, rotate: args.rotate, valid_ms, uses: args.uses };
-        client.post("/shoal/join", &request).await?
+        client.create_join_token(&request).await?
     } else {
-        client.get_json("/shoal/join").await?
+        client.join_tokens().await?
     };
 
     let (token, word) = match args.role {

@@ -4,16 +4,14 @@ use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::ensure;
-use bollard::models::UnlockKeyResponse;
+use anyhow::{Context, ensure};
+use bollard::models::{SwarmSpec, SwarmSpecCaConfig};
 use clap::Args;
-use serde_json::{Value, json};
-use shoal_api::status::Stored;
 use shoal_api::units::parse_duration;
+use shoal_client::Client;
 
 use super::input;
 use super::output::Output;
-use crate::client::Client;
 
 #[derive(Debug, Args)]
 #[group(required = true)]
@@ -41,14 +39,20 @@ pub struct UnlockKeyArgs {
 }
 
 pub(super) async fn update(args: &UpdateArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let stored = write(client, "", |spec| {
-        spec["EncryptionConfig"] = json!({ "AutoLockManagers": args.autolock });
-        spec["CAConfig"] = json!({ "NodeCertExpiry": args.cert_expiry.map(|valid| valid.as_nanos().max(1) as u64) });
-        if let Some(period) = args.dispatcher_heartbeat {
-            spec["Dispatcher"] = json!({ "HeartbeatPeriod": i64::try_from(period.as_nanos()).unwrap_or(i64::MAX) });
-        }
-    })
-    .await?;
+    let (version, mut spec) = current_spec(client).await?;
+    let node_cert_expiry = args
+        .cert_expiry
+        .map(|valid| i64::try_from(valid.as_nanos().max(1)))
+        .transpose()
+        .context("--cert-expiry is too long")?;
+    spec.ca_config = Some(SwarmSpecCaConfig { node_cert_expiry, ..SwarmSpecCaConfig::default() });
+    spec.encryption_config.get_or_insert_default().auto_lock_managers = args.autolock;
+    if let Some(period) = args.dispatcher_heartbeat {
+        spec.dispatcher.get_or_insert_default().heartbeat_period =
+            Some(i64::try_from(period.as_nanos()).unwrap_or(i64::MAX));
+    }
+
+    let stored = client.update_cluster(version, &spec, false).await?;
 
     if args.dispatcher_heartbeat.is_some() {
         for warning in stored.warnings.unwrap_or_default() {
@@ -65,10 +69,11 @@ pub(super) async fn update(args: &UpdateArgs, client: &Client, output: &mut Outp
 
 pub(super) async fn key(args: &UnlockKeyArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     if args.rotate {
-        write(client, "&rotateManagerUnlockKey=true", |_| {}).await?;
+        let (version, spec) = current_spec(client).await?;
+        client.update_cluster(version, &spec, true).await?;
     }
 
-    let key = client.get_json::<UnlockKeyResponse>("/swarm/unlockkey").await?.unlock_key.unwrap_or_default();
+    let key = client.unlock_key().await?.unlock_key.unwrap_or_default();
     ensure!(!key.is_empty(), "managers are not locked: run `shoal update --autolock` to enable autolock");
 
     let instructions = format!(
@@ -82,13 +87,13 @@ pub(super) async fn key(args: &UnlockKeyArgs, client: &Client, output: &mut Outp
 
 pub(super) async fn unlock(client: &Client) -> anyhow::Result<ExitCode> {
     let key = input::hidden("unlock key", io::stdin().is_terminal())?;
-    client.post_without_response("/swarm/unlock", &UnlockKeyResponse { unlock_key: Some(key) }).await?;
+    client.unlock(key).await?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads the cluster's spec, applies `change` and writes the spec back.
-async fn write(client: &Client, query: &str, change: impl FnOnce(&mut Value)) -> anyhow::Result<Stored> {
-    let mut swarm: Value = client.get_json("/swarm").await?;
-    change(&mut swarm["Spec"]);
-    Ok(client.post(&format!("/swarm/update?version={}{query}", swarm["Version"]["Index"]), &swarm["Spec"]).await?)
+/// Returns the version of the cluster's settings, and the settings.
+async fn current_spec(client: &Client) -> anyhow::Result<(u64, SwarmSpec)> {
+    let cluster = client.cluster().await?;
+    let version = cluster.version.and_then(|version| version.index).unwrap_or_default();
+    Ok((version, cluster.spec.unwrap_or_default()))
 }

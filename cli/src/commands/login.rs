@@ -4,12 +4,12 @@ use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
+use bollard::models::AuthConfig;
 use clap::Args;
-use serde_json::json;
+use shoal_client::Client;
 
 use super::input;
 use super::output::Output;
-use crate::client::Client;
 use crate::logins;
 
 #[derive(Debug, Args)]
@@ -32,8 +32,12 @@ pub(super) async fn run(args: LoginArgs, client: &Client, output: &mut Output) -
     }
     let password = input::hidden("password", !args.password_stdin)?;
 
-    let request = json!({ "username": args.username, "password": password, "serveraddress": args.registry });
-    client.post::<serde_json::Value>("/auth", &request).await?;
+    let login = AuthConfig {
+        username: Some(args.username.clone()),
+        password: Some(password.clone()),
+        serveraddress: Some(args.registry.clone()),
+    };
+    client.check_login(&login).await?;
     logins::store(&path, &args.registry, &args.username, &password)?;
     output.line("Login Succeeded")?;
     Ok(ExitCode::SUCCESS)

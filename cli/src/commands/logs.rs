@@ -8,19 +8,17 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use futures::StreamExt;
-use http_body_util::BodyExt;
-use hyper::body::Incoming;
-use hyper::{Response, header};
+use futures::TryStreamExt;
 use percent_encoding::percent_decode_str;
-use serde_json::Value;
 use shoal_api::escape;
 use shoal_api::services::NOTE_LABEL;
 use shoal_api::timestamp::{parse_rfc3339, rfc3339, since_epoch};
 use shoal_api::units::parse_duration;
+use shoal_client::Client;
+use shoal_client::options::{LogOptions, LogSource};
+use shoal_client::streams::Log;
 
 use super::output::Output;
-use crate::client::{Client, encoded};
 
 /// Maximum size of one frame of a multiplexed stream.
 const FRAME_BYTES_MAX: usize = 1 << 20;
@@ -91,32 +89,30 @@ pub(super) fn time(text: &str) -> Result<String, String> {
 }
 
 impl LogsArgs {
-    fn query(&self) -> String {
-        let mut query = format!("stdout=1&stderr=1&follow={}", u8::from(self.follow));
-        let tail = self.tail.map(|lines| lines.to_string());
-        for (name, value) in [("tail", &tail), ("since", &self.since), ("until", &self.until)] {
-            if let Some(value) = value {
-                query += &format!("&{name}={}", encoded(value));
-            }
+    fn options(&self) -> LogOptions<'_> {
+        LogOptions {
+            follow: self.follow,
+            tail: self.tail,
+            since: self.since.as_deref(),
+            until: self.until.as_deref(),
+            timestamps: self.timestamps,
+            details: false,
         }
-        if self.timestamps {
-            query += "&timestamps=1";
-        }
-        query
     }
 }
 
 /// Runs `shoal logs`.
 pub(super) async fn task(task: &str, args: &LogsArgs, client: &Client) -> anyhow::Result<ExitCode> {
-    let path = format!("/containers/{}/logs?{}", encoded(task), args.query());
-    read(client, &path, async |stream, text| Ok(write(stream, &[text])?)).await
+    let log = client.logs(LogSource::Container(task), args.options()).await?;
+    read(log, async |stream, text| Ok(write(stream, &[text])?)).await
 }
 
 /// Returns the last lines of a task's log.
 pub(super) async fn tail(task: &str, lines: usize, client: &Client) -> anyhow::Result<String> {
-    let path = format!("/tasks/{}/logs?stdout=1&stderr=1&tail={lines}", encoded(task));
+    let options = LogOptions { tail: Some(lines as u64), ..LogOptions::default() };
+    let log = client.logs(LogSource::Task(task), options).await?;
     let mut bytes = Vec::new();
-    read(client, &path, async |_, text| {
+    read(log, async |_, text| {
         anyhow::ensure!(bytes.len() <= FRAME_BYTES_MAX, "invalid response from the node: the log is too long");
         bytes.extend_from_slice(text);
         Ok(())
@@ -127,20 +123,20 @@ pub(super) async fn tail(task: &str, lines: usize, client: &Client) -> anyhow::R
 
 /// Runs `shoal service logs`.
 pub(super) async fn service(args: &ServiceLogsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let name = encoded(&args.target);
-    let is_service = match client.get_json::<Value>(&format!("/services/{name}")).await {
+    let name = &args.target;
+    let is_service = match client.service(name).await {
         Ok(_) => true,
         Err(error) if error.is_status(404) => false,
         Err(error) => return Err(error.into()),
     };
-    if !is_service && client.get_json::<Value>(&format!("/tasks/{name}")).await.is_err() {
+    if !is_service && client.task(name).await.is_err() {
         bail!("there is no service and no task {}: run `shoal service ls` to list the services", args.target);
     }
 
-    let kind = if is_service { "services" } else { "tasks" };
-    let path = format!("/{kind}/{name}/logs?details=1&{}", args.how.lines.query());
+    let source = if is_service { LogSource::Service(name) } else { LogSource::Task(name) };
+    let log = client.logs(source, LogOptions { details: true, ..args.how.lines.options() }).await?;
     let mut task_names = TaskNames::new(&args.how, client);
-    read(client, &path, async |stream, text| task_names.print(stream, text, output).await).await
+    read(log, async |stream, text| task_names.print(stream, text, output).await).await
 }
 
 /// Decodes the attributes that follow the IDs of a line's node, service and task, and adds a space.
@@ -199,23 +195,18 @@ impl<'a> TaskNames<'a> {
 
         let node_id = label("com.docker.swarm.node.id").unwrap_or_default();
         let service_id = label("com.docker.swarm.service.id").unwrap_or_default();
-        let node = self.look_up("/nodes", node_id, "/Description/Hostname").await;
-        let service = self.look_up("/services", service_id, "/Spec/Name").await;
-        let slot = self.client.get_json::<Value>(&format!("/tasks/{task}")).await.ok();
-        let slot = slot.and_then(|task| task["Slot"].as_i64()).map_or_else(|| node.clone(), |slot| slot.to_string());
+        let node = self.client.node(&node_id).await.ok();
+        let node = node.and_then(|node| node.description?.hostname).unwrap_or(node_id);
+        let service = self.client.service(&service_id).await.ok();
+        let service = service.and_then(|service| service.spec?.name).unwrap_or(service_id);
+        let slot = self.client.task(&task).await.ok().and_then(|task| task.slot);
+        let slot = slot.map_or_else(|| node.clone(), |slot| slot.to_string());
 
         let id = if self.args.no_trunc { task.as_str() } else { task.get(..ID_CHARS).unwrap_or(&task) };
         let id = if self.args.no_task_ids { String::new() } else { format!(".{id}") };
         let name = format!("{service}.{slot}{id}@{node}");
         self.names.insert(task, name.clone());
         Ok(name)
-    }
-
-    /// Returns the name at a JSON pointer in an object, or the object's ID if the lookup fails.
-    async fn look_up(&self, collection: &str, id: String, pointer: &str) -> String {
-        let object = self.client.get_json::<Value>(&format!("{collection}/{id}")).await.ok();
-        let name = object.and_then(|object| object.pointer(pointer).and_then(Value::as_str).map(str::to_owned));
-        name.unwrap_or(id)
     }
 }
 
@@ -230,25 +221,11 @@ fn write(stream: u8, parts: &[&[u8]]) -> io::Result<()> {
     }
 }
 
-/// Returns `true` for the log of a task with a terminal, which has no frames.
-fn is_raw(response: &Response<Incoming>) -> bool {
-    response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().ends_with(b"raw-stream"))
-}
-
 /// Passes the stream number and payload of each frame to `handle` until the stream ends.
-async fn read(
-    client: &Client,
-    path: &str,
-    mut handle: impl AsyncFnMut(u8, &[u8]) -> anyhow::Result<()>,
-) -> anyhow::Result<ExitCode> {
-    let response = client.open(path).await?;
-    let is_raw = is_raw(&response);
-
-    let mut body = response.into_body().into_data_stream();
+async fn read(mut log: Log, mut handle: impl AsyncFnMut(u8, &[u8]) -> anyhow::Result<()>) -> anyhow::Result<ExitCode> {
     let mut frames = Frames::default();
-    while let Some(chunk) = body.next().await {
-        let chunk = chunk.context("lost the connection to the node")?;
-        if is_raw {
+    while let Some(chunk) = log.chunks.try_next().await? {
+        if log.is_raw {
             handle(1, &chunk).await?;
             continue;
         }

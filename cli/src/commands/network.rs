@@ -4,16 +4,18 @@ use std::collections::HashMap;
 use std::net::Ipv4Addr;
 use std::process::ExitCode;
 
-use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse};
+use bollard::models::{
+    EndpointSettings, Ipam, IpamConfig, Network, NetworkConnectRequest, NetworkCreateRequest, NetworkDisconnectRequest,
+};
 use clap::{Args, Subcommand};
-use serde_json::json;
+use shoal_client::Client;
+use shoal_client::options::Resource;
 
 use super::examples;
 use super::format::InspectArgs;
 use super::objects::{self, ListArgs, ObjectKind};
 use super::output::Output;
 use super::service::labels;
-use crate::client::Client;
 use crate::commands::words::{joined, short_id};
 
 /// The driver of cluster networks.
@@ -106,19 +108,21 @@ pub(super) async fn run(command: NetworkCommand, client: &Client, output: &mut O
             Ok(ExitCode::SUCCESS)
         }
         NetworkCommand::Connect { alias, ip, network, container } => {
-            let endpoint = json!({ "Aliases": alias, "IPAMConfig": ip.map(|ip| json!({ "IPv4Address": ip })) });
-            let path = format!("{}/connect", ObjectKind::Network.path(&network));
-            client.post_without_response(&path, &json!({ "Container": container, "EndpointConfig": endpoint })).await?;
+            let mut endpoint = EndpointSettings { aliases: Some(alias), ..EndpointSettings::default() };
+            if let Some(address) = ip {
+                endpoint.ipam_config.get_or_insert_default().ipv4_address = Some(address.to_string());
+            }
+            let request = NetworkConnectRequest { container, endpoint_config: Some(endpoint) };
+            client.connect_network(&network, &request).await?;
             Ok(ExitCode::SUCCESS)
         }
         NetworkCommand::Disconnect { network, container } => {
-            let path = format!("{}/disconnect", ObjectKind::Network.path(&network));
-            client.post_without_response(&path, &json!({ "Container": container })).await?;
+            client.disconnect_network(&network, &NetworkDisconnectRequest { container, force: None }).await?;
             Ok(ExitCode::SUCCESS)
         }
         NetworkCommand::Ls { no_trunc, args } => list(no_trunc, &args, client, output).await,
         NetworkCommand::Inspect { how, networks } => {
-            objects::inspect("/networks", &networks, &how, client, output).await
+            objects::inspect(Resource::Network, &networks, &how, client, output).await
         }
         NetworkCommand::Rm { networks } => objects::remove(ObjectKind::Network, &networks, client, output).await,
     }
@@ -150,7 +154,7 @@ pub(super) async fn create(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<String> {
-    let created: NetworkCreateResponse = client.post("/networks/create", request).await?;
+    let created = client.create_network(request).await?;
     if !created.warning.is_empty() {
         output.note(&format!("warning: {}", created.warning));
     }
@@ -158,7 +162,7 @@ pub(super) async fn create(
 }
 
 async fn list(no_trunc: bool, args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let mut networks: Vec<Network> = client.get_json(&args.filter.path(ObjectKind::Network)).await?;
+    let mut networks = client.networks(&args.filter.filters()).await?;
     networks.sort_by(|one, other| one.name.cmp(&other.name));
 
     let id = |network: &Network| {

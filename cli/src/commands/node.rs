@@ -7,17 +7,19 @@ use std::process::ExitCode;
 
 use bollard::models::{Node, NodeSpecAvailabilityEnum, NodeSpecRoleEnum, NodeState, Reachability};
 use clap::{Args, Subcommand, ValueEnum};
-use shoal_api::status::{Status, Stored};
+use shoal_api::error::ErrorCode;
+use shoal_api::status::Stored;
+use shoal_client::Client;
+use shoal_client::options::Resource;
 
 use super::backup::{self, BackupArgs};
 use super::examples;
 use super::format::InspectArgs;
 use super::input::confirm;
 use super::join_token::Role;
-use super::objects::{self, ListArgs, remove_stored};
+use super::objects::{self, ListArgs};
 use super::output::Output;
 use super::service::{TaskListArgs, all_services, labels, tasks_where};
-use crate::client::{Client, encoded};
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
@@ -132,7 +134,7 @@ async fn update(args: &NodeUpdateArgs, client: &Client, output: &mut Output) -> 
 async fn store(args: &NodeUpdateArgs, client: &Client) -> anyhow::Result<Stored> {
     const ATTEMPTS_MAX: u32 = 5;
     for _ in 0..ATTEMPTS_MAX {
-        let node = client.docker().inspect_node(&args.node).await.map_err(|error| client.error(error))?;
+        let node = client.node(&args.node).await?;
         let mut spec = node.spec.unwrap_or_default();
         let node_labels = spec.labels.get_or_insert_default();
         node_labels.retain(|key, _| !args.label_rm.contains(key));
@@ -148,9 +150,9 @@ async fn store(args: &NodeUpdateArgs, client: &Client) -> anyhow::Result<Stored>
 
         let id = node.id.as_deref().unwrap_or(&args.node);
         let version = node.version.and_then(|version| version.index).unwrap_or_default();
-        match client.post::<Stored>(&format!("/nodes/{id}/update?version={version}"), &spec).await {
+        match client.update_node(id, version, &spec).await {
             Ok(stored) => return Ok(stored),
-            Err(error) if error.to_string().ends_with("update out of sequence") => {}
+            Err(error) if error.has_code(ErrorCode::OutOfSequence) => {}
             Err(error) => return Err(error.into()),
         }
     }
@@ -171,12 +173,14 @@ pub(super) async fn run(command: NodeCommand, client: &Client, output: &mut Outp
                     confirm(force, &format!("{node}: {warning}"))?;
                 }
             }
-            remove_stored("/nodes", &nodes, &format!("?force={force}"), client, output).await
+            objects::remove_each(&nodes, async |node| client.remove_node(node, force).await.map(Some), output).await
         }
         NodeCommand::Backup(args) => backup::run(&args, client, output).await,
         NodeCommand::Ps(args) => ps(&args, client, output).await,
-        NodeCommand::Inspect { pretty: true, nodes, .. } => objects::pretty("/nodes", &nodes, client, output).await,
-        NodeCommand::Inspect { how, nodes, .. } => objects::inspect("/nodes", &nodes, &how, client, output).await,
+        NodeCommand::Inspect { pretty: true, nodes, .. } => {
+            objects::pretty(Resource::Node, &nodes, client, output).await
+        }
+        NodeCommand::Inspect { how, nodes, .. } => objects::inspect(Resource::Node, &nodes, &how, client, output).await,
     }
 }
 
@@ -190,17 +194,17 @@ async fn set_role(nodes: Vec<String>, role: Role, client: &Client, output: &mut 
 async fn ps(args: &NodePsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let mut ids = Vec::new();
     for name in &args.nodes {
-        let node = client.docker().inspect_node(name).await.map_err(|error| client.error(error))?;
+        let node = client.node(name).await?;
         ids.extend(node.id);
     }
     tasks_where("node", ids, all_services(client).await?, &args.how, client, output).await
 }
 
 async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let mut nodes: Vec<Node> = client.get_json(&format!("/nodes{}", args.filter.query())).await?;
-    let info: serde_json::Value = client.get_json("/info").await?;
+    let mut nodes = client.nodes(&args.filter.filters()).await?;
+    let info = client.info().await?;
     nodes.sort_by_key(|node| (hostname(node), node.id.clone()));
-    let rows: Vec<_> = nodes.iter().map(|node| row(node, info["Swarm"]["NodeID"].as_str(), args.is_plain())).collect();
+    let rows: Vec<_> = nodes.iter().map(|node| row(node, info.swarm.node_id.as_deref(), args.is_plain())).collect();
 
     let columns = [
         ("ID", "ID"),
@@ -213,7 +217,7 @@ async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::
     ];
     args.print(columns, 0, &rows, output)?;
 
-    let status: Status = client.get_json("/shoal/status").await?;
+    let status = client.status().await?;
     for warning in &status.warnings {
         output.warning(warning);
     }
@@ -227,7 +231,7 @@ pub(super) async fn leave(force: bool, client: &Client, output: &mut Output) -> 
         confirm(force, warning)?;
     }
 
-    client.post_without_response(&format!("/swarm/leave?force={force}"), &()).await?;
+    client.leave_cluster(force).await?;
     output.line("Node left the cluster.")?;
     if let Some(warning) = &warning {
         output.warning(warning);
@@ -237,11 +241,7 @@ pub(super) async fn leave(force: bool, client: &Client, output: &mut Output) -> 
 
 /// Returns a warning about the data that would stay behind on a node. Earlier releases do not have this route.
 async fn data_warning(node: &str, client: &Client) -> Option<String> {
-    client.get_json(&format!("/shoal/nodes/{}/data", encoded(node))).await.ok()?
-}
-
-pub(super) async fn all(client: &Client) -> anyhow::Result<Vec<Node>> {
-    Ok(client.docker().list_nodes(None).await.map_err(|error| client.error(error))?)
+    client.node_data_warning(node).await.ok()?
 }
 
 pub(super) fn hostname(node: &Node) -> String {

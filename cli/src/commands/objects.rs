@@ -1,17 +1,17 @@
-//! Shared code for the commands that list, inspect and remove objects: API paths, filters, and operations on several
-//! objects at once.
+//! Shared code for the commands that list, inspect and remove objects.
 
-use std::collections::HashMap;
 use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::Value;
 use shoal_api::status::Stored;
+use shoal_client::options::{Filters, Resource};
+use shoal_client::{Client, ClientError};
+use shoal_cluster::intent::model::object::DataKind;
 
 use super::format::{Column, FormatArgs, InspectArgs};
 use super::outline::outline;
 use super::output::Output;
-use crate::client::{Client, encoded};
 
 /// A kind of object. The variants are in the order in which a stack creates them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,19 +33,23 @@ impl ObjectKind {
         }
     }
 
-    /// Returns the API path that lists all objects of this kind.
-    pub(super) fn collection(self) -> &'static str {
+    /// Returns the API's kind for a secret or a config.
+    pub(super) fn data(self) -> DataKind {
         match self {
-            Self::Network => "/networks",
-            Self::Secret => "/secrets",
-            Self::Config => "/configs",
-            Self::Service => "/services",
+            Self::Secret => DataKind::Secret,
+            Self::Config => DataKind::Config,
+            Self::Network | Self::Service => unreachable!("a {} has no contents", self.word()),
         }
     }
 
-    /// Returns the API path of one object, given its name or ID.
-    pub(super) fn path(self, name: &str) -> String {
-        format!("{}/{}", self.collection(), encoded(name))
+    /// Removes an object. The node reports where it has stored the removal only for a service.
+    pub(super) async fn remove(self, name: &str, client: &Client) -> Result<Option<Stored>, ClientError> {
+        match self {
+            Self::Service => return client.remove_service(name).await.map(Some),
+            Self::Network => client.remove_network(name).await?,
+            Self::Secret | Self::Config => client.remove_data(self.data(), name).await?,
+        }
+        Ok(None)
     }
 }
 
@@ -53,7 +57,7 @@ impl ObjectKind {
 pub struct FilterArgs {
     /// Filter the list with one of Docker's filters, for example label=tier=web (repeatable).
     #[arg(short, long = "filter", value_name = "KEY=VALUE", value_parser = filter)]
-    pub(super) filters: Vec<(String, String)>,
+    filters: Vec<(String, String)>,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -101,45 +105,12 @@ pub(super) fn filter(text: &str) -> Result<(String, String), String> {
 }
 
 impl FilterArgs {
-    /// Returns a filter that matches a label with this value.
-    pub(super) fn label(label: &str, value: &str) -> Self {
-        Self { filters: vec![("label".to_owned(), format!("{label}={value}"))] }
-    }
-
     pub(super) fn add(&mut self, key: &str, value: &str) {
         self.filters.push((key.to_owned(), value.to_owned()));
     }
 
-    /// Returns a filter that matches any of these names exactly.
-    pub(super) fn names<'a>(names: impl Iterator<Item = &'a str>) -> Self {
-        Self { filters: names.map(|name| ("names".to_owned(), name.to_owned())).collect() }
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.filters.is_empty()
-    }
-
-    /// Returns the filter values grouped by key, as the API expects them.
-    pub(super) fn map(&self) -> HashMap<String, Vec<String>> {
-        let mut map: HashMap<String, Vec<String>> = HashMap::new();
-        for (key, value) in &self.filters {
-            map.entry(key.clone()).or_default().push(value.clone());
-        }
-        map
-    }
-
-    /// Returns the API path that lists the matching objects.
-    pub(super) fn path(&self, kind: ObjectKind) -> String {
-        format!("{}{}", kind.collection(), self.query())
-    }
-
-    /// Returns the filters as a query string that starts with `?`, or an empty string if there are no filters.
-    pub(super) fn query(&self) -> String {
-        if self.is_empty() {
-            String::new()
-        } else {
-            format!("?filters={}", encoded(&serde_json::json!(self.map()).to_string()))
-        }
+    pub(super) fn filters(&self) -> Filters {
+        Filters::from_pairs(&self.filters)
     }
 }
 
@@ -161,36 +132,34 @@ impl Failures {
     }
 }
 
-/// Fetches the named objects from an API collection.
-pub(super) async fn details(collection: &str, names: &[String], client: &Client) -> anyhow::Result<Vec<Value>> {
-    let query = if collection == ObjectKind::Service.collection() { "?insertDefaults=true" } else { "" };
+async fn details(resource: Resource, names: &[String], client: &Client) -> anyhow::Result<Vec<Value>> {
     let mut found = Vec::new();
     for name in names {
-        found.push(client.get_json(&format!("{collection}/{}{query}", encoded(name))).await?);
+        found.push(client.inspect(resource, name).await?);
     }
     Ok(found)
 }
 
 /// Runs `inspect`.
 pub(super) async fn inspect(
-    collection: &str,
+    resource: Resource,
     names: &[String],
     how: &InspectArgs,
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
-    how.print(&details(collection, names, client).await?, output)?;
+    how.print(&details(resource, names, client).await?, output)?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Runs `inspect --pretty`, which prints one line for each non-empty field.
 pub(super) async fn pretty(
-    collection: &str,
+    resource: Resource,
     names: &[String],
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
-    for object in details(collection, names, client).await? {
+    for object in details(resource, names, client).await? {
         output.text(&outline(&object))?;
     }
     Ok(ExitCode::SUCCESS)
@@ -203,30 +172,23 @@ pub(super) async fn remove(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
-    let mut failures = Failures::default();
-    for name in names {
-        match client.delete_without_response(&kind.path(name)).await {
-            Ok(()) => output.line(name)?,
-            Err(error) => failures.add(error, output),
-        }
-    }
-    failures.done()
+    remove_each(names, async |name| kind.remove(name, client).await, output).await
 }
 
-/// Like [`remove`], for routes that respond with [`Stored`]. Prints the warnings in each response.
-pub(super) async fn remove_stored(
-    path: &str,
+/// Sends one removal request for each name, and prints the warnings in each response.
+pub(super) async fn remove_each(
     names: &[String],
-    query: &str,
-    client: &Client,
+    request: impl AsyncFn(&str) -> Result<Option<Stored>, ClientError>,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
     let mut failures = Failures::default();
     for name in names {
-        match client.delete::<Stored>(&format!("{path}/{}{query}", encoded(name))).await {
+        match request(name).await {
             Ok(stored) => {
                 output.line(name)?;
-                output.stored(&stored);
+                if let Some(stored) = stored {
+                    output.stored(&stored);
+                }
             }
             Err(error) => failures.add(error, output),
         }
@@ -241,13 +203,8 @@ mod tests {
     #[test]
     fn filters_are_grouped_by_key() {
         let filters = ["label=a=b", "name=x", "name=y"].iter().map(|text| filter(text).unwrap()).collect();
-        let filters = FilterArgs { filters };
-
-        assert_eq!(filters.map()["label"], ["a=b"]);
-        assert_eq!(filters.map()["name"], ["x", "y"]);
-        assert!(filters.path(ObjectKind::Secret).starts_with("/secrets?filters=%7B%22"));
-        assert_eq!(FilterArgs::default().path(ObjectKind::Network), "/networks");
-        assert_eq!(FilterArgs::names(["a", "b"].into_iter()).map()["names"], ["a", "b"]);
+        let filters = serde_json::to_string(&FilterArgs { filters }.filters()).unwrap();
+        assert_eq!(filters, r#"{"label":["a=b"],"name":["x","y"]}"#);
         assert!(filter("label").is_err() && filter("=a").is_err());
     }
 

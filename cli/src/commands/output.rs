@@ -11,8 +11,7 @@ use serde::Serialize;
 use serde_json::ser::{PrettyFormatter, Serializer};
 use shoal_api::escape;
 use shoal_api::status::Stored;
-
-use crate::client::ClientError;
+use shoal_client::ClientError;
 
 /// Minimum time between progress lines without a terminal. It is five times longer if only numbers have changed.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
@@ -161,7 +160,7 @@ mod tests {
         let broken = || io::Error::from(io::ErrorKind::BrokenPipe);
         assert!(is_closed_pipe(&broken().into()));
 
-        let upload = ClientError::Connection { socket: "/socket".into(), source: broken().into() };
+        let upload = ClientError::Connection { address: "/socket".into(), source: broken().into() };
         assert!(!is_closed_pipe(&upload.into()));
     }
 }

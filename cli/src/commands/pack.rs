@@ -8,12 +8,9 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use axum::body::Body;
 use bytes::Bytes;
-use hyper::body::Incoming;
-use hyper::{Method, Response};
+use shoal_client::ClientError;
 use tar::{Builder, Header};
 use tokio::sync::{mpsc, oneshot};
-
-use crate::client::Client;
 
 const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum number of chunks that wait to be sent.
@@ -31,12 +28,10 @@ pub(super) enum Selection {
 
 /// Sends a request whose body is the archive that `fill` writes. If `fill` fails, the request is aborted, so the node
 /// never mistakes a part of the archive for the whole.
-pub(super) async fn send(
-    method: Method,
-    path: &str,
-    client: &Client,
+pub(super) async fn send<T>(
+    request: impl AsyncFnOnce(Body) -> Result<T, ClientError>,
     fill: impl FnOnce(&mut Packer) -> anyhow::Result<()> + Send + 'static,
-) -> anyhow::Result<Response<Incoming>> {
+) -> anyhow::Result<T> {
     let (sender, mut chunks) = mpsc::channel::<io::Result<Bytes>>(QUEUED_CHUNKS_MAX);
     let (report_failure, mut failure) = oneshot::channel();
 
@@ -55,7 +50,7 @@ pub(super) async fn send(
     });
 
     let body = Body::from_stream(futures::stream::poll_fn(move |context| chunks.poll_recv(context)));
-    let response = client.send_archive(method, path, body).await;
+    let response = request(body).await;
     match failure.try_recv() {
         Ok(error) => Err(error),
         Err(_) => Ok(response?),

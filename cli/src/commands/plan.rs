@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use shoal_api::status::{PlanAnswer, WhyAnswer};
+use shoal_api::status::PlanAnswer;
+use shoal_client::Client;
 
 use super::output::Output;
 use super::table::table;
-use crate::client::{Client, encoded};
 
 #[derive(Debug, Args)]
 pub struct PlanArgs {
@@ -49,7 +49,7 @@ pub(super) async fn plan(args: PlanArgs, client: &Client, output: &mut Output) -
     for (kind, values) in [("fail", &args.fail), ("drain", &args.drain), ("join", &args.join)] {
         changes.extend(values.iter().map(|value| format!("{kind}:{value}")));
     }
-    let answer: PlanAnswer = client.get_json(&format!("/shoal/plan?change={}", encoded(&changes.join(",")))).await?;
+    let answer = client.plan(&changes).await?;
 
     if args.json {
         output.json(&answer)?;
@@ -64,7 +64,7 @@ pub(super) async fn why(args: WhyArgs, client: &Client, output: &mut Output) -> 
 
     // A name such as `shop.example` can be a host name, or the task of a global service on a node.
     if args.name.rsplit('.').next().is_some_and(|last| last.parse::<u64>().is_err()) {
-        match client.get_json(&format!("/shoal/certificates/{}", encoded(&args.name))).await {
+        match client.certificate(&args.name).await {
             Ok(shown) => {
                 output.lines(&super::cert::explanation(&shown))?;
                 return Ok(ExitCode::SUCCESS);
@@ -74,8 +74,7 @@ pub(super) async fn why(args: WhyArgs, client: &Client, output: &mut Output) -> 
         }
     }
 
-    let path = format!("/shoal/why?service={}&slot={}", encoded(&service), encoded(&slot));
-    let answer: WhyAnswer = match client.get_json(&path).await {
+    let answer = match client.why(&service, &slot).await {
         Err(error) if (error.is_status(404) || error.is_status(400)) && slot.parse::<u64>().is_err() => {
             anyhow::bail!("{error}, and no service has the host name {}", args.name)
         }
@@ -170,11 +169,5 @@ mod tests {
             lines(&PlanAnswer { approximate, ..answer(2, 0) }, true, false).concat().contains("can differ")
         };
         assert!(warns(true) && !warns(false));
-    }
-
-    #[test]
-    fn query_values_are_percent_encoded() {
-        assert_eq!(encoded("join:2:zone=a b"), "join:2:zone%3Da%20b");
-        assert_eq!(encoded("a-b_c.d,e/é~%"), "a-b_c.d,e%2F%C3%A9%7E%25");
     }
 }

@@ -8,14 +8,12 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 use futures::{StreamExt, stream};
-use hyper::upgrade::Upgraded;
-use hyper_util::rt::TokioIo;
-use serde_json::Value;
+use shoal_client::streams::Connection;
+use shoal_client::{Client, ClientError};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
 
 use super::output::Output;
-use crate::client::{Client, ClientError, encoded};
 use crate::remote::standing::Standing;
 use crate::remote::target::Target;
 
@@ -61,7 +59,7 @@ pub(super) async fn run(
 ) -> anyhow::Result<ExitCode> {
     let service = &args.service;
     Standing::of(&client).await?.check_manager(None)?;
-    client.get_json::<Value>(&format!("/services/{}", encoded(service))).await?;
+    client.service(service).await?;
 
     let mut listeners = Vec::new();
     let mut lines = Vec::new();
@@ -126,10 +124,9 @@ impl Forwarder<'_> {
     }
 
     /// Connects to a task. If the manager is unavailable, selects a manager again.
-    async fn open(&self, port: NonZeroU16) -> anyhow::Result<(TokioIo<Upgraded>, Connected)> {
-        let path = format!("/shoal/services/{}/port-forward?port={port}", encoded(self.service));
+    async fn open(&self, port: NonZeroU16) -> anyhow::Result<(Connection, Connected)> {
         let used = self.current.lock().await.clone();
-        match attach(&used.client, &path).await {
+        match attach(&used.client, self.service, port).await {
             Some(Ok(stream)) => return Ok((stream, used)),
             Some(Err(error @ ClientError::Rejected { status: 400..500, .. })) => return Err(error.into()),
             Some(Err(_)) | None => {}
@@ -143,25 +140,25 @@ impl Forwarder<'_> {
         let used = current.clone();
         drop(current);
 
-        let stream = attach(&used.client, &path).await.context("the manager does not respond")??;
+        let stream = attach(&used.client, self.service, port).await.context("the manager does not respond")??;
         Ok((stream, used))
     }
 }
 
 /// Requests a connection. Returns `None` if the manager stops responding. A manager that is only waiting for a task
 /// still responds to pings.
-async fn attach(client: &Client, path: &str) -> Option<Result<TokioIo<Upgraded>, ClientError>> {
+async fn attach(client: &Client, service: &str, port: NonZeroU16) -> Option<Result<Connection, ClientError>> {
     let unresponsive = async {
         loop {
             tokio::time::sleep(PING_INTERVAL).await;
-            if tokio::time::timeout(PING_TIMEOUT, client.open("/_ping")).await.is_err() {
+            if tokio::time::timeout(PING_TIMEOUT, client.ping()).await.is_err() {
                 break;
             }
         }
     };
 
     tokio::select! {
-        attached = client.attach(path) => Some(attached),
+        attached = client.forward_port(service, port.get()) => Some(attached),
         () = unresponsive => None,
     }
 }

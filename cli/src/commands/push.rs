@@ -4,12 +4,13 @@ use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use hyper::Method;
+use futures::TryStreamExt;
+use shoal_client::Client;
 use shoal_images::Reference;
 
-use super::messages::{Messages, show_status};
+use super::messages::show_status;
 use super::output::Output;
-use crate::client::{Client, encoded};
+use crate::logins;
 
 #[derive(Debug, Args)]
 pub struct PushArgs {
@@ -27,18 +28,15 @@ pub(super) async fn run(args: &PushArgs, client: &Client, output: &mut Output) -
 
     let name = reference.familiar_name();
     let tag = reference.tag().unwrap_or("latest");
-    let path = format!("/images/{name}/push?tag={}", encoded(tag));
-    let client = client.logged_in(Some(image)).await;
-    let mut messages = Messages::new(client.open_with(Method::POST, &path).await?);
+    let client = logins::logged_in(client, Some(image)).await;
+    let mut messages = client.push_image(&name, tag).await?;
 
     let mut digest = None;
-    while let Some(message) = messages.next().await.inspect_err(|_| output.clear_progress())? {
-        if let Some(pushed) = message["aux"]["Digest"].as_str() {
-            digest = Some(pushed.to_owned());
-        }
+    while let Some(message) = messages.try_next().await.inspect_err(|_| output.clear_progress())? {
         if !args.quiet {
             show_status(&message, output);
         }
+        digest = message.aux.and_then(|pushed| pushed.digest).or(digest);
     }
 
     let digest = digest.context("the push ended before the registry had the image: see the node's log")?;

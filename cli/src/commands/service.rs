@@ -26,19 +26,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use bollard::models::{Service, ServiceSpec, ServiceUpdateStatusStateEnum as UpdateState};
 use clap::{Args, Subcommand};
-use serde::de::DeserializeOwned;
-use serde_json::Value;
-use shoal_api::lenient::read_model;
-use shoal_api::spelling::to_model_spelling;
-use shoal_api::status::Stored;
+use shoal_api::error::ErrorCode;
 use shoal_api::units::parse_duration;
+use shoal_client::Client;
+use shoal_client::options::Resource;
 
 use super::examples;
 use super::format::InspectArgs;
-use super::objects::{self, ListArgs, remove_stored};
+use super::objects::{self, ListArgs, ObjectKind};
 use super::output::Output;
 use super::upgrade;
-use crate::client::{Client, encoded};
+use crate::logins;
 use converge::converge;
 pub(super) use converge::{INTERRUPTED, INTERVAL, Stability};
 pub(super) use list::{TaskListArgs, all_services, services, tasks_of, tasks_where};
@@ -157,10 +155,10 @@ pub(super) async fn run(command: ServiceCommand, client: &Client, output: &mut O
             Ok(listed)
         }
         ServiceCommand::Inspect { pretty: true, services, .. } => {
-            objects::pretty("/services", &services, client, output).await
+            objects::pretty(Resource::Service, &services, client, output).await
         }
         ServiceCommand::Inspect { how, services, .. } => {
-            objects::inspect("/services", &services, &how, client, output).await
+            objects::inspect(Resource::Service, &services, &how, client, output).await
         }
         ServiceCommand::Logs(args) => super::logs::service(&args, client, output).await,
         ServiceCommand::Scale { wait, scales } => run_scale(wait, &scales, client, output).await,
@@ -169,7 +167,7 @@ pub(super) async fn run(command: ServiceCommand, client: &Client, output: &mut O
         ServiceCommand::Rollback(args) => rolling::rollback(&args, client, output).await,
         ServiceCommand::Run(args) => schedule::run(&args, client, output).await,
         ServiceCommand::History { service } => rolling::history(&service, client, output).await,
-        ServiceCommand::Rm { services } => remove_stored("/services", &services, "", client, output).await,
+        ServiceCommand::Rm { services } => objects::remove(ObjectKind::Service, &services, client, output).await,
     }
 }
 
@@ -178,18 +176,6 @@ fn scale(text: &str) -> Result<(String, u32), String> {
     let (name, replicas) = text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or_else(invalid)?;
     let replicas = replicas.parse().map_err(|_| format!("{replicas:?} is not a number of replicas"))?;
     Ok((name.to_owned(), replicas))
-}
-
-/// Fetches a service by name or ID.
-pub(super) async fn find(client: &Client, name: &str) -> anyhow::Result<Service> {
-    get_json(client, &format!("/services/{}", encoded(name))).await
-}
-
-/// Fetches services or tasks. Docker and bollard spell some fields of a spec differently, so the JSON is adapted.
-pub(super) async fn get_json<T: DeserializeOwned>(client: &Client, path: &str) -> anyhow::Result<T> {
-    let mut value: Value = client.get_json(path).await?;
-    to_model_spelling(&mut value);
-    read_model(value).context("invalid response from the node (compare the versions with `shoal version`)")
 }
 
 pub(super) fn image_of(spec: &ServiceSpec) -> Option<&str> {
@@ -205,23 +191,23 @@ pub(super) async fn change(
 ) -> anyhow::Result<Service> {
     const ATTEMPTS_MAX: u32 = 5;
     for _ in 0..ATTEMPTS_MAX {
-        let mut service = find(client, name).await?;
+        let mut service = client.service(name).await?;
         let mut spec = service.spec.take().context("the node sent a service without a spec")?;
         let before = image_of(&spec).map(str::to_owned);
         edit(&mut spec)?;
 
         // Registry credentials are needed only if the image has changed.
         let new_image = image_of(&spec).filter(|image| Some(*image) != before.as_deref());
-        let client = client.logged_in(new_image).await;
+        let client = logins::logged_in(client, new_image).await;
         let id = service.id.as_deref().unwrap_or(name);
         let version = service.version.as_ref().and_then(|version| version.index).unwrap_or_default();
-        match client.post::<Stored>(&format!("/services/{id}/update?version={version}"), &spec).await {
+        match client.update_service(id, version, &spec).await {
             Ok(stored) => {
                 output.stored(&stored);
                 service.spec = Some(spec);
                 return Ok(service);
             }
-            Err(error) if error.to_string().ends_with("update out of sequence") => {}
+            Err(error) if error.has_code(ErrorCode::OutOfSequence) => {}
             Err(error) => return Err(error.into()),
         }
     }
@@ -262,7 +248,7 @@ pub(super) async fn converge_all(
         let wait = WaitArgs { timeout: wait.timeout.map(|total| total.saturating_sub(started.elapsed())), ..wait };
         match converge(wait, id, client, output).await? {
             ExitCode::SUCCESS => {
-                let service = find(client, id).await?;
+                let service = client.service(id).await?;
                 if was_rolled_back(&service) {
                     let name = service.spec.and_then(|spec| spec.name).unwrap_or_default();
                     output.note(&format!("service {name}: the update failed and was rolled back"));

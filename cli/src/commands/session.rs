@@ -5,12 +5,12 @@ mod terminal;
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
-use hyper::Method;
+use shoal_client::Client;
+use shoal_client::options::Process;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::logs::Frames;
-use crate::client::Client;
 use terminal::RawMode;
 
 const CHUNK_BYTES: usize = 32 << 10;
@@ -51,15 +51,20 @@ impl Session {
     }
 
     /// Returns the rows and columns that the command's terminal should have.
-    pub(super) fn size(self) -> Option<[u16; 2]> {
+    fn size(self) -> Option<[u16; 2]> {
         self.tty.then(terminal::size).flatten()
     }
 
-    /// Sends the terminal's size to the container or exec instance at the API path `object`.
-    pub(super) async fn resize(self, object: &str, client: &Client) {
+    /// Returns the terminal's size in the form of the API's `ConsoleSize`.
+    pub(super) fn console_size(self) -> Option<Vec<usize>> {
+        Some(self.size()?.map(usize::from).to_vec())
+    }
+
+    /// Sends the terminal's size to the node.
+    pub(super) async fn resize(self, process: Process<'_>, client: &Client) {
         if let Some([rows, columns]) = self.size() {
             // Resizing fails if the command has just exited.
-            let _ = client.open_with(Method::POST, &format!("{object}/resize?h={rows}&w={columns}")).await;
+            let _ = client.resize_terminal(process, rows, columns).await;
         }
     }
 
@@ -67,7 +72,7 @@ impl Session {
     pub(super) async fn forward(
         self,
         stream: impl AsyncRead + AsyncWrite,
-        object: &str,
+        process: Process<'_>,
         client: &Client,
     ) -> anyhow::Result<Ending> {
         let _raw_mode = (self.interactive && self.tty).then(RawMode::enter).transpose()?;
@@ -76,7 +81,7 @@ impl Session {
         let mut changes = signal(SignalKind::window_change())?;
         let resizing = async {
             while changes.recv().await.is_some() {
-                self.resize(object, client).await;
+                self.resize(process, client).await;
             }
             std::future::pending().await
         };

@@ -25,7 +25,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand, ValueEnum};
-use serde_json::Value;
+use shoal_client::Client;
+use shoal_client::options::Filters;
 use shoal_cluster::CommandError;
 use shoal_compose::NAMESPACE_LABEL;
 
@@ -33,10 +34,9 @@ use super::build::build;
 use super::examples;
 use super::format::FormatArgs;
 use super::logs::{self, TaskLogsArgs};
-use super::objects::{Failures, ListArgs, ObjectKind};
+use super::objects::{Failures, ListArgs};
 use super::output::Output;
 use super::service::{self, TaskListArgs, WaitArgs};
-use crate::client::Client;
 use crate::remote::target::TargetArgs;
 #[cfg(feature = "node")]
 pub(super) use files::read_with;
@@ -200,8 +200,7 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
     }
 
     // A worker does not return the full specs of services, so every service would appear to have changed.
-    let info: Value = client.get_json("/info").await?;
-    ensure!(info.pointer("/Swarm/ControlAvailable") != Some(&Value::Bool(false)), CommandError::NotManager);
+    ensure!(client.info().await?.swarm.control_available != Some(false), CommandError::NotManager);
     files::validate_on_node(&stack, client).await?;
 
     for (image, instructions) in &stack.builds {
@@ -261,7 +260,7 @@ async fn remove(stacks: &[StackName], client: &Client, output: &mut Output) -> a
 }
 
 async fn list(format: &FormatArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let services: Vec<bollard::models::Service> = service::get_json(client, ObjectKind::Service.collection()).await?;
+    let services = client.services(&Filters::none()).await?;
     let mut stacks: BTreeMap<String, usize> = BTreeMap::new();
     for labels in services.iter().filter_map(|service| service.spec.as_ref()?.labels.as_ref()) {
         if let Some(stack) = labels.get(NAMESPACE_LABEL) {

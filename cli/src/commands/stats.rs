@@ -1,18 +1,20 @@
 //! `shoal stats` shows the resource usage of tasks and containers, which it requests from the nodes that run them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use bollard::models::{ContainerBlkioStatEntry, ContainerCpuStats, ContainerStatsResponse, TaskState};
 use clap::Args;
 use futures::StreamExt;
-use serde_json::Value;
 use shoal_api::units::size;
+use shoal_client::options::Filters;
+use shoal_client::{Client, ClientError};
 use shoal_cluster::reports::usage::Usage;
 
 use super::format::FormatArgs;
 use super::output::Output;
-use crate::client::{Client, ClientError, encoded};
+use super::service::all_services;
 
 /// Maximum number of concurrent requests.
 const CONCURRENT_REQUESTS_MAX: usize = 32;
@@ -43,15 +45,15 @@ struct Row {
 }
 
 pub(super) async fn run(args: &StatsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let info: Value = client.get_json("/info").await?;
+    let info = client.info().await?;
     let mut rows = Vec::new();
     let mut reported: BTreeMap<String, Usage> = BTreeMap::new();
-    if info["Swarm"]["LocalNodeState"] != "inactive" || args.service.is_some() {
+    if !info.is_waiting() || args.service.is_some() {
         rows = tasks(args, client).await?;
-        reported = client.get_json("/shoal/usage").await?;
+        reported = client.reported_usage().await?;
     }
     if args.service.is_none() {
-        rows.extend(containers(info["Name"].as_str().unwrap_or_default(), client).await?);
+        rows.extend(containers(&info.name, client).await?);
     }
 
     output.progress(&format!("measuring {} containers for a second…", rows.len()));
@@ -62,7 +64,7 @@ pub(super) async fn run(args: &StatsArgs, client: &Client, output: &mut Output) 
     let mut shown = Vec::new();
     for (row, samples) in rows.into_iter().zip(first.into_iter().zip(second)) {
         let cells = match samples {
-            (Ok(first), Ok(second)) => cells(&first, &second),
+            (Ok(first), Ok(second)) => cells(first, second),
             (Err(error), _) | (_, Err(error)) => match reported.get(&row.id) {
                 Some(usage) if UNREACHABLE_STATUSES.iter().any(|status| error.is_status(*status)) => {
                     last_reported(usage)
@@ -88,61 +90,53 @@ pub(super) async fn run(args: &StatsArgs, client: &Client, output: &mut Output) 
 }
 
 /// Fetches the current counters of each task.
-async fn samples(rows: &[Row], client: &Client) -> Vec<Result<Value, ClientError>> {
-    let requests = rows.iter().map(|row| async move {
-        client.get_json::<Value>(&format!("/containers/{}/stats?stream=0&one-shot=1", encoded(&row.id))).await
-    });
+async fn samples(rows: &[Row], client: &Client) -> Vec<Result<ContainerStatsResponse, ClientError>> {
+    let requests = rows.iter().map(|row| client.container_stats(&row.id));
     futures::stream::iter(requests).buffered(CONCURRENT_REQUESTS_MAX).collect().await
 }
 
 /// Lists the running containers of this node that are not tasks.
 async fn containers(node: &str, client: &Client) -> anyhow::Result<Vec<Row>> {
-    let containers: Vec<Value> = client.get_json("/containers/json").await?;
-    let standalone = containers.iter().filter(|container| container["Labels"]["com.docker.swarm.task.id"].is_null());
-
-    let row = |container: &Value| Row {
-        id: container["Id"].as_str().unwrap_or_default().to_owned(),
-        name: container["Names"][0].as_str().unwrap_or_default().trim_start_matches('/').to_owned(),
-        node: node.to_owned(),
-    };
-    let mut rows: Vec<Row> = standalone.map(row).collect();
+    let mut rows = Vec::new();
+    for container in client.containers(false, &Filters::none()).await? {
+        if !container.labels.contains_key("com.docker.swarm.task.id") {
+            let name = container.names.first().map_or("", |name| name.trim_start_matches('/'));
+            rows.push(Row { id: container.id, name: name.to_owned(), node: node.to_owned() });
+        }
+    }
     rows.sort_by(|one, two| one.name.cmp(&two.name));
     Ok(rows)
 }
 
 async fn tasks(args: &StatsArgs, client: &Client) -> anyhow::Result<Vec<Row>> {
-    let mut filters = BTreeMap::from([("desired-state", vec!["running".to_owned()])]);
+    let mut filters = Filters::by("desired-state", "running");
     if let Some(service) = &args.service {
-        filters.insert("service", vec![service.clone()]);
+        filters = filters.and("service", service);
     } else if !args.all {
-        filters.insert("node", vec!["self".to_owned()]);
+        filters = filters.and("node", "self");
     }
-    let filters = encoded(&serde_json::to_string(&filters)?);
-    let tasks: Vec<Value> = client.get_json(&format!("/tasks?filters={filters}")).await?;
 
-    let named = async |path: &str, pointer: &'static str| -> anyhow::Result<BTreeMap<String, String>> {
-        let all: Vec<Value> = client.get_json(path).await?;
-        let text = |value: Option<&Value>| value.and_then(Value::as_str).unwrap_or_default().to_owned();
-        Ok(all.iter().map(|item| (text(item.get("ID")), text(item.pointer(pointer)))).collect())
-    };
-    let services = named("/services", "/Spec/Name").await?;
-    let nodes = named("/nodes", "/Description/Hostname").await?;
+    let tasks = client.tasks(&filters).await?;
+    let services = all_services(client).await?;
+    let nodes = client.nodes(&Filters::none()).await?;
+    let nodes = nodes.into_iter().filter_map(|node| Some((node.id?, node.description?.hostname?))).collect();
 
-    let running = tasks.iter().filter(|task| task["Status"]["State"] == "running");
-    let mut rows: Vec<Row> = running
-        .map(|task| {
-            let name_in = |names: &BTreeMap<String, String>, key: &str| {
-                let id = task[key].as_str().unwrap_or_default();
-                names.get(id).cloned().unwrap_or_else(|| id.to_owned())
-            };
-            let node = name_in(&nodes, "NodeID");
-            let slot = task["Slot"].as_u64().map_or_else(|| node.clone(), |slot| slot.to_string());
-            let name = format!("{}.{slot}", name_in(&services, "ServiceID"));
-            Row { id: task["ID"].as_str().unwrap_or_default().to_owned(), name, node }
-        })
-        .collect();
+    let mut rows = Vec::new();
+    for task in tasks {
+        if task.status.and_then(|status| status.state) == Some(TaskState::RUNNING) {
+            let node = name_or_id(&nodes, task.node_id);
+            let slot = task.slot.map_or_else(|| node.clone(), |slot| slot.to_string());
+            let name = format!("{}.{slot}", name_or_id(&services, task.service_id));
+            rows.push(Row { id: task.id.unwrap_or_default(), name, node });
+        }
+    }
     rows.sort_by(|one, two| (&one.name, &one.node).cmp(&(&two.name, &two.node)));
     Ok(rows)
+}
+
+fn name_or_id(names: &HashMap<String, String>, id: Option<String>) -> String {
+    let id = id.unwrap_or_default();
+    names.get(&id).cloned().unwrap_or(id)
 }
 
 /// Formats the usage that a task's node last gossiped. A `~` marks the values as approximate.
@@ -152,34 +146,39 @@ fn last_reported(usage: &Usage) -> [String; 5] {
 }
 
 /// Returns the CPU, memory, network, block I/O and PID cells, computed and formatted as in the Docker CLI.
-fn cells(before: &Value, sample: &Value) -> [String; 5] {
-    let number = |pointer: &str| sample.pointer(pointer).and_then(Value::as_u64).unwrap_or_default();
-    let increase = |name: &str| {
-        let pointer = format!("/cpu_stats/{name}");
-        number(&pointer).saturating_sub(before.pointer(&pointer).and_then(Value::as_u64).unwrap_or_default())
-    };
-    let machine = increase("system_cpu_usage").max(1);
-    let hundredths =
-        u128::from(increase("cpu_usage/total_usage")) * u128::from(number("/cpu_stats/online_cpus")) * 10_000
-            / u128::from(machine);
+fn cells(before: ContainerStatsResponse, sample: ContainerStatsResponse) -> [String; 5] {
+    let memory = sample.memory_stats.unwrap_or_default();
+    let cache = memory.stats.and_then(|stats| stats.get("inactive_file").copied()).unwrap_or_default();
+    let used = memory.usage.unwrap_or_default().saturating_sub(cache);
 
-    let used = number("/memory_stats/usage").saturating_sub(number("/memory_stats/stats/inactive_file"));
-    let traffic = |counter: &str| -> u64 {
-        let networks = sample["networks"].as_object().into_iter().flatten();
-        networks.filter_map(|(_, network)| network[counter].as_u64()).sum()
-    };
-    let blocks = |op: &str| -> u64 {
-        let all = sample["blkio_stats"]["io_service_bytes_recursive"].as_array().into_iter().flatten();
-        all.filter(|block| block["op"] == op).filter_map(|block| block["value"].as_u64()).sum()
-    };
+    let networks = sample.networks.unwrap_or_default();
+    let received = networks.values().filter_map(|network| network.rx_bytes).sum();
+    let sent = networks.values().filter_map(|network| network.tx_bytes).sum();
+    let blocks = sample.blkio_stats.and_then(|stats| stats.io_service_bytes_recursive).unwrap_or_default();
 
     [
-        format!("{}.{:02}%", hundredths / 100, hundredths % 100),
-        format!("{} / {}", size(used), size(number("/memory_stats/limit"))),
-        format!("{} / {}", size(traffic("rx_bytes")), size(traffic("tx_bytes"))),
-        format!("{} / {}", size(blocks("read")), size(blocks("write"))),
-        number("/pids_stats/current").to_string(),
+        cpu_percent(&before.cpu_stats.unwrap_or_default(), &sample.cpu_stats.unwrap_or_default()),
+        format!("{} / {}", size(used), size(memory.limit.unwrap_or_default())),
+        format!("{} / {}", size(received), size(sent)),
+        format!("{} / {}", size(block_bytes(&blocks, "read")), size(block_bytes(&blocks, "write"))),
+        sample.pids_stats.and_then(|pids| pids.current).unwrap_or_default().to_string(),
     ]
+}
+
+fn cpu_percent(before: &ContainerCpuStats, now: &ContainerCpuStats) -> String {
+    let used = cpu_time(now).saturating_sub(cpu_time(before));
+    let machine = now.system_cpu_usage.unwrap_or_default().saturating_sub(before.system_cpu_usage.unwrap_or_default());
+    let cpus = now.online_cpus.unwrap_or_default();
+    let hundredths = u128::from(used) * u128::from(cpus) * 10_000 / u128::from(machine.max(1));
+    format!("{}.{:02}%", hundredths / 100, hundredths % 100)
+}
+
+fn cpu_time(stats: &ContainerCpuStats) -> u64 {
+    stats.cpu_usage.as_ref().and_then(|usage| usage.total_usage).unwrap_or_default()
+}
+
+fn block_bytes(blocks: &[ContainerBlkioStatEntry], operation: &str) -> u64 {
+    blocks.iter().filter(|block| block.op.as_deref() == Some(operation)).filter_map(|block| block.value).sum()
 }
 
 #[cfg(test)]
@@ -208,7 +207,8 @@ mod tests {
             "pids_stats": { "current": 3 },
         });
         let before = json!({ "cpu_stats": { "cpu_usage": { "total_usage": 100 }, "system_cpu_usage": 2_000 } });
-        assert_eq!(cells(&before, &sample), ["50.00%", "4MB / 64MB", "1kB / 2kB", "4kB / 7kB", "3"]);
-        assert_eq!(cells(&json!({}), &json!({}))[0], "0.00%");
+        let [before, sample, empty] = [before, sample, json!({})].map(|value| serde_json::from_value(value).unwrap());
+        assert_eq!(cells(before, sample), ["50.00%", "4MB / 64MB", "1kB / 2kB", "4kB / 7kB", "3"]);
+        assert_eq!(cells(empty.clone(), empty)[0], "0.00%");
     }
 }

@@ -7,11 +7,11 @@ use clap::Args;
 use shoal_api::status::{MemberStatus, PathStatus, RelayStatus, Status, UpgradeStatus};
 use shoal_api::timestamp::now_ms;
 use shoal_api::units::{duration, size};
+use shoal_client::Client;
 
 use super::output::Output;
 use super::table::table;
 use super::upgrade;
-use crate::client::Client;
 use crate::commands::words::capitalised;
 
 /// Length of a truncated digest.
@@ -30,7 +30,7 @@ pub struct StatusArgs {
 pub(super) async fn run(args: StatusArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let deadline = args.wait.map(|seconds| tokio::time::Instant::now() + Duration::from_secs(seconds));
     let status = loop {
-        let status: Status = client.get_json("/shoal/status").await?;
+        let status = client.status().await?;
         match deadline {
             Some(deadline) if !status.agreed && tokio::time::Instant::now() < deadline => {
                 output.progress("waiting for agreement…");

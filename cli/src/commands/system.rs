@@ -6,11 +6,11 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, ensure};
 use clap::Subcommand;
 use shoal_api::SOCKET;
+use shoal_client::{Client, ClientError};
 use tokio::io::{self, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 
 use super::output::Output;
-use crate::client::{Client, ClientError};
 use crate::remote::multiplex;
 use crate::remote::session::READY;
 use crate::remote::ssh::MESSAGE_PREFIX;
@@ -51,7 +51,7 @@ pub fn run(command: &SystemCommand, socket: &Path) -> anyhow::Result<ExitCode> {
         };
 
         match command {
-            SystemCommand::State => Output::new().line(&Standing::of(&client).await?.state)?,
+            SystemCommand::State => Output::new().line(&Standing::of(&client).await?.state.to_string())?,
             SystemCommand::DialStdio { multiplex: false } => relay(socket).await?,
             SystemCommand::DialStdio { multiplex: true } => {
                 Output::new().line(&format!("{MESSAGE_PREFIX}{READY}"))?;

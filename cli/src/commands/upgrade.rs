@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use shoal_api::status::{HoldFormat, NodeBehind, Status, UpgradeStatus};
+use shoal_api::status::{NodeBehind, UpgradeStatus};
+use shoal_client::Client;
 
 use super::output::Output;
 use super::table::table;
-use crate::client::Client;
 
 #[derive(Debug, Args)]
 pub struct UpgradeArgs {
@@ -21,10 +21,10 @@ pub struct UpgradeArgs {
 
 pub(super) async fn run(args: &UpgradeArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     if args.hold || args.finish {
-        client.post_without_response("/shoal/upgrade", &HoldFormat { hold: args.hold }).await?;
+        client.hold_format(args.hold).await?;
     }
 
-    let status: Status = client.get_json("/shoal/status").await?;
+    let status = client.status().await?;
     output.lines(&lines(&status.upgrade))?;
     Ok(ExitCode::SUCCESS)
 }
@@ -75,7 +75,7 @@ pub(super) fn warnings(upgrade: &UpgradeStatus) -> Vec<String> {
 /// Prints the upgrade [`warnings`] after a list of services or tasks.
 pub(super) async fn warn(client: &Client, output: &mut Output) {
     // The list has already been printed, so the command succeeds even if the node stops now.
-    if let Ok(status) = client.get_json::<Status>("/shoal/status").await {
+    if let Ok(status) = client.status().await {
         for warning in warnings(&status.upgrade) {
             output.note(&warning);
         }

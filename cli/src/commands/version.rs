@@ -4,10 +4,10 @@ use std::process::ExitCode;
 
 use serde_json::{Value, json};
 use shoal_api::release;
+use shoal_client::{Client, ClientError};
 use shoal_cluster::wire::extension::FORMAT;
 
 use super::output::Output;
-use crate::client::{Client, ClientError};
 
 pub(super) async fn run(
     format: Option<&str>,
@@ -15,7 +15,7 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
     if let Some(template) = format {
-        let server: Option<Value> = async { anyhow::Ok(client?.get_json("/version").await?) }.await.ok();
+        let server: Option<Value> = async { anyhow::Ok(client?.version_json().await?) }.await.ok();
         let own = json!({ "Version": env!("CARGO_PKG_VERSION"), "GitCommit": release::commit(), "Format": FORMAT });
         let both = json!({ "Client": own, "Server": server });
         return super::format::each(template, &[both], output).map(|()| ExitCode::SUCCESS);
@@ -32,7 +32,7 @@ pub(super) async fn run(
         }
     };
 
-    let version = client.docker().version().await.map_err(|error| client.error(error))?;
+    let version = client.version().await?;
     let text = |text: Option<String>| text.unwrap_or_default();
     output.line(&format!("Node:    shoal {} ({}/{})", text(version.version), text(version.os), text(version.arch)))?;
 

@@ -7,18 +7,17 @@ mod remove;
 
 use std::process::ExitCode;
 
-use bollard::models::{VolumeCreateRequest, VolumePruneResponse};
+use bollard::models::VolumeCreateRequest;
 use clap::Subcommand;
-use serde_json::json;
-use shoal_api::volumes::{PlaceVolume, ShownVolume};
+use shoal_client::Client;
+use shoal_client::options::{Filters, Resource};
 
 use super::examples;
 use super::format::InspectArgs;
 use super::input::confirm;
-use super::objects::{self, FilterArgs};
+use super::objects::{self};
 use super::output::Output;
 use super::service::labels;
-use crate::client::{Client, encoded};
 
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
@@ -115,16 +114,15 @@ pub(super) async fn run(command: VolumeCommand, client: &Client, output: &mut Ou
             let driver_opts = Some(labels(&opt));
             let labels = Some(labels(&label));
             let request = VolumeCreateRequest { name, driver: Some(driver), driver_opts, labels, ..Default::default() };
-            let created: ShownVolume = client.post("/volumes/create", &request).await?;
+            let created = client.create_volume(&request).await?;
             output.line(&created.name)?;
         }
         VolumeCommand::Place { force, name, node } => {
-            let path = format!("/shoal/volumes/{}?force={force}", encoded(&name));
-            client.post_without_response(&path, &PlaceVolume { node }).await?;
+            client.place_volume(&name, &node, force).await?;
             output.line(&name)?;
         }
         VolumeCommand::Inspect { how, volumes } => {
-            return objects::inspect("/volumes", &volumes, &how, client, output).await;
+            return objects::inspect(Resource::Volume, &volumes, &how, client, output).await;
         }
         VolumeCommand::Rm(args) => remove::run(&args, client, output).await?,
         VolumeCommand::Prune { all, force, filter } => {
@@ -133,10 +131,7 @@ pub(super) async fn run(command: VolumeCommand, client: &Client, output: &mut Ou
                 "This will remove all volumes on this node that no service mounts, including their data",
             )?;
 
-            let mut filter = FilterArgs { filters: filter };
-            filter.add("all", &all.to_string());
-            let path = format!("/volumes/prune{}", filter.query());
-            let pruned: VolumePruneResponse = client.post(&path, &json!({})).await?;
+            let pruned = client.prune_volumes(&Filters::from_pairs(&filter).and("all", &all.to_string())).await?;
             for name in pruned.volumes_deleted.unwrap_or_default() {
                 output.line(&name)?;
             }

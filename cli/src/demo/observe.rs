@@ -5,12 +5,13 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use serde_json::Value;
+use bollard::models::{NodeState, TaskState};
+use shoal_client::Client;
+use shoal_client::options::Filters;
 
 use super::lab::Host;
 use super::namespace;
 use super::whoami;
-use crate::client::Client;
 
 /// How often [`until`] checks its condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -47,30 +48,31 @@ pub(super) async fn until<T>(
 
 /// Returns the ID of a host's node.
 pub(super) async fn id(host: &Host) -> anyhow::Result<String> {
-    let status: Value = Client::connect(&host.socket).await?.get_json("/shoal/status").await?;
-    status["node"]["id"].as_str().map(str::to_owned).context("the status has no node ID")
+    Ok(Client::connect(&host.socket).await?.status().await?.node.id)
 }
 
 /// Checks that a host's node sees exactly `count` ready nodes.
 pub(super) async fn check_ready(host: &Host, count: usize) -> anyhow::Result<()> {
-    let nodes: Vec<Value> = Client::connect(&host.socket).await?.get_json("/nodes").await?;
-    let ready = nodes.iter().filter(|node| node["Status"]["State"] == "ready").count();
+    let nodes = Client::connect(&host.socket).await?.nodes(&Filters::none()).await?;
+    let states = nodes.into_iter().filter_map(|node| node.status?.state);
+    let ready = states.filter(|state| *state == NodeState::READY).count();
     anyhow::ensure!(ready == count, "{} sees {ready} nodes ready, not {count}", host.name);
     Ok(())
 }
 
 /// Returns the tasks that should be running and are running according to a host's node, sorted by slot.
 pub(super) async fn running(host: &Host) -> anyhow::Result<Vec<Task>> {
-    let tasks: Vec<Value> = Client::connect(&host.socket).await?.get_json("/tasks").await?;
-    let runs = |task: &&Value| task["DesiredState"] == "running" && task["Status"]["State"] == "running";
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let task = |task: &Value| Task {
-        id: text(&task["ID"]),
-        node: text(&task["NodeID"]),
-        slot: task["Slot"].as_i64().unwrap_or(0),
-    };
-
-    let mut running: Vec<Task> = tasks.iter().filter(runs).map(task).collect();
+    let mut running = Vec::new();
+    for task in Client::connect(&host.socket).await?.tasks(&Filters::none()).await? {
+        let state = task.status.and_then(|status| status.state);
+        if task.desired_state == Some(TaskState::RUNNING) && state == Some(TaskState::RUNNING) {
+            running.push(Task {
+                id: task.id.unwrap_or_default(),
+                node: task.node_id.unwrap_or_default(),
+                slot: task.slot.unwrap_or_default(),
+            });
+        }
+    }
     running.sort_by_key(|task| task.slot);
     Ok(running)
 }

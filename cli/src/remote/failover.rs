@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::bail;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use shoal_client::Client;
 
 use super::host::SshHost;
 use super::session::Session;
 use super::ssh::{Exit, Prompts};
-use crate::client::Client;
 
 /// Time that a host gets before the next host is tried as well. It is longer than a usual login, so that consecutive
 /// commands use the same host.
@@ -23,7 +23,7 @@ pub(super) async fn connect<T>(
     check: impl AsyncFn(&Client) -> anyhow::Result<T>,
 ) -> anyhow::Result<(Client, T)> {
     let attempt = async |host: &SshHost, prompts| {
-        let client = Client::over_ssh(Arc::new(Session::connect(host, prompts).await?))?;
+        let client = Client::new(Arc::new(Session::connect(host, prompts).await?));
         let checked = check(&client).await?;
         anyhow::Ok((client, checked))
     };

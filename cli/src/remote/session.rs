@@ -1,7 +1,11 @@
 //! An SSH connection that carries the API connections of one command.
 
 use anyhow::{Context, bail};
-use tokio::net::UnixStream;
+use axum::extract::Request;
+use axum::response::Response;
+use futures::future::BoxFuture;
+use shoal_client::transport::{Transport, exchange};
+use shoal_client::{Client, ClientError};
 use tokio::sync::Mutex;
 
 use super::host::SshHost;
@@ -44,14 +48,28 @@ impl Session {
         Ok(Self { host, multiplexer, process: Mutex::new(command.process) })
     }
 
-    /// Opens a connection to the node's API.
-    pub async fn open(&self) -> anyhow::Result<UnixStream> {
-        self.multiplexer.open().await.context("cannot use the SSH connection")
-    }
-
     /// Closes all connections and waits until the remote command exits.
     pub async fn finish(&self) -> Exit {
         self.multiplexer.close();
         self.process.lock().await.wait().await
     }
+}
+
+impl Transport for Session {
+    fn address(&self) -> String {
+        self.host.to_string()
+    }
+
+    fn send(&self, request: Request) -> BoxFuture<'_, Result<Response, ClientError>> {
+        Box::pin(async move {
+            let opened = self.multiplexer.open().await.context("cannot use the SSH connection");
+            let stream = opened.map_err(|error| self.connection_error(error.into()))?;
+            exchange(stream, request).await.map_err(|error| self.connection_error(error.into()))
+        })
+    }
+}
+
+/// Returns the node's host, if the client reaches it through SSH.
+pub fn ssh_host(client: &Client) -> Option<&SshHost> {
+    client.transport::<Session>().map(|session| &session.host)
 }

@@ -7,12 +7,13 @@ use std::slice;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use shoal_api::SOCKET;
+use shoal_client::Client;
 
 use super::contexts::{Context, Contexts, DEFAULT};
 use super::failover;
 use super::host::SshHost;
+use super::session::ssh_host;
 use super::standing::Standing;
-use crate::client::Client;
 
 #[derive(Debug, Args)]
 pub struct TargetArgs {
@@ -108,7 +109,7 @@ async fn connect_to_manager(name: &str, context: &Context) -> anyhow::Result<Cli
     };
     let (client, cluster) = failover::connect(&context.hosts, check).await?;
 
-    let used = client.ssh_host().unwrap_or(first);
+    let used = ssh_host(&client).unwrap_or(first);
     if used != first {
         note(&format!("Using {used}, because {first} is slow or unavailable."));
     }

@@ -2,6 +2,7 @@
 
 use askama::Template;
 use shoal_api::certificates::{CertificateState, ShownCertificate};
+use shoal_client::ClientError;
 
 use super::{Content, Context};
 use crate::address::matches;
@@ -23,8 +24,8 @@ struct Row {
     shown: ShownCertificate,
 }
 
-pub(super) async fn render(context: &Context<'_>) -> Result<Content, String> {
-    let mut all: Vec<ShownCertificate> = context.api.get("/shoal/certificates").await?;
+pub(super) async fn render(context: &Context<'_>) -> Result<Content, ClientError> {
+    let mut all = context.api.certificates().await?;
     let empty = if all.is_empty() {
         Empty::new("No certificates", "A service gets a certificate when it has the label shoal.https=HOST:PORT.")
     } else {

@@ -2,6 +2,7 @@
 
 use askama::Template;
 use shoal_api::status::Conflict;
+use shoal_client::ClientError;
 
 use super::{Content, Context};
 use crate::specs::{Changes, Fields};
@@ -29,8 +30,8 @@ struct Write {
     changes: Option<Changes>,
 }
 
-pub(super) async fn render(context: &Context<'_>) -> Result<Content, String> {
-    let mut conflicts: Vec<Conflict> = context.api.get("/shoal/conflicts").await?;
+pub(super) async fn render(context: &Context<'_>) -> Result<Content, ClientError> {
+    let mut conflicts = context.api.conflicts().await?;
     let pager = Pager::cut(&mut conflicts, context.address);
     let empty =
         Empty::new("No conflicts", "A conflict arises when nodes that cannot reach each other change one object.");

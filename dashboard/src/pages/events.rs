@@ -1,15 +1,17 @@
 //! The recent events of the cluster, and the task failures on all nodes.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use askama::Template;
-use serde::Deserialize;
+use futures::TryStreamExt;
 use shoal_api::escape::short_line;
 use shoal_api::timestamp::{now_ms, rfc3339};
+use shoal_client::ClientError;
+use shoal_client::models::Event;
+use shoal_client::options::Filters;
 
 use super::{Content, Context};
-use crate::address::{encoded, matches};
+use crate::address::matches;
 use crate::snapshot::State;
 use crate::widgets::{DETAIL_BYTES_MAX, Empty, Pager, Search, Time};
 
@@ -31,27 +33,9 @@ struct Row {
     detail: String,
 }
 
-/// An event in Docker's format.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Event {
-    r#type: String,
-    action: String,
-    actor: Actor,
-    #[serde(rename = "timeNano")]
-    time_ns: u64,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Actor {
-    attributes: BTreeMap<String, String>,
-}
-
-pub(super) async fn render(context: &Context<'_>) -> Result<Content, String> {
-    let filters = encoded(r#"{"scope":["swarm"]}"#);
-    let path = format!("/events?since=1&until={}&filters={filters}", rfc3339(now_ms()));
-    let events: Vec<Event> = context.api.get_lines(&path).await?;
+pub(super) async fn render(context: &Context<'_>) -> Result<Content, ClientError> {
+    let events = context.api.events(Some("1"), Some(&rfc3339(now_ms())), &Filters::by("scope", "swarm")).await?;
+    let events: Vec<Event> = events.try_collect().await?;
 
     let snapshot = context.snapshot;
     let failures = snapshot.tasks().filter(|(_, task)| task.state == State::Failed).map(|(service, task)| Row {
@@ -98,7 +82,7 @@ fn show(event: Event) -> Row {
     Row {
         at_ms: event.time_ns / 1_000_000,
         tone,
-        action: format!("{} {}", event.r#type, event.action),
+        action: format!("{} {}", event.kind, event.action),
         name: attributes.get("name").cloned().unwrap_or_default(),
         detail: short_line(&changes.collect::<Vec<_>>().join(", "), DETAIL_BYTES_MAX),
     }

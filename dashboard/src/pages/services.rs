@@ -4,6 +4,7 @@ use askama::Template;
 use shoal_api::escape::short_line;
 use shoal_api::services::ServiceVersion;
 use shoal_api::status::FailedProbe;
+use shoal_client::ClientError;
 
 use super::jobs::ShownSchedule;
 use super::{Content, Context};
@@ -100,11 +101,10 @@ pub(super) fn list(context: &Context<'_>) -> Content {
     Content::new("Services", "Services", &page)
 }
 
-pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Content, String> {
+pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Content, ClientError> {
     let snapshot = context.snapshot;
     let Some(service) = snapshot.service(name) else { return Ok(Content::not_found("This service")) };
-    let history: Vec<ServiceVersion> =
-        context.api.get(&format!("/shoal/services/{}/history?specs=1", service.id)).await?;
+    let history = context.api.service_history(&service.id.to_string(), true).await?;
     let specs: Vec<Fields> = history.iter().map(|version| Fields::of(version.spec.as_ref())).collect();
 
     let progress = match service.active_rollout() {

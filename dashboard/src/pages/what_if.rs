@@ -7,6 +7,7 @@ use std::collections::{BTreeSet, HashMap};
 use askama::Template;
 use shoal_api::escape::short_line;
 use shoal_api::status::{Moved, PlanAnswer};
+use shoal_client::ClientError;
 
 use self::impact::{Impact, Outcome, service_of};
 use super::{Content, Context};
@@ -50,13 +51,13 @@ struct Forecast<'a> {
     pager: Pager,
 }
 
-pub(super) async fn render(context: &Context<'_>) -> Result<Content, String> {
+pub(super) async fn render(context: &Context<'_>) -> Result<Content, ClientError> {
     let snapshot = context.snapshot;
     let named = context.address.all("fail").filter_map(|name| snapshot.node_position(name));
     let failed: BTreeSet<usize> = named.filter(|position| snapshot.nodes[*position].state.is_up()).collect();
 
     let changes: Vec<String> = failed.iter().map(|position| format!("fail:{}", snapshot.nodes[*position].id)).collect();
-    let plan: PlanAnswer = context.api.get(&format!("/shoal/plan?change={}", changes.join(","))).await?;
+    let plan = context.api.plan(&changes).await?;
 
     let page = WhatIf {
         cards: cards(snapshot, &failed, &plan),

@@ -269,6 +269,7 @@ async fn service_lifecycle() {
     let (status, stale) = ask(&cluster, Method::POST, &path(version), changed.to_string()).await;
     assert_eq!(status, StatusCode::INTERNAL_SERVER_ERROR);
     assert!(stale["message"].as_str().unwrap().ends_with("update out of sequence"), "{stale}");
+    assert_eq!(stale["code"], "out-of-sequence");
 
     let rollback = format!("{}&rollback=previous", path(version + 1));
     let (status, refused) = ask(&cluster, Method::POST, &rollback, changed.to_string()).await;
@@ -427,7 +428,8 @@ async fn bind_replaces_only_a_stale_socket() {
 
 #[tokio::test]
 async fn serves_clients_until_stopped() {
-    use shoal_cli::client::{Client, ClientError};
+    use shoal_client::options::Filters;
+    use shoal_client::{Client, ClientError};
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("shoal.sock");
     assert!(matches!(Client::connect(&path).await, Err(ClientError::NotRunning(_))));
@@ -446,17 +448,16 @@ async fn serves_clients_until_stopped() {
     ));
 
     let client = Client::connect(&path).await.unwrap();
-    assert_eq!(client.docker().list_services(None).await.unwrap().len(), 2);
-    let status: shoal_api::status::Status = client.get_json("/shoal/status").await.unwrap();
+    assert_eq!(client.services(&Filters::none()).await.unwrap().len(), 2);
+    let status = client.status().await.unwrap();
     assert_eq!(status.node.name, "node-a");
 
-    let missing = client.docker().inspect_service("nope", None).await.map_err(|error| client.error(error));
-    let missing = missing.unwrap_err();
+    let missing = client.service("nope").await.unwrap_err();
     assert!(missing.is_status(404));
     assert_eq!(missing.to_string(), "service nope not found");
 
     // An open event stream does not prevent the node from stopping.
-    let _events = tokio::spawn(async move { client.get_json::<Value>("/events").await });
+    let _events = client.events::<Value>(None, None, &Filters::none()).await.unwrap();
     stop.send(()).unwrap();
     tokio::time::timeout(std::time::Duration::from_secs(30), serving).await.unwrap().unwrap();
     assert!(!path.exists());

@@ -4,15 +4,14 @@ use std::io::Cursor;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use axum::body::Body;
-use hyper::body::Incoming;
-use hyper::{Method, Response};
+use shoal_client::Client;
+use shoal_client::models::ProgressMessage;
+use shoal_client::options::BuildOptions;
+use shoal_client::streams::{Messages, body_from};
 use shoal_compose::{Build, Dockerfile};
 use tokio::io::AsyncReadExt;
-use tokio_util::io::ReaderStream;
 
 use super::ignore::Rules;
-use crate::client::{Client, encoded};
 use crate::commands::input;
 use crate::commands::pack::{self, Packer, Selection};
 
@@ -25,19 +24,33 @@ const FILE_BYTES_MAX: usize = 1 << 20;
 /// The first bytes of gzip, zstd, xz and bzip2 data.
 const COMPRESSION_MAGIC: [&[u8]; 4] = [b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh"];
 
-/// Sends the build request. `path` must already have a query.
-pub(super) async fn send(build: &Build, path: &str, client: &Client) -> anyhow::Result<Response<Incoming>> {
+/// Starts a build, and returns its progress.
+pub(super) async fn send(build: &Build, client: &Client) -> anyhow::Result<Messages<ProgressMessage>> {
     if build.context == Path::new("-") {
-        return send_stdin(build, path, client).await;
+        return send_stdin(build, client).await;
     }
 
     let directory = Directory::open(build)?;
-    let path = format!("{path}&dockerfile={}", encoded(&directory.dockerfile));
-    pack::send(Method::POST, &path, client, move |packer| directory.pack(packer)).await
+    let dockerfile = directory.dockerfile.clone();
+    let options = options(build, Some(&dockerfile));
+    pack::send(|body| client.build_image(options, body), move |packer| directory.pack(packer)).await
+}
+
+fn options<'a>(build: &'a Build, dockerfile: Option<&'a str>) -> BuildOptions<'a> {
+    BuildOptions {
+        tags: &build.tags,
+        dockerfile,
+        args: &build.args,
+        labels: &build.labels,
+        target: build.target.as_deref(),
+        network: build.network.as_deref(),
+        no_cache: build.no_cache,
+        pull: build.pull,
+    }
 }
 
 /// Sends standard input, which is either an archive or a Dockerfile that needs no other files.
-async fn send_stdin(build: &Build, path: &str, client: &Client) -> anyhow::Result<Response<Incoming>> {
+async fn send_stdin(build: &Build, client: &Client) -> anyhow::Result<Messages<ProgressMessage>> {
     let mut stdin = tokio::io::stdin();
     let mut start = Vec::new();
     (&mut stdin).take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut start).await?;
@@ -49,15 +62,19 @@ async fn send_stdin(build: &Build, path: &str, client: &Client) -> anyhow::Resul
             "standard input is not a tar archive, so it is the Dockerfile: omit --file"
         );
         ensure!(start.len() <= FILE_BYTES_MAX, "the Dockerfile is too large: it has more than {FILE_BYTES_MAX} bytes");
-        return pack::send(Method::POST, path, client, move |packer| packer.add_bytes(DOCKERFILE, &start)).await;
+        return pack::send(
+            |body| client.build_image(options(build, None), body),
+            move |packer| packer.add_bytes(DOCKERFILE, &start),
+        )
+        .await;
     }
 
-    let path = match &build.dockerfile {
-        Some(Dockerfile::Path(file)) => format!("{path}&dockerfile={}", encoded(&file.to_string_lossy())),
-        Some(Dockerfile::Inline(_)) | None => path.to_owned(),
+    let dockerfile = match &build.dockerfile {
+        Some(Dockerfile::Path(file)) => Some(file.to_string_lossy()),
+        Some(Dockerfile::Inline(_)) | None => None,
     };
-    let body = Body::from_stream(ReaderStream::with_capacity(Cursor::new(start).chain(stdin), FILE_BYTES_MAX));
-    Ok(client.send_archive(Method::POST, &path, body).await?)
+    let body = body_from(Cursor::new(start).chain(stdin));
+    Ok(client.build_image(options(build, dockerfile.as_deref()), body).await?)
 }
 
 /// A build context on this machine.

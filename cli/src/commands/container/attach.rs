@@ -3,15 +3,14 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
-use futures::{Stream, StreamExt};
-use hyper::Method;
+use bollard::models::ContainerWaitResponse;
+use futures::{Stream, StreamExt, TryStreamExt};
 use nix::sys::signal::Signal;
-use serde_json::Value;
+use shoal_client::Client;
+use shoal_client::options::{Process, WaitCondition};
+use shoal_client::streams::Messages;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{control, path};
-use crate::client::Client;
-use crate::commands::messages::Messages;
 use crate::commands::session::{Ending, Session, exit_code};
 
 const FORWARDED_SIGNALS: [Signal; 6] =
@@ -19,36 +18,31 @@ const FORWARDED_SIGNALS: [Signal; 6] =
 
 /// Runs `shoal start --attach`.
 pub(super) async fn start_existing(name: &str, interactive: bool, client: &Client) -> anyhow::Result<ExitCode> {
-    let container: Value = client.get_json(&format!("{}/json", path(name))).await?;
-    let id = container["Id"].as_str().context("the node did not return a container ID")?;
-    let config = &container["Config"];
-
-    let session = Session::new(interactive && config["OpenStdin"] == true, config["Tty"] == true)?;
-    start(id, session, container["HostConfig"]["AutoRemove"] == true, client).await
+    let container = client.container(name).await?;
+    let session = Session::new(interactive && container.config.open_stdin, container.config.tty)?;
+    start(&container.id, session, container.host_config.auto_remove, client).await
 }
 
 /// Starts a container and stays attached until it exits or the user detaches.
 pub(super) async fn start(id: &str, session: Session, auto_remove: bool, client: &Client) -> anyhow::Result<ExitCode> {
     // Attach and wait before the start, so that neither the first output nor a quick exit is missed.
-    let path = path(id);
-    let stdin = session.interactive;
-    let stream = client.attach(&format!("{path}/attach?stream=1&stdout=1&stderr=1&stdin={stdin}")).await?;
-    let condition = if auto_remove { "removed" } else { "next-exit" };
-    let exit = Messages::new(client.open_with(Method::POST, &format!("{path}/wait?condition={condition}")).await?);
+    let stream = client.attach_container(id, session.interactive).await?;
+    let condition = if auto_remove { WaitCondition::Removed } else { WaitCondition::NextExit };
+    let exit = client.wait_container(id, condition).await?;
 
     let mut signals = signals()?;
-    control(id, "start", client).await?;
-    session.resize(&path, client).await;
+    client.start_container(id).await?;
+    session.resize(Process::Container(id), client).await;
 
     let forward_signals = async {
         while let Some(signal) = signals.next().await {
             // The request fails if the container has just exited.
-            let _ = control(id, &format!("kill?signal={signal}"), client).await;
+            let _ = client.kill_container(id, signal.as_str()).await;
         }
         std::future::pending().await
     };
     let attached = async {
-        match session.detachable().forward(stream, &path, client).await? {
+        match session.detachable().forward(stream, Process::Container(id), client).await? {
             Ending::Detached => Ok(ExitCode::SUCCESS),
             Ending::Closed => wait(exit).await,
         }
@@ -60,14 +54,13 @@ pub(super) async fn start(id: &str, session: Session, auto_remove: bool, client:
     }
 }
 
-async fn wait(mut exit: Messages) -> anyhow::Result<ExitCode> {
-    let exit = exit.next().await?.unwrap_or_default();
-    if let Some(message) = exit["Error"]["Message"].as_str().filter(|message| !message.is_empty()) {
+async fn wait(mut exit: Messages<ContainerWaitResponse>) -> anyhow::Result<ExitCode> {
+    let exit = exit.try_next().await?.context("the exit code is unknown: check it with `shoal ps --all`")?;
+    if let Some(message) = exit.error.and_then(|error| error.message).filter(|message| !message.is_empty()) {
         bail!("cannot wait for the container: {message}");
     }
 
-    let code = exit["StatusCode"].as_i64().context("the exit code is unknown: check it with `shoal ps --all`")?;
-    Ok(exit_code(code))
+    Ok(exit_code(exit.status_code))
 }
 
 /// Installs handlers for the forwarded signals, and returns the signals as they arrive.

@@ -8,19 +8,15 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use futures::TryStreamExt;
-use http_body_util::BodyExt;
-use hyper::body::Incoming;
-use hyper::{Method, Response};
-use serde::Deserialize;
 use shoal_api::paths::clean;
+use shoal_client::Client;
+use shoal_client::models::PathStat;
+use shoal_client::streams::body_from;
 use tokio::io::AsyncWriteExt;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-use crate::client::{Client, encoded};
 use crate::commands::output::Output;
 use crate::commands::pack::{self, Selection};
 use unpack::Destination;
@@ -53,19 +49,12 @@ impl<'a> Remote<'a> {
         (!is_local).then_some(Self { container, path })
     }
 
-    fn url(&self, path: &str) -> String {
-        format!("{}/archive?path={}", super::path(self.container), encoded(path))
-    }
-
     /// Describes a path in this container. Returns `None` if the path or the container does not exist.
-    async fn stat(&self, path: &str, client: &Client) -> anyhow::Result<Option<Stat>> {
-        let response = match client.open_with(Method::HEAD, &self.url(path)).await {
-            Ok(response) => response,
-            Err(error) if error.is_status(404) => return Ok(None),
-            // The response to HEAD has no error message, but the response to GET has.
-            Err(_) => client.open(&self.url(path)).await?,
-        };
-        Stat::of(&response).map(Some)
+    async fn stat(&self, path: &str, client: &Client) -> anyhow::Result<Option<PathStat>> {
+        match client.stat_path(self.container, path).await {
+            Err(error) if error.is_status(404) => Ok(None),
+            stat => Ok(Some(stat?)),
+        }
     }
 
     /// Returns the absolute path. If the path is a symbolic link, returns the link's target.
@@ -73,28 +62,6 @@ impl<'a> Remote<'a> {
         let path = clean(self.path);
         let target = self.stat(&path, client).await?.map(|stat| stat.link_target);
         Ok(target.filter(|target| !target.is_empty()).map_or(path, |target| clean(&target)))
-    }
-}
-
-/// The node's description of a path.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Stat {
-    /// The mode in Go's format, whose highest bit marks a directory.
-    mode: u32,
-    #[serde(default)]
-    link_target: String,
-}
-
-impl Stat {
-    fn of(response: &Response<Incoming>) -> anyhow::Result<Self> {
-        let header = response.headers().get("X-Docker-Container-Path-Stat");
-        let json = header.and_then(|value| STANDARD.decode(value.as_bytes()).ok()).unwrap_or_default();
-        serde_json::from_slice(&json).context("invalid response from the node: the path is not described")
-    }
-
-    fn is_directory(&self) -> bool {
-        self.mode >> 31 == 1
     }
 }
 
@@ -112,11 +79,10 @@ pub(super) async fn run(args: &CopyArgs, client: &Client, output: &mut Output) -
 }
 
 async fn upload(destination: &Remote<'_>, args: &CopyArgs, client: &Client) -> anyhow::Result<()> {
-    let options = format!("noOverwriteDirNonDir=true&copyUIDGID={}", args.archive);
-    let url = |directory: &str| format!("{}&{options}", destination.url(directory));
+    let container = destination.container;
     let target = destination.resolve(client).await?;
     if args.source == "-" {
-        return Ok(client.upload(&url(&target), tokio::io::stdin()).await?);
+        return Ok(client.upload_path(container, &target, args.archive, body_from(tokio::io::stdin())).await?);
     }
 
     let cannot_read = || format!("cannot read {}", args.source);
@@ -129,16 +95,19 @@ async fn upload(destination: &Remote<'_>, args: &CopyArgs, client: &Client) -> a
     let existing = destination.stat(&target, client).await?.map(|stat| stat.is_directory());
     if existing.is_none() {
         // Report a missing container instead of a missing directory.
-        client.open(&format!("{}/json", super::path(destination.container))).await?;
+        client.container(container).await?;
     }
     let (directory, name) = place(args, &args.source, is_directory, Path::new(&target), existing)?;
 
-    let response = pack::send(Method::PUT, &url(&directory.to_string_lossy()), client, move |packer| {
-        packer.keep_owners = true;
-        packer.add_tree(&source, &name, &|_| Selection::Include)
-    })
-    .await;
-    response.map(drop)
+    let directory = directory.to_string_lossy();
+    pack::send(
+        |body| client.upload_path(container, &directory, args.archive, body),
+        move |packer| {
+            packer.keep_owners = true;
+            packer.add_tree(&source, &name, &|_| Selection::Include)
+        },
+    )
+    .await
 }
 
 async fn download(source: &Remote<'_>, args: &CopyArgs, client: &Client, output: &mut Output) -> anyhow::Result<()> {
@@ -148,11 +117,10 @@ async fn download(source: &Remote<'_>, args: &CopyArgs, client: &Client, output:
     let to_stdout = args.destination == "-";
     ensure!(!to_stdout || !io::stdout().is_terminal(), "refusing to write an archive to a terminal: redirect it");
     let suffix = if to_stdout && source.path.ends_with("/.") { "/." } else { "" };
-    let response = client.open(&source.url(&format!("{path}{suffix}"))).await?;
-    let is_directory = Stat::of(&response)?.is_directory();
+    let (stat, chunks) = client.download_path(source.container, &format!("{path}{suffix}")).await?;
+    let is_directory = stat.is_directory();
     ensure!(is_directory || !expects_directory, "{} is not a directory", args.source);
 
-    let chunks = response.into_body().into_data_stream();
     let chunks = chunks.map_err(|_| io::Error::other("the archive is incomplete: see the node's log"));
     let mut archive = StreamReader::new(chunks);
     if to_stdout {

@@ -1,16 +1,15 @@
 //! Converts the flags of `shoal run` to the body of a create request.
-//!
-//! A flag that corresponds to one field of the API is serialized under that field's name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use bollard::models::{Mount, MountType, ResourcesUlimits};
+use bollard::models::{
+    ContainerCreateBody, DeviceMapping, EndpointSettings, HealthConfig, HostConfig, HostConfigLogConfig, Mount,
+    MountType, NetworkingConfig, PortBinding, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
+};
 use clap::Args;
-use serde::Serialize;
-use serde_json::{Value, json};
 use shoal_api::paths::clean;
 use shoal_api::units::{parse_cpus, parse_duration, parse_memory};
 use shoal_compose::security::PROFILE_BYTES_MAX;
@@ -108,12 +107,11 @@ struct StorageFlags {
     tmpfs: Vec<String>,
 }
 
-#[derive(Debug, Args, Serialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Debug, Args)]
 struct HostFlags {
     /// Restart policy: no, always, unless-stopped, on-failure or on-failure:COUNT [default: no].
     #[arg(long = "restart", value_name = "POLICY", value_parser = restart_policy)]
-    restart_policy: Option<Value>,
+    restart_policy: Option<RestartPolicy>,
     /// Run an init process that forwards signals and reaps child processes.
     #[arg(long)]
     init: bool,
@@ -185,7 +183,7 @@ struct HostFlags {
     security_opt: Vec<String>,
     /// Add a host device, such as /dev/fuse or /dev/sdb:/dev/disk:r (repeatable).
     #[arg(long = "device", value_name = "DEVICE", value_parser = device)]
-    devices: Vec<Value>,
+    devices: Vec<DeviceMapping>,
     /// Share a PID namespace: host or container:NAME.
     #[arg(long = "pid", value_name = "MODE")]
     pid_mode: Option<String>,
@@ -217,8 +215,12 @@ struct HealthFlags {
 }
 
 impl ContainerFlags {
-    pub(super) fn request(&self) -> anyhow::Result<Value> {
-        let mut request = json!({ "HostConfig": self.host, "Healthcheck": self.health.check() });
+    pub(super) fn request(&self) -> anyhow::Result<ContainerCreateBody> {
+        let mut request = ContainerCreateBody {
+            host_config: Some(self.host.config()),
+            healthcheck: self.health.check(),
+            ..ContainerCreateBody::default()
+        };
         self.process.apply(&mut request)?;
         self.network.apply(&mut request)?;
         self.storage.apply(&mut request)?;
@@ -226,20 +228,56 @@ impl ContainerFlags {
     }
 }
 
-impl ProcessFlags {
-    fn apply(&self, request: &mut Value) -> anyhow::Result<()> {
-        request["Env"] = json!(self.environment()?);
-        request["Labels"] = json!(labels(&self.label));
-        request["Entrypoint"] = json!(self.entrypoint.as_ref().map(|program| [program]));
-        request["User"] = json!(self.user);
-        request["WorkingDir"] = json!(self.workdir);
-        request["Hostname"] = json!(self.hostname);
-        request["StopSignal"] = json!(self.stop_signal);
-        request["StopTimeout"] = json!(self.stop_timeout);
+impl HostFlags {
+    fn config(&self) -> HostConfig {
+        HostConfig {
+            restart_policy: self.restart_policy.clone(),
+            init: Some(self.init),
+            publish_all_ports: Some(self.publish_all_ports),
+            links: Some(self.links.clone()),
+            extra_hosts: Some(self.extra_hosts.clone()),
+            dns: Some(self.dns.clone()),
+            dns_search: Some(self.dns_search.clone()),
+            dns_options: Some(self.dns_options.clone()),
+            volumes_from: Some(self.volumes_from.clone()),
+            readonly_rootfs: Some(self.readonly_rootfs),
+            shm_size: self.shm_size,
+            memory: self.memory,
+            memory_reservation: self.memory_reservation,
+            memory_swap: self.memory_swap,
+            nano_cpus: self.nano_cpus,
+            cpu_shares: self.cpu_shares.map(i64::from),
+            cpuset_cpus: self.cpuset_cpus.clone(),
+            pids_limit: self.pids_limit,
+            ulimits: Some(self.ulimits.clone()),
+            privileged: Some(self.privileged),
+            cap_add: Some(self.cap_add.clone()),
+            cap_drop: Some(self.cap_drop.clone()),
+            group_add: Some(self.group_add.clone()),
+            security_opt: Some(self.security_opt.clone()),
+            devices: Some(self.devices.clone()),
+            pid_mode: self.pid_mode.clone(),
+            ipc_mode: self.ipc_mode.clone(),
+            ..HostConfig::default()
+        }
+    }
+}
 
-        let host = &mut request["HostConfig"];
-        host["Sysctls"] = json!(labels(&self.sysctl));
-        host["LogConfig"] = json!({ "Type": self.log_driver, "Config": labels(&self.log_opt) });
+impl ProcessFlags {
+    fn apply(&self, request: &mut ContainerCreateBody) -> anyhow::Result<()> {
+        request.env = Some(self.environment()?);
+        request.labels = Some(labels(&self.label));
+        request.entrypoint = self.entrypoint.clone().map(|program| vec![program]);
+        request.user.clone_from(&self.user);
+        request.working_dir.clone_from(&self.workdir);
+        request.hostname.clone_from(&self.hostname);
+        request.stop_signal.clone_from(&self.stop_signal);
+        request.stop_timeout = self.stop_timeout.map(i64::from);
+
+        let host = request.host_config.get_or_insert_default();
+        host.sysctls = Some(labels(&self.sysctl));
+        host.log_config =
+            Some(HostConfigLogConfig { typ: self.log_driver.clone(), config: Some(labels(&self.log_opt)) });
         Ok(())
     }
 
@@ -256,71 +294,90 @@ impl ProcessFlags {
 }
 
 impl NetworkFlags {
-    fn apply(&self, request: &mut Value) -> anyhow::Result<()> {
-        let mut bindings: BTreeMap<String, Vec<Value>> = BTreeMap::new();
+    fn apply(&self, request: &mut ContainerCreateBody) -> anyhow::Result<()> {
+        let host = request.host_config.get_or_insert_default();
+        let bindings = host.port_bindings.get_or_insert_default();
         for text in &self.publish {
             for binding in ports::bindings(text).with_context(|| format!("--publish {text}"))? {
-                request["ExposedPorts"][&binding.target] = json!({});
-                let host = json!({ "HostIp": binding.address, "HostPort": binding.published });
-                bindings.entry(binding.target).or_default().push(host);
+                let published = PortBinding { host_ip: Some(binding.address), host_port: Some(binding.published) };
+                bindings.entry(binding.target).or_default().get_or_insert_default().push(published);
             }
         }
-        request["HostConfig"]["PortBindings"] = json!(bindings);
 
+        let mut exposed: BTreeSet<String> = bindings.keys().cloned().collect();
         for text in &self.expose {
-            for target in ports::targets(text).with_context(|| format!("--expose {text}"))? {
-                request["ExposedPorts"][target] = json!({});
-            }
+            exposed.extend(ports::targets(text).with_context(|| format!("--expose {text}"))?);
+        }
+        if !exposed.is_empty() {
+            request.exposed_ports = Some(exposed.into_iter().collect());
         }
 
-        let Some((first, others)) = self.network.split_first() else { return Ok(()) };
-        request["HostConfig"]["NetworkMode"] = json!(first);
-
-        let has_address = self.ip.is_some() || self.ip6.is_some();
-        if has_address || !self.network_alias.is_empty() || !others.is_empty() {
-            let addresses = has_address.then(|| json!({ "IPv4Address": self.ip, "IPv6Address": self.ip6 }));
-            let endpoints = &mut request["NetworkingConfig"]["EndpointsConfig"];
-            for network in others {
-                endpoints[network] = json!({});
-            }
-            endpoints[first] = json!({ "Aliases": self.network_alias, "IPAMConfig": addresses });
-        }
+        host.network_mode = self.network.first().cloned();
+        request.networking_config = self.endpoints();
         Ok(())
+    }
+
+    /// Returns the settings of each network, unless the network mode alone describes them.
+    fn endpoints(&self) -> Option<NetworkingConfig> {
+        let (first, others) = self.network.split_first()?;
+        let has_address = self.ip.is_some() || self.ip6.is_some();
+        if !has_address && self.network_alias.is_empty() && others.is_empty() {
+            return None;
+        }
+
+        let mut settings =
+            EndpointSettings { aliases: Some(self.network_alias.clone()), ..EndpointSettings::default() };
+        if has_address {
+            let addresses = settings.ipam_config.get_or_insert_default();
+            addresses.ipv4_address = self.ip.map(|address| address.to_string());
+            addresses.ipv6_address = self.ip6.map(|address| address.to_string());
+        }
+
+        let mut endpoints: HashMap<_, _> =
+            others.iter().map(|name| (name.clone(), EndpointSettings::default())).collect();
+        endpoints.insert(first.clone(), settings);
+        Some(NetworkingConfig { endpoints_config: Some(endpoints) })
     }
 }
 
 impl StorageFlags {
-    fn apply(&self, request: &mut Value) -> anyhow::Result<()> {
+    fn apply(&self, request: &mut ContainerCreateBody) -> anyhow::Result<()> {
         let mut binds = Vec::new();
         for volume in &self.volume {
             match volume.split_once(':') {
                 Some((source, rest)) => binds.push(format!("{}:{rest}", absolute_source(source)?)),
-                None => request["Volumes"][volume] = json!({}),
+                None => request.volumes.get_or_insert_default().push(volume.clone()),
             }
         }
 
-        let tmpfs: BTreeMap<&str, &str> =
-            self.tmpfs.iter().map(|text| text.split_once(':').unwrap_or((text.as_str(), ""))).collect();
+        let tmpfs = self.tmpfs.iter().map(|text| text.split_once(':').unwrap_or((text.as_str(), "")));
 
-        let host = &mut request["HostConfig"];
-        host["Binds"] = json!(binds);
-        host["Mounts"] = json!(self.mount);
-        host["Tmpfs"] = json!(tmpfs);
+        let host = request.host_config.get_or_insert_default();
+        host.binds = Some(binds);
+        host.mounts = Some(self.mount.clone());
+        host.tmpfs = Some(tmpfs.map(|(target, options)| (target.to_owned(), options.to_owned())).collect());
         Ok(())
     }
 }
 
 impl HealthFlags {
-    fn check(&self) -> Option<Value> {
+    fn check(&self) -> Option<HealthConfig> {
+        if *self == Self::default() {
+            return None;
+        }
+
         let test = match &self.health_cmd {
-            Some(line) => Some(vec!["CMD-SHELL", line.as_str()]),
-            None => self.no_healthcheck.then(|| vec!["NONE"]),
+            Some(line) => Some(vec!["CMD-SHELL".to_owned(), line.clone()]),
+            None => self.no_healthcheck.then(|| vec!["NONE".to_owned()]),
         };
-        let check = json!({
-            "Test": test, "Interval": self.health_interval, "Timeout": self.health_timeout,
-            "StartPeriod": self.health_start_period, "Retries": self.health_retries,
-        });
-        (*self != Self::default()).then_some(check)
+        Some(HealthConfig {
+            test,
+            interval: self.health_interval,
+            timeout: self.health_timeout,
+            start_period: self.health_start_period,
+            start_interval: None,
+            retries: self.health_retries.map(i64::from),
+        })
     }
 }
 
@@ -342,14 +399,16 @@ fn mount(text: &str) -> anyhow::Result<Mount> {
     Ok(mount)
 }
 
-fn restart_policy(text: &str) -> anyhow::Result<Value> {
-    if matches!(text, "no" | "always" | "unless-stopped" | "on-failure") {
-        return Ok(json!({ "Name": text, "MaximumRetryCount": 0 }));
+fn restart_policy(text: &str) -> anyhow::Result<RestartPolicy> {
+    if let Ok(name) = text.parse()
+        && name != RestartPolicyNameEnum::EMPTY
+    {
+        return Ok(RestartPolicy { name: Some(name), maximum_retry_count: Some(0) });
     }
 
     let count = text.strip_prefix("on-failure:").and_then(|count| count.parse::<u32>().ok());
     let count = count.context("expected no, always, unless-stopped, on-failure or on-failure:COUNT")?;
-    Ok(json!({ "Name": "on-failure", "MaximumRetryCount": count }))
+    Ok(RestartPolicy { name: Some(RestartPolicyNameEnum::ON_FAILURE), maximum_retry_count: Some(count.into()) })
 }
 
 fn extra_host(text: &str) -> anyhow::Result<String> {
@@ -357,7 +416,7 @@ fn extra_host(text: &str) -> anyhow::Result<String> {
     Ok(format!("{name}:{}", address.trim_matches(['[', ']'])))
 }
 
-fn device(text: &str) -> anyhow::Result<Value> {
+fn device(text: &str) -> anyhow::Result<DeviceMapping> {
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, permissions) = match parts[..] {
         [source] => (source, source, "rwm"),
@@ -366,7 +425,11 @@ fn device(text: &str) -> anyhow::Result<Value> {
         [source, target, permissions] => (source, target, permissions),
         _ => bail!("expected SOURCE[:TARGET][:PERMISSIONS]"),
     };
-    Ok(json!({ "PathOnHost": source, "PathInContainer": target, "CgroupPermissions": permissions }))
+    Ok(DeviceMapping {
+        path_on_host: Some(source.to_owned()),
+        path_in_container: Some(target.to_owned()),
+        cgroup_permissions: Some(permissions.to_owned()),
+    })
 }
 
 /// Replaces the path of a seccomp profile with the profile, because the node does not read the client's files.

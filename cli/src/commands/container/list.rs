@@ -3,10 +3,10 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use serde_json::Value;
 use shoal_api::timestamp::rfc3339;
+use shoal_client::Client;
+use shoal_client::models::{ListedContainer, ListedPort};
 
-use crate::client::Client;
 use crate::commands::format::Column;
 use crate::commands::objects::ListArgs;
 use crate::commands::output::Output;
@@ -42,46 +42,36 @@ pub struct PsArgs {
 }
 
 pub(super) async fn run(args: &PsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let filters = args.list.filter.query().replacen('?', "&", 1);
-    let containers: Vec<Value> = client.get_json(&format!("/containers/json?all={}{filters}", args.all)).await?;
+    let containers = client.containers(args.all, &args.list.filter.filters()).await?;
 
     let rows: Vec<_> = containers.iter().map(|container| row(container, args.no_trunc)).collect();
     args.list.print(COLUMNS, 0, &rows, output)
 }
 
-fn row(container: &Value, no_trunc: bool) -> [String; 11] {
-    let cell = |field: &str, truncate: fn(&str) -> String| {
-        let value = text(&container[field]);
-        if no_trunc { value.to_owned() } else { truncate(value) }
-    };
-    let created = rfc3339(container["Created"].as_u64().unwrap_or_default().saturating_mul(1_000));
+fn row(container: &ListedContainer, no_trunc: bool) -> [String; 11] {
+    let created = rfc3339(container.created.saturating_mul(1_000));
+    let command = if no_trunc { container.command.clone() } else { short_command(&container.command) };
 
     // A name with a second slash is the alias of a link.
-    let names = container["Names"].as_array().into_iter().flatten().map(|name| text(name).trim_start_matches('/'));
+    let names = container.names.iter().map(|name| name.trim_start_matches('/'));
     let names: Vec<&str> = names.filter(|name| no_trunc || !name.contains('/')).collect();
-    let ports: Vec<String> = container["Ports"].as_array().into_iter().flatten().map(port).collect();
-    let labels = container["Labels"].as_object().into_iter().flatten();
-    let labels: Vec<String> = labels.map(|(key, value)| format!("{key}={}", text(value))).collect();
-    let networks = container["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
-    let networks: Vec<&str> = networks.map(|(name, _)| name.as_str()).collect();
+    let ports: Vec<String> = container.ports.iter().map(port).collect();
+    let labels: Vec<String> = container.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let networks: Vec<&str> = container.network_settings.networks.keys().map(String::as_str).collect();
 
     [
-        cell("Id", short_id),
-        cell("Image", short_image),
-        format!("\"{}\"", cell("Command", short_command)),
+        if no_trunc { container.id.clone() } else { short_id(&container.id) },
+        if no_trunc { container.image.clone() } else { short_image(&container.image) },
+        format!("\"{command}\""),
         ago(Some(&created)),
-        text(&container["Status"]).to_owned(),
+        container.status.clone(),
         ports.join(", "),
         names.join(","),
-        text(&container["State"]).to_owned(),
+        container.state.clone(),
         labels.join(","),
         networks.join(","),
         created,
     ]
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }
 
 fn short_image(image: &str) -> String {
@@ -95,12 +85,12 @@ fn short_command(command: &str) -> String {
     command.chars().take(COMMAND_CHARS_MAX - 1).chain(['…']).collect()
 }
 
-fn port(port: &Value) -> String {
-    let target = format!("{}/{}", port["PrivatePort"], text(&port["Type"]));
-    let address = text(&port["IP"]);
-    match port["PublicPort"].as_u64() {
-        None | Some(0) => target,
-        Some(published) if address.contains(':') => format!("[{address}]:{published}->{target}"),
-        Some(published) => format!("{address}:{published}->{target}"),
+fn port(port: &ListedPort) -> String {
+    let target = format!("{}/{}", port.private_port, port.protocol);
+    let address = &port.address;
+    match port.public_port {
+        0 => target,
+        published if address.contains(':') => format!("[{address}]:{published}->{target}"),
+        published => format!("{address}:{published}->{target}"),
     }
 }

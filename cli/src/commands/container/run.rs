@@ -2,13 +2,12 @@
 
 use std::process::ExitCode;
 
-use anyhow::Context;
+use bollard::models::{ContainerCreateBody, ContainerCreateResponse};
 use clap::{Args, ValueEnum};
-use serde_json::{Value, json};
+use shoal_client::{Client, ClientError};
 
 use super::flags::ContainerFlags;
-use super::{attach, control, remove};
-use crate::client::{Client, ClientError, encoded};
+use super::{attach, remove};
 use crate::commands::image::pull::pull_to_stderr;
 use crate::commands::output::{Output, is_closed_pipe};
 use crate::commands::report;
@@ -60,24 +59,24 @@ impl RunArgs {
     }
 
     /// Returns the body of the create request.
-    fn request(&self) -> anyhow::Result<Value> {
+    fn request(&self) -> anyhow::Result<ContainerCreateBody> {
         let mut request = self.flags.request()?;
         if let Some(service) = &self.like {
-            request["Labels"][LIKE_LABEL] = json!(service);
+            request.labels.get_or_insert_default().insert(LIKE_LABEL.to_owned(), service.clone());
         }
 
         let command = &self.words[usize::from(self.image().is_some())..];
-        request["Image"] = json!(self.image());
-        request["Cmd"] = json!((!command.is_empty()).then_some(command));
+        request.image = self.image().map(str::to_owned);
+        request.cmd = (!command.is_empty()).then(|| command.to_vec());
 
         let is_attached = !self.detach;
-        request["Tty"] = json!(self.tty);
-        request["OpenStdin"] = json!(self.interactive);
-        request["StdinOnce"] = json!(self.interactive && is_attached);
-        request["AttachStdin"] = json!(self.interactive && is_attached);
-        request["AttachStdout"] = json!(is_attached);
-        request["AttachStderr"] = json!(is_attached);
-        request["HostConfig"]["AutoRemove"] = json!(self.rm);
+        request.tty = Some(self.tty);
+        request.open_stdin = Some(self.interactive);
+        request.stdin_once = Some(self.interactive && is_attached);
+        request.attach_stdin = Some(self.interactive && is_attached);
+        request.attach_stdout = Some(is_attached);
+        request.attach_stderr = Some(is_attached);
+        request.host_config.get_or_insert_default().auto_remove = Some(self.rm);
         Ok(request)
     }
 }
@@ -115,11 +114,11 @@ impl StartError {
 async fn create_and_start(args: &RunArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let session = Session::new(args.interactive && !args.detach, args.tty)?;
     let mut request = args.request()?;
-    request["HostConfig"]["ConsoleSize"] = json!(session.size());
+    request.host_config.get_or_insert_default().console_size = session.console_size();
 
     let created = create(args, &request, client, output).await?;
-    let id = created["Id"].as_str().context("the node did not return a container ID")?;
-    for warning in created["Warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+    let id = &created.id;
+    for warning in &created.warnings {
         output.warning(warning);
     }
 
@@ -141,21 +140,25 @@ async fn create_and_start(args: &RunArgs, client: &Client, output: &mut Output) 
 }
 
 async fn start_detached(id: &str, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    control(id, "start", client).await?;
+    client.start_container(id).await?;
     output.line(id)?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn create(args: &RunArgs, request: &Value, client: &Client, output: &mut Output) -> anyhow::Result<Value> {
-    let query = args.name.as_deref().map(|name| format!("?name={}", encoded(name))).unwrap_or_default();
-    let path = format!("/containers/create{query}");
+async fn create(
+    args: &RunArgs,
+    request: &ContainerCreateBody,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<ContainerCreateResponse> {
+    let name = args.name.as_deref();
 
     match (args.image(), args.pull) {
         (Some(image), Pull::Always) => pull_to_stderr(image, client, output).await?,
         (Some(image), Pull::Missing) => {
-            let created = client.post::<Value>(&path, request).await;
+            let created = client.create_container(name, request).await;
             // A missing network or container has the same status as a missing image.
-            if !is_not_found(&created) || has_image(image, client).await {
+            if !is_not_found(&created) || !is_not_found(&client.image(image).await) {
                 return Ok(created?);
             }
             output.note(&format!("The image {image} is not on this node. Pulling it."));
@@ -163,20 +166,17 @@ async fn create(args: &RunArgs, request: &Value, client: &Client, output: &mut O
         }
         (None, _) | (_, Pull::Never) => {}
     }
-    Ok(client.post(&path, request).await?)
+    Ok(client.create_container(name, request).await?)
 }
 
-async fn has_image(image: &str, client: &Client) -> bool {
-    !is_not_found(&client.get_json(&format!("/images/{}/json", encoded(image))).await)
-}
-
-fn is_not_found(response: &Result<Value, ClientError>) -> bool {
+fn is_not_found<T>(response: &Result<T, ClientError>) -> bool {
     response.as_ref().is_err_and(|error| error.is_status(404))
 }
 
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -187,7 +187,7 @@ mod tests {
     }
 
     fn request(line: &str) -> anyhow::Result<Value> {
-        Line::try_parse_from(line.split_whitespace())?.args.request()
+        Ok(json!(Line::try_parse_from(line.split_whitespace())?.args.request()?))
     }
 
     #[test]
@@ -197,6 +197,17 @@ mod tests {
         assert_eq!(request["Cmd"], json!(["-d", "--rm"]));
         assert_eq!(request["StdinOnce"], true);
         assert_eq!(request["HostConfig"]["AutoRemove"], false);
+    }
+
+    #[test]
+    fn flags_use_the_field_names_of_the_api() {
+        let request =
+            request("run -p 8080:80 -v /data --restart unless-stopped --network a --ip 10.0.0.2 web").unwrap();
+        assert_eq!(request["ExposedPorts"], json!({ "80/tcp": {} }));
+        assert_eq!(request["Volumes"], json!({ "/data": {} }));
+        assert_eq!(request["HostConfig"]["PortBindings"]["80/tcp"], json!([{ "HostIp": "", "HostPort": "8080" }]));
+        assert_eq!(request["HostConfig"]["RestartPolicy"]["Name"], "unless-stopped");
+        assert_eq!(request["NetworkingConfig"]["EndpointsConfig"]["a"]["IPAMConfig"]["IPv4Address"], "10.0.0.2");
     }
 
     #[test]

@@ -3,18 +3,15 @@
 use std::collections::HashMap;
 use std::process::ExitCode;
 
-use anyhow::{Context, bail};
-use bollard::auth::DockerCredentials;
-use bollard::models::CreateImageInfo;
-use bollard::query_parameters::CreateImageOptionsBuilder;
+use anyhow::Context;
 use futures::TryStreamExt;
 use shoal_api::units::progress_bar;
+use shoal_client::Client;
+use shoal_client::models::ProgressMessage;
 use shoal_images::Reference;
-use shoal_images::registry::find_login;
 
 use super::super::output::Output;
 use super::BAR_CHARS;
-use crate::client::Client;
 use crate::logins;
 
 pub(super) async fn pull(image: &str, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
@@ -42,24 +39,12 @@ async fn pull_with(
     print: fn(&mut Output, &str) -> std::io::Result<()>,
 ) -> anyhow::Result<()> {
     let reference: Reference = image.parse().with_context(|| format!("invalid image name {image:?}"))?;
-    let options = CreateImageOptionsBuilder::default().from_image(&reference.to_string()).build();
-    let login = match logins::file() {
-        Some(file) => find_login(&file, reference.domain()).await?,
-        None => None,
-    };
-    let credentials = login.map(|login| DockerCredentials {
-        username: Some(login.username),
-        password: Some(login.password),
-        ..DockerCredentials::default()
-    });
+    let client = client.with_credentials(logins::for_registry(reference.domain()).await?);
 
     output.progress(&format!("pulling {image}…"));
-    let mut messages = std::pin::pin!(client.docker().create_image(Some(options), None, credentials));
+    let mut messages = client.pull_image(&reference.to_string()).await?;
     let mut layers = LayerProgress::default();
-    while let Some(message) = messages.try_next().await.map_err(|error| client.error(error))? {
-        if let Some(error) = message.error_detail {
-            bail!(error.message.unwrap_or_else(|| "the pull failed".to_owned()));
-        }
+    while let Some(message) = messages.try_next().await? {
         match layers.update(message) {
             Some(line) => print(output, &line)?,
             None => output.progress(&layers.progress_bar()),
@@ -76,13 +61,12 @@ struct LayerProgress(HashMap<String, (u64, u64)>);
 
 impl LayerProgress {
     /// Records a progress message. Returns the status line if the message is not about a layer.
-    fn update(&mut self, info: CreateImageInfo) -> Option<String> {
+    fn update(&mut self, info: ProgressMessage) -> Option<String> {
+        let bytes = info.bytes();
         let Some(id) = info.id else { return info.status };
-        let detail = info.progress_detail.unwrap_or_default();
-        let number = |value: Option<i64>| value.and_then(|value| u64::try_from(value).ok());
         let layer = self.0.entry(id).or_default();
-        if let (Some(current), Some(total)) = (number(detail.current), number(detail.total)) {
-            *layer = (current, total);
+        if let Some(bytes) = bytes {
+            *layer = bytes;
         }
         None
     }
@@ -96,17 +80,17 @@ impl LayerProgress {
 
 #[cfg(test)]
 mod tests {
-    use bollard::models::ProgressDetail;
+    use shoal_client::models::Transferred;
 
     use super::*;
 
     #[test]
     fn one_bar_covers_all_layers() {
         let mut layers = LayerProgress::default();
-        let info = |id: &str, current| CreateImageInfo {
+        let info = |id: &str, current| ProgressMessage {
             id: Some(id.to_owned()),
-            progress_detail: Some(ProgressDetail { current: Some(current), total: Some(1000) }),
-            ..CreateImageInfo::default()
+            progress_detail: Some(Transferred { current: Some(current), total: Some(1000) }),
+            ..ProgressMessage::default()
         };
 
         assert_eq!(layers.update(info("a", 1000)), None);
@@ -114,7 +98,7 @@ mod tests {
         let half = format!("[{}>{}] 1kB/2kB in 2 layers", "=".repeat(15), " ".repeat(15));
         assert_eq!(layers.progress_bar(), half);
 
-        let status = CreateImageInfo { status: Some("Status: done".to_owned()), ..CreateImageInfo::default() };
+        let status = ProgressMessage { status: Some("Status: done".to_owned()), ..ProgressMessage::default() };
         assert_eq!(layers.update(status).as_deref(), Some("Status: done"));
     }
 }

@@ -14,15 +14,13 @@ use anyhow::{Context, ensure};
 use axum::body::Body;
 use clap::Args;
 use futures::TryStreamExt;
-use hyper::Method;
 use shoal_api::units::{progress_bar, size};
+use shoal_client::Client;
 use shoal_images::{Digest, Limits};
 use tokio::task::spawn_blocking;
 use tokio_util::io::ReaderStream;
 
 use super::{BAR_CHARS, CHUNK_BYTES, PROGRESS_INTERVAL};
-use crate::client::Client;
-use crate::commands::messages::Messages;
 use crate::commands::output::Output;
 use crate::commands::words::short_id;
 use archive::ImageArchive;
@@ -108,7 +106,7 @@ fn export(images: &[String]) -> anyhow::Result<File> {
 async fn stored_on_node(digests: &[Digest], client: &Client) -> anyhow::Result<BTreeSet<Digest>> {
     let mut stored = BTreeSet::new();
     for batch in digests.chunks(DIGESTS_MAX) {
-        match client.post::<Vec<Digest>>("/shoal/blobs", &batch).await {
+        match client.stored_blobs(batch).await {
             // An earlier release needs the whole archive.
             Err(error) if error.is_status(404) => break,
             found => stored.extend(found?),
@@ -127,11 +125,10 @@ async fn upload(file: File, client: &Client, progress: &mut Progress) -> anyhow:
     });
 
     let loading = async {
-        let response = client.send_archive(Method::POST, "/images/load?quiet=1", Body::from_stream(chunks)).await?;
-        let mut messages = Messages::new(response);
+        let mut messages = client.load_images(Body::from_stream(chunks)).await?;
         let mut lines = Vec::new();
-        while let Some(message) = messages.next().await? {
-            lines.extend(message["stream"].as_str().map(|line| line.trim_end().to_owned()));
+        while let Some(message) = messages.try_next().await? {
+            lines.extend(message.stream.map(|line| line.trim_end().to_owned()));
         }
         ensure!(!lines.is_empty(), "the node did not confirm the image: see its log");
         Ok(lines)

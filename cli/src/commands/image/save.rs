@@ -7,13 +7,13 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use anyhow::{Context, bail};
-use futures::TryStreamExt;
+use futures::{TryFutureExt, TryStreamExt};
 use shoal_api::units::progress_bar;
+use shoal_client::Client;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use super::super::output::Output;
 use super::{BAR_CHARS, PROGRESS_INTERVAL};
-use crate::client::{Client, encoded};
 
 pub(super) async fn save(
     file: Option<&Path>,
@@ -28,8 +28,7 @@ pub(super) async fn save(
     // The node does not report the size of the archive, but it is only slightly larger than the images.
     let mut total_bytes = 0;
     for name in images {
-        let image: serde_json::Value = client.get_json(&format!("/images/{}/json", encoded(name))).await?;
-        total_bytes += image["Size"].as_u64().unwrap_or_default();
+        total_bytes += client.image(name).await?.size;
     }
 
     let cannot_write = |file: &Path| format!("cannot write {}", file.display());
@@ -41,15 +40,14 @@ pub(super) async fn save(
         None => (Box::new(tokio::io::stdout()), None),
     };
 
-    let names: Vec<&str> = images.iter().map(String::as_str).collect();
-    let mut archive = std::pin::pin!(client.docker().export_images(&names));
+    let mut archive = std::pin::pin!(client.save_images(images).try_flatten_stream());
     let mut done_bytes = 0;
     let mut shown = Instant::now();
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         // Ctrl-C becomes an error, so that the partial file is removed.
         let chunk = tokio::select! {
-            chunk = archive.try_next() => chunk.map_err(|error| client.error(error))?,
+            chunk = archive.try_next() => chunk?,
             _ = &mut interrupt => bail!("interrupted"),
         };
         let Some(chunk) = chunk else { break };

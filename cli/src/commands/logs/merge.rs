@@ -3,16 +3,15 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt, future};
-use http_body_util::BodyExt;
-use hyper::Response;
-use hyper::body::Incoming;
+use shoal_client::Client;
+use shoal_client::options::{LogOptions, LogSource};
+use shoal_client::streams::Log;
 use tokio::time::{Instant, timeout_at};
 
-use super::{FRAME_BYTES_MAX, Frames, LogsArgs, TaskLogsArgs, TaskNames, is_raw};
-use crate::client::{Client, encoded};
+use super::{FRAME_BYTES_MAX, Frames, TaskLogsArgs, TaskNames};
 use crate::commands::output::Output;
 
 /// How long to wait for the first line of each followed log.
@@ -31,13 +30,13 @@ pub(in crate::commands) async fn services(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
-    let query = LogsArgs { timestamps: true, ..args.lines.clone() }.query();
+    let options = LogOptions { timestamps: true, details: true, ..args.lines.options() };
     let mut logs = Vec::new();
     for id in ids {
-        match client.open(&format!("/services/{}/logs?details=1&{query}", encoded(id))).await {
+        match client.logs(LogSource::Service(id), options).await {
             // The service's log driver keeps no log.
             Err(error) if error.is_status(501) => {}
-            response => logs.push(lines(response?)),
+            log => logs.push(lines(log?)),
         }
     }
 
@@ -54,10 +53,9 @@ fn timestamp(line: &[u8]) -> &[u8] {
     line.split(|byte| *byte == b' ').next().unwrap_or_default()
 }
 
-/// Splits the response to a log request into lines.
-fn lines(response: Response<Incoming>) -> Lines {
-    let is_raw = is_raw(&response);
-    let state = (response.into_body().into_data_stream(), Frames::default());
+/// Splits a log into lines.
+fn lines(Log { is_raw, chunks }: Log) -> Lines {
+    let state = (chunks, Frames::default());
     let lines = stream::try_unfold(state, move |(mut body, mut frames)| async move {
         loop {
             let line = if is_raw { raw_line(&mut frames.bytes)? } else { frames.next()? };
@@ -66,7 +64,7 @@ fn lines(response: Response<Incoming>) -> Lines {
             }
 
             match body.next().await {
-                Some(chunk) => frames.bytes.extend_from_slice(&chunk.context("lost the connection to the node")?),
+                Some(chunk) => frames.bytes.extend_from_slice(&chunk?),
                 None if is_raw && !frames.bytes.is_empty() => frames.bytes.push(b'\n'),
                 None => return Ok(None),
             }

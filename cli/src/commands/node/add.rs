@@ -10,16 +10,17 @@ use std::sync::Arc;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::Args;
-use serde_json::json;
-use shoal_api::status::{Join, NewToken};
+use shoal_api::status::NewToken;
+use shoal_client::models::MembershipRequest;
+use shoal_client::{Client, ClientError};
 use shoal_cluster::address::Pool;
 use shoal_cluster::name::Name;
 
-use crate::client::{Client, ClientError};
 use crate::commands::join_token::Role;
 use crate::commands::output::Output;
 use crate::remote::contexts::{self, Contexts, HOSTS_MAX};
 use crate::remote::host::SshHost;
+use crate::remote::session::ssh_host;
 use crate::remote::ssh;
 use crate::remote::standing::Standing;
 use crate::remote::target::{Target, TargetArgs};
@@ -86,7 +87,7 @@ pub(in crate::commands) async fn run(
         None => args.address_pool,
     };
     let session = Arc::new(install::run(args, pool, output).await?);
-    let client = Client::over_ssh(Arc::clone(&session))?;
+    let client = Client::new(session.clone());
     let entered = enter(args, &client, manager.as_ref(), output).await;
 
     // The script on the host undoes the installation now, unless the node is in a cluster.
@@ -161,23 +162,27 @@ async fn enter(
         return Ok(before);
     }
 
-    let mut request = json!({ "NodeName": args.name, "AdvertiseAddr": args.advertise_addr });
+    let mut request = MembershipRequest {
+        node_name: args.name.clone(),
+        advertise_addr: args.advertise_addr,
+        ..MembershipRequest::default()
+    };
     if let Some(manager) = manager {
         output.note("Joining the cluster");
         let is_manager = args.role == Role::Manager;
         let wanted = NewToken { manager: is_manager, rotate: false, valid_ms: Some(TOKEN_VALID_MS), uses: Some(1) };
-        let join: Join = manager.client.post("/shoal/join", &wanted).await.context("cannot create a join token")?;
+        let join = manager.client.create_join_token(&wanted).await.context("cannot create a join token")?;
 
         let seeds = if args.seed.is_empty() { seeds(manager, &join.seed).await } else { args.seed.clone() };
-        request["RemoteAddrs"] = json!(seeds);
-        request["JoinToken"] = json!(if is_manager { join.manager } else { join.worker });
-        client.post_without_response("/swarm/join", &request).await.map_err(|error| {
+        request.remote_addrs.clone_from(&seeds);
+        request.join_token = if is_manager { join.manager } else { join.worker };
+        client.join_cluster(&request).await.map_err(|error| {
             anyhow!("{error}\nThe machine must reach a manager at {}. --seed sets other addresses.", seeds.join(" or "))
         })?;
     } else {
         output.note("Creating a cluster");
-        request["DefaultAddrPool"] = json!(args.address_pool.map(|pool| [pool.to_string()]));
-        client.post_without_response("/swarm/init", &request).await?;
+        request.default_addr_pool.extend(args.address_pool.map(|pool| pool.to_string()));
+        client.init_cluster(&request).await?;
     }
 
     // A new manager reports itself as a worker until it has received the cluster's keys.
@@ -191,7 +196,7 @@ async fn enter(
 /// the address that SSH uses. A wrong address is harmless, because the token identifies the cluster's CA.
 async fn seeds(manager: &Manager, advertised: &str) -> Vec<String> {
     let mut candidates = Vec::new();
-    if let Some(host) = manager.client.ssh_host()
+    if let Some(host) = ssh_host(&manager.client)
         && let Some(name) = ssh::real_name(host).await
         && let Some((_, port)) = advertised.rsplit_once(':')
     {

@@ -7,9 +7,9 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use shoal_api::storage::{BlockedService, DrainStatus, PlannedMove};
 use shoal_api::units::parse_duration;
+use shoal_client::Client;
 
 use super::{Availability, NodeUpdateArgs, store};
-use crate::client::{Client, encoded};
 use crate::commands::input::{ask, is_interactive};
 use crate::commands::output::Output;
 use crate::commands::volume::relocate::{Relocation, describe};
@@ -86,7 +86,7 @@ pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) 
 }
 
 async fn fetch(args: &DrainArgs, client: &Client) -> anyhow::Result<DrainStatus> {
-    let status = client.get_json(&format!("/shoal/nodes/{}/drain", encoded(&args.node))).await;
+    let status = client.drain_status(&args.node).await;
     status.with_context(|| format!("cannot check the tasks of node {}", args.node))
 }
 

@@ -6,12 +6,12 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use bollard::models::{Service, Task, TaskState};
-use serde_json::json;
 use shoal_api::timestamp::{now_ms, parse_rfc3339};
+use shoal_client::Client;
+use shoal_client::options::Filters;
 use shoal_cluster::intent::model::update::UpdateConfig;
 
-use super::{Progress, WaitArgs, failure, find, get_json};
-use crate::client::{Client, encoded};
+use super::{Progress, WaitArgs, failure};
 use crate::commands::output::Output;
 
 /// How often the service is polled.
@@ -56,7 +56,8 @@ pub(super) async fn converge(
     let started = Instant::now();
     let mut stability = Stability::default();
     loop {
-        let (service, tasks) = fetch(id, client).await?;
+        let service = client.service(id).await?;
+        let tasks = client.tasks(&Filters::by("service", id)).await?;
         let progress = Progress::of(&service, &tasks);
         let name = service.spec.as_ref().and_then(|spec| spec.name.as_deref()).unwrap_or(id);
         if progress.paused.is_some() || progress.has_given_up {
@@ -107,13 +108,6 @@ fn failure_message(name: &str, progress: &Progress) -> String {
              Run `shoal service logs {name}` to see its output, and `shoal service restart {name}` to try again."
         ),
     }
-}
-
-async fn fetch(id: &str, client: &Client) -> anyhow::Result<(Service, Vec<Task>)> {
-    let service = find(client, id).await?;
-    let filters = json!({ "service": [id] }).to_string();
-    let tasks = get_json(client, &format!("/tasks?filters={}", encoded(&filters))).await?;
-    Ok((service, tasks))
 }
 
 /// Returns how long the youngest task that should be running has been running, according to its node's timestamp.

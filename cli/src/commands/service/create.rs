@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use bollard::models::ServiceSpec;
 use clap::Args;
-use shoal_api::status::Created;
+use shoal_client::Client;
 
 use super::flags::SharedArgs;
 use super::mode::ModeArgs;
@@ -13,8 +13,8 @@ use super::rolling::RollingArgs;
 use super::schedule::ScheduleArgs;
 use super::uses::UseArgs;
 use super::{CompatibilityArgs, WaitArgs, converge};
-use crate::client::Client;
 use crate::commands::output::Output;
+use crate::logins;
 
 #[derive(Debug, Args)]
 pub struct ServiceCreateArgs {
@@ -55,7 +55,7 @@ pub(super) async fn run(args: ServiceCreateArgs, client: &Client, output: &mut O
     let mut spec = spec(args)?;
     uses.apply(&mut spec);
 
-    let created: Created = client.logged_in(super::image_of(&spec)).await.post("/services/create", &spec).await?;
+    let created = logins::logged_in(client, super::image_of(&spec)).await.create_service(&spec).await?;
     output.line(&created.id)?;
     output.stored(&created.stored);
     converge(wait, &created.id, client, output).await

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bollard::models::{Task, TaskState};
-use serde_json::Value;
 use shoal_api::escape;
+use shoal_client::Client;
+use shoal_client::models::ContainerDetails;
 use tokio::time::timeout;
 
-use crate::client::{Client, encoded};
 use crate::commands::logs;
 use crate::commands::output::Output;
 use crate::commands::words::short_id;
@@ -38,9 +38,8 @@ pub(in crate::commands) fn error_of(task: &Task) -> &str {
 /// Prints why a task failed. Details that cannot be fetched are omitted, because the task may have no container.
 pub(in crate::commands) async fn report(service: &str, task: &Task, client: &Client, output: &mut Output) {
     let id = task.id.as_deref().unwrap_or_default();
-    let inspect = format!("/containers/{}/json", encoded(id));
     let (container, log) = tokio::join!(
-        timeout(FETCH_TIMEOUT, client.get_json::<Value>(&inspect)),
+        timeout(FETCH_TIMEOUT, client.container(id)),
         timeout(FETCH_TIMEOUT, logs::tail(id, LINES_MAX, client)),
     );
     let container = container.ok().and_then(Result::ok).unwrap_or_default();
@@ -53,9 +52,9 @@ pub(in crate::commands) async fn report(service: &str, task: &Task, client: &Cli
 }
 
 /// Returns the output of a container's last health check, if that check failed.
-fn failed_probe(container: &Value) -> Option<&str> {
-    let probe = container.pointer("/State/Health/Log")?.as_array()?.last()?;
-    probe["Output"].as_str().filter(|_| probe["ExitCode"] != 0)
+fn failed_probe(container: &ContainerDetails) -> Option<&str> {
+    let probe = container.state.health.as_ref()?.log.as_ref()?.last()?;
+    if probe.exit_code == Some(0) { None } else { probe.output.as_deref() }
 }
 
 /// Returns a heading and the last lines of untrusted text. Each line gets a prefix, so it cannot pose as our output.
@@ -92,9 +91,12 @@ mod tests {
 
     #[test]
     fn passing_health_check_is_not_quoted() {
-        let container = |code: i64| json!({ "State": { "Health": { "Log": [{ "ExitCode": code, "Output": "x" }] } } });
+        let container = |code: i64| {
+            let state = json!({ "Health": { "Log": [{ "ExitCode": code, "Output": "x" }] } });
+            serde_json::from_value::<ContainerDetails>(json!({ "State": state })).unwrap()
+        };
         assert_eq!(failed_probe(&container(1)), Some("x"));
         assert_eq!(failed_probe(&container(0)), None);
-        assert_eq!(failed_probe(&Value::Null), None);
+        assert_eq!(failed_probe(&ContainerDetails::default()), None);
     }
 }

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 
 use bollard::models::{EndpointPortConfig, EndpointPortConfigPublishModeEnum as PublishMode, Service, Task, TaskState};
 use clap::Args;
-use serde_json::json;
+use shoal_client::Client;
+use shoal_client::options::Filters;
 
-use super::{find, get_json, mode, schedule};
-use crate::client::{Client, encoded};
+use super::{mode, schedule};
 use crate::commands::node;
 use crate::commands::objects::ListArgs;
 use crate::commands::output::Output;
@@ -51,8 +51,8 @@ pub(in crate::commands) async fn services(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
-    let filters = encoded(&json!(args.filter.map()).to_string());
-    let mut services: Vec<Service> = get_json(client, &format!("/services?status=true&filters={filters}")).await?;
+    let filters = args.filter.filters();
+    let mut services = client.services_with_status(&filters).await?;
     services.sort_by_key(name);
 
     let rows: Vec<_> = services.iter().map(service_row).collect();
@@ -70,7 +70,7 @@ pub(in crate::commands) async fn services(
     }
 
     // Earlier releases do not publish ports and do not have this route.
-    let warnings: Vec<String> = client.get_json("/shoal/ports").await.unwrap_or_default();
+    let warnings = client.port_warnings().await.unwrap_or_default();
     for warning in warnings {
         output.warning(warning);
     }
@@ -106,7 +106,7 @@ fn without_digest(image: &str) -> String {
 pub(super) async fn tasks(args: &PsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let mut services = HashMap::new();
     for wanted in &args.services {
-        let service = find(client, wanted).await?;
+        let service = client.service(wanted).await?;
         services.insert(service.id.clone().unwrap_or_default(), name(&service));
     }
     tasks_of(services, &args.how, client, output).await
@@ -125,7 +125,7 @@ pub(in crate::commands) async fn tasks_of(
 
 /// Returns the names of all services by ID.
 pub(in crate::commands) async fn all_services(client: &Client) -> anyhow::Result<HashMap<String, String>> {
-    let services: Vec<Service> = get_json(client, "/services").await?;
+    let services = client.services(&Filters::none()).await?;
     Ok(services.iter().map(|service| (service.id.clone().unwrap_or_default(), name(service))).collect())
 }
 
@@ -138,12 +138,9 @@ pub(in crate::commands) async fn tasks_where(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
-    let mut filters = how.list.filter.map();
-    filters.insert(filter.to_owned(), values);
-    let tasks: Vec<Task> =
-        get_json(client, &format!("/tasks?filters={}", encoded(&json!(filters).to_string()))).await?;
+    let tasks = client.tasks(&how.list.filter.filters().replace(filter, values)).await?;
 
-    let nodes = node::all(client).await?;
+    let nodes = client.nodes(&Filters::none()).await?;
     let nodes = nodes.iter().map(|node| (node.id.clone().unwrap_or_default(), node::hostname(node))).collect();
     let names = if how.no_resolve {
         Names { nodes: HashMap::new(), services: HashMap::new(), no_trunc: how.no_trunc }
@@ -241,8 +238,7 @@ fn task_row(task: &Task, name: String, names: &Names) -> [String; 8] {
 
 /// Returns Docker's name for a task state, as it appears in JSON.
 fn word(state: Option<TaskState>) -> String {
-    let json = serde_json::to_value(state).unwrap_or_default();
-    json.as_str().unwrap_or_default().to_owned()
+    state.map(|state| state.to_string()).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use bollard::models::ServiceSpec;
 use clap::Args;
+use shoal_client::Client;
 use shoal_compose::is_scheduled;
 
-use super::{WaitArgs, change, converge_all, find};
-use crate::client::Client;
+use super::{WaitArgs, change, converge_all};
 use crate::commands::output::Output;
 
 #[derive(Debug, Args)]
@@ -25,7 +25,7 @@ pub(super) async fn run(args: &RestartArgs, client: &Client, output: &mut Output
     let mut ids = Vec::new();
     let mut names = Vec::new();
     for name in &args.services {
-        let service = find(client, name).await?;
+        let service = client.service(name).await?;
         ensure!(
             !service.spec.as_ref().is_some_and(is_scheduled),
             "cannot restart {name} because it is a scheduled job: run it now with `shoal service run {name}`"

@@ -10,12 +10,11 @@ use bollard::models::{
 };
 use clap::{Args, ValueEnum};
 use shoal_api::services::ServiceVersion;
-use shoal_api::status::Stored;
 use shoal_api::units::parse_duration;
+use shoal_client::Client;
 
 use super::mode::is_job;
-use super::{WaitArgs, converge, find};
-use crate::client::{Client, encoded};
+use super::{WaitArgs, converge};
 use crate::commands::output::Output;
 use crate::commands::table::table;
 use crate::commands::words::ago;
@@ -150,21 +149,19 @@ pub struct RollbackArgs {
 }
 
 pub(super) async fn rollback(args: &RollbackArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let service = find(client, &args.service).await?;
+    let service = client.service(&args.service).await?;
     let id = service.id.as_deref().unwrap_or(&args.service);
     let version = service.version.as_ref().and_then(|version| version.index).unwrap_or_default();
-    let to = args.to.map_or_else(|| "previous".to_owned(), |to| to.to_string());
     let spec = service.spec.clone().unwrap_or_default();
 
-    let path = format!("/services/{id}/update?version={version}&rollback={to}");
-    let stored: Stored = client.post(&path, &spec).await?;
+    let stored = client.roll_back_service(id, version, &spec, args.to).await?;
     output.line(&args.service)?;
     output.stored(&stored);
     converge(args.wait, id, client, output).await
 }
 
 pub(super) async fn history(name: &str, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let past: Vec<ServiceVersion> = client.get_json(&format!("/shoal/services/{}/history", encoded(name))).await?;
+    let past = client.service_history(name, false).await?;
     let row = |(index, past): (usize, ServiceVersion)| {
         [
             format!("{}{}", past.version, if index == 0 { " *" } else { "" }),

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use bollard::models::{Service, ServiceSpec};
 use clap::Args;
-use serde::Deserialize;
-use shoal_api::schedules::{JobRun, RunStarted, RunState, ScheduleStatus};
+use shoal_api::schedules::{JobRun, RunState};
 use shoal_api::units::parse_duration;
+use shoal_client::Client;
+use shoal_client::options::Filters;
 use shoal_cluster::intent::model::schedule::{OVERLAP_LABEL, SCHEDULE_LABEL, TIMEZONE_LABEL};
 
-use crate::client::{Client, encoded};
 use crate::commands::output::Output;
 use crate::commands::table::table;
 use crate::commands::words::{ago, capitalised};
@@ -66,20 +66,6 @@ pub struct RunArgs {
     service: String,
 }
 
-/// The fields of a service that describe its schedule.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Job {
-    spec: Named,
-    schedule: Option<ScheduleStatus>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Named {
-    name: String,
-}
-
 fn has_schedule(spec: &ServiceSpec) -> bool {
     spec.labels.as_ref().is_some_and(|labels| labels.contains_key(SCHEDULE_LABEL))
 }
@@ -87,7 +73,7 @@ fn has_schedule(spec: &ServiceSpec) -> bool {
 /// Starts a run, and waits until it has ended.
 pub(super) async fn run(args: &RunArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let name = &args.service;
-    let started: RunStarted = client.post(&format!("/shoal/services/{}/run", encoded(name)), &()).await?;
+    let started = client.run_job(name).await?;
     output.line(name)?;
     output.stored(&started.stored);
     if args.detach {
@@ -96,7 +82,7 @@ pub(super) async fn run(args: &RunArgs, client: &Client, output: &mut Output) ->
 
     let began = Instant::now();
     loop {
-        let job: Job = client.get_json(&format!("/services/{}", encoded(name))).await?;
+        let job = client.schedule(name).await?;
         let runs = job.schedule.with_context(|| format!("the schedule of job {name} was removed during the run"))?.runs;
         let run = runs.iter().find(|run| run.iteration == started.iteration);
 
@@ -116,10 +102,10 @@ pub(super) async fn run(args: &RunArgs, client: &Client, output: &mut Output) ->
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints the last and the next run of the scheduled jobs among `services`. `filters` is the query that listed them.
+/// Prints the last and the next run of the scheduled jobs among `services`, which were listed with `filters`.
 pub(super) async fn print_table(
     services: &[Service],
-    filters: &str,
+    filters: &Filters,
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<()> {
@@ -127,7 +113,7 @@ pub(super) async fn print_table(
         return Ok(());
     }
 
-    let jobs: Vec<Job> = client.get_json(&format!("/services?filters={filters}")).await?;
+    let jobs = client.schedules(filters).await?;
     let mut rows = Vec::new();
     let mut warnings = Vec::new();
     for job in jobs {

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use bollard::models::ServiceSpec;
 use clap::Args;
+use shoal_client::Client;
 
 use super::flags::SharedArgs;
 use super::mode::{set_concurrent, set_replicas};
@@ -13,7 +14,6 @@ use super::rolling::RollingArgs;
 use super::schedule::ScheduleArgs;
 use super::uses::{UseEditArgs, Uses};
 use super::{CompatibilityArgs, WaitArgs, change, converge_all, force_update};
-use crate::client::Client;
 use crate::commands::output::Output;
 
 #[derive(Debug, Args)]

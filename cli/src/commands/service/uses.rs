@@ -4,16 +4,16 @@
 //! [`UseEditArgs::resolve`] look up the IDs and return [`Uses`], which then edits a spec without any further requests.
 
 use bollard::models::{
-    EndpointPortConfig, EndpointSpecModeEnum, Network, NetworkAttachmentConfig, Secret, ServiceSpec,
+    EndpointPortConfig, EndpointSpecModeEnum, NetworkAttachmentConfig, Secret, ServiceSpec,
     TaskSpecContainerSpecConfigs, TaskSpecContainerSpecSecrets,
 };
 use clap::{Args, ValueEnum};
+use shoal_client::Client;
+use shoal_cluster::intent::model::object::DataKind;
 use shoal_compose::{FileReference, merge_duplicates};
 
 use super::ports;
 use super::references;
-use crate::client::Client;
-use crate::commands::objects::ObjectKind;
 
 #[derive(Debug, Args)]
 pub(super) struct UseArgs {
@@ -130,13 +130,13 @@ impl UseEditArgs {
         for text in &self.network_add {
             let mut attachment = references::network(text)?;
             let name = attachment.target.as_deref().unwrap_or_default();
-            attachment.target = client.get_json::<Network>(&ObjectKind::Network.path(name)).await?.id;
+            attachment.target = client.network(name).await?.id;
             uses.networks.push(attachment);
         }
         uses.networks = merge_duplicates(uses.networks);
         for name in &self.network_rm {
             uses.removed_networks.push(name.clone());
-            match client.get_json::<Network>(&ObjectKind::Network.path(name)).await {
+            match client.network(name).await {
                 Ok(network) => uses.removed_networks.extend([network.id, network.name].into_iter().flatten()),
                 Err(error) if error.is_status(404) => {}
                 Err(error) => return Err(error.into()),
@@ -145,19 +145,19 @@ impl UseEditArgs {
 
         for text in &self.secret_add {
             let file = references::file("--secret", "", text)?;
-            uses.secrets.push(look_up(ObjectKind::Secret, file, client).await?.secret());
+            uses.secrets.push(look_up(DataKind::Secret, file, client).await?.secret());
         }
         for text in &self.config_add {
             let file = references::file("--config", "/", text)?;
-            uses.configs.push(look_up(ObjectKind::Config, file, client).await?.config());
+            uses.configs.push(look_up(DataKind::Config, file, client).await?.config());
         }
         Ok(uses)
     }
 }
 
 /// Fills in the ID and full name of a secret or config.
-async fn look_up(kind: ObjectKind, file: FileReference, client: &Client) -> anyhow::Result<FileReference> {
-    let Secret { id, spec, .. } = client.get_json(&kind.path(&file.name)).await?;
+async fn look_up(kind: DataKind, file: FileReference, client: &Client) -> anyhow::Result<FileReference> {
+    let Secret { id, spec, .. } = client.data(kind, &file.name).await?;
     let name = spec.and_then(|spec| spec.name).unwrap_or(file.name);
     Ok(FileReference { id, name, ..file })
 }

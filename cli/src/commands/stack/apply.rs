@@ -3,20 +3,17 @@
 use std::process::ExitCode;
 
 use anyhow::Context;
-use shoal_api::status::Stored;
+use shoal_api::error::ErrorCode;
+use shoal_client::{Client, ClientError};
 use shoal_compose::Stack;
 
 use super::existing::Existing;
 use super::rollout::Rollout;
 use super::step::{Change, Step};
 use super::writer::Writer;
-use crate::client::Client;
 use crate::commands::objects::ObjectKind;
 use crate::commands::output::Output;
 use crate::commands::service::WaitArgs;
-
-/// Part of the error for removing a network, secret or config that tasks may still need.
-const IN_USE: &str = "is in use by the following services";
 
 /// Executes all steps and waits until the services are running.
 ///
@@ -62,7 +59,7 @@ pub(super) async fn deploy(
     for step in &late {
         match remove(step, client, output).await {
             Ok(()) => {}
-            Err(error) if wait.detach && format!("{error:#}").contains(IN_USE) => output.note(&format!(
+            Err(error) if wait.detach && is_in_use(&error) => output.note(&format!(
 "The {} {} was not removed because services that are being updated still use it. Deploy the stack again \
                  with --prune.",
                 step.kind.word(),
@@ -74,17 +71,19 @@ pub(super) async fn deploy(
     failures.done()
 }
 
+fn is_in_use(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<ClientError>().is_some_and(|error| error.has_code(ErrorCode::InUse))
+}
+
 /// Executes a [`Change::Remove`] step. Other steps are ignored.
 pub(super) async fn remove(step: &Step, client: &Client, output: &mut Output) -> anyhow::Result<()> {
     let Change::Remove { id } = &step.change else { return Ok(()) };
-    let path = step.kind.path(id);
-    let done = match step.kind {
-        ObjectKind::Service => client.delete::<Stored>(&path).await.map(|stored| output.stored(&stored)),
-        ObjectKind::Network | ObjectKind::Secret | ObjectKind::Config => client.delete_without_response(&path).await,
-    };
-    match done {
+    match step.kind.remove(id, client).await {
+        Ok(Some(stored)) => output.stored(&stored),
+        Ok(None) => {}
         // Another client has already removed the object.
-        Err(error) if error.is_status(404) => Ok(()),
-        done => done.with_context(|| format!("cannot remove the {} {}", step.kind.word(), step.name)),
+        Err(error) if error.is_status(404) => {}
+        Err(error) => return Err(error).context(format!("cannot remove the {} {}", step.kind.word(), step.name)),
     }
+    Ok(())
 }

@@ -9,12 +9,13 @@ use anyhow::Context;
 use bollard::models::ServiceSpec;
 use clap::Args;
 use serde_json::json;
+use shoal_client::Client;
 use shoal_compose::{Dependency, FILE_BYTES_MAX, Network, ReadContext, SecretOrConfig, Stack};
 
 use super::name::StackName;
-use crate::client::Client;
 use crate::commands::input;
 use crate::commands::output::Output;
+use crate::remote::session::ssh_host;
 
 #[derive(Debug, Args)]
 pub struct ConfigArgs {
@@ -53,12 +54,12 @@ pub(super) fn read(files: &[PathBuf], stack: &str, build: bool) -> anyhow::Resul
 /// Has the node validate all services before anything is deployed. A client-only build cannot validate them itself,
 /// and a remote node can run a different release.
 pub(super) async fn validate_on_node(stack: &Stack, client: &Client) -> anyhow::Result<()> {
-    if cfg!(feature = "node") && client.ssh_host().is_none() {
+    if cfg!(feature = "node") && ssh_host(client).is_none() {
         return Ok(());
     }
 
     for spec in &stack.services {
-        match client.post_without_response("/shoal/validate", spec).await {
+        match client.validate_service(spec).await {
             // Earlier releases validate a service only when it is deployed.
             Err(error) if error.is_status(404) => break,
             checked => checked.with_context(|| format!("service {}", spec.name.as_deref().unwrap_or_default()))?,

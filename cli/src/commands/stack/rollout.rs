@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::Instant;
 
+use shoal_client::Client;
 use shoal_compose::{Condition, Stack};
 
 use super::board::Board;
@@ -16,7 +17,6 @@ use super::query;
 use super::step::{Change, Step};
 use super::watch::Watch;
 use super::writer::Writer;
-use crate::client::Client;
 use crate::commands::output::Output;
 use crate::commands::service::{INTERRUPTED, INTERVAL, Progress, WaitArgs, failure};
 

@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bollard::models::{Service, Task};
-use serde_json::Value;
+use shoal_client::Client;
 use shoal_compose::{Condition, Dependency};
 use tokio::time::timeout;
 
 use super::board::Row;
 use super::order::{self, Failure, Observed};
 use super::step::Step;
-use crate::client::{Client, encoded};
 use crate::commands::output::Output;
 use crate::commands::service::{Progress, Stability, failure};
 
@@ -83,9 +82,8 @@ impl Watch<'_> {
         let ids: Vec<String> = progress.starting().iter().take(INSPECTED_MAX).cloned().collect();
 
         for id in ids {
-            let path = format!("/containers/{}/json", encoded(&id));
-            if let Ok(Ok(container)) = timeout(INSPECT_TIMEOUT, client.get_json::<Value>(&path)).await
-                && container["State"]["Running"] == true
+            if let Ok(Ok(container)) = timeout(INSPECT_TIMEOUT, client.container(&id)).await
+                && container.state.running == Some(true)
             {
                 progress.has_started = true;
                 return;

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use bollard::models::{MountType, NetworkCreateRequest, SecretSpec, ServiceSpec, Task, TaskState};
-use shoal_api::status::{Created, Stored};
+use shoal_api::error::ErrorCode;
+use shoal_client::Client;
+use shoal_client::options::Filters;
 use shoal_compose::{Network, SecretOrConfig, Stack};
 
 use super::apply::remove;
@@ -16,14 +18,12 @@ use super::existing::{Existing, stack_of};
 use super::plan::{RERUN_LABEL, changed_contents_error, fill_ids, mounts_file, runs_when_deployed};
 use super::ports::{self, PortHolders};
 use super::step::{Change, Step};
-use crate::client::{Client, encoded};
 use crate::commands::objects::{Failures, ObjectKind};
 use crate::commands::output::Output;
 use crate::commands::service::{self, INTERVAL, image_of, is_job};
 use crate::commands::{data, network};
+use crate::logins;
 
-/// Part of the error that shoal and Docker return when an update would change the contents of a secret or config.
-const CONTENTS_CHANGED: &str = "only updates to Labels are allowed";
 /// How long a removed service's tasks may take to stop, in addition to their stop grace period.
 const STOP_MARGIN: Duration = Duration::from_secs(30);
 /// The stop grace period of a service that does not set one.
@@ -77,13 +77,12 @@ impl<'a> Writer<'a> {
                 network::create(&request(declared), self.client, output).await.context(failed)?;
             }
             Change::CreateData(blob) => {
-                let id = data::create(kind, &spec(blob), self.client).await.context(failed)?;
+                let id = self.client.create_data(kind.data(), &spec(blob)).await.context(failed)?.id;
                 self.created.insert((kind, step.name), id);
             }
             Change::CompareData { id, version, blob } | Change::LabelData { id, version, blob } => {
-                let path = format!("{}/update?version={version}", kind.path(&id));
-                match self.client.post_without_response(&path, &spec(blob)).await {
-                    Err(error) if error.to_string().contains(CONTENTS_CHANGED) => {
+                match self.client.update_data(kind.data(), &id, version, &spec(blob)).await {
+                    Err(error) if error.has_code(ErrorCode::Immutable) => {
                         bail!(changed_contents_error(kind, &step.name))
                     }
                     done => done.context(failed)?,
@@ -91,9 +90,8 @@ impl<'a> Writer<'a> {
             }
             Change::ReplaceData { id, version, blob, same_labels } => {
                 if !same_labels {
-                    let path = format!("{}/update?version={version}", kind.path(&id));
                     let labels = SecretSpec { data: None, ..spec(blob.clone()) };
-                    self.client.post_without_response(&path, &labels).await.context(failed)?;
+                    self.client.update_data(kind.data(), &id, version, &labels).await.context(failed)?;
                 }
                 self.edited.push((kind, blob));
             }
@@ -119,8 +117,8 @@ impl<'a> Writer<'a> {
                 self.remove_predecessors(&spec, output).await?;
                 self.take_ports(&spec, output).await?;
 
-                let client = self.client.logged_in(image_of(&spec)).await;
-                let created: Created = client.post("/services/create", &self.with_ids(*spec)).await.context(failed)?;
+                let client = logins::logged_in(self.client, image_of(&spec)).await;
+                let created = client.create_service(&self.with_ids(*spec)).await.context(failed)?;
                 output.stored(&created.stored);
                 Ok(created.id)
             }
@@ -130,9 +128,8 @@ impl<'a> Writer<'a> {
                     version = self.catch_up(&id, &mut spec).await?;
                 }
 
-                let path = format!("/services/{}/update?version={version}", encoded(&id));
-                let client = self.client.logged_in(image_of(&spec)).await;
-                let stored: Stored = client.post(&path, &self.with_ids(*spec)).await.context(failed)?;
+                let client = logins::logged_in(self.client, image_of(&spec)).await;
+                let stored = client.update_service(&id, version, &self.with_ids(*spec)).await.context(failed)?;
                 output.stored(&stored);
                 Ok(id)
             }
@@ -177,8 +174,8 @@ impl<'a> Writer<'a> {
             self.touched.extend(users.filter_map(|spec| spec.name.clone()));
             self.mark_jobs(kind, &blob.name, output).await.context(failed.clone())?;
 
-            let path = format!("/shoal{}", kind.path(&blob.name));
-            let stored: Stored = self.client.post(&path, &spec(blob)).await.context(failed)?;
+            let name = blob.name.clone();
+            let stored = self.client.replace_data(kind.data(), &name, &spec(blob)).await.context(failed)?;
             output.stored(&stored);
         }
         Ok(())
@@ -250,7 +247,7 @@ impl<'a> Writer<'a> {
         let started = Instant::now();
         while started.elapsed() < limit {
             // The API cannot filter by a service that no longer exists.
-            let tasks: Vec<Task> = service::get_json(self.client, "/tasks").await?;
+            let tasks = self.client.tasks(&Filters::none()).await?;
             if !tasks.iter().any(is_running) {
                 return Ok(true);
             }
@@ -261,7 +258,7 @@ impl<'a> Writer<'a> {
 
     /// Adapts a planned update to the writes that this deployment has caused since. Returns the current version.
     async fn catch_up(&self, id: &str, spec: &mut ServiceSpec) -> anyhow::Result<u64> {
-        let current = service::find(self.client, id).await?;
+        let current = self.client.service(id).await?;
         let counter = current.spec.and_then(|spec| spec.task_template?.force_update);
         let task = spec.task_template.get_or_insert_default();
         task.force_update = task.force_update.max(counter);

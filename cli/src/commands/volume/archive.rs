@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
-use hyper::Method;
+use shoal_client::Client;
+use shoal_client::streams::body_from;
 use tokio::fs::File;
 
-use crate::client::{Client, encoded};
 use crate::commands::backup::{ArchiveArgs, download};
 use crate::commands::output::Output;
 
@@ -39,21 +39,16 @@ pub struct ImportArgs {
     file: PathBuf,
 }
 
-fn path(name: &str, node: Option<&str>) -> String {
-    format!("/shoal/volumes/{}/archive?node={}", encoded(name), encoded(node.unwrap_or_default()))
-}
-
 pub(super) async fn export(args: &ExportArgs, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-    download(Method::GET, &path(&args.name, args.node.as_deref()), &args.archive, client, output).await
+    download(client.export_volume(&args.name, args.node.as_deref(), args.archive.pause()), &args.archive, output).await
 }
 
 pub(super) async fn import(args: &ImportArgs, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-    let path = format!("{}&force={}", path(&args.name, args.node.as_deref()), args.force);
-    if args.file == Path::new("-") {
-        client.upload(&path, tokio::io::stdin()).await?;
+    let archive = if args.file == Path::new("-") {
+        body_from(tokio::io::stdin())
     } else {
-        let file = File::open(&args.file).await.with_context(|| format!("cannot read {}", args.file.display()))?;
-        client.upload(&path, file).await?;
-    }
+        body_from(File::open(&args.file).await.with_context(|| format!("cannot read {}", args.file.display()))?)
+    };
+    client.import_volume(&args.name, args.node.as_deref(), args.force, archive).await?;
     Ok(output.line(&args.name)?)
 }

@@ -6,8 +6,8 @@ use clap::Args;
 use shoal_api::storage::{ClusterVolume, ClusterVolumes};
 use shoal_api::units::size;
 use shoal_api::volumes::{ShownVolume, VolumeList};
+use shoal_client::Client;
 
-use crate::client::Client;
 use crate::commands::format::Column;
 use crate::commands::objects::ListArgs;
 use crate::commands::output::Output;
@@ -37,7 +37,7 @@ impl VolumeListArgs {
 
 pub(super) async fn run(args: &VolumeListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     if args.wants_cluster() {
-        match client.get_json(&format!("/shoal/volumes{}", args.list.filter.query())).await {
+        match client.cluster_volumes(&args.list.filter.filters()).await {
             Ok(listed) => return print_cluster(&args.list, listed, output),
             // The node runs an earlier release, or is not in a cluster.
             Err(error) if error.is_status(404) || error.is_status(503) => {}
@@ -45,7 +45,7 @@ pub(super) async fn run(args: &VolumeListArgs, client: &Client, output: &mut Out
         }
     }
 
-    let VolumeList { volumes, .. } = client.get_json(&format!("/volumes{}", args.list.filter.query())).await?;
+    let VolumeList { volumes, .. } = client.volumes(&args.list.filter.filters()).await?;
     let row = |ShownVolume { driver, name, status, mountpoint, scope, labels, .. }| {
         // The status has a `Node` entry only if the volume is on another node or is not tied to a node.
         let lives = status.get("Node").cloned().unwrap_or_else(|| "here".to_owned());

@@ -5,21 +5,15 @@ use std::process::ExitCode;
 use anyhow::{Context, bail, ensure};
 use bollard::models::Service;
 use clap::Args;
-use futures::TryStreamExt;
-use http_body_util::BodyExt;
-use hyper::Method;
+use futures::StreamExt;
+use shoal_api::error::ErrorCode;
 use shoal_api::storage::{MoveEvent, PlannedMove};
 use shoal_api::units::size;
-use shoal_api::volumes::PlaceVolume;
-use tokio_util::codec::{FramedRead, LinesCodec};
-use tokio_util::io::StreamReader;
+use shoal_client::options::Filters;
+use shoal_client::{Client, ClientError};
 
-use crate::client::{Client, ClientError, encoded};
 use crate::commands::output::Output;
-use crate::commands::service::{self, WaitArgs, run_scale};
-
-/// The maximum length of one event of a move.
-const EVENT_BYTES_MAX: usize = 4 << 20;
+use crate::commands::service::{WaitArgs, run_scale};
 
 #[derive(Debug, Args)]
 pub struct MoveArgs {
@@ -46,13 +40,13 @@ pub(in crate::commands) struct Relocation<'a> {
 }
 
 pub(super) async fn run(args: &MoveArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    client.get_json::<serde_json::Value>(&format!("/nodes/{}", encoded(&args.node))).await?;
+    client.node(&args.node).await?;
     let relocation = Relocation { volume: &args.name, node: &args.node, force: args.force };
 
     let planned = match relocation.check(client).await {
         Ok(planned) => planned,
         // The node runs an earlier release, which moves one unused volume at a time.
-        Err(ClientError::Rejected { message, .. }) if message == "page not found" && !args.dry_run => {
+        Err(error) if error.has_code(ErrorCode::NoSuchEndpoint) && !args.dry_run => {
             let volumes = vec![args.name.clone()];
             PlannedMove { node: args.node.clone(), volumes, needs_scaling: true, ..PlannedMove::default() }
         }
@@ -83,13 +77,9 @@ pub(in crate::commands) fn describe(planned: &PlannedMove) -> String {
 }
 
 impl Relocation<'_> {
-    fn path(&self, node: &str) -> String {
-        format!("/shoal/volumes/{}/relocation?node={}&force={}", encoded(self.volume), encoded(node), self.force)
-    }
-
     /// Asks the node whether the move is possible. This changes nothing.
     pub(in crate::commands) async fn check(&self, client: &Client) -> Result<PlannedMove, ClientError> {
-        client.get_json(&self.path(self.node)).await
+        client.plan_volume_move(self.volume, self.node, self.force).await
     }
 
     /// Runs a move that [`Self::check`] has returned, and waits until its tasks run again.
@@ -119,13 +109,14 @@ impl Relocation<'_> {
     async fn follow(&self, node: &str, client: &Client, output: &mut Output) -> anyhow::Result<()> {
         const LOST: &str = "lost the connection to the node: run `shoal volume ls` to see where the volumes are";
 
-        let body = client.open_with(Method::POST, &self.path(node)).await?.into_body();
-        let reader = StreamReader::new(body.into_data_stream().map_err(std::io::Error::other));
-        let mut lines = FramedRead::new(reader, LinesCodec::new_with_max_length(EVENT_BYTES_MAX));
-
-        while let Some(line) = lines.try_next().await.context(LOST)? {
-            // A later release may send other kinds of events.
-            let Ok(event) = serde_json::from_str(&line) else { continue };
+        let mut events = client.move_volume(self.volume, node, self.force).await?;
+        while let Some(event) = events.next().await {
+            let event = match event {
+                // A later release may send other kinds of events.
+                Err(ClientError::InvalidResponse { .. }) => continue,
+                Err(ClientError::Interrupted(cause)) => bail!("{LOST}: {cause}"),
+                event => event?,
+            };
             match event {
                 MoveEvent::Progress(text) => output.progress(&text),
                 MoveEvent::Warning(text) => output.warning(text),
@@ -151,7 +142,7 @@ impl Relocation<'_> {
         client: &Client,
         output: &mut Output,
     ) -> anyhow::Result<()> {
-        let services: Vec<Service> = service::get_json(client, "/services").await?;
+        let services = client.services(&Filters::none()).await?;
         let users: Vec<(String, u32)> = services.into_iter().filter_map(|service| user(service, planned)).collect();
         for (name, replicas) in &users {
             output.note(&format!(
@@ -164,8 +155,7 @@ impl Relocation<'_> {
             let code = run_scale(WaitArgs::new(true), &stopped, client, output).await?;
             ensure!(code == ExitCode::SUCCESS, "the services that mount it are still running");
 
-            let path = format!("/shoal/volumes/{}/move?force={}", encoded(self.volume), self.force);
-            client.post_without_response(&path, &PlaceVolume { node: node.to_owned() }).await?;
+            client.move_unused_volume(self.volume, node, self.force).await?;
             for volume in &planned.volumes {
                 output.line(&format!("{volume} lives on {node}"))?;
             }

@@ -1,9 +1,9 @@
 //! `shoal volume rm` removes volumes or single copies, and reports which data is left.
 
 use clap::Args;
-use shoal_api::storage::{ClusterVolume, ClusterVolumes};
+use shoal_api::storage::ClusterVolume;
+use shoal_client::Client;
 
-use crate::client::{Client, encoded};
 use crate::commands::output::Output;
 
 #[derive(Debug, Args)]
@@ -20,20 +20,16 @@ pub struct RemoveArgs {
 }
 
 pub(super) async fn run(args: &RemoveArgs, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-    let force = u8::from(args.force);
     for name in &args.volumes {
-        let volume = encoded(name);
         if let Some(node) = &args.node {
-            let path = format!("/shoal/volumes/{volume}?force={force}&node={}", encoded(node));
-            client.delete_without_response(&path).await?;
+            client.remove_volume_on(name, node, args.force).await?;
             output.line(name)?;
             continue;
         }
 
         // This fails on an earlier release and outside a cluster. Only the notes depend on it.
-        let before: ClusterVolumes =
-            client.get_json(&format!("/shoal/volumes?volume={volume}")).await.unwrap_or_default();
-        client.delete_without_response(&format!("/volumes/{volume}?force={force}")).await?;
+        let before = client.locate_volume(name).await.unwrap_or_default();
+        client.remove_volume(name, args.force).await?;
 
         output.line(name)?;
         for note in before.volumes.iter().filter(|volume| volume.assigned).flat_map(notes) {

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use bollard::models::ErrorResponse;
+use shoal_api::error::{ErrorBody, ErrorCode};
 use shoal_cluster::CommandError;
 use shoal_cluster::io::TrustError;
 use shoal_engine::driver::commands::ApplyError;
@@ -19,6 +19,9 @@ pub enum ApiError {
     /// The request is malformed or has an invalid value.
     #[error("{0}")]
     BadRequest(String),
+    /// An update would change more than the labels of a secret or config. The first words are Docker's.
+    #[error("only updates to Labels are allowed: create another {0}, or use `shoal {0} update`")]
+    Immutable(&'static str),
     /// The requested object does not exist.
     #[error("{0}")]
     NotFound(String),
@@ -100,9 +103,19 @@ impl ApiError {
         Self::Internal(with_causes(error))
     }
 
+    fn code(&self) -> Option<ErrorCode> {
+        match self {
+            Self::NoSuchPath => Some(ErrorCode::NoSuchEndpoint),
+            Self::Immutable(_) => Some(ErrorCode::Immutable),
+            Self::Apply(ApplyError::Refused(CommandError::OutOfSequence { .. })) => Some(ErrorCode::OutOfSequence),
+            Self::Apply(ApplyError::Refused(CommandError::ObjectInUse { .. })) => Some(ErrorCode::InUse),
+            _ => None,
+        }
+    }
+
     fn status(&self) -> StatusCode {
         match self {
-            Self::BadRequest(_) => StatusCode::BAD_REQUEST,
+            Self::BadRequest(_) | Self::Immutable(_) => StatusCode::BAD_REQUEST,
             Self::Denied(_) => StatusCode::UNAUTHORIZED,
             Self::Forbidden(_) => StatusCode::FORBIDDEN,
             Self::NotFound(_) | Self::NoSuchPath => StatusCode::NOT_FOUND,
@@ -207,6 +220,6 @@ impl IntoResponse for ApiError {
         if status.is_server_error() {
             tracing::debug!(%status, message, "request failed");
         }
-        (status, Json(ErrorResponse { message })).into_response()
+        (status, Json(ErrorBody { message, code: self.code() })).into_response()
     }
 }

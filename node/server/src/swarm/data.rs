@@ -187,11 +187,7 @@ async fn update(
         };
         let other_templating = is_template(kind, spec.templating.as_ref())? && !data.spec.is_template;
         if other_name || other_bytes || other_templating || spec.driver.is_some() {
-            let text = format!(
-                "only updates to Labels are allowed: create another {0}, or use `shoal {0} update`",
-                kind.word()
-            );
-            return Err(ApiError::BadRequest(text));
+            return Err(ApiError::Immutable(kind.word()));
         }
 
         let is_relabelled = labels.get(CERTIFICATE_LABEL) != data.labels.get(CERTIFICATE_LABEL);

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use anyhow::{Context, bail, ensure};
 use shoal_api::SOCKET;
 use shoal_api::units::progress_bar;
+use shoal_client::encoded;
 use shoal_cluster::address::Pool;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{AddArgs, failure};
-use crate::client::encoded;
 use crate::commands::output::Output;
 use crate::remote::host::SshHost;
 use crate::remote::session::{READY, Session};

@@ -1,0 +1,117 @@
+//! Endpoints for observing the cluster: status, logs, events, usage, alerts, the audit log and the dashboard.
+
+use std::collections::BTreeMap;
+
+use serde::de::DeserializeOwned;
+use shoal_api::alerts::{AddReceiver, ReceiverAdded, ShownReceiver};
+use shoal_api::audit::AuditEntries;
+use shoal_api::dashboard::{Link, NewLink};
+use shoal_api::resources::ClusterResources;
+use shoal_api::status::{Conflict, Status, Stored};
+use shoal_cluster::reports::usage::Usage;
+
+use crate::options::{AuditOptions, Filters, LogOptions, LogSource, UsageScope};
+use crate::streams::{Log, Messages};
+use crate::{Client, Result};
+
+impl Client {
+    pub async fn status(&self) -> Result<Status> {
+        self.get(&["shoal", "status"]).parse().await
+    }
+
+    /// Like [`Client::status`], but with the network paths between all nodes.
+    pub async fn status_with_all_paths(&self) -> Result<Status> {
+        self.get(&["shoal", "status"]).query("paths", "all").parse().await
+    }
+
+    /// Checks all nodes, and returns the problems of each node by its name.
+    pub async fn doctor(&self) -> Result<BTreeMap<String, Vec<String>>> {
+        self.get(&["shoal", "doctor"]).parse().await
+    }
+
+    pub async fn conflicts(&self) -> Result<Vec<Conflict>> {
+        self.get(&["shoal", "conflicts"]).parse().await
+    }
+
+    pub async fn logs(&self, source: LogSource<'_>, options: LogOptions<'_>) -> Result<Log> {
+        let path = match source {
+            LogSource::Container(name) => ["containers", name, "logs"],
+            LogSource::Task(name) => ["tasks", name, "logs"],
+            LogSource::Service(name) => ["services", name, "logs"],
+        };
+        self.get(&path)
+            .query("stdout", true)
+            .query("stderr", true)
+            .query("follow", options.follow)
+            .query("timestamps", options.timestamps)
+            .query("details", options.details)
+            .query_each("tail", options.tail)
+            .query_each("since", options.since)
+            .query_each("until", options.until)
+            .open()
+            .await
+            .map(Log::new)
+    }
+
+    /// Streams events as [`crate::models::Event`], or as JSON values that keep all fields.
+    pub async fn events<T: DeserializeOwned + Send + 'static>(
+        &self,
+        since: Option<&str>,
+        until: Option<&str>,
+        filters: &Filters,
+    ) -> Result<Messages<T>> {
+        self.get(&["events"]).query_each("since", since).query_each("until", until).filters(filters).messages().await
+    }
+
+    /// Returns the usage that the nodes last gossiped, by task ID.
+    pub async fn reported_usage(&self) -> Result<BTreeMap<String, Usage>> {
+        self.get(&["shoal", "usage"]).parse().await
+    }
+
+    /// Reads the current counters from the nodes.
+    pub async fn resources(&self, scope: UsageScope<'_>) -> Result<ClusterResources> {
+        let request = self.get(&["shoal", "resources"]);
+        let request = match scope {
+            UsageScope::Hosts => request,
+            UsageScope::Node(name) => request.query("node", name),
+            UsageScope::Service(name) => request.query("service", name),
+        };
+        request.parse().await
+    }
+
+    pub async fn audit(&self, options: AuditOptions<'_>) -> Result<AuditEntries> {
+        self.get(&["shoal", "audit"])
+            .query("tail", options.tail)
+            .query_each("since", options.since)
+            .query_each("until", options.until)
+            .query_each("user", options.user)
+            .query_each("node", options.node)
+            .query_each("text", options.text)
+            .parse()
+            .await
+    }
+
+    pub async fn alert_receivers(&self) -> Result<Vec<ShownReceiver>> {
+        self.get(&["shoal", "alerts"]).parse().await
+    }
+
+    pub async fn add_alert_receiver(&self, request: &AddReceiver) -> Result<ReceiverAdded> {
+        self.post(&["shoal", "alerts"]).json(request).parse().await
+    }
+
+    pub async fn remove_alert_receiver(&self, receiver: &str) -> Result<Stored> {
+        self.delete(&["shoal", "alerts", receiver]).parse().await
+    }
+
+    pub async fn test_alert_receiver(&self, receiver: &str) -> Result<()> {
+        self.post(&["shoal", "alerts", receiver, "test"]).send().await
+    }
+
+    pub async fn create_dashboard_link(&self, request: &NewLink) -> Result<Link> {
+        self.post(&["shoal", "dashboard"]).json(request).parse().await
+    }
+
+    pub async fn revoke_dashboard_logins(&self) -> Result<Stored> {
+        self.delete(&["shoal", "dashboard"]).parse().await
+    }
+}

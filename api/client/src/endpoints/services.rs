@@ -1,0 +1,94 @@
+//! Endpoints for services, jobs and tasks.
+
+use bollard::models::{Service, ServiceSpec, Task};
+use shoal_api::schedules::RunStarted;
+use shoal_api::services::ServiceVersion;
+use shoal_api::status::{Created, Stored};
+
+use crate::models::Job;
+use crate::options::Filters;
+use crate::streams::Connection;
+use crate::{Client, Result};
+
+impl Client {
+    pub async fn services(&self, filters: &Filters) -> Result<Vec<Service>> {
+        self.get(&["services"]).filters(filters).parse_lenient().await
+    }
+
+    /// Like [`Client::services`], but with the task counts of each service.
+    pub async fn services_with_status(&self, filters: &Filters) -> Result<Vec<Service>> {
+        self.get(&["services"]).query("status", true).filters(filters).parse_lenient().await
+    }
+
+    pub async fn service(&self, name: &str) -> Result<Service> {
+        self.get(&["services", name]).parse_lenient().await
+    }
+
+    pub async fn validate_service(&self, spec: &ServiceSpec) -> Result<()> {
+        self.post(&["shoal", "validate"]).json(spec).send().await
+    }
+
+    pub async fn create_service(&self, spec: &ServiceSpec) -> Result<Created> {
+        self.post(&["services", "create"]).json(spec).parse().await
+    }
+
+    pub async fn update_service(&self, name: &str, version: u64, spec: &ServiceSpec) -> Result<Stored> {
+        self.post(&["services", name, "update"]).query("version", version).json(spec).parse().await
+    }
+
+    /// Reverts a service to the version `to`, or to its previous version. The API requires the current spec.
+    pub async fn roll_back_service(
+        &self,
+        name: &str,
+        version: u64,
+        spec: &ServiceSpec,
+        to: Option<u64>,
+    ) -> Result<Stored> {
+        let to = to.map_or_else(|| "previous".to_owned(), |to| to.to_string());
+        self.post(&["services", name, "update"])
+            .query("version", version)
+            .query("rollback", to)
+            .json(spec)
+            .parse()
+            .await
+    }
+
+    pub async fn remove_service(&self, name: &str) -> Result<Stored> {
+        self.delete(&["services", name]).parse().await
+    }
+
+    /// Returns the versions of a service, newest first.
+    pub async fn service_history(&self, name: &str, with_specs: bool) -> Result<Vec<ServiceVersion>> {
+        self.get(&["shoal", "services", name, "history"]).query("specs", with_specs).parse().await
+    }
+
+    /// Returns warnings about published ports.
+    pub async fn port_warnings(&self) -> Result<Vec<String>> {
+        self.get(&["shoal", "ports"]).parse().await
+    }
+
+    /// Connects to a TCP port of one of a service's tasks.
+    pub async fn forward_port(&self, name: &str, port: u16) -> Result<Connection> {
+        self.post(&["shoal", "services", name, "port-forward"]).query("port", port).upgrade().await
+    }
+
+    pub async fn schedules(&self, filters: &Filters) -> Result<Vec<Job>> {
+        self.get(&["services"]).filters(filters).parse().await
+    }
+
+    pub async fn schedule(&self, name: &str) -> Result<Job> {
+        self.get(&["services", name]).parse().await
+    }
+
+    pub async fn run_job(&self, name: &str) -> Result<RunStarted> {
+        self.post(&["shoal", "services", name, "run"]).parse().await
+    }
+
+    pub async fn tasks(&self, filters: &Filters) -> Result<Vec<Task>> {
+        self.get(&["tasks"]).filters(filters).parse_lenient().await
+    }
+
+    pub async fn task(&self, name: &str) -> Result<Task> {
+        self.get(&["tasks", name]).parse_lenient().await
+    }
+}

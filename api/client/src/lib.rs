@@ -1,0 +1,77 @@
+//! A typed client for the API of a node. The command line and the dashboard both use it.
+//!
+//! [`Client`] has one method for each endpoint, in the files under `endpoints/`. A [`Transport`] carries the requests:
+//! a Unix socket, an SSH session, or a direct call inside the daemon. The bodies are bollard's models for Docker's
+//! endpoints, and the types of `shoal_api` for the endpoints below `/shoal/`. [`models`] has the exceptions.
+
+mod endpoints;
+mod error;
+pub mod models;
+pub mod options;
+mod request;
+pub mod streams;
+#[cfg(test)]
+mod tests;
+pub mod transport;
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
+use bollard::models::AuthConfig;
+
+pub use crate::error::ClientError;
+pub use crate::request::encoded;
+use crate::transport::{Transport, UnixSocket};
+
+type Result<T> = std::result::Result<T, ClientError>;
+
+/// A client for one running node.
+#[derive(Clone)]
+pub struct Client {
+    transport: Arc<dyn Transport>,
+    credentials: Option<Arc<Credentials>>,
+    /// The first warning in the headers of a response, which all clones share.
+    warning: Arc<OnceLock<String>>,
+}
+
+/// The user's registry credentials. Without them, the node uses its own.
+pub enum Credentials {
+    /// The credentials for the registry of the image that a request names.
+    Registry(AuthConfig),
+    /// The credentials for all registries, by address. A build can pull from any registry.
+    AllRegistries(BTreeMap<String, AuthConfig>),
+}
+
+impl Client {
+    pub fn new(transport: Arc<dyn Transport>) -> Self {
+        Self { transport, credentials: None, warning: Arc::default() }
+    }
+
+    /// Creates a client, after checking that a node listens on the socket.
+    ///
+    /// # Errors
+    /// Returns [`ClientError::NotRunning`] or [`ClientError::Permission`] if the socket cannot be reached.
+    pub async fn connect(socket: &Path) -> Result<Self> {
+        let socket = UnixSocket(socket.to_owned());
+        socket.open().await?;
+        Ok(Self::new(Arc::new(socket)))
+    }
+
+    /// Returns a client that sends these credentials with its requests.
+    pub fn with_credentials(&self, credentials: Option<Credentials>) -> Self {
+        Self { credentials: credentials.map(Arc::new), ..self.clone() }
+    }
+
+    /// Returns the transport, if it has the type `T`.
+    pub fn transport<T: Transport>(&self) -> Option<&T> {
+        let transport: &dyn Any = &*self.transport;
+        transport.downcast_ref()
+    }
+
+    /// Returns the node's warning that its responses may be out of date.
+    pub fn warning(&self) -> Option<&str> {
+        self.warning.get().map(String::as_str)
+    }
+}

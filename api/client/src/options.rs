@@ -1,0 +1,117 @@
+//! The parameters of requests. A time is an RFC 3339 timestamp or a number of seconds since the Unix epoch.
+
+use std::collections::{BTreeMap, HashMap};
+
+use serde::Serialize;
+
+/// Docker's filters for a list, with their values grouped by key.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Filters(BTreeMap<String, Vec<String>>);
+
+impl Filters {
+    /// Returns filters that match everything.
+    pub fn none() -> Self {
+        Self::default()
+    }
+
+    pub fn by(key: &str, value: &str) -> Self {
+        Self::none().and(key, value)
+    }
+
+    pub fn and(mut self, key: &str, value: &str) -> Self {
+        self.0.entry(key.to_owned()).or_default().push(value.to_owned());
+        self
+    }
+
+    pub fn from_pairs(pairs: &[(String, String)]) -> Self {
+        pairs.iter().fold(Self::none(), |filters, (key, value)| filters.and(key, value))
+    }
+
+    /// Replaces all values of a key.
+    pub fn replace(mut self, key: &str, values: Vec<String>) -> Self {
+        self.0.insert(key.to_owned(), values);
+        self
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// A type of object that can be inspected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resource {
+    Container,
+    Image,
+    Network,
+    Volume,
+    Service,
+    Task,
+    Node,
+    Secret,
+    Config,
+}
+
+/// The name or ID of an object that has a log.
+#[derive(Clone, Copy, Debug)]
+pub enum LogSource<'a> {
+    Container(&'a str),
+    Task(&'a str),
+    Service(&'a str),
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LogOptions<'a> {
+    pub follow: bool,
+    pub tail: Option<u64>,
+    pub since: Option<&'a str>,
+    pub until: Option<&'a str>,
+    pub timestamps: bool,
+    /// Whether each line starts with the labels that identify its task.
+    pub details: bool,
+}
+
+/// The ID of a process that can have a terminal.
+#[derive(Clone, Copy, Debug)]
+pub enum Process<'a> {
+    Container(&'a str),
+    Exec(&'a str),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum WaitCondition {
+    NextExit,
+    Removed,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct BuildOptions<'a> {
+    pub tags: &'a [String],
+    /// The name of the Dockerfile in the build context.
+    pub dockerfile: Option<&'a str>,
+    pub args: &'a BTreeMap<String, String>,
+    pub labels: &'a HashMap<String, String>,
+    pub target: Option<&'a str>,
+    pub network: Option<&'a str>,
+    pub no_cache: bool,
+    pub pull: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct AuditOptions<'a> {
+    pub tail: usize,
+    pub since: Option<&'a str>,
+    pub until: Option<&'a str>,
+    pub user: Option<&'a str>,
+    pub node: Option<&'a str>,
+    pub text: Option<&'a str>,
+}
+
+/// The hosts and tasks whose resource usage is read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UsageScope<'a> {
+    /// All hosts, without their tasks.
+    Hosts,
+    Node(&'a str),
+    Service(&'a str),
+}
