@@ -37,7 +37,7 @@ pub struct ServiceVersion {
     pub written_at: String,
     /// Name of the node that wrote this version, or its ID if the node is no longer known.
     pub author: String,
-    /// The user who wrote this version. Absent if the version was written before format 8.
+    /// The user who wrote this version. Absent if the version was written before format 15.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     pub image: String,

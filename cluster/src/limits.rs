@@ -83,7 +83,7 @@ pub const VERBATIM_BYTES_MAX: usize = VALUE_BYTES_MAX / 4;
 pub const ATTACHMENTS_MAX: usize = 64;
 /// The maximum number of published ports of one service. This many fit into one API request.
 pub const PORTS_MAX: usize = 20_000;
-/// The maximum number of published ports before format 7. Further ports are stored as ranges.
+/// The maximum number of published ports before format 15. Further ports are stored as ranges.
 pub const BASE_PORTS_MAX: usize = 64;
 /// The maximum number of labels that operators can set on one node.
 pub const LABELS_MAX: usize = 64;

@@ -47,8 +47,8 @@ use crate::membership::member::Member;
 use crate::membership::member::MemberState;
 use crate::mutation::{self, Mutation};
 use crate::reports::Reports;
-use crate::reports::recovery::RECOVERY_FORMAT;
-use crate::reports::stability::{STABILITY_FORMAT, Stability};
+use crate::reports::stability::Stability;
+use crate::rules::Rules;
 use crate::wire;
 use crate::wire::extension::FORMAT;
 
@@ -117,6 +117,11 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// Returns the rules by which the plan was computed.
+    pub fn rules(&self) -> Rules {
+        Rules::of(self.version)
+    }
+
     /// Returns the inputs of placement, from which a forecast can be computed.
     pub fn inputs(&self) -> &Arc<Inputs> {
         self.placed.inputs()
@@ -165,13 +170,13 @@ impl Plan {
 
     /// Returns `true` if the running slots of a service stay on their nodes.
     pub(crate) fn pins(&self, service: &Service) -> bool {
-        is_pinned(service, self.version)
+        is_pinned(service, self.rules())
             || (service.spec.mode == Mode::Replicated && self.exclusive(&service.id).is_some())
     }
 
     /// Returns `true` if a slot of the service stays on its node between two tasks.
     pub(crate) fn holds_slots(&self, service: &Service) -> bool {
-        self.pins(service) || (self.version >= STABILITY_FORMAT && service.spec.mode == Mode::Replicated)
+        self.pins(service) || (self.rules() >= Rules::V15 && service.spec.mode == Mode::Replicated)
     }
 
     /// See [`Placement::is_receiving`](placement::Placement::is_receiving).
@@ -195,37 +200,10 @@ impl Plan {
 /// The newest version of the planning rules that this release implements.
 pub const VERSION: u16 = FORMAT;
 
-/// The first format with [`Inputs::moves_survive_restarts`].
-const LASTING_MOVES_FORMAT: u16 = 11;
-
-/// The first format with [`Inputs::repacks`].
-const REPACKING_FORMAT: u16 = 12;
-
-/// The first format with [`Inputs::counts_stranded`].
-pub const STRANDED_FORMAT: u16 = 14;
-
-/// The first format with [`Inputs::runners_take_turns`].
-const RUNNER_TURNS_FORMAT: u16 = 14;
-
-/// The first format with [`Inputs::keeps_last_tasks`].
-const LAST_TASKS_FORMAT: u16 = 14;
-
-/// The first format with [`Inputs::cancels_failed_moves`].
-pub const FAILED_MOVES_FORMAT: u16 = 15;
-
-/// The first format in which anonymous volumes keep their slots from being rebalanced.
-const ANONYMOUS_DATA_FORMAT: u16 = 16;
-
 /// Returns `true` if a service's label or its anonymous volumes turn rebalancing off.
-fn is_pinned(service: &Service, version: u16) -> bool {
-    let keeps_data = version >= ANONYMOUS_DATA_FORMAT && !mutation::on(Mutation::AnonymousDataMoved);
+fn is_pinned(service: &Service, rules: Rules) -> bool {
+    let keeps_data = rules >= Rules::V16 && !mutation::on(Mutation::AnonymousDataMoved);
     service.spec.is_pinned() || (keeps_data && service.spec.has_anonymous_data())
-}
-
-/// Returns the format whose planning rules apply. It does not depend on which nodes are up, so old and new releases
-/// agree during a rolling upgrade.
-fn version(intent: &Intent) -> u16 {
-    intent.format().min(FORMAT)
 }
 
 /// Computes the plan from scratch. `shoal` is the fingerprint of the cluster's CA.
@@ -264,16 +242,16 @@ fn follow_services(
     membership: &Membership,
     reports: &Reports,
 ) -> Plan {
+    let rules = intent.rules();
     let mut placed = earlier.placed;
     let mut nodes = inputs::nodes(&placed.inputs().nodes, intent, membership);
     let plugins = Plugins::new(membership, reports);
     nodes.drain(..nodes_dropped_by_mutation(intent).min(nodes.len()));
-    let tasks_per_node_max = inputs::tasks_per_node_max(version(intent));
-    let services =
-        inputs::with_avoided_nodes(services, &nodes, version(intent), reports, plugins.missing(intent, &nodes));
+    let tasks_per_node_max = inputs::tasks_per_node_max(rules);
+    let services = inputs::with_avoided_nodes(services, &nodes, rules, reports, plugins.missing(intent, &nodes));
 
-    let has_recoveries = version(intent) >= RECOVERY_FORMAT;
-    let recovery = recovery::in_progress(&services, &nodes, membership, reports).filter(|_| has_recoveries);
+    let recovery =
+        if rules >= Rules::V15 { recovery::in_progress(&services, &nodes, membership, reports) } else { None };
     let affinities = Affinities::with_plugins(intent, plugins);
     let pins = inputs::pinned(intent, membership, reports, &affinities, &services, &nodes, recovery);
     let locations = locations::locations(membership, reports, &services, recovery);
@@ -290,13 +268,7 @@ fn follow_services(
         stability,
         has_down_members: membership.members().values().any(|member| member.state == MemberState::Down),
         moves_at_once: false,
-        moves_survive_restarts: version(intent) >= LASTING_MOVES_FORMAT,
-        repacks: version(intent) >= REPACKING_FORMAT,
-        has_recoveries,
-        counts_stranded: version(intent) >= STRANDED_FORMAT,
-        runners_take_turns: version(intent) >= RUNNER_TURNS_FORMAT,
-        keeps_last_tasks: version(intent) >= LAST_TASKS_FORMAT,
-        cancels_failed_moves: version(intent) >= FAILED_MOVES_FORMAT,
+        rules,
     };
 
     let recovery = recovery.map(|_| Recovery::of(inputs.clone(), earlier.recovery));
@@ -336,7 +308,7 @@ fn with_placement(
 ) -> Plan {
     let mut plan = with_blocks(plan, placement_changed, shoal, intent, membership);
 
-    let names = names::names(intent, membership, reports, owners(plan.version, &plan.blocks, &plan.assignments));
+    let names = names::names(intent, membership, reports, owners(plan.rules(), &plan.blocks, &plan.assignments));
     let names_changed = names != plan.names;
     plan.names = names;
 
@@ -352,14 +324,14 @@ pub fn follow_claims(
     reports: &Reports,
 ) -> Plan {
     let mut plan = with_blocks(earlier, false, shoal, intent, membership);
-    let owners = owners(plan.version, &plan.blocks, &plan.assignments);
+    let owners = owners(plan.rules(), &plan.blocks, &plan.assignments);
     let names_changed = names::follow(&mut plan.names, intent, membership, reports, owners, None);
     with_digest(plan, names_changed)
 }
 
-/// Returns the data against which a plan of this version checks reported tasks before it adds them to DNS.
-fn owners<'a>(version: u16, blocks: &'a BTreeMap<NodeId, Block>, assignments: &'a Assignments) -> Owners<'a> {
-    Owners { blocks, assignments: (version >= 3).then_some(assignments) }
+/// Returns the data against which a plan with these rules checks reported tasks before it adds them to DNS.
+fn owners<'a>(rules: Rules, blocks: &'a BTreeMap<NodeId, Block>, assignments: &'a Assignments) -> Owners<'a> {
+    Owners { blocks, assignments: (rules >= Rules::V5).then_some(assignments) }
 }
 
 /// Updates the blocks, assignments and version of a plan whose placement is already up to date.
@@ -370,7 +342,7 @@ fn with_blocks(
     intent: &Intent,
     membership: &Membership,
 ) -> Plan {
-    let version = version(intent);
+    let version = intent.format().min(VERSION);
     let block_sum_before = plan.block_sum;
     follow_blocks(&mut plan, shoal, intent, membership);
 
@@ -401,7 +373,7 @@ pub fn follow_reports(
     reports: &Reports,
     touched: &BTreeSet<ServiceId>,
 ) -> Plan {
-    let owners = owners(earlier.version, &earlier.blocks, &earlier.assignments);
+    let owners = owners(earlier.rules(), &earlier.blocks, &earlier.assignments);
     let names_changed = names::follow(&mut earlier.names, intent, membership, reports, owners, Some(touched));
     with_digest(earlier, names_changed)
 }

@@ -46,15 +46,44 @@ const CORE_DEPENDENCIES: [&str; 12] = [
 /// Modules of the core, and what they may import. Intent, membership and reports never import each other.
 const CORE_LAYERS: [(&str, &[&str]); 5] = [
     ("crdt", &["clock", "hash", "id", "limits", "mutation", "signer", "seed"]),
-    ("intent", &["address", "clock", "crdt", "hash", "id", "limits", "mutation", "name", "seed", "signer", "wire"]),
+    (
+        "intent",
+        &["address", "clock", "crdt", "hash", "id", "limits", "mutation", "name", "rules", "seed", "signer", "wire"],
+    ),
     (
         "membership",
-        &["clock", "config", "hash", "id", "io::Event", "limits", "mutation", "name", "seed", "signer", "wire"],
+        &[
+            "clock",
+            "config",
+            "hash",
+            "id",
+            "io::Event",
+            "limits",
+            "mutation",
+            "name",
+            "rules",
+            "seed",
+            "signer",
+            "wire",
+        ],
     ),
     ("reports", &["address", "clock", "crdt", "hash", "id", "limits", "mutation", "seed", "wire"]),
     (
         "plan",
-        &["address", "clock", "hash", "id", "intent", "limits", "membership", "mutation", "name", "reports", "wire"],
+        &[
+            "address",
+            "clock",
+            "hash",
+            "id",
+            "intent",
+            "limits",
+            "membership",
+            "mutation",
+            "name",
+            "reports",
+            "rules",
+            "wire",
+        ],
     ),
 ];
 

@@ -16,13 +16,11 @@ use crate::plan::StateRef;
 use crate::plan::rollout::Stage;
 use crate::reports::attempts::Next;
 use crate::reports::task::{TaskReport, TaskState};
+use crate::rules::Rules;
 
 /// How long a task keeps running after it has become redundant or unassigned. The plan may have changed again, so that
 /// the slot comes back and the other node stops its own task. This node learns of such a change within this time.
 const HANDOVER: Duration = Duration::from_secs(1);
-
-/// The first format whose nodes stop a duplicate task in an unassigned slot.
-const DUPLICATES_FORMAT: u16 = 7;
 
 /// The decision about a live task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,9 +85,7 @@ impl Agent {
     /// alike: first those on older releases, which never give way, then those of the target, then by node id.
     pub(super) fn is_duplicate(&self, task: &Task, cluster: StateRef<'_>, target: u64) -> bool {
         let slot = task.slot();
-        let rank = |member: &Member, revision: u64| {
-            (member.meta.wire_version >= DUPLICATES_FORMAT, revision != target, member.id)
-        };
+        let rank = |member: &Member, revision: u64| (member.meta.rules() >= Rules::V15, revision != target, member.id);
         let own = (true, task.report.revision != target, self.own);
 
         let keeps_tasks = |member: &&Member| {

@@ -10,13 +10,14 @@ use super::task::Task;
 use super::{Agent, Slot};
 use crate::clock::Now;
 use crate::id::{NodeId, ServiceId};
-use crate::intent::model::service::{KEPT_RESERVATION_FORMAT, Service};
+use crate::intent::model::service::Service;
 use crate::mutation::{self, Mutation};
 use crate::plan::StateRef;
 use crate::plan::placement::{Amounts, Room};
 use crate::plan::rollout::Aim;
 use crate::plan::{capacity, reserved, stranded};
 use crate::reports::task::TaskState;
+use crate::rules::Rules;
 
 /// The room that is left for new tasks.
 #[derive(Debug)]
@@ -56,7 +57,7 @@ impl Agent {
     /// Returns `true` if a slot needs only the room of its previous task here, whatever other services have stranded.
     pub(super) fn keeps_room(&self, cluster: StateRef<'_>, slot: Slot) -> bool {
         let mut live = self.tasks.values().filter(|task| task.report.state < TaskState::Stopping).map(Task::slot);
-        cluster.plan.version >= KEPT_RESERVATION_FORMAT
+        cluster.plan.rules() >= Rules::V16
             && self.takeover.resident.contains(&slot)
             && !live.any(|other| other.0 == slot.0 && cluster.plan.assignments.get(&other).is_none())
     }
@@ -104,7 +105,7 @@ impl Agent {
 fn stranded_on(node: &NodeId, service: &Service, cluster: StateRef<'_>) -> Amounts {
     let held = stranded(service);
     let fits = cluster.membership.members().get(node).is_none_or(|member| held.fits(&capacity(&member.meta)));
-    let counts = fits || cluster.plan.version < KEPT_RESERVATION_FORMAT;
+    let counts = fits || cluster.plan.rules() < Rules::V16;
     if counts || mutation::on(Mutation::NewestReservationCounts) { held } else { Amounts::default() }
 }
 
@@ -117,7 +118,7 @@ pub(super) fn is_crowded(node: &NodeId, cluster: StateRef<'_>) -> bool {
         if cluster.plan.assignments.get(&(task.service, task.slot)).is_none()
             && let Some(service) = cluster.intent.service(&task.service).filter(|it| it.spec.has_slot(task.slot))
         {
-            if cluster.plan.version < KEPT_RESERVATION_FORMAT || service.spec.placement.replicas_per_node_max > 0 {
+            if cluster.plan.rules() < Rules::V16 || service.spec.placement.replicas_per_node_max > 0 {
                 return true;
             }
             used = used.with(stranded_on(node, service, cluster));

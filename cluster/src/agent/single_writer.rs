@@ -19,11 +19,12 @@ use crate::id::{NodeId, ServiceId};
 use crate::intent::model::service::container::{Mount, MountSource};
 use crate::intent::model::service::{Service, TaskSpec};
 use crate::io::DRAIN;
-use crate::membership::member::{Member, MemberState, SINGLE_WRITER_VERSION};
+use crate::membership::member::{Member, MemberState};
 use crate::mutation::{self, Mutation};
 use crate::plan::StateRef;
 use crate::plan::rollout::{Goal, Stage};
 use crate::reports::task::{TaskReport, TaskState};
+use crate::rules::Rules;
 
 /// How long a slot must be assigned to this node before the node asks the others to confirm their reports. The delay
 /// lets the new plan reach every node, so that no node starts a task in the slot after it has confirmed.
@@ -304,7 +305,7 @@ impl Agent {
 fn peers<'a>(cluster: StateRef<'a>) -> impl Iterator<Item = &'a Member> + use<'a> {
     let own = cluster.membership.own().id;
     let members = cluster.membership.members().values();
-    members.filter(move |member| member.id != own && member.meta.plan_version >= SINGLE_WRITER_VERSION)
+    members.filter(move |member| member.id != own && Rules::of(member.meta.plan_version) >= Rules::V15)
 }
 
 /// Returns the assigned slots of a service that have not finished moving or starting.

@@ -8,9 +8,7 @@ use crate::intent::Intent;
 use crate::membership::member::NodeMeta;
 use crate::plan::capacity;
 use crate::record::{Record, Restored};
-
-/// The first format with [`Record::Absence`].
-const ABSENCE_FORMAT: u16 = 14;
+use crate::rules::Rules;
 
 #[derive(Debug)]
 pub(crate) struct Absence {
@@ -34,7 +32,7 @@ impl Absence {
 
     /// Writes the state to disk if it has changed.
     pub(super) fn persist(&mut self, ctx: &mut Context) {
-        if self.is_pending != self.is_persisted && ctx.intent.format() >= ABSENCE_FORMAT {
+        if self.is_pending != self.is_persisted && ctx.intent.rules() >= Rules::V15 {
             self.is_persisted = self.is_pending;
             ctx.outbox.persist(&Record::Absence(self.is_pending));
         }

@@ -12,9 +12,7 @@ use crate::clock::Instant;
 use crate::id::NodeId;
 use crate::intent::key::{Key, Kind};
 use crate::mutation::{self, Mutation};
-
-/// The first format whose nodes all drop the reports of removed nodes.
-const FORGETTING_FORMAT: u16 = 16;
+use crate::rules::Rules;
 
 /// How long a removed node may still run tasks, which their successors must wait for.
 const STOP_TIME: Duration = Duration::from_secs(5 * 60);
@@ -39,7 +37,8 @@ impl ForgettingController {
         if !is_due || !has_removals || !ctx.is_ready() || ctx.is_removed() {
             return false;
         }
-        if ctx.intent.format() < FORGETTING_FORMAT || mutation::on(Mutation::RemovedNodesKept) {
+        // Nodes of earlier releases do not drop the reports of removed nodes.
+        if ctx.intent.rules() < Rules::V16 || mutation::on(Mutation::RemovedNodesKept) {
             return false;
         }
         self.seen = changes;

@@ -15,11 +15,11 @@ use crate::gossip::message::{Message, Push};
 use crate::id::NodeId;
 use crate::intent::key::Kind;
 use crate::intent::model::node::NodeIntent;
-use crate::intent::trust::removal::REMOVAL_FORMAT;
 use crate::io::{CommandError, Event, Receipt};
 use crate::limits::BATCH_BYTES_MAX;
 use crate::membership::member::{Member, MemberState};
 use crate::mutation::{self, Mutation};
+use crate::rules::Rules;
 
 /// The maximum size of the removals that are sent to or by a removed manager, in bytes.
 const MANAGER_REMOVALS_BYTES_MAX: usize = 8 * BATCH_BYTES_MAX;
@@ -37,7 +37,7 @@ pub(super) fn remove_node(ctx: &mut Context, node: NodeId, force: bool) -> Resul
             return Err(CommandError::NodeIsUp(node));
         }
         // An older release would keep treating the node as a member.
-        upgrade::check_format(ctx, REMOVAL_FORMAT)?;
+        upgrade::check_format(ctx, Rules::V5)?;
     }
 
     roles::revoke(ctx, node, if force { Reason::Distrusted } else { Reason::Removed })?;
@@ -50,7 +50,7 @@ pub(super) fn remove_node(ctx: &mut Context, node: NodeId, force: bool) -> Resul
 /// Leaves the cluster permanently. This node cannot rejoin, and another node may use its name.
 pub(super) fn retire(ctx: &mut Context) {
     let own = ctx.own;
-    if ctx.intent.format() >= REMOVAL_FORMAT && !ctx.is_removed() {
+    if ctx.intent.rules() >= Rules::V5 && !ctx.is_removed() {
         let entry = ctx.intent.remove_node(ctx.now.wall_ms, own);
         ctx.publish(entry);
 
@@ -146,7 +146,7 @@ pub(crate) fn send_removals(ctx: &mut Context, to: NodeId) {
 
 /// Cancels the removal of nodes that have rejoined since, which older formats allow.
 ///
-/// Otherwise these nodes would be locked out once [`REMOVAL_FORMAT`] is active.
+/// Otherwise these nodes would be locked out once format 5 is active.
 pub(super) fn readmit_returned(ctx: &mut Context) {
     let is_still_gone = |member: &Member| member.state == MemberState::Left && !member.meta.leaving;
     let has_returned = |node: &&NodeIntent| {

@@ -9,7 +9,8 @@ use super::absence::Absence;
 use crate::clock::Instant;
 use crate::id::NodeId;
 use crate::plan::placement::{Inputs, ServiceInput};
-use crate::reports::stability::{SETTLED_FORMAT, STABILITY_FORMAT, Stability};
+use crate::reports::stability::Stability;
+use crate::rules::Rules;
 
 #[derive(Debug)]
 pub(crate) struct StabilityController {
@@ -102,12 +103,13 @@ impl StabilityController {
         let evens_out = ctx.plan.is_receiving(&ctx.own) && (self.may_even_out || inputs.is_complete());
         let stability = if self.wants_share {
             Stability::WantsShare
-        } else if evens_out || ctx.plan.version < SETTLED_FORMAT {
+        } else if evens_out {
             Stability::Stable
         } else {
             Stability::Settled
         };
-        let stability = Some(stability).filter(|_| self.stable_at.is_none() && ctx.plan.version >= STABILITY_FORMAT);
+        let is_reported = self.stable_at.is_none() && ctx.plan.rules() >= Rules::V15;
+        let stability = is_reported.then_some(stability);
         // The plan shows the moves to this node only once it includes the node's stability.
         if inputs.stability.contains_key(&ctx.own) {
             self.may_even_out = evens_out || (self.may_even_out && stability != Some(Stability::Settled));

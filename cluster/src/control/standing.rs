@@ -10,12 +10,10 @@ use crate::id::NodeId;
 use crate::membership::member::{Member, MemberState};
 use crate::mutation::{self, Mutation};
 use crate::reports::standing::Standing;
+use crate::rules::Rules;
 
 /// How long a node that has started without a majority waits, before it trusts its own records.
 const BOOT_WAIT: Duration = Duration::from_secs(5 * 60);
-
-/// The first format whose nodes report their standing.
-const STANDING_FORMAT: u16 = 16;
 
 #[derive(Debug)]
 pub(crate) struct StandingController {
@@ -151,7 +149,8 @@ impl StandingController {
 
         // A manager on the other side may not have been probed yet. Its last report then still shows a majority.
         let has_manager = ctx.active_managers().any(|node| {
-            let is_older = ctx.membership.members()[&node].meta.wire_version < STANDING_FORMAT;
+            // Nodes of earlier releases do not report their standing.
+            let is_older = ctx.membership.members()[&node].meta.rules() < Rules::V16;
             node == ctx.own || is_older || ctx.reports.standing(&node).is_isolated()
         });
         if let Some(since) = self.unsynced_since {

@@ -20,10 +20,11 @@ use crate::crdt::Actor;
 use crate::id::NodeId;
 use crate::intent::key::{Key, Kind};
 use crate::intent::trust::credentials::Item;
-use crate::intent::trust::role_log::{ROLE_LOG_FORMAT, RoleChange, Signatory};
+use crate::intent::trust::role_log::{RoleChange, Signatory};
 use crate::intent::{Entry, Intent};
 use crate::io::Event;
 use crate::membership::member::Member;
+use crate::rules::Rules;
 use crate::wire;
 use crate::wire::extension::{self, Extensible};
 
@@ -84,8 +85,8 @@ impl TrustController {
     pub(crate) fn reconcile(&mut self, ctx: &mut Context) -> bool {
         let changes_before = ctx.intent.changes();
 
-        let role_log_active = ctx.intent.format() >= ROLE_LOG_FORMAT;
-        let is_older = |member: &Member| member.state.is_up() && member.meta.wire_version < ROLE_LOG_FORMAT;
+        let role_log_active = ctx.intent.rules() >= Rules::V5;
+        let is_older = |member: &Member| member.state.is_up() && member.meta.rules() < Rules::V5;
         ctx.intent.has_older_members =
             !role_log_active && ctx.config.plans && ctx.membership.members().values().any(is_older);
         if !ctx.config.plans || !role_log_active || ctx.is_removed() {

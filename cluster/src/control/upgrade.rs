@@ -12,10 +12,10 @@ use crate::id::NodeId;
 use crate::intent::Intent;
 use crate::intent::format::Upgrade;
 use crate::intent::key::Key;
-use crate::intent::trust::removal::REMOVAL_FORMAT;
 use crate::io::{CommandError, Event};
 use crate::membership::Membership;
 use crate::mutation::{self, Mutation};
+use crate::rules::Rules;
 
 /// How long all members must support a newer format before it is activated.
 ///
@@ -66,7 +66,7 @@ impl FormatController {
         else {
             return false;
         };
-        if ctx.intent.format() < REMOVAL_FORMAT {
+        if ctx.intent.rules() < Rules::V5 {
             removal::readmit_returned(ctx);
         }
 
@@ -108,13 +108,14 @@ pub(super) fn hold_format(ctx: &mut Context, hold: bool) {
     ctx.publish(entry);
 }
 
-/// Returns an error if the format `needs` is not active yet.
-pub(super) fn check_format(ctx: &Context, needs: u16) -> Result<(), CommandError> {
-    let upgrade = status(&ctx.intent, &ctx.membership);
-    if needs <= upgrade.in_force || mutation::on(Mutation::FormatIgnored) {
+/// Returns an error if the format with these rules is not active yet.
+pub(super) fn check_format(ctx: &Context, rules: Rules) -> Result<(), CommandError> {
+    if ctx.intent.rules() >= rules || mutation::on(Mutation::FormatIgnored) {
         return Ok(());
     }
 
+    let needs = rules.format();
+    let upgrade = status(&ctx.intent, &ctx.membership);
     let name = |id| ctx.membership.members().get(&id).map(|member| String::from(member.meta.name.as_str()));
     let behind: Vec<String> = upgrade.behind(needs).into_iter().filter_map(name).collect();
     Err(CommandError::FormatBehind { needs, in_force: upgrade.in_force, behind: behind.join(", ") })

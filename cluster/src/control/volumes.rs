@@ -13,11 +13,9 @@ use crate::hash;
 use crate::intent::key::{Key, Kind};
 use crate::intent::model::service::container::VolumeName;
 use crate::intent::model::volume::Claim;
+use crate::rules::Rules;
 use crate::signer::AuthorProof;
 
-/// The first format in which a manager may record a volume on another node. In earlier formats, a node can only claim
-/// volumes for itself.
-pub(super) const PLACEMENT_FORMAT: u16 = 3;
 /// How long a manager uses a volume that no other node is known to have heard of, before it confirms the claim anyway.
 const ALONE: Duration = Duration::from_secs(10 * 60);
 
@@ -30,7 +28,8 @@ pub(crate) struct VolumeController {
 impl VolumeController {
     /// Confirms the claims and releases that this node is responsible for. Returns `true` if it wrote anything.
     pub(crate) fn reconcile(&mut self, ctx: &mut Context) -> bool {
-        if !ctx.is_ready() || ctx.intent.format() < PLACEMENT_FORMAT {
+        // Before format 5, a node can claim volumes only for itself.
+        if !ctx.is_ready() || ctx.intent.rules() < Rules::V5 {
             return false;
         }
 

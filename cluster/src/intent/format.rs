@@ -11,6 +11,7 @@ use super::key::{Key, Kind};
 use super::{Entry, Intent};
 use crate::crdt::Register;
 use crate::id::{NodeId, ServiceId};
+use crate::rules::Rules;
 use crate::wire;
 use crate::wire::extension::FORMAT_FIRST;
 
@@ -78,6 +79,11 @@ impl Intent {
         self.served.formats.raised.unwrap_or(FORMAT_FIRST).max(FORMAT_FIRST)
     }
 
+    /// Returns the rules of the cluster format.
+    pub fn rules(&self) -> Rules {
+        Rules::of(self.format())
+    }
+
     /// Returns the format that the winning value of a key needs, if this release cannot fully decode that value.
     pub fn needs(&self, key: &Key) -> Option<u16> {
         self.served.formats.needed(key)
@@ -117,6 +123,11 @@ impl Intent {
 }
 
 impl Upgrade {
+    /// Returns the rules of the current cluster format.
+    pub fn rules(&self) -> Rules {
+        Rules::of(self.in_force)
+    }
+
     /// Returns the format that the cluster can move to now, if it is newer than the current format.
     pub fn next(&self) -> Option<u16> {
         let next = self.held.map_or(self.possible, |held| self.possible.min(held));

@@ -10,12 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
 use crate::name::Name;
+use crate::rules::Rules;
 use crate::signer::{KeyHolder, Signature, Signer};
 use crate::wire;
 use crate::wire::extension::FORMAT;
-
-/// The first [`NodeMeta::plan_version`] whose nodes stop a writing task before its slot moves.
-pub const SINGLE_WRITER_VERSION: u16 = 6;
 
 /// This node's view of one member. Records form a join semilattice over `(incarnation, state)`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,7 +101,7 @@ pub struct NodeMeta {
     pub proof: Option<Signature>,
     /// The newest format that the node supports.
     pub wire_version: u16,
-    /// The scheduling rules that the node follows. See [`SINGLE_WRITER_VERSION`].
+    /// The scheduling rules that the node follows. Since format 15, it stops a writing task before its slot moves.
     pub plan_version: u16,
     /// The version of the node's binary, such as `0.1.0`.
     pub software: String,
@@ -147,6 +145,11 @@ impl NodeMeta {
             counts: false,
             epoch: 0,
         }
+    }
+
+    /// Returns the newest rules that the node supports.
+    pub fn rules(&self) -> Rules {
+        Rules::of(self.wire_version)
     }
 
     /// Adds the proof of the manager role if this is a manager's metadata.

@@ -12,9 +12,7 @@ use crate::intent::Intent;
 use crate::intent::model::service::Service;
 use crate::reports::Reports;
 use crate::reports::attempts::{Attempts, Next};
-
-/// The first format with [`Inputs::finished`](super::Inputs::finished).
-const FINISHED_PINS_FORMAT: u16 = 15;
+use crate::rules::Rules;
 
 /// Returns the most advanced attempts that any node, up or down, has reported for a slot and revision.
 pub fn known<'a>(reports: &'a Reports, service: &Service, slot: u32, revision: u64) -> Option<&'a Attempts> {
@@ -44,7 +42,7 @@ pub(super) fn finished_slots(
     services: &[ServiceInput],
 ) -> BTreeSet<(ServiceId, u32)> {
     let mut finished = BTreeSet::new();
-    if super::version(intent) < FINISHED_PINS_FORMAT {
+    if intent.rules() < Rules::V15 {
         return finished;
     }
 

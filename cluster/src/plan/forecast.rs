@@ -11,6 +11,7 @@ use crate::id::{NodeId, ServiceId};
 use crate::limits::NODES_MAX;
 use crate::mutation::{self, Mutation};
 use crate::reports::stability::Stability;
+use crate::rules::Rules;
 
 /// The number of times that a forecast lets the moved slots start and places again. A second round of moves is needed
 /// only if the first has freed room for it.
@@ -131,7 +132,7 @@ impl Forecast {
     pub fn is_fixed_by_recovery(&self) -> bool {
         let inputs = self.after.inputs();
         let active = |inputs: &Inputs| inputs.nodes.iter().filter(|node| node.active).count();
-        inputs.has_recoveries
+        inputs.rules >= Rules::V15
             && active(inputs) < active(self.before.inputs())
             && self.losses == 1
             && !self.has_joins
@@ -293,14 +294,12 @@ fn start_tasks(inputs: &mut Inputs, assignments: &Assignments) {
         }
     }
 
-    if inputs.counts_stranded {
+    if inputs.counts_stranded() {
         let running = inputs.locations.iter().filter(|location| location.phase == Phase::Running);
         locations.extend(running.filter(|location| assignments.get(&location.slot).is_none()));
     }
-    if inputs.keeps_last_tasks {
-        let marks = inputs.locations.iter().filter(|location| location.phase == Phase::Finished);
-        locations.extend(marks.filter(|location| !finished.contains_key(&location.slot)));
-    }
+    let marks = inputs.locations.iter().filter(|location| location.phase == Phase::Finished);
+    locations.extend(marks.filter(|location| !finished.contains_key(&location.slot)));
 
     locations.sort_by_key(|location| location.slot);
     inputs.locations = Arc::new(locations);
@@ -432,7 +431,7 @@ mod tests {
 
     #[test]
     fn loss_of_a_paused_node_begins_no_recovery() {
-        let mut inputs = Inputs { has_recoveries: true, stability: BTreeMap::new(), ..inputs(3) };
+        let mut inputs = Inputs { rules: Rules::V15, stability: BTreeMap::new(), ..inputs(3) };
         Arc::make_mut(&mut inputs.nodes[0]).active = false;
 
         let is_fixed =

@@ -17,11 +17,8 @@ use crate::membership::member::{Member, NodeMeta, Role};
 use crate::mutation::{self, Mutation};
 use crate::reports::Reports;
 use crate::reports::recovery::RecoveryId;
-use crate::reports::start_failures::START_FAILURES_FORMAT;
 use crate::reports::task::{PinnedTask, TaskState};
-
-/// The first format in which a stopping task pins its slot only if no other task does.
-const STOPPING_YIELDS_FORMAT: u16 = 7;
+use crate::rules::Rules;
 
 pub(super) fn services(intent: &Intent, plugins: Plugins<'_>) -> Arc<Vec<ServiceInput>> {
     let affinities = Affinities::with_plugins(intent, plugins);
@@ -54,13 +51,13 @@ pub(super) fn nodes(before: &[Arc<NodeInput>], intent: &Intent, membership: &Mem
 pub(super) fn with_avoided_nodes(
     mut services: Arc<Vec<ServiceInput>>,
     nodes: &[Arc<NodeInput>],
-    version: u16,
+    rules: Rules,
     reports: &Reports,
     mut without_plugin: BTreeMap<ServiceId, BTreeSet<NodeId>>,
 ) -> Arc<Vec<ServiceInput>> {
     let mut blocked: BTreeMap<ServiceId, BTreeSet<NodeId>> = BTreeMap::new();
-    let applies_to = |node: &NodeId| version >= 4 && nodes.binary_search_by_key(node, |up| up.id).is_ok();
-    let failing = reports.avoided().filter(|_| version >= START_FAILURES_FORMAT);
+    let applies_to = |node: &NodeId| rules >= Rules::V5 && nodes.binary_search_by_key(node, |up| up.id).is_ok();
+    let failing = reports.avoided().filter(|_| rules >= Rules::V15);
     for (service, node) in reports.blocked().chain(failing).filter(|(_, node)| applies_to(node)) {
         blocked.entry(service).or_default().insert(node);
     }
@@ -93,9 +90,9 @@ pub(super) fn with_avoided_nodes(
     services
 }
 
-/// Returns the value of [`Inputs::tasks_per_node_max`](super::Inputs::tasks_per_node_max) for a plan version.
-pub(super) fn tasks_per_node_max(version: u16) -> u32 {
-    if version >= 3 { PLACED_PER_NODE_MAX as u32 } else { 0 }
+/// Returns the value of [`Inputs::tasks_per_node_max`](super::Inputs::tasks_per_node_max) under these rules.
+pub(super) fn tasks_per_node_max(rules: Rules) -> u32 {
+    if rules >= Rules::V5 { PLACED_PER_NODE_MAX as u32 } else { 0 }
 }
 
 /// The values of [`Inputs::pinned`](super::Inputs::pinned) and [`Inputs::overridden`](super::Inputs::overridden).
@@ -144,7 +141,7 @@ pub(super) fn service_input(
 ) -> ServiceInput {
     let placement = &spec.placement;
     // Two tasks on one node cannot both bind the same host port.
-    let is_one_per_node = super::version(intent) >= 3 && spec.endpoint.is_on_hosts();
+    let is_one_per_node = intent.rules() >= Rules::V5 && spec.endpoint.is_on_hosts();
 
     exclusive.resources.clone_from(&spec.task.container.generic_resources);
     if !exclusive.is_empty() {
@@ -185,7 +182,7 @@ pub(super) fn job(intent: &Intent, service: &Service) -> Option<Job> {
 }
 
 fn is_pinned(intent: &Intent, service: &Service) -> bool {
-    super::is_pinned(service, super::version(intent)) && !mutation::on(Mutation::RebalanceForced)
+    super::is_pinned(service, intent.rules()) && !mutation::on(Mutation::RebalanceForced)
 }
 
 pub(super) fn node_input(member: &Member, intent: &Intent) -> NodeInput {
@@ -255,7 +252,8 @@ fn pinned_by_tasks(
 ) -> Pins {
     let pinned_services: BTreeSet<ServiceId> =
         services.iter().filter(|service| service.pinned).map(|service| service.id).collect();
-    let stopping_yields = super::version(intent) >= STOPPING_YIELDS_FORMAT;
+    // Since format 15, a stopping task pins its slot only if no other task does.
+    let stopping_yields = intent.rules() >= Rules::V15;
     let mut ranked = Vec::new();
 
     for member in membership.members().values().filter(|member| member.state.is_up()) {

@@ -33,7 +33,7 @@ pub struct Names {
 pub(super) struct Owners<'a> {
     /// The address block of each node. A task with an address outside its node's block is left out.
     pub(super) blocks: &'a BTreeMap<NodeId, Block>,
-    /// The node of each slot, or `None` before format 3. Once that node runs a task in the slot, the tasks that other
+    /// The node of each slot, or `None` before format 5. Once that node runs a task in the slot, the tasks that other
     /// nodes report for the slot are left out.
     pub(super) assignments: Option<&'a Assignments>,
 }

@@ -206,7 +206,7 @@ fn assigned_node_displaces_others_in_dns() {
 
     let mut newest = self::intent(&[service(1, "web", 6, 1)], &[(0, 10), (1, 11), (2, 12)]);
     newest.raise_format(1, FORMAT);
-    intent.raise_format(1, STABILITY_FORMAT - 1);
+    intent.raise_format(1, Rules::V5.format());
     let [own, late, liar] = [0, 1, 2].map(|node| slots(node).len());
     // Node 1 has reported nothing yet, so its slots may still be moving away from node 2.
     assert_eq!(answers(&intent, &members, &reports), [own, 0, 2 * liar + 9 * late]);
@@ -316,7 +316,7 @@ proptest! {
         replicas in prop::collection::vec(0..5_u32, 0..4),
         states in prop::collection::vec(0..8_u8, 0..6),
         swap in any::<bool>(),
-        format in FORMAT_FIRST..=FORMAT,
+        format in prop::sample::select(&[FORMAT_FIRST, 5, 15, FORMAT][..]),
     ) {
         let services: Vec<Service> = replicas.iter().enumerate()
             .map(|(number, replicas)| service(number as u8, &format!("s{number}"), *replicas, 1)).collect();

@@ -11,9 +11,6 @@ use crate::id::ServiceId;
 use crate::limits::ITEM_BYTES_MAX;
 use crate::wire::extension::{self, Extensible};
 
-/// The first format in which nodes report snapshots.
-pub const RECOVERY_FORMAT: u16 = 13;
-
 /// The maximum number of tasks in a snapshot. A node has fewer addresses than this.
 pub(super) const SNAPSHOT_TASKS_MAX: usize = 256;
 const _: () = assert!(ITEM_BYTES_MAX > 15 * SNAPSHOT_TASKS_MAX + 64, "a snapshot must fit in one item");

@@ -8,12 +8,6 @@ use super::Reports;
 use super::item::{Item, ItemKey};
 use crate::wire;
 
-/// The first format in which running tasks stay on their nodes, and in which nodes report their [`Stability`].
-pub const STABILITY_FORMAT: u16 = 10;
-
-/// The first format with [`Stability::Settled`].
-pub const SETTLED_FORMAT: u16 = 12;
-
 /// The state of a node that has been active and connected for the rebalance delay. Other nodes report no state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stability {

@@ -16,9 +16,6 @@ use crate::id::{NodeId, ServiceId};
 use crate::limits::ERROR_BYTES_MAX;
 use crate::wire::extension::{self, Extensible};
 
-/// The first format in which nodes report start failures.
-pub const START_FAILURES_FORMAT: u16 = 7;
-
 /// A service and one of its revisions.
 pub type StartFailureKey = (ServiceId, u64);
 

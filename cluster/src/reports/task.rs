@@ -30,7 +30,7 @@ pub struct TaskReport {
     pub proven: Option<RolloutDirection>,
     /// Whether the slot stays pinned to this node although the task has exited.
     ///
-    /// It is cleared when the slot has moved to another node. Before format 10, it is set only for services that are
+    /// It is cleared when the slot has moved to another node. Before format 15, it is set only for services that are
     /// not rebalanced.
     pub held: bool,
     /// The time of the last state change, in milliseconds since the Unix epoch on the node's clock.

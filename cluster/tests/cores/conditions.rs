@@ -75,7 +75,7 @@ fn task_stays_if_no_other_node_has_room() {
 
 #[test]
 fn older_format_ignores_conditions() {
-    let mut world = World::tuned(3, |config| config.meta.wire_version = 3);
+    let mut world = World::tuned(3, |config| config.meta.wire_version = 1);
     let web = create(&mut world, spec("web", 3));
     runs(&mut world, [1, 1, 1]);
     world.input(1, blocked(web));

@@ -74,7 +74,7 @@ fn format_upgrade_waits_for_every_member() {
 }
 
 #[test]
-fn image_tags_need_format_6_and_survive_restarts() {
+fn image_tags_need_format_15_and_survive_restarts() {
     let tag = |digest: &str| {
         Command::TagImage(ImageTag { reference: "web:1".into(), digest: digest.into(), in_registry: None })
     };
@@ -116,8 +116,8 @@ fn alerts_and_users_need_format_8_but_logins_do_not() {
         Command::ByUser { user: "ada".into(), command: Box::new(Command::CreateService(spec)) }
     };
 
-    let mut world = World::tuned(2, |config| config.meta.wire_version = if config.epoch == 1 { 7 } else { FORMAT });
-    world.run_until("the format is 7", |world| in_force(world) == [7; 2]);
+    let mut world = World::tuned(2, |config| config.meta.wire_version = if config.epoch == 1 { 5 } else { FORMAT });
+    world.run_until("the format is 5", |world| in_force(world) == [5; 2]);
     assert!(matches!(world.apply(0, add_receiver.clone()), Err(CommandError::FormatBehind { .. })));
     let login = Login { id, user: "ada".into(), is_read_only: false, until_ms: u64::MAX };
     world.apply(0, Command::Monitoring(MonitoringCommand::AddLogin(login))).unwrap();
@@ -161,7 +161,7 @@ fn operator_can_hold_the_format() {
 }
 
 #[test]
-fn volume_templates_need_format_6() {
+fn volume_templates_need_format_15() {
     let mut world = World::tuned(2, |config| config.meta.wire_version = if config.epoch == 1 { 5 } else { FORMAT });
     world.run_until("format 5 is in force", |world| in_force(world) == [5; 2]);
 
@@ -171,7 +171,7 @@ fn volume_templates_need_format_6() {
     db.task.container.mounts = vec![Mount::volume(name.clone())];
     db.task.container.volume_templates = [(name, template)].into();
     let create = Command::CreateService(db);
-    assert!(matches!(world.apply(0, create.clone()), Err(CommandError::FormatBehind { needs: 6, .. })));
+    assert!(matches!(world.apply(0, create.clone()), Err(CommandError::FormatBehind { needs: 15, .. })));
 
     for number in 0..2 {
         replace(&mut world, number);
@@ -182,13 +182,13 @@ fn volume_templates_need_format_6() {
 }
 
 #[test]
-fn runtime_options_and_templates_need_format_7() {
+fn runtime_options_and_templates_need_format_15() {
     use shoal_cluster::intent::model::object::{DataKind, ObjectName};
     use shoal_cluster::signer::vault::Plain;
     use shoal_cluster::{NewObject, ObjectId};
 
-    let mut world = World::tuned(2, |config| config.meta.wire_version = if config.epoch == 1 { 6 } else { FORMAT });
-    world.run_until("format 6 is in force", |world| in_force(world) == [6; 2]);
+    let mut world = World::tuned(2, |config| config.meta.wire_version = if config.epoch == 1 { 5 } else { FORMAT });
+    world.run_until("format 5 is in force", |world| in_force(world) == [5; 2]);
 
     let mut web = spec("web", 1);
     web.task.container.oom_score_adj = 5;
@@ -198,7 +198,7 @@ fn runtime_options_and_templates_need_format_7() {
     let template = Command::CreateData { kind, new, plain: Plain(vec![1]), is_template: true };
     let commands = [Command::CreateService(web), template];
     for command in commands.clone() {
-        assert!(matches!(world.apply(0, command), Err(CommandError::FormatBehind { needs: 7, .. })));
+        assert!(matches!(world.apply(0, command), Err(CommandError::FormatBehind { needs: 15, .. })));
     }
 
     for number in 0..2 {
@@ -216,16 +216,16 @@ fn runtime_options_and_templates_need_format_7() {
 }
 
 #[test]
-fn settings_and_spread_labels_need_format_4() {
-    let mut world = World::tuned(2, |config| config.meta.wire_version = if config.epoch == 1 { 3 } else { FORMAT });
-    world.run_until("format 3 is in force", |world| in_force(world) == [3; 2]);
+fn settings_and_spread_labels_need_format_5() {
+    let mut world = World::tuned(2, replaced_at_restart);
+    world.run_until("all agree", World::agreed);
 
     let mut spread = spec("web", 2);
     spread.placement.spread = vec![Spread::parse("node.labels.rack:row").unwrap()];
     let settings = Command::UpdateSettings { version: 1, verbatim: [("Name".into(), "1".into())].into() };
     let commands = [Command::CreateService(spread), settings.clone()];
     for command in commands.clone() {
-        assert!(matches!(world.apply(0, command), Err(CommandError::FormatBehind { needs: 4, .. })));
+        assert!(matches!(world.apply(0, command), Err(CommandError::FormatBehind { needs: 5, .. })));
     }
 
     for number in 0..2 {
@@ -333,7 +333,7 @@ fn certificates_wait_for_their_format() {
     world.run_until("all agree", World::agreed);
 
     replace(&mut world, 0);
-    assert!(matches!(world.apply(0, configure()), Err(CommandError::FormatBehind { needs: 9, .. })));
+    assert!(matches!(world.apply(0, configure()), Err(CommandError::FormatBehind { needs: 15, .. })));
 
     replace(&mut world, 1);
     world.run(Duration::from_secs(10));

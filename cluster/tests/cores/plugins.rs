@@ -109,7 +109,7 @@ fn global_service_runs_where_the_plugin_answers() {
 }
 
 #[test]
-fn drivers_need_format_6() {
+fn drivers_need_format_15() {
     let mut world = World::tuned(2, |config| config.meta.wire_version = 5);
     world.run_until("format 5 is in force", |world| world.views(0).upgrade.in_force == 5 && world.agreed());
 

@@ -7,32 +7,25 @@ use crate::support::{World, node_id, spec};
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::plan::forecast::{Change, Forecast};
 use shoal_cluster::plan::placement::Inputs;
-use shoal_cluster::reports::recovery::RECOVERY_FORMAT;
 use shoal_cluster::seed::Stream;
+use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, Config, NodeId, ServiceId, TaskId};
 
 const MILLI_CPUS_PER_NODE: u64 = 2_000;
 const RESERVED_MILLI_CPUS: [u64; 4] = [100, 250, 400, 700];
 
-type Tune = fn(&mut Config);
-
-fn with_format<const FORMAT: u16>(config: &mut Config) {
+fn tune(config: &mut Config) {
     config.meta.wire_version = FORMAT;
     config.rebalance_delay = Duration::from_secs(1);
 }
 
-const CURRENT: Tune = with_format::<{ shoal_cluster::wire::extension::FORMAT }>;
-const PREVIOUS: Tune = with_format::<{ RECOVERY_FORMAT - 1 }>;
-
 /// Returns 3 to 5 nodes whose services reserve nearly `percent` of the CPUs that one failure leaves. In every third
 /// cluster, some services are pinned.
-fn cluster(tune: Tune, seed: u64, percent: u64) -> World {
+fn cluster(seed: u64, percent: u64) -> World {
     let mut random = Stream::new(&[0; 32], &seed.to_string());
     let nodes = 3 + random.below(3);
     let mut world = World::tuned(nodes as usize, tune);
-    world.run_until("the format is in force", |world| {
-        world.views(0).upgrade.in_force >= RECOVERY_FORMAT - 1 && world.agreed()
-    });
+    world.run_until("the format is in force", |world| world.views(0).upgrade.in_force == FORMAT && world.agreed());
 
     let mut free = (nodes - 1) * MILLI_CPUS_PER_NODE * percent / 100;
     for number in 0..40 {
@@ -63,14 +56,15 @@ fn power_off(world: &mut World, node: usize) {
 }
 
 struct Trial {
+    had_recovery: bool,
     is_approximate: bool,
     /// Whether a task is not where the forecast has put it, or a task that should stay was replaced.
     is_wrong: bool,
 }
 
 /// Takes node 1 away, by a drain for every fourth seed and by a failure otherwise.
-fn trial(tune: Tune, seed: u64, percent: u64) -> Trial {
-    let mut world = cluster(tune, seed, percent);
+fn trial(seed: u64, percent: u64) -> Trial {
+    let mut world = cluster(seed, percent);
     let inputs = Inputs::clone(world.core(0).plan().inputs());
     let before = tasks(&world);
 
@@ -82,7 +76,12 @@ fn trial(tune: Tune, seed: u64, percent: u64) -> Trial {
         power_off(&mut world, 1);
         Change::Fail(node_id(1))
     };
-    world.run(Duration::from_secs(15));
+
+    let mut had_recovery = false;
+    for _ in 0..15 {
+        world.run(Duration::from_secs(1));
+        had_recovery |= world.core(0).plan().is_recovering();
+    }
     world.run_until("the recovery has ended", |world| !world.core(0).plan().is_recovering());
     world.run(Duration::from_secs(5));
 
@@ -92,12 +91,16 @@ fn trial(tune: Tune, seed: u64, percent: u64) -> Trial {
     let actual: BTreeSet<_> = after.values().copied().filter(|(_, node)| *node != node_id(1)).collect();
     let replaces_bystander = before.iter().any(|(id, place)| expected.contains(place) && !after.contains_key(id));
 
-    Trial { is_approximate: forecast.is_approximate(), is_wrong: actual != expected || replaces_bystander }
+    Trial {
+        had_recovery,
+        is_approximate: forecast.is_approximate(),
+        is_wrong: actual != expected || replaces_bystander,
+    }
 }
 
 /// Returns a cluster in which node 1 has just failed and a recovery has begun.
 fn recovering() -> World {
-    let mut world = cluster(CURRENT, 1, 120);
+    let mut world = cluster(1, 120);
     power_off(&mut world, 1);
     world.run_until("a recovery has begun", |world| world.core(0).plan().is_recovering());
     world
@@ -105,18 +108,18 @@ fn recovering() -> World {
 
 #[test]
 fn loss_of_a_node_matches_its_forecast() {
-    let mut wrong_without_recovery = 0;
+    let mut recoveries = 0;
     for seed in (0..8).chain([128, 132, 158]) {
-        let Trial { is_approximate, is_wrong } = trial(CURRENT, seed, 100);
+        let Trial { had_recovery, is_approximate, is_wrong } = trial(seed, 100);
         assert!(!is_approximate && !is_wrong, "seed {seed}: approximate {is_approximate}, wrong {is_wrong}");
-        wrong_without_recovery += usize::from(trial(PREVIOUS, seed, 100).is_wrong);
+        recoveries += usize::from(had_recovery);
     }
-    assert!(wrong_without_recovery > 0, "no cluster needs a recovery");
+    assert!(recoveries > 0, "no cluster needs a recovery");
 }
 
 #[test]
 fn overcommitted_node_makes_the_forecast_approximate() {
-    let mut world = cluster(CURRENT, 1, 100);
+    let mut world = cluster(1, 100);
     let is_approximate = |world: &World| {
         Forecast::of(Inputs::clone(world.core(0).plan().inputs()), &[Change::Fail(node_id(1))]).is_approximate()
     };
@@ -154,12 +157,10 @@ fn other_changes_end_the_recovery() {
 #[ignore = "prints figures for the documentation"]
 fn figures_of_forecasts() {
     for percent in [70, 85, 100, 120] {
-        for (name, tune) in [("without", PREVIOUS), ("with", CURRENT)] {
-            let trials: Vec<Trial> = (0..300).map(|seed| trial(tune, seed, percent)).collect();
-            let marked = trials.iter().filter(|trial| trial.is_approximate).count();
-            let wrong = trials.iter().filter(|trial| trial.is_wrong).count();
-            let unmarked: Vec<_> = (0..300).filter(|at| trials[*at].is_wrong && !trials[*at].is_approximate).collect();
-            eprintln!("{percent} %, {name} recoveries: {marked} approximate, {wrong} wrong, unmarked {unmarked:?}");
-        }
+        let trials: Vec<Trial> = (0..300).map(|seed| trial(seed, percent)).collect();
+        let marked = trials.iter().filter(|trial| trial.is_approximate).count();
+        let wrong = trials.iter().filter(|trial| trial.is_wrong).count();
+        let unmarked: Vec<_> = (0..300).filter(|at| trials[*at].is_wrong && !trials[*at].is_approximate).collect();
+        eprintln!("{percent} %: {marked} approximate, {wrong} wrong, unmarked {unmarked:?}");
     }
 }

@@ -243,11 +243,11 @@ fn runs_of_a_removed_job_are_deleted() {
 }
 
 #[test]
-fn schedule_needs_format_6() {
+fn schedule_needs_format_15() {
     let mut world = World::tuned(1, |config| config.meta.wire_version = 5);
     wait(&mut world, 3);
     let refused = world.apply(0, Command::CreateService(every_minute("skip")));
-    assert!(matches!(refused, Err(CommandError::FormatBehind { needs: 6, .. })), "{refused:?}");
+    assert!(matches!(refused, Err(CommandError::FormatBehind { needs: 15, .. })), "{refused:?}");
 }
 
 #[test]

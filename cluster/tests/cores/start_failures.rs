@@ -261,8 +261,8 @@ fn new_image_ends_the_restart_delay() {
 
 #[test]
 fn older_format_keeps_the_task_in_place() {
-    let mut world = World::tuned(2, |config| config.meta.wire_version = 6);
-    world.run_until("format 6 is in force", |world| world.views(0).upgrade.in_force == 6 && world.agreed());
+    let mut world = World::tuned(2, |config| config.meta.wire_version = 5);
+    world.run_until("format 5 is in force", |world| world.views(0).upgrade.in_force == 5 && world.agreed());
     world.nodes[1].refuses = |_| true;
     create(&mut world, spec("web", 2));
 

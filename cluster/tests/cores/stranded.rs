@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use crate::support::{World, spec};
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
-use shoal_cluster::plan::STRANDED_FORMAT;
 use shoal_cluster::{Command, Receipt, ServiceId, TaskId};
 
 const SETTLE: Duration = Duration::from_secs(60);
@@ -60,7 +59,7 @@ fn new_tasks_avoid_a_stranded_task() {
     pinned.labels.insert("shoal.rebalance".to_owned(), "off".to_owned());
 
     for large in [spec("large", 1), pinned] {
-        let (mut world, large) = cluster::<STRANDED_FORMAT>(large);
+        let (mut world, large) = cluster::<15>(large);
         let before = tasks(&world, large);
 
         let web = create(&mut world, web());
@@ -71,21 +70,21 @@ fn new_tasks_avoid_a_stranded_task() {
 
 #[test]
 fn earlier_format_keeps_its_placement() {
-    let (mut world, _) = cluster::<{ STRANDED_FORMAT - 1 }>(spec("large", 1));
+    let (mut world, _) = cluster::<5>(spec("large", 1));
     let web = create(&mut world, web());
     assert_eq!(spread(&world, web), [0, 2, 2]);
 }
 
 #[test]
 fn tasks_without_reservations_use_all_nodes() {
-    let (mut world, _) = cluster::<STRANDED_FORMAT>(spec("large", 1));
+    let (mut world, _) = cluster::<15>(spec("large", 1));
     let web = create(&mut world, spec("web", 6));
     assert_eq!(spread(&world, web), [2, 2, 2]);
 }
 
 #[test]
 fn correcting_the_reservation_restores_the_spread() {
-    let (mut world, large) = cluster::<STRANDED_FORMAT>(spec("large", 1));
+    let (mut world, large) = cluster::<15>(spec("large", 1));
     let web = create(&mut world, web());
 
     reserve(&mut world, large, CPU);
@@ -94,7 +93,7 @@ fn correcting_the_reservation_restores_the_spread() {
 
 #[test]
 fn update_finishes_next_to_a_stranded_task() {
-    let (mut world, large) = cluster::<STRANDED_FORMAT>(spec("large", 1));
+    let (mut world, large) = cluster::<15>(spec("large", 1));
     reserve(&mut world, large, CPU);
     let id = create(&mut world, web());
     let before = tasks(&world, id);

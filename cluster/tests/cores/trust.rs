@@ -185,12 +185,12 @@ fn secret_reaches_its_node_and_one_spare() {
 }
 
 #[test]
-fn format_4_secret_is_encrypted_again() {
+fn format_1_secret_is_encrypted_again() {
     let mut world = World::tuned(6, |config| {
         newest(config);
-        config.meta.wire_version = if config.epoch == 1 { 4 } else { FORMAT };
+        config.meta.wire_version = if config.epoch == 1 { 1 } else { FORMAT };
     });
-    world.run_until("format 4 is in force", |world| world.agreed() && world.views(0).upgrade.in_force == 4);
+    world.run_until("all agree", World::agreed);
 
     create_secret(&mut world);
     let early = trust(&mut world, 0, TrustCommand::Promote(node_id(3)));

@@ -147,7 +147,7 @@ pub enum VolumeRequest {
         replace: bool,
     },
     Remove(VolumeName),
-    /// Returns a report as JSON in the first piece, and then a snapshot as a tar archive. Since format 6.
+    /// Returns a report as JSON in the first piece, and then a snapshot as a tar archive. Since format 15.
     Snapshot {
         name: VolumeName,
         /// Allows the node to pause the tasks that write to the volume for this many milliseconds.
@@ -168,7 +168,7 @@ pub struct NodeBackup {
     pub images: bool,
 }
 
-/// A request with which a manager lists or moves the volumes of a node. Since format 6.
+/// A request with which a manager lists or moves the volumes of a node. Since format 15.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StorageRequest {
     /// Returns the node's inventory as JSON.

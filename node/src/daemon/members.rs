@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use shoal_cluster::intent::trust::credentials::Trust;
-use shoal_cluster::intent::trust::role_log::ROLE_LOG_FORMAT;
 use shoal_cluster::io::TrustError;
 use shoal_cluster::name::Name;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::signer::Signer;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Command, CommandError, NodeId, TrustCommand, Views};
@@ -15,9 +15,6 @@ use shoal_engine::driver::commands::{self, ApplyError, CommandRequest};
 use shoal_mesh::identity::admission::{Admits, MemberDirectory, Refusal};
 use shoal_mesh::identity::locked::UnlockKey;
 use tokio::sync::{mpsc, watch};
-
-/// Releases before this format only support the default address pool.
-const FORMAT_OF_POOLS: u16 = 4;
 
 pub(super) struct ViewsDirectory {
     /// This node, which is listed first among the members.
@@ -47,7 +44,8 @@ impl MemberDirectory for ViewsDirectory {
 
     fn format(&self) -> u16 {
         let views = self.views.borrow();
-        let needed_for_pool = if views.pool == Default::default() { 0 } else { FORMAT_OF_POOLS };
+        // The first release supports only the default address pool.
+        let needed_for_pool = if views.pool == Default::default() { 0 } else { Rules::V5.format() };
         views.upgrade.in_force.max(needed_for_pool)
     }
 
@@ -55,7 +53,7 @@ impl MemberDirectory for ViewsDirectory {
         let views = self.views.borrow();
         if !views.is_manager(&self.own) {
             Admits::Nobody
-        } else if views.upgrade.in_force < ROLE_LOG_FORMAT {
+        } else if views.upgrade.rules() < Rules::V5 {
             Admits::ByFiles
         } else {
             Admits::ByIntent(Arc::clone(&views.trust))

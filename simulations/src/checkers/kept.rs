@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::{Mode, Reserved, Service};
-use shoal_cluster::reports::stability::STABILITY_FORMAT;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
 use super::exceptions::Exception;
@@ -36,7 +36,7 @@ pub(crate) fn note(world: &World) -> Kept {
 /// reserve resources are left out if they may have to make room.
 pub(crate) fn note_bystanders(world: &World) -> Kept {
     note_services(world, |core, service| {
-        let stays = core.plan().version >= STABILITY_FORMAT && service.spec.mode == Mode::Replicated;
+        let stays = core.plan().rules() >= Rules::V15 && service.spec.mode == Mode::Replicated;
         service.spec.is_pinned()
             || (stays && !Exception::KeptReservation.when(service.spec.reserved != Reserved::default()))
     })

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_cluster::plan::placement::{Amounts, Phase};
-use shoal_cluster::reports::stability::{STABILITY_FORMAT, Stability};
+use shoal_cluster::reports::stability::Stability;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
 use super::exceptions::Exception;
@@ -12,7 +13,7 @@ use crate::world::World;
 
 /// Checks that every active node is stable and no recovery is in progress. Until then, rebalancing may still begin.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
-    for (index, core) in world.up().filter(|(_, core)| core.plan().version >= STABILITY_FORMAT) {
+    for (index, core) in world.up().filter(|(_, core)| core.plan().rules() >= Rules::V15) {
         if core.plan().is_recovering() {
             return Err(format!("the recovery has not ended on node {index}"));
         }
@@ -51,7 +52,7 @@ pub(super) fn held_up_nodes(core: &Cluster) -> BTreeSet<NodeId> {
 /// Checks that no service has more slots on the move than its parallelism allows. It applies after a node has joined
 /// or returned to a stable world. Services that reserve resources are skipped, because they may have to make room.
 pub(crate) fn respects_parallelism(world: &World, node: usize) -> Result<(), String> {
-    let Some(core) = world.nodes[node].core().filter(|core| core.plan().version >= STABILITY_FORMAT) else {
+    let Some(core) = world.nodes[node].core().filter(|core| core.plan().rules() >= Rules::V15) else {
         return Ok(());
     };
 

@@ -1,7 +1,7 @@
 //! Promise 4: no slot is pending, or waits behind the tasks of pending slots, while a node could run it.
 
-use shoal_cluster::plan::STRANDED_FORMAT;
 use shoal_cluster::plan::placement::{Amounts, Binding, NodeInput, ServiceInput};
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{Cluster, ServiceId};
 
 use super::exceptions::Exception;
@@ -14,7 +14,7 @@ type Slot = (ServiceId, u32);
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     let Some((_, core)) = world.up().next() else { return Err("no node is up".to_owned()) };
     let inputs = core.plan().inputs();
-    if core.intent().format() < STRANDED_FORMAT
+    if core.intent().rules() < Rules::V15
         || inputs.services.iter().any(|job| Exception::StrandedIdleRoom.when(holds_idle_room(core, job)))
     {
         return Ok(());

@@ -7,9 +7,10 @@ use std::collections::BTreeSet;
 
 use shoal_cluster::intent::Intent;
 use shoal_cluster::intent::key::Kind;
-use shoal_cluster::intent::trust::role_log::{ROLE_LOG_FORMAT, Signatory};
+use shoal_cluster::intent::trust::role_log::Signatory;
 use shoal_cluster::plan::forecast::{Change, Forecast};
 use shoal_cluster::plan::placement::{Assignments, Inputs};
+use shoal_cluster::rules::Rules;
 use shoal_cluster::signer::{AuthorProof, HashSigner};
 use shoal_cluster::{Cluster, NodeId, ObjectId, ServiceId};
 
@@ -23,7 +24,7 @@ const NODES_MAX: usize = 30;
 
 /// Checks the first live node. Another checker verifies that all nodes agree.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
-    let Some((_, core)) = world.up().next().filter(|(_, core)| core.intent().format() >= ROLE_LOG_FORMAT) else {
+    let Some((_, core)) = world.up().next().filter(|(_, core)| core.intent().rules() >= Rules::V5) else {
         return Ok(());
     };
 

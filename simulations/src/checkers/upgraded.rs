@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use shoal_cluster::plan::FAILED_MOVES_FORMAT;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{NodeId, ServiceId, TaskId, TaskOrder};
 
@@ -44,7 +44,7 @@ pub(crate) fn note(world: &World) -> Lasting {
     for (node, order) in running.filter(|(_, order)| lasting(order)) {
         match planned(order) {
             Some(assigned) if *assigned == node => before.containers.push((node, order.clone())),
-            Some(_) if core.plan().version < FAILED_MOVES_FORMAT => before.stuck_moves.push((node, order.service)),
+            Some(_) if core.plan().rules() < Rules::V15 => before.stuck_moves.push((node, order.service)),
             Some(_) | None => {}
         }
     }

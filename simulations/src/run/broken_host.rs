@@ -3,7 +3,7 @@
 use shoal_cluster::intent::model::service::{ImageRef, Mode, ServiceSpec, TaskSpec};
 use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::name::Name;
-use shoal_cluster::reports::start_failures::START_FAILURES_FORMAT;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, Receipt, ServiceId};
 
 use super::{CHECK_INTERVAL, micros, settle};
@@ -38,7 +38,7 @@ pub(super) fn run(world: &mut World) -> Result<(), Outcome> {
 
 /// Returns an active node, if the cluster has another active node and supports start failures.
 fn choose_host(world: &World) -> Option<usize> {
-    let (_, core) = world.up().next().filter(|(_, core)| core.plan().version >= START_FAILURES_FORMAT)?;
+    let (_, core) = world.up().next().filter(|(_, core)| core.plan().rules() >= Rules::V15)?;
     let inputs = core.plan().inputs();
     let is_active = |index: &usize| inputs.nodes.iter().any(|node| node.id == world.nodes[*index].id && node.active);
     let active: Vec<usize> = (0..world.nodes.len()).filter(is_active).collect();

@@ -3,9 +3,9 @@
 //! The first node always stays a manager, so that some node can restore the roles.
 
 use shoal_cluster::crdt::Vector;
-use shoal_cluster::intent::trust::removal::REMOVAL_FORMAT;
 use shoal_cluster::intent::trust::role_log::Signatory;
 use shoal_cluster::membership::member::Role;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Cluster, Command, CommandError, NodeId, Receipt, TrustCommand};
 
@@ -130,7 +130,7 @@ pub(crate) fn restore_roles(world: &mut World) {
 /// Repeats the removals that were lost or overwritten before the cluster had a role log. A replaced node that is still
 /// listed would keep the cluster on its old format forever.
 fn repeat_old_removals(world: &mut World) {
-    let is_old = |core: &Cluster| core.intent().format() < REMOVAL_FORMAT;
+    let is_old = |core: &Cluster| core.intent().rules() < Rules::V5;
     let manager = world.up().find(|(index, core)| *index < world.options.managers() && is_old(core));
     let Some((at, core)) = manager else { return };
 

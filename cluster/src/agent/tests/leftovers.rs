@@ -84,7 +84,7 @@ fn unassigned_task_outlives_a_drained_twin() {
 fn unassigned_task_yields_to_an_older_release() {
     let mut world = unassigned(1);
     let mut older = member(1, MemberState::Alive);
-    alloc::sync::Arc::make_mut(&mut older.meta).wire_version = 6;
+    alloc::sync::Arc::make_mut(&mut older.meta).wire_version = 5;
     world.membership = membership(&[]);
     world.membership.restore(older);
 

@@ -39,7 +39,7 @@ fn database_on_share() -> Service {
 /// Returns a world in which node 0 is assigned a slot whose last report from the down node 1 has this state.
 fn after_failure(service: Service, state: TaskState) -> World {
     let mut world = World::new(&[service]);
-    set_peer(&mut world, MemberState::Down, 6);
+    set_peer(&mut world, MemberState::Down, 15);
     report_remote(&mut world, &[(1, state)]);
     world.recovered(Vec::new())
 }
@@ -207,7 +207,7 @@ fn one_node_cluster_does_not_wait() {
 
 #[test]
 fn down_and_older_nodes_are_not_waited_for() {
-    for (state, format) in [(MemberState::Down, 6), (MemberState::Alive, 5)] {
+    for (state, format) in [(MemberState::Down, 15), (MemberState::Alive, 5)] {
         let mut world = World::new(&[database(1)]);
         set_peer(&mut world, state, format);
         report_remote(&mut world, &[(1, TaskState::Running)]);
@@ -257,7 +257,7 @@ fn one_node_cluster_needs_no_lease() {
 #[test]
 fn node_that_left_gets_the_grace_period() {
     let mut world = World::new(&[database(1)]);
-    set_peer(&mut world, MemberState::Left, 6);
+    set_peer(&mut world, MemberState::Left, 15);
     report_remote(&mut world, &[(1, TaskState::Stopping)]);
 
     let mut world = world.recovered(Vec::new());

@@ -9,7 +9,7 @@ use crate::control::trust::keys;
 use crate::control::upgrade::check_format;
 use crate::id::ObjectId;
 use crate::intent::key::{Key, Kind};
-use crate::intent::model::certificates::{AcmeAccount, CERTIFICATES_FORMAT, Certificate, Order, OrderWrite};
+use crate::intent::model::certificates::{AcmeAccount, Certificate, Order, OrderWrite};
 use crate::intent::model::object::DataKind;
 use crate::intent::model::table::Row;
 use crate::intent::trust::keyring::values;
@@ -17,10 +17,11 @@ use crate::io::{CertificateCommand, CommandError};
 use crate::limits::ALL_DATA_BYTES_MAX;
 use crate::plan::certificates::Unneeded;
 use crate::plan::https::Https;
+use crate::rules::Rules;
 use crate::signer::vault::Plain;
 
 pub(super) fn run(ctx: &mut Context, command: CertificateCommand) -> Result<(), CommandError> {
-    check_format(ctx, CERTIFICATES_FORMAT)?;
+    check_format(ctx, Rules::V15)?;
 
     match command {
         CertificateCommand::Configure(settings) => rows::write(ctx, &settings),

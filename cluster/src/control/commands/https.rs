@@ -4,11 +4,12 @@ use alloc::vec::Vec;
 
 use crate::control::Context;
 use crate::control::upgrade::check_format;
-use crate::intent::model::service::https::{HTTPS_FORMAT, HTTPS_LABEL};
+use crate::intent::model::service::https::HTTPS_LABEL;
 use crate::intent::model::service::network::Protocol;
 use crate::intent::model::service::{Service, ServiceSpec};
 use crate::io::CommandError;
 use crate::plan::https::{HTTP_PORT, HTTPS_PORT, Https, HttpsError};
+use crate::rules::Rules;
 
 /// Rejects routes that the service cannot have, and published ports that the HTTPS proxy uses.
 ///
@@ -45,7 +46,7 @@ fn check_routes(ctx: &Context, current: Option<&Service>, spec: &ServiceSpec) ->
     if spec.task.container.host_network {
         return Err(HttpsError::HostNetwork.into());
     }
-    check_format(ctx, HTTPS_FORMAT)?;
+    check_format(ctx, Rules::V15)?;
 
     let others = || ctx.intent.services().filter(|other| current.is_none_or(|own| own.id != other.id));
     let before: Vec<_> = current.into_iter().flat_map(Service::https_claims).map(|(route, ..)| route).collect();

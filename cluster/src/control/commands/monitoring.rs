@@ -7,11 +7,12 @@ use crate::control::Context;
 use crate::control::trust::keys;
 use crate::control::upgrade::check_format;
 use crate::id::ObjectId;
-use crate::intent::model::monitoring::{Delivery, Login, MONITORING_FORMAT, Receiver, SentAlert};
+use crate::intent::model::monitoring::{Delivery, Login, Receiver, SentAlert};
 use crate::intent::model::object::ObjectName;
 use crate::intent::model::table::Row;
 use crate::io::{CommandError, MonitoringCommand, NewReceiver};
 use crate::limits::{LOGINS_MAX, RECEIVERS_MAX};
+use crate::rules::Rules;
 
 /// The word for a receiver in error messages.
 const RECEIVER: &str = "alert receiver";
@@ -34,7 +35,7 @@ pub(super) fn run(ctx: &mut Context, command: MonitoringCommand) -> Result<(), C
 }
 
 fn add_receiver(ctx: &mut Context, new: NewReceiver) -> Result<(), CommandError> {
-    check_format(ctx, MONITORING_FORMAT)?;
+    check_format(ctx, Rules::V15)?;
 
     let NewReceiver { id, name, format, host, url, delay_ms } = new;
     let receivers = &ctx.intent.monitoring().receivers;

@@ -15,10 +15,10 @@ use crate::intent::model::object::{
 };
 use crate::intent::model::service::file::{FileMount, RELOAD_LABEL};
 use crate::intent::model::service::{Service, ServiceSpec};
-use crate::intent::model::verbatim::{VERBATIM_FORMAT, Verbatim};
-use crate::intent::trust::role_log::ROLE_LOG_FORMAT;
+use crate::intent::model::verbatim::Verbatim;
 use crate::io::{CommandError, NewObject, Receipt, TrustError};
 use crate::limits::{ALL_DATA_BYTES_MAX, ENCRYPTION_BYTES_MAX, OBJECTS_MAX, SECRET_BYTES_MAX, VERBATIM_BYTES_MAX};
+use crate::rules::Rules;
 use crate::signer::vault::Plain;
 use crate::wire;
 use crate::wire::extension::Extensible;
@@ -30,7 +30,7 @@ pub(super) fn update_settings(ctx: &mut Context, read_index: u64, verbatim: Verb
     let name = ObjectName::built_in();
     check_index("swarm", &name, read_index, ctx.intent.settings().index)?;
     check_verbatim("swarm", &name, &verbatim)?;
-    check_format(ctx, VERBATIM_FORMAT)?;
+    check_format(ctx, Rules::V5)?;
     check_understood(ctx, &Key::settings())?;
 
     let entry = ctx.intent.write_settings(ctx.now.wall_ms, verbatim);
@@ -46,7 +46,7 @@ pub(super) fn create_network(ctx: &mut Context, new: NewObject, spec: NetworkSpe
     check_verbatim(NETWORK, &new.name, &spec.verbatim)?;
 
     let network: Network = new_object(ctx, new, spec);
-    check_format(ctx, network.format())?;
+    check_format(ctx, Rules::of(network.format()))?;
 
     let entry = ctx.intent.write_network(ctx.now.wall_ms, &network);
     ctx.publish(entry);
@@ -74,9 +74,9 @@ pub(super) fn create_data(
     check_new(kind.word(), ctx.intent.data(kind), &new)?;
 
     let data: Data = new_object(ctx, new, DataSpec { bytes, is_template });
-    check_format(ctx, data.format())?;
+    check_format(ctx, Rules::of(data.format()))?;
 
-    if ctx.intent.format() >= ROLE_LOG_FORMAT && keys::needs_new_ring(ctx) {
+    if ctx.intent.rules() >= Rules::V5 && keys::needs_new_ring(ctx) {
         // No manager may have the object without the ring, in case this node is lost.
         return ctx.in_order(|ctx| write_new_data(ctx, kind, &data, plain));
     }
@@ -85,7 +85,7 @@ pub(super) fn create_data(
 
 fn write_new_data(ctx: &mut Context, kind: DataKind, data: &Data, plain: &Plain) -> Result<Receipt, CommandError> {
     // The contents are written first, so that a node that knows the object does not wait long for them.
-    if ctx.intent.format() >= ROLE_LOG_FORMAT {
+    if ctx.intent.rules() >= Rules::V5 {
         keys::write_encrypted(ctx, &data.id, 0, plain);
     } else {
         let key = ctx.config.signer.data_key().ok_or(TrustError::NoKeys)?;
@@ -105,7 +105,7 @@ pub(super) fn update_data(
     id: &ObjectId,
     plain: &Plain,
 ) -> Result<Receipt, CommandError> {
-    check_format(ctx, ROLE_LOG_FORMAT)?;
+    check_format(ctx, Rules::V5)?;
     let current = find(kind.word(), ctx.intent.data(kind), id)?.clone();
     let spec = DataSpec { bytes: check_size(ctx, kind, &current.name, plain)?, ..current.spec };
     check_understood(ctx, &Key::object(kind.kind(), &current.name))?;
@@ -221,9 +221,9 @@ fn check_size(ctx: &Context, kind: DataKind, name: &ObjectName, plain: &Plain) -
         return Err(CommandError::TooManyBytes { what, name: name.clone(), bytes_max: kind.bytes_max() });
     }
 
-    // Before format 4, configs have the same size limit as secrets.
+    // Before format 5, configs have the same size limit as secrets.
     if size > SECRET_BYTES_MAX {
-        check_format(ctx, 4)?;
+        check_format(ctx, Rules::V5)?;
     }
 
     if ctx.intent.bytes() + size + ENCRYPTION_BYTES_MAX > ALL_DATA_BYTES_MAX {

@@ -10,7 +10,8 @@ use crate::intent::model::service::port_ranges::time_steps;
 use crate::intent::model::service::{Service, ServiceSpec};
 use crate::io::CommandError;
 use crate::limits::BASE_PORTS_MAX;
-use crate::plan::ports::{CHOSEN_COUNT, CHOSEN_FIRST, Claim, PortError, SHARING_FORMAT, holders, is_chosen, ports};
+use crate::plan::ports::{CHOSEN_COUNT, CHOSEN_FIRST, Claim, PortError, holders, is_chosen, ports};
+use crate::rules::Rules;
 
 /// Rejects ports that another service holds, unless both are in host mode. Then assigns a free number to each port
 /// that has none.
@@ -25,7 +26,7 @@ pub(super) fn assign(ctx: &Context, current: Option<&Service>, spec: &mut Servic
     let claims = ports(&ctx.intent);
     let before = current.map(|current| ctx.intent.in_force(current).into_owned().endpoint).unwrap_or_default();
     let other_holder = |outside: &Outside| {
-        let mut holders = holders(claims.get(outside)?, ctx.intent.format());
+        let mut holders = holders(claims.get(outside)?, ctx.intent.rules());
         holders.find(|holder| current.is_none_or(|current| current.id != holder.service))
     };
 
@@ -36,9 +37,7 @@ pub(super) fn assign(ctx: &Context, current: Option<&Service>, spec: &mut Servic
         if *mode != PublishMode::Host || holder.mode != PublishMode::Host {
             return Err(port_taken(ctx, outside.1, holder));
         }
-        if ctx.intent.format() < SHARING_FORMAT {
-            check_format(ctx, SHARING_FORMAT)?;
-        }
+        check_format(ctx, Rules::V15)?;
     }
 
     let mut used: BTreeSet<Outside> = wanted.into_keys().collect();
@@ -84,7 +83,7 @@ fn port_taken(ctx: &Context, port: u16, holder: &Claim) -> CommandError {
 /// Returns the times at which the ports of `next` were added, as [`Service::ports_ms`] stores them.
 pub(super) fn published_since(ctx: &Context, current: &Service, next: &ServiceSpec) -> BTreeMap<Outside, u64> {
     let mut since = BTreeMap::new();
-    if ctx.intent.format() < 3 {
+    if ctx.intent.rules() < Rules::V5 {
         return since;
     }
 

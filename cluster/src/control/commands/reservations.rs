@@ -5,17 +5,18 @@ use alloc::vec::Vec;
 
 use crate::control::Context;
 use crate::id::{NodeId, ServiceId};
-use crate::intent::model::service::{KEPT_RESERVATION_FORMAT, Reserved, Service, ServiceSpec};
+use crate::intent::model::service::{Reserved, Service, ServiceSpec};
 use crate::io::CommandError;
 use crate::mutation::{self, Mutation};
 use crate::reports::task::TaskState;
+use crate::rules::Rules;
 
 /// The maximum number of services that an error names.
 const NAMED_MAX: usize = 8;
 
 /// Returns the value of [`Service::reserved_before`] for the next version of a service.
 pub(super) fn before(ctx: &Context, current: &Service, next: &ServiceSpec) -> Option<Reserved> {
-    if ctx.intent.format() < KEPT_RESERVATION_FORMAT || mutation::on(Mutation::NewestReservationCounts) {
+    if ctx.intent.rules() < Rules::V16 || mutation::on(Mutation::NewestReservationCounts) {
         return None;
     }
 
@@ -32,7 +33,7 @@ pub(super) fn check(ctx: &Context, service: &Service) -> Result<(), CommandError
     let is_raised = current.is_none_or(|current| current.reserved.least(spec.reserved) != spec.reserved);
     let may_grow = is_raised || current.is_some_and(|it| it.replicas < spec.replicas || it.placement != spec.placement);
 
-    let applies = ctx.intent.format() >= KEPT_RESERVATION_FORMAT && !mutation::on(Mutation::RoomTaken);
+    let applies = ctx.intent.rules() >= Rules::V16 && !mutation::on(Mutation::RoomTaken);
     if !applies || !may_grow || spec.reserved == Reserved::default() {
         return Ok(());
     }

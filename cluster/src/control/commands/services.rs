@@ -11,15 +11,15 @@ use crate::control::upgrade::{check_format, check_understood};
 use crate::hash;
 use crate::id::{RolloutId, ServiceId};
 use crate::intent::key::Key;
-use crate::intent::model::monitoring::MONITORING_FORMAT;
-use crate::intent::model::runs::{Runs, SCHEDULE_FORMAT, Scheduled};
+use crate::intent::model::runs::{Runs, Scheduled};
 use crate::intent::model::schedule::{self, Schedule};
-use crate::intent::model::service::changes::{CHANGES_FORMAT, Changes, Update};
+use crate::intent::model::service::changes::{Changes, Update};
 use crate::intent::model::service::{Service, ServiceSpec};
 use crate::intent::model::update::{Rollout, Verdict};
 use crate::io::{CommandError, Receipt};
 use crate::limits::{BASE_PORTS_MAX, SERVICES_MAX, USER_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::plan::https::HttpsError;
+use crate::rules::Rules;
 use crate::wire::extension::{self, Extensible};
 
 pub(super) fn create(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt, CommandError> {
@@ -162,7 +162,7 @@ pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, 
         current.history_with(verdict.ended(), &spec)
     };
 
-    let changes = if ctx.intent.format() >= CHANGES_FORMAT {
+    let changes = if ctx.intent.rules() >= Rules::V16 {
         let from = ctx.intent.in_force(current);
         current.changes.after(&Update { dot, wall_ms: ctx.now.wall_ms, from: &from, to: &spec, starts_rollout })
     } else {
@@ -194,7 +194,7 @@ pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, 
 fn scheduled(ctx: &Context, current: Option<&Service>, spec: &ServiceSpec) -> Option<Scheduled> {
     // Labels that an earlier release has stored must not block updates until the cluster is upgraded.
     let is_inherited = current.is_some_and(|old| old.scheduled.is_none() && schedule::has_same_labels(&old.spec, spec));
-    if is_inherited && ctx.intent.format() < SCHEDULE_FORMAT {
+    if is_inherited && ctx.intent.rules() < Rules::V15 {
         return None;
     }
 
@@ -241,9 +241,9 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
         }
     }
 
-    check_format(ctx, service.format())?;
+    check_format(ctx, Rules::of(service.format()))?;
     if !service.spec.placement.spread.iter().all(|spread| spread.attribute().is_plain()) {
-        check_format(ctx, 4)?;
+        check_format(ctx, Rules::V5)?;
     }
 
     let previous = ctx.intent.service(&service.id);
@@ -259,7 +259,9 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
 fn record_user(ctx: &Context, service: &mut Service) {
     let Service { users, history, version, .. } = service;
     users.retain(|version, _| history.iter().any(|kept| kept.version == *version));
-    if let Some(user) = ctx.user.as_ref().filter(|_| ctx.intent.format() >= MONITORING_FORMAT) {
+    if let Some(user) = &ctx.user
+        && ctx.intent.rules() >= Rules::V15
+    {
         users.insert(*version, user[..user.floor_char_boundary(USER_BYTES_MAX)].to_string());
     }
 

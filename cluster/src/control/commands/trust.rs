@@ -10,9 +10,10 @@ use crate::control::upgrade::check_format;
 use crate::id::NodeId;
 use crate::intent::key::{Key, Kind};
 use crate::intent::trust::credentials::{Item, REQUEST, Root, Token, UNLOCK};
-use crate::intent::trust::role_log::{ROLE_LOG_FORMAT, RoleChange, Signatory};
+use crate::intent::trust::role_log::{RoleChange, Signatory};
 use crate::io::{CommandError, TrustCommand, TrustError};
 use crate::limits::{TOKENS_MAX, WRITE_HASHES_MAX};
+use crate::rules::Rules;
 use crate::signer::vault::Plain;
 
 /// The length of a join token's secret, in bytes.
@@ -26,7 +27,7 @@ const UNLOCK_BYTES_MAX: usize = 8 * 32;
 const EARLIER_ROOTS_MAX: usize = 8;
 
 pub(super) fn run(ctx: &mut Context, command: TrustCommand) -> Result<(), CommandError> {
-    check_format(ctx, ROLE_LOG_FORMAT)?;
+    check_format(ctx, Rules::V5)?;
 
     match command {
         TrustCommand::Admit { node, secret } => admit(ctx, node, &secret)?,

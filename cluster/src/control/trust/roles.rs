@@ -5,10 +5,11 @@ use alloc::vec::Vec;
 use super::keys;
 use crate::control::Context;
 use crate::id::NodeId;
-use crate::intent::trust::role_log::{RoleChange, Signatory, WITNESSES_FORMAT};
+use crate::intent::trust::role_log::{RoleChange, Signatory};
 use crate::io::{CommandError, TrustError};
 use crate::membership::member::Member;
 use crate::mutation::{self, Mutation};
+use crate::rules::Rules;
 use crate::{hash, plan, wire};
 
 /// The reason why a manager's term ends.
@@ -97,7 +98,7 @@ pub(super) fn revoke_removed_managers(ctx: &mut Context) {
 
 fn revoke_signatory(ctx: &mut Context, signatory: Signatory, reason: Reason) -> Result<(), CommandError> {
     let mut witnesses = Vec::new();
-    if reason != Reason::Distrusted && ctx.intent.format() >= WITNESSES_FORMAT && !mutation::on(Mutation::NoWitnesses) {
+    if reason != Reason::Distrusted && ctx.intent.rules() >= Rules::V16 && !mutation::on(Mutation::NoWitnesses) {
         witnesses.extend(ctx.intent.role_log().live_terms().filter(|term| term.node() != signatory.node()));
     }
 

@@ -17,8 +17,6 @@ use crate::intent::key::Kind;
 use crate::intent::trust::keyring::Wrapped;
 use crate::wire::extension::Extensible;
 
-/// The format that introduced the records of this module.
-pub const CERTIFICATES_FORMAT: u16 = 9;
 /// The label that marks a secret as a certificate, if its value is `true` or `on`.
 pub const CERTIFICATE_LABEL: &str = "shoal.certificate";
 /// The default ACME directory.

@@ -72,7 +72,7 @@ pub enum ConstraintError {
 }
 
 impl Attribute {
-    /// Returns `true` if a constraint may use this attribute. Since format 4, preferences may use any label name.
+    /// Returns `true` if a constraint may use this attribute. Since format 5, preferences may use any label name.
     pub fn is_plain(&self) -> bool {
         !matches!(self, Self::NodeLabel(name) | Self::EngineLabel(name) if !is_label(name))
     }

@@ -17,9 +17,6 @@ use crate::intent::{Entry, Intent};
 use crate::limits::IMAGE_BYTES_MAX;
 use crate::wire::extension::{self, Extensible};
 
-/// The format that introduced the records of image tags.
-pub const IMAGE_TAGS_FORMAT: u16 = 6;
-
 /// The image that a manager last loaded, pulled or tagged under a name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageTag {

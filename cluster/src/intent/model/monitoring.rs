@@ -16,9 +16,6 @@ use crate::intent::key::Kind;
 use crate::intent::trust::keyring::Wrapped;
 use crate::wire::extension::Extensible;
 
-/// The format that introduced alerts, the users in the history of a service, and queries between nodes.
-pub const MONITORING_FORMAT: u16 = 8;
-
 /// The records of this module. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Monitoring {

@@ -18,8 +18,6 @@ use crate::intent::{Entry, Intent};
 use crate::mutation::{self, Mutation};
 use crate::wire::extension::{self, Extensible};
 
-/// The format that introduced scheduled jobs.
-pub const SCHEDULE_FORMAT: u16 = 6;
 /// The number of runs that are remembered for each job.
 pub const RUNS_MAX: usize = 10;
 

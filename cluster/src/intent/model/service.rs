@@ -163,9 +163,6 @@ pub struct Reserved {
     pub memory_bytes: u64,
 }
 
-/// The first format with [`Service::reserved_before`].
-pub const KEPT_RESERVATION_FORMAT: u16 = 16;
-
 impl Reserved {
     /// Returns the minimum of each resource.
     pub(crate) fn least(self, other: Self) -> Self {

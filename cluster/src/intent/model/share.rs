@@ -13,9 +13,6 @@ use crate::intent::key::{Key, Kind};
 use crate::intent::{Entry, Intent};
 use crate::wire::extension::{self, Extensible, Field, extension_field};
 
-/// The format that introduced shares.
-pub const SHARES_FORMAT: u16 = 4;
-
 impl Extensible for VolumeOptions {}
 
 /// The value of a share's register. It has either mount options or, for the volume of a plugin, a driver.

@@ -14,9 +14,6 @@ use crate::intent::key::Key;
 use crate::intent::{Entry, Intent};
 use crate::wire::extension::{self, Extensible};
 
-/// The format that introduced verbatim fields.
-pub const VERBATIM_FORMAT: u16 = 4;
-
 /// The original text of each field, by field name.
 pub type Verbatim = BTreeMap<String, String>;
 

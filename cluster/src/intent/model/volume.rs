@@ -15,10 +15,8 @@ use crate::intent::key::Key;
 use crate::intent::served::is_by_worker;
 use crate::intent::{Entry, Intent};
 use crate::mutation::{self, Mutation};
+use crate::rules::Rules;
 use crate::wire::extension::{self, Extensible, Field, extension_field};
-
-/// The first format in which volumes have an identity.
-pub const VOLUME_IDENTITY_FORMAT: u16 = 16;
 
 /// The value of a volume's register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,7 +118,7 @@ impl Intent {
 
     /// Writes as much of a claim as the cluster format allows.
     pub(crate) fn write_claim(&mut self, wall_ms: u64, name: &VolumeName, mut claim: Claim) -> Entry {
-        if self.format() < VOLUME_IDENTITY_FORMAT {
+        if self.rules() < Rules::V16 {
             claim = Claim { identity: None, is_tentative: false, ..claim };
         }
         self.write(wall_ms, Key::volume(name), Some(extension::encode(&claim)))

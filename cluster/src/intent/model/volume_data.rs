@@ -7,9 +7,10 @@ use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 
 use super::service::container::VolumeName;
-use super::volume::{Claim, VOLUME_IDENTITY_FORMAT};
+use super::volume::Claim;
 use crate::intent::key::{Key, Kind};
 use crate::intent::{Entry, Intent};
+use crate::rules::Rules;
 use crate::wire::extension;
 
 /// The volumes whose directory has existed on their current node.
@@ -25,7 +26,7 @@ impl Intent {
     pub(crate) fn record_volume_data(&mut self, wall_ms: u64, name: &VolumeName) -> Option<Entry> {
         let claim = self.expected_record(name)?;
         let is_new = claim.node == self.actor.node && !self.created_volumes().contains(name);
-        if !is_new || self.format() < VOLUME_IDENTITY_FORMAT {
+        if !is_new || self.rules() < Rules::V16 {
             return None;
         }
         Some(self.write(wall_ms, Key::of(Kind::VolumeData, name), Some(extension::encode(&claim))))

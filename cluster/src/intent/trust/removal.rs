@@ -16,11 +16,9 @@ use crate::id::NodeId;
 use crate::intent::key::{Key, Kind};
 use crate::intent::model::node::NodeIntent;
 use crate::intent::{Entry, Intent, served};
+use crate::rules::Rules;
 
-/// The first format in which removed nodes are kept out. Older releases let them rejoin.
-pub const REMOVAL_FORMAT: u16 = 3;
-
-/// The set of removed nodes while the cluster format is older than [`REMOVAL_FORMAT`].
+/// The set of removed nodes before format 5, when removed nodes can rejoin.
 static NO_NODES: BTreeMap<NodeId, NodeId> = BTreeMap::new();
 
 /// All removals that have not been overwritten.
@@ -106,7 +104,7 @@ fn was_removed_by(out: &BTreeMap<NodeId, Vec<NodeId>>, node: NodeId, by: NodeId)
 impl Intent {
     /// Returns each permanently removed node and the node that removed it. A node that left has removed itself.
     pub fn out(&self) -> &BTreeMap<NodeId, NodeId> {
-        if self.format() < REMOVAL_FORMAT { &NO_NODES } else { &self.served.removals.out }
+        if self.rules() < Rules::V5 { &NO_NODES } else { &self.served.removals.out }
     }
 
     /// Removes a node permanently and clears its spec.

@@ -38,14 +38,9 @@ use serde::{Deserialize, Serialize};
 use crate::clock::Stamp;
 use crate::hash;
 use crate::id::{NodeId, ObjectId};
+use crate::rules::Rules;
 use crate::wire;
 use crate::wire::extension::{self, Extensible, Field};
-
-/// The format that introduced the role log and the features that need it: per-node keys and certificate renewal.
-pub const ROLE_LOG_FORMAT: u16 = 5;
-
-/// The first format in which a revocation can name witnesses.
-pub(crate) const WITNESSES_FORMAT: u16 = 16;
 
 /// A hash that identifies one write.
 pub type WriteHash = ObjectId;
@@ -94,7 +89,7 @@ impl Extensible for RoleChange {
     const EXTENSIONS: &'static [Field<Self>] = &[Field {
         number: 1,
         write: |change| match change {
-            Self::Revoke { witnesses, .. } => extension::encode_field(WITNESSES_FORMAT, witnesses),
+            Self::Revoke { witnesses, .. } => extension::encode_field(Rules::V16.format(), witnesses),
             _ => None,
         },
         read: |change, bytes| {

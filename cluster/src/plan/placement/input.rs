@@ -13,6 +13,7 @@ use crate::intent::model::job::SlotSet;
 use crate::limits::TASKS_PER_NODE_MAX;
 use crate::mutation::{self, Mutation};
 use crate::reports::stability::Stability;
+use crate::rules::Rules;
 
 /// An amount of CPU and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -264,20 +265,9 @@ pub struct Inputs {
     pub has_down_members: bool,
     /// Whether rebalancing ignores [`ServiceInput::moves_max`]. Forecasts use this to skip to the final result.
     pub moves_at_once: bool,
-    /// Whether a move that has begun continues while tasks of its service restart.
-    pub moves_survive_restarts: bool,
-    /// Whether slots without a task make room for larger slots before any task has to.
-    pub repacks: bool,
-    /// Whether the placement stays fixed while the slots of a lost node move.
-    pub has_recoveries: bool,
-    /// Whether the running tasks of pending slots count against the room of their nodes.
-    pub counts_stranded: bool,
-    /// Whether a job's pending runners take the places of its finished runners.
-    pub runners_take_turns: bool,
-    /// Whether rebalancing skips the running tasks of finished slots.
-    pub keeps_last_tasks: bool,
-    /// Whether a move is called off if its new task has exited and finished the slot.
-    pub cancels_failed_moves: bool,
+    /// The rules of the cluster format. Before [`Rules::V15`] there are no [`Inputs::locations`], so the steps that
+    /// keep and rebalance tasks do not run.
+    pub rules: Rules,
 }
 
 impl Inputs {
@@ -290,6 +280,11 @@ impl Inputs {
     /// Returns `true` if all members are up, active and stable.
     pub fn is_complete(&self) -> bool {
         !self.has_down_members && self.nodes.iter().all(|node| node.active && self.stability.contains_key(&node.id))
+    }
+
+    /// Returns `true` if the running tasks of pending slots count against the room of their nodes.
+    pub(crate) fn counts_stranded(&self) -> bool {
+        self.rules >= Rules::V15
     }
 
     /// Returns the free capacity of an empty node.

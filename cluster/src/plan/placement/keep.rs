@@ -84,7 +84,7 @@ impl Placement {
         for location in self.inputs.locations.iter().filter(|location| location.phase == Phase::Finished) {
             if let Some(slot) = self.slot_index(location.slot) {
                 let phase = *phases[slot].get_or_insert(Phase::Finished);
-                if phase == Phase::Running && self.inputs.keeps_last_tasks {
+                if phase == Phase::Running {
                     last_tasks.insert(slot as u32);
                 }
             }
@@ -97,11 +97,9 @@ impl Placement {
             remaining.extend(self.rooms.iter().zip(&layout.used).map(|(room, used)| room.minus(*used)));
         }
 
-        let last_phase = if self.inputs.moves_survive_restarts { Phase::Exited } else { Phase::Starting };
-        let has_failed = |task: &Task| {
-            self.inputs.cancels_failed_moves && task.phase == Phase::Exited && last_tasks.contains(&task.slot)
-        };
-        let successors = tasks.iter().filter(|task| task.phase <= last_phase && !task.is_best && !has_failed(task));
+        // A move continues while its new task restarts, but is called off if that task has finished the slot.
+        let has_failed = |task: &Task| task.phase == Phase::Exited && last_tasks.contains(&task.slot);
+        let successors = tasks.iter().filter(|task| task.phase <= Phase::Exited && !task.is_best && !has_failed(task));
         let successors: Vec<(u32, u16)> = successors.map(|task| (task.slot, task.node)).collect();
         let (nodes, receivers) = rebalance::apply(layout, &phases, &successors, last_tasks);
         Some(Adjusted { nodes, remaining, receivers, has_made_room })
@@ -193,7 +191,7 @@ fn place_others(layout: &mut Layout<'_>) -> bool {
     }
 
     let is_short = slots.iter().any(|slot| layout.nodes[*slot as usize] == NOWHERE);
-    if is_short && target.inputs.repacks && repack(layout, &services, &slots) {
+    if is_short && repack(layout, &services, &slots) {
         return true;
     }
 

@@ -76,10 +76,8 @@ pub(super) fn apply(
         let (free, limited): (Vec<_>, Vec<_>) = moves.into_iter().partition(|(slot, _)| is_free(*slot as usize));
 
         // The moves that have begun come first. Other slots that are changing only keep new moves from beginning.
-        let mut allowed = moves_max.saturating_sub(changing);
-        if target.inputs.moves_survive_restarts {
-            allowed = allowed.max(limited.iter().take(moves_max).take_while(|one| begun.contains(one)).count());
-        }
+        let continuing = limited.iter().take(moves_max).take_while(|one| begun.contains(one)).count();
+        let allowed = moves_max.saturating_sub(changing).max(continuing);
 
         for (slot, node) in free.into_iter().chain(limited.into_iter().take(allowed)) {
             nodes[slot as usize] = node;

@@ -3,6 +3,7 @@
 use alloc::vec::Vec;
 
 use super::{Binding, NOWHERE, Placement};
+use crate::rules::Rules;
 
 impl Placement {
     /// Returns pairs of slot indices: a runner that has finished, and the pending runner that takes its place.
@@ -10,11 +11,15 @@ impl Placement {
     /// The pending runners form one fixed queue for each place, so a completion moves no other runner. All runners of
     /// a job have the same needs, so other services are not affected either.
     pub(super) fn runner_successions(&self) -> Vec<(usize, usize)> {
+        if self.inputs.rules < Rules::V15 {
+            return Vec::new();
+        }
+
         let nodes = self.slot_nodes();
         let mut successions = Vec::new();
 
         for (service, input) in self.services.iter().zip(self.inputs.services.iter()) {
-            let Some(job) = input.job.as_ref().filter(|_| self.inputs.runners_take_turns) else { continue };
+            let Some(job) = &input.job else { continue };
             let runner = |slot: usize| slot as u32 - service.first + 1;
             let has_work = |slot: usize| job.turn(input.replicas, runner(slot)).is_some();
             let is_unbound = |slot: usize| input.bindings.get(&runner(slot)).is_none_or(|at| *at == Binding::New);

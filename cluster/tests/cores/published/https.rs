@@ -1,6 +1,6 @@
 //! Tests which service holds an HTTPS route.
 
-use shoal_cluster::intent::model::service::https::{HTTPS_FORMAT, HTTPS_LABEL};
+use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
 use shoal_cluster::plan::https::HttpsError;
 
 use super::*;
@@ -40,10 +40,10 @@ fn earlier_claim_wins_and_both_services_stay_updatable() {
 
 #[test]
 fn routes_wait_for_their_format() {
-    let mut world = World::tuned(2, |config| config.meta.wire_version = HTTPS_FORMAT - 1);
+    let mut world = World::tuned(2, |config| config.meta.wire_version = 5);
     world.run_until("all agree", World::agreed);
 
     let refused = create(&mut world, 0, routed("web", "a.test:80")).unwrap_err();
-    assert!(matches!(refused, CommandError::FormatBehind { needs: HTTPS_FORMAT, .. }), "{refused}");
+    assert!(matches!(refused, CommandError::FormatBehind { needs: 15, .. }), "{refused}");
     create(&mut world, 0, publishing("proxy", 443)).unwrap();
 }

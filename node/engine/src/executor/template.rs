@@ -13,9 +13,6 @@ use shoal_cluster::{NodeId, ServiceId, TaskId, TaskOrder, Views};
 
 use super::render::{self, Budget};
 
-/// The format in which all nodes can expand more than simple placeholders.
-pub const ACTIONS_FORMAT: u16 = 7;
-
 /// The kernel's limit on the length of a hostname.
 pub const HOSTNAME_BYTES_MAX: usize = 64;
 /// The kernel's default limit on the arguments and the environment of a process.

@@ -14,9 +14,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_api::timestamp::now_ms;
-use shoal_cluster::intent::model::certificates::{AcmeAccount, CERTIFICATES_FORMAT};
+use shoal_cluster::intent::model::certificates::AcmeAccount;
 use shoal_cluster::intent::trust::keyring::Wrapped;
 use shoal_cluster::plan::certificates::Schedule;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::signer::Signer;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{CertificateCommand, Command, NodeId, Views};
@@ -73,7 +74,7 @@ pub fn with_schedule<T>(views: &Views, evaluate: impl FnOnce(Schedule<'_>) -> T)
 /// Returns the managers that are up and can order certificates.
 pub fn managers(views: &Views) -> BTreeSet<NodeId> {
     let up = views.members.iter().filter(|member| member.state.is_up());
-    let able = up.filter(|member| member.meta.wire_version >= CERTIFICATES_FORMAT);
+    let able = up.filter(|member| member.meta.rules() >= Rules::V15);
     able.map(|member| member.id).filter(|id| views.is_manager(id)).collect()
 }
 

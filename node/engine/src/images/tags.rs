@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_cluster::intent::model::image_tag::{IMAGE_TAGS_FORMAT, ImageTag};
+use shoal_cluster::intent::model::image_tag::ImageTag;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, NodeId, Views};
 use shoal_images::{Digest, Reference};
 use tokio::sync::{mpsc, watch};
@@ -36,7 +37,7 @@ impl TagWriter {
     async fn write(&self, reference: &Reference, digest: Digest, in_registry: Option<Digest>) {
         // A write wins over every write that its node knows, whatever the clocks say.
         let views = caught_up(&self.views).await;
-        if reference.digest().is_some() || !views.is_manager(&self.own) || views.upgrade.in_force < IMAGE_TAGS_FORMAT {
+        if reference.digest().is_some() || !views.is_manager(&self.own) || views.upgrade.rules() < Rules::V15 {
             return;
         }
 

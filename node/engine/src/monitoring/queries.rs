@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::{FutureExt, Stream, StreamExt};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use shoal_cluster::intent::model::monitoring::MONITORING_FORMAT;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, TaskId, Views};
 use shoal_containers::Runtime;
 use shoal_overlay::Overlay;
@@ -76,7 +76,7 @@ impl Queries {
 pub fn check_reachable(views: &Views, node: &NodeId) -> Result<(), &'static str> {
     match views.member(node).filter(|member| member.state.is_up() && !views.removed.contains_key(node)) {
         None => Err("it is down"),
-        Some(member) if member.meta.wire_version < MONITORING_FORMAT => Err("it runs an earlier release"),
+        Some(member) if member.meta.rules() < Rules::V15 => Err("it runs an earlier release"),
         Some(_) => Ok(()),
     }
 }

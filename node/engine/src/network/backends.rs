@@ -106,7 +106,7 @@ fn local_holder<'a>(own: &NodeId, views: &Views, claims: &'a [Claim]) -> Option<
         return claims.first();
     }
 
-    holders(claims, views.upgrade.in_force).min_by_key(|claim| {
+    holders(claims, views.upgrade.rules()).min_by_key(|claim| {
         let here = tasks_of(views, claim.service).iter().filter(|task| task.node == *own);
         Reverse(here.filter(|task| !task.report.state.is_final()).map(|task| task.desired).max())
     })

@@ -9,6 +9,7 @@ use shoal_cluster::address::{Addresses, Block};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::network::{Outside, Protocol};
 use shoal_cluster::reports::listening::Families;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_overlay::{ForwardedPort, PublishedPort, VirtualService, VirtualServices, packet};
 
@@ -16,8 +17,6 @@ use super::backends::{ServedPort, WAIT_FOR_TASK, tasks_of};
 use super::labels;
 use super::linger::Linger;
 
-/// Nodes with an older format drop client packets that another node forwards to them.
-const FORMAT_MIN: u16 = 3;
 /// How long open connections are still forwarded after their port has been unpublished.
 const FINISH_CONNECTIONS: Duration = Duration::from_secs(60);
 /// A daemon that has just started may have outdated information, so it waits this long before it resets connections to
@@ -104,7 +103,8 @@ impl LoadBalancer {
             |number: &PublishedPort| ForwardedPort { is_held: self.held.contains(number), ..Default::default() };
         let mut ports: BTreeMap<_, _> = self.published.iter().map(|number| (*number, closing(number))).collect();
 
-        let older = views.members.iter().filter(|member| member.meta.wire_version < FORMAT_MIN);
+        // Nodes of the first release drop client packets that another node forwards to them.
+        let older = views.members.iter().filter(|member| member.meta.rules() < Rules::V5);
         let older: BTreeSet<NodeId> = older.map(|member| member.id).collect();
         let is_ambiguous = shares_its_address(views);
 
@@ -207,7 +207,7 @@ mod tests {
         add_task(&mut views, NEW_REVISION, 8000, Families::V4);
         assert_eq!(follow(&mut LoadBalancer::new(now), &views, now).ports[&NUMBER].open, Families::V4);
 
-        Arc::make_mut(&mut views.members[0].meta).wire_version = FORMAT_MIN - 1;
+        Arc::make_mut(&mut views.members[0].meta).wire_version = Rules::V1.format();
         assert_eq!(follow(&mut LoadBalancer::new(now), &views, now).ports[&NUMBER].open, Families::NONE);
     }
 

@@ -42,17 +42,17 @@ pub(super) enum StreamRequest {
     Exec(Box<ExecRequest>),
     Task(TaskId, TaskRequest),
     Attach(AttachRequest),
-    /// Since format 4.
+    /// Since format 5.
     Examine,
-    /// Since format 4.
+    /// Since format 5.
     Volume(VolumeRequest),
-    /// Requests the node's current time. Workers may send this request too. Since format 4.
+    /// Requests the node's current time. Workers may send this request too. Since format 5.
     Clock,
-    /// Since format 6.
+    /// Since format 15.
     Storage(StorageRequest),
-    /// A request in JSON. The response follows in output frames and ends with an exit frame. Since format 8.
+    /// A request in JSON. The response follows in output frames and ends with an exit frame. Since format 15.
     Query(Vec<u8>),
-    /// Since format 10.
+    /// Since format 15.
     Files(TaskId, FileRequest),
 }
 

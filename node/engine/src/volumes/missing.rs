@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_cluster::intent::model::service::container::VolumeName;
-use shoal_cluster::intent::model::volume::VOLUME_IDENTITY_FORMAT;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, Views};
 use tokio::sync::watch;
 
@@ -48,7 +48,7 @@ impl Volumes {
     /// Returns this node's volumes whose directory the cluster does not know of yet, after making them durable.
     pub(super) fn unrecorded(&self, own: NodeId, views: &Views) -> Vec<VolumeName> {
         let mut names = Vec::new();
-        if views.upgrade.in_force < VOLUME_IDENTITY_FORMAT {
+        if views.upgrade.rules() < Rules::V16 {
             return names;
         }
 

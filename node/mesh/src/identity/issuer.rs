@@ -9,8 +9,6 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// The format from which all managers can issue certificates under a CA with any subject.
-pub const ANY_SUBJECT_FORMAT: u16 = 7;
 /// The position of the issuer in a version 3 `TBSCertificate` (RFC 5280, section 4.1).
 const ISSUER_FIELD: usize = 3;
 
@@ -34,7 +32,7 @@ pub(super) fn sign(
     replace_field(draft.der(), ISSUER_FIELD, root.subject().as_raw(), key)
 }
 
-/// Returns `true` if releases before [`ANY_SUBJECT_FORMAT`] can issue certificates under this CA.
+/// Returns `true` if releases before format 15 can issue certificates under this CA.
 pub(super) fn has_plain_subject(root: &CertificateDer<'_>, key: &KeyPair) -> bool {
     let compare = || {
         let issuer = Issuer::from_ca_cert_der(root, key).ok()?;

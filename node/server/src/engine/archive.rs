@@ -11,6 +11,7 @@ use axum::routing::get;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
+use shoal_cluster::rules::Rules;
 use shoal_engine::events::Kind;
 use shoal_engine::standalone;
 use shoal_engine::tasks::files::{self, FileError, FileRequest, Upload};
@@ -23,8 +24,6 @@ use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
 use crate::{NodeHandle, lookup};
 
-/// Nodes with an older format do not serve the files of their tasks.
-const FORMAT_MIN: u16 = 10;
 /// The kernel's limit on the length of a path.
 const PATH_BYTES_MAX: usize = 4096;
 const TAR: &str = "application/x-tar";
@@ -137,7 +136,7 @@ impl Transfer {
             }
             Target::Task(task) => {
                 let views = node.views();
-                let is_older = views.member(&task.node).is_some_and(|member| member.meta.wire_version < FORMAT_MIN);
+                let is_older = views.member(&task.node).is_some_and(|member| member.meta.rules() < Rules::V15);
                 if is_older && task.node != node.about.id {
                     return Err(ApiError::Conflict(format!(
                         "node {}: its release cannot copy the files of tasks: upgrade it",

@@ -18,8 +18,9 @@ use shoal_api::timestamp::rfc3339;
 use shoal_cluster::intent::model::object::{BUILT_IN, Network as StoredNetwork, NetworkSpec, ObjectName};
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::host_network::NAME as HOST;
-use shoal_cluster::intent::model::verbatim::{VERBATIM_FORMAT, Verbatim};
+use shoal_cluster::intent::model::verbatim::Verbatim;
 use shoal_cluster::membership::member::Role;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, CommandError, NewObject, ObjectId, Views};
 use shoal_engine::driver::commands::ApplyError;
 use shoal_engine::events::Kind;
@@ -186,7 +187,7 @@ async fn create_in_cluster(
     }
 
     let options = request.options.filter(|options| !options.is_empty());
-    let keeps = node.views().upgrade.in_force >= VERBATIM_FORMAT;
+    let keeps = node.views().upgrade.rules() >= Rules::V5;
     let kept = [(SUBNETS, json!(subnets)), (OPTIONS, json!(options))]
         .into_iter()
         .filter(|(_, value)| keeps && !value.is_null());

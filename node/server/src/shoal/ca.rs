@@ -11,8 +11,8 @@ use shoal_api::ca::{Ca, Holder, Rotation};
 use shoal_api::status::Stored;
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_cluster::membership::member::Member;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, TrustCommand, Views};
-use shoal_mesh::identity::issuer::ANY_SUBJECT_FORMAT;
 use shoal_mesh::identity::root::{NewRoot, RootError, subject_of};
 use shoal_mesh::identity::{authority, fingerprint};
 
@@ -84,11 +84,12 @@ pub(crate) fn new_root(node: &NodeHandle, certificate: Option<&str>, key: Option
     };
 
     let root = root.map_err(|error| ApiError::BadRequest(error.to_string()))?;
-    if !node.is_waiting() && views.upgrade.in_force < ANY_SUBJECT_FORMAT && !root.has_plain_subject() {
-        return Err(ApiError::Unavailable(format!(
-            "older managers cannot issue certificates under the subject of this CA, so it needs format \
-             {ANY_SUBJECT_FORMAT}: upgrade all nodes, and check the format with `shoal upgrade`"
-        )));
+    if !node.is_waiting() && views.upgrade.rules() < Rules::V15 && !root.has_plain_subject() {
+        return Err(ApiError::Unavailable(
+            "older managers cannot issue certificates under the subject of this CA, so it needs format 15: upgrade \
+             all nodes, and check the format with `shoal upgrade`"
+                .to_owned(),
+        ));
     }
     Ok(root)
 }

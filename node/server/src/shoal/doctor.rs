@@ -5,13 +5,11 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::State;
 use shoal_cluster::membership::member::Member;
+use shoal_cluster::rules::Rules;
 use shoal_engine::diagnostics::doctor::NO_TUNNEL;
 
 use crate::NodeHandle;
 use crate::swarm::conditions;
-
-/// Nodes with an older format do not support the request.
-const FORMAT_MIN: u16 = 4;
 
 /// Returns the findings, keyed by node name.
 pub async fn examine(State(node): State<NodeHandle>) -> Json<BTreeMap<String, Vec<String>>> {
@@ -27,7 +25,7 @@ async fn findings(node: &NodeHandle, member: &Member) -> (String, Vec<String>) {
     let Member { id, meta, state, .. } = member;
     let found = if !state.is_up() {
         Err(format!("the node is down, or {} is unreachable over TCP", meta.gossip))
-    } else if meta.wire_version < FORMAT_MIN {
+    } else if meta.rules() < Rules::V5 {
         Err("the node's release does not support `shoal doctor`: upgrade it".to_owned())
     } else {
         (node.task_router)(*id).examine().await.map_err(|error| error.to_string())

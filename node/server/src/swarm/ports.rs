@@ -85,7 +85,7 @@ pub(crate) fn of_task(views: &Views, service: &Service) -> Option<PortStatus> {
 
 fn is_held(views: &Views, outside: Outside, service: &Service) -> bool {
     let claims = views.ports.get(&outside).map(Vec::as_slice).unwrap_or_default();
-    holders(claims, views.upgrade.in_force).any(|claim| claim.service == service.id)
+    holders(claims, views.upgrade.rules()).any(|claim| claim.service == service.id)
 }
 
 fn holder(views: &Views, outside: Outside) -> Option<ServiceId> {
@@ -107,8 +107,7 @@ pub(crate) fn waits_for(views: &Views, service: &Service) -> Option<String> {
 /// Returns the ports that several services claim and cannot share. Each conflict lists the holder first.
 pub(crate) fn conflicts(views: &Views) -> impl Iterator<Item = Conflict> {
     let services: HashMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();
-    let wanted =
-        views.ports.iter().filter(|(_, claims)| claims.len() > holders(claims, views.upgrade.in_force).count());
+    let wanted = views.ports.iter().filter(|(_, claims)| claims.len() > holders(claims, views.upgrade.rules()).count());
     wanted.map(move |(outside, claims)| {
         let write = |claim: &Claim| {
             let service = services.get(&claim.service)?;

@@ -5,9 +5,10 @@ use axum::extract::State;
 use bollard::models::{ServiceUpdateStatus, ServiceUpdateStatusStateEnum as UpdateState};
 use shoal_api::schedules::{JobRun, RunStarted, RunState, ScheduleStatus};
 use shoal_api::timestamp::{now_ms, rfc3339};
-use shoal_cluster::intent::model::runs::{Outcome, Run, SCHEDULE_FORMAT, Scheduled};
+use shoal_cluster::intent::model::runs::{Outcome, Run, Scheduled};
 use shoal_cluster::intent::model::schedule::{MISSED_MAX, Overlap, SCHEDULE_LABEL, Schedule};
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, Views};
 
 use super::jobs;
@@ -89,7 +90,7 @@ pub(crate) fn warnings(views: &Views) -> Vec<String> {
             warnings.extend(status.warnings);
         } else if job.spec.labels.contains_key(SCHEDULE_LABEL) {
             let name = &job.spec.name;
-            let upgrade = if views.upgrade.in_force < SCHEDULE_FORMAT { "finish `shoal upgrade`, then " } else { "" };
+            let upgrade = if views.upgrade.rules() < Rules::V15 { "finish `shoal upgrade`, then " } else { "" };
             warnings.push(format!(
                 "job {name} does not run on a schedule, because an earlier release stored its label {SCHEDULE_LABEL}: \
                  {upgrade}run `shoal service update --schedule EXPRESSION {name}`"

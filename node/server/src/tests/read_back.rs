@@ -3,13 +3,12 @@
 use std::sync::Arc;
 
 use shoal_cluster::intent::model::history::{Ended, Kept};
-use shoal_cluster::intent::model::verbatim::VERBATIM_FORMAT;
 
 use super::*;
 
 fn cluster() -> TestCluster {
     let mut views = views();
-    views.upgrade.in_force = VERBATIM_FORMAT;
+    views.upgrade.in_force = 5;
     TestCluster::with(views)
 }
 

@@ -11,8 +11,6 @@ use super::settings::{self, Setting};
 use crate::clock::Stamp;
 use crate::crdt::{Actor, Dot};
 
-/// The first format that records changes.
-pub(crate) const CHANGES_FORMAT: u16 = 16;
 /// The maximum number of recorded writes, and of the settings in all of them. The oldest are dropped first.
 const WRITES_MAX: usize = 32;
 const SETTINGS_MAX: usize = 1_024;

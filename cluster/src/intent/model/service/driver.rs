@@ -13,9 +13,6 @@ use super::SpecError;
 use super::container::{ContainerOptions, Mount, MountSource, VolumeName};
 use crate::limits::{DRIVER_NAME_BYTES_MAX, VALUE_BYTES_MAX};
 
-/// The format that introduced volume drivers.
-pub const DRIVERS_FORMAT: u16 = 6;
-
 /// The plugin that provides a volume, and the options with which the plugin creates the volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeDriver {

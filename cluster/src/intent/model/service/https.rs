@@ -10,8 +10,6 @@ use super::{Service, ServiceSpec};
 
 /// The service label that lists the routes.
 pub const HTTPS_LABEL: &str = "shoal.https";
-/// The first format in which the label has an effect.
-pub const HTTPS_FORMAT: u16 = 9;
 /// The maximum number of routes of one service.
 pub const ROUTES_MAX: usize = 64;
 
@@ -63,7 +61,7 @@ impl ServiceSpec {
 
 impl Service {
     /// Returns the routes that the service has claimed, each with the time of the claim. A label that was written
-    /// before [`HTTPS_FORMAT`] claims nothing.
+    /// before format 15 claims nothing.
     pub fn https_claims(&self) -> impl Iterator<Item = (Route, Target, u64)> {
         let routes = if self.https_ms.is_empty() { Vec::new() } else { self.spec.https_routes().unwrap_or_default() };
         routes.into_iter().zip(&self.https_ms).map(|((route, target), since_ms)| (route, target, *since_ms))

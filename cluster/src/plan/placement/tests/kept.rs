@@ -9,13 +9,14 @@ use crate::reports::stability::Stability;
 type Slot = (ServiceId, u32);
 
 /// Lets all replicated services keep their slots, and makes all nodes stable.
+///
+/// The inputs keep their default rules, so the steps are tested without recoveries and stranded tasks.
 fn with_kept_slots(mut inputs: Inputs) -> Inputs {
     for service in Arc::make_mut(&mut inputs.services).iter_mut().filter(|service| !service.global) {
         service.pinned = false;
         service.moves_max = Some(1);
     }
     inputs.stability = inputs.nodes.iter().map(|node| (node.id, Stability::Stable)).collect();
-    inputs.repacks = true;
     inputs
 }
 
@@ -232,7 +233,6 @@ fn making_room_marks_a_forecast_as_approximate() {
 /// The large slot of the lost node fits only on the second node, where the small slots would take its room.
 #[test]
 fn large_slot_gets_room_before_small_slots() {
-    let mut evictions = [0, 0];
     for first in (0..60).step_by(3) {
         let services =
             [(3, 900), (4, 150), (2, 50)].into_iter().zip(first..).map(|((replicas, cpu), number)| ServiceInput {
@@ -246,20 +246,17 @@ fn large_slot_gets_room_before_small_slots() {
         let slots = inputs.services.iter().flat_map(|one| (1..=one.replicas).map(|slot| (one.id, slot)));
         let nodes = [0, 1, 2, 0, 1, 2, 0, 2, 0].map(|index| inputs.nodes[index].id);
         let rest = without(&running(&inputs, slots.zip(nodes)), 2);
-        for repacks in [false, true] {
-            let assignments = Placement::of(Inputs { repacks, ..rest.clone() }).assignments();
-            let survivors = rest.locations.iter().filter(|task| task.node != inputs.nodes[2].id);
-            assert_eq!(assignments.len(), 9);
-            evictions[usize::from(repacks)] +=
-                survivors.filter(|task| assignments.get(&task.slot) != Some(&task.node)).count();
+
+        let assignments = Placement::of(rest.clone()).assignments();
+        assert_eq!(assignments.len(), 9);
+        for task in rest.locations.iter().filter(|task| task.node != inputs.nodes[2].id) {
+            assert_eq!(assignments.get(&task.slot), Some(&task.node), "a task was evicted");
         }
     }
-
-    assert!(evictions[0] > 0 && evictions[1] == 0, "{evictions:?}");
 }
 
 #[test]
-fn restarts_cancel_a_move_only_in_earlier_formats() {
+fn restarts_do_not_cancel_a_move() {
     let inputs = with_kept_slots(Inputs::new(vec![service(1, 3)], vec![node(1, 4, &[]), node(2, 4, &[])]));
     let id = inputs.services[0].id;
     let old = inputs.nodes[0].id;
@@ -273,9 +270,7 @@ fn restarts_cancel_a_move_only_in_earlier_formats() {
         locations.push(Location { slot: moving, node: new, phase });
         locations.sort_by_key(|location| location.slot);
 
-        for (moves_survive_restarts, expected) in [(false, old), (true, new)] {
-            let inputs = Inputs { locations: Arc::new(locations.clone()), moves_survive_restarts, ..inputs.clone() };
-            assert_eq!(Placement::of(inputs).assignments().get(&moving), Some(&expected), "{phase:?}");
-        }
+        let inputs = Inputs { locations: Arc::new(locations), ..inputs.clone() };
+        assert_eq!(Placement::of(inputs).assignments().get(&moving), Some(&new), "{phase:?}");
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::limits::SKEW_MAX_MS;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, Views};
 use shoal_mesh::transport::Transport;
 use shoal_sys::supervisor;
@@ -18,8 +19,6 @@ use crate::tasks::clock_of;
 const INTERVAL: Duration = Duration::from_secs(15);
 /// The number of nodes to compare with.
 const PEERS_ASKED: usize = 3;
-/// Nodes with an older format do not support the clock request.
-const FORMAT_MIN: u16 = 4;
 
 /// Starts comparing in the background. Comparing stops when the receiver is dropped.
 pub(super) fn watch(
@@ -34,10 +33,11 @@ pub(super) fn watch(
 
             let views = Arc::clone(&views.borrow());
             let connected = transport.peers();
-            // Ask this node's successors in the ring of ids, so that the requests are spread evenly.
+            // Ask this node's successors in the ring of ids, so that the requests are spread evenly. The first release
+            // does not support the request.
             let (before, after) = views.members.split_at(views.members.partition_point(|member| member.id <= own));
             let others = after.iter().chain(before).filter(|member| {
-                member.state.is_up() && member.meta.wire_version >= FORMAT_MIN && connected.contains_key(&member.id)
+                member.state.is_up() && member.meta.rules() >= Rules::V5 && connected.contains_key(&member.id)
             });
 
             let mut ahead_ms = Vec::new();

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::reports::condition::NodeCondition;
-use shoal_cluster::reports::start_failures::START_FAILURES_FORMAT;
 use shoal_cluster::reports::task::{TaskReport, TaskState};
+use shoal_cluster::rules::Rules;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_sys::host::DiskSpace;
@@ -91,7 +91,7 @@ impl Obstacles {
     /// Returns the error of a task that never started here although the same revision runs on another node. In that
     /// case the cause must be this node, not the image. In newer formats, the core reports such failures itself.
     fn unexplained(&mut self, views: &Views, service: &Service, failure: Option<&TaskReport>) -> Option<String> {
-        if views.upgrade.in_force >= START_FAILURES_FORMAT {
+        if views.upgrade.rules() >= Rules::V15 {
             return None;
         }
 

@@ -8,11 +8,10 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use rcgen::KeyPair;
 use sha2::{Digest, Sha256};
 use shoal_api::timestamp::now_ms;
-use shoal_cluster::intent::model::certificates::{
-    CERTIFICATES_FORMAT, Certificate, Certificates, Order, Source, is_certificate,
-};
+use shoal_cluster::intent::model::certificates::{Certificate, Certificates, Order, Source, is_certificate};
 use shoal_cluster::intent::model::object::Data;
 use shoal_cluster::plan::certificates::Unneeded;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{CertificateCommand, Views};
 use tokio::task::JoinHandle;
@@ -76,7 +75,7 @@ impl Controller {
         self.jobs.retain(|_, job| !job.is_finished());
         let views = self.node.views();
         let managers = managers(&views);
-        if !views.settled || views.upgrade.in_force < CERTIFICATES_FORMAT || !managers.contains(&self.node.own) {
+        if !views.settled || views.upgrade.rules() < Rules::V15 || !managers.contains(&self.node.own) {
             return;
         }
 

@@ -14,6 +14,7 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use shoal_api::snapshot::{self, PAUSE_MAX, SnapshotReport};
 use shoal_cluster::intent::model::service::TaskSpec;
 use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, NodeId, Views};
 use shoal_engine::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, VolumeRequest};
 use shoal_engine::volumes::inventory::InventoryRequest;
@@ -26,10 +27,6 @@ use crate::http::params::{Params, Segment};
 use crate::swarm::tasks;
 use crate::{NodeHandle, lookup};
 
-/// Nodes with an older format do not support these requests.
-const FORMAT_MIN: u16 = 4;
-/// Nodes with an older format cannot take snapshots.
-const SNAPSHOT_FORMAT: u16 = 6;
 /// The headers and files of a tar archive start at multiples of this size.
 const TAR_BLOCK_BYTES: usize = 512;
 
@@ -45,7 +42,7 @@ pub(crate) async fn export(
     let at = named(&node, &params)?.or(views.volumes.get(&name).copied()).unwrap_or(node.about.id);
     let pause_ms = pause_limit(&params)?.map(|limit| limit.as_millis() as u64);
 
-    if at != node.about.id && views.member(&at).is_some_and(|member| member.meta.wire_version < SNAPSHOT_FORMAT) {
+    if at != node.about.id && views.member(&at).is_some_and(|member| member.meta.rules() < Rules::V15) {
         if pause_ms.is_some() {
             return Err(ApiError::Conflict(format!(
                 "node {}: its release cannot pause tasks: upgrade it, or scale the service to 0 and omit --pause",
@@ -144,7 +141,7 @@ fn named(node: &NodeHandle, params: &Params) -> Result<Option<NodeId>, ApiError>
 pub(super) async fn open(node: &NodeHandle, at: NodeId, request: VolumeRequest) -> Result<Session, ApiError> {
     let views = node.views();
     let refused = |why: String| ApiError::Conflict(format!("node {}: {why}", lookup::node_name(&views, &at)));
-    if at != node.about.id && views.member(&at).is_some_and(|member| member.meta.wire_version < FORMAT_MIN) {
+    if at != node.about.id && views.member(&at).is_some_and(|member| member.meta.rules() < Rules::V5) {
         return Err(refused("its release does not support volume transfers: upgrade it".to_owned()));
     }
     (node.task_router)(at).volume(request).await.map_err(|error| refused(error.to_string()))

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, Views};
 use shoal_engine::tasks::StorageRequest;
 use shoal_engine::volumes::inventory::{Inventory, InventoryRequest};
@@ -13,8 +14,6 @@ use super::blocking;
 use crate::NodeHandle;
 use crate::swarm::waits;
 
-/// Nodes with an older format do not support storage requests.
-const FORMAT_MIN: u16 = 6;
 /// The timeout for an inventory, in addition to the time for measuring the volumes.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum size of one node's inventory.
@@ -31,7 +30,7 @@ pub(super) fn is_up(views: &Views, node: &NodeId) -> bool {
 
 /// Returns `true` if a node's release supports storage requests.
 pub(super) fn is_supported(views: &Views, node: &NodeId) -> bool {
-    views.member(node).is_some_and(|member| member.meta.wire_version >= FORMAT_MIN)
+    views.member(node).is_some_and(|member| member.meta.rules() >= Rules::V15)
 }
 
 /// Asks all members.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_api::units::size;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::service::{Mode, Service};
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_engine::executor;
 use shoal_engine::volumes::inventory::StoredCopy;
@@ -14,9 +15,6 @@ use super::inventories::{Inventories, is_up};
 use crate::lookup::node_name;
 use crate::swarm::plugins;
 use crate::swarm::waits;
-
-/// Nodes with an older format cannot send or receive volumes.
-const TRANSFER_FORMAT: u16 = 4;
 
 /// A move of a volume, and of all volumes that must be on the same node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,7 +76,7 @@ impl MovePlan {
             let node = node_name(views, id);
             if !is_up(views, id) {
                 problems.push(format!("node {node} {}", waits::state_of(views, id).unwrap_or("is down")));
-            } else if views.member(id).is_some_and(|member| member.meta.wire_version < TRANSFER_FORMAT) {
+            } else if views.member(id).is_some_and(|member| member.meta.rules() < Rules::V5) {
                 problems.push(format!("the release on {node} does not support volume transfers: upgrade it"));
             }
         }

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use shoal_api::timestamp::now_ms;
-use shoal_cluster::intent::model::monitoring::{MONITORING_FORMAT, SentAlert};
+use shoal_cluster::intent::model::monitoring::SentAlert;
 use shoal_cluster::membership::member::Role;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, MonitoringCommand, NodeId, ObjectId, Views};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -56,8 +57,7 @@ pub async fn send(node: NodeHandle) {
 }
 
 fn managers(views: &Views) -> BTreeSet<NodeId> {
-    let able =
-        views.members.iter().filter(|member| member.state.is_up() && member.meta.wire_version >= MONITORING_FORMAT);
+    let able = views.members.iter().filter(|member| member.state.is_up() && member.meta.rules() >= Rules::V15);
     able.filter(|member| member.meta.role == Role::Manager && !views.removed.contains_key(&member.id))
         .map(|member| member.id)
         .collect()

@@ -10,8 +10,8 @@ use shoal_cluster::intent::model::constraint::ConstraintError;
 use shoal_cluster::intent::model::service::{
     ImageRef, Mode, Resources, RestartCondition, RestartPolicy, ServiceSpec, SpecError, TaskSpec,
 };
-use shoal_cluster::intent::model::verbatim::VERBATIM_FORMAT;
 use shoal_cluster::name::{Name, NameError};
+use shoal_cluster::rules::Rules;
 use shoal_engine::executor;
 use shoal_engine::executor::template::{self, HOSTNAME_BYTES_MAX};
 use shoal_engine::network::{policy, ports};
@@ -104,13 +104,13 @@ pub(crate) fn accept(known: &KnownObjects, mut spec: DockerSpec) -> Result<Servi
     driver::inherit(&mut task.container, &known.plugin_volumes);
 
     let mut spec = ServiceSpec { networks, endpoint, update, rollback, task, ..outline };
-    if known.format >= VERBATIM_FORMAT {
+    if Rules::of(known.format) >= Rules::V5 {
         spec.verbatim = verbatim::keep(&given, &show(&spec));
         super::defaults::record(&given, &mut spec.verbatim);
     }
 
-    if (1..template::ACTIONS_FORMAT).contains(&known.format) && template::has_actions(&spec.task) {
-        let reason = "templates with more than placeholders need format 7: run `shoal upgrade`".to_owned();
+    if known.format != 0 && Rules::of(known.format) < Rules::V15 && template::has_actions(&spec.task) {
+        let reason = "templates with more than placeholders need format 15: run `shoal upgrade`".to_owned();
         return Err(AcceptError::Invalid { field: "ContainerSpec", reason });
     }
 

@@ -1,0 +1,57 @@
+//! The rule sets of the releases. See `docs/internals/protocol.md`.
+
+use crate::wire::extension::FORMAT;
+
+/// The behaviour of one release, named after its format. Each rule set builds on the earlier ones.
+///
+/// A cluster follows the rules of its active format, so old and new releases agree during a rolling upgrade. Rules are
+/// never encoded or hashed: messages, records and digests contain format numbers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Rules {
+    /// The first release. Managers share one key, and removed nodes can rejoin.
+    #[default]
+    V1 = 1,
+    /// Adds the role log, per-node keys, lasting removals, shares, verbatim fields and address pools. Managers can
+    /// record volumes on other nodes. Placement respects host ports, node conditions and the addresses of a node.
+    V5 = 5,
+    /// Adds scheduled jobs, volume drivers, image tags, shared host ports, HTTPS and monitoring. Running tasks stay on
+    /// their nodes until they are rebalanced, and a writing task stops before its slot moves. Nodes report start
+    /// failures, their stability and recovery snapshots.
+    V15 = 15,
+    /// Adds volume identities, reservations per revision, the merging of concurrent service updates and witnesses of
+    /// revocations. Nodes report their standing and forget removed nodes. Anonymous volumes pin their slots.
+    V16 = 16,
+}
+
+const _: () = assert!(Rules::of(FORMAT).format() == FORMAT, "a new format needs a new rule set");
+
+impl Rules {
+    /// Returns the rules of the first release that reads a format, or the newest rules if the format is unknown.
+    ///
+    /// The numbers between two releases appear only in encoded values, as the format that a field needs.
+    pub const fn of(format: u16) -> Self {
+        match format {
+            0..=1 => Self::V1,
+            2..=5 => Self::V5,
+            6..=15 => Self::V15,
+            16.. => Self::V16,
+        }
+    }
+
+    /// Returns the format of the release that introduced these rules.
+    pub const fn format(self) -> u16 {
+        self as u16
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn formats_belong_to_the_first_release_that_reads_them() {
+        for (format, released) in [(1, 1), (2, 5), (5, 5), (6, 15), (15, 15), (16, 16), (FORMAT + 1, FORMAT)] {
+            assert_eq!(Rules::of(format).format(), released, "format {format}");
+        }
+    }
+}
