@@ -171,7 +171,7 @@ async fn enter_and_run(
     engine::load_endpoints(args);
     let node = Node::start(args, directory, Arc::clone(&identity), stores, early).await;
     let node = finish_entering(node, &identity, entered, server).await?;
-    node_info::announce(args, &identity, &node.handle, is_new);
+    node_info::announce(args, &identity, &node.handle.cluster, is_new);
 
     let has_left = run_member(args, directory, &node, server).await?;
     args.engine |= node.handle.standalone.has_active_containers();
@@ -186,17 +186,17 @@ async fn finish_entering(
     server: &Server,
 ) -> anyhow::Result<Node> {
     if let Ok(Node { handle, .. }) = &node {
-        bootstrap::await_keys(handle, identity).await;
+        bootstrap::await_keys(&handle.cluster, identity).await;
         if let Entered::Created(commands) = &mut entered {
             for command in commands.drain(..) {
-                handle.trust(command).await?;
+                handle.cluster.trust(command).await?;
             }
         }
         server.answer_for(handle.clone());
     }
 
     match entered {
-        Entered::ByRequest(request) => engine::answer(*request, node.as_ref().map(|node| &node.handle)).await,
+        Entered::ByRequest(request) => engine::answer(*request, node.as_ref().map(|node| &node.handle.cluster)).await,
         Entered::Unlocked(Some(request)) => {
             let result = node.as_ref().map(|_| ()).map_err(|error| format!("{error:#}"));
             // The client may have disconnected.
@@ -236,8 +236,8 @@ async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, serve
 
             let dns = &node.dns;
             let socket_holder = restart::hand_over(dns, &node.handle.ports).await;
-            LastNames::write(directory.path(), &node.handle, dns, socket_holder);
-            LastTunnels::write(directory.path(), &node.handle, socket_holder);
+            LastNames::write(directory.path(), &node.handle.cluster, dns, socket_holder);
+            LastTunnels::write(directory.path(), &node.handle.cluster, socket_holder);
             node.overlay.suspend().await;
             ingress_cache::write(directory.path(), &node.overlay);
             // Exit without running destructors, so that neither peers nor containers notice a shutdown.
@@ -248,7 +248,7 @@ async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, serve
             node.transport.end();
             node.handle.https.stop().await;
             executor::stop_all(&node.executor).await;
-            let members = node.handle.views.borrow().members.iter().map(|member| member.meta.gossip).collect();
+            let members = node.handle.cluster.views.borrow().members.iter().map(|member| member.meta.gossip).collect();
             RunsElsewhere::save(directory.path(), address, members).into()
         }
         Err(error) => error.context("the daemon is exiting, but its tasks keep running"),

@@ -17,11 +17,40 @@ pub(crate) const CRATES: &[(&str, &[&str])] = &[
     ("runtime/builder", &["api", "images", "sys"]),
     ("node/mesh", &["api", "cluster", "images", "sys"]),
     ("node/engine", &["api", "builder", "cluster", "containers", "dns", "images", "mesh", "overlay", "proxy", "sys"]),
+    ("node/operations", &["api", "cluster", "containers", "engine", "images", "mesh", "sys"]),
     (
         "node/server",
-        &["api", "builder", "cluster", "containers", "dashboard", "engine", "images", "mesh", "proxy", "sys"],
+        &[
+            "api",
+            "builder",
+            "cluster",
+            "containers",
+            "dashboard",
+            "engine",
+            "images",
+            "mesh",
+            "operations",
+            "proxy",
+            "sys",
+        ],
     ),
-    ("node", &["api", "cluster", "containers", "dns", "engine", "images", "mesh", "overlay", "proxy", "server", "sys"]),
+    (
+        "node",
+        &[
+            "api",
+            "cluster",
+            "containers",
+            "dns",
+            "engine",
+            "images",
+            "mesh",
+            "operations",
+            "overlay",
+            "proxy",
+            "server",
+            "sys",
+        ],
+    ),
     ("cli/compose", &["api", "cluster"]),
     ("cli", &["api", "client", "cluster", "compose", "overlay", "images", "containers", "node", "simulations"]),
     ("simulations", &["cluster"]),
@@ -104,6 +133,14 @@ const ENGINE_LAYERS: &[&str] = &[
     "https",
 ];
 
+/// The modules of the operations, from the bottom up.
+const OPERATIONS_LAYERS: &[&str] =
+    &["membership", "cluster", "monitoring", "describe", "events", "drain", "volumes", "problems", "alerts"];
+
+/// The modules of the API server, from the bottom up. `state` is above all handlers, so none of them can use it.
+const SERVER_LAYERS: &[&str] =
+    &["http", "lookup", "images", "networks", "swarm", "engine", "shoal", "monitoring", "state", "router", "server"];
+
 fn dependencies(folder: &str) -> Vec<String> {
     let manifest: toml::Table = read(&root().join(folder).join("Cargo.toml")).parse().expect("the manifest is TOML");
     manifest["dependencies"].as_table().expect("dependencies are a table").keys().cloned().collect()
@@ -166,14 +203,35 @@ fn core_modules_follow_their_layers() {
     assert!(forbidden.is_empty(), "{}", forbidden.join("\n"));
 }
 
-#[test]
-fn engine_imports_never_point_upwards() {
+fn check_layers(folder: &str, layers: &[&str]) {
     let mut forbidden = Vec::new();
-    for module in production_modules("node/engine") {
+    for module in production_modules(folder) {
         let Some(top) = module.path.first() else { continue };
-        let level = ENGINE_LAYERS.iter().position(|name| name == top);
-        let level = level.unwrap_or_else(|| panic!("add the module {top} to ENGINE_LAYERS"));
-        forbidden.extend(forbidden_imports(&module, &ENGINE_LAYERS[..level]));
+        let level = layers.iter().position(|name| name == top);
+        let level = level.unwrap_or_else(|| panic!("add the module {top} to the layers of {folder}"));
+        forbidden.extend(forbidden_imports(&module, &layers[..level]));
     }
     assert!(forbidden.is_empty(), "{}", forbidden.join("\n"));
+}
+
+#[test]
+fn engine_imports_never_point_upwards() {
+    check_layers("node/engine", ENGINE_LAYERS);
+}
+
+#[test]
+fn operations_imports_never_point_upwards() {
+    check_layers("node/operations", OPERATIONS_LAYERS);
+}
+
+#[test]
+fn server_imports_never_point_upwards() {
+    check_layers("node/server", SERVER_LAYERS);
+}
+
+#[test]
+fn operations_serve_no_http() {
+    for dependency in dependencies("node/operations") {
+        assert!(!["axum", "hyper", "tower"].contains(&dependency.as_str()), "operations must not use {dependency}");
+    }
 }

@@ -1,12 +1,14 @@
 //! The HTTP layer: the socket, connections, request bodies, parameters and errors.
 
+pub(crate) mod audit;
 pub(crate) mod body;
 pub(crate) mod connections;
+pub(crate) mod current;
 pub(crate) mod error;
 pub(crate) mod filters;
 pub(crate) mod params;
 pub(crate) mod peer;
-pub(crate) mod server;
 pub(crate) mod socket;
+pub(crate) mod spec_error;
 pub(crate) mod tcp;
 pub(crate) mod unsupported;

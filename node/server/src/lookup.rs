@@ -8,7 +8,9 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, Views};
 
-use super::http::error::{ApiError, abbreviate};
+use crate::http::error::{ApiError, abbreviate};
+
+pub(crate) use shoal_operations::describe::names::{container_name, node_name, service_of};
 
 /// Length of the short IDs in tables.
 const SHORT_ID_CHARS: usize = 12;
@@ -16,11 +18,6 @@ const SHORT_ID_CHARS: usize = 12;
 pub(super) fn service<'a>(views: &'a Views, text: &str) -> Result<&'a Service, ApiError> {
     let named = views.services.iter().find(|service| service.spec.name.folded() == text.to_ascii_lowercase());
     find("service", text, views.services.iter(), |service| service.id.to_string(), named)
-}
-
-/// Returns the service of a task, if the service still exists.
-pub(super) fn service_of<'a>(views: &'a Views, task: &TaskView) -> Option<&'a Service> {
-    views.services.iter().find(|service| service.id == task.report.service)
 }
 
 /// Finds a node. The name `self` means this node.
@@ -46,27 +43,9 @@ pub(super) fn is_node(views: &Views, id: &NodeId, text: &str) -> bool {
     text.len() >= SHORT_ID_CHARS && id.to_string().starts_with(text) || node_name(views, id).eq_ignore_ascii_case(text)
 }
 
-/// Returns a node's name, or its ID if the node is no longer known.
-pub(super) fn node_name(views: &Views, id: &NodeId) -> String {
-    views.member(id).map_or_else(|| id.to_string(), |member| member.meta.name.to_string())
-}
-
 /// Finds a task by ID or ID prefix.
 pub(super) fn task<'a>(views: &'a Views, text: &str) -> Result<&'a TaskView, ApiError> {
     find("task", text, views.tasks.iter(), |task| task.report.id.to_string(), None)
-}
-
-/// Returns a task's container name as in Swarm: `SERVICE.SLOT.TASK`, or `SERVICE.NODE.TASK` for a global service.
-pub(super) fn container_name(views: &Views, task: &TaskView) -> String {
-    let report = &task.report;
-    match service_of(views, task) {
-        Some(service) => {
-            let global = service.spec.mode.is_global();
-            let place = if global { task.node.to_string() } else { report.slot.to_string() };
-            format!("{}.{place}.{}", service.spec.name, report.id)
-        }
-        None => format!("{}.{}.{}", report.service, report.slot, report.id),
-    }
 }
 
 /// Finds a task by the ID or name of its container. Both can be shortened. Tasks on this node have priority.

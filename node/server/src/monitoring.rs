@@ -6,3 +6,13 @@ pub(crate) mod dashboard;
 pub(crate) mod metrics;
 pub(crate) mod problems;
 pub(crate) mod resources;
+
+use shoal_engine::monitoring::MemberSources;
+use shoal_operations::monitoring::MonitoringAccess;
+
+use crate::http::error::ApiError;
+
+/// Returns the sources that only a running member has.
+fn member_sources(node: &MonitoringAccess) -> Result<&MemberSources, ApiError> {
+    node.monitoring.member.as_ref().ok_or_else(|| ApiError::not_member(&node.cluster))
+}

@@ -1,7 +1,7 @@
 //! Routes requests to their handlers, checks the API version and adds the common response headers.
 
 use axum::body::Body;
-use axum::extract::Request;
+use axum::extract::{FromRef, Request};
 use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderValue, Method, Uri, header};
 use axum::middleware::map_response;
@@ -13,27 +13,26 @@ use shoal_api::{API_VERSION, API_VERSION_MIN};
 use shoal_cluster::CommandError;
 use shoal_cluster::intent::model::object::DataKind;
 use shoal_cluster::reports::standing::Standing;
-use shoal_engine::driver::commands::ApplyError;
-use shoal_engine::driver::commands::out_of_date;
+use shoal_engine::driver::commands::{ApplyError, out_of_date};
 use tower::ServiceExt;
 
-use super::NodeHandle;
-use super::engine::standalone::{control, create};
-use super::engine::system::version_text;
-use super::engine::{
-    archive, attach, containers, disk, distribution, events, exec, images, logs, networks, system, volumes,
+use crate::engine::standalone::{control, create};
+use crate::engine::system::{self, version_text};
+use crate::engine::{
+    ContainerAccess, archive, attach, commit, containers, disk, endpoints, events, exec, logs, volumes,
 };
-use super::http::body::drain;
-use super::http::error::{ApiError, abbreviate};
-use super::http::unsupported;
-use super::monitoring::{alerts, audit, dashboard, metrics, problems, resources};
-use super::shoal::{
-    backup, ca, certificates, conflicts, doctor, failover, plan, port_forward, status, tokens, validate,
-};
-use super::swarm::{data, lock, membership, nodes, ports, rollouts, schedules, services, settings, tasks};
+use crate::http::body::drain;
+use crate::http::error::{ApiError, abbreviate};
+use crate::http::unsupported;
+use crate::images::{self, distribution};
+use crate::monitoring::{alerts, audit, dashboard, metrics, problems, resources};
+use crate::networks;
+use crate::shoal::{backup, ca, certificates, doctor, failover, plan, port_forward, status, tokens, validate};
+use crate::state::ApiState;
+use crate::swarm::{conflicts, data, lock, membership, nodes, ports, rollouts, schedules, services, settings, tasks};
 
 /// Builds the router for all requests. Every path is accepted with or without a version prefix such as `/v1.44`.
-pub(super) fn router(node: NodeHandle) -> Router {
+pub(super) fn router(node: ApiState) -> Router {
     let paths = paths(node.clone());
     let dispatch = move |mut request: Request| {
         let paths = paths.clone();
@@ -41,19 +40,20 @@ pub(super) fn router(node: NodeHandle) -> Router {
         async move {
             node.view_refresh.catch_up().await;
             match without_version(request.uri()) {
-                Ok(uri) if is_cluster_path(uri.path()) && node.is_removed() => {
+                Ok(uri) if is_cluster_path(uri.path()) && node.cluster.is_removed() => {
                     drain(request.into_body()).await;
                     ApiError::from(ApplyError::from(CommandError::Removed)).into_response()
                 }
-                Ok(uri) if node.is_waiting() && requires_membership(uri.path()) => {
+                Ok(uri) if node.cluster.is_waiting() && requires_membership(uri.path()) => {
                     drain(request.into_body()).await;
-                    if node.is_locked() { ApiError::Locked } else { ApiError::NotInCluster }.into_response()
+                    if node.cluster.is_locked() { ApiError::Locked } else { ApiError::NotInCluster }.into_response()
                 }
                 Ok(uri) => {
                     let warning = staleness(&node, uri.path());
                     *request.uri_mut() = with_name_encoded(request.method(), uri);
                     let handle = async |request| paths.oneshot(request).await.unwrap_or_else(|never| match never {});
-                    let mut response = audit::record(&node, request, handle).await;
+                    let mut response =
+                        audit::record(&node.monitoring.audit, &ContainerAccess::from_ref(&node), request, handle).await;
                     if let Some(warning) = warning {
                         response.headers_mut().insert(shoal_api::status::WARNING_HEADER, warning);
                     }
@@ -71,11 +71,11 @@ pub(super) fn router(node: NodeHandle) -> Router {
 }
 
 /// Returns a warning if a response about services or their data may be out of date.
-fn staleness(node: &NodeHandle, path: &str) -> Option<HeaderValue> {
+fn staleness(node: &ApiState, path: &str) -> Option<HeaderValue> {
     if !matches!(path.split('/').nth(1), Some("services" | "tasks" | "secrets" | "configs")) {
         return None;
     }
-    let views = node.views();
+    let views = node.cluster.views();
     let is_starting = !views.settled && views.listed().nth(1).is_some();
     out_of_date(if is_starting { Standing::Unsynced } else { views.standing })?.try_into().ok()
 }
@@ -95,19 +95,21 @@ fn requires_membership(path: &str) -> bool {
     is_cluster_path(path) || matches!(path, "/shoal/status" | "/swarm/update" | "/swarm/unlockkey")
 }
 
-fn paths(node: NodeHandle) -> Router {
+fn paths(node: ApiState) -> Router {
     cluster_routes()
         .merge(local_routes())
-        .merge(archive::routes())
-        .merge(images::routes())
-        .merge(networks::routes())
-        .merge(volumes::routes())
+        .merge(archive::routes().with_state(FromRef::from_ref(&node)))
+        .merge(images::routes().with_state(FromRef::from_ref(&node)))
+        .merge(networks::routes().with_state(FromRef::from_ref(&node)))
+        .merge(volumes::routes().with_state(FromRef::from_ref(&node)))
+        .nest("/secrets", data::routes(DataKind::Secret).with_state(node.cluster.clone()))
+        .nest("/configs", data::routes(DataKind::Config).with_state(node.cluster.clone()))
         .fallback(not_found)
         .method_not_allowed_fallback(not_allowed)
         .with_state(node)
 }
 
-fn cluster_routes() -> Router<NodeHandle> {
+fn cluster_routes() -> Router<ApiState> {
     Router::new()
         .route("/swarm", get(settings::inspect))
         .route("/swarm/init", post(membership::init))
@@ -127,8 +129,6 @@ fn cluster_routes() -> Router<NodeHandle> {
         .route("/tasks", get(tasks::list))
         .route("/tasks/{id}", get(tasks::inspect))
         .route("/tasks/{id}/logs", get(logs::task))
-        .nest("/secrets", data::routes(DataKind::Secret))
-        .nest("/configs", data::routes(DataKind::Config))
         .route("/shoal/status", get(status::status))
         .route("/shoal/join", get(tokens::show).merge(post(tokens::change)))
         .route("/shoal/backup", post(backup::create))
@@ -147,7 +147,7 @@ fn cluster_routes() -> Router<NodeHandle> {
         .route("/shoal/volumes/{name}/archive", get(volumes::archive::export).merge(put(volumes::archive::import)))
         .route("/shoal/volumes/{name}/move", post(volumes::relocate::relocate))
         .route("/shoal/volumes/{name}/relocation", get(volumes::relocate::check).merge(post(volumes::relocate::stream)))
-        .route("/shoal/nodes/{id}/drain", get(super::shoal::drain::status))
+        .route("/shoal/nodes/{id}/drain", get(nodes::drain_status))
         .route("/shoal/nodes/{id}/data", get(nodes::data))
         .route("/shoal/failover/now", post(failover::take_over))
         .route("/shoal/failover/delay", get(failover::delay).merge(post(failover::set_delay)))
@@ -170,7 +170,7 @@ fn cluster_routes() -> Router<NodeHandle> {
         .route("/shoal/dashboard", post(dashboard::create_link).merge(delete(dashboard::sign_out_all)))
 }
 
-fn local_routes() -> Router<NodeHandle> {
+fn local_routes() -> Router<ApiState> {
     Router::new()
         .route("/_ping", get(system::ping))
         .route("/version", get(system::version))
@@ -179,6 +179,7 @@ fn local_routes() -> Router<NodeHandle> {
         .route("/events", get(events::events))
         .route("/system/df", get(disk::usage))
         .route("/distribution/{*rest}", get(distribution::inspect))
+        .route("/commit", post(commit::commit))
         .route("/containers/json", get(containers::list))
         .route("/containers/create", post(create::create))
         .route("/containers/prune", post(containers::prune))
@@ -203,6 +204,8 @@ fn local_routes() -> Router<NodeHandle> {
         .route("/exec/{id}/start", post(exec::start))
         .route("/exec/{id}/resize", post(exec::resize))
         .route("/exec/{id}/json", get(exec::inspect))
+        .route("/networks/{id}/connect", post(endpoints::connect))
+        .route("/networks/{id}/disconnect", post(endpoints::disconnect))
         .route("/plugins", get(async || Json(json!([]))))
 }
 

@@ -3,9 +3,7 @@
 pub(crate) mod backup;
 pub mod ca;
 pub mod certificates;
-pub(crate) mod conflicts;
 pub mod doctor;
-pub mod drain;
 pub(crate) mod failover;
 mod health;
 pub mod plan;

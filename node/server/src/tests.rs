@@ -25,7 +25,7 @@ use shoal_engine::testing::cluster::FAR_DIGEST;
 use shoal_engine::testing::{archive, views};
 use tower::ServiceExt;
 
-use super::router::router;
+use crate::router::router;
 use cluster::TestCluster;
 
 /// The characters in the tests' JSON filters that a URI cannot contain.
@@ -50,7 +50,7 @@ async fn ask(cluster: &TestCluster, method: Method, path: &str, body: impl Into<
 }
 
 /// Serves the API on a socket until the future is dropped.
-async fn serve(socket: super::ApiSocket, node: super::NodeHandle) {
+async fn serve(socket: super::ApiSocket, node: super::ApiState) {
     super::http::connections::serve(socket, router(node), Default::default(), std::future::pending()).await;
 }
 

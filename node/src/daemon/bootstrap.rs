@@ -13,7 +13,7 @@ use shoal_cluster::membership::member::Role;
 use shoal_mesh::identity::root::NewRoot;
 use shoal_mesh::identity::{Identity, IdentityError, NodeKey, admission};
 use shoal_overlay::HostNetworks;
-use shoal_server::{JoinRequest, NodeHandle, Unlock};
+use shoal_server::{ClusterAccess, JoinRequest, Unlock};
 use shoal_sys::error_chain::chain;
 use shoal_sys::host;
 
@@ -77,7 +77,7 @@ pub(super) async fn from_flags(args: &UpArgs, loaded: Option<Identity>) -> anyho
 fn initial_trust_commands(args: &UpArgs) -> anyhow::Result<Vec<TrustCommand>> {
     let mut commands = Vec::new();
     if let Some(expiry) = args.cert_expiry {
-        commands.push(shoal_server::shoal::ca::lifetime(expiry).map_err(anyhow::Error::msg)?);
+        commands.push(shoal_server::certificate_lifetime(expiry).map_err(anyhow::Error::msg)?);
     }
     if let Some([certificate, key]) = args.ca()? {
         let root = NewRoot::read(&certificate, NewRoot::read_key(&key)?)?;
@@ -90,7 +90,7 @@ fn initial_trust_commands(args: &UpArgs) -> anyhow::Result<Vec<TrustCommand>> {
 }
 
 /// Waits briefly until a newly joined manager has received its role and keys, which the next command may need.
-pub(super) async fn await_keys(node: &NodeHandle, identity: &Identity) {
+pub(super) async fn await_keys(node: &ClusterAccess, identity: &Identity) {
     let mut views = node.views.clone();
     let is_new =
         identity.has_manager_certificate() && node.role() == Role::Worker && views.borrow().trust.root().is_none();

@@ -18,7 +18,7 @@ use shoal_cluster::intent::model::service::network::Port;
 use shoal_cluster::plan::names::Names;
 use shoal_cluster::{TaskId, Views};
 use shoal_dns::{Container, Details, DnsServer, Endpoint, Filters, ServiceDetails};
-use shoal_server::NodeHandle;
+use shoal_server::ClusterAccess;
 use shoal_sys::supervisor;
 use socket2::SockRef;
 use tokio::sync::watch;
@@ -77,7 +77,7 @@ struct LastDetails {
 
 impl LastNames {
     /// Writes the cache file for the next daemon.
-    pub(super) fn write(data: &Path, node: &NodeHandle, dns: &DnsServer, socket_holder: Option<i32>) {
+    pub(super) fn write(data: &Path, node: &ClusterAccess, dns: &DnsServer, socket_holder: Option<i32>) {
         let names = &node.views.borrow().names;
         let addresses = |all: &Vec<Addresses>| all.iter().map(|addresses| (addresses.v4, addresses.v6)).collect();
         let Filters { stacks, withheld } = Filters::clone(&dns.filters());

@@ -24,7 +24,7 @@ use shoal_engine::monitoring::Monitoring;
 use shoal_engine::tasks::{LocalTasks, Tasks};
 use shoal_images::registry::Registries;
 use shoal_mesh::identity::{Identity, NodeKey, admission, authority};
-use shoal_server::{ApiSocket, Endpoints, JoinRequest, MembershipState, NodeHandle, NodeInfo, Server};
+use shoal_server::{ApiSocket, ApiState, ClusterAccess, Endpoints, JoinRequest, MembershipState, NodeInfo, Server};
 use shoal_sys::file;
 use shoal_sys::host;
 use shoal_sys::random::random;
@@ -140,7 +140,7 @@ fn apply_endpoints(args: &mut UpArgs, mut endpoints: Endpoints) {
 
 /// Applies the remaining options of a request. Responds only once the node has settled, because the client's next
 /// command may depend on that.
-pub(super) async fn answer(request: JoinRequest, node: Result<&NodeHandle, &anyhow::Error>) {
+pub(super) async fn answer(request: JoinRequest, node: Result<&ClusterAccess, &anyhow::Error>) {
     let done = async {
         let node = node.map_err(|error| anyhow!("{error:#}"))?;
         let id = node.about.id;
@@ -185,7 +185,7 @@ pub(super) fn re_execute(socket: &ApiSocket) -> anyhow::Error {
 
 /// Builds the API's handle for a node that is locked or not in a cluster. The views come from an empty core that never
 /// runs.
-pub(super) fn handle(args: &UpArgs, stores: &Stores, standing: MembershipState) -> anyhow::Result<NodeHandle> {
+pub(super) fn handle(args: &UpArgs, stores: &Stores, standing: MembershipState) -> anyhow::Result<ApiState> {
     let id = NodeId(random());
     let name = args.name.clone().unwrap_or_else(host::name);
     let data = &args.data_dir;

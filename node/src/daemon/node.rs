@@ -39,7 +39,7 @@ use shoal_mesh::identity::{Identity, admission, authority};
 use shoal_mesh::transport::duplicates::DuplicateNodes;
 use shoal_mesh::transport::{Transport, TransportEvent};
 use shoal_overlay::{HostNetworks, Overlay};
-use shoal_server::{MembershipState, NodeHandle, NodeInfo};
+use shoal_server::{ApiState, ClusterAccess, MembershipState, NodeInfo};
 use shoal_sys::host;
 use shoal_sys::random::random;
 use shoal_sys::supervisor;
@@ -69,7 +69,7 @@ pub(super) enum End {
 
 /// A running node.
 pub(super) struct Node {
-    pub(super) handle: NodeHandle,
+    pub(super) handle: ApiState,
     pub(super) executor: Arc<Executor>,
     pub(super) overlay: Arc<Overlay>,
     pub(super) dns: Arc<DnsServer>,
@@ -315,13 +315,19 @@ fn start_https(
 }
 
 /// Starts the tasks that derive events and alerts from the views.
-fn follow_views(handle: &NodeHandle, shared: &Shared, started_ms: u64) {
+fn follow_views(handle: &ApiState, shared: &Shared, started_ms: u64) {
     let runtime = shared.runtime.clone();
     supervisor::spawn_permanent(
         "events",
-        shoal_server::watch_events(handle.events.clone(), shared.own, runtime, handle.views.clone(), started_ms),
+        shoal_operations::events::watch(
+            handle.events.clone(),
+            shared.own,
+            runtime,
+            handle.cluster.views.clone(),
+            started_ms,
+        ),
     );
-    supervisor::spawn_permanent("alerts", shoal_server::send_alerts(handle.clone()));
+    supervisor::spawn_permanent("alerts", shoal_operations::alerts::send(handle.cluster.clone()));
 }
 
 /// Opens the store and checks that this release can read all its records.
@@ -423,7 +429,7 @@ fn serve_tasks(
     query_handler: QueryFn,
 ) -> TaskRouter {
     let holds = Holds::new(shared.own, shared.views.clone(), commands);
-    supervisor::spawn_permanent("volume-copies", copies::watch(Arc::clone(&shared.volumes), holds.clone()));
+    supervisor::spawn_permanent("volume-copies", copies::watch(Arc::clone(volumes), holds.clone()));
 
     let runtime = shared.runtime.clone();
     let health = Arc::clone(health);
@@ -437,7 +443,7 @@ fn serve_tasks(
     tasks::router(shared.own, local, transport.clone(), shared.views.clone())
 }
 
-/// The components from which a [`NodeHandle`] is built.
+/// The components from which an [`ApiState`] is built.
 pub(super) struct HandleParts {
     pub(super) views: watch::Receiver<Arc<Views>>,
     pub(super) view_refresh: ViewRefresh,
@@ -457,7 +463,7 @@ pub(super) struct HandleParts {
 
 impl HandleParts {
     /// Builds the handle, and starts the task that publishes the image list after the API has changed it.
-    pub(super) fn into_handle(self) -> NodeHandle {
+    pub(super) fn into_handle(self) -> ApiState {
         let images_changed = Arc::new(Notify::new());
         let changed = Arc::clone(&images_changed);
         let images = Arc::clone(&self.images);
@@ -468,21 +474,24 @@ impl HandleParts {
             }
         });
 
-        NodeHandle {
+        let cluster = ClusterAccess {
             views: self.views,
-            view_refresh: self.view_refresh,
             commands: self.commands,
             about: Arc::new(self.about),
+            task_router: self.task_router,
+            standing: self.standing,
+        };
+        ApiState {
+            cluster,
+            view_refresh: self.view_refresh,
             volumes: self.volumes,
             health: self.health,
             images: Arc::clone(self.images.store()),
             images_changed,
             sources: Arc::new(ImageSources(self.images)),
-            task_router: self.task_router,
             execs: Arc::default(),
             events: Arc::clone(&self.standalone.events),
             standalone: self.standalone,
-            standing: self.standing,
             copies: self.duplicates,
             ports: self.ports,
             https: self.https,

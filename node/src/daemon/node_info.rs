@@ -13,7 +13,7 @@ use shoal_mesh::identity::Identity;
 use shoal_mesh::identity::authority;
 use shoal_mesh::transport::Transport;
 use shoal_overlay::Overlay;
-use shoal_server::{NodeHandle, NodeInfo, Tokens};
+use shoal_server::{ClusterAccess, NodeInfo, Tokens};
 
 use super::UpArgs;
 
@@ -63,7 +63,7 @@ fn traffic(transport: &Transport) -> shoal_api::status::TrafficTotals {
 
 /// Prints the startup summary. The join token is only included for a new cluster, and only on a terminal.
 #[expect(clippy::print_stdout, reason = "the command's output")]
-pub(super) fn announce(args: &UpArgs, identity: &Identity, node: &NodeHandle, is_new: bool) {
+pub(super) fn announce(args: &UpArgs, identity: &Identity, node: &ClusterAccess, is_new: bool) {
     let about = &node.about;
     if is_new {
         println!("Created a new cluster. Other machines must join it instead of creating their own.");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use shoal_cluster::{Command, NodeId, Views};
 use shoal_engine::driver::commands::{self, ApplyError};
 use shoal_engine::executor::{self, Executor, drain, stop_delay};
-use shoal_server::NodeHandle;
+use shoal_server::{ApiState, ClusterAccess};
 
 /// How long a stopping node waits for its tasks to move to other nodes. This allows time to pull an image and start a
 /// container. A second signal ends the wait.
@@ -17,11 +17,11 @@ const STOP_DELAY_MAX: Duration = Duration::from_secs(60);
 const GOODBYE: Duration = Duration::from_millis(300);
 
 /// Moves this node's tasks to other nodes, announces that the node is leaving, and stops the remaining tasks.
-pub(super) async fn stop(node: &NodeHandle, executor: &Arc<Executor>, permanently: bool) {
+pub(super) async fn stop(node: &ApiState, executor: &Arc<Executor>, permanently: bool) {
     tracing::info!("stopping: moving this node's tasks to other nodes; send a second signal to stop them immediately");
-    if send(node, Command::HandOver).await {
-        let mut views = node.views.clone();
-        let own = node.about.id;
+    if send(&node.cluster, Command::HandOver).await {
+        let mut views = node.cluster.views.clone();
+        let own = node.cluster.about.id;
         let limit = HAND_OVER_MAX + longest_stop_delay(&views.borrow(), &own).min(STOP_DELAY_MAX);
         tokio::select! {
             _ = views.wait_for(|views| !runs_any(views, &own)) => {}
@@ -34,7 +34,7 @@ pub(super) async fn stop(node: &NodeHandle, executor: &Arc<Executor>, permanentl
     node.https.stop().await;
 
     let goodbye = if permanently { Command::Retire } else { Command::Leave };
-    if send(node, goodbye).await {
+    if send(&node.cluster, goodbye).await {
         tokio::time::sleep(GOODBYE).await;
     }
 
@@ -42,7 +42,7 @@ pub(super) async fn stop(node: &NodeHandle, executor: &Arc<Executor>, permanentl
 }
 
 /// Sends a command to the core. Returns `false` if the driver has already stopped.
-async fn send(node: &NodeHandle, command: Command) -> bool {
+async fn send(node: &ClusterAccess, command: Command) -> bool {
     !matches!(commands::apply(&node.commands, command).await, Err(ApplyError::Stopping))
 }
 

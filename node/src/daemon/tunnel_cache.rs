@@ -15,7 +15,7 @@ use shoal_cluster::address::Block;
 use shoal_cluster::plan::routes::{PeerRoute, Routes};
 use shoal_mesh::identity::Identity;
 use shoal_overlay::Overlay;
-use shoal_server::NodeHandle;
+use shoal_server::ClusterAccess;
 
 use super::{UpArgs, address, components, engine, restart};
 
@@ -67,7 +67,7 @@ pub(super) struct LastTunnels {
 
 impl LastTunnels {
     /// Writes the cache file for the next daemon.
-    pub(super) fn write(data: &Path, node: &NodeHandle, socket_holder: Option<i32>) {
+    pub(super) fn write(data: &Path, node: &ClusterAccess, socket_holder: Option<i32>) {
         let Some(socket_holder) = socket_holder else { return };
         let saved = Saved::new(socket_holder, &node.views.borrow().routes);
         if let Err(error) = saved.write(data) {

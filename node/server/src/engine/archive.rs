@@ -16,19 +16,21 @@ use shoal_engine::events::Kind;
 use shoal_engine::standalone;
 use shoal_engine::tasks::files::{self, FileError, FileRequest, Upload};
 use shoal_engine::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput};
+use shoal_operations::describe::tasks;
 use tokio::sync::mpsc;
 
+use super::ContainerAccess;
 use super::containers::{self, Target};
 use crate::http::body::drain;
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
-use crate::{NodeHandle, lookup};
+use crate::lookup;
 
 /// The kernel's limit on the length of a path.
 const PATH_BYTES_MAX: usize = 4096;
 const TAR: &str = "application/x-tar";
 
-pub(crate) fn routes() -> Router<NodeHandle> {
+pub(crate) fn routes() -> Router<ContainerAccess> {
     Router::new()
         .route("/containers/{id}/archive", get(download).head(stat).put(upload))
         .route("/containers/{id}/export", get(export))
@@ -36,7 +38,7 @@ pub(crate) fn routes() -> Router<NodeHandle> {
 }
 
 /// `HEAD /containers/{id}/archive?path=PATH`
-async fn stat(State(node): State<NodeHandle>, Segment(id): Segment, params: Params) -> Result<Response, ApiError> {
+async fn stat(State(node): State<ContainerAccess>, Segment(id): Segment, params: Params) -> Result<Response, ApiError> {
     let mut transfer = Transfer::open(&node, id, FileRequest::Stat(path(&params)?)).await?;
     let stat = transfer.stat_header().await?;
     transfer.next().await?;
@@ -44,7 +46,11 @@ async fn stat(State(node): State<NodeHandle>, Segment(id): Segment, params: Para
 }
 
 /// `GET /containers/{id}/archive?path=PATH`
-async fn download(State(node): State<NodeHandle>, Segment(id): Segment, params: Params) -> Result<Response, ApiError> {
+async fn download(
+    State(node): State<ContainerAccess>,
+    Segment(id): Segment,
+    params: Params,
+) -> Result<Response, ApiError> {
     let mut transfer = Transfer::open(&node, id, FileRequest::Read(path(&params)?)).await?;
     let stat = transfer.stat_header().await?;
     transfer.emit(&node, "archive-path");
@@ -53,7 +59,7 @@ async fn download(State(node): State<NodeHandle>, Segment(id): Segment, params: 
 
 /// `PUT /containers/{id}/archive?path=DIRECTORY&noOverwriteDirNonDir&copyUIDGID`
 async fn upload(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
     body: Body,
@@ -82,14 +88,14 @@ async fn upload(
 }
 
 /// `GET /containers/{id}/export`
-async fn export(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Response, ApiError> {
+async fn export(State(node): State<ContainerAccess>, Segment(id): Segment) -> Result<Response, ApiError> {
     let transfer = Transfer::open(&node, id, FileRequest::Export).await?;
     transfer.emit(&node, "export");
     transfer.respond("application/octet-stream").await
 }
 
 /// `GET /containers/{id}/changes`
-async fn changes(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Response, ApiError> {
+async fn changes(State(node): State<ContainerAccess>, Segment(id): Segment) -> Result<Response, ApiError> {
     Transfer::open(&node, id, FileRequest::Changes).await?.respond("application/json").await
 }
 
@@ -127,7 +133,7 @@ struct Transfer {
 }
 
 impl Transfer {
-    async fn open(node: &NodeHandle, name: String, request: FileRequest) -> Result<Self, ApiError> {
+    async fn open(node: &ContainerAccess, name: String, request: FileRequest) -> Result<Self, ApiError> {
         let target = containers::target(node, &name)?;
         let session = match &target {
             Target::Standalone(container) => {
@@ -135,15 +141,15 @@ impl Transfer {
                 files::of_container(node.standalone.runtime.clone(), guard.spec.clone(), request, guard)
             }
             Target::Task(task) => {
-                let views = node.views();
+                let views = node.cluster.views();
                 let is_older = views.member(&task.node).is_some_and(|member| member.meta.rules() < Rules::V15);
-                if is_older && task.node != node.about.id {
+                if is_older && task.node != node.cluster.about.id {
                     return Err(ApiError::Conflict(format!(
                         "node {}: its release cannot copy the files of tasks: upgrade it",
                         lookup::node_name(&views, &task.node)
                     )));
                 }
-                (node.task_router)(task.node).files(task.report.id, request).await?
+                (node.cluster.task_router)(task.node).files(task.report.id, request).await?
             }
         };
         Ok(Self { name, target, session })
@@ -195,11 +201,11 @@ impl Transfer {
         Ok(([(header::CONTENT_TYPE, content_type)], body).into_response())
     }
 
-    fn emit(&self, node: &NodeHandle, action: &str) {
+    fn emit(&self, node: &ContainerAccess, action: &str) {
         match &self.target {
             Target::Standalone(container) => node.standalone.emit(container, action),
             Target::Task(task) => {
-                let attributes = containers::attributes(&node.views(), task);
+                let attributes = tasks::attributes(&node.cluster.views(), task);
                 node.events.local(Kind::Container, action, &task.report.id.to_string(), attributes);
             }
         }

@@ -18,8 +18,7 @@ use tokio::sync::mpsc;
 
 use super::containers::{self, Target};
 use super::exec::{self, Detach, StreamOptions};
-use super::logs;
-use crate::NodeHandle;
+use super::{ContainerAccess, logs};
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
 
@@ -59,7 +58,7 @@ struct Sources {
 
 /// `POST /containers/{id}/attach?logs&stream&stdin&stdout&stderr&detachKeys`
 pub(crate) async fn attach(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
     mut request: Request,
@@ -76,7 +75,7 @@ pub(crate) async fn attach(
 }
 
 /// Returns a session, and whether the container has a terminal.
-async fn open(node: &NodeHandle, id: &str, wanted: &mut Wanted) -> Result<(Session, bool), ApiError> {
+async fn open(node: &ContainerAccess, id: &str, wanted: &mut Wanted) -> Result<(Session, bool), ApiError> {
     let sources = match containers::target(node, id)? {
         Target::Task(task) => of_task(node, &task, *wanted).await?,
         Target::Standalone(container) => {
@@ -94,11 +93,11 @@ async fn open(node: &NodeHandle, id: &str, wanted: &mut Wanted) -> Result<(Sessi
     Ok((session, tty))
 }
 
-async fn of_task(node: &NodeHandle, task: &TaskView, wanted: Wanted) -> Result<Sources, ApiError> {
+async fn of_task(node: &ContainerAccess, task: &TaskView, wanted: Wanted) -> Result<Sources, ApiError> {
     containers::check_running(task)?;
     let Wanted { logs, stream, stdin, stdout, stderr } = wanted;
-    let tty = containers::details(node, task).await?.spec.tty;
-    let tasks = (node.task_router)(task.node);
+    let tty = containers::details(&node.cluster, task).await?.spec.tty;
+    let tasks = (node.cluster.task_router)(task.node);
     let id = task.report.id;
     let live = if stream { Some(tasks.attach(AttachRequest { task: id, stdin }).await?) } else { None };
 
@@ -115,7 +114,7 @@ async fn of_task(node: &NodeHandle, task: &TaskView, wanted: Wanted) -> Result<S
     Ok(Sources { tty, live, earlier })
 }
 
-async fn of_standalone(node: &NodeHandle, container: &Container, wanted: Wanted) -> Result<Sources, ApiError> {
+async fn of_standalone(node: &ContainerAccess, container: &Container, wanted: Wanted) -> Result<Sources, ApiError> {
     let Wanted { logs, stream, stdin, stdout, stderr } = wanted;
     let live = if stream { Some(node.standalone.attach(container, stdin).await?) } else { None };
 
@@ -180,14 +179,14 @@ fn as_output(batch: Result<Vec<LogLine>, String>) -> Vec<SessionOutput> {
 
 /// `POST /containers/{id}/resize?h=ROWS&w=COLUMNS`
 pub(crate) async fn resize(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
     let size = exec::size(&params)?;
     match containers::target(&node, &id)? {
         Target::Task(task) => {
-            (node.task_router)(task.node).request(task.report.id, TaskRequest::Resize(size)).await?;
+            (node.cluster.task_router)(task.node).request(task.report.id, TaskRequest::Resize(size)).await?;
         }
         Target::Standalone(container) => node.standalone.resize(&container, size).await?,
     }

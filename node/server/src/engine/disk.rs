@@ -14,14 +14,20 @@ use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_images::disk::tree_bytes;
 use shoal_images::{Digest, Image};
+use shoal_operations::volumes::VolumeAccess;
 
-use super::{containers, images, volumes};
-use crate::NodeHandle;
+use super::{ContainerAccess, containers, volumes};
 use crate::http::error::ApiError;
 use crate::http::params::Params;
+use crate::images::{self, ImageAccess};
 
 /// `GET /system/df?type=KIND`
-pub(crate) async fn usage(State(node): State<NodeHandle>, params: Params) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn usage(
+    State(image_access): State<ImageAccess>,
+    State(container_access): State<ContainerAccess>,
+    State(volume_access): State<VolumeAccess>,
+    params: Params,
+) -> Result<Json<Value>, ApiError> {
     const KINDS: [&str; 4] = ["image", "container", "volume", "build-cache"];
     if let Some(kind) = params.all("type").find(|kind| !KINDS.contains(kind)) {
         return Err(ApiError::BadRequest(format!("unknown object type: {}", crate::http::error::abbreviate(kind))));
@@ -29,18 +35,18 @@ pub(crate) async fn usage(State(node): State<NodeHandle>, params: Params) -> Res
 
     let [image, container, volume, cache] =
         KINDS.map(|kind| params.text("type").is_none() || params.all("type").any(|asked| asked == kind));
-    let Json(images) = images::list(State(node.clone()), Params::default()).await?;
-    let containers = containers::summaries(&node, &Params::with("all", "1"), container).await?;
-    let Json(volumes) = volumes::list(State(node.clone()), Params::default()).await?;
+    let Json(images) = images::list(State(image_access.clone()), Params::default()).await?;
+    let containers = containers::summaries(&container_access, &Params::with("all", "1"), container).await?;
+    let Json(volumes) = volumes::list(State(volume_access.clone()), Params::default()).await?;
 
     let counted = tokio::task::spawn_blocking(move || {
-        let (layers_bytes, images) = image.then(|| of_images(&node, images, &containers)).unzip();
+        let (layers_bytes, images) = image.then(|| of_images(&image_access, images, &containers)).unzip();
         json!({
             "LayersSize": layers_bytes.unwrap_or_default(),
             "Images": images,
             "Containers": container.then_some(containers),
-            "Volumes": volume.then(|| of_volumes(&node, volumes.volumes)),
-            "BuildCache": cache.then(|| images::build_cache(&node.images)),
+            "Volumes": volume.then(|| of_volumes(&volume_access, volumes.volumes)),
+            "BuildCache": cache.then(|| images::build_cache(&image_access.images)),
         })
     });
 
@@ -48,7 +54,7 @@ pub(crate) async fn usage(State(node): State<NodeHandle>, params: Params) -> Res
 }
 
 /// Returns the total size of all images, and each image with its shared size and container count.
-fn of_images(node: &NodeHandle, shown: Vec<ImageSummary>, containers: &[Value]) -> (u64, Vec<Value>) {
+fn of_images(node: &ImageAccess, shown: Vec<ImageSummary>, containers: &[Value]) -> (u64, Vec<Value>) {
     let found = |shown: &ImageSummary| node.images.image(&node.images.resolve(&shown.id)?).ok();
     let images: Vec<(Image, ImageSummary)> =
         shown.into_iter().filter_map(|shown| Some((found(&shown)?, shown))).collect();
@@ -82,8 +88,8 @@ fn of_images(node: &NodeHandle, shown: Vec<ImageSummary>, containers: &[Value]) 
     (alone + common, shown.collect())
 }
 
-fn of_volumes(node: &NodeHandle, shown: Vec<ShownVolume>) -> Vec<Value> {
-    let views = node.views();
+fn of_volumes(node: &VolumeAccess, shown: Vec<ShownVolume>) -> Vec<Value> {
+    let views = node.cluster.views();
     let counted = shown.into_iter().map(|shown| {
         let services = views.services.iter().map(|service| &service.spec);
         let name = VolumeName::new(&shown.name);

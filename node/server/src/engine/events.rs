@@ -1,13 +1,7 @@
 //! Handles `/events`, which streams events in Docker's format as one JSON object per line.
 //!
-//! The events of cluster objects are derived by comparing successive views. Local objects publish their own. A change
-//! that is undone between two views, such as a service that is created and immediately removed, produces no event.
 //! Container, image and volume events are local to this node. All other events are cluster-wide.
 
-mod compare;
-mod runs;
-
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,19 +13,13 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::{Value, json};
 use shoal_api::timestamp::since_epoch;
-use shoal_cluster::{NodeId, TaskId, Views};
-use shoal_containers::Runtime;
 use shoal_engine::events::{Event, Events, Kind};
-use shoal_engine::executor::oom::{self, OomKills};
 use tokio::sync::broadcast::error::RecvError;
-use tokio::sync::{broadcast, mpsc, watch};
-use tokio::time::MissedTickBehavior;
+use tokio::sync::{broadcast, mpsc};
 
-use crate::NodeHandle;
 use crate::http::error::ApiError;
 use crate::http::filters::Filters;
 use crate::http::params::Params;
-use compare::compare;
 
 const FILTERS: &[&str] = &[
     "type",
@@ -93,75 +81,12 @@ fn matches(event: &Event, filters: &Filters) -> bool {
         && filters.labels("label", attribute)
 }
 
-/// Publishes OOM kills and the differences between successive views as events, until the views channel closes.
-///
-/// `started_ms` is the start time of this daemon.
-pub async fn watch(
-    events: Arc<Events>,
-    own: NodeId,
-    runtime: Runtime,
-    mut views: watch::Receiver<Arc<Views>>,
-    started_ms: u64,
-) {
-    let mut before = Arc::clone(&views.borrow_and_update());
-    let mut oom_kills = OomKills::start(runtime).await;
-    let mut oom_checks = tokio::time::interval(oom::INTERVAL);
-    oom_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-
-    loop {
-        tokio::select! {
-            changed = views.changed() => {
-                if changed.is_err() {
-                    return;
-                }
-            }
-            _ = oom_checks.tick() => {
-                for id in oom_kills.poll().await {
-                    publish_oom(&events, &views.borrow(), &id);
-                }
-                continue;
-            }
-        }
-
-        let after = Arc::clone(&views.borrow_and_update());
-        let restored = restored_tasks(&before, &after, own, started_ms);
-        for event in compare(&before, &after, own) {
-            if event.kind == Kind::Container && restored.contains(&event.id) {
-                continue;
-            }
-            if event.action == "die" && oom_kills.is_exit_unreported(&event.id) {
-                publish_oom(&events, &after, &event.id);
-            }
-            events.publish(event);
-        }
-        before = after;
-    }
-}
-
-/// Returns the IDs of the tasks that have just returned to the history. They produce no events.
-fn restored_tasks(before: &Views, after: &Views, own: NodeId, started_ms: u64) -> BTreeSet<String> {
-    let earlier = |views: &Views| -> BTreeSet<TaskId> {
-        let local = views.tasks.iter().filter(|task| task.node == own).map(|task| &task.report);
-        local.filter(|task| !task.state.is_final() || task.since_ms <= started_ms).map(|task| task.id).collect()
-    };
-
-    let added = &earlier(after) - &earlier(before);
-    let is_finished = |id: &&TaskId| after.task(id).is_some_and(|task| task.report.state.is_final());
-    added.iter().filter(is_finished).map(ToString::to_string).collect()
-}
-
-fn publish_oom(events: &Events, views: &Views, id: &str) {
-    let Some(task) = views.tasks.iter().find(|task| task.report.id.to_string() == id) else { return };
-    tracing::warn!(task = id, "the kernel killed a process of a task because it ran out of memory");
-    events.publish(Event::new(Kind::Container, "oom", id.to_owned(), super::containers::attributes(views, task)));
-}
-
 /// `GET /events`
-pub(crate) async fn events(State(node): State<NodeHandle>, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn events(State(events): State<Arc<Events>>, params: Params) -> Result<Response, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let since = params.time("since")?;
     let until = params.time("until")?;
-    let (past, live) = node.events.subscribe(since);
+    let (past, live) = events.subscribe(since);
     let (sender, lines) = mpsc::channel(1);
 
     tokio::spawn(send(past, live, until, filters, sender));

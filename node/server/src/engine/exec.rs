@@ -25,14 +25,15 @@ use shoal_containers::{ExecSpec, WindowSize};
 use shoal_engine::tasks::{Session, SessionInput, SessionOutput, TaskError};
 use tokio::sync::mpsc;
 
+use super::ContainerAccess;
 use super::logs::{STDERR, content_type, frame};
-use crate::NodeHandle;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
-pub use detach::Detach;
 use host::ExecHost;
 use instances::Instance;
+
+pub use detach::Detach;
 pub use instances::Instances;
 pub(crate) use pump::StreamOptions;
 
@@ -68,7 +69,7 @@ fn window([rows, columns]: [u16; 2]) -> WindowSize {
 
 /// `POST /containers/{id}/exec`
 pub(crate) async fn create(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     Parsed(body): Parsed<CreateBody>,
 ) -> Result<Response, ApiError> {
@@ -102,7 +103,7 @@ pub(crate) async fn create(
 
 /// `POST /exec/{id}/start`
 pub(crate) async fn start(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     mut request: Request,
 ) -> Result<Response, ApiError> {
@@ -139,7 +140,7 @@ pub(crate) async fn start(
 }
 
 /// Records a command's exit code. If it is dropped first, it records the command as lost.
-struct ExitRecorder(NodeHandle, String);
+struct ExitRecorder(ContainerAccess, String);
 
 impl ExitRecorder {
     fn with(&self, code: i32) {
@@ -157,7 +158,7 @@ impl Drop for ExitRecorder {
 }
 
 /// Starts the process.
-async fn begin(node: NodeHandle, id: String, instance: Instance) -> Result<Session, TaskError> {
+async fn begin(node: ContainerAccess, id: String, instance: Instance) -> Result<Session, TaskError> {
     instance.host.emit(&node, &format!("exec_start: {}", instance.spec.args.join(" ")), &[("execID", id.clone())]);
     let session = instance.host.run(&node, instance.spec, instance.size).await?;
     // Sending fails if the process has already exited.
@@ -215,7 +216,7 @@ fn failed(error: &TaskError, has_stderr: bool) -> Session {
 
 /// `POST /exec/{id}/resize?h=ROWS&w=COLUMNS`
 pub(crate) async fn resize(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
@@ -237,7 +238,10 @@ pub(crate) fn size(params: &Params) -> Result<WindowSize, ApiError> {
 }
 
 /// `GET /exec/{id}/json`
-pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn inspect(
+    State(node): State<ContainerAccess>,
+    Segment(id): Segment,
+) -> Result<Json<Value>, ApiError> {
     node.execs.show(&id).map(Json)
 }
 

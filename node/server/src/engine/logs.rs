@@ -22,12 +22,15 @@ use shoal_cluster::intent::model::service::container::ContainerOptions;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, TaskId};
 use shoal_engine::executor::logs::LogOptions;
+use shoal_operations::cluster::ClusterAccess;
+use shoal_operations::describe::tasks::spec_of_task;
 use tokio::sync::mpsc;
 
+use super::ContainerAccess;
 use super::containers::{self, Target};
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
-use crate::{NodeHandle, lookup};
+use crate::lookup;
 use follow::{Scope, follow};
 use options::Options;
 
@@ -43,7 +46,7 @@ pub(crate) const STDERR: u8 = 2;
 
 /// `GET /services/{id}/logs`
 pub(crate) async fn service(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -57,7 +60,7 @@ pub(crate) async fn service(
 
 /// `GET /tasks/{id}/logs`
 pub(crate) async fn task(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -68,19 +71,19 @@ pub(crate) async fn task(
 
 /// `GET /containers/{id}/logs`
 pub(crate) async fn container(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<Response, ApiError> {
     let options = Options::read(&params)?;
     match containers::target(&node, &id)? {
-        Target::Task(task) => of_task(node, &task, options).await,
+        Target::Task(task) => of_task(node.cluster, &task, options).await,
         Target::Standalone(container) => standalone::answer(&node, &container, options).await,
     }
 }
 
-async fn of_task(node: NodeHandle, task: &TaskView, options: Options) -> Result<Response, ApiError> {
-    if let Some(spec) = containers::spec_of(&node.views(), task) {
+async fn of_task(node: ClusterAccess, task: &TaskView, options: Options) -> Result<Response, ApiError> {
+    if let Some(spec) = spec_of_task(&node.views(), task) {
         check_readable(&spec.container)?;
     }
 
@@ -96,7 +99,7 @@ fn check_readable(container: &ContainerOptions) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn answer(node: NodeHandle, scope: Scope, options: Options, tty: bool) -> Response {
+fn answer(node: ClusterAccess, scope: Scope, options: Options, tty: bool) -> Response {
     let (sender, frames) = mpsc::channel(WAITING_MAX);
     tokio::spawn(follow(node, scope, options, tty, sender));
     let stream = futures::stream::unfold(frames, |mut frames| async move {

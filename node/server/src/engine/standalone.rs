@@ -11,11 +11,14 @@ use std::sync::Arc;
 
 use shoal_engine::standalone::{Error, Standalone};
 
-use crate::NodeHandle;
+use super::ContainerAccess;
 use crate::http::error::ApiError;
 
 /// Runs a change to its end, even if the client disconnects.
-pub(super) async fn complete<T, F>(node: &NodeHandle, change: impl FnOnce(Arc<Standalone>) -> F) -> Result<T, ApiError>
+pub(super) async fn complete<T, F>(
+    node: &ContainerAccess,
+    change: impl FnOnce(Arc<Standalone>) -> F,
+) -> Result<T, ApiError>
 where
     T: Send + 'static,
     F: Future<Output = Result<T, Error>> + Send + 'static,

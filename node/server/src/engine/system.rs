@@ -16,11 +16,12 @@ use shoal_cluster::intent::model::service::generic::LABEL_PREFIX;
 use shoal_cluster::membership::member::{Member, Role};
 use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{CommandError, Views};
+use shoal_operations::cluster::ClusterAccess;
+use shoal_operations::describe::plugins;
 
-use super::containers;
-use crate::NodeHandle;
+use super::{ContainerAccess, containers};
+use crate::images;
 use crate::swarm::nodes::machine;
-use crate::swarm::plugins;
 use crate::swarm::settings;
 
 /// Formats an API version, such as `1.44`.
@@ -29,7 +30,7 @@ pub(crate) fn version_text(version: (u32, u32)) -> String {
 }
 
 /// `GET /_ping`
-pub(crate) async fn ping(State(node): State<NodeHandle>) -> Response {
+pub(crate) async fn ping(State(node): State<ClusterAccess>) -> Response {
     let swarm = match node.role() {
         _ if node.is_locked() => "locked",
         _ if node.is_waiting() => "inactive",
@@ -46,7 +47,7 @@ pub(crate) async fn ping(State(node): State<NodeHandle>) -> Response {
 }
 
 /// `GET /version`
-pub(crate) async fn version(State(node): State<NodeHandle>) -> Json<SystemVersion> {
+pub(crate) async fn version(State(node): State<ClusterAccess>) -> Json<SystemVersion> {
     let views = node.views();
     let (os, arch) = platform(&views, &node);
     let details = [
@@ -86,9 +87,9 @@ pub(crate) async fn version(State(node): State<NodeHandle>) -> Json<SystemVersio
 }
 
 /// `GET /info`
-pub(crate) async fn info(State(node): State<NodeHandle>) -> Json<SystemInfo> {
-    let views = node.views();
-    let about = &node.about;
+pub(crate) async fn info(State(node): State<ContainerAccess>) -> Json<SystemInfo> {
+    let views = node.cluster.views();
+    let about = &node.cluster.about;
     let here = || views.tasks.iter().filter(|task| task.node == about.id && containers::was_started(&node, task));
     let count = |count: usize| Some(i64::try_from(count).unwrap_or(i64::MAX));
     let records: Vec<_> = node.standalone.list().iter().map(|container| container.record()).collect();
@@ -97,7 +98,7 @@ pub(crate) async fn info(State(node): State<NodeHandle>) -> Json<SystemInfo> {
     let running = here().filter(|task| !task.report.state.is_final()).count()
         + records.iter().filter(|record| record.state.is_running()).count();
     let own = views.member(&about.id);
-    let (os, arch) = platform(&views, &node);
+    let (os, arch) = platform(&views, &node.cluster);
     let warnings = settings::without_effect(&views.settings.verbatim);
 
     Json(SystemInfo {
@@ -106,7 +107,7 @@ pub(crate) async fn info(State(node): State<NodeHandle>) -> Json<SystemInfo> {
         containers_running: count(running - paused),
         containers_paused: count(paused),
         containers_stopped: count(all - running),
-        images: count(super::images::count(&node).await),
+        images: count(images::count(&node.images).await),
         driver: Some("overlayfs".to_owned()),
         driver_status: Some(Vec::new()),
         docker_root_dir: Some(about.data_dir.display().to_string()),
@@ -139,7 +140,7 @@ pub(crate) async fn info(State(node): State<NodeHandle>) -> Json<SystemInfo> {
         labels: Some(own.map(engine_labels).unwrap_or_default()),
         experimental_build: Some(false),
         server_version: Some(software().to_owned()),
-        swarm: Some(swarm_block(&views, &node)),
+        swarm: Some(swarm_block(&views, &node.cluster)),
         live_restore_enabled: Some(true),
         security_options: Some(vec!["name=seccomp,profile=builtin".to_owned()]),
         warnings: Some(warnings.iter().map(|warning| format!("WARNING: {warning}")).collect()),
@@ -147,7 +148,7 @@ pub(crate) async fn info(State(node): State<NodeHandle>) -> Json<SystemInfo> {
     })
 }
 
-fn swarm_block(views: &Views, node: &NodeHandle) -> SwarmInfo {
+fn swarm_block(views: &Views, node: &ClusterAccess) -> SwarmInfo {
     if node.is_waiting() {
         let state = if node.is_locked() { LocalNodeState::LOCKED } else { LocalNodeState::INACTIVE };
         return SwarmInfo {
@@ -192,7 +193,7 @@ fn software() -> &'static str {
     env!("CARGO_PKG_VERSION")
 }
 
-fn platform(views: &Views, node: &NodeHandle) -> (String, String) {
+fn platform(views: &Views, node: &ClusterAccess) -> (String, String) {
     let own = views.member(&node.about.id).map(|own| (own.meta.os.clone(), own.meta.architecture.clone()));
     own.unwrap_or_else(|| (std::env::consts::OS.to_owned(), std::env::consts::ARCH.to_owned()))
 }

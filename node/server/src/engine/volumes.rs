@@ -3,9 +3,6 @@
 pub(crate) mod archive;
 pub(crate) mod cluster;
 mod create;
-mod hold;
-mod inventories;
-mod move_plan;
 pub(crate) mod place;
 mod plugin;
 pub(crate) mod relocate;
@@ -25,18 +22,21 @@ use shoal_containers::{Mount, MountSource};
 use shoal_engine::events::Kind;
 use shoal_engine::volumes::driver::BUILT_IN as DRIVER;
 use shoal_engine::volumes::{About, Volume, VolumeError, Volumes};
+use shoal_operations::cluster::ClusterAccess;
+use shoal_operations::describe::waits;
+use shoal_operations::volumes::VolumeAccess;
 
 use super::containers;
 use crate::http::body::Parsed;
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::filters::{Filters, in_map};
 use crate::http::params::{Params, Segment};
-use crate::swarm::{spec, waits};
-use crate::{NodeHandle, lookup};
+use crate::lookup;
+use crate::swarm::spec;
 
 const FILTERS: &[&str] = &["name", "label", "driver", "dangling"];
 
-pub(crate) fn routes() -> Router<NodeHandle> {
+pub(crate) fn routes() -> Router<VolumeAccess> {
     Router::new()
         .route("/volumes", get(list))
         .route("/volumes/create", post(create::create))
@@ -45,16 +45,16 @@ pub(crate) fn routes() -> Router<NodeHandle> {
 }
 
 /// `GET /volumes`
-pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<VolumeList>, ApiError> {
+pub(crate) async fn list(State(node): State<VolumeAccess>, params: Params) -> Result<Json<VolumeList>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let dangling = filters.flag("dangling")?;
     let named = filters.patterns("name")?;
     let volumes = listed(&node).await?;
-    let views = node.views();
+    let views = node.cluster.views();
     let used = if dangling.is_some() { used(&node).await? } else { BTreeSet::new() };
 
     let mut all: BTreeMap<VolumeName, ShownVolume> =
-        volumes.iter().map(|volume| (volume.name.clone(), show(&views, &node, volume))).collect();
+        volumes.iter().map(|volume| (volume.name.clone(), show(&views, &node.cluster, volume))).collect();
     all.extend(plugin::list(&node));
 
     let chosen = all.into_iter().filter(|(name, volume)| {
@@ -69,26 +69,26 @@ pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
 }
 
 /// `GET /volumes/{name}`
-async fn inspect(State(node): State<NodeHandle>, Segment(name): Segment) -> Result<Json<ShownVolume>, ApiError> {
+async fn inspect(State(node): State<VolumeAccess>, Segment(name): Segment) -> Result<Json<ShownVolume>, ApiError> {
     // `docker inspect` tries any argument as a volume name, and continues with other types only after a 404.
     let missing = |error: ApiError| ApiError::NotFound(error.to_string());
     let name = parse(&name).map_err(missing)?;
-    find(&node, &name).await?.map(Json).ok_or_else(|| missing(not_here(&node.views(), &node, &name)))
+    find(&node, &name).await?.map(Json).ok_or_else(|| missing(not_here(&node.cluster.views(), &node.cluster, &name)))
 }
 
 /// `PUT /volumes/{name}`. As in Docker, this applies only to CSI volumes, so it rejects every volume that shoal has.
 async fn update(
-    State(node): State<NodeHandle>,
+    State(node): State<VolumeAccess>,
     Segment(name): Segment,
     Parsed(_): Parsed<serde_json::Value>,
 ) -> Result<(), ApiError> {
-    if node.is_waiting() {
+    if node.cluster.is_waiting() {
         return Err(ApiError::NotInCluster);
     }
-    node.check_manager()?;
+    node.cluster.check_manager()?;
 
     let name = parse(&name).map_err(|_| ApiError::not_found("volume", &name))?;
-    if find(&node, &name).await?.is_none() && !node.views().volumes.contains_key(&name) {
+    if find(&node, &name).await?.is_none() && !node.cluster.views().volumes.contains_key(&name) {
         return Err(ApiError::not_found("volume", name.as_str()));
     }
     Err(ApiError::BadRequest(format!(
@@ -98,7 +98,7 @@ async fn update(
 }
 
 /// Returns a volume of this node, a share or the volume of a plugin.
-async fn find(node: &NodeHandle, name: &VolumeName) -> Result<Option<ShownVolume>, ApiError> {
+async fn find(node: &VolumeAccess, name: &VolumeName) -> Result<Option<ShownVolume>, ApiError> {
     if let Some(volume) = plugin::find(node, name) {
         return Ok(Some(plugin::inspect(node, name, volume).await));
     }
@@ -107,31 +107,31 @@ async fn find(node: &NodeHandle, name: &VolumeName) -> Result<Option<ShownVolume
         let name = name.clone();
         move |node| Ok(node.volumes.find(&name))
     });
-    let found = found.await?.or_else(|| node.views().shares.contains_key(name).then(|| share(node, name)));
-    Ok(found.map(|volume| show(&node.views(), node, &volume)))
+    let found = found.await?.or_else(|| node.cluster.views().shares.contains_key(name).then(|| share(node, name)));
+    Ok(found.map(|volume| show(&node.cluster.views(), &node.cluster, &volume)))
 }
 
 /// Returns `true` if this node has a local volume, and the cluster has a different volume with the same name.
-fn is_namesake(node: &NodeHandle, name: &VolumeName) -> bool {
-    let views = node.views();
-    let is_elsewhere = views.volumes.get(name).is_some_and(|holder| *holder != node.about.id);
+fn is_namesake(node: &VolumeAccess, name: &VolumeName) -> bool {
+    let views = node.cluster.views();
+    let is_elsewhere = views.volumes.get(name).is_some_and(|holder| *holder != node.cluster.about.id);
     (is_elsewhere || views.shares.contains_key(name)) && node.volumes.is_local(name)
 }
 
 /// Reports a change of a volume that is not assigned to this node. The events of other volumes come from the views.
-fn emit(node: &NodeHandle, action: &str, name: &VolumeName, driver: &str) {
+fn emit(node: &VolumeAccess, action: &str, name: &VolumeName, driver: &str) {
     node.events.local(Kind::Volume, action, name.as_str(), [("driver".to_owned(), driver.to_owned())].into());
 }
 
 /// Presents a share as a local volume, even if this node has never mounted it.
-fn share(node: &NodeHandle, name: &VolumeName) -> Volume {
+fn share(node: &VolumeAccess, name: &VolumeName) -> Volume {
     Volume { name: name.clone(), data: node.volumes.path(name.as_str()), about: About::default() }
 }
 
 /// Returns this node's volumes and all shares, sorted by name.
-async fn listed(node: &NodeHandle) -> Result<Vec<Volume>, ApiError> {
+async fn listed(node: &VolumeAccess) -> Result<Vec<Volume>, ApiError> {
     let mut all = local(node).await?;
-    all.extend(node.views().shares.keys().map(|name| share(node, name)));
+    all.extend(node.cluster.views().shares.keys().map(|name| share(node, name)));
     all.sort_by(|one, other| one.name.cmp(&other.name));
     all.dedup_by(|one, other| one.name == other.name);
     Ok(all)
@@ -143,17 +143,17 @@ fn parse(name: &str) -> Result<VolumeName, ApiError> {
 
 /// Returns the volumes in use: all volumes that a service or a standalone container mounts, and the volumes of this
 /// node's live tasks, which may run an older spec.
-async fn used(node: &NodeHandle) -> Result<BTreeSet<VolumeName>, ApiError> {
-    let views = node.views();
+async fn used(node: &VolumeAccess) -> Result<BTreeSet<VolumeName>, ApiError> {
+    let views = node.cluster.views();
     let specs = views.services.iter().flat_map(|service| service.in_use(views.verdict(&service.id)));
     let mut used: BTreeSet<VolumeName> = specs.flat_map(|spec| spec.volumes()).collect();
     used.retain(|name| !is_namesake(node, name));
     used.extend(node.volumes.references.volumes());
 
-    let lives = |task: &&TaskView| task.node == node.about.id && !task.report.state.is_final();
+    let lives = |task: &&TaskView| task.node == node.cluster.about.id && !task.report.state.is_final();
     let live: Vec<&TaskView> = views.tasks.iter().filter(lives).collect();
     for task in live {
-        match containers::details(node, task).await {
+        match containers::details(&node.cluster, task).await {
             Ok(details) => used.extend(details.spec.mounts.iter().filter_map(volume_of)),
             // The container does not exist yet or has been removed.
             Err(ApiError::NotFound(_)) => {}
@@ -172,13 +172,13 @@ pub(crate) fn volume_of(mount: &Mount) -> Option<VolumeName> {
     }
 }
 
-async fn local(node: &NodeHandle) -> Result<Vec<Volume>, ApiError> {
+async fn local(node: &VolumeAccess) -> Result<Vec<Volume>, ApiError> {
     blocking(node, |node| Ok(node.volumes.list())).await
 }
 
 async fn blocking<T: Send + 'static>(
-    node: &NodeHandle,
-    work: impl FnOnce(&NodeHandle) -> Result<T, VolumeError> + Send + 'static,
+    node: &VolumeAccess,
+    work: impl FnOnce(&VolumeAccess) -> Result<T, VolumeError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let node = node.clone();
     let done = tokio::task::spawn_blocking(move || work(&node)).await;
@@ -198,7 +198,7 @@ impl From<VolumeError> for ApiError {
     }
 }
 
-fn not_here(views: &Views, node: &NodeHandle, name: &VolumeName) -> ApiError {
+fn not_here(views: &Views, node: &ClusterAccess, name: &VolumeName) -> ApiError {
     match views.volumes.get(name).filter(|holder| **holder != node.about.id) {
         Some(holder) => {
             let state = waits::state_of(views, holder).map(|state| format!(", which {state}")).unwrap_or_default();
@@ -212,7 +212,7 @@ fn not_here(views: &Views, node: &NodeHandle, name: &VolumeName) -> ApiError {
     }
 }
 
-fn show(views: &Views, node: &NodeHandle, volume: &Volume) -> ShownVolume {
+fn show(views: &Views, node: &ClusterAccess, volume: &Volume) -> ShownVolume {
     let is_local = volume.about.is_local;
     let holder = views.volumes.get(&volume.name).filter(|holder| !is_local || **holder == node.about.id);
     let share = views.shares.get(&volume.name).filter(|_| !is_local);

@@ -8,16 +8,19 @@ use futures::TryStreamExt;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_api::lenient::read_model;
+use shoal_api::spelling::containers;
 
+use super::audit::NamedObject;
 use super::error::{ApiError, abbreviate};
-use crate::monitoring::audit::NamedObject;
-use crate::swarm::spec::reject_redacted;
 
 /// Maximum size of a JSON body. The largest legitimate body is a base64-encoded config.
 pub(crate) const JSON_BYTES_MAX: usize = 2 << 20;
 
 /// Timeout for receiving a JSON body.
 const ARRIVAL_MAX: Duration = Duration::from_secs(30);
+
+/// The field of a container spec that lists the fields which a worker has redacted.
+pub(crate) const HIDDEN: &str = "Hidden";
 
 /// Extracts a JSON body. Unknown fields are ignored, as in Docker Engine.
 #[derive(Debug)]
@@ -87,6 +90,15 @@ pub(crate) fn from_value<T: DeserializeOwned>(mut given: Value) -> Result<T, Api
 
 fn malformed(error: impl ToString) -> ApiError {
     ApiError::BadRequest(format!("malformed JSON: {}", abbreviate(&error.to_string())))
+}
+
+/// Rejects a spec that a worker has redacted.
+fn reject_redacted(spec: &mut Value) -> Result<(), ApiError> {
+    let mut is_whole = true;
+    containers(spec, &mut |container| is_whole &= !container.contains_key(HIDDEN));
+    let text =
+        "this spec came from a worker and lacks the fields listed in ContainerSpec.Hidden: read it from a manager";
+    if is_whole { Ok(()) } else { Err(ApiError::BadRequest(text.to_owned())) }
 }
 
 #[cfg(test)]

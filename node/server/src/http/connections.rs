@@ -31,7 +31,7 @@ use tower::ServiceExt;
 
 use super::error::ApiError;
 use super::peer::Peer;
-use crate::ApiSocket;
+use super::socket::ApiSocket;
 
 /// Time that a new connection waits for a permit before it gets status 503.
 const PERMIT_WAIT: Duration = Duration::from_secs(1);

@@ -10,8 +10,9 @@ use shoal_cluster::CommandError;
 use shoal_cluster::io::TrustError;
 use shoal_engine::driver::commands::ApplyError;
 use shoal_engine::standalone;
+use shoal_operations::cluster::ClusterAccess;
 
-use crate::swarm::spec::AcceptError;
+use super::spec_error::AcceptError;
 
 /// A request failed. Nothing was changed, unless the message says otherwise.
 #[derive(Debug, thiserror::Error)]
@@ -96,6 +97,11 @@ impl ApiError {
     /// Creates the error for a missing feature. `instead` says what the user can do.
     pub(crate) fn not_supported(feature: impl Into<String>, instead: &'static str) -> Self {
         Self::NotSupported { feature: feature.into(), instead }
+    }
+
+    /// Creates the error for a node that is locked or has not joined a cluster.
+    pub(crate) fn not_member(cluster: &ClusterAccess) -> Self {
+        if cluster.is_locked() { Self::Locked } else { Self::NotInCluster }
     }
 
     /// Creates an internal error whose message includes all causes of `error`.

@@ -9,53 +9,36 @@ use axum::extract::{Request, State};
 use axum::http::Method;
 use axum::response::Response;
 use futures::StreamExt;
-use parking_lot::Mutex;
-use serde_json::Value;
 use shoal_api::audit::{AuditEntries, AuditEntry, ENTRIES_MAX};
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::membership::member::Role;
 use shoal_engine::monitoring::audit::{AuditLog, Filter, Newest};
 use shoal_engine::monitoring::queries::Query;
+use shoal_operations::cluster::{ClusterAccess, as_user};
+use shoal_operations::monitoring::MonitoringAccess;
 use tokio::task::spawn_blocking;
 
+use crate::engine::ContainerAccess;
+use crate::http::audit::{Changes, Created, NamedObject};
 use crate::http::error::ApiError;
 use crate::http::params::Params;
 use crate::http::peer::Peer;
-use crate::{NodeHandle, lookup};
+use crate::lookup;
 
 /// The number of entries in a response, unless the request asks for another number.
 const ENTRIES_DEFAULT: u64 = 100;
-
-tokio::task_local! {
-    /// The user whose request the current task handles.
-    static USER: String;
-}
 
 /// Marks a request that the dashboard makes for the user of a login.
 #[derive(Clone, Debug)]
 pub(crate) struct DashboardUser(pub(crate) String);
 
-/// Receives the name of the object that a request creates, or the program that it runs. The handler reads the body,
-/// and no other part of the body is recorded.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct NamedObject(Arc<Mutex<Option<String>>>);
-
-impl NamedObject {
-    pub(crate) fn read_from(&self, body: &Value) {
-        let field = |name: &str| body.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
-        let name = field("name").and_then(|(_, name)| name.as_str());
-        let program = || field("cmd")?.1.get(0)?.as_str()?.split_whitespace().next();
-        *self.0.lock() = name.or_else(program).filter(|text| !text.is_empty()).map(str::to_owned);
-    }
-}
-
-/// Returns the user whose request is being handled, if that request is recorded.
-pub(crate) fn current_user() -> Option<String> {
-    USER.try_with(String::clone).ok()
-}
-
 /// Passes a request to `handle`, and records it unless it only reads state that is not sensitive.
-pub(crate) async fn record<F>(node: &NodeHandle, mut request: Request, handle: impl FnOnce(Request) -> F) -> Response
+pub(crate) async fn record<F>(
+    log: &AuditLog,
+    node: &ContainerAccess,
+    mut request: Request,
+    handle: impl FnOnce(Request) -> F,
+) -> Response
 where
     F: Future<Output = Response>,
 {
@@ -72,19 +55,15 @@ where
         (None, None) => "unknown".to_owned(),
     };
 
-    let entry = new_entry(node, &user, &described.action, &described.target);
-    let mut recording = Recording {
-        log: &node.monitoring.audit,
-        entry: AuditEntry { time_ms, ..entry },
-        object: NamedObject::default(),
-    };
+    let entry = new_entry(&node.cluster, &user, &described.action, &described.target);
+    let mut recording = Recording { log, entry: AuditEntry { time_ms, ..entry }, object: NamedObject::default() };
     if request.method() != Method::GET {
         // Write the entry before anything is changed, so that a crash cannot hide the change.
         recording.log.record(&mut recording.entry);
         request.extensions_mut().insert(recording.object.clone());
     }
 
-    let response = USER.scope(user, handle(request)).await;
+    let response = as_user(user, handle(request)).await;
     recording.entry.status = Some(response.status().as_u16());
     if let Some(Created(name)) = response.extensions().get() {
         recording.entry.target.clone_from(name);
@@ -94,14 +73,6 @@ where
     }
     response
 }
-
-/// An extension of a response that lists the changes to an object that has no history, such as `role=worker`.
-#[derive(Clone, Debug)]
-pub(crate) struct Changes(pub(crate) Vec<&'static str>);
-
-/// An extension of a response that names the created object, if the request did not have to name it.
-#[derive(Clone, Debug)]
-pub(crate) struct Created(pub(crate) String);
 
 /// Writes the final version of an entry when it is dropped, which also happens if the client disconnects.
 struct Recording<'a> {
@@ -113,7 +84,7 @@ struct Recording<'a> {
 impl Drop for Recording<'_> {
     fn drop(&mut self) {
         let target = &mut self.entry.target;
-        match self.object.0.lock().take() {
+        match self.object.take() {
             Some(name) if target.is_empty() => *target = name,
             Some(program) if self.entry.action.ends_with("exec") => *target = format!("{target} {program}"),
             Some(_) | None => {}
@@ -122,7 +93,7 @@ impl Drop for Recording<'_> {
     }
 }
 
-pub(super) fn new_entry(node: &NodeHandle, user: &str, action: &str, target: &str) -> AuditEntry {
+pub(super) fn new_entry(node: &ClusterAccess, user: &str, action: &str, target: &str) -> AuditEntry {
     AuditEntry {
         time_ms: now_ms(),
         node: node.about.name.to_string(),
@@ -138,9 +109,9 @@ pub(super) fn via_dashboard(user: &str) -> String {
 }
 
 /// Names the user of a client. The users of a container have no meaning on the host, so its task is named instead.
-async fn user_of(node: &NodeHandle, peer: Peer) -> String {
-    let views = node.views();
-    let own = node.about.id;
+async fn user_of(node: &ContainerAccess, peer: Peer) -> String {
+    let views = node.cluster.views();
+    let own = node.cluster.about.id;
     let standalone = Arc::clone(&node.standalone);
     let lookup = move || {
         let Some(cgroups) = peer.container_cgroups() else { return peer.user() };
@@ -158,7 +129,7 @@ async fn user_of(node: &NodeHandle, peer: Peer) -> String {
 }
 
 /// `GET /shoal/audit?tail=N&since=TIME&until=TIME&user=NAME&node=NAME&text=TEXT`
-pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<AuditEntries>, ApiError> {
+pub(crate) async fn list(State(node): State<MonitoringAccess>, params: Params) -> Result<Json<AuditEntries>, ApiError> {
     let milliseconds = |name| Ok::<_, ApiError>(params.time(name)?.map(|time| time.as_millis() as u64));
     let tail =
         if params.text("tail") == Some("all") { u64::MAX } else { params.bound("tail")?.unwrap_or(ENTRIES_DEFAULT) };
@@ -172,16 +143,18 @@ pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
     };
 
     match &node.monitoring.member {
-        Some(_) if node.role() == Role::Manager && !node.is_removed() => of_cluster(&node, &filter).await,
+        Some(_) if node.cluster.role() == Role::Manager && !node.cluster.is_removed() => {
+            of_cluster(&node, &filter).await
+        }
         _ => of_this_node(&node, filter).await,
     }
     .map(Json)
 }
 
-async fn of_cluster(node: &NodeHandle, filter: &Filter) -> Result<AuditEntries, ApiError> {
-    let views = node.views();
+async fn of_cluster(node: &MonitoringAccess, filter: &Filter) -> Result<AuditEntries, ApiError> {
+    let views = node.cluster.views();
     let queries = views.listed().map(|member| (member.id, Query::Audit(filter.clone()))).collect();
-    let mut responses = std::pin::pin!(node.member_sources()?.queries.ask_each::<Vec<AuditEntry>>(queries));
+    let mut responses = std::pin::pin!(super::member_sources(node)?.queries.ask_each::<Vec<AuditEntry>>(queries));
 
     let mut newest = Newest::new(filter.limit);
     let mut found = AuditEntries::default();
@@ -208,14 +181,14 @@ async fn of_cluster(node: &NodeHandle, filter: &Filter) -> Result<AuditEntries, 
     Ok(found)
 }
 
-async fn of_this_node(node: &NodeHandle, filter: Filter) -> Result<AuditEntries, ApiError> {
+async fn of_this_node(node: &MonitoringAccess, filter: Filter) -> Result<AuditEntries, ApiError> {
     let log = Arc::clone(&node.monitoring.audit);
-    let own = node.about.id;
+    let own = node.cluster.about.id;
     let searched =
         spawn_blocking(move || log.search(own, &filter)).await.map_err(|error| ApiError::internal(&error))?;
     let entries = searched.map_err(|error| ApiError::internal(&error))?;
 
-    let views = node.views();
+    let views = node.cluster.views();
     let others = views.listed().filter(|member| member.id != own);
     let unanswered = others.map(|member| (member.meta.name.to_string(), "run this on a manager".to_owned()));
     Ok(AuditEntries { entries, unanswered: unanswered.collect() })

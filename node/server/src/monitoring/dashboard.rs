@@ -3,12 +3,11 @@
 mod backend;
 mod snapshot;
 
-use std::fs;
-use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use anyhow::Context;
 use axum::extract::State;
@@ -18,20 +17,19 @@ use shoal_api::dashboard::{Link, NewLink};
 use shoal_api::status::Stored;
 use shoal_cluster::{Command, MonitoringCommand};
 use shoal_dashboard::{Dashboard, Grant, Settings};
+use shoal_operations::cluster::{ClusterAccess, current_user};
 use shoal_sys::supervisor;
 use tokio::net::TcpListener;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::backend::NodeBackend;
-use super::audit;
-use crate::NodeHandle;
 use crate::http::body::Parsed;
+use crate::http::current::CurrentNode;
 use crate::http::error::ApiError;
-use crate::http::server::CurrentNode;
 use crate::http::tcp;
 use crate::shoal::status;
+use backend::NodeBackend;
 
 /// The port on the loopback address. If it is in use, the kernel chooses another port.
 const DEFAULT_PORT: u16 = 7980;
@@ -132,7 +130,7 @@ impl DashboardServer {
 
 /// `POST /shoal/dashboard`
 pub(crate) async fn create_link(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Extension(server): Extension<Arc<DashboardServer>>,
     Parsed(request): Parsed<NewLink>,
 ) -> Result<Json<Link>, ApiError> {
@@ -150,14 +148,13 @@ pub(crate) async fn create_link(
     });
 
     let is_read_only = request.read_only || server.config.is_read_only;
-    let path =
-        server.dashboard.create_link(Grant { user: audit::current_user().unwrap_or_default(), is_read_only, valid });
+    let path = server.dashboard.create_link(Grant { user: current_user().unwrap_or_default(), is_read_only, valid });
     Ok(Json(Link { url: format!("{origin}{path}"), address, read_only: is_read_only }))
 }
 
 /// `DELETE /shoal/dashboard`: signs out all browsers, and revokes the unused links of all managers.
 pub(crate) async fn sign_out_all(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Extension(server): Extension<Arc<DashboardServer>>,
 ) -> Result<Json<Stored>, ApiError> {
     let revocation = server.dashboard.revoke_links();

@@ -14,28 +14,28 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use prometheus_client::encoding::{prometheus_text, text};
 use prometheus_client::registry::Registry;
+use shoal_operations::monitoring::MonitoringAccess;
 
-use self::families::Families;
-use crate::NodeHandle;
 use crate::http::error::ApiError;
+use families::Families;
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// `GET /metrics`: responds in OpenMetrics if the client accepts it, and otherwise in Prometheus's older text format.
-pub(crate) async fn show(State(node): State<NodeHandle>, headers: HeaderMap) -> Result<Response, ApiError> {
+pub(crate) async fn show(State(node): State<MonitoringAccess>, headers: HeaderMap) -> Result<Response, ApiError> {
     let mut families = Families::default();
-    let views = node.views();
+    let views = node.cluster.views();
 
     local::daemon(&mut families, &node);
     if let Some(sources) = &node.monitoring.member {
-        local::network(&mut families, &node, sources);
-        local::tasks(&mut families, &node, &views, sources).await;
+        local::network(&mut families, &node.cluster, sources);
+        local::tasks(&mut families, &node.cluster, &views, sources).await;
         if let Some(status) = node.https.metrics().await {
             https::add(&mut families, &views, &status);
         }
-        if !node.is_removed() {
-            cluster::add(&mut families, &node, &views);
+        if !node.cluster.is_removed() {
+            cluster::add(&mut families, &node.cluster, &views);
         }
     }
 

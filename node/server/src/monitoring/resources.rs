@@ -9,18 +9,25 @@ use shoal_api::resources::ClusterResources;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{NodeId, TaskId};
 use shoal_engine::monitoring::queries::Query;
+use shoal_operations::monitoring::MonitoringAccess;
 
 use crate::http::error::ApiError;
 use crate::http::params::Params;
-use crate::{NodeHandle, lookup};
+use crate::lookup;
 
 /// `GET /shoal/resources` returns the usage of all hosts. With `service=NAME` or `node=NAME`, it returns the usage of
 /// the matching tasks and of their hosts.
-pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<ClusterResources>, ApiError> {
-    let views = node.views();
+pub(crate) async fn list(
+    State(node): State<MonitoringAccess>,
+    params: Params,
+) -> Result<Json<ClusterResources>, ApiError> {
+    let views = node.cluster.views();
     let service = params.text("service").map(|name| lookup::service(&views, name)).transpose()?.map(|found| found.id);
-    let only =
-        params.text("node").map(|name| lookup::node(&views, node.about.id, name)).transpose()?.map(|found| found.id);
+    let only = params
+        .text("node")
+        .map(|name| lookup::node(&views, node.cluster.about.id, name))
+        .transpose()?
+        .map(|found| found.id);
 
     let mut tasks: BTreeMap<NodeId, Vec<TaskId>> = BTreeMap::new();
     if service.is_none() && only.is_none() {
@@ -35,7 +42,7 @@ pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
     }
 
     let queries = tasks.into_iter().map(|(id, tasks)| (id, Query::Resources(tasks))).collect();
-    let responses: Vec<_> = node.member_sources()?.queries.ask_each(queries).collect().await;
+    let responses: Vec<_> = super::member_sources(&node)?.queries.ask_each(queries).collect().await;
 
     let mut resources = ClusterResources::default();
     for (id, response) in responses {

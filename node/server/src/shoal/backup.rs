@@ -4,8 +4,8 @@ use axum::Extension;
 use axum::extract::State;
 use axum::response::Response;
 use shoal_engine::tasks::{NodeBackup, VolumeRequest};
+use shoal_operations::cluster::ClusterAccess;
 
-use crate::NodeHandle;
 use crate::engine::volumes::archive::{pause_limit, snapshot_response};
 use crate::http::error::ApiError;
 use crate::http::params::Params;
@@ -13,7 +13,7 @@ use crate::http::peer::Peer;
 
 /// `POST /shoal/backup?pause=MS&images=1`. It is not a GET, because read-only socket proxies forward those.
 pub async fn create(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     peer: Option<Extension<Peer>>,
     params: Params,
 ) -> Result<Response, ApiError> {

@@ -1,6 +1,4 @@
-//! Handles `/shoal/certificates` and `/shoal/acme`, and validates the secrets that are labelled as certificates.
-
-use std::collections::BTreeMap;
+//! Handles `/shoal/certificates` and `/shoal/acme`.
 
 use axum::Json;
 use axum::extract::State;
@@ -8,13 +6,13 @@ use reqwest::Url;
 use shoal_api::certificates::{Acme, CertificateState, ShownCertificate, UpdateAcme};
 use shoal_api::status::Stored;
 use shoal_api::timestamp::{now_ms, rfc3339};
-use shoal_cluster::intent::model::certificates::{AcmeSettings, CERTIFICATE_LABEL, LETS_ENCRYPT, Order};
+use shoal_cluster::intent::model::certificates::{AcmeSettings, LETS_ENCRYPT, Order};
 use shoal_cluster::plan::certificates::Schedule;
 use shoal_cluster::{CertificateCommand, Command, Views};
-use shoal_engine::https::certificates::bundle::{Bundle, chain_to_pem, parse_certificates};
+use shoal_engine::https::certificates::bundle::{chain_to_pem, parse_certificates};
 use shoal_engine::https::certificates::{managers, probe, status, with_schedule};
+use shoal_operations::cluster::ClusterAccess;
 
-use crate::NodeHandle;
 use crate::http::body::Parsed;
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::Segment;
@@ -24,13 +22,13 @@ const EMAIL_BYTES_MAX: usize = 254;
 const TRUSTED_BYTES_MAX: usize = 32 * 1024;
 
 /// `GET /shoal/certificates`
-pub(crate) async fn list(State(node): State<NodeHandle>) -> Json<Vec<ShownCertificate>> {
+pub(crate) async fn list(State(node): State<ClusterAccess>) -> Json<Vec<ShownCertificate>> {
     Json(status::list(&node.views(), now_ms()))
 }
 
 /// `GET /shoal/certificates/{host}`: if an order has failed, this node also checks DNS and port 80 now.
 pub(crate) async fn explain(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Segment(host): Segment,
 ) -> Result<Json<ShownCertificate>, ApiError> {
     let views = node.views();
@@ -44,7 +42,7 @@ pub(crate) async fn explain(
 }
 
 /// `POST /shoal/certificates/{host}/renew`: requests an attempt now, unless a rate limit forbids it.
-pub(crate) async fn renew(State(node): State<NodeHandle>, Segment(host): Segment) -> Result<Json<Stored>, ApiError> {
+pub(crate) async fn renew(State(node): State<ClusterAccess>, Segment(host): Segment) -> Result<Json<Stored>, ApiError> {
     node.check_manager()?;
     let views = node.views();
     let host = find(&views, &host)?;
@@ -82,14 +80,14 @@ fn find<'a>(views: &'a Views, host: &str) -> Result<&'a str, ApiError> {
 }
 
 /// `GET /shoal/acme`
-pub(crate) async fn settings(State(node): State<NodeHandle>) -> Json<Acme> {
+pub(crate) async fn settings(State(node): State<ClusterAccess>) -> Json<Acme> {
     let AcmeSettings { is_enabled, directory, email, trusted_pem } = node.views().certificates.acme();
     Json(Acme { enabled: is_enabled, directory, email, directory_ca: trusted_pem })
 }
 
 /// `POST /shoal/acme`
 pub(crate) async fn configure(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Parsed(update): Parsed<UpdateAcme>,
 ) -> Result<Json<Stored>, ApiError> {
     node.check_manager()?;
@@ -143,22 +141,4 @@ fn parse_trusted(pem: &str) -> Result<String, String> {
         return Err(invalid(format!("it is larger than {TRUSTED_BYTES_MAX} bytes")));
     }
     Ok(pem)
-}
-
-/// Rejects a secret that is labelled as a certificate but cannot be served.
-pub(crate) fn check_secret(labels: &BTreeMap<String, String>, contents: &[u8]) -> Result<(), ApiError> {
-    let reason = match labels.get(CERTIFICATE_LABEL).map(String::as_str) {
-        None | Some("false") => return Ok(()),
-        Some("true") => match Bundle::parse(contents) {
-            Ok(bundle) if bundle.until_ms > now_ms() => return Ok(()),
-            Ok(bundle) => format!("it expired at {}", rfc3339(bundle.until_ms)),
-            Err(reason) => reason,
-        },
-        Some(_) => return Err(ApiError::BadRequest(format!("the label {CERTIFICATE_LABEL} must be true or false"))),
-    };
-
-    Err(ApiError::BadRequest(format!(
-        "the secret is not a valid certificate: {reason}; a secret with the label {CERTIFICATE_LABEL} must contain a \
-         certificate, its intermediates and its key, as in `cat fullchain.pem privkey.pem`"
-    )))
 }

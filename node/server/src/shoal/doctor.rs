@@ -7,12 +7,11 @@ use axum::extract::State;
 use shoal_cluster::membership::member::Member;
 use shoal_cluster::rules::Rules;
 use shoal_engine::diagnostics::doctor::NO_TUNNEL;
-
-use crate::NodeHandle;
-use crate::swarm::conditions;
+use shoal_operations::cluster::ClusterAccess;
+use shoal_operations::describe::conditions;
 
 /// Returns the findings, keyed by node name.
-pub async fn examine(State(node): State<NodeHandle>) -> Json<BTreeMap<String, Vec<String>>> {
+pub async fn examine(State(node): State<ClusterAccess>) -> Json<BTreeMap<String, Vec<String>>> {
     let views = node.views();
     let is_manager = node.check_manager().is_ok();
     let is_asked =
@@ -21,7 +20,7 @@ pub async fn examine(State(node): State<NodeHandle>) -> Json<BTreeMap<String, Ve
     Json(futures::future::join_all(asked).await.into_iter().collect())
 }
 
-async fn findings(node: &NodeHandle, member: &Member) -> (String, Vec<String>) {
+async fn findings(node: &ClusterAccess, member: &Member) -> (String, Vec<String>) {
     let Member { id, meta, state, .. } = member;
     let found = if !state.is_up() {
         Err(format!("the node is down, or {} is unreachable over TCP", meta.gossip))

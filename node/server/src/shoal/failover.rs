@@ -1,30 +1,23 @@
-//! Handles `/shoal/failover`, and explains what a node without a majority waits for.
+//! Handles `/shoal/failover`.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
 use shoal_api::status::{FailoverDelay, Stored, TakenOver};
+use shoal_cluster::Command;
 use shoal_cluster::intent::model::verbatim::{FAILOVER_DELAY_MIN, HEARTBEAT, HEARTBEATS_MISSED, failover_delay};
 use shoal_cluster::membership::member::MemberState;
-use shoal_cluster::{Command, NodeId, ServiceId, Views};
 use shoal_engine::driver::commands;
-use shoal_engine::driver::commands::isolation;
-use shoal_engine::driver::commands::out_of_date;
+use shoal_operations::cluster::ClusterAccess;
 
-use super::plan::service_name;
-use crate::NodeHandle;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
-use crate::lookup::node_name;
 
 const DELAY_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-const ADVICE: &str = "if the missing nodes are off, run `shoal failover now`";
-
 /// `POST /shoal/failover/now`
-pub async fn take_over(State(node): State<NodeHandle>) -> Result<Json<TakenOver>, ApiError> {
+pub async fn take_over(State(node): State<ClusterAccess>) -> Result<Json<TakenOver>, ApiError> {
     let views = node.views();
     let is_undecided = views.members.iter().any(|member| member.state == MemberState::Suspect);
     let missing: Vec<_> = views.listed().filter(|member| !member.state.is_up()).collect();
@@ -43,13 +36,13 @@ pub async fn take_over(State(node): State<NodeHandle>) -> Result<Json<TakenOver>
 }
 
 /// `GET /shoal/failover/delay`
-pub(crate) async fn delay(State(node): State<NodeHandle>) -> Json<FailoverDelay> {
+pub(crate) async fn delay(State(node): State<ClusterAccess>) -> Json<FailoverDelay> {
     Json(FailoverDelay { seconds: failover_delay(&node.views().settings.verbatim).as_secs() })
 }
 
 /// `POST /shoal/failover/delay`
 pub(crate) async fn set_delay(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Parsed(FailoverDelay { seconds }): Parsed<FailoverDelay>,
 ) -> Result<Json<Stored>, ApiError> {
     let delay = Duration::from_secs(seconds);
@@ -65,30 +58,4 @@ pub(crate) async fn set_delay(
 
     let applied = node.apply(Command::UpdateSettings { version: settings.index, verbatim: settings.verbatim }).await?;
     Ok(Json(applied.into()))
-}
-
-/// Explains why a node does not take over the slots of a service, if that is so.
-pub(crate) fn waits_at(views: &Views, node: &NodeId, service: &ServiceId) -> Option<String> {
-    let failover = views.failovers.get(node).filter(|failover| failover.waiting.contains(service))?;
-    Some(match isolation(failover.standing) {
-        Some(state) => format!("waits because node {} {state}; {ADVICE}", node_name(views, node)),
-        None => format!("waits for the failover delay; {ADVICE}"),
-    })
-}
-
-/// Returns the warnings of `shoal status`.
-pub(crate) fn warnings(views: &Views) -> Vec<String> {
-    let mut warnings = Vec::from_iter(out_of_date(views.standing));
-
-    let waiting = views.failovers.values().flat_map(|failover| &failover.waiting);
-    let names: BTreeSet<String> = waiting.map(|id| service_name(views, id)).collect();
-    if !names.is_empty() {
-        warnings.push(format!("tasks of {} wait for a failover: {ADVICE}", Vec::from_iter(names).join(", ")));
-    }
-
-    let mut jobs = views.services.iter().filter(|job| job.scheduled.is_some());
-    if views.standing.is_isolated() && jobs.any(|job| !job.spec.runs_on_both_sides()) {
-        warnings.push(format!("scheduled jobs wait if the missing nodes could run them: {ADVICE}"));
-    }
-    warnings
 }

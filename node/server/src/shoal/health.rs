@@ -8,9 +8,9 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{ServiceId, Views};
 use shoal_engine::executor::health::{Health, HealthStatus};
+use shoal_operations::cluster::ClusterAccess;
 use tokio::time::timeout;
 
-use crate::NodeHandle;
 use crate::engine::containers;
 
 /// How long to wait for the task's node. The rest of the explanation does not depend on that node.
@@ -22,7 +22,7 @@ const LINE_BYTES_MAX: usize = 400;
 ///
 /// If that task has no probe yet, or the slot is waiting for a restart, this returns the probe that made the previous
 /// task unhealthy.
-pub(super) async fn failed_probe(node: &NodeHandle, views: &Views, slot: (ServiceId, u32)) -> Option<FailedProbe> {
+pub(super) async fn failed_probe(node: &ClusterAccess, views: &Views, slot: (ServiceId, u32)) -> Option<FailedProbe> {
     // The views list the live tasks of a slot first, and then the finished tasks. Each group starts with the newest.
     let in_slot = |task: &&TaskView| (task.report.service, task.report.slot) == slot && task.reachable;
     let tasks: Vec<&TaskView> = views.tasks.iter().filter(in_slot).collect();
@@ -42,7 +42,7 @@ pub(super) async fn failed_probe(node: &NodeHandle, views: &Views, slot: (Servic
     describe(task, &health)
 }
 
-async fn health_of(node: &NodeHandle, task: &TaskView) -> Option<Health> {
+async fn health_of(node: &ClusterAccess, task: &TaskView) -> Option<Health> {
     timeout(NODE_TIMEOUT, containers::details(node, task)).await.ok()?.ok()?.health
 }
 

@@ -10,11 +10,13 @@ use shoal_cluster::plan::forecast::{Change, Forecast, Move};
 use shoal_cluster::plan::placement::{Assignments, Inputs, Placement, Why};
 use shoal_cluster::plan::volumes::VolumeAffinity;
 use shoal_cluster::{NodeId, ServiceId, Views};
+use shoal_operations::cluster::ClusterAccess;
+use shoal_operations::describe::names::{hex, service_name};
+use shoal_operations::describe::{attempts, conditions, ports, waits};
 
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::Params;
-use crate::swarm::{attempts, conditions, ports, waits};
-use crate::{NodeHandle, lookup};
+use crate::lookup;
 
 /// Maximum number of changes in one forecast, and of nodes in one `join` change.
 const CHANGES_MAX: usize = 1_000;
@@ -26,7 +28,7 @@ const ASSIGNED_MAX: usize = 100_000;
 const WAITS: &str = "; it waits for room there, which a running task of an unassigned slot still occupies";
 
 /// `GET /shoal/plan?change=fail:NODE,drain:NODE,join:N:LABEL=VALUE:…`
-pub(crate) async fn plan(State(node): State<NodeHandle>, params: Params) -> Result<Json<PlanAnswer>, ApiError> {
+pub(crate) async fn plan(State(node): State<ClusterAccess>, params: Params) -> Result<Json<PlanAnswer>, ApiError> {
     let views = node.views();
     let texts = params.text("change").unwrap_or_default().split(',').filter(|text| !text.is_empty());
     let changes: Vec<Change> =
@@ -38,7 +40,7 @@ pub(crate) async fn plan(State(node): State<NodeHandle>, params: Params) -> Resu
 }
 
 /// `GET /shoal/why?service=NAME&slot=N`. For a global service, `slot` can be a node name.
-pub(crate) async fn why(State(node): State<NodeHandle>, params: Params) -> Result<Json<WhyAnswer>, ApiError> {
+pub(crate) async fn why(State(node): State<ClusterAccess>, params: Params) -> Result<Json<WhyAnswer>, ApiError> {
     let views = node.views();
     let service = lookup::service(&views, params.text("service").unwrap_or_default())?;
     let named = params.text("slot").filter(|_| service.spec.mode.is_global());
@@ -165,7 +167,7 @@ fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
     let nodes = ids.iter().map(|id| NodePlan { name: named(id), tasks: slots(&before, id), then: slots(&after, id) });
 
     PlanAnswer {
-        digest: super::status::hex(&planned.digest()),
+        digest: hex(&planned.digest()),
         nodes: nodes.collect(),
         moved: moves.len() as u64,
         moves: shown.collect(),
@@ -197,10 +199,4 @@ fn assigned(views: &Views, assignments: &Assignments, named: impl Fn(&NodeId) ->
 
 fn slots(assignments: &Assignments, node: &NodeId) -> u64 {
     assignments.of(node).count() as u64
-}
-
-/// Returns a service's name, or its ID if the service no longer exists.
-pub(crate) fn service_name(views: &Views, id: &ServiceId) -> String {
-    let service = views.services.iter().find(|service| service.id == *id);
-    service.map_or_else(|| id.to_string(), |service| service.spec.name.to_string())
 }

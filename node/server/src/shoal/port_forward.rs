@@ -11,16 +11,17 @@ use hyper::upgrade::OnUpgrade;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{NodeId, Views};
+use shoal_operations::cluster::ClusterAccess;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::engine::exec::take_upgrade;
-use crate::engine::host_network;
 use crate::http::connections::split_upgraded;
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
-use crate::{NodeHandle, lookup};
+use crate::lookup;
+use crate::networks::host_network;
 
 /// Number of tasks that are tried for one connection.
 const TASKS_MAX: usize = 3;
@@ -30,7 +31,7 @@ const KEEPALIVE: Duration = Duration::from_secs(5);
 const BUFFER_BYTES: usize = 64 << 10;
 
 pub async fn connect(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Segment(id): Segment,
     params: Params,
     mut request: Request,

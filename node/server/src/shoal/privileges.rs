@@ -9,9 +9,9 @@ use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_engine::tasks::{LogEvent, LogRequest};
+use shoal_operations::cluster::ClusterAccess;
 use tokio::time::timeout;
 
-use crate::NodeHandle;
 use crate::engine::containers;
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -24,7 +24,7 @@ const SETUID_MESSAGES: [&str; 5] =
 const CAPABILITY_MESSAGES: [&str; 3] = ["operation not permitted", "are you root", "you must be root"];
 
 /// Returns advice if the output of a slot's last failed task suggests that a program needed new privileges.
-pub(super) async fn hint(node: &NodeHandle, views: &Views, service: &Service, slot: u32) -> Option<String> {
+pub(super) async fn hint(node: &ClusterAccess, views: &Views, service: &Service, slot: u32) -> Option<String> {
     // The views list the finished tasks of a slot with the newest first.
     let in_slot = |task: &&TaskView| (task.report.service, task.report.slot) == (service.id, slot) && task.reachable;
     let last = views.tasks.iter().filter(in_slot).find(|task| task.report.state.is_final())?;
@@ -44,7 +44,7 @@ pub(super) async fn hint(node: &NodeHandle, views: &Views, service: &Service, sl
     })
 }
 
-async fn last_output(node: &NodeHandle, task: &TaskView) -> String {
+async fn last_output(node: &ClusterAccess, task: &TaskView) -> String {
     let request = LogRequest {
         tasks: vec![task.report.id],
         tail: Some(LINES_MAX),

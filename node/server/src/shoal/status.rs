@@ -1,7 +1,6 @@
 //! Handles `/shoal/status`, `/shoal/usage` and `/shoal/upgrade`.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,39 +10,36 @@ use axum::http::StatusCode;
 use shoal_api::status::{
     DigestReport, HoldFormat, MemberStatus, NodeBehind, NodeStatus, Reserved, Status, UpgradeStatus,
 };
-use shoal_api::timestamp::now_ms;
 use shoal_cluster::address::{BLOCK_PREFIX_V4, BLOCK_PREFIX_V6};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::membership::member::{Member, MemberState};
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::view::PeerAgreement;
-use shoal_cluster::{Command, CommandError, Views};
+use shoal_cluster::{Command, Views};
 use shoal_engine::driver::commands::CommandRequest;
 use shoal_engine::monitoring::paths;
-use shoal_mesh::transport::duplicates::DUPLICATE_ADVICE;
+use shoal_operations::cluster::{ClusterAccess, NodeInfo};
+use shoal_operations::describe::names::hex;
+use shoal_operations::describe::tasks;
+use shoal_operations::monitoring::MonitoringAccess;
+use shoal_operations::problems::warnings::all_warnings;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::{ca, conflicts, drain, failover};
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
-use crate::monitoring::alerts;
 use crate::swarm::nodes::role_word;
 use crate::swarm::services::{running, wanted};
-use crate::swarm::{conditions, ports, schedules, tasks};
-use crate::{NodeHandle, NodeInfo, lookup};
 
 /// Timeout for collecting fresh digests from the other members.
 const COMPARE_MAX: Duration = Duration::from_millis(500);
 /// Number of members to ask first. If these disagree, the plan is still changing and asking the rest is pointless.
 const SAMPLE: usize = 8;
-/// Time after startup before the node warns that no other member responds.
-const SEARCH: Duration = Duration::from_secs(20);
 
 /// `GET /shoal/status`
-pub async fn status(State(node): State<NodeHandle>, RawQuery(query): RawQuery) -> Json<Status> {
-    let views = compared(&node).await;
-    let about = &node.about;
+pub async fn status(State(node): State<MonitoringAccess>, RawQuery(query): RawQuery) -> Json<Status> {
+    let views = compared(&node.cluster).await;
+    let about = &node.cluster.about;
     let tunnels = (about.tunnels)();
     let mut members: Vec<MemberStatus> = views
         .members
@@ -56,7 +52,7 @@ pub async fn status(State(node): State<NodeHandle>, RawQuery(query): RawQuery) -
     let sources = node.monitoring.member.as_ref();
     let wants_all = query.is_some_and(|query| query.split('&').any(|pair| pair == "paths=all"));
     let overlay = || sources?.overlay.upgrade();
-    let paths = match sources.filter(|_| wants_all && node.check_manager().is_ok()) {
+    let paths = match sources.filter(|_| wants_all && node.cluster.check_manager().is_ok()) {
         Some(sources) => paths::of_all_nodes(&sources.queries, &views).await,
         None => overlay().map(|overlay| paths::local(&about.id, &overlay, &views)).unwrap_or_default(),
     };
@@ -64,8 +60,8 @@ pub async fn status(State(node): State<NodeHandle>, RawQuery(query): RawQuery) -
     Json(Status {
         shoal: shoal_mesh::identity::short(&about.shoal),
         agreed: agreed(&views, about),
-        warnings: warnings(&views, &node),
-        node: own(&views, &node),
+        warnings: all_warnings(&views, &node),
+        node: own(&views, &node.cluster),
         intent: hex(&views.agreement.intent),
         plan: hex(&views.agreement.plan),
         members,
@@ -84,86 +80,14 @@ fn wanted_now(views: &Views, service: &Service) -> u64 {
     if service.spec.mode.is_job() { tasks::numbers(views, service).len() as u64 } else { wanted(views, service) }
 }
 
-fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
-    let mut warnings = local_warnings(views, node);
-    warnings.extend(conditions::warnings(views));
-    warnings.extend(schedules::warnings(views));
-    warnings.extend(drain::stranded_volumes(views));
-    warnings.extend(conflicts::warnings(views));
-    warnings.extend(ca::warning(views));
-    warnings
-}
-
-/// Returns the warnings that are not among the [problems](crate::monitoring::problems) that cause alerts.
-pub(crate) fn local_warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
-    let mut warnings = Vec::new();
-    if node.is_removed() {
-        warnings.push(CommandError::Removed.to_string());
-    }
-
-    for (id, duplicate) in node.copies.known() {
-        if let Some(Member { meta, .. }) = views.member(&id) {
-            warnings.push(format!(
-                "{} runs at {} and was started again at {duplicate}: {DUPLICATE_ADVICE}",
-                meta.name, meta.gossip
-            ));
-        }
-    }
-
-    warnings.extend(failover::warnings(views));
-    warnings.extend(without_block(views));
-    warnings.extend(unanswered(views, &node.about));
-    warnings.extend(ports::warnings(views, node));
-    warnings.extend(alerts::warnings(views));
-    if node.monitoring.audit.failures() > 0 {
-        warnings
-            .push("the audit log is incomplete: the daemon's log has the entries that could not be written".to_owned());
-    }
-
-    for id in (node.about.throttled)() {
-        let name = lookup::node_name(views, &id);
-        warnings.push(format!(
-            "{name} sends far more traffic than a member needs and is rate limited: run \
-             `shoal node rm --force {name}` to remove it"
-        ));
-    }
-    warnings
-}
-
-/// Returns a warning if the address pool has no block left for a node.
-fn without_block(views: &Views) -> Option<String> {
-    let (node, _) = views.blocks.iter().find(|(_, block)| block.v4.is_none())?;
-    (views.blocks.len() > usize::from(views.pool.virtual_blocks().end)).then(|| {
-        let name = lookup::node_name(views, node);
-        format!("{name} cannot run tasks, because the address pool {} is full: remove a node", views.pool)
-    })
-}
-
 /// Returns this node's current advertised address.
 pub fn advertised(views: &Views, about: &NodeInfo) -> String {
     views.member(&about.id).map_or_else(|| about.advertised.clone(), |own| own.meta.gossip.to_string())
 }
 
-/// Returns a warning if no other member responds, which happens when all machines restart with new addresses.
-fn unanswered(views: &Views, about: &NodeInfo) -> Option<String> {
-    let is_missed = |member: &&Member| member.id != about.id && !views.removed.contains_key(&member.id);
-    let others: Vec<&Member> = views.members.iter().filter(is_missed).collect();
-    let are_down = !others.is_empty() && others.iter().all(|member| member.state == MemberState::Down);
-    let is_new = now_ms().saturating_sub(about.started_ms) < u64::try_from(SEARCH.as_millis()).unwrap_or(u64::MAX);
-
-    (are_down && !is_new).then(|| {
-        format!(
-            "none of the other members ({}) answers at its last address. If their addresses have changed, restart \
-             this node with one of the new addresses: shoal up --seed ADDRESS:7946 (for the system service, set \
-             SHOAL_SEED=ADDRESS:7946 in /etc/default/shoal)",
-            others.len()
-        )
-    })
-}
-
 /// `POST /shoal/upgrade`
 pub(crate) async fn hold_format(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Parsed(HoldFormat { hold }): Parsed<HoldFormat>,
 ) -> Result<StatusCode, ApiError> {
     node.apply(Command::HoldFormat(hold)).await?;
@@ -195,12 +119,12 @@ fn upgrade(views: &Views) -> UpgradeStatus {
 }
 
 /// `GET /shoal/usage`: returns the last reported resource usage of each task, keyed by task ID.
-pub async fn usage(State(node): State<NodeHandle>) -> Json<BTreeMap<String, Usage>> {
+pub async fn usage(State(node): State<ClusterAccess>) -> Json<BTreeMap<String, Usage>> {
     Json(node.views().usage.iter().map(|(task, usage)| (task.to_string(), *usage)).collect())
 }
 
 /// Returns the views. If the members' digests differ, they may just be stale, so this first requests fresh digests.
-async fn compared(node: &NodeHandle) -> Arc<Views> {
+async fn compared(node: &ClusterAccess) -> Arc<Views> {
     let mut views = node.views.clone();
     let ask = async {
         for (most, enough) in [(SAMPLE, SAMPLE / 2), (usize::MAX, usize::MAX)] {
@@ -233,7 +157,7 @@ pub(crate) fn agrees(views: &Views, peer: &PeerAgreement) -> bool {
     peer.intent == views.agreement.intent && peer.plan == views.agreement.plan
 }
 
-fn own(views: &Views, node: &NodeHandle) -> NodeStatus {
+fn own(views: &Views, node: &ClusterAccess) -> NodeStatus {
     let about = &node.about;
     NodeStatus {
         id: about.id.to_string(),
@@ -279,14 +203,4 @@ fn member(views: &Views, member: &Member, tunnel: Option<&str>) -> MemberStatus 
         said,
         tunnel: tunnel.map(str::to_owned),
     }
-}
-
-/// Encodes bytes as lowercase hexadecimal.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len() * 2);
-    for byte in bytes {
-        // Writing to a String cannot fail.
-        let _ = write!(text, "{byte:02x}");
-    }
-    text
 }

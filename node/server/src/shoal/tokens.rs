@@ -6,37 +6,18 @@ use axum::Json;
 use axum::extract::State;
 use shoal_api::status::{Join, NewToken};
 use shoal_cluster::TrustCommand;
-use shoal_cluster::membership::member::Role;
 use shoal_cluster::signer::vault::Plain;
-use shoal_mesh::identity::{Secret, Token, fingerprint};
+use shoal_operations::cluster::Tokens;
+use shoal_operations::monitoring::MonitoringAccess;
 use shoal_sys::random::random;
 
-use super::{ca, status};
+use super::status;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
-use crate::{NodeHandle, Tokens};
-
-impl NodeHandle {
-    /// Returns the join tokens that this node has. A worker has none.
-    pub fn tokens(&self) -> Tokens {
-        let views = self.views();
-        let token = |manager, first: &Option<String>| match views.trust.token(manager) {
-            _ if self.role() == Role::Worker => None,
-            Some(token) => Some(self.token(self.unwrap(&views, token.secret.as_ref()?)?.0.try_into().ok()?)),
-            None => first.clone(),
-        };
-        Tokens { manager: token(true, &self.about.tokens.manager), worker: token(false, &self.about.tokens.worker) }
-    }
-
-    fn token(&self, secret: [u8; 16]) -> String {
-        let fingerprint = fingerprint(&ca::root(self, &self.views()).into());
-        Token { fingerprint, secret: Secret::from(secret) }.to_string()
-    }
-}
 
 /// `GET /shoal/join`
-pub(crate) async fn show(State(node): State<NodeHandle>) -> Result<Json<Join>, ApiError> {
-    let Tokens { manager, worker } = node.tokens();
+pub(crate) async fn show(State(node): State<MonitoringAccess>) -> Result<Json<Join>, ApiError> {
+    let Tokens { manager, worker } = node.cluster.tokens();
     if manager.is_none() && worker.is_none() {
         return Err(ApiError::NotFound("this node holds no join tokens: ask a manager".to_owned()));
     }
@@ -46,9 +27,9 @@ pub(crate) async fn show(State(node): State<NodeHandle>) -> Result<Json<Join>, A
 }
 
 /// Returns the address for joining nodes, with advice if machines in other networks may not reach it.
-fn seed(node: &NodeHandle) -> (String, Option<String>) {
-    let views = node.views();
-    let advertised = status::advertised(&views, &node.about);
+fn seed(node: &MonitoringAccess) -> (String, Option<String>) {
+    let views = node.cluster.views();
+    let advertised = status::advertised(&views, &node.cluster.about);
     let sources = node.monitoring.member.as_ref();
     let reports = sources.map(|sources| sources.transport.public_addresses()).unwrap_or_default();
 
@@ -73,22 +54,22 @@ fn seed(node: &NodeHandle) -> (String, Option<String>) {
 
 /// `POST /shoal/join`: responds like `GET`. A new token with an expiry or use limit replaces its role's token there.
 pub(crate) async fn change(
-    State(node): State<NodeHandle>,
+    State(node): State<MonitoringAccess>,
     Parsed(NewToken { manager, rotate, valid_ms, uses }): Parsed<NewToken>,
 ) -> Result<Json<Join>, ApiError> {
     if rotate {
-        node.trust(TrustCommand::RotateToken { manager }).await?;
+        node.cluster.trust(TrustCommand::RotateToken { manager }).await?;
     }
 
     let secret = (valid_ms.is_some() || uses.is_some()).then(random::<16>);
     if let Some(secret) = secret {
-        node.trust(TrustCommand::AddToken { manager, secret: Plain(secret.into()), valid_ms, uses }).await?;
+        node.cluster.trust(TrustCommand::AddToken { manager, secret: Plain(secret.into()), valid_ms, uses }).await?;
     }
 
     let mut join = show(State(node.clone())).await?;
     if let Some(secret) = secret {
         let token = if manager { &mut join.manager } else { &mut join.worker };
-        *token = Some(node.token(secret));
+        *token = Some(node.cluster.token(secret));
     }
     Ok(join)
 }

@@ -5,7 +5,7 @@ use bollard::models::ServiceSpec;
 
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
-use crate::validate_offline;
+use crate::swarm::spec::validate_offline;
 
 /// Assumes that the spec's networks, secrets and configs exist, because a stack creates them later.
 pub async fn service(Parsed(spec): Parsed<ServiceSpec>) -> Result<StatusCode, ApiError> {

@@ -12,21 +12,22 @@ use bollard::models::{Driver, SecretSpec};
 use serde::Serialize;
 use shoal_api::services::Compared;
 use shoal_api::status::Stored;
-use shoal_api::timestamp::rfc3339;
+use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_cluster::intent::model::certificates::{CERTIFICATE_LABEL, is_certificate};
 use shoal_cluster::intent::model::object::{Data, DataKind, ObjectName};
 use shoal_cluster::membership::member::Role;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Command, NewObject, ObjectId, Views};
 use shoal_engine::executor::render;
+use shoal_engine::https::certificates::bundle::Bundle;
+use shoal_operations::cluster::ClusterAccess;
 use shoal_sys::random::random;
 
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 use crate::http::filters::{Filters, in_map};
 use crate::http::params::{Params, Segment};
-use crate::shoal::certificates;
-use crate::{NodeHandle, lookup};
+use crate::lookup;
 
 const FILTERS: &[&str] = &["id", "name", "names", "label"];
 const TEMPLATE_DRIVER: &str = "golang";
@@ -71,7 +72,7 @@ struct DataCreated {
 }
 
 /// Returns the routes under `/secrets` or `/configs`.
-pub(crate) fn routes(kind: DataKind) -> Router<NodeHandle> {
+pub(crate) fn routes(kind: DataKind) -> Router<ClusterAccess> {
     Router::new()
         .route("/", get(move |node, params| list(kind, node, params)))
         .route("/create", post(move |node, spec| create(kind, node, spec)))
@@ -82,7 +83,7 @@ pub(crate) fn routes(kind: DataKind) -> Router<NodeHandle> {
         .route("/{id}/update", post(move |node, id, params, spec| update(kind, node, id, params, spec)))
 }
 
-async fn list(kind: DataKind, State(node): State<NodeHandle>, params: Params) -> Result<Json<Vec<Shown>>, ApiError> {
+async fn list(kind: DataKind, State(node): State<ClusterAccess>, params: Params) -> Result<Json<Vec<Shown>>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let views = node.views();
     let matches = |data: &&Data| {
@@ -98,7 +99,7 @@ async fn list(kind: DataKind, State(node): State<NodeHandle>, params: Params) ->
 
 async fn inspect(
     kind: DataKind,
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Segment(id): Segment,
 ) -> Result<Json<Shown>, ApiError> {
     let views = node.views();
@@ -107,7 +108,7 @@ async fn inspect(
 
 async fn create(
     kind: DataKind,
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Parsed(spec): Parsed<SecretSpec>,
 ) -> Result<(StatusCode, Json<DataCreated>), ApiError> {
     if spec.driver.is_some() {
@@ -128,7 +129,7 @@ async fn create(
     let id = ObjectId(random());
     let new = NewObject { id, name, labels: spec.labels.unwrap_or_default().into_iter().collect() };
     if kind == DataKind::Secret {
-        certificates::check_secret(&new.labels, &bytes)?;
+        check_certificate(&new.labels, &bytes)?;
     }
 
     node.apply(Command::CreateData { kind, new, plain: Plain(bytes), is_template }).await?;
@@ -167,7 +168,7 @@ fn decode(kind: DataKind, text: &str) -> Result<Vec<u8>, ApiError> {
 
 async fn update(
     kind: DataKind,
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Segment(id): Segment,
     params: Params,
     Parsed(spec): Parsed<SecretSpec>,
@@ -192,7 +193,7 @@ async fn update(
 
         let is_relabelled = labels.get(CERTIFICATE_LABEL) != data.labels.get(CERTIFICATE_LABEL);
         if kind == DataKind::Secret && is_relabelled {
-            certificates::check_secret(&labels, &opened(&node, &views, data).unwrap_or_default())?;
+            check_certificate(&labels, &opened(&node, &views, data).unwrap_or_default())?;
         }
         data.id
     };
@@ -204,7 +205,7 @@ async fn update(
 /// `POST /shoal/secrets/{id or name}` and `POST /shoal/configs/{id or name}`: replaces the contents with `Data`.
 pub(crate) async fn replace(
     kind: DataKind,
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Segment(id): Segment,
     Parsed(spec): Parsed<SecretSpec>,
 ) -> Result<Json<Stored>, ApiError> {
@@ -216,7 +217,7 @@ pub(crate) async fn replace(
         check_template(kind, &plain.0).await?;
     }
     if kind == DataKind::Secret && is_certificate(data) {
-        certificates::check_secret(&data.labels, &plain.0)?;
+        check_certificate(&data.labels, &plain.0)?;
     }
 
     Ok(Json(node.apply(Command::UpdateData { kind, id, plain }).await?.into()))
@@ -224,7 +225,7 @@ pub(crate) async fn replace(
 
 /// `POST /shoal/secrets/{id or name}/compare`: reports whether the contents equal `Data`, and changes nothing.
 pub(crate) async fn compare_secret(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Segment(id): Segment,
     Parsed(spec): Parsed<SecretSpec>,
 ) -> Result<Json<Compared>, ApiError> {
@@ -240,7 +241,11 @@ pub(crate) async fn compare_secret(
     Ok(Json(Compared { equal: stored == sent }))
 }
 
-async fn remove(kind: DataKind, State(node): State<NodeHandle>, Segment(id): Segment) -> Result<StatusCode, ApiError> {
+async fn remove(
+    kind: DataKind,
+    State(node): State<ClusterAccess>,
+    Segment(id): Segment,
+) -> Result<StatusCode, ApiError> {
     let id = find(kind, &node.views(), &id)?.id;
     node.apply(Command::RemoveData { kind, id }).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -252,7 +257,7 @@ fn find<'a>(kind: DataKind, views: &'a Views, text: &str) -> Result<&'a Data, Ap
     lookup::find(kind.word(), text, objects.values(), |data| data.id.to_string(), named)
 }
 
-fn show(kind: DataKind, node: &NodeHandle, views: &Views, data: &Data) -> Shown {
+fn show(kind: DataKind, node: &ClusterAccess, views: &Views, data: &Data) -> Shown {
     let is_hidden = node.role() == Role::Worker;
     let bytes = (kind == DataKind::Config && !is_hidden).then(|| opened(node, views, data)).flatten();
     Shown {
@@ -271,6 +276,24 @@ fn show(kind: DataKind, node: &NodeHandle, views: &Views, data: &Data) -> Shown 
 }
 
 /// Decrypts the contents. Returns `None` if some parts have not arrived yet.
-fn opened(node: &NodeHandle, views: &Views, data: &Data) -> Option<Vec<u8>> {
+fn opened(node: &ClusterAccess, views: &Views, data: &Data) -> Option<Vec<u8>> {
     views.encrypted.open(&data.id, &node.about.id, &*node.about.vault).map(|plain| plain.0)
+}
+
+/// Rejects a secret that is labelled as a certificate but cannot be served.
+fn check_certificate(labels: &BTreeMap<String, String>, contents: &[u8]) -> Result<(), ApiError> {
+    let reason = match labels.get(CERTIFICATE_LABEL).map(String::as_str) {
+        None | Some("false") => return Ok(()),
+        Some("true") => match Bundle::parse(contents) {
+            Ok(bundle) if bundle.until_ms > now_ms() => return Ok(()),
+            Ok(bundle) => format!("it expired at {}", rfc3339(bundle.until_ms)),
+            Err(reason) => reason,
+        },
+        Some(_) => return Err(ApiError::BadRequest(format!("the label {CERTIFICATE_LABEL} must be true or false"))),
+    };
+
+    Err(ApiError::BadRequest(format!(
+        "the secret is not a valid certificate: {reason}; a secret with the label {CERTIFICATE_LABEL} must contain a \
+         certificate, its intermediates and its key, as in `cat fullchain.pem privkey.pem`"
+    )))
 }

@@ -8,23 +8,15 @@ use shoal_cluster::CommandError;
 use shoal_cluster::io::TrustError;
 use shoal_engine::driver::commands::ApplyError;
 use shoal_mesh::identity::locked::UnlockKey;
+use shoal_operations::cluster::ClusterAccess;
+use shoal_operations::membership::{MembershipState, Unlock};
 use tokio::sync::oneshot;
 
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
-use crate::{MembershipState, NodeHandle};
-
-/// A request to a locked node.
-#[derive(Debug)]
-pub struct Unlock {
-    /// The unlock key, or `None` to leave the cluster without unlocking.
-    pub key: Option<UnlockKey>,
-    /// Receives the result once the node has handled the request.
-    pub answer: oneshot::Sender<Result<(), String>>,
-}
 
 /// `GET /swarm/unlockkey`. The key is empty if autolock is off.
-pub(crate) async fn key(State(node): State<NodeHandle>) -> Result<Json<UnlockKeyResponse>, ApiError> {
+pub(crate) async fn key(State(node): State<ClusterAccess>) -> Result<Json<UnlockKeyResponse>, ApiError> {
     node.check_manager()?;
     let views = node.views();
     let keys = views.trust.unlock().map(|keys| node.unwrap(&views, keys).ok_or(TrustError::NoKeys)).transpose();
@@ -35,7 +27,7 @@ pub(crate) async fn key(State(node): State<NodeHandle>) -> Result<Json<UnlockKey
 
 /// `POST /swarm/unlock`. The error messages start with Docker's wording.
 pub(crate) async fn unlock(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Parsed(body): Parsed<UnlockKeyResponse>,
 ) -> Result<StatusCode, ApiError> {
     let key = body.unlock_key.unwrap_or_default().parse();
@@ -45,7 +37,7 @@ pub(crate) async fn unlock(
 }
 
 /// Sends the unlock key to a locked node. Without a key, the node leaves its cluster.
-pub(crate) async fn ask(node: &NodeHandle, key: Option<UnlockKey>) -> Result<(), ApiError> {
+pub(crate) async fn ask(node: &ClusterAccess, key: Option<UnlockKey>) -> Result<(), ApiError> {
     let is_open = || ApiError::Conflict("swarm is not locked".to_owned());
     let MembershipState::Locked(daemon) = &node.standing else { return Err(is_open()) };
     let (answer, answered) = oneshot::channel();

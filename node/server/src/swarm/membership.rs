@@ -2,76 +2,32 @@
 //!
 //! Each handler validates the request, passes it to the daemon, and responds when the daemon has finished.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use axum::Json;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use bollard::models::{NodeSpecAvailabilityEnum, SwarmSpec};
-use serde::{Deserialize, Serialize};
-use shoal_cluster::address::Pool;
-use shoal_cluster::intent::model::node::Availability;
-use shoal_cluster::intent::model::verbatim::Verbatim;
+use serde::Deserialize;
+use shoal_cluster::NodeId;
 use shoal_cluster::name::Name;
-use shoal_cluster::{NodeId, TrustCommand};
 use shoal_engine::driver::commands::ApplyError;
 use shoal_mesh::identity::Token;
 use shoal_mesh::identity::admission::DEFAULT_PORT;
+use shoal_operations::cluster::ClusterAccess;
+use shoal_operations::membership::{Endpoints, JoinRequest, MembershipState};
 use shoal_sys::host;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
 use super::settings::addresses::AddressOptions;
 use super::{lock, nodes, settings};
 use crate::http::body::Parsed;
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::Params;
-use crate::{NodeHandle, Unlock};
 
 /// The port on which Swarm managers admit nodes.
 const SWARM_PORT: u16 = 2377;
-
-/// A node's membership state, with the channel for requests that change it.
-#[derive(Clone, Debug)]
-pub enum MembershipState {
-    /// The node waits for a request to create or join a cluster.
-    Waits(mpsc::Sender<JoinRequest>),
-    /// The node is a manager that waits for its unlock key.
-    Locked(mpsc::Sender<Unlock>),
-    /// The node is a member. A message asks it to leave permanently, and the reply arrives once it has left.
-    Member(mpsc::Sender<oneshot::Sender<()>>),
-}
-
-/// A request to create or join a cluster.
-#[derive(Debug)]
-pub struct JoinRequest {
-    /// The seed addresses and the join token, or `None` to create a cluster.
-    pub join: Option<(Vec<String>, Token)>,
-    /// Overrides the node name that the daemon was started with.
-    pub name: Option<Name>,
-    pub endpoints: Endpoints,
-    /// The node's initial availability.
-    pub availability: Availability,
-    /// For a new cluster, overrides the address pool that the daemon was started with.
-    pub pool: Option<Pool>,
-    /// The settings of a new cluster.
-    pub settings: Verbatim,
-    /// Non-default settings for a new cluster's root certificate, certificate lifetime and autolock.
-    pub trust: Vec<TrustCommand>,
-    /// Receives the node's ID once the node is active, or an error message.
-    pub answer: oneshot::Sender<Result<NodeId, String>>,
-}
-
-/// The addresses that a node was given when it created or joined its cluster.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub struct Endpoints {
-    /// An additional address on which a manager admits nodes.
-    pub listen: Option<SocketAddr>,
-    /// The address at which other nodes reach this node.
-    pub advertise: Option<IpAddr>,
-    /// The address at which other nodes reach this node's tunnel.
-    pub data_path: Option<IpAddr>,
-}
 
 /// The request body of both `init` and `join`. `NodeName` is a shoal extension.
 #[derive(Default, Deserialize)]
@@ -94,13 +50,14 @@ pub(crate) struct JoinBody {
 
 /// `POST /swarm/init`
 pub(crate) async fn init(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Parsed(mut body): Parsed<JoinBody>,
 ) -> Result<Json<String>, ApiError> {
     // Swarm users pass this flag to recover a lost quorum. shoal has no quorum, so there is nothing to do.
     if body.force_new_cluster && !node.is_waiting() && !node.is_removed() {
         tracing::warn!("--force-new-cluster has no effect: any manager accepts commands without a quorum");
-        return node.check_manager().map(|()| Json(node.about.id.to_string()));
+        node.check_manager()?;
+        return Ok(Json(node.about.id.to_string()));
     }
     if body.auto_lock_managers {
         body.spec.encryption_config.get_or_insert_default().auto_lock_managers = Some(true);
@@ -110,7 +67,7 @@ pub(crate) async fn init(
 
 /// `POST /swarm/join`
 pub(crate) async fn join(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Parsed(body): Parsed<JoinBody>,
 ) -> Result<StatusCode, ApiError> {
     if !node.is_waiting() {
@@ -126,7 +83,7 @@ pub(crate) async fn join(
     enter(&node, body, Some((seeds, token))).await.map(|_| StatusCode::OK)
 }
 
-async fn enter(node: &NodeHandle, body: JoinBody, join: Option<(Vec<String>, Token)>) -> Result<NodeId, ApiError> {
+async fn enter(node: &ClusterAccess, body: JoinBody, join: Option<(Vec<String>, Token)>) -> Result<NodeId, ApiError> {
     let MembershipState::Waits(daemon) = &node.standing else { return Err(ApiError::AlreadyInCluster) };
     let trust = if join.is_none() { settings::changes(node, &body.spec, true)? } else { Vec::new() };
     let reachable = |field, text| match address(field, text)? {
@@ -160,7 +117,7 @@ async fn enter(node: &NodeHandle, body: JoinBody, join: Option<(Vec<String>, Tok
 }
 
 /// `POST /swarm/leave`: hands over this node's tasks and leaves the cluster permanently. Responds after leaving.
-pub(crate) async fn leave(State(node): State<NodeHandle>, params: Params) -> Result<impl IntoResponse, ApiError> {
+pub(crate) async fn leave(State(node): State<ClusterAccess>, params: Params) -> Result<impl IntoResponse, ApiError> {
     let MembershipState::Member(daemon) = &node.standing else {
         if node.is_locked() {
             if !params.flag("force") {

@@ -7,21 +7,24 @@ use bollard::models::{
     NodeState, NodeStatus, ObjectVersion, Platform, Reachability, ResourceObject, TlsInfo,
 };
 use shoal_api::status::Stored;
+use shoal_api::storage::DrainStatus;
 use shoal_api::timestamp::rfc3339;
 use shoal_cluster::intent::model::node::{Availability, NodeIntent, NodeSpec as IntendedSpec};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::generic::LABEL_PREFIX;
 use shoal_cluster::membership::member::{Member, MemberState, Role};
 use shoal_cluster::{Command, NodeId, TrustCommand, Views};
+use shoal_operations::cluster::ClusterAccess;
+use shoal_operations::describe::{conditions, plugins};
+use shoal_operations::drain;
 
-use super::conditions;
+use super::trust;
+use crate::http::audit::Changes;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 use crate::http::filters::Filters;
 use crate::http::params::{Params, Segment};
-use crate::monitoring::audit::Changes;
-use crate::shoal::{ca, drain};
-use crate::{NodeHandle, lookup};
+use crate::lookup;
 
 const FILTERS: &[&str] = &["id", "name", "role", "membership", "label", "node.label", "engine.label"];
 
@@ -37,25 +40,25 @@ const DISCARDED_WARNING: &str = "--force discards the changes of that manager wh
                                  `shoal conflicts` lists them once the other nodes are back";
 
 /// `GET /nodes`
-pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<Vec<Node>>, ApiError> {
+pub(crate) async fn list(State(node): State<ClusterAccess>, params: Params) -> Result<Json<Vec<Node>>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let views = node.views();
     let leader = leader(&views);
-    let root = ca::tls_info(&node, &views);
+    let root = trust::tls_info(&node, &views);
     let chosen = views.listed().filter(|member| matches(&filters, member, wanted(&views, member)));
     Ok(Json(chosen.map(|member| show(&views, member, leader, &root)).collect()))
 }
 
 /// `GET /nodes/{id or name}`
-pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Json<Node>, ApiError> {
+pub(crate) async fn inspect(State(node): State<ClusterAccess>, Segment(id): Segment) -> Result<Json<Node>, ApiError> {
     let views = node.views();
     let member = lookup::node(&views, node.about.id, &id)?;
-    Ok(Json(show(&views, member, leader(&views), &ca::tls_info(&node, &views))))
+    Ok(Json(show(&views, member, leader(&views), &trust::tls_info(&node, &views))))
 }
 
 /// `POST /nodes/{id or name}/update?version=N`
 pub(crate) async fn update(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Segment(id): Segment,
     params: Params,
     Parsed(spec): Parsed<NodeSpec>,
@@ -85,7 +88,11 @@ pub(crate) async fn update(
     let changes = Extension(describe_changes(&before, &spec, change.as_ref()));
 
     let begins_drain = availability == Availability::Drain && before.availability != Availability::Drain;
-    let mut warnings = if begins_drain { drain::warnings(node.views(), id).await? } else { Vec::new() };
+    let mut warnings = if begins_drain {
+        drain::warnings(node.views(), id).await.map_err(|error| ApiError::internal(&error))?
+    } else {
+        Vec::new()
+    };
     warnings.extend(has_name.then(|| NAME_WARNING.to_owned()));
     let warn = |stored: Stored| warnings.into_iter().map(Some).fold(stored, Stored::and);
 
@@ -110,7 +117,7 @@ fn describe_changes(before: &IntendedSpec, after: &IntendedSpec, role: Option<&T
 
 /// `DELETE /nodes/{id or name}?force=1`: removes a node permanently. Removing a node that is up requires `force`.
 pub(crate) async fn remove(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<Json<Stored>, ApiError> {
@@ -136,7 +143,7 @@ fn secrets_known(views: &Views, node: &NodeId) -> Option<String> {
 
 /// `GET /shoal/nodes/{id or name}/data`: describes the data that only this node has, or returns `null`.
 pub(crate) async fn data(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Segment(id): Segment,
 ) -> Result<Json<Option<String>>, ApiError> {
     let views = node.views();
@@ -254,9 +261,9 @@ fn show(views: &Views, member: &Member, leader: Option<NodeId>, root: &TlsInfo) 
                 labels: Some(
                     meta.labels.clone().into_iter().filter(|(key, _)| !key.starts_with(LABEL_PREFIX)).collect(),
                 ),
-                plugins: Some(super::plugins::describe(views, &member.id)),
+                plugins: Some(plugins::describe(views, &member.id)),
             }),
-            tls_info: ca::tls_info_of(root, views, &member.id),
+            tls_info: trust::tls_info_of(root, views, &member.id),
         }),
         status: Some(status(views, member)),
         manager_status: (meta.role == Role::Manager).then(|| manager_status(member, leader)),
@@ -297,4 +304,14 @@ pub(crate) fn machine(architecture: &str) -> String {
         other => other,
     }
     .to_owned()
+}
+
+/// `GET /shoal/nodes/{id or name}/drain`
+pub(crate) async fn drain_status(
+    State(node): State<ClusterAccess>,
+    Segment(id): Segment,
+) -> Result<Json<DrainStatus>, ApiError> {
+    let views = node.views();
+    let id = lookup::node(&views, node.about.id, &id)?.id;
+    Ok(Json(drain::status(views, id).await.map_err(|error| ApiError::internal(&error))?))
 }

@@ -1,4 +1,4 @@
-//! Reports which published ports are open, and why the others are not.
+//! Shows published ports in Docker's format, and handles `/shoal/ports`.
 
 use std::collections::HashMap;
 
@@ -7,62 +7,19 @@ use axum::extract::State;
 use bollard::models::{EndpointPortConfig, EndpointPortConfigPublishModeEnum, PortStatus};
 use shoal_api::status::{ConcurrentWrite, Conflict};
 use shoal_cluster::intent::model::service::Service;
-use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
-use shoal_cluster::intent::model::service::network::{Outside, Port, Protocol};
+use shoal_cluster::intent::model::service::network::{Port, Protocol};
 use shoal_cluster::plan::ports::{Claim, holders};
 use shoal_cluster::{ServiceId, Views};
 use shoal_engine::network::ports::shown;
+use shoal_operations::describe::ports::{is_held, warnings};
+use shoal_operations::monitoring::MonitoringAccess;
 
 use super::spec::show_port;
-use crate::NodeHandle;
-use crate::shoal::plan::service_name;
-
-/// The maximum number of ports in one message.
-const NAMED_MAX: usize = 8;
+use crate::networks::NetworkAccess;
 
 /// `GET /shoal/ports`: lists problems with published ports in the cluster and on this node.
-pub(crate) async fn conditions(State(node): State<NodeHandle>) -> Json<Vec<String>> {
-    Json(warnings(&node.views(), &node))
-}
-
-/// Returns warnings about published ports and HTTPS routes, each with a suggested fix.
-pub(crate) fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
-    let waiting = views
-        .services
-        .iter()
-        .filter_map(|service| Some(format!("service {}: {}", service.spec.name, waits_for(views, service)?)));
-    let of_https = lost_routes(views).into_iter().chain(inactive_labels(views)).chain(node.https.warnings());
-    waiting.chain(node.ports.warnings()).chain(of_https).collect()
-}
-
-/// Returns a warning for each service whose `shoal.https` label an earlier release has stored.
-fn inactive_labels(views: &Views) -> impl Iterator<Item = String> {
-    let labelled = views.services.iter().filter(|service| service.spec.labels.contains_key(HTTPS_LABEL));
-    labelled.filter(|service| service.https_ms.is_empty()).map(|service| {
-        format!(
-            "service {}: the label {HTTPS_LABEL} has no effect, because an earlier release stored it: finish `shoal \
-             upgrade`, then remove the label and add it again",
-            service.spec.name
-        )
-    })
-}
-
-/// Returns a warning for each HTTPS route that two services have claimed on different sides of a partition.
-fn lost_routes(views: &Views) -> Vec<String> {
-    let name = |id| views.services.iter().find(|service| service.id == id).map(|service| &service.spec.name);
-    let mut warnings = Vec::new();
-
-    for (route, claims) in views.https.routes.iter().filter(|(_, claims)| claims.len() > 1) {
-        let mut names = claims.iter().filter_map(|claim| name(claim.service));
-        let Some(holder) = names.next() else { continue };
-        warnings.extend(names.map(|loser| {
-            format!(
-                "service {loser}: route {route} is served by service {holder}, which claimed it first: remove the \
-                 route from the shoal.https label of one of them"
-            )
-        }));
-    }
-    warnings
+pub(crate) async fn conditions(State(node): State<MonitoringAccess>) -> Json<Vec<String>> {
+    Json(warnings(&node.cluster.views(), &node))
 }
 
 /// Returns the published ports that a service holds, in Docker's format.
@@ -81,27 +38,6 @@ pub(crate) fn of_task(views: &Views, service: &Service) -> Option<PortStatus> {
     let mut ports = held(views, service);
     ports.retain(|port| port.publish_mode == Some(EndpointPortConfigPublishModeEnum::HOST));
     (!ports.is_empty()).then_some(PortStatus { ports: Some(ports) })
-}
-
-fn is_held(views: &Views, outside: Outside, service: &Service) -> bool {
-    let claims = views.ports.get(&outside).map(Vec::as_slice).unwrap_or_default();
-    holders(claims, views.upgrade.rules()).any(|claim| claim.service == service.id)
-}
-
-fn holder(views: &Views, outside: Outside) -> Option<ServiceId> {
-    views.ports.get(&outside)?.first().map(|claim| claim.service)
-}
-
-/// Describes the ports that a service requests but another service holds.
-pub(crate) fn waits_for(views: &Views, service: &Service) -> Option<String> {
-    let spec = service.in_force(views.verdict(&service.id).is_back());
-    let others = spec.endpoint.ports.iter().filter_map(|port| {
-        let outside = port.outside()?;
-        let other = holder(views, outside).filter(|_| !is_held(views, outside, service))?;
-        Some(format!("port {} belongs to service {}", shown(outside), service_name(views, &other)))
-    });
-    let others: Vec<String> = others.take(NAMED_MAX).collect();
-    (!others.is_empty()).then(|| format!("{}, which published it first: choose another port", others.join(", ")))
 }
 
 /// Returns the ports that several services claim and cannot share. Each conflict lists the holder first.
@@ -140,7 +76,7 @@ pub(crate) fn not_served(ports: &[Port]) -> Option<String> {
 }
 
 /// Returns a warning if a standalone container on this node has one of the ports.
-pub(crate) fn used_by_container(node: &NodeHandle, ports: &[Port]) -> Option<String> {
+pub(crate) fn used_by_container(node: &NetworkAccess, ports: &[Port]) -> Option<String> {
     ports.iter().filter(|port| port.protocol != Protocol::Sctp).find_map(|port| {
         let number = port.published;
         let name = node.standalone.networks.publisher_of(number, port.protocol == Protocol::Udp)?;

@@ -19,30 +19,31 @@ use shoal_cluster::intent::model::service::{Mode, Service, ServiceSpec};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{Command, Receipt, ServiceId, Views};
 use shoal_engine::executor::is_docker_socket;
+use shoal_operations::cluster::ClusterAccess;
+use shoal_operations::describe::rollouts::{still_paused, update_status};
+use shoal_operations::describe::{self, jobs, waits};
 use shoal_sys::random::random;
 
-use super::rollouts::{still_paused, update_status};
 use super::spec::{
     KnownObjects, accept, answer, answer_each, hide_defaults, mode_word, show, show_template_of, with_network_ids,
     without_effect,
 };
 use super::virtual_addresses::VirtualAddresses;
-use super::{jobs, ports, schedules};
-use crate::engine::distribution::pin;
-use crate::engine::images::login;
-use crate::engine::networks::convert;
+use super::{conflicts, ports, schedules};
+use crate::http::audit;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 use crate::http::filters::{Filters, in_map};
 use crate::http::params::{Params, Segment};
-use crate::monitoring::audit;
-use crate::shoal::conflicts;
-use crate::{NodeHandle, lookup};
+use crate::images::distribution::pin;
+use crate::images::{ImageAccess, login};
+use crate::lookup;
+use crate::networks::{NetworkAccess, convert};
 
 const FILTERS: &[&str] = &["id", "name", "label", "mode", "runtime"];
 
 /// `GET /services`
-pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn list(State(node): State<ClusterAccess>, params: Params) -> Result<Response, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let views = node.views();
     let addresses = VirtualAddresses::of(&views);
@@ -54,7 +55,7 @@ pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
         },
         previous: previous(&views, service),
         conflict: None,
-        schedule: schedules::status(service, now_ms()),
+        schedule: describe::schedules::status(service, now_ms()),
     });
 
     answer_each(&node, |emit| {
@@ -93,7 +94,7 @@ fn matches(filters: &Filters, service: &Service) -> bool {
 
 /// `GET /services/{id or name}`: returns Docker's response, plus `Conflict` if there are concurrent writes.
 pub(crate) async fn inspect(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
@@ -108,7 +109,7 @@ pub(crate) async fn inspect(
         },
         previous: previous(&views, service),
         conflict: conflicts::of_service(&views, &service.spec.name),
-        schedule: schedules::status(service, now_ms()),
+        schedule: describe::schedules::status(service, now_ms()),
     };
 
     answer(&node, &inspected)
@@ -129,7 +130,9 @@ struct Inspected {
 
 /// `POST /services/create`
 pub(crate) async fn create(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
+    State(images): State<ImageAccess>,
+    State(networks): State<NetworkAccess>,
     headers: HeaderMap,
     Parsed(mut spec): Parsed<DockerSpec>,
 ) -> Result<(StatusCode, Extension<audit::Created>, Json<Created>), ApiError> {
@@ -137,18 +140,18 @@ pub(crate) async fn create(
         spec.name = Some(generate_name(&spec));
     }
 
-    let converted = convert::for_service(&node, &mut spec).await?;
+    let converted = convert::for_service(&networks, &mut spec).await?;
     let ignored = without_effect(&spec);
     let mut spec = accept(&KnownObjects::of(&node.views()), spec)?;
     schedules::check(None, &spec)?;
-    let (image, image_warning) = pin(&node, spec.task.image, None, login(&headers)?).await?;
+    let (image, image_warning) = pin(&images, spec.task.image, None, login(&headers)?).await?;
     spec.task.image = image;
     let name = spec.name.clone();
     let warning = ports::not_served(&spec.endpoint.ports);
-    let used = ports::used_by_container(&node, &spec.endpoint.ports);
+    let used = ports::used_by_container(&networks, &spec.endpoint.ports);
     let socket = docker_socket_warning(&spec);
     let writers = super::writers::warning(&spec, None);
-    let room = super::waits::fits_nowhere(&node.views(), &spec);
+    let room = waits::fits_nowhere(&node.views(), &spec);
 
     let applied = node.apply(Command::CreateService(spec)).await?;
     match applied.receipt {
@@ -180,7 +183,9 @@ fn docker_socket_warning(spec: &ServiceSpec) -> Option<String> {
 
 /// `POST /services/{id or name}/update?version=N`
 pub(crate) async fn update(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
+    State(images): State<ImageAccess>,
+    State(networks): State<NetworkAccess>,
     Segment(id): Segment,
     params: Params,
     headers: HeaderMap,
@@ -205,17 +210,17 @@ pub(crate) async fn update(
         return Ok(Json(Stored::from(applied).and(replaced)));
     }
 
-    let converted = convert::for_service(&node, &mut spec).await?;
+    let converted = convert::for_service(&networks, &mut spec).await?;
     let ignored = without_effect(&spec);
     let mut spec = accept(&KnownObjects::of(&node.views()), spec)?;
     schedules::check(Some(&lookup::service(&node.views(), &id.to_string())?.spec), &spec)?;
-    let (image, image_warning) = pin(&node, spec.task.image, Some(&current), login(&headers)?).await?;
+    let (image, image_warning) = pin(&images, spec.task.image, Some(&current), login(&headers)?).await?;
     spec.task.image = image;
     let warning = ports::not_served(&spec.endpoint.ports);
-    let used = ports::used_by_container(&node, &spec.endpoint.ports);
+    let used = ports::used_by_container(&networks, &spec.endpoint.ports);
     let socket = docker_socket_warning(&spec).filter(|_| !mounts_docker_socket(&previous));
     let writers = super::writers::warning(&spec, Some(&previous));
-    let room = super::waits::fits_nowhere(&node.views(), &spec);
+    let room = waits::fits_nowhere(&node.views(), &spec);
     let replaced = conflicts::replaced(&node.views(), &name);
     let applied = node.apply(Command::UpdateService { id, version, spec }).await?;
     let paused = still_paused(&node.views(), &id);
@@ -237,7 +242,7 @@ fn rolled_back_to(text: &str) -> Result<Option<u64>, ApiError> {
 }
 
 /// `DELETE /services/{id or name}`
-pub(crate) async fn remove(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Json<Stored>, ApiError> {
+pub(crate) async fn remove(State(node): State<ClusterAccess>, Segment(id): Segment) -> Result<Json<Stored>, ApiError> {
     let id = lookup::service(&node.views(), &id)?.id;
     Ok(Json(node.apply(Command::RemoveService(id)).await?.into()))
 }
@@ -266,7 +271,7 @@ fn shown(views: &Views, addresses: &VirtualAddresses, service: &Service, with_de
             ports: Some(ports::held(views, service)).filter(|ports| !ports.is_empty()),
             virtual_ips: addresses.show(views, service),
         }),
-        update_status: schedules::update_status(service).or_else(|| update_status(views, service)),
+        update_status: describe::schedules::update_status(service).or_else(|| update_status(views, service)),
         job_status: jobs::status(service),
         spec: Some(spec),
         ..DockerService::default()

@@ -14,19 +14,19 @@ use shoal_cluster::address::BLOCK_PREFIX_V4;
 use shoal_cluster::intent::model::verbatim::{HEARTBEAT, Verbatim, failover_delay};
 use shoal_cluster::limits::TASK_HISTORY_PER_SLOT;
 use shoal_cluster::{Command, ServiceId, TrustCommand, Views, hash};
+use shoal_operations::cluster::ClusterAccess;
 
-use self::addresses::{POOLS, PORT, SUBNET_SIZE, written};
-use crate::NodeHandle;
+use super::trust;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 use crate::http::params::Params;
-use crate::shoal::ca;
+use addresses::{POOLS, PORT, SUBNET_SIZE, written};
 
 /// The counter that a client changes to rotate the root certificate.
 const FORCE_ROTATE: &str = "/CAConfig/ForceRotate";
 
 /// `GET /swarm`. Tools distinguish managers from workers by whether this request succeeds.
-pub(crate) async fn inspect(State(node): State<NodeHandle>) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn inspect(State(node): State<ClusterAccess>) -> Result<Json<Value>, ApiError> {
     node.check_manager()?;
     let mut swarm = json!(cluster(&node));
     let tokens = node.tokens();
@@ -36,7 +36,7 @@ pub(crate) async fn inspect(State(node): State<NodeHandle>) -> Result<Json<Value
 
 /// `POST /swarm/update?version=N`
 pub(crate) async fn update(
-    State(node): State<NodeHandle>,
+    State(node): State<ClusterAccess>,
     params: Params,
     Parsed(spec): Parsed<SwarmSpec>,
 ) -> Result<Json<Stored>, ApiError> {
@@ -106,7 +106,7 @@ fn force_rotate(views: &Views) -> u64 {
 
 /// Returns the commands that apply a spec's root certificate, certificate lifetime and autolock settings. Omitted
 /// fields stay unchanged. If the cluster `is_new`, a given root replaces the generated root, which is then distrusted.
-pub(crate) fn changes(node: &NodeHandle, spec: &SwarmSpec, is_new: bool) -> Result<Vec<TrustCommand>, ApiError> {
+pub(crate) fn changes(node: &ClusterAccess, spec: &SwarmSpec, is_new: bool) -> Result<Vec<TrustCommand>, ApiError> {
     let views = node.views();
     let config = spec.ca_config.clone().unwrap_or_default();
     let mut changes = Vec::new();
@@ -116,15 +116,15 @@ pub(crate) fn changes(node: &NodeHandle, spec: &SwarmSpec, is_new: bool) -> Resu
     if let Some(lifetime) = lifetime
         && lifetime.as_millis() != u128::from(views.trust.lifetime_ms())
     {
-        changes.push(ca::lifetime(lifetime).map_err(ApiError::BadRequest)?);
+        changes.push(trust::lifetime(lifetime).map_err(ApiError::BadRequest)?);
     }
 
     let certificate = config.signing_ca_cert.as_deref().filter(|pem| !pem.is_empty());
     let key = config.signing_ca_key.as_deref().filter(|pem| !pem.is_empty());
     let is_forced = config.force_rotate.is_some_and(|count| count != 0 && count != force_rotate(&views));
     if certificate.is_some() || key.is_some() || is_forced {
-        let root = ca::new_root(node, certificate, key)?;
-        if root.certificate() != ca::root(node, &views) {
+        let root = trust::new_root(node, certificate, key)?;
+        if root.certificate() != node.root_certificate(&views) {
             changes.push(root.rotation(is_new));
         }
     }
@@ -193,7 +193,7 @@ fn defaults() -> Value {
 }
 
 /// Returns the cluster's settings and CA state in Docker's format.
-pub(crate) fn cluster(node: &NodeHandle) -> ClusterInfo {
+pub(crate) fn cluster(node: &ClusterAccess) -> ClusterInfo {
     let views = node.views();
     let about = &node.about;
     let mut spec = defaults();
@@ -214,8 +214,8 @@ pub(crate) fn cluster(node: &NodeHandle) -> ClusterInfo {
         created_at: Some(rfc3339(about.founded_ms)),
         updated_at: Some(rfc3339(about.founded_ms.max(views.settings.updated_ms))),
         spec: shoal_api::lenient::read_model(spec).ok(),
-        tls_info: Some(ca::tls_info(node, &views)),
-        root_rotation_in_progress: Some(ca::is_rotating(&views)),
+        tls_info: Some(trust::tls_info(node, &views)),
+        root_rotation_in_progress: Some(trust::is_rotating(&views)),
         data_path_port: written(&views, PORT).or_else(|| Some(views.member(&about.id)?.meta.tunnel.port().into())),
         default_addr_pool: written(&views, POOLS).or_else(|| Some(vec![views.pool.to_string()])),
         subnet_size: written(&views, SUBNET_SIZE).or(Some(u32::from(BLOCK_PREFIX_V4))),

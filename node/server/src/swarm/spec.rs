@@ -4,7 +4,6 @@
 //! Docker CLI sends by default. Any other value returns an error that names the feature.
 
 mod accept;
-mod alternatives;
 mod answer;
 mod container;
 mod defaults;
@@ -27,9 +26,9 @@ mod verbatim;
 mod volume_names;
 mod warnings;
 
-pub(crate) use accept::{AcceptError, accept};
+pub(crate) use accept::accept;
 pub use accept::{accept_outline, validate_offline};
-pub(crate) use answer::{answer, answer_each, reject_redacted};
+pub(crate) use answer::{answer, answer_each};
 pub(crate) use defaults::hide_defaults;
 pub(crate) use driver::{accept_driver, names_plugin};
 pub(crate) use generic::of_node as generic_resources_of;
@@ -37,7 +36,7 @@ pub(crate) use log::show as show_log;
 pub(crate) use mode::word as mode_word;
 pub(crate) use mount::{share_options, show_share};
 pub(crate) use profiles::security_options;
-pub(crate) use show::{image_text, show, show_spec_of_task, show_template_of};
+pub(crate) use show::{show, show_spec_of_task, show_template_of};
 pub(crate) use uses::{KnownObjects, show_port, with_network_ids};
 pub(crate) use warnings::without_effect;
 

@@ -15,19 +15,22 @@ use bollard::models::{
 use serde::Serialize;
 use serde_json::Value;
 use shoal_api::timestamp::rfc3339;
-use shoal_cluster::intent::model::service::{Mode, Service, TaskSpec};
+use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, TaskId, Views, hash};
+use shoal_operations::cluster::ClusterAccess;
+use shoal_operations::describe::pending::PendingReasons;
+use shoal_operations::describe::tasks::{error_of, numbers, spec_of};
+use shoal_operations::describe::{attempts, jobs};
 
-use super::pending::PendingReasons;
+use super::ports;
 use super::spec::{answer, answer_each, show_spec_of_task};
-use super::{attempts, jobs, ports};
-use crate::engine::attachments;
 use crate::http::error::ApiError;
 use crate::http::filters::{Filters, in_map};
 use crate::http::params::{Params, Segment};
-use crate::{NodeHandle, lookup};
+use crate::lookup;
+use crate::networks::attachments;
 
 const FILTERS: &[&str] = &["id", "name", "label", "service", "node", "desired-state", "_up-to-date", "runtime"];
 /// Maximum number of pending slots in one response. This keeps the list readable if a service cannot be placed.
@@ -52,14 +55,14 @@ struct TaskWithNetworks {
 }
 
 /// `GET /tasks`
-pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn list(State(node): State<ClusterAccess>, params: Params) -> Result<Response, ApiError> {
     let views = node.views();
     let filter = TaskFilter::read(&params, &views, node.about.id)?;
     answer_each(&node, |show| visit(&views, &filter, show))
 }
 
 /// `GET /tasks/{id}`
-pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn inspect(State(node): State<ClusterAccess>, Segment(id): Segment) -> Result<Json<Value>, ApiError> {
     let views = node.views();
     let task = match find(&views, &id, None) {
         Some(task) => Some(task),
@@ -238,16 +241,6 @@ fn show(views: &Views, task: &TaskView, service: Option<&Service>, created_ms: u
     }
 }
 
-/// Returns the task spec of a revision, or `None` if the revision is no longer in the service's history.
-pub(crate) fn spec_of(service: &Service, revision: u64) -> Option<&TaskSpec> {
-    let run = service.scheduled.as_ref().and_then(|scheduled| scheduled.runs.find(revision));
-    let revision = run.map_or(revision, |run| run.spec);
-
-    let kept = service.history.iter().map(|kept| (kept.revision, &kept.spec.task));
-    let mut all = std::iter::once((service.spec_revision(), &service.spec.task)).chain(kept);
-    all.find_map(|(number, spec)| (number == revision).then_some(spec))
-}
-
 /// Returns a task's spec in Docker's format, or an empty spec if it is unknown.
 fn task_spec(views: &Views, service: Option<&Service>, revision: u64) -> DockerTaskSpec {
     let spec = service.and_then(|service| Some(show_spec_of_task(views, service, spec_of(service, revision)?)));
@@ -287,18 +280,6 @@ fn status(views: &Views, task: &TaskView, service: Option<&Service>) -> TaskStat
         port_status: service
             .filter(|_| is_live(task) && report.state == TaskState::Running)
             .and_then(|of| ports::of_task(views, of)),
-    }
-}
-
-/// Returns the reason why a task has failed or is lost.
-pub(crate) fn error_of(task: &TaskView) -> Option<String> {
-    let report = &task.report;
-    match (report.error.as_str(), report.exit_code) {
-        _ if !task.reachable && !report.state.is_final() => Some("its node is down".to_owned()),
-        ("", Some(code)) if report.state == TaskState::Failed => Some(format!("task: non-zero exit ({code})")),
-        ("", _) => None,
-        // The error can quote an image, and the Docker CLI prints it as it is.
-        (error, _) => Some(shoal_api::escape::line(error)),
     }
 }
 
@@ -353,15 +334,6 @@ fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
 /// Returns the slot number that Docker shows. Tasks of global services have none.
 fn slot_shown(service: &Service, slot: u32) -> Option<i64> {
     (!service.spec.mode.is_global()).then_some(i64::from(slot))
-}
-
-/// Returns a service's slot numbers. For a global service, each slot stands for a node.
-pub(crate) fn numbers(views: &Views, service: &Service) -> Vec<u32> {
-    match service.spec.mode {
-        Mode::Replicated => (1..=service.spec.replicas).collect(),
-        Mode::ReplicatedJob { .. } => jobs::open(views, service),
-        Mode::Global | Mode::GlobalJob => views.assignments.slots(&service.id).map(|(slot, _)| slot).collect(),
-    }
 }
 
 fn pending_status(since_ms: u64, state: Option<DockerState>, error: Option<String>) -> TaskStatus {

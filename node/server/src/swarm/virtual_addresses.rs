@@ -7,7 +7,7 @@ use shoal_cluster::address::Addresses;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::{ServiceId, Views};
 
-use crate::engine::{attachments, host_network, networks};
+use crate::networks::{self, attachments, host_network};
 
 /// The virtual addresses of all services.
 pub(crate) struct VirtualAddresses(BTreeMap<ServiceId, Addresses>);

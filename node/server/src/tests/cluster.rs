@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use shoal_api::status::TrafficTotals;
-use shoal_cluster::NewObject;
 use shoal_cluster::crdt::Actor;
 use shoal_cluster::intent::Intent;
 use shoal_cluster::intent::model::node::NodeIntent;
@@ -13,7 +12,7 @@ use shoal_cluster::intent::model::object::{DataKind, DataSpec, Object};
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::name::Name;
 use shoal_cluster::signer::HashSigner;
-use shoal_cluster::{Command, CommandError, NodeId, Receipt, ServiceId, TaskId, Views};
+use shoal_cluster::{Command, CommandError, NewObject, NodeId, Receipt, ServiceId, TaskId, Views};
 use shoal_engine::driver::commands::{Applied, ApplyError, CommandRequest};
 use shoal_engine::executor::health::HealthStates;
 use shoal_engine::images::sources::{Found, PullError, Sources};
@@ -23,16 +22,16 @@ use shoal_engine::testing::cluster::{CLUSTER_ID, FAR_DIGEST, NOW_MS, new_service
 use shoal_engine::testing::tasks::{Scripted, line};
 use shoal_engine::volumes::Volumes;
 use shoal_images::progress::{Progress, Step};
-use shoal_images::registry::Login;
-use shoal_images::registry::Registries;
+use shoal_images::registry::{Login, Registries};
 use shoal_images::{Digest, ImageStore, Reference};
+use shoal_operations::cluster::{ClusterAccess, NodeInfo, Tokens};
 use tokio::sync::{Notify, mpsc, watch};
 
-use crate::{NodeHandle, NodeInfo, Tokens};
+use crate::state::ApiState;
 
 /// The node under test, with its temporary data directory.
 pub(super) struct TestCluster {
-    pub(super) handle: NodeHandle,
+    pub(super) handle: ApiState,
     _images: tempfile::TempDir,
 }
 
@@ -61,21 +60,24 @@ impl TestCluster {
             socket: directory.path().join("socket"),
             limits_where_possible: false,
         };
-        let handle = NodeHandle {
+        let cluster = ClusterAccess {
             views,
-            view_refresh: shoal_engine::driver::view_throttle::ViewThrottle::default().view_refresh(),
             commands,
             about: Arc::new(about()),
+            task_router: Arc::new(|on| Arc::new(tasks(on))),
+            standing: crate::MembershipState::Member(mpsc::channel(1).0),
+        };
+        let handle = ApiState {
+            cluster,
+            view_refresh: shoal_engine::driver::view_throttle::ViewThrottle::default().view_refresh(),
             volumes,
             health: Arc::new(HealthStates::open(directory.path().join("health")).unwrap()),
             images,
             images_changed: Arc::new(Notify::new()),
             sources,
-            task_router: Arc::new(|on| Arc::new(tasks(on))),
             execs: Arc::default(),
             events: Arc::clone(&parts.events),
             standalone: shoal_engine::standalone::Standalone::open(parts).unwrap(),
-            standing: crate::MembershipState::Member(mpsc::channel(1).0),
             copies: Arc::default(),
             https: Default::default(),
             ports: Arc::default(),

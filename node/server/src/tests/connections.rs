@@ -5,9 +5,10 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use super::super::http::connections::{Limits, serve};
-use super::super::{ApiSocket, bind};
 use super::*;
+use crate::bind;
+use crate::http::connections::{Limits, serve};
+use crate::http::socket::ApiSocket;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const PING: &str = "GET /_ping HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";

@@ -52,7 +52,7 @@ async fn followed_logs_wait_for_the_container() {
     views.tasks.retain(|task| task.report.id == TASK);
     let mut cluster = TestCluster::with(views);
     let is_made = AtomicBool::new(false);
-    cluster.handle.task_router = Arc::new(move |_: NodeId| -> Arc<dyn Tasks> {
+    cluster.handle.cluster.task_router = Arc::new(move |_: NodeId| -> Arc<dyn Tasks> {
         let log = is_made.swap(true, Ordering::Relaxed).then(|| (TASK, vec![line(1, "stdout", "up\n")]));
         Arc::new(Scripted { logs: BTreeMap::from_iter(log), refusal: None })
     });

@@ -96,7 +96,7 @@ async fn service_fields_read_back_as_written() {
         assert_eq!(shown["ContainerSpec"][field], container[field], "{field}");
     }
 
-    let views = cluster.handle.views();
+    let views = cluster.handle.cluster.views();
     let task = &views.services.iter().find(|service| service.spec.name.as_str() == "exact").unwrap().spec.task;
     assert_eq!((task.container.ulimits[0].name.as_str(), task.stop_signal.as_deref()), ("nofile", Some("37")));
 }

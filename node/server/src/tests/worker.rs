@@ -86,10 +86,10 @@ async fn worker_rejects_exec_on_other_nodes() {
 #[tokio::test]
 async fn worker_reports_missing_logs_once() {
     let mut cluster = worker().await;
-    let own = cluster.handle.about.id;
-    let tasks = Arc::clone(&cluster.handle.task_router);
+    let own = cluster.handle.cluster.about.id;
+    let tasks = Arc::clone(&cluster.handle.cluster.task_router);
     let refusal = Some(TaskError::NotManager("ask a manager".to_owned()));
-    cluster.handle.task_router = Arc::new(move |node| {
+    cluster.handle.cluster.task_router = Arc::new(move |node| {
         if node == own {
             return tasks(node);
         }

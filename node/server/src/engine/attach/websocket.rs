@@ -14,7 +14,7 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
 use super::{Wanted, open};
-use crate::NodeHandle;
+use crate::engine::ContainerAccess;
 use crate::engine::exec::take_upgrade;
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
@@ -25,7 +25,7 @@ const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// `GET /containers/{id}/attach/ws?logs&stream&stdin&stdout&stderr`
 pub(crate) async fn attach(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
     mut request: Request,

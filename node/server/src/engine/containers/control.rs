@@ -22,7 +22,7 @@ use shoal_engine::tasks::{TaskRequest, TaskResponse};
 use tokio::time::timeout;
 
 use super::{Target, ask, target, unexpected};
-use crate::NodeHandle;
+use crate::engine::ContainerAccess;
 use crate::engine::standalone::{complete, top};
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::{Params, Segment};
@@ -41,14 +41,14 @@ const UNLIMITED_GRACE_S: u64 = 24 * 60 * 60;
 
 /// `POST /containers/{id}/kill?signal=NAME`
 pub(crate) async fn kill(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
     let signal = signal(&params)?.unwrap_or(KILL);
     match target(&node, &id)? {
         Target::Task(task) if signal == KILL => kill_and_wait(&node, &task).await?,
-        Target::Task(task) => drop(ask(&node, &task, TaskRequest::Signal(signal)).await?),
+        Target::Task(task) => drop(ask(&node.cluster, &task, TaskRequest::Signal(signal)).await?),
         Target::Standalone(container) => {
             complete(&node, |all| async move { all.kill(&container, Some(signal)).await }).await?;
         }
@@ -57,9 +57,9 @@ pub(crate) async fn kill(
 }
 
 /// Kills a container and waits until it has exited.
-pub(super) async fn kill_and_wait(node: &NodeHandle, task: &TaskView) -> Result<(), ApiError> {
-    ask(node, task, TaskRequest::Signal(KILL)).await?;
-    match ask(node, task, TaskRequest::Wait).await {
+pub(super) async fn kill_and_wait(node: &ContainerAccess, task: &TaskView) -> Result<(), ApiError> {
+    ask(&node.cluster, task, TaskRequest::Signal(KILL)).await?;
+    match ask(&node.cluster, task, TaskRequest::Wait).await {
         Ok(_) | Err(ApiError::NotFound(_)) => wait_for_exit_report(node, task).await,
         Err(error) => return Err(error),
     }
@@ -67,15 +67,15 @@ pub(super) async fn kill_and_wait(node: &NodeHandle, task: &TaskView) -> Result<
 }
 
 /// Waits until the views show the container as exited, because the client may list containers next.
-async fn wait_for_exit_report(node: &NodeHandle, task: &TaskView) {
-    let mut views = node.views.clone();
+async fn wait_for_exit_report(node: &ContainerAccess, task: &TaskView) {
+    let mut views = node.cluster.views.clone();
     let known = views.wait_for(|views| views.task(&task.report.id).is_none_or(|task| task.report.state.is_final()));
     let _ = timeout(REPORT_MAX, known).await;
 }
 
 /// `POST /containers/{id}/stop?signal=NAME&t=SECONDS`
 pub(crate) async fn stop(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
@@ -94,7 +94,7 @@ pub(crate) async fn stop(
         return Ok(StatusCode::NOT_MODIFIED);
     }
 
-    ended(ask(&node, &task, request).await?)?;
+    ended(ask(&node.cluster, &task, request).await?)?;
     wait_for_exit_report(&node, &task).await;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -102,7 +102,7 @@ pub(crate) async fn stop(
 /// `POST /containers/{id}/wait`. The headers are sent before the container exits, because the Docker CLI blocks until
 /// it receives them.
 pub(crate) async fn wait(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -123,7 +123,7 @@ pub(crate) async fn wait(
         return Err(ApiError::not_supported("waiting until a task is removed", "use the condition not-running"));
     }
 
-    let mut exit = async move { ended(ask(&node, &task, TaskRequest::Wait).await?) }.boxed();
+    let mut exit = async move { ended(ask(&node.cluster, &task, TaskRequest::Wait).await?) }.boxed();
     if let Ok(exit) = timeout(IMMEDIATE_MAX, &mut exit).await {
         return Ok(Json(wait_response(exit?.code, None)).into_response());
     }
@@ -150,7 +150,7 @@ fn wait_response(code: i32, error: Option<String>) -> Value {
 
 /// `GET /containers/{id}/top`
 pub(crate) async fn top(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
@@ -163,7 +163,7 @@ pub(crate) async fn top(
     let processes = match target(&node, &id)? {
         Target::Task(task) => {
             unsupported("omit them, or run ps with `docker exec`")?;
-            let TaskResponse::Processes(processes) = ask(&node, &task, TaskRequest::Processes).await? else {
+            let TaskResponse::Processes(processes) = ask(&node.cluster, &task, TaskRequest::Processes).await? else {
                 return Err(unexpected());
             };
             processes

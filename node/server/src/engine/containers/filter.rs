@@ -7,7 +7,7 @@ use shoal_engine::executor::health::HealthStatus;
 use shoal_images::Image;
 
 use super::{Listed, image_named, target};
-use crate::NodeHandle;
+use crate::engine::ContainerAccess;
 use crate::http::error::ApiError;
 use crate::http::filters::Filters;
 use crate::http::params::Params;
@@ -41,7 +41,7 @@ pub(super) struct ContainerFilter {
 }
 
 impl ContainerFilter {
-    pub(super) async fn read(node: &NodeHandle, params: &Params, all: &[Listed<'_>]) -> Result<Self, ApiError> {
+    pub(super) async fn read(node: &ContainerAccess, params: &Params, all: &[Listed<'_>]) -> Result<Self, ApiError> {
         let filters = Filters::read(params, FILTERS)?;
         filters.check("status", |state| STATES.contains(&state))?;
         filters.check("exited", |code| code.parse::<i32>().is_ok())?;

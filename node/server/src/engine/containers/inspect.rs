@@ -14,16 +14,18 @@ use shoal_cluster::view::TaskView;
 use shoal_containers::{ContainerSpec, Mount, MountSource};
 use shoal_engine::executor::health::{Health, OUTPUT_BYTES_MAX, PROBES_KEPT, Probe};
 use shoal_engine::tasks::{Details, TaskRequest, TaskResponse};
+use shoal_operations::describe::names::image_text;
+use shoal_operations::describe::tasks::{labels, spec_of_task};
 
 use super::list::{Container, Port};
-use super::{Target, ask, details, image_named, labels, spec_of, target};
-use crate::engine::{attachments, standalone, volumes};
+use super::{Target, ask, details, image_named, target};
+use crate::engine::{ContainerAccess, standalone, volumes};
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
-use crate::swarm::spec::answer;
-use crate::swarm::spec::{image_text, security_options, show_log};
+use crate::lookup;
+use crate::networks::attachments;
+use crate::swarm::spec::{answer, security_options, show_log};
 use crate::swarm::tasks;
-use crate::{NodeHandle, lookup};
 
 /// Docker's placeholder for a time that is not set.
 const NEVER: &str = "0001-01-01T00:00:00Z";
@@ -32,7 +34,7 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// `GET /containers/{id}/json?size`
 pub(crate) async fn inspect(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
@@ -48,14 +50,14 @@ pub(crate) async fn inspect(
     Ok(Json(shown))
 }
 
-async fn of_task(node: NodeHandle, task: TaskView) -> Result<Json<Value>, ApiError> {
-    let details = details(&node, &task).await?;
-    let views = node.views();
-    let name = spec_of(&views, &task).map(|spec| image_text(&spec.image)).unwrap_or_default();
+async fn of_task(node: ContainerAccess, task: TaskView) -> Result<Json<Value>, ApiError> {
+    let details = details(&node.cluster, &task).await?;
+    let views = node.cluster.views();
+    let name = spec_of_task(&views, &task).map(|spec| image_text(&spec.image)).unwrap_or_default();
     let image = image_named(&node, &name).await.map(Arc::new);
     let is_running = details.pid.is_some();
     let mut shown = show(&views, &Container { task: &task, details, image });
-    if let Some(spec) = spec_of(&views, &task) {
+    if let Some(spec) = spec_of_task(&views, &task) {
         show_options(&spec.container, &mut shown);
     }
     if is_running && has_oom_kills(&node, &task).await {
@@ -64,7 +66,7 @@ async fn of_task(node: NodeHandle, task: TaskView) -> Result<Json<Value>, ApiErr
 
     // `docker inspect TASK` tries containers first, and a task shares its container's ID. Add the task's fields.
     let as_task = tasks::find(&views, &task.report.id.to_string(), Some(task.node));
-    if let Some(Json(Value::Object(fields))) = as_task.map(|task| answer(&node, &task)).transpose()? {
+    if let Some(Json(Value::Object(fields))) = as_task.map(|task| answer(&node.cluster, &task)).transpose()? {
         for (name, value) in fields {
             if name != "Name" {
                 shown[name] = value;
@@ -86,15 +88,15 @@ fn show_options(options: &ContainerOptions, shown: &mut Value) {
 }
 
 /// Returns `true` if the kernel has killed a process of a running container for lack of memory.
-async fn has_oom_kills(node: &NodeHandle, task: &TaskView) -> bool {
-    let response = tokio::time::timeout(SAMPLE_TIMEOUT, ask(node, task, TaskRequest::Sample)).await;
+async fn has_oom_kills(node: &ContainerAccess, task: &TaskView) -> bool {
+    let response = tokio::time::timeout(SAMPLE_TIMEOUT, ask(&node.cluster, task, TaskRequest::Sample)).await;
     matches!(response, Ok(Ok(TaskResponse::Sample(sample))) if sample.stats.oom_kills > 0)
 }
 
 fn show(views: &Views, container: &Container<'_>) -> Value {
     let Container { task, details, .. } = container;
     let spec = &details.spec;
-    let image = spec_of(views, task).map(|spec| &spec.image);
+    let image = spec_of_task(views, task).map(|spec| &spec.image);
     let digest = container.image_id().or_else(|| image?.digest.clone()).unwrap_or_default();
     let networks = attachments::of_container(views, task);
 

@@ -20,18 +20,20 @@ use shoal_engine::executor::health::HealthStatus;
 use shoal_engine::tasks::Details;
 use shoal_images::Image;
 use shoal_images::disk::tree_bytes;
+use shoal_operations::describe::names::image_text;
+use shoal_operations::describe::tasks::{labels, spec_of_task};
 use tokio::sync::Semaphore;
 
 use super::filter::ContainerFilter;
 use super::inspect::mount;
-use super::{details, image_named, labels, spec_of, was_started};
-use crate::engine::attachments;
+use super::{details, image_named, was_started};
+use crate::engine::ContainerAccess;
 use crate::engine::standalone::show;
 use crate::http::error::ApiError;
 use crate::http::params::Params;
+use crate::lookup;
+use crate::networks::attachments;
 use crate::swarm::ports;
-use crate::swarm::spec::image_text;
-use crate::{NodeHandle, lookup};
 
 /// Limits concurrent list requests, because each holds all containers in memory while it waits for the disk.
 static LISTS: Semaphore = Semaphore::const_new(2);
@@ -73,15 +75,15 @@ pub(super) struct Container<'a> {
 pub(super) type Port = (String, i64, Option<i64>);
 
 /// `GET /containers/json?all&limit&size&filters`
-pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+pub(crate) async fn list(State(node): State<ContainerAccess>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
     summaries(&node, &params, params.flag("size")).await.map(Json)
 }
 
 /// Lists the requested containers, newest first. If `sized` is set, each entry includes its disk usage.
-pub(crate) async fn summaries(node: &NodeHandle, params: &Params, sized: bool) -> Result<Vec<Value>, ApiError> {
+pub(crate) async fn summaries(node: &ContainerAccess, params: &Params, sized: bool) -> Result<Vec<Value>, ApiError> {
     let limit = params.bound("limit")?.filter(|limit| *limit > 0);
     let _permit = LISTS.acquire().await;
-    let views = node.views();
+    let views = node.cluster.views();
     let tasks = all(node, &views).await?;
     let standalone = node.standalone.list();
     let mut containers: Vec<Listed<'_>> = tasks.iter().map(|task| task.listed(node, &views)).collect();
@@ -112,15 +114,15 @@ pub(crate) fn command_line(words: &[String]) -> String {
 }
 
 /// Returns the containers of this node's tasks.
-pub(super) async fn all<'a>(node: &NodeHandle, views: &'a Views) -> Result<Vec<Container<'a>>, ApiError> {
+pub(super) async fn all<'a>(node: &ContainerAccess, views: &'a Views) -> Result<Vec<Container<'a>>, ApiError> {
     let mut containers = Vec::new();
     let mut images = BTreeMap::new();
     for task in &views.tasks {
-        if task.node != node.about.id || !was_started(node, task) {
+        if task.node != node.cluster.about.id || !was_started(node, task) {
             continue;
         }
 
-        let mut details = match details(node, task).await {
+        let mut details = match details(&node.cluster, task).await {
             Ok(details) => details,
             // The container has been removed or is being removed.
             Err(ApiError::NotFound(_)) => continue,
@@ -129,7 +131,7 @@ pub(super) async fn all<'a>(node: &NodeHandle, views: &'a Views) -> Result<Vec<C
         };
 
         details.health = node.health.of(&task.report.id);
-        let name = spec_of(views, task).map(|spec| image_text(&spec.image)).unwrap_or_default();
+        let name = spec_of_task(views, task).map(|spec| image_text(&spec.image)).unwrap_or_default();
         if !images.contains_key(&name) {
             images.insert(name.clone(), image_named(node, &name).await.map(Arc::new));
         }
@@ -184,7 +186,7 @@ impl Container<'_> {
         ports
     }
 
-    pub(super) fn listed(&self, node: &NodeHandle, views: &Views) -> Listed<'_> {
+    pub(super) fn listed(&self, node: &ContainerAccess, views: &Views) -> Listed<'_> {
         Listed {
             summary: self.summary(views),
             order: (self.created_ms(), self.id()),
@@ -193,7 +195,7 @@ impl Container<'_> {
             exit_code: self.exit_code(),
             health: self.details.health.as_ref().map(|health| health.status),
             image: self.image.as_deref(),
-            writable_layer: Runtime::written(&node.about.data_dir.join(CONTAINERS), &self.id()),
+            writable_layer: Runtime::written(&node.cluster.about.data_dir.join(CONTAINERS), &self.id()),
         }
     }
 
@@ -219,7 +221,7 @@ impl Container<'_> {
         json!({
             "Id": self.id(),
             "Names": [format!("/{}", lookup::container_name(views, self.task))],
-            "Image": spec_of(views, self.task).map_or("", |spec| &spec.image.reference),
+            "Image": spec_of_task(views, self.task).map_or("", |spec| &spec.image.reference),
             "ImageID": self.image_id().unwrap_or_default(),
             "Command": command_line(&spec.args),
             "Created": self.created_ms() / 1_000,

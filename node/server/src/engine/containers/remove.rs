@@ -8,17 +8,19 @@ use axum::http::StatusCode;
 use serde_json::{Value, json};
 use shoal_engine::standalone::Error;
 use shoal_engine::tasks::TaskRequest;
+use shoal_operations::describe::tasks::labels;
 
-use super::{Target, ask, control, labels, list, target};
+use super::{Target, ask, control, list, target};
+use crate::engine::ContainerAccess;
 use crate::engine::standalone::{complete, show};
 use crate::http::error::ApiError;
 use crate::http::filters::Filters;
 use crate::http::params::{Params, Segment};
-use crate::{NodeHandle, lookup};
+use crate::lookup;
 
 /// `DELETE /containers/{id}?force&v&link`
 pub(crate) async fn remove(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
@@ -39,8 +41,11 @@ pub(crate) async fn remove(
     };
 
     let refused = |why: &str| Err(ApiError::Conflict(format!("cannot remove container {}: {why}", task.report.id)));
-    if task.node != node.about.id {
-        return refused(&format!("run this on {}, the container's node", lookup::node_name(&node.views(), &task.node)));
+    if task.node != node.cluster.about.id {
+        return refused(&format!(
+            "run this on {}, the container's node",
+            lookup::node_name(&node.cluster.views(), &task.node)
+        ));
     }
 
     if !task.report.state.is_final() {
@@ -50,22 +55,22 @@ pub(crate) async fn remove(
         control::kill_and_wait(&node, &task).await?;
     }
 
-    ask(&node, &task, TaskRequest::Remove).await?;
+    ask(&node.cluster, &task, TaskRequest::Remove).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `POST /containers/prune?filters`: removes this node's exited containers.
-pub(crate) async fn prune(State(node): State<NodeHandle>, params: Params) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn prune(State(node): State<ContainerAccess>, params: Params) -> Result<Json<Value>, ApiError> {
     let filters = Filters::read(&params, &["label", "label!", "until"])?;
     let until_ms = filters.until_ms()?;
-    let views = node.views();
+    let views = node.cluster.views();
     let mut deleted = Vec::new();
 
     let mut bytes = 0;
     for container in list::all(&node, &views).await? {
         if !container.runs() && container.created_ms() < until_ms && filters.prunes(&labels(&views, container.task)) {
             bytes += container.listed(&node, &views).written_bytes().await;
-            ask(&node, container.task, TaskRequest::Remove).await?;
+            ask(&node.cluster, container.task, TaskRequest::Remove).await?;
             deleted.push(container.id());
         }
     }

@@ -16,7 +16,7 @@ use shoal_engine::tasks::{Sample, TaskRequest, TaskResponse, host_sample};
 use tokio::sync::mpsc;
 
 use super::{Target, ask, target, time, unexpected};
-use crate::NodeHandle;
+use crate::engine::ContainerAccess;
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
 
@@ -25,7 +25,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// `GET /containers/{id}/stats?stream=BOOL&one-shot=BOOL`
 pub(crate) async fn stats(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -53,7 +53,7 @@ pub(crate) async fn stats(
 }
 
 /// Sends samples until the container exits or the client disconnects.
-async fn follow(node: NodeHandle, target: Target, name: String, first: Box<Sample>, lines: mpsc::Sender<Bytes>) {
+async fn follow(node: ContainerAccess, target: Target, name: String, first: Box<Sample>, lines: mpsc::Sender<Bytes>) {
     let line = |value: Value| Bytes::from(format!("{value}\n"));
     let mut last = first;
     if lines.send(line(show(&target, &name, &last, None))).await.is_err() {
@@ -73,13 +73,13 @@ async fn follow(node: NodeHandle, target: Target, name: String, first: Box<Sampl
     }
 }
 
-async fn sample(node: &NodeHandle, target: &Target) -> Result<Box<Sample>, ApiError> {
+async fn sample(node: &ContainerAccess, target: &Target) -> Result<Box<Sample>, ApiError> {
     let task = match target {
         Target::Task(task) => task,
         Target::Standalone(container) => return of_standalone(node, container).await.map(Box::new),
     };
 
-    match ask(node, task, TaskRequest::Sample).await? {
+    match ask(&node.cluster, task, TaskRequest::Sample).await? {
         TaskResponse::Sample(sample) => Ok(sample),
         TaskResponse::Details(_) | TaskResponse::Processes(_) | TaskResponse::Done | TaskResponse::Ended(_) => {
             Err(unexpected())
@@ -88,7 +88,7 @@ async fn sample(node: &NodeHandle, target: &Target) -> Result<Box<Sample>, ApiEr
 }
 
 /// As in Docker, a stopped container has empty samples until it is removed.
-async fn of_standalone(node: &NodeHandle, container: &Container) -> Result<Sample, ApiError> {
+async fn of_standalone(node: &ContainerAccess, container: &Container) -> Result<Sample, ApiError> {
     let id = &container.id;
     node.standalone.find_exactly(id).ok_or_else(|| ApiError::not_found("container", id))?;
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use shoal_cluster::view::TaskView;
 use shoal_engine::standalone::Container;
 
+use crate::engine::ContainerAccess;
 use crate::http::error::ApiError;
-use crate::{NodeHandle, lookup};
+use crate::lookup;
 
 #[derive(Clone)]
 #[allow(clippy::large_enum_variant, reason = "a request has only one target")]
@@ -23,27 +24,27 @@ impl Target {
         }
     }
 
-    pub(crate) fn name(&self, node: &NodeHandle) -> String {
+    pub(crate) fn name(&self, node: &ContainerAccess) -> String {
         match self {
-            Self::Task(task) => lookup::container_name(&node.views(), task),
+            Self::Task(task) => lookup::container_name(&node.cluster.views(), task),
             Self::Standalone(container) => container.record().name.clone(),
         }
     }
 }
 
 /// Finds a container by its name, its ID or a prefix of its ID.
-pub(crate) fn target(node: &NodeHandle, text: &str) -> Result<Target, ApiError> {
-    choose(node, text, || lookup::container(&node.views(), node.about.id, text).cloned())
+pub(crate) fn target(node: &ContainerAccess, text: &str) -> Result<Target, ApiError> {
+    choose(node, text, || lookup::container(&node.cluster.views(), node.cluster.about.id, text).cloned())
 }
 
 /// Like [`target`], but also accepts the name of a service.
-pub(crate) fn exec_target(node: &NodeHandle, text: &str) -> Result<Target, ApiError> {
-    choose(node, text, || lookup::exec_target(&node.views(), node.about.id, text).cloned())
+pub(crate) fn exec_target(node: &ContainerAccess, text: &str) -> Result<Target, ApiError> {
+    choose(node, text, || lookup::exec_target(&node.cluster.views(), node.cluster.about.id, text).cloned())
 }
 
 /// Names have priority over ID prefixes, and a prefix must be unique among both kinds of containers.
 fn choose(
-    node: &NodeHandle,
+    node: &ContainerAccess,
     text: &str,
     find_task: impl FnOnce() -> Result<TaskView, ApiError>,
 ) -> Result<Target, ApiError> {

@@ -5,7 +5,7 @@ use shoal_containers::{ExecSpec, WindowSize};
 use shoal_engine::tasks::{self, ExecRequest, Session, TaskError, check_access};
 use shoal_sys::error_chain::chain;
 
-use crate::NodeHandle;
+use crate::engine::ContainerAccess;
 use crate::engine::containers::{self, Target};
 use crate::http::error::ApiError;
 
@@ -17,11 +17,11 @@ pub(super) enum ExecHost {
 }
 
 impl ExecHost {
-    pub(super) fn find(node: &NodeHandle, text: &str) -> Result<Self, ApiError> {
+    pub(super) fn find(node: &ContainerAccess, text: &str) -> Result<Self, ApiError> {
         Ok(match containers::exec_target(node, text)? {
             Target::Task(task) => {
                 // Check access now, because Docker clients do not show the reason when the start request fails.
-                check_access(&node.views(), &node.about.id, &task.node)?;
+                check_access(&node.cluster.views(), &node.cluster.about.id, &task.node)?;
                 Self::Task { on: task.node, task: task.report.id }
             }
             Target::Standalone(container) => Self::Standalone(container.id.clone()),
@@ -35,9 +35,9 @@ impl ExecHost {
         }
     }
 
-    pub(super) fn check_running(&self, node: &NodeHandle) -> Result<(), ApiError> {
+    pub(super) fn check_running(&self, node: &ContainerAccess) -> Result<(), ApiError> {
         match self {
-            Self::Task { task, .. } => node.views().task(task).map_or(Ok(()), containers::check_running),
+            Self::Task { task, .. } => node.cluster.views().task(task).map_or(Ok(()), containers::check_running),
             Self::Standalone(id) => {
                 let container = node.standalone.find_exactly(id).ok_or_else(|| ApiError::not_found("container", id))?;
                 container.check_running()?;
@@ -48,12 +48,12 @@ impl ExecHost {
 
     pub(super) async fn run(
         self,
-        node: &NodeHandle,
+        node: &ContainerAccess,
         spec: ExecSpec,
         size: Option<WindowSize>,
     ) -> Result<Session, TaskError> {
         match self {
-            Self::Task { on, task } => (node.task_router)(on).exec(ExecRequest { task, spec, size }).await,
+            Self::Task { on, task } => (node.cluster.task_router)(on).exec(ExecRequest { task, spec, size }).await,
             Self::Standalone(id) => match node.standalone.runtime.exec(&id, &spec, size).await {
                 Ok(exec) => Ok(tasks::exec_session(exec)),
                 Err(error) => Err(TaskError::NotRun { exit_code: error.exit_code(), message: chain(&error) }),
@@ -62,7 +62,7 @@ impl ExecHost {
     }
 
     /// Publishes an event if this is a standalone container.
-    pub(super) fn emit(&self, node: &NodeHandle, action: &str, attributes: &[(&str, String)]) {
+    pub(super) fn emit(&self, node: &ContainerAccess, action: &str, attributes: &[(&str, String)]) {
         if let Self::Standalone(id) = self
             && let Some(container) = node.standalone.find_exactly(id)
         {

@@ -7,12 +7,12 @@ use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use shoal_containers::{ExecSpec, WindowSize};
 use shoal_engine::tasks::SessionInput;
+use shoal_operations::describe::names::hex;
 use shoal_sys::random::random;
 use tokio::sync::mpsc;
 
 use super::{Detach, ExecHost};
 use crate::http::error::{ApiError, abbreviate};
-use crate::shoal::status::hex;
 
 /// Maximum number of instances. At the limit, exited instances are evicted first, then instances that never started.
 const INSTANCES_MAX: usize = 2_000;

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use shoal_cluster::TaskId;
 use shoal_engine::executor::logs::{LogContext, LogOptions};
+use shoal_operations::cluster::ClusterAccess;
+use shoal_operations::describe::tasks::spec_of_task;
 use tokio::time::timeout;
 
-use crate::NodeHandle;
 use crate::engine::containers;
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -16,10 +17,10 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 const ALWAYS_SHOWN: [&str; 3] = ["com.docker.swarm.node.id", "com.docker.swarm.service.id", "com.docker.swarm.task.id"];
 
 /// Returns a task's attributes as `,NAME=VALUE…`. The result is empty if the task's node does not respond.
-pub(super) async fn fetch(node: &NodeHandle, id: &TaskId) -> String {
+pub(super) async fn fetch(node: &ClusterAccess, id: &TaskId) -> String {
     let views = node.views();
     let has_attributes = |task: &_| {
-        let options = containers::spec_of(&views, task).and_then(|spec| LogOptions::parse(&spec.container).ok());
+        let options = spec_of_task(&views, task).and_then(|spec| LogOptions::parse(&spec.container).ok());
         options.is_some_and(|options| options.has_attributes())
     };
     let Some(task) = views.task(id).filter(|task| has_attributes(task)) else { return String::new() };

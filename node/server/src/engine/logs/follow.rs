@@ -15,12 +15,12 @@ use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, TaskId, Views};
 use shoal_engine::tasks::merge::{LogMerger, MergeOrder, Merged, REORDER_WINDOW};
 use shoal_engine::tasks::{LOG_TASKS_MAX, LogRequest, TaskError, TaskLine};
+use shoal_operations::cluster::ClusterAccess;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::options::Options;
 use super::{Owner, STDERR, STDOUT, attributes, frame};
-use crate::NodeHandle;
 
 /// Delay before a failed log request is retried.
 const RETRY: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ impl Scope {
 
 /// The state of one log request.
 struct LogCollector {
-    node: NodeHandle,
+    node: ClusterAccess,
     scope: Scope,
     options: Options,
     tty: bool,
@@ -107,7 +107,13 @@ impl LogCursor {
 }
 
 /// Sends frames until the logs end or the client disconnects.
-pub(super) async fn follow(node: NodeHandle, scope: Scope, options: Options, tty: bool, frames: mpsc::Sender<Bytes>) {
+pub(super) async fn follow(
+    node: ClusterAccess,
+    scope: Scope,
+    options: Options,
+    tty: bool,
+    frames: mpsc::Sender<Bytes>,
+) {
     let order = if options.follow { MergeOrder::Following(REORDER_WINDOW) } else { MergeOrder::Strict };
     let mut views = node.views.clone();
     let mut collector = LogCollector {

@@ -15,12 +15,12 @@ use shoal_engine::standalone::Container;
 
 use super::options::Options;
 use super::{STDERR, STDOUT, UNREADABLE, attributes, content_type, frame};
-use crate::NodeHandle;
+use crate::engine::ContainerAccess;
 use crate::http::error::ApiError;
 
 /// Returns batches of lines. A followed log ends with the current run.
 pub(crate) async fn read(
-    node: &NodeHandle,
+    node: &ContainerAccess,
     container: &Container,
     query: LogQuery,
 ) -> Result<impl Stream<Item = io::Result<Vec<LogLine>>> + use<>, ApiError> {
@@ -33,7 +33,11 @@ pub(crate) async fn read(
     Ok(futures::stream::unfold(log, |mut log| async move { Some((log.next().await?, log)) }))
 }
 
-pub(super) async fn answer(node: &NodeHandle, container: &Container, options: Options) -> Result<Response, ApiError> {
+pub(super) async fn answer(
+    node: &ContainerAccess,
+    container: &Container,
+    options: Options,
+) -> Result<Response, ApiError> {
     let record = container.record();
     if record.log_options()?.is_unreadable {
         return Err(ApiError::UseInstead(UNREADABLE));

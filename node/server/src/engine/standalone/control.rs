@@ -10,13 +10,13 @@ use serde_json::{Map, Value, json};
 use shoal_engine::standalone::Container;
 
 use super::complete;
-use crate::NodeHandle;
+use crate::engine::ContainerAccess;
 use crate::engine::containers::{self, Target};
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
 
-fn find(node: &NodeHandle, text: &str) -> Result<Arc<Container>, ApiError> {
+fn find(node: &ContainerAccess, text: &str) -> Result<Arc<Container>, ApiError> {
     match containers::target(node, text)? {
         Target::Standalone(container) => Ok(container),
         Target::Task(_) => Err(ApiError::UseInstead(
@@ -28,7 +28,7 @@ fn find(node: &NodeHandle, text: &str) -> Result<Arc<Container>, ApiError> {
 
 /// `POST /containers/{id}/start`
 pub(crate) async fn start(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
     Parsed(body): Parsed<Map<String, Value>>,
@@ -47,7 +47,7 @@ pub(crate) async fn start(
 
 /// `POST /containers/{id}/restart?signal=NAME&t=SECONDS`
 pub(crate) async fn restart(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
@@ -58,14 +58,14 @@ pub(crate) async fn restart(
 }
 
 /// `POST /containers/{id}/pause`
-pub(crate) async fn pause(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<StatusCode, ApiError> {
+pub(crate) async fn pause(State(node): State<ContainerAccess>, Segment(id): Segment) -> Result<StatusCode, ApiError> {
     let container = find(&node, &id)?;
     complete(&node, |all| async move { all.pause(&container).await }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `POST /containers/{id}/unpause`
-pub(crate) async fn unpause(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<StatusCode, ApiError> {
+pub(crate) async fn unpause(State(node): State<ContainerAccess>, Segment(id): Segment) -> Result<StatusCode, ApiError> {
     let container = find(&node, &id)?;
     complete(&node, |all| async move { all.unpause(&container).await }).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -73,7 +73,7 @@ pub(crate) async fn unpause(State(node): State<NodeHandle>, Segment(id): Segment
 
 /// `POST /containers/{id}/rename?name=NAME`
 pub(crate) async fn rename(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
@@ -85,7 +85,7 @@ pub(crate) async fn rename(
 
 /// `POST /containers/{id}/update`
 pub(crate) async fn update(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     Segment(id): Segment,
     Parsed(change): Parsed<HostConfig>,
 ) -> Result<Json<Value>, ApiError> {

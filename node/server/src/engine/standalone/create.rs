@@ -11,12 +11,13 @@ use shoal_engine::standalone::{LIKE_LABEL, NewContainer};
 use shoal_images::Image;
 
 use super::complete;
-use crate::engine::{attachments, containers, images};
+use crate::engine::{ContainerAccess, containers};
+use crate::http::audit::Created;
 use crate::http::body::{Parsed, from_value};
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::Params;
-use crate::monitoring::audit::Created;
-use crate::{NodeHandle, lookup};
+use crate::networks::attachments;
+use crate::{images, lookup};
 
 /// The fields of the request that are not part of the container's `Config`.
 #[derive(Default, Deserialize)]
@@ -30,7 +31,7 @@ struct OtherFields {
 
 /// `POST /containers/create?name=NAME&platform=PLATFORM`
 pub(crate) async fn create(
-    State(node): State<NodeHandle>,
+    State(node): State<ContainerAccess>,
     params: Params,
     Parsed(body): Parsed<Map<String, Value>>,
 ) -> Result<Response, ApiError> {
@@ -77,7 +78,7 @@ fn parse(mut body: Map<String, Value>) -> Result<NewContainer, ApiError> {
 }
 
 /// Replaces the name in a mode such as `container:NAME` with the container's ID.
-fn resolve_container(node: &NodeHandle, mode: &mut Option<String>) -> Result<(), ApiError> {
+fn resolve_container(node: &ContainerAccess, mode: &mut Option<String>) -> Result<(), ApiError> {
     if let Some(name) = mode.as_deref().and_then(|mode| mode.strip_prefix("container:")) {
         // Clients would respond to status 404 by pulling the image.
         let target = containers::target(node, name).map_err(|error| ApiError::BadRequest(error.to_string()))?;
@@ -88,12 +89,12 @@ fn resolve_container(node: &NodeHandle, mode: &mut Option<String>) -> Result<(),
 
 /// Returns the ID of the requested image, or of the service's image for `shoal run --like`.
 async fn choose_image(
-    node: &NodeHandle,
+    node: &ContainerAccess,
     request: &mut NewContainer,
     platform: Option<&str>,
 ) -> Result<String, ApiError> {
     if let Some(name) = request.config.image.as_deref().filter(|name| !name.is_empty()) {
-        let image = images::find(node, name).await?;
+        let image = images::find(&node.images, name).await?;
         if let Some(platform) = platform.filter(|platform| !is_for(&image, platform)) {
             return Err(ApiError::NotFound(format!(
                 "image with reference {name} was found but does not match the specified platform {}",
@@ -106,8 +107,10 @@ async fn choose_image(
     let Some(name) = request.config.labels.as_ref().and_then(|labels| labels.get(LIKE_LABEL)) else {
         return Err(ApiError::BadRequest("no image specified".to_owned()));
     };
-    node.member_sources()?;
-    let views = node.views();
+    if node.cluster.is_waiting() {
+        return Err(ApiError::not_member(&node.cluster));
+    }
+    let views = node.cluster.views();
     let service = lookup::service(&views, name)?;
     Ok(node.standalone.make_like(request, service, attachments::names(&views, service)).await?)
 }

@@ -8,14 +8,14 @@ use shoal_api::timestamp::now_ms;
 use shoal_api::units::duration;
 use shoal_engine::standalone::{Container, Record, Status};
 
-use crate::NodeHandle;
+use crate::engine::ContainerAccess;
 use crate::engine::containers::{Listed, command_line, show_health, time};
 
 /// The fields that Docker always shows, with their values when they are not set.
 static DEFAULTS: LazyLock<Value> =
     LazyLock::new(|| serde_json::from_str(include_str!("defaults.json")).expect("the file is valid JSON"));
 
-pub(crate) fn inspect(node: &NodeHandle, container: &Container) -> Value {
+pub(crate) fn inspect(node: &ContainerAccess, container: &Container) -> Value {
     let record = container.record();
     let command = record.command();
     let execs = node.execs.running_in(&container.id);
@@ -86,7 +86,7 @@ fn mounts(record: &Record) -> Value {
     record.mounts.iter().filter(|mount| mount.is_listed()).map(|mount| mount.show()).collect()
 }
 
-pub(crate) fn listed<'a>(node: &NodeHandle, container: &'a Container) -> Listed<'a> {
+pub(crate) fn listed<'a>(node: &ContainerAccess, container: &'a Container) -> Listed<'a> {
     let record = container.record();
     let networks = &node.standalone.networks;
     let settings = networks.settings(&container.id);

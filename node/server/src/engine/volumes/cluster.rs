@@ -10,19 +10,20 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{NodeId, Views};
 use shoal_engine::volumes::inventory::{InventoryRequest, StoredCopy};
 use shoal_engine::volumes::users;
+use shoal_operations::volumes::VolumeAccess;
+use shoal_operations::volumes::inventories::{self, Inventories, is_up};
 
-use super::inventories::{self, Inventories, is_up};
 use super::{DRIVER, FILTERS, parse};
 use crate::http::error::ApiError;
 use crate::http::filters::Filters;
 use crate::http::params::Params;
-use crate::{NodeHandle, lookup};
+use crate::lookup;
 
 /// The time that each node spends on measuring its volumes.
 const MEASURE_MS: u64 = 3_000;
 
 /// `GET /shoal/volumes?filters=…&volume=NAME`. With `volume`, only that volume is listed, and it is not measured.
-pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<ClusterVolumes>, ApiError> {
+pub(crate) async fn list(State(node): State<VolumeAccess>, params: Params) -> Result<Json<ClusterVolumes>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let dangling = filters.flag("dangling")?;
     let named = filters.patterns("name")?;
@@ -33,8 +34,8 @@ pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
     let inventories = inventories::of_all(&node, &request).await;
     let Json(local) = super::list(State(node.clone()), Params::default()).await?;
 
-    let views = node.views();
-    let mut volumes = merge(&views, node.about.id, &inventories, &local.volumes);
+    let views = node.cluster.views();
+    let mut volumes = merge(&views, node.cluster.about.id, &inventories, &local.volumes);
     let in_containers = used_by_containers(&views, &inventories);
     let is_dangling = |volume: &ClusterVolume| {
         volume.services.is_empty() && !in_containers.contains(&(volume.name.clone(), volume.node.clone()))
@@ -47,8 +48,9 @@ pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
             && dangling.is_none_or(|dangling| dangling == is_dangling(volume))
     });
 
-    let failed =
-        inventories.into_iter().filter_map(|(id, answer)| Some((lookup::node_name(&views, &id), answer.err()?)));
+    let failed = inventories
+        .into_iter()
+        .filter_map(|(id, answer)| Some((lookup::node_name(&views, &id), answer.err()?.to_string())));
     Ok(Json(ClusterVolumes { volumes, unanswered: failed.collect() }))
 }
 
@@ -168,7 +170,9 @@ mod tests {
                 ..Default::default()
             })
         };
-        let inventories = [(node(1), inventory(1)), (node(2), inventory(2)), (node(3), Err(String::new()))].into();
+        let inventories =
+            [(node(1), inventory(1)), (node(2), inventory(2)), (node(3), Err(inventories::InventoryError::Timeout))]
+                .into();
 
         let volumes = merge(&views, node(1), &inventories, &[]);
         let rows: Vec<_> = volumes

@@ -12,9 +12,9 @@ use shoal_cluster::intent::model::service::container::{VolumeName, VolumeOptions
 use shoal_engine::volumes::About;
 use shoal_engine::volumes::driver::Driver;
 use shoal_engine::volumes::local::{ANONYMOUS_LABEL, Placement, Wanted, anonymous_name};
+use shoal_operations::volumes::VolumeAccess;
 
 use super::{DRIVER, blocking, emit, find, parse, plugin, share, show};
-use crate::NodeHandle;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 use crate::swarm::spec;
@@ -24,7 +24,7 @@ const PROJECT_LABEL: &str = "com.docker.compose.project";
 
 /// `POST /volumes/create`
 pub(super) async fn create(
-    State(node): State<NodeHandle>,
+    State(node): State<VolumeAccess>,
     Parsed(request): Parsed<VolumeCreateRequest>,
 ) -> Result<(StatusCode, Json<ShownVolume>), ApiError> {
     if request.cluster_volume_spec.is_some() {
@@ -63,39 +63,39 @@ pub(super) async fn create(
 }
 
 /// Returns `true` if this node cannot record a volume in the cluster.
-fn must_be_local(node: &NodeHandle, name: &VolumeName, has_driver: bool) -> Result<bool, ApiError> {
-    if has_driver && node.is_locked() {
+fn must_be_local(node: &VolumeAccess, name: &VolumeName, has_driver: bool) -> Result<bool, ApiError> {
+    if has_driver && node.cluster.is_locked() {
         return Err(ApiError::Locked);
     }
 
     let has_options = node.volumes.find(name).is_some_and(|volume| volume.about.options.is_some());
     let is_separate = has_options || super::is_namesake(node, name);
-    Ok(is_separate || node.is_removed() || (has_driver && node.check_manager().is_err()))
+    Ok(is_separate || node.cluster.is_removed() || (has_driver && node.cluster.check_manager().is_err()))
 }
 
-async fn create_local(node: &NodeHandle, wanted: Wanted) -> Result<ShownVolume, ApiError> {
-    let provided = node.volumes.provide(&wanted, Placement::new(node.about.id, node.views())).await?;
+async fn create_local(node: &VolumeAccess, wanted: Wanted) -> Result<ShownVolume, ApiError> {
+    let provided = node.volumes.provide(&wanted, Placement::new(node.cluster.about.id, node.cluster.views())).await?;
     if provided.is_new {
         emit(node, "create", &wanted.name, provided.driver.name());
     }
 
     // A share that only a service declares has no record of its own.
     let found = find(node, &wanted.name).await?;
-    Ok(found.unwrap_or_else(|| show(&node.views(), node, &share(node, &wanted.name))))
+    Ok(found.unwrap_or_else(|| show(&node.cluster.views(), &node.cluster, &share(node, &wanted.name))))
 }
 
 /// Creates a directory on this node. A member of a cluster also claims the volume, unless it is a share.
 async fn create_directory(
-    node: &NodeHandle,
+    node: &VolumeAccess,
     name: VolumeName,
     labels: BTreeMap<String, String>,
 ) -> Result<ShownVolume, ApiError> {
-    let views = node.views();
-    node.volumes.check_present(&name, node.about.id, &views)?;
+    let views = node.cluster.views();
+    node.volumes.check_present(&name, node.cluster.about.id, &views)?;
 
-    let is_claimed = !node.is_waiting() && !views.shares.contains_key(&name);
-    if is_claimed && views.volumes.get(&name) != Some(&node.about.id) {
-        node.apply(Command::ClaimVolume(name.clone())).await?;
+    let is_claimed = !node.cluster.is_waiting() && !views.shares.contains_key(&name);
+    if is_claimed && views.volumes.get(&name) != Some(&node.cluster.about.id) {
+        node.cluster.apply(Command::ClaimVolume(name.clone())).await?;
     }
 
     let is_new = node.volumes.find(&name).is_none();
@@ -103,18 +103,18 @@ async fn create_directory(
     if is_new && !is_claimed {
         emit(node, "create", &created.name, DRIVER);
     }
-    Ok(show(&node.views(), node, &created))
+    Ok(show(&node.cluster.views(), &node.cluster, &created))
 }
 
-async fn create_share(node: &NodeHandle, name: &VolumeName, options: VolumeOptions) -> Result<(), ApiError> {
-    let views = node.views();
+async fn create_share(node: &VolumeAccess, name: &VolumeName, options: VolumeOptions) -> Result<(), ApiError> {
+    let views = node.cluster.views();
     options.check(name).map_err(|error| ApiError::BadRequest(error.to_string()))?;
 
     let is_taken = views.volumes.contains_key(name) || node.volumes.has_contents(name) || node.volumes.is_local(name);
     match views.shares.get(name) {
         Some(current) if *current == options => Ok(()),
         None if !is_taken => {
-            node.apply(Command::WriteShare { name: name.clone(), options: Some(options) }).await?;
+            node.cluster.apply(Command::WriteShare { name: name.clone(), options: Some(options) }).await?;
             Ok(())
         }
         _ => Err(ApiError::Conflict(format!("volume {name} exists with other options: remove it first"))),

@@ -10,14 +10,15 @@ use shoal_cluster::reports::plugins::Scope;
 use shoal_cluster::{Command, NodeId, Views};
 use shoal_engine::volumes::About;
 use shoal_engine::volumes::plugins::{Failure, PluginError, PluginVolume};
+use shoal_operations::describe::plugins;
+use shoal_operations::volumes::VolumeAccess;
 
 use crate::http::error::ApiError;
-use crate::swarm::plugins;
-use crate::{NodeHandle, lookup};
+use crate::lookup;
 
 /// Returns the plugin volumes that the cluster or this node knows.
-fn all(node: &NodeHandle) -> BTreeMap<VolumeName, PluginVolume> {
-    let declared = plugins::volumes(&node.views()).into_iter();
+fn all(node: &VolumeAccess) -> BTreeMap<VolumeName, PluginVolume> {
+    let declared = plugins::volumes(&node.cluster.views()).into_iter();
     let declared = declared.map(|(name, driver)| (name, PluginVolume { driver, about: About::default() }));
 
     // A directory with data on this node takes precedence, so that it can still be listed, exported and removed.
@@ -25,16 +26,16 @@ fn all(node: &NodeHandle) -> BTreeMap<VolumeName, PluginVolume> {
     declared.chain(node.volumes.plugins.list()).collect()
 }
 
-pub(super) fn list(node: &NodeHandle) -> BTreeMap<VolumeName, ShownVolume> {
+pub(super) fn list(node: &VolumeAccess) -> BTreeMap<VolumeName, ShownVolume> {
     all(node).into_iter().map(|(name, volume)| (name.clone(), show(node, &name, volume))).collect()
 }
 
-pub(super) fn find(node: &NodeHandle, name: &VolumeName) -> Option<PluginVolume> {
+pub(super) fn find(node: &VolumeAccess, name: &VolumeName) -> Option<PluginVolume> {
     all(node).remove(name)
 }
 
 /// Rejects a command that needs the files of a volume, if a plugin manages them.
-pub(super) fn reject(node: &NodeHandle, name: &VolumeName) -> Result<(), ApiError> {
+pub(super) fn reject(node: &VolumeAccess, name: &VolumeName) -> Result<(), ApiError> {
     let Some(PluginVolume { driver, .. }) = find(node, name) else { return Ok(()) };
     Err(ApiError::Conflict(format!(
         "volume {name} belongs to the volume plugin {}: use the tools of its storage system, or mount it in a task",
@@ -44,12 +45,12 @@ pub(super) fn reject(node: &NodeHandle, name: &VolumeName) -> Result<(), ApiErro
 
 /// Creates a volume on a manager and records its driver, so that services can mount the volume by name alone.
 pub(super) async fn create(
-    node: &NodeHandle,
+    node: &VolumeAccess,
     name: &VolumeName,
     driver: VolumeDriver,
     labels: &BTreeMap<String, String>,
 ) -> Result<ShownVolume, ApiError> {
-    let views = node.views();
+    let views = node.cluster.views();
     let existing = find(node, name);
     let is_other = match &existing {
         Some(existing) => {
@@ -69,22 +70,22 @@ pub(super) async fn create(
     let is_new = existing.is_none();
     let driver = existing.map_or(driver, |existing| existing.driver);
     let scope = node.volumes.plugins.scope(name, &driver).await.map_err(failed)?;
-    if let Some(holder) = views.volumes.get(name).filter(|holder| **holder != node.about.id) {
+    if let Some(holder) = views.volumes.get(name).filter(|holder| **holder != node.cluster.about.id) {
         return Err(elsewhere(&views, name, holder));
     }
 
     // Write the record first. If the cluster rejects it, the plugin has not allocated any storage.
     if !views.plugin_volumes.contains_key(name) {
-        node.apply(Command::WritePluginVolume { name: name.clone(), driver: driver.clone() }).await?;
+        node.cluster.apply(Command::WritePluginVolume { name: name.clone(), driver: driver.clone() }).await?;
     }
     if let Err(error) = node.volumes.plugins.create(name, &driver, labels).await {
         if is_new {
-            node.apply(Command::WriteShare { name: name.clone(), options: None }).await?;
+            node.cluster.apply(Command::WriteShare { name: name.clone(), options: None }).await?;
         }
         return Err(failed(error));
     }
     if scope == Scope::Local {
-        node.apply(Command::ClaimVolume(name.clone())).await?;
+        node.cluster.apply(Command::ClaimVolume(name.clone())).await?;
     } else if is_new {
         super::emit(node, "create", name, &driver.name);
     }
@@ -95,14 +96,14 @@ pub(super) async fn create(
 
 /// Removes a volume from its plugin. With `force`, the volume is forgotten even if its plugin or node is gone.
 pub(super) async fn remove(
-    node: &NodeHandle,
+    node: &VolumeAccess,
     name: &VolumeName,
     driver: &VolumeDriver,
     force: bool,
 ) -> Result<(), ApiError> {
-    let views = node.views();
+    let views = node.cluster.views();
     let holder = views.volumes.get(name);
-    let other = holder.filter(|holder| **holder != node.about.id);
+    let other = holder.filter(|holder| **holder != node.cluster.about.id);
     let is_up = |holder: &NodeId| views.member(holder).is_some_and(|member| member.state.is_up());
     if let Some(holder) = other.filter(|holder| !force || is_up(holder)) {
         return Err(elsewhere(&views, name, holder));
@@ -117,7 +118,7 @@ pub(super) async fn remove(
     let _reserved = node.volumes.references.reserve(name)?;
     let is_recorded = views.plugin_volumes.contains_key(name);
     if is_recorded {
-        node.check_manager()?;
+        node.cluster.check_manager()?;
     }
     if other.is_none() {
         match node.volumes.plugins.remove(name, driver).await {
@@ -129,10 +130,10 @@ pub(super) async fn remove(
     }
 
     if is_recorded {
-        node.apply(Command::WriteShare { name: name.clone(), options: None }).await?;
+        node.cluster.apply(Command::WriteShare { name: name.clone(), options: None }).await?;
     }
     if holder.is_some() {
-        node.apply(Command::ReleaseVolume(name.clone())).await?;
+        node.cluster.apply(Command::ReleaseVolume(name.clone())).await?;
     } else {
         super::emit(node, "destroy", name, &driver.name);
     }
@@ -140,18 +141,18 @@ pub(super) async fn remove(
 }
 
 /// Shows a volume with the mount point that its plugin reports.
-pub(super) async fn inspect(node: &NodeHandle, name: &VolumeName, volume: PluginVolume) -> ShownVolume {
+pub(super) async fn inspect(node: &VolumeAccess, name: &VolumeName, volume: PluginVolume) -> ShownVolume {
     let mountpoint = node.volumes.plugins.path(name, &volume.driver).await.unwrap_or_default();
     ShownVolume { mountpoint, ..show(node, name, volume) }
 }
 
 /// Shows a volume without calling its plugin, so that a plugin that hangs cannot delay a list.
-fn show(node: &NodeHandle, name: &VolumeName, volume: PluginVolume) -> ShownVolume {
-    let views = node.views();
+fn show(node: &VolumeAccess, name: &VolumeName, volume: PluginVolume) -> ShownVolume {
+    let views = node.cluster.views();
     let scopes = views.plugins.values().filter_map(|states| states.get(volume.driver.plugin())?.scope());
     let is_global = scopes.min() == Some(Scope::Global);
     let holder = match views.volumes.get(name) {
-        Some(holder) if *holder == node.about.id => None,
+        Some(holder) if *holder == node.cluster.about.id => None,
         Some(holder) => Some(lookup::node_name(&views, holder)),
         None => Some(if is_global { "any" } else { "none" }.to_owned()),
     };

@@ -14,14 +14,15 @@ use shoal_engine::volumes::copies::COPY_OF_LABEL;
 use shoal_engine::volumes::inventory::{InventoryRequest, disk_usage};
 use shoal_engine::volumes::local::ANONYMOUS_LABEL;
 use shoal_engine::volumes::{Volume, users};
+use shoal_operations::volumes::VolumeAccess;
+use shoal_operations::volumes::inventories::{self, is_supported, is_up};
+use shoal_operations::volumes::transfer::{finish, open};
 
-use super::archive::{finish, open};
-use super::inventories::{self, is_supported, is_up};
 use super::{DRIVER, blocking, emit, is_namesake, local, not_here, parse, plugin, used};
 use crate::http::error::ApiError;
 use crate::http::filters::Filters;
 use crate::http::params::{Params, Segment};
-use crate::{NodeHandle, lookup};
+use crate::lookup;
 
 const PRUNE_FILTERS: &[&str] = &["label", "label!", "all"];
 /// The time after which a prune stops measuring the space that it frees.
@@ -29,7 +30,7 @@ const MEASURE_MAX: Duration = Duration::from_secs(30);
 
 /// `DELETE /volumes/{name}?force=1`: removes this node's volume. `force` gives up a volume whose node is not up.
 pub(crate) async fn remove(
-    State(node): State<NodeHandle>,
+    State(node): State<VolumeAccess>,
     Segment(name): Segment,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
@@ -43,13 +44,13 @@ pub(crate) async fn remove(
 
 /// `DELETE /shoal/volumes/{name}?node=NODE&force=1`: removes the copy on one node, and never any other copy.
 pub(crate) async fn remove_copy(
-    State(node): State<NodeHandle>,
+    State(node): State<VolumeAccess>,
     Segment(name): Segment,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
     let name = parse(&name)?;
-    let views = node.views();
-    let at = lookup::node(&views, node.about.id, params.text("node").unwrap_or_default())?.id;
+    let views = node.cluster.views();
+    let at = lookup::node(&views, node.cluster.about.id, params.text("node").unwrap_or_default())?.id;
     let holder = views.volumes.get(&name).copied();
     if holder == Some(at) {
         plugin::reject(&node, &name)?;
@@ -74,15 +75,15 @@ pub(crate) async fn remove_copy(
         check_holder_has_data(&node, &name, holder, &at_name).await?;
     }
 
-    finish(open(&node, at, VolumeRequest::Remove(name.clone())).await?).await?;
+    finish(open(&node.cluster, at, VolumeRequest::Remove(name.clone())).await?).await?;
     if holder == Some(at) {
-        node.apply(Command::ReleaseVolume(name)).await?;
+        node.cluster.apply(Command::ReleaseVolume(name)).await?;
     }
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn remove_one(node: &NodeHandle, name: VolumeName, force: bool) -> Result<(), ApiError> {
-    let views = node.views();
+async fn remove_one(node: &VolumeAccess, name: VolumeName, force: bool) -> Result<(), ApiError> {
+    let views = node.cluster.views();
     let is_namesake = is_namesake(node, &name);
     if is_namesake && force && views.volumes.get(&name).is_some_and(|holder| !is_up(&views, holder)) {
         return Err(ApiError::Conflict(format!(
@@ -92,7 +93,7 @@ async fn remove_one(node: &NodeHandle, name: VolumeName, force: bool) -> Result<
     }
 
     let holder = views.volumes.get(&name).copied().filter(|_| !is_namesake);
-    let other = holder.filter(|holder| *holder != node.about.id);
+    let other = holder.filter(|holder| *holder != node.cluster.about.id);
     if force && other.is_some_and(|other| !is_up(&views, &other)) {
         return give_up(node, name).await;
     }
@@ -110,12 +111,12 @@ async fn remove_one(node: &NodeHandle, name: VolumeName, force: bool) -> Result<
 
     let is_share = !is_namesake && views.shares.contains_key(&name);
     if is_share {
-        node.apply(Command::WriteShare { name: name.clone(), options: None }).await?;
+        node.cluster.apply(Command::WriteShare { name: name.clone(), options: None }).await?;
     }
 
     match other {
-        Some(_) if !here => return Err(not_here(&views, node, &name)),
-        Some(other) => check_holder_has_data(node, &name, other, node.about.name.as_str()).await?,
+        Some(_) if !here => return Err(not_here(&views, &node.cluster, &name)),
+        Some(other) => check_holder_has_data(node, &name, other, node.cluster.about.name.as_str()).await?,
         None if holder.is_none() && !here && !force && !is_share => {
             return Err(ApiError::not_found("volume", name.as_str()));
         }
@@ -131,8 +132,8 @@ async fn remove_one(node: &NodeHandle, name: VolumeName, force: bool) -> Result<
     }
 
     // Removing another copy does not release the volume from the node that holds it.
-    if holder == Some(node.about.id) {
-        node.apply(Command::ReleaseVolume(name)).await?;
+    if holder == Some(node.cluster.about.id) {
+        node.cluster.apply(Command::ReleaseVolume(name)).await?;
     } else if here || is_share {
         emit(node, "destroy", &name, DRIVER);
     }
@@ -140,11 +141,11 @@ async fn remove_one(node: &NodeHandle, name: VolumeName, force: bool) -> Result<
 }
 
 /// Releases a volume whose node is not up. No data is deleted: each node renames its outdated copy.
-async fn give_up(node: &NodeHandle, name: VolumeName) -> Result<(), ApiError> {
-    node.apply(Command::ReleaseVolume(name.clone())).await?;
+async fn give_up(node: &VolumeAccess, name: VolumeName) -> Result<(), ApiError> {
+    node.cluster.apply(Command::ReleaseVolume(name.clone())).await?;
 
     // This node would soon rename its copy anyway, but the client may create the volume again immediately.
-    let views = node.views();
+    let views = node.cluster.views();
     let is_used = users::global_service(&views, &name).is_some() || node.volumes.references.count(&name) > 0;
     if views.volumes.contains_key(&name) || is_used {
         return Ok(());
@@ -153,9 +154,14 @@ async fn give_up(node: &NodeHandle, name: VolumeName) -> Result<(), ApiError> {
 }
 
 /// Returns an error if the copy on the node `at` may be the only copy that is left.
-async fn check_holder_has_data(node: &NodeHandle, name: &VolumeName, holder: NodeId, at: &str) -> Result<(), ApiError> {
-    let views = node.views();
-    let can_ask = node.check_manager().is_ok() && is_supported(&views, &holder);
+async fn check_holder_has_data(
+    node: &VolumeAccess,
+    name: &VolumeName,
+    holder: NodeId,
+    at: &str,
+) -> Result<(), ApiError> {
+    let views = node.cluster.views();
+    let can_ask = node.cluster.check_manager().is_ok() && is_supported(&views, &holder);
     if is_up(&views, &holder) && !can_ask {
         return Ok(());
     }
@@ -165,7 +171,7 @@ async fn check_holder_has_data(node: &NodeHandle, name: &VolumeName, holder: Nod
     let why = match inventories::of(node, holder, request).await {
         Ok(inventory) if inventory.volumes.contains_key(name) => return Ok(()),
         Ok(_) => "it has no data for the volume".to_owned(),
-        Err(why) => why,
+        Err(why) => why.to_string(),
     };
     Err(ApiError::Conflict(format!(
         "the copy of volume {name} on {at} may be the last one, because the volume lives on node {} and {why}: to \
@@ -188,7 +194,7 @@ fn in_use(views: &Views, name: &VolumeName) -> ApiError {
 
 /// `POST /volumes/prune`: removes this node's unused anonymous volumes, and named volumes if the `all` filter is set.
 pub(crate) async fn prune(
-    State(node): State<NodeHandle>,
+    State(node): State<VolumeAccess>,
     params: Params,
 ) -> Result<Json<VolumePruneResponse>, ApiError> {
     let filters = Filters::read(&params, PRUNE_FILTERS)?;
@@ -200,7 +206,9 @@ pub(crate) async fn prune(
     let deadline = Instant::now() + MEASURE_MAX;
     for volume in local(&node).await? {
         let is_chosen = all || volume.about.labels.contains_key(ANONYMOUS_LABEL);
-        let is_spare = is_chosen && !used.contains(&volume.name) && may_prune(&node.views(), node.about.id, &volume);
+        let is_spare = is_chosen
+            && !used.contains(&volume.name)
+            && may_prune(&node.cluster.views(), node.cluster.about.id, &volume);
         if is_spare && filters.prunes(&volume.about.labels.clone().into_iter().collect()) {
             let data = volume.data.clone();
             let bytes = blocking(&node, move |_| Ok(disk_usage(&data, deadline))).await?;

@@ -10,8 +10,9 @@ use shoal_cluster::intent::model::object::Objects;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{ObjectId, Views};
 
+use crate::engine::ContainerAccess;
 use crate::engine::containers::{Target, exec_target};
-use crate::{NodeHandle, lookup};
+use crate::lookup;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Described {
@@ -20,7 +21,7 @@ pub(super) struct Described {
 }
 
 /// Describes a request whose path has no version prefix. Returns `None` if the request is not recorded.
-pub(super) fn describe(node: &NodeHandle, method: &Method, uri: &Uri) -> Option<Described> {
+pub(super) fn describe(node: &ContainerAccess, method: &Method, uri: &Uri) -> Option<Described> {
     let path = uri.path().strip_prefix("/shoal/").unwrap_or(uri.path().trim_start_matches('/'));
     let (collection, rest) = path.split_once('/').unwrap_or((path, ""));
     let rest = rest.strip_suffix("/ws").filter(|rest| rest.ends_with("/attach")).unwrap_or(rest);
@@ -95,9 +96,9 @@ fn is_verb(collection: &str, segment: &str) -> bool {
 }
 
 /// Returns the name of the object that a client has named or identified, or the client's text if there is none.
-fn name_of(node: &NodeHandle, collection: &str, id: &str) -> String {
-    let views = node.views();
-    let own = node.about.id;
+fn name_of(node: &ContainerAccess, collection: &str, id: &str) -> String {
+    let views = node.cluster.views();
+    let own = node.cluster.about.id;
     let name = match collection {
         _ if id.is_empty() => None,
         "services" => lookup::service(&views, id).ok().map(|service| service.spec.name.to_string()),
@@ -115,9 +116,9 @@ fn name_of(node: &NodeHandle, collection: &str, id: &str) -> String {
     name.unwrap_or_else(|| id.to_owned())
 }
 
-fn container_name(node: &NodeHandle, id: &str) -> Option<String> {
+fn container_name(node: &ContainerAccess, id: &str) -> Option<String> {
     Some(match exec_target(node, id).ok()? {
-        Target::Task(task) => task_name(&node.views(), &task),
+        Target::Task(task) => task_name(&node.cluster.views(), &task),
         Target::Standalone(container) => container.record().name.clone(),
     })
 }

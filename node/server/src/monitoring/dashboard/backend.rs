@@ -13,22 +13,26 @@ use shoal_cluster::membership::member::Role;
 use shoal_cluster::{Command, MonitoringCommand, ObjectId, ServiceId};
 use shoal_dashboard::snapshot::Snapshot;
 use shoal_dashboard::{Backend, Usage};
+use shoal_operations::monitoring::MonitoringAccess;
 
 use super::snapshot;
-use crate::NodeHandle;
-use crate::http::server::CurrentNode;
+use crate::http::current::CurrentNode;
 use crate::monitoring::audit::{self, DashboardUser};
 
 pub(super) struct NodeBackend(pub(super) CurrentNode);
 
 impl NodeBackend {
     /// Returns the node if it is a manager, and otherwise a message for the browser.
-    fn manager(&self) -> Result<NodeHandle, &'static str> {
+    fn manager(&self) -> Result<MonitoringAccess, &'static str> {
         match self.0.get() {
             None => Err("This node is starting."),
-            Some(node) if node.is_locked() => Err("This node is locked. Run shoal unlock, or use another manager."),
-            Some(node) if node.is_waiting() || node.is_removed() => Err("This node is not in a cluster."),
-            Some(node) if node.role() == Role::Worker => Err("This node is a worker. Use a manager instead."),
+            Some(node) if node.cluster.is_locked() => {
+                Err("This node is locked. Run shoal unlock, or use another manager.")
+            }
+            Some(node) if node.cluster.is_waiting() || node.cluster.is_removed() => {
+                Err("This node is not in a cluster.")
+            }
+            Some(node) if node.cluster.role() == Role::Worker => Err("This node is a worker. Use a manager instead."),
             Some(node) => Ok(node),
         }
     }
@@ -41,11 +45,12 @@ impl NodeBackend {
         command: MonitoringCommand,
     ) -> BoxFuture<'static, Result<(), String>> {
         let node = self.manager();
-        let entry = node.as_ref().ok().map(|node| audit::new_entry(node, &audit::via_dashboard(user), action, ""));
+        let entry =
+            node.as_ref().ok().map(|node| audit::new_entry(&node.cluster, &audit::via_dashboard(user), action, ""));
 
         Box::pin(async move {
             let node = node?;
-            let applied = node.apply(Command::Monitoring(command)).await;
+            let applied = node.cluster.apply(Command::Monitoring(command)).await;
             let status = Some(if applied.is_ok() { 200 } else { 503 });
             node.monitoring.audit.record(&mut AuditEntry { status, ..entry.unwrap_or_default() });
             applied.map(drop).map_err(|error| error.to_string())
@@ -55,15 +60,15 @@ impl NodeBackend {
 
 impl Backend for NodeBackend {
     fn cluster_id(&self) -> Result<String, &'static str> {
-        self.manager().map(|node| shoal_mesh::identity::short(&node.about.shoal))
+        self.manager().map(|node| shoal_mesh::identity::short(&node.cluster.about.shoal))
     }
 
     fn snapshot(&self) -> Result<Snapshot, &'static str> {
-        self.manager().map(|node| snapshot::of(&node, &node.views()))
+        self.manager().map(|node| snapshot::of(&node, &node.cluster.views()))
     }
 
     fn changes(&self) -> BoxStream<'static, ()> {
-        let views = self.manager().ok().map(|node| node.views);
+        let views = self.manager().ok().map(|node| node.cluster.views);
         let next = |views: Option<tokio::sync::watch::Receiver<_>>| async move {
             let mut views = views?;
             views.changed().await.ok()?;
@@ -73,7 +78,7 @@ impl Backend for NodeBackend {
     }
 
     fn reported_usage(&self) -> BTreeMap<ServiceId, Usage> {
-        let Ok(views) = self.manager().map(|node| node.views()) else { return BTreeMap::new() };
+        let Ok(views) = self.manager().map(|node| node.cluster.views()) else { return BTreeMap::new() };
 
         let mut services: BTreeMap<ServiceId, Usage> = BTreeMap::new();
         for task in views.tasks.iter().filter(|task| task.reachable && !task.report.state.is_final()) {
@@ -93,7 +98,7 @@ impl Backend for NodeBackend {
     }
 
     fn login(&self, id: &ObjectId) -> Option<Login> {
-        self.manager().ok()?.views().monitoring.logins.get(&id.to_string()).cloned()
+        self.manager().ok()?.cluster.views().monitoring.logins.get(&id.to_string()).cloned()
     }
 
     fn add_login(&self, login: Login) -> BoxFuture<'static, Result<(), String>> {

@@ -15,15 +15,18 @@ use shoal_cluster::reports::attempts::Next;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, Views};
-use shoal_dashboard::snapshot::{self as shown, Snapshot, State};
+use shoal_dashboard::snapshot as shown;
+use shoal_dashboard::snapshot::{Snapshot, State};
 use shoal_engine::network::ports;
+use shoal_operations::describe::names::image_text;
+use shoal_operations::describe::pending::PendingReasons;
+use shoal_operations::describe::{conditions, jobs, rollouts, schedules, tasks};
+use shoal_operations::monitoring::MonitoringAccess;
+use shoal_operations::problems;
 
-use crate::NodeHandle;
 use crate::engine::volumes::cluster::services_by_volume;
-use crate::monitoring::problems;
-use crate::swarm::pending::PendingReasons;
-use crate::swarm::spec::{image_text, mode_word};
-use crate::swarm::{conditions, jobs, rollouts, schedules, services, tasks};
+use crate::swarm::services;
+use crate::swarm::spec::mode_word;
 
 /// The maximum number of slots without a task that are listed for each service.
 const WAITING_MAX: usize = 2_000;
@@ -33,7 +36,7 @@ const PORTS_MAX: usize = 16;
 /// The position of each node in [`Snapshot::nodes`].
 type NodeIndex = BTreeMap<NodeId, usize>;
 
-pub(super) fn of(node: &NodeHandle, views: &Views) -> Snapshot {
+pub(super) fn of(node: &MonitoringAccess, views: &Views) -> Snapshot {
     let mut members: Vec<&Member> = views.listed().filter(|member| !views.removed.contains_key(&member.id)).collect();
     members.sort_by_cached_key(|member| shown::natural_order(member.meta.name.as_str()));
     let index: NodeIndex = members.iter().enumerate().map(|(position, member)| (member.id, position)).collect();
@@ -47,7 +50,7 @@ pub(super) fn of(node: &NodeHandle, views: &Views) -> Snapshot {
 
     let mut reasons = PendingReasons::new(views);
     Snapshot {
-        served_by: node.about.name.to_string(),
+        served_by: node.cluster.about.name.to_string(),
         plan: views.agreement.plan,
         intent: views.agreement.intent,
         conflicts: views.conflicts.len() + views.revoked_writes.len(),

@@ -10,17 +10,18 @@ use shoal_cluster::Views;
 use shoal_cluster::intent::model::runs::Outcome;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::membership::member::{Member, MemberState};
+use shoal_operations::cluster::ClusterAccess;
+use shoal_operations::describe::{ca, tasks};
+use shoal_operations::problems;
 
 use super::families::{Families, Value};
-use crate::NodeHandle;
-use crate::monitoring::problems;
-use crate::shoal::{ca, status};
-use crate::swarm::{services, tasks};
+use crate::shoal::status;
+use crate::swarm::services;
 
 /// A metric with one series for each service to which it applies.
 type PerService = (&'static str, &'static str, fn(&Views, &Service) -> Option<Value>);
 
-pub(super) fn add(families: &mut Families, node: &NodeHandle, views: &Views) {
+pub(super) fn add(families: &mut Families, node: &ClusterAccess, views: &Views) {
     nodes(families, views);
     services(families, views);
     convergence(families, node, views);
@@ -28,7 +29,7 @@ pub(super) fn add(families: &mut Families, node: &NodeHandle, views: &Views) {
     let own = views.trust.certificate(&node.about.id).map(|certificate| certificate.until_ms);
     let expiry =
         families.gauge("certificate_expiry_time_seconds", "Expiry time of the root and of this node's certificate.");
-    expiry.with([("certificate", "root")], Value::from_ms(ca::until_ms(ca::root(node, views))));
+    expiry.with([("certificate", "root")], Value::from_ms(ca::until_ms(node.root_certificate(views))));
     if let Some(until_ms) = own {
         expiry.with([("certificate", "node")], Value::from_ms(until_ms));
     }
@@ -130,7 +131,7 @@ fn services(families: &mut Families, views: &Views) {
     }
 }
 
-fn convergence(families: &mut Families, node: &NodeHandle, views: &Views) {
+fn convergence(families: &mut Families, node: &ClusterAccess, views: &Views) {
     families.gauge("cluster_settled", "Whether this node has caught up and acts on the plan.").set(views.settled);
     families.gauge("cluster_majority", "Whether this node sees a majority of the members.").set(views.majority);
     families.gauge("cluster_conflicts", "Objects with conflicting writes.").set(views.conflicts.len());

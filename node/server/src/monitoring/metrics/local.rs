@@ -8,26 +8,27 @@ use shoal_cluster::{TaskId, Views};
 use shoal_containers::Stats;
 use shoal_engine::monitoring::task_counts::Counts;
 use shoal_engine::monitoring::{MemberSources, resources};
+use shoal_operations::cluster::ClusterAccess;
+use shoal_operations::monitoring::MonitoringAccess;
 use shoal_sys::host;
 
 use super::families::{Families, Value};
-use crate::NodeHandle;
 use crate::swarm::nodes::role_word;
 
 /// A metric with one series for each item: its name, its help text, and a function that reads its value.
 type PerItem<T> = (&'static str, &'static str, fn(&T) -> Value);
 
 /// Adds the metrics that a node has even if it is locked or not in a cluster.
-pub(super) fn daemon(families: &mut Families, node: &NodeHandle) {
-    let about = &node.about;
+pub(super) fn daemon(families: &mut Families, node: &MonitoringAccess) {
+    let about = &node.cluster.about;
     // Only managers are locked.
-    let role = if node.is_locked() { Role::Manager } else { node.role() };
+    let role = if node.cluster.is_locked() { Role::Manager } else { node.cluster.role() };
     let info = [("node", about.name.as_str()), ("role", role_word(role)), ("version", env!("CARGO_PKG_VERSION"))];
     families.gauge("daemon_info", "The name, role and version of this node.").with(info, true);
     families
         .gauge("daemon_member", "Whether this node is a running cluster member.")
-        .set(!node.is_waiting() && !node.is_removed());
-    families.gauge("daemon_locked", "Whether this node waits for its unlock key.").set(node.is_locked());
+        .set(!node.cluster.is_waiting() && !node.cluster.is_removed());
+    families.gauge("daemon_locked", "Whether this node waits for its unlock key.").set(node.cluster.is_locked());
     families.gauge("daemon_start_time_seconds", "Start time of the daemon.").set(Value::from_ms(about.started_ms));
     families.gauge("daemon_resident_bytes", "Resident memory of the daemon.").set(host::resident_bytes().unwrap_or(0));
     families
@@ -49,7 +50,7 @@ pub(super) fn daemon(families: &mut Families, node: &NodeHandle) {
     families.gauge("disk_free_bytes", "Free space of the data directory's file system.").set(host.disk_free_bytes);
 }
 
-pub(super) fn network(families: &mut Families, node: &NodeHandle, sources: &MemberSources) {
+pub(super) fn network(families: &mut Families, node: &ClusterAccess, sources: &MemberSources) {
     let traffic = (node.about.traffic)();
     families
         .counter("gossip_bytes", "Traffic on the connections to other nodes: gossip, logs, images and volumes.")
@@ -92,7 +93,7 @@ pub(super) fn network(families: &mut Families, node: &NodeHandle, sources: &Memb
     }
 }
 
-pub(super) async fn tasks(families: &mut Families, node: &NodeHandle, views: &Views, sources: &MemberSources) {
+pub(super) async fn tasks(families: &mut Families, node: &ClusterAccess, views: &Views, sources: &MemberSources) {
     let counters: [PerItem<Counts>; 3] = [
         ("task_starts", "Tasks that this node has started.", |counts| counts.starts.into()),
         ("task_restarts", "Tasks that replaced a task which had failed or exited.", |counts| counts.restarts.into()),
@@ -113,7 +114,7 @@ pub(super) async fn tasks(families: &mut Families, node: &NodeHandle, views: &Vi
 }
 
 /// Returns the service and the slot of each running task on this node. No two tasks have the same labels.
-fn container_labels(node: &NodeHandle, views: &Views) -> BTreeMap<TaskId, (String, String)> {
+fn container_labels(node: &ClusterAccess, views: &Views) -> BTreeMap<TaskId, (String, String)> {
     let mut labels = BTreeMap::new();
     for service in views.services.iter() {
         let local = views.tasks_of(&service.id).iter().filter(|task| task.node == node.about.id);

@@ -6,75 +6,23 @@ use bollard::models::{
     Limit, ServiceSpec as DockerSpec, TaskSpec as DockerTaskSpec, TaskSpecContainerSpec, TaskSpecLogDriver,
     TaskSpecRestartPolicy, TaskSpecRestartPolicyConditionEnum as DockerCondition,
 };
-use shoal_cluster::intent::model::constraint::ConstraintError;
 use shoal_cluster::intent::model::service::{
     ImageRef, Mode, Resources, RestartCondition, RestartPolicy, ServiceSpec, SpecError, TaskSpec,
 };
-use shoal_cluster::name::{Name, NameError};
+use shoal_cluster::intent::model::verbatim::VERBATIM_FORMAT;
+use shoal_cluster::name::Name;
 use shoal_cluster::rules::Rules;
-use shoal_engine::executor;
 use shoal_engine::executor::template::{self, HOSTNAME_BYTES_MAX};
+use shoal_engine::executor::{self};
 use shoal_engine::network::{policy, ports};
-use shoal_images::{Reference, ReferenceError};
+use shoal_images::Reference;
 
 use super::uses::{self, KnownObjects};
 use super::{
     NS_PER_MS, container as options, driver, generic, health, mode, mount, place, refuse, rolling, show, verbatim,
     volume_names,
 };
-
-/// The reason why a spec was rejected.
-#[derive(Debug, thiserror::Error)]
-pub enum AcceptError {
-    /// The spec uses an unsupported feature.
-    #[error("shoal does not support {option} yet: {field}{}", super::alternatives::advice(field))]
-    Unsupported {
-        /// The name that users know, usually a Docker CLI option.
-        option: &'static str,
-        field: &'static str,
-    },
-    #[error(
-        "shoal does not support the log driver {0:?}: use json-file, local, none, journald or syslog, which most log \
-         collectors can receive"
-    )]
-    LogDriver(String),
-    /// A field has an invalid value.
-    #[error("invalid {field}: {reason}")]
-    Invalid { field: &'static str, reason: String },
-    /// The spec refers to an object that does not exist.
-    #[error("{what} {name} not found: create it first")]
-    Missing {
-        /// The object type.
-        what: &'static str,
-        /// The object's name or ID.
-        name: String,
-    },
-    #[error("invalid service name: {0}")]
-    Name(#[from] NameError),
-    #[error("invalid image name: {0}")]
-    Image(#[from] ReferenceError),
-    /// A placement constraint or preference is invalid.
-    #[error("invalid placement: {0}")]
-    Placement(#[from] ConstraintError),
-    /// The runtime cannot create a container with these options.
-    #[error("{0}")]
-    Container(String),
-    /// The spec exceeds a limit or fails another check of the core.
-    #[error(transparent)]
-    Spec(#[from] SpecError),
-}
-
-impl AcceptError {
-    /// Returns `true` if the spec is valid for Docker but not supported by shoal.
-    pub(crate) fn is_unsupported(&self) -> bool {
-        matches!(self, Self::LogDriver(_) | Self::Unsupported { .. })
-    }
-
-    /// Returns `true` if the spec refers to an object that does not exist.
-    pub(crate) fn is_missing(&self) -> bool {
-        matches!(self, Self::Missing { .. })
-    }
-}
+use crate::http::spec_error::AcceptError;
 
 /// Validates and converts a spec. The image has a digest only if the client provided it.
 pub(crate) fn accept(known: &KnownObjects, mut spec: DockerSpec) -> Result<ServiceSpec, AcceptError> {

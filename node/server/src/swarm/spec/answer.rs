@@ -12,26 +12,25 @@ use serde::Serialize;
 use serde_json::Value;
 use shoal_api::spelling::{containers, of_docker};
 use shoal_cluster::membership::member::Role;
+use shoal_operations::cluster::ClusterAccess;
 
-use crate::NodeHandle;
+use crate::http::body::HIDDEN;
 use crate::http::error::ApiError;
 
 /// Container fields that workers redact.
 const SECRET: [&str; 4] = ["Args", "Command", "Env", "Healthcheck"];
 /// The mount field that workers redact, because the options of a share can include a password.
 const SECRET_OF_MOUNTS: &str = "/VolumeOptions/DriverConfig";
-/// The field that lists the redacted fields.
-const HIDDEN: &str = "Hidden";
 
 /// Serializes services or tasks for a client of `node`.
-pub(crate) fn answer<T: Serialize>(node: &NodeHandle, specs: &T) -> Result<Json<Value>, ApiError> {
+pub(crate) fn answer<T: Serialize>(node: &ClusterAccess, specs: &T) -> Result<Json<Value>, ApiError> {
     value_of(node, specs).map(Json).map_err(|error| ApiError::internal(&error))
 }
 
 /// Serializes a list whose items `visit` produces one at a time. Holding thousands of items at once would use too much
 /// memory.
 pub(crate) fn answer_each<T: Serialize>(
-    node: &NodeHandle,
+    node: &ClusterAccess,
     visit: impl FnOnce(&mut dyn FnMut(T)),
 ) -> Result<Response, ApiError> {
     let mut text = vec![b'['];
@@ -50,16 +49,7 @@ pub(crate) fn answer_each<T: Serialize>(
     Ok(([(CONTENT_TYPE, "application/json")], text).into_response())
 }
 
-/// Rejects a spec that a worker has redacted.
-pub(crate) fn reject_redacted(spec: &mut Value) -> Result<(), ApiError> {
-    let mut is_whole = true;
-    containers(spec, &mut |container| is_whole &= !container.contains_key(HIDDEN));
-    let text =
-        "this spec came from a worker and lacks the fields listed in ContainerSpec.Hidden: read it from a manager";
-    if is_whole { Ok(()) } else { Err(ApiError::BadRequest(text.to_owned())) }
-}
-
-fn value_of<T: Serialize>(node: &NodeHandle, specs: &T) -> serde_json::Result<Value> {
+fn value_of<T: Serialize>(node: &ClusterAccess, specs: &T) -> serde_json::Result<Value> {
     let mut value = serde_json::to_value(specs)?;
     of_docker(&mut value);
     if node.role() == Role::Worker {

@@ -12,10 +12,11 @@ use shoal_cluster::intent::model::service::container::{
     ContainerOptions, Dns, ExtraHost, Ulimit, VolumeName, VolumeOptions,
 };
 
-use super::accept::{AcceptError, map, texts};
+use super::accept::{map, texts};
 use super::uses::{self, KnownObjects};
 use super::{driver, log, mount, profiles, volume_names};
 use crate::http::error::abbreviate;
+use crate::http::spec_error::AcceptError;
 
 /// The container label that allows set-uid programs to gain privileges. `NoNewPrivileges: false` cannot express this,
 /// because Docker clients send that value by default.

@@ -8,7 +8,8 @@ use bollard::models::{
 use shoal_cluster::intent::model::service::container::{ContainerOptions, MountSource, VolumeName};
 use shoal_cluster::intent::model::service::driver::{Propagation, VolumeDriver};
 
-use super::accept::{AcceptError, map, sample};
+use super::accept::{map, sample};
+use crate::http::spec_error::AcceptError;
 
 const OPTIONS: &str = "DriverConfig.Options";
 

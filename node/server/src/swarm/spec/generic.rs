@@ -7,8 +7,8 @@ use bollard::models::{
 use shoal_cluster::intent::model::service::generic::{self, Reservations, Supply};
 use shoal_cluster::membership::member::NodeMeta;
 
-use super::accept::AcceptError;
 use crate::http::error::abbreviate;
+use crate::http::spec_error::AcceptError;
 
 /// Converts the resources that a task template reserves.
 pub(super) fn accept(template: Option<&DockerTaskSpec>) -> Result<Reservations, AcceptError> {

@@ -5,9 +5,10 @@
 use bollard::models::HealthConfig;
 use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
 
-use super::accept::{AcceptError, milliseconds, texts};
+use super::accept::{milliseconds, texts};
 use super::show::nanoseconds;
 use crate::http::error::abbreviate;
+use crate::http::spec_error::AcceptError;
 
 /// Converts a health check. Returns `None` if no field is set.
 pub(crate) fn accept(config: HealthConfig) -> Result<Option<HealthCheck>, AcceptError> {

@@ -9,8 +9,9 @@ use shoal_cluster::intent::model::service::container::{ContainerOptions, Log};
 use shoal_cluster::intent::model::service::runtime::LogDriver;
 use shoal_engine::executor::logs::{DRIVERS, JSON_FILE, take_limits};
 
-use super::accept::{AcceptError, map};
+use super::accept::map;
 use crate::http::error::abbreviate;
+use crate::http::spec_error::AcceptError;
 
 const FIELD: &str = "LogDriver.Options";
 

@@ -6,7 +6,7 @@ use bollard::models::{ServiceSpecMode, ServiceSpecModeReplicated, ServiceSpecMod
 use shoal_cluster::intent::model::service::{Mode, ServiceSpec};
 use shoal_cluster::limits::REPLICAS_MAX;
 
-use super::accept::AcceptError;
+use crate::http::spec_error::AcceptError;
 
 /// Returns the mode and the number of replicas or job completions. The number is 1 for global modes.
 pub(super) fn accept(mode: Option<&ServiceSpecMode>) -> Result<(Mode, u32), AcceptError> {

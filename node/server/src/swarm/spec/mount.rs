@@ -8,9 +8,10 @@ use bollard::models::{
 };
 use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName, VolumeOptions};
 
-use super::accept::{AcceptError, map, sample, text};
+use super::accept::{map, sample, text};
 use super::driver::names_plugin;
 use super::refuse::{check, some};
+use crate::http::spec_error::AcceptError;
 
 /// The field that holds the options of a network share.
 const OPTIONS: &str = "DriverConfig.Options";

@@ -6,8 +6,8 @@ use bollard::models::{
 use shoal_cluster::intent::model::constraint::{Constraint, ConstraintError, Spread};
 use shoal_cluster::intent::model::service::{PlacementSpec, Reserved};
 
-use super::accept::AcceptError;
 use crate::http::error::abbreviate;
+use crate::http::spec_error::AcceptError;
 
 /// Converts a task's resource reservations.
 pub(super) fn reserved(given: Option<&ResourceObject>) -> Result<Reserved, AcceptError> {

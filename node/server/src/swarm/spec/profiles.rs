@@ -12,7 +12,7 @@ use shoal_api::services::APPARMOR;
 use shoal_cluster::intent::model::service::container::ContainerOptions;
 use shoal_cluster::intent::model::service::runtime::AppArmor;
 
-use super::accept::AcceptError;
+use crate::http::spec_error::AcceptError;
 
 pub(super) fn is_unfiltered(privileges: &Privileges) -> bool {
     privileges.seccomp.as_ref().is_some_and(|seccomp| seccomp.mode == Some(SeccompMode::UNCONFINED))

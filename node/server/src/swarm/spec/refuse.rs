@@ -6,7 +6,7 @@ use bollard::models::{
     TaskSpecContainerSpecPrivilegesSeLinuxContext as SeLinuxContext, TaskSpecResources,
 };
 
-use super::accept::AcceptError;
+use crate::http::spec_error::AcceptError;
 
 /// An unsupported feature: whether the spec uses it, the name that users know, and its field.
 type Check = (bool, &'static str, &'static str);

@@ -8,7 +8,7 @@ use bollard::models::{
 use shoal_cluster::intent::model::update::{DELAY_MS_MAX, FailureAction, UpdateConfig, UpdateOrder};
 
 use super::NS_PER_MS;
-use super::accept::AcceptError;
+use crate::http::spec_error::AcceptError;
 
 const MILLION: f64 = 1_000_000.0;
 

@@ -8,8 +8,9 @@ use bollard::models::{
 };
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::{
-    ImageRef, Resources, RestartCondition, RestartPolicy, Service, ServiceSpec, TaskSpec,
+    Resources, RestartCondition, RestartPolicy, Service, ServiceSpec, TaskSpec,
 };
+use shoal_operations::describe::names::image_text;
 
 use super::{NS_PER_MS, container as options, defaults, generic, health, log, mode, place, rolling, uses, verbatim};
 
@@ -85,14 +86,6 @@ fn show_task(task: &TaskSpec) -> DockerTaskSpec {
         runtime: Some("container".to_owned()),
         log_driver: log::show(&task.container),
         ..DockerTaskSpec::default()
-    }
-}
-
-/// Formats an image reference as Docker does. A pinned image looks like `web:latest@sha256:…`.
-pub(crate) fn image_text(image: &ImageRef) -> String {
-    match &image.digest {
-        Some(digest) => format!("{}@{digest}", image.reference),
-        None => image.reference.clone(),
     }
 }
 

@@ -3,7 +3,7 @@
 use bollard::models::ServiceSpec as DockerSpec;
 use shoal_engine::executor::template;
 
-use super::accept::AcceptError;
+use crate::http::spec_error::AcceptError;
 
 pub(super) fn check_cost(spec: &DockerSpec) -> Result<(), AcceptError> {
     let Some(container) = spec.task_template.as_ref().and_then(|task| task.container_spec.as_ref()) else {

@@ -26,7 +26,8 @@ use shoal_cluster::name::Name;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::{NodeId, ObjectId};
 
-use super::{AcceptError, KnownObjects, accept, show};
+use super::{KnownObjects, accept, show};
+use crate::http::spec_error::AcceptError;
 
 const DIGEST: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 

@@ -21,11 +21,11 @@ use shoal_cluster::intent::model::service::network::{Attachment, Endpoint, Endpo
 use shoal_cluster::limits::ATTACHMENTS_MAX;
 use shoal_cluster::name::Name;
 use shoal_cluster::{ObjectId, Views, hash};
+use shoal_operations::describe::plugins;
 
-use super::accept::AcceptError;
 use super::refuse::check;
-use crate::engine::{host_network, networks};
-use crate::swarm::plugins;
+use crate::http::spec_error::AcceptError;
+use crate::networks::{self, host_network};
 
 /// The default file mode, as in the Docker CLI.
 const MODE: u32 = 0o444;

@@ -11,9 +11,9 @@ use shoal_cluster::intent::model::service::volume_template::{Part, VolumeTemplat
 use shoal_cluster::name::Name;
 use shoal_engine::executor::template::{self, Piece, TemplateField};
 
-use super::accept::AcceptError;
 use super::mode;
 use crate::http::error::abbreviate;
+use crate::http::spec_error::AcceptError;
 
 /// The templates of a spec, by their stand-in names.
 pub(super) type Templates = BTreeMap<VolumeName, VolumeTemplate>;

@@ -1,0 +1,96 @@
+//! Sends the alerts that the schedule assigns to this node, and records the results in intent.
+//!
+//! See `docs/internals/operations.md`.
+
+pub mod receivers;
+mod schedule;
+mod webhook;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use shoal_api::timestamp::now_ms;
+use shoal_cluster::intent::model::monitoring::SentAlert;
+use shoal_cluster::membership::member::Role;
+use shoal_cluster::rules::Rules;
+use shoal_cluster::{Command, MonitoringCommand, NodeId, ObjectId, Views};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use crate::cluster::ClusterAccess;
+use crate::problems;
+use schedule::{Observation, Schedule};
+use webhook::{Message, Webhook};
+
+pub use webhook::{DeliveryError, UrlError};
+
+/// The time between two checks. A receiver gets at most one message for each check, which is also Slack's limit.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Sends alerts for as long as the daemon runs.
+pub async fn send(node: ClusterAccess) {
+    let mut schedule = Schedule::new(node.about.id, Instant::now());
+    let mut requests: BTreeMap<ObjectId, JoinHandle<()>> = BTreeMap::new();
+
+    loop {
+        sleep(INTERVAL).await;
+        // A request ends after its result is in the views, so read the views afterwards.
+        requests.retain(|_, request| !request.is_finished());
+        let views = node.views();
+
+        let managers = managers(&views);
+        let is_active = views.settled && managers.contains(&node.about.id) && !views.monitoring.receivers.is_empty();
+        let problems = if is_active { problems::of_cluster(&views, now_ms()) } else { Vec::new() };
+        let observed = Observation {
+            now: Instant::now(),
+            now_ms: now_ms(),
+            managers,
+            problems: &problems,
+            records: &views.monitoring,
+            is_hidden: &|alert| !is_active || problems::is_hidden(&views, &alert.kind, &alert.subject),
+        };
+        schedule.observe(&observed);
+
+        for receiver in views.monitoring.receivers.iter() {
+            if !requests.contains_key(&receiver.id)
+                && let Some(due) = schedule.due(&observed, receiver)
+            {
+                let message = Message::new(&node, &due.alert, due.problem);
+                let webhook = Webhook::of(&node, &views, receiver);
+                let request = deliver(node.clone(), receiver.name.to_string(), webhook, message, due.alert);
+                requests.insert(receiver.id, tokio::spawn(request));
+            }
+        }
+    }
+}
+
+fn managers(views: &Views) -> BTreeSet<NodeId> {
+    let able = views.members.iter().filter(|member| member.state.is_up() && member.meta.rules() >= Rules::V15);
+    able.filter(|member| member.meta.role == Role::Manager && !views.removed.contains_key(&member.id))
+        .map(|member| member.id)
+        .collect()
+}
+
+async fn deliver(
+    node: ClusterAccess,
+    name: String,
+    webhook: Result<Webhook, DeliveryError>,
+    message: Message,
+    alert: SentAlert,
+) {
+    let command = match async { webhook?.send(&message).await }.await {
+        Ok(()) => {
+            tracing::info!(receiver = name, alert.summary, resolved = alert.is_resolved, "sent an alert");
+            MonitoringCommand::RecordAlert(alert)
+        }
+        Err(error) => {
+            tracing::warn!(receiver = name, alert.summary, %error, "cannot send an alert; retrying later");
+            MonitoringCommand::RecordDelivery { receiver: alert.receiver, error: Some(error.to_string()) }
+        }
+    };
+
+    // This fails if the receiver was removed or this node was demoted in the meantime.
+    if let Err(error) = node.apply(Command::Monitoring(command)).await {
+        tracing::debug!(receiver = name, %error, "cannot record an alert");
+    }
+}

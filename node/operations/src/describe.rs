@@ -1,0 +1,18 @@
+//! Derives names, states and explanations from the views.
+//!
+//! Responses, problems and events share these functions, so that they all describe an object in the same words.
+
+pub mod attempts;
+pub mod ca;
+pub mod conditions;
+pub mod failover;
+pub mod jobs;
+pub mod names;
+pub mod pending;
+pub mod plugins;
+pub mod ports;
+pub mod receivers;
+pub mod rollouts;
+pub mod schedules;
+pub mod tasks;
+pub mod waits;

@@ -1,0 +1,48 @@
+//! Formats node conditions as messages. Every node produces the same text.
+
+use shoal_cluster::reports::condition::NodeCondition;
+use shoal_cluster::{NodeId, ServiceId, Views};
+
+use super::names::{node_name, service_name};
+
+/// Maximum number of services or nodes that a message names.
+const NAMED_MAX: usize = 5;
+
+/// Returns one warning for each condition of each node.
+pub fn warnings(views: &Views) -> impl Iterator<Item = String> {
+    views
+        .conditions
+        .keys()
+        .flat_map(|node| of(views, node).map(|text| format!("node {}: {text}", node_name(views, node))))
+}
+
+/// Describes the conditions of one node.
+pub fn of(views: &Views, node: &NodeId) -> impl Iterator<Item = String> {
+    views.conditions.get(node).into_iter().flatten().map(|condition| {
+        let mut names: Vec<String> =
+            condition.blocks.iter().take(NAMED_MAX).map(|id| service_name(views, id)).collect();
+        if condition.blocks.len() > NAMED_MAX {
+            names.push("others".to_owned());
+        }
+        if names.is_empty() {
+            text(condition)
+        } else {
+            format!("{}, so {} cannot start", text(condition), names.join(", "))
+        }
+    })
+}
+
+/// Describes the conditions that prevent nodes from starting a service.
+pub fn blocking(views: &Views, service: ServiceId) -> impl Iterator<Item = String> {
+    let all = views
+        .conditions
+        .iter()
+        .flat_map(|(node, conditions)| conditions.iter().map(move |condition| (node, condition)));
+    let blocking = all.filter(move |(_, condition)| condition.blocks.contains(&service)).take(NAMED_MAX);
+    blocking.map(|(node, condition)| format!("node {} cannot start it: {}", node_name(views, node), text(condition)))
+}
+
+/// Replaces control characters, because the text comes from another node and is printed to a terminal.
+fn text(condition: &NodeCondition) -> String {
+    condition.text.replace(char::is_control, " ")
+}

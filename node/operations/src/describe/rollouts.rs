@@ -1,0 +1,135 @@
+//! Reports the progress of rollouts in Docker's format.
+
+use std::collections::BTreeSet;
+
+use bollard::models::{ServiceUpdateStatus, ServiceUpdateStatusStateEnum as DockerState};
+use shoal_api::timestamp::rfc3339;
+use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::intent::model::update::Verdict;
+use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::view::TaskView;
+use shoal_cluster::{ServiceId, Views};
+
+use super::tasks::numbers;
+
+/// Returns a service's `UpdateStatus`.
+///
+/// As in Swarm, a finished rollout is hidden once the service is written again. Otherwise a client that waits for the
+/// new write would mistake the old result for its own. A paused rollout keeps its message, and shows its state again
+/// when the only slots that are not running have failed.
+pub fn update_status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
+    let status = status(views, service)?;
+    let view = views.rollouts.get(&service.id)?;
+    if !view.written_since || view.verdict.is_open() {
+        return Some(status);
+    }
+    let shown = is_held_up(views, service);
+    view.verdict.is_paused().then(|| ServiceUpdateStatus { state: status.state.filter(|_| shown), ..status })
+}
+
+/// Returns `true` if some slots have no running task and all of those slots have a failed task.
+fn is_held_up(views: &Views, service: &Service) -> bool {
+    let tasks = || views.tasks_of(&service.id).iter();
+    let runs = |task: &&TaskView| task.reachable && task.desired && task.report.state == TaskState::Running;
+    let running: BTreeSet<u32> = tasks().filter(runs).map(|task| task.report.slot).collect();
+    let failed = tasks().filter(|task| task.report.state == TaskState::Failed);
+    let failed: BTreeSet<u32> = failed.map(|task| task.report.slot).collect();
+    let mut idle = numbers(views, service).into_iter().filter(|slot| !running.contains(slot)).peekable();
+    idle.peek().is_some() && idle.all(|slot| failed.contains(&slot))
+}
+
+/// Returns a warning if an earlier update or rollback of the service is still paused.
+pub fn still_paused(views: &Views, service: &ServiceId) -> Option<String> {
+    let view = views.rollouts.get(service).filter(|view| view.verdict.is_paused())?;
+    let name = &views.services.iter().find(|found| found.id == *service)?.spec.name;
+    let what = if view.verdict == Verdict::Paused { "update" } else { "rollback" };
+    Some(format!(
+        "an earlier {what} of {name} is still paused, and tasks keep their current version: run \
+         `service update {name}` without other options to resume it, or `service rollback {name}` to roll back"
+    ))
+}
+
+/// Returns the progress of a service's rollout in Docker's format, or `None` if it never had a rollout.
+pub fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
+    let rollout = service.rollout?;
+    let view = views.rollouts.get(&service.id)?;
+    let task = view.task.map(|task| format!(" due to failure or early termination of task {task}"));
+    let task = task.unwrap_or_default();
+    let of = format!("{} of {} tasks updated", view.arrived, view.slots);
+    let (state, message) = match (view.verdict, rollout.backward) {
+        (Verdict::Progressing, false) => (DockerState::UPDATING, format!("update in progress: {of}")),
+        (Verdict::Progressing, true) => (DockerState::ROLLBACK_STARTED, format!("manually requested rollback: {of}")),
+        (Verdict::Completed, false) => (DockerState::COMPLETED, "update completed".to_owned()),
+        (Verdict::Paused, false) => (DockerState::PAUSED, format!("update paused{task}")),
+        (Verdict::RolledBack, _) => (DockerState::ROLLBACK_STARTED, format!("update rolled back{task}: {of}")),
+        (Verdict::RollbackCompleted, _) | (Verdict::Completed, true) => {
+            (DockerState::ROLLBACK_COMPLETED, "rollback completed".to_owned())
+        }
+        (Verdict::RollbackPaused, _) | (Verdict::Paused, true) => {
+            (DockerState::ROLLBACK_PAUSED, format!("rollback paused{task}"))
+        }
+    };
+
+    let completed = matches!(state, DockerState::COMPLETED | DockerState::ROLLBACK_COMPLETED);
+    Some(ServiceUpdateStatus {
+        state: Some(state),
+        started_at: Some(rfc3339(rollout.started_ms)),
+        completed_at: view.ruled_ms.filter(|_| completed).map(rfc3339),
+        message: Some(message),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_cluster::id::RolloutId;
+    use shoal_cluster::intent::model::update::Rollout;
+    use shoal_cluster::view::RolloutView;
+    use shoal_engine::testing;
+
+    use super::*;
+
+    /// Returns views after a rollout of `web`. Slots 1 and 2 run, slot 1 also has a failed task, and slot 3 waits.
+    fn after(verdict: Verdict, written_since: bool) -> Views {
+        let mut views = testing::views();
+        let web = &mut views.services[1];
+        web.rollout = Some(Rollout { id: RolloutId(1), started_ms: 1, backward: false });
+        let rollout =
+            RolloutView { verdict, task: None, ruled_ms: Some(2), written_since, slots: 0, arrived: 0, failed: 0 };
+        views.rollouts.insert(web.id, rollout);
+        views
+    }
+
+    fn state(views: &Views) -> Option<Option<DockerState>> {
+        update_status(views, &views.services[1]).map(|status| status.state)
+    }
+
+    #[test]
+    fn next_write_hides_a_finished_rollout() {
+        use Verdict::{Completed, Paused, Progressing, RollbackCompleted};
+        for (verdict, told, later) in [
+            (Progressing, DockerState::UPDATING, Some(Some(DockerState::UPDATING))),
+            (Completed, DockerState::COMPLETED, None),
+            (RollbackCompleted, DockerState::ROLLBACK_COMPLETED, None),
+            (Paused, DockerState::PAUSED, Some(None)),
+        ] {
+            assert_eq!(state(&after(verdict, false)), Some(Some(told)));
+            assert_eq!(state(&after(verdict, true)), later, "{verdict:?}");
+        }
+    }
+
+    /// Without the paused state, the Docker CLI would wait forever for the failing slot.
+    #[test]
+    fn pause_reappears_when_only_failures_remain() {
+        let mut views = after(Verdict::Paused, true);
+        views.services[1].spec.replicas = 2;
+        assert_eq!(state(&views), Some(None), "all slots are running");
+
+        let web = views.services[1].id;
+        let second = views.tasks.iter_mut().find(|task| task.report.service == web && task.report.slot == 2).unwrap();
+        second.report.state = TaskState::Failed;
+        assert_eq!(state(&views), Some(Some(DockerState::PAUSED)));
+
+        views.services[1].spec.replicas = 3;
+        assert_eq!(state(&views), Some(None), "the third slot has not started yet");
+    }
+}

@@ -1,0 +1,73 @@
+//! Describes tasks: their slots, specs, errors and container labels.
+
+use std::collections::{BTreeMap, HashMap};
+
+use shoal_cluster::Views;
+use shoal_cluster::intent::model::service::{Mode, Service, TaskSpec};
+use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::view::TaskView;
+
+use super::jobs;
+use super::names::{container_name, image_text, service_of};
+
+/// Returns a service's slot numbers. For a global service, each slot stands for a node.
+pub fn numbers(views: &Views, service: &Service) -> Vec<u32> {
+    match service.spec.mode {
+        Mode::Replicated => (1..=service.spec.replicas).collect(),
+        Mode::ReplicatedJob { .. } => jobs::open(views, service),
+        Mode::Global | Mode::GlobalJob => views.assignments.slots(&service.id).map(|(slot, _)| slot).collect(),
+    }
+}
+
+/// Returns the task spec of a revision, or `None` if the revision is no longer in the service's history.
+pub fn spec_of(service: &Service, revision: u64) -> Option<&TaskSpec> {
+    let run = service.scheduled.as_ref().and_then(|scheduled| scheduled.runs.find(revision));
+    let revision = run.map_or(revision, |run| run.spec);
+
+    let kept = service.history.iter().map(|kept| (kept.revision, &kept.spec.task));
+    let mut all = std::iter::once((service.spec_revision(), &service.spec.task)).chain(kept);
+    all.find_map(|(number, spec)| (number == revision).then_some(spec))
+}
+
+/// Returns the reason why a task has failed or is lost.
+pub fn error_of(task: &TaskView) -> Option<String> {
+    let report = &task.report;
+    match (report.error.as_str(), report.exit_code) {
+        _ if !task.reachable && !report.state.is_final() => Some("its node is down".to_owned()),
+        ("", Some(code)) if report.state == TaskState::Failed => Some(format!("task: non-zero exit ({code})")),
+        ("", _) => None,
+        // The error can quote an image, and the Docker CLI prints it as it is.
+        (error, _) => Some(shoal_api::escape::line(error)),
+    }
+}
+
+/// Returns the spec that a task runs, which can be older than the service's spec. `None` if it left the history.
+pub fn spec_of_task<'a>(views: &'a Views, task: &TaskView) -> Option<&'a TaskSpec> {
+    spec_of(service_of(views, task)?, task.report.revision)
+}
+
+/// Returns a container's labels: the container labels from the service spec, and Swarm's standard labels.
+pub fn labels(views: &Views, task: &TaskView) -> HashMap<String, String> {
+    let report = &task.report;
+    let service = service_of(views, task);
+    let own = spec_of_task(views, task).map(|spec| spec.labels.clone()).unwrap_or_default();
+    let name = service.map_or_else(|| report.service.to_string(), |service| service.spec.name.to_string());
+
+    let swarm = [
+        ("com.docker.swarm.node.id", task.node.to_string()),
+        ("com.docker.swarm.service.id", report.service.to_string()),
+        ("com.docker.swarm.service.name", name),
+        ("com.docker.swarm.task", String::new()),
+        ("com.docker.swarm.task.id", report.id.to_string()),
+        ("com.docker.swarm.task.name", container_name(views, task)),
+    ];
+
+    own.into_iter().chain(swarm.map(|(key, value)| (key.to_owned(), value))).collect()
+}
+
+/// Returns the attributes of a container's events: its labels, name and image.
+pub fn attributes(views: &Views, task: &TaskView) -> BTreeMap<String, String> {
+    let image = spec_of_task(views, task).map_or_else(String::new, |spec| image_text(&spec.image));
+    let named = [("name", container_name(views, task)), ("image", image)];
+    labels(views, task).into_iter().chain(named.map(|(key, value)| (key.to_owned(), value))).collect()
+}

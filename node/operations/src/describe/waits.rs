@@ -1,0 +1,164 @@
+//! Explains why a slot is waiting: for a volume, for an address, or for a majority of the members.
+
+use std::collections::{BTreeSet, HashMap};
+
+use shoal_cluster::address::TASK_HOSTS_COUNT;
+use shoal_cluster::intent::model::node::Availability;
+use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::intent::model::service::generic::Supply;
+use shoal_cluster::intent::model::service::{Service, ServiceSpec};
+use shoal_cluster::membership::member::MemberState;
+use shoal_cluster::plan::placement::VolumeObstacle;
+use shoal_cluster::plan::volumes::VolumeAffinity;
+use shoal_cluster::{NodeId, Views};
+use shoal_engine::network::ports::shown;
+
+use super::names::{node_name, service_name};
+use super::plugins;
+
+/// The maximum number of ports, and of services for each port, in one explanation.
+const NAMED_MAX: usize = 4;
+
+/// Explains why fencing or another task's lease keeps a slot from starting. Returns `None` if neither applies.
+pub fn fence_of(views: &Views, service: &Service) -> Option<&'static str> {
+    let down = || views.members.iter().any(|member| member.state == MemberState::Down);
+    if !service.spec.is_fenced() {
+        let is_guarded = service.spec.guards_share(&service.spec.task) && down();
+        return is_guarded.then_some("waits until a down node has had time to stop writing to the share");
+    }
+    if !views.majority {
+        return Some("fenced: this side has no majority of the members");
+    }
+    down().then_some("fenced: waits until a down node is certain to have stopped its task")
+}
+
+/// Explains why a volume keeps a slot from starting. Returns `None` if the slot does not depend on a volume.
+pub fn waits_for(views: &Views, service: &Service, slot: u32) -> Option<String> {
+    if let Some(reason) = plugins::waits_for(views, service) {
+        return Some(reason);
+    }
+
+    let affinity = match views.slot_affinities.get(&(service.id, slot)) {
+        Some(VolumeAffinity::Makes(_)) => return None,
+        Some(VolumeAffinity::At { volume, node }) => return waits_for_own(views, service, slot, volume, node),
+        Some(affinity) => affinity,
+        None => views.volume_affinities.get(&service.id)?,
+    };
+
+    match affinity {
+        // The first slot creates the volume.
+        VolumeAffinity::Makes(_) if slot == 1 => None,
+        VolumeAffinity::Makes(volume) => {
+            Some(format!("waits for volume {volume}, which the service's first task creates"))
+        }
+        VolumeAffinity::Waits { volume, maker } => {
+            let maker = views.services.iter().find(|service| service.id == *maker);
+            let maker = maker.map(|maker| maker.spec.name.to_string()).unwrap_or_default();
+            Some(format!("waits for volume {volume}, which service {maker} creates"))
+        }
+        VolumeAffinity::At { volume, node } => {
+            let state = state_of(views, node).map(|state| format!(", which {state}"));
+            Some(format!("waits for volume {volume} on node {}{}", node_name(views, node), state.unwrap_or_default()))
+        }
+        VolumeAffinity::Conflict { one, other } => Some(format!(
+            "its volumes are on two nodes: {} on {}, {} on {}",
+            one.0,
+            node_name(views, &one.1),
+            other.0,
+            node_name(views, &other.1)
+        )),
+    }
+}
+
+/// Explains why a slot cannot run on the node that holds its own volume, and names the command that frees the slot.
+fn waits_for_own(views: &Views, service: &Service, slot: u32, volume: &VolumeName, node: &NodeId) -> Option<String> {
+    let obstacle = VolumeObstacle::of(&views.inputs, &views.assignments, &(service.id, slot))?;
+    let state = state_of(views, node).or(obstacle.of_node())?;
+
+    let advice = if obstacle == VolumeObstacle::NodeDown {
+        let container = &service.effective(views.verdict(&service.id)).1.container;
+        let lost = container.volumes_of_slot(slot).filter(|name| views.volumes.contains_key(name));
+        let lost: Vec<String> = lost.map(String::from).collect();
+        format!("if the data is lost, `shoal volume rm --force {}` lets the slot start empty elsewhere", lost.join(" "))
+    } else {
+        format!("`shoal volume move {volume} NODE` moves the slot with its data")
+    };
+    Some(format!("waits for volume {volume} on node {}, which {state}; {advice}", node_name(views, node)))
+}
+
+/// Returns the maximum number of tasks on one node: the plan's limit, capped by the number of task addresses.
+fn tasks_max(views: &Views) -> usize {
+    let placed = views.inputs.tasks_per_node_max as usize;
+    if placed == 0 { TASK_HOSTS_COUNT } else { placed.min(TASK_HOSTS_COUNT) }
+}
+
+/// Returns a message suffix that names the host-mode ports and generic resources which limit a service's placement.
+pub fn exclusive_note(views: &Views, service: &Service) -> String {
+    let mut notes = vec![String::new()];
+    if service.spec.endpoint.is_on_hosts() {
+        notes.push("a port published with mode=host allows only one task on each node".to_owned());
+    }
+
+    let Some(input) = views.inputs.services.iter().find(|input| input.id == service.id) else {
+        return notes.join("; ");
+    };
+    for port in input.exclusive.ports.iter().take(NAMED_MAX) {
+        let others = views.ports.get(port).into_iter().flatten().filter(|claim| claim.service != service.id);
+        let names: Vec<String> = others.take(NAMED_MAX).map(|claim| service_name(views, &claim.service)).collect();
+        notes.push(format!("port {} is also published by {}", shown(*port), names.join(", ")));
+    }
+    for (kind, count) in &input.exclusive.resources {
+        let supplies = views.inputs.nodes.iter().filter_map(|node| Supply::of_node(&node.engine_labels, kind));
+        let total = supplies.map(|supply| supply.count()).fold(0, u64::saturating_add);
+        notes.push(format!(
+            "each task reserves {kind}={count}, and the nodes declare {total} in total \
+             (`shoal up --node-generic-resource`)"
+        ));
+    }
+    notes.join("; ")
+}
+
+/// Returns the nodes that have reached the task limit.
+pub fn full_nodes(views: &Views) -> BTreeSet<NodeId> {
+    let most = tasks_max(views);
+    let mut tasks: HashMap<NodeId, usize> = HashMap::new();
+    for task in views.tasks.iter().filter(|task| task.reachable && !task.report.state.is_final()) {
+        *tasks.entry(task.node).or_default() += 1;
+    }
+    tasks.into_iter().filter(|(_, count)| *count >= most).map(|(node, _)| node).collect()
+}
+
+/// Explains that a slot waits because its node has reached the task limit.
+pub fn address_at(views: &Views, node: &NodeId) -> String {
+    let name = node_name(views, node);
+    let most = tasks_max(views);
+    format!("waits for an address: node {name} runs {most} tasks, which is the limit for one node")
+}
+
+/// Explains why a node cannot run tasks, as a phrase such as "is down". Returns `None` if it can run tasks.
+pub fn state_of(views: &Views, node: &NodeId) -> Option<&'static str> {
+    let Some(member) = views.member(node) else { return Some("is no longer a member") };
+    if views.removed.get(node).is_some_and(|by| by != node) {
+        return Some("was removed");
+    }
+
+    match member.state {
+        MemberState::Down => return Some("is down"),
+        MemberState::Left => return Some("has left"),
+        MemberState::Alive | MemberState::Suspect => {}
+    }
+
+    match views.nodes.get(node).map(|node| node.spec.availability).unwrap_or_default() {
+        Availability::Active => None,
+        Availability::Pause => Some("is paused"),
+        Availability::Drain => Some("is drained"),
+    }
+}
+
+/// Returns a warning if a task's reservation is larger than every node.
+pub fn fits_nowhere(views: &Views, spec: &ServiceSpec) -> Option<String> {
+    let reserved = spec.reserved;
+    let mut nodes = views.listed().map(|member| &member.meta);
+    let fits = nodes.any(|node| reserved.nano_cpus <= node.nano_cpus && reserved.memory_bytes <= node.memory_bytes);
+    (!fits).then(|| format!("no node is large enough for the reservations of {}, so no new task can start", spec.name))
+}

@@ -1,0 +1,188 @@
+//! Forecasts the drain of a node, and reports its progress.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use shoal_api::storage::{BlockedService, DrainStatus};
+use shoal_cluster::intent::model::node::Availability;
+use shoal_cluster::intent::model::service::{Mode, Service};
+use shoal_cluster::plan::forecast::{Change, Forecast};
+use shoal_cluster::plan::placement::Inputs;
+use shoal_cluster::reports::attempts::Next;
+use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::view::TaskView;
+use shoal_cluster::{NodeId, ServiceId, Views};
+use tokio::task::JoinError;
+
+use crate::describe::names::{node_name, slot_name};
+use crate::describe::waits;
+
+type Slot = (ServiceId, u32);
+
+/// Returns a warning for each service that loses tasks while a node is drained.
+pub async fn warnings(views: Arc<Views>, id: NodeId) -> Result<Vec<String>, JoinError> {
+    let status = status(views, id).await?;
+    let mut warnings: Vec<String> = status.blocked.iter().map(BlockedService::describe).collect();
+    if status.blocked.iter().any(|blocked| !blocked.volumes.is_empty()) {
+        warnings.push(format!("to move the volumes, run `shoal node drain --move-volumes {}`", status.node));
+    }
+    Ok(warnings)
+}
+
+/// Returns a warning for each volume that keeps tasks from running because its node accepts no tasks.
+pub fn stranded_volumes(views: &Views) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for service in replicated(views) {
+        let (_, task) = service.effective(views.verdict(&service.id));
+        let pending = (1..=service.spec.replicas).filter(|slot| views.assignments.get(&(service.id, *slot)).is_none());
+        let volumes: BTreeSet<_> = pending.flat_map(|slot| task.container.volumes_of_slot(slot)).collect();
+
+        for name in volumes {
+            let Some(holder) = views.volumes.get(&name) else { continue };
+            let Some(state) = waits::state_of(views, holder) else { continue };
+            let node = node_name(views, holder);
+            let advice = if is_up(views, holder) {
+                format!("run `shoal node update --availability active {node}`, or `shoal volume move {name} NODE`")
+            } else {
+                "start that node, or restore a backup with `shoal volume import`".to_owned()
+            };
+            let service = &service.spec.name;
+            warnings.push(format!("service {service} waits for volume {name} on node {node}, which {state}: {advice}"));
+        }
+    }
+    warnings
+}
+
+/// Returns `true` if a slot of a replicated service needs a task and has no running task on the node `at`.
+pub fn is_starting(views: &Views, slot: &Slot, at: NodeId) -> bool {
+    let exists = replicated(views).any(|service| service.id == slot.0 && service.spec.has_slot(slot.1));
+    let is_finished = views.attempts.get(slot).is_some_and(|attempts| attempts.next != Next::Another);
+    let runs = |task: &TaskView| task.node == at && slot_of(task) == *slot && task.report.state == TaskState::Running;
+    exists && !is_finished && !views.tasks.iter().any(runs)
+}
+
+/// Returns the forecast and the progress of the drain of a node.
+pub async fn status(views: Arc<Views>, id: NodeId) -> Result<DrainStatus, JoinError> {
+    // A forecast takes about a second for the largest clusters.
+    tokio::task::spawn_blocking(move || status_of(&views, id)).await
+}
+
+fn status_of(views: &Views, id: NodeId) -> DrainStatus {
+    let tasks = || views.tasks.iter().filter(|task| task.node == id);
+    let live: BTreeSet<Slot> = tasks().filter(|task| !task.report.state.is_final()).map(slot_of).collect();
+    // The stopped tasks show which slots have left the node, even if the drain began before this request.
+    let stopped = tasks().filter(|task| task.report.state == TaskState::Shutdown).map(slot_of);
+    let affected: BTreeSet<Slot> = live.iter().copied().chain(stopped).collect();
+
+    let is_moving = |slot: &&Slot| views.assignments.get(slot).is_some_and(|at| is_starting(views, slot, *at));
+    DrainStatus {
+        node: node_name(views, &id),
+        up: is_up(views, &id),
+        drained: views.nodes.get(&id).is_some_and(|node| node.spec.availability == Availability::Drain),
+        blocked: blocked(views, id, &affected),
+        running: live.iter().map(|slot| slot_name(views, slot)).collect(),
+        starting: affected.iter().filter(is_moving).map(|slot| slot_name(views, slot)).collect(),
+    }
+}
+
+/// Returns the services that have slots without a node once the node `id` is drained, because of that drain.
+fn blocked(views: &Views, id: NodeId, affected: &BTreeSet<Slot>) -> Vec<BlockedService> {
+    let forecast = Forecast::of(Inputs::clone(&views.inputs), &[Change::Drain(id)]);
+    let before = forecast.before.assignments();
+    let after = forecast.after.assignments();
+
+    let mut blocked = Vec::new();
+    for service in replicated(views) {
+        let (_, task) = service.effective(views.verdict(&service.id));
+        let volumes_here = |slot: u32| {
+            let here = task.container.volumes_of_slot(slot).filter(|name| views.volumes.get(name) == Some(&id));
+            here.map(|name| name.to_string())
+        };
+        let is_blocked = |number: &u32| {
+            let slot = (service.id, *number);
+            let is_affected = before.get(&slot).is_some() || affected.contains(&slot);
+            after.get(&slot).is_none() && (is_affected || volumes_here(*number).next().is_some())
+        };
+
+        let slots: Vec<u32> = (1..=service.spec.replicas).filter(is_blocked).collect();
+        let Some(first) = slots.first() else { continue };
+        let volumes: BTreeSet<String> = slots.iter().flat_map(|slot| volumes_here(*slot)).collect();
+        let volumes: Vec<String> = volumes.into_iter().collect();
+
+        let node = node_name(views, &id);
+        let reason = match volumes.as_slice() {
+            [] => forecast.after.why(&service.id, *first).map_or("no suitable node".to_owned(), |why| why.to_string()),
+            [volume] => format!("its volume {volume} is on {node}"),
+            several => format!("its volumes {} are on {node}", several.join(", ")),
+        };
+        blocked.push(BlockedService {
+            service: service.spec.name.to_string(),
+            tasks: slots.len(),
+            remaining: after.slots(&service.id).count(),
+            volumes,
+            reason,
+        });
+    }
+    blocked
+}
+
+fn replicated(views: &Views) -> impl Iterator<Item = &Service> {
+    views.services.iter().filter(|service| service.spec.mode == Mode::Replicated)
+}
+
+fn slot_of(task: &TaskView) -> Slot {
+    (task.report.service, task.report.slot)
+}
+
+fn is_up(views: &Views, id: &NodeId) -> bool {
+    views.member(id).is_some_and(|member| member.state.is_up())
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_cluster::intent::model::constraint::Constraint;
+    use shoal_cluster::intent::model::service::container::{Mount, VolumeName};
+    use shoal_cluster::plan::placement::{Placement, ServiceInput};
+    use shoal_engine::testing::cluster::{node, node_input, views};
+
+    use super::*;
+
+    /// Returns views in which `db` has a volume on node 1, and `web` has these constraints.
+    fn cluster(constraints: Vec<Constraint>) -> Views {
+        let data = VolumeName::new("data").unwrap();
+        let mut views = views();
+        views.services[0].spec.task.container.mounts = vec![Mount::volume(data.clone())];
+        views.volumes.insert(data, node(1));
+
+        let pinned = vec![Constraint::node(&node(1))];
+        let db = ServiceInput { constraints: pinned, ..ServiceInput::plain(views.services[0].id, 1) };
+        let web = ServiceInput { constraints, ..ServiceInput::plain(views.services[1].id, 3) };
+        views.inputs = Arc::new(Inputs::new(vec![db, web], vec![node_input(1, "node-a"), node_input(2, "node-b")]));
+        views
+    }
+
+    #[test]
+    fn forecast_names_volumes_and_constraints() {
+        let described = |views| status_of(&views, node(1)).blocked.iter().map(BlockedService::describe).collect();
+        let free: Vec<String> = described(cluster(Vec::new()));
+        assert_eq!(free, ["service db cannot move and stops: its volume data is on node-a"]);
+
+        let constrained: Vec<String> = described(cluster(vec![Constraint::parse("node.hostname==node-a").unwrap()]));
+        assert!(constrained[1].contains("service web cannot move") && constrained[1].contains("node.hostname"));
+    }
+
+    #[test]
+    fn drain_waits_for_replacements() {
+        let mut views = cluster(vec![Constraint::node(&node(2))]);
+        views.assignments = Placement::of(Inputs::clone(&views.inputs)).assignments();
+        assert_eq!(status_of(&views, node(1)).running, ["web.1"]);
+
+        views.tasks[1].report.state = TaskState::Shutdown;
+        let status = status_of(&views, node(1));
+        assert!(status.running.is_empty());
+        assert_eq!(status.starting, ["web.1"]);
+
+        views.tasks[2].report.slot = 1;
+        assert!(status_of(&views, node(1)).starting.is_empty());
+    }
+}

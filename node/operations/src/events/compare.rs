@@ -1,0 +1,368 @@
+//! Derives events from the difference between two views. This module has no side effects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::sync::Arc;
+
+use shoal_cluster::intent::model::node::Availability;
+use shoal_cluster::intent::model::object::Objects;
+use shoal_cluster::intent::model::service::{Service, ServiceSpec};
+use shoal_cluster::membership::member::{Member, MemberState};
+use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::view::TaskView;
+use shoal_cluster::{NodeId, TaskId, Views};
+use shoal_engine::events::{Event, Kind};
+
+use super::runs;
+use crate::describe::names::image_text;
+use crate::describe::rollouts::update_status;
+use crate::describe::tasks;
+
+type Attributes = BTreeMap<String, String>;
+
+/// Returns the events that lead from `before` to `after`. The order is nodes, networks, secrets, configs and services,
+/// followed by this node's volumes and containers.
+pub(super) fn compare(before: &Views, after: &Views, own: NodeId) -> Vec<Event> {
+    let mut events = Vec::new();
+    if (&before.members, &before.nodes) != (&after.members, &after.nodes) {
+        nodes(before, after, &mut events);
+    }
+
+    objects(Kind::Network, &before.networks, &after.networks, &mut events);
+    objects(Kind::Secret, &before.secrets, &after.secrets, &mut events);
+    objects(Kind::Config, &before.configs, &after.configs, &mut events);
+    services(before, after, &mut events);
+    volumes(before, after, own, &mut events);
+    containers(before, after, own, &mut events);
+    events
+}
+
+fn named(name: &impl Display) -> Attributes {
+    Attributes::from([("name".to_owned(), name.to_string())])
+}
+
+fn nodes(before: &Views, after: &Views, events: &mut Vec<Event>) {
+    for member in &after.members {
+        let mut attributes = named(&member.meta.name);
+        let (action, differs) = match before.member(&member.id) {
+            None => ("create", true),
+            Some(old) => {
+                let state = changed(&mut attributes, "state", state(old), state(member));
+                let availability = changed(
+                    &mut attributes,
+                    "availability",
+                    availability(before, &member.id),
+                    availability(after, &member.id),
+                );
+                ("update", state || availability)
+            }
+        };
+
+        if differs {
+            events.push(Event::new(Kind::Node, action, member.id.to_string(), attributes));
+        }
+    }
+
+    for member in before.members.iter().filter(|member| after.member(&member.id).is_none()) {
+        events.push(Event::new(Kind::Node, "remove", member.id.to_string(), named(&member.meta.name)));
+    }
+}
+
+/// Records a changed value in Docker's `.old` and `.new` attributes. Returns `true` if the value changed.
+fn changed(attributes: &mut Attributes, what: &str, old: &str, new: &str) -> bool {
+    if old != new {
+        attributes.insert(format!("{what}.old"), old.to_owned());
+        attributes.insert(format!("{what}.new"), new.to_owned());
+    }
+    old != new
+}
+
+fn state(member: &Member) -> &'static str {
+    match member.state {
+        // Suspicion produces no event, because it is refuted or confirmed within seconds.
+        MemberState::Alive | MemberState::Suspect => "ready",
+        MemberState::Down => "down",
+        MemberState::Left => "disconnected",
+    }
+}
+
+fn availability(views: &Views, node: &NodeId) -> &'static str {
+    match views.nodes.get(node).map(|intent| intent.spec.availability) {
+        None | Some(Availability::Active) => "active",
+        Some(Availability::Pause) => "pause",
+        Some(Availability::Drain) => "drain",
+    }
+}
+
+fn objects<T>(kind: Kind, before: &Objects<T>, after: &Objects<T>, events: &mut Vec<Event>) {
+    if Arc::ptr_eq(before, after) {
+        return;
+    }
+
+    let by_id = |objects: &Objects<T>| -> BTreeMap<String, (u64, Attributes)> {
+        objects.values().map(|object| (object.id.to_string(), (object.index, named(&object.name)))).collect()
+    };
+    let mut old = by_id(before);
+
+    let new = by_id(after);
+    for (id, (version, attributes)) in new {
+        let action = match old.remove(&id) {
+            None => "create",
+            Some((earlier, _)) if earlier != version => "update",
+            Some(_) => continue,
+        };
+        events.push(Event::new(kind, action, id, attributes));
+    }
+
+    for (id, (_, attributes)) in old {
+        events.push(Event::new(kind, "remove", id, attributes));
+    }
+}
+
+fn services(before: &Views, after: &Views, events: &mut Vec<Event>) {
+    let old: BTreeMap<_, _> = before.services.iter().map(|service| (service.id, service)).collect();
+    let new: BTreeMap<_, _> = after.services.iter().map(|service| (service.id, service)).collect();
+    for (id, service) in &new {
+        let mut attributes = named(&service.spec.name);
+        let action = match old.get(id) {
+            None => "create",
+            Some(old) => {
+                events.extend(runs::compare(old, service));
+                let rolls = before.rollouts.get(id) != after.rollouts.get(id);
+                let moved =
+                    rolls && update_state(&mut attributes, rollout_state(before, old), rollout_state(after, service));
+                if old.index == service.index && !moved {
+                    continue;
+                }
+                differences(&mut attributes, &old.spec, &service.spec);
+                "update"
+            }
+        };
+
+        events.push(Event::new(Kind::Service, action, id.to_string(), attributes));
+    }
+
+    for (id, service) in old.iter().filter(|(id, _)| !new.contains_key(id)) {
+        events.push(Event::new(Kind::Service, "remove", id.to_string(), named(&service.spec.name)));
+    }
+}
+
+/// Records the changes that Swarm reports for a service update: the image and the replica count.
+fn differences(attributes: &mut Attributes, old: &ServiceSpec, new: &ServiceSpec) {
+    changed(attributes, "image", &image_text(&old.task.image), &image_text(&new.task.image));
+    if !new.mode.is_global() {
+        changed(attributes, "replicas", &old.replicas.to_string(), &new.replicas.to_string());
+    }
+}
+
+fn rollout_state(views: &Views, service: &Service) -> Option<String> {
+    Some(update_status(views, service)?.state?.to_string())
+}
+
+/// Records a change of a service's update state. Returns `true` if the state changed.
+fn update_state(attributes: &mut Attributes, old: Option<String>, new: Option<String>) -> bool {
+    let Some(new) = new.filter(|new| old.as_ref() != Some(new)) else { return false };
+    if let Some(old) = old {
+        attributes.insert("updatestate.old".to_owned(), old);
+    }
+    attributes.insert("updatestate.new".to_owned(), new);
+    true
+}
+
+/// Adds events for the named volumes on this node. Volumes of global services exist on every node and are skipped.
+fn volumes(before: &Views, after: &Views, own: NodeId, events: &mut Vec<Event>) {
+    let here = |views: &Views| -> BTreeSet<String> {
+        views.volumes.iter().filter(|(_, node)| **node == own).map(|(name, _)| name.to_string()).collect()
+    };
+    let old = here(before);
+    let new = here(after);
+
+    let event = |action: &'static str, name: &String| {
+        let attributes = Attributes::from([("driver".to_owned(), "local".to_owned())]);
+        Event::new(Kind::Volume, action, name.clone(), attributes)
+    };
+
+    events.extend(new.difference(&old).map(|name| event("create", name)));
+    events.extend(old.difference(&new).map(|name| event("destroy", name)));
+}
+
+/// Returns a container's lifecycle stage: 0 before it starts, 1 while it runs, and 2 after it exits.
+fn stage(task: &TaskView) -> u8 {
+    match task.report.state {
+        TaskState::Accepted | TaskState::Preparing | TaskState::Starting => 0,
+        TaskState::Running | TaskState::Stopping => 1,
+        TaskState::Complete | TaskState::Failed | TaskState::Shutdown => 2,
+    }
+}
+
+fn containers(before: &Views, after: &Views, own: NodeId, events: &mut Vec<Event>) {
+    let here = |views: &'_ Views| -> BTreeMap<TaskId, TaskView> {
+        let here = views.tasks.iter().filter(|task| task.node == own);
+        here.map(|task| (task.report.id, task.clone())).collect()
+    };
+
+    let old = here(before);
+    let new = here(after);
+    for (id, task) in &new {
+        let was = old.get(id).map_or(0, stage);
+        let is = stage(task);
+
+        // A container that started and exited between two views still gets its `create` and `start` events.
+        if was == 0 && (is == 1 || (is == 2 && task.report.exit_code.is_some())) {
+            for action in ["create", "start"] {
+                events.push(Event::new(Kind::Container, action, id.to_string(), tasks::attributes(after, task)));
+            }
+        }
+
+        if was < 2 && is == 2 {
+            let mut attributes = tasks::attributes(after, task);
+            attributes.insert("exitCode".to_owned(), task.report.exit_code.unwrap_or(137).to_string());
+            events.push(Event::new(Kind::Container, "die", id.to_string(), attributes));
+        }
+    }
+
+    for (id, task) in old.iter().filter(|(id, _)| !new.contains_key(id)) {
+        events.push(Event::new(Kind::Container, "destroy", id.to_string(), tasks::attributes(before, task)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_cluster::ObjectId;
+    use shoal_cluster::crdt::Actor;
+    use shoal_cluster::id::RolloutId;
+    use shoal_cluster::intent::Intent;
+    use shoal_cluster::intent::model::object::{Data, DataKind, DataSpec, ObjectName};
+    use shoal_cluster::intent::model::service::container::VolumeName;
+    use shoal_cluster::intent::model::update::{Rollout, Verdict};
+    use shoal_cluster::signer::HashSigner;
+    use shoal_cluster::view::RolloutView;
+    use shoal_engine::testing::views;
+
+    use super::*;
+
+    fn actions(before: &Views, after: &Views) -> Vec<(String, String)> {
+        let own = before.members[0].id;
+        let events = compare(before, after, own);
+        events.into_iter().map(|event| (event.kind.word().to_owned(), event.action.to_owned())).collect()
+    }
+
+    fn pair(kind: &str, action: &str) -> (String, String) {
+        (kind.to_owned(), action.to_owned())
+    }
+
+    #[test]
+    fn each_difference_produces_one_event() {
+        let before = views();
+        assert_eq!(actions(&before, &before), []);
+
+        let mut after = before.clone();
+        after.services[0].index += 1;
+        let gone = after.services[1].clone();
+        after.services.retain(|service| service.id != gone.id);
+        assert_eq!(actions(&before, &after), [pair("service", "update"), pair("service", "remove")]);
+        assert_eq!(actions(&after, &before)[1], pair("service", "create"));
+        assert_eq!(gone.spec.name.to_string(), "web");
+
+        let mut after = before.clone();
+        after.members[1].state = MemberState::Alive;
+        assert_eq!(actions(&before, &after), [], "a refuted suspicion produces no event");
+
+        after.members[1].state = MemberState::Down;
+        let events = compare(&before, &after, before.members[0].id);
+        assert_eq!(events[0].attributes["state.new"], "down");
+    }
+
+    #[test]
+    fn service_update_lists_changes_and_state() {
+        let before = views();
+        let mut after = before.clone();
+        let web = &mut after.services[1];
+        web.index = 8;
+        web.spec.replicas = 5;
+        web.spec.task.image.reference = "web:2".to_owned();
+        web.rollout = Some(Rollout { id: RolloutId(1), started_ms: 1, backward: false });
+
+        let id = web.id;
+        let verdict = Verdict::Progressing;
+        let view =
+            RolloutView { verdict, task: None, ruled_ms: None, written_since: false, slots: 3, arrived: 0, failed: 0 };
+        after.rollouts.insert(id, view);
+
+        let describe = |before: &Views, after: &Views| {
+            let events = compare(before, after, before.members[0].id);
+            assert!(events.len() == 1 && events[0].action == "update", "{events:?}");
+            let attributes = events[0].attributes.iter().map(|(key, value)| format!("{key}={value}"));
+            attributes.collect::<Vec<_>>().join(" ")
+        };
+
+        let digest = before.services[1].spec.task.image.digest.clone().unwrap();
+        let expected = format!(
+            "image.new=web:2@{digest} image.old=web:latest@{digest} name=web replicas.new=5 replicas.old=3 \
+             updatestate.new=updating"
+        );
+        assert_eq!(describe(&before, &after), expected);
+
+        let mut later = after.clone();
+        later.rollouts.insert(id, RolloutView { arrived: 1, ..view });
+        assert_eq!(actions(&after, &later), [], "progress within a state produces no event");
+
+        later.rollouts.insert(id, RolloutView { verdict: Verdict::Completed, ruled_ms: Some(2), ..view });
+        assert_eq!(describe(&after, &later), "name=web updatestate.new=completed updatestate.old=updating");
+    }
+
+    #[test]
+    fn secrets_and_volumes_produce_events() {
+        let none = views();
+        let own = none.members[0].id;
+        let mut some = none.clone();
+        let mut intent = Intent::new(Actor { node: own, epoch: 1 }, HashSigner::manager());
+        let name = ObjectName::new("key").unwrap();
+        let spec = DataSpec { bytes: 1, is_template: false };
+
+        let mut key = Data {
+            id: ObjectId([1; 16]),
+            name,
+            version: 1,
+            index: 0,
+            created_ms: 1,
+            updated_ms: 1,
+            author: own,
+            labels: Default::default(),
+            spec,
+        };
+
+        intent.write_data(1, DataKind::Secret, &key);
+        some.secrets = intent.data(DataKind::Secret).clone();
+        some.volumes.insert(VolumeName::new("data").unwrap(), own);
+        some.volumes.insert(VolumeName::new("elsewhere").unwrap(), none.members[1].id);
+        assert_eq!(actions(&none, &some), [pair("secret", "create"), pair("volume", "create")]);
+        assert_eq!(actions(&some, &none), [pair("secret", "remove"), pair("volume", "destroy")]);
+
+        key.version = 2;
+        intent.write_data(1, DataKind::Secret, &key);
+        let mut later = some.clone();
+        later.secrets = intent.data(DataKind::Secret).clone();
+        assert_eq!(actions(&some, &later), [pair("secret", "update")]);
+    }
+
+    #[test]
+    fn short_lived_container_gets_all_events() {
+        let full = views();
+        let mut none = full.clone();
+        none.tasks.clear();
+
+        // This node has one running and one failed task. Tasks on other nodes produce no events.
+        let begun = actions(&none, &full);
+        let expected = ["create", "start", "die", "create", "start"].map(|action| pair("container", action));
+        assert_eq!(begun, expected);
+        assert_eq!(actions(&full, &none), [pair("container", "destroy"), pair("container", "destroy")]);
+
+        let mut ended = full.clone();
+        ended.tasks[1].report.state = TaskState::Shutdown;
+        ended.tasks[1].report.exit_code = Some(143);
+        let events = compare(&full, &ended, full.members[0].id);
+        assert_eq!((events[0].action.as_str(), events[0].attributes["exitCode"].as_str()), ("die", "143"));
+        assert_eq!(events[0].attributes["com.docker.swarm.service.name"], "web");
+    }
+}

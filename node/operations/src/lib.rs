@@ -1,0 +1,14 @@
+//! Operations that span the cluster: volume moves, drains, problem detection, alerts and events.
+//!
+//! This crate lies between the engine and the API server, and serves no HTTP. A handler parses a request, calls a
+//! function of this crate, and formats the result. The modules form layers, which `tests/architecture` lists.
+
+pub mod alerts;
+pub mod cluster;
+pub mod describe;
+pub mod drain;
+pub mod events;
+pub mod membership;
+pub mod monitoring;
+pub mod problems;
+pub mod volumes;

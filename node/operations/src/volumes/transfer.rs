@@ -1,0 +1,139 @@
+//! Reads and writes the contents of a volume on any node as a tar archive.
+
+use std::io;
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt, TryStreamExt};
+use shoal_cluster::intent::model::service::TaskSpec;
+use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::name::Name;
+use shoal_cluster::rules::Rules;
+use shoal_cluster::{NodeId, Views};
+use shoal_engine::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, TaskError, VolumeRequest};
+
+use crate::cluster::ClusterAccess;
+use crate::describe::names::{node_name, service_of};
+use crate::describe::tasks;
+
+/// The headers and files of a tar archive start at multiples of this size.
+const TAR_BLOCK_BYTES: usize = 512;
+
+/// The reason why a volume could not be read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum TransferError {
+    #[error("volume {0} is a share: its data is not stored on a node")]
+    Share(VolumeName),
+    #[error("volume {name} is in use: run `shoal service scale {service}=0` first")]
+    InUse { name: VolumeName, service: Name },
+    #[error("node {node}: its release does not support volume transfers: upgrade it")]
+    EarlierRelease { node: String },
+    #[error("node {node}: {reason}")]
+    Refused { node: String, reason: TaskError },
+    /// The archive's source or its destination failed during the transfer.
+    #[error(transparent)]
+    Interrupted(#[from] io::Error),
+}
+
+/// Starts a request on the node `at`.
+pub async fn open(node: &ClusterAccess, at: NodeId, request: VolumeRequest) -> Result<Session, TransferError> {
+    let views = node.views();
+    let name = node_name(&views, &at);
+    if at != node.about.id && views.member(&at).is_some_and(|member| member.meta.rules() < Rules::V5) {
+        return Err(TransferError::EarlierRelease { node: name });
+    }
+    (node.task_router)(at).volume(request).await.map_err(|reason| TransferError::Refused { node: name, reason })
+}
+
+/// Sends an archive to an import session. The import is completed only if `confirm` succeeds at the end of the
+/// archive.
+pub async fn send(
+    session: Session,
+    archive: impl Stream<Item = io::Result<Bytes>>,
+    confirm: impl FnOnce() -> Result<(), TransferError>,
+) -> Result<(), TransferError> {
+    let mut archive = std::pin::pin!(archive);
+
+    // Hold back the last bytes, so that an archive whose source fails at the very end is not accepted as complete.
+    let mut held = Bytes::new();
+    // Earlier releases take an archive for complete if it is interrupted after a file that ends in zeros. Every piece
+    // therefore ends one byte into a block, where no archive can end.
+    let mut length = PIECE_BYTES_MAX - TAR_BLOCK_BYTES + 1;
+    while let Some(piece) = archive.try_next().await? {
+        held = [held, piece].concat().into();
+        while held.len() >= 2 * PIECE_BYTES_MAX {
+            if session.input.send(SessionInput::Data(held.split_to(length))).await.is_err() {
+                return finish(session).await;
+            }
+            length = PIECE_BYTES_MAX;
+        }
+    }
+
+    confirm()?;
+    let last = held.chunks(PIECE_BYTES_MAX).map(|piece| SessionInput::Data(held.slice_ref(piece)));
+    for input in last.chain([SessionInput::End]) {
+        // If sending fails, the session's output contains the reason.
+        let _ = session.input.send(input).await;
+    }
+
+    finish(session).await
+}
+
+/// Returns an error if the volume is a share, or if a task uses it or is about to.
+pub fn check_unused(views: &Views, name: &VolumeName) -> Result<(), TransferError> {
+    if views.shares.contains_key(name) {
+        return Err(TransferError::Share(name.clone()));
+    }
+
+    let mounts = |task: &TaskSpec, slot| task.container.volumes_of_slot(slot).any(|mounted| mounted == *name);
+    let live = views.tasks.iter().filter(|task| task.reachable && !task.report.state.is_final());
+    let running = live.filter_map(|task| {
+        service_of(views, task)
+            .filter(|of| tasks::spec_of(of, task.report.revision).is_some_and(|spec| mounts(spec, task.report.slot)))
+    });
+
+    let wanted =
+        views.services.iter().filter(|it| views.assignments.slots(&it.id).any(|(slot, _)| mounts(&it.spec.task, slot)));
+    match running.chain(wanted).next().map(|service| &service.spec.name) {
+        Some(user) => Err(TransferError::InUse { name: name.clone(), service: user.clone() }),
+        None => Ok(()),
+    }
+}
+
+/// Waits until a session has ended.
+pub async fn finish(session: Session) -> Result<(), TransferError> {
+    output(session).try_for_each(async |_| Ok(())).await.map_err(TransferError::Interrupted)
+}
+
+/// Returns a session's output as a stream, which ends with an error if the session failed.
+pub fn output(session: Session) -> impl Stream<Item = io::Result<Bytes>> {
+    let next = async |mut session: Session| match session.output.recv().await {
+        Some(SessionOutput::Stdout(piece)) => Ok(Some((piece, session))),
+        Some(SessionOutput::Exit(0)) => Ok(None),
+        Some(SessionOutput::Stderr(why)) => Err(io::Error::other(String::from_utf8_lossy(&why).into_owned())),
+        Some(SessionOutput::Exit(_)) | None => Err(io::Error::other("lost the connection to the volume's node")),
+    };
+    futures::stream::try_unfold(session, next).boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn interrupted_archive_never_ends_between_blocks() {
+        let (input, mut received) = mpsc::channel(16);
+        let (_sender, output) = mpsc::channel(1);
+        let pieces = [Ok(Bytes::from(vec![0_u8; 4 * PIECE_BYTES_MAX])), Err(io::Error::other("disconnected"))];
+        let sent = send(Session { pid: 0, input, output }, futures::stream::iter(pieces), || Ok(())).await;
+        assert!(sent.is_err());
+
+        let mut total = 0;
+        while let Some(SessionInput::Data(piece)) = received.recv().await {
+            total += piece.len();
+            assert_eq!(total % TAR_BLOCK_BYTES, 1);
+        }
+        assert!(total > 0);
+    }
+}

@@ -1,0 +1,61 @@
+//! Reports and prunes the build cache. The API shows the whole cache as one record.
+
+use std::collections::HashMap;
+use std::time::UNIX_EPOCH;
+
+use axum::Json;
+use axum::extract::State;
+use serde_json::{Value, json};
+use shoal_api::timestamp::rfc3339;
+use shoal_builder::Cache;
+use shoal_images::ImageStore;
+
+use super::ImageAccess;
+use crate::http::error::ApiError;
+use crate::http::filters::Filters;
+use crate::http::params::Params;
+
+const RECORD_ID: &str = "buildah";
+const RECORD_TYPE: &str = "regular";
+
+/// Returns the `BuildCache` of `GET /system/df`. This call blocks.
+pub(crate) fn build_cache(store: &ImageStore) -> Vec<Value> {
+    let cache = Cache::of(store);
+    let size = cache.size_bytes();
+    if size == 0 {
+        return Vec::new();
+    }
+
+    let used = rfc3339(last_used_ms(&cache));
+    vec![json!({
+        "ID": RECORD_ID, "Type": RECORD_TYPE, "Description": "layers and cache mounts of all builds", "Size": size,
+        "InUse": false, "Shared": false, "CreatedAt": used, "LastUsedAt": used, "UsageCount": 1,
+    })]
+}
+
+/// `POST /build/prune?keep-storage&filters`
+pub(super) async fn prune(State(node): State<ImageAccess>, params: Params) -> Result<Json<Value>, ApiError> {
+    // `docker system prune` passes on its label filters.
+    let filters = Filters::read(&params, &["until", "id", "type", "label", "label!"])?;
+    let until_ms = filters.until_ms()?;
+    let keep_bytes = params.bound("keep-storage")?.max(params.bound("reserved-space")?).unwrap_or(0);
+    let is_selected = filters.any("id", |id| id == RECORD_ID)
+        && filters.any("type", |kind| kind == RECORD_TYPE)
+        && filters.prunes(&HashMap::new());
+
+    let pruned = super::blocking(&node.images, move |images| {
+        let cache = Cache::of(images);
+        if !is_selected || last_used_ms(&cache) >= until_ms || keep_bytes > 0 && cache.size_bytes() <= keep_bytes {
+            return Ok(0);
+        }
+        cache.prune().map_err(|error| ApiError::internal(&error))
+    });
+
+    let bytes = pruned.await?;
+    Ok(Json(json!({ "CachesDeleted": Vec::from_iter((bytes > 0).then_some(RECORD_ID)), "SpaceReclaimed": bytes })))
+}
+
+fn last_used_ms(cache: &Cache) -> u64 {
+    let since_epoch = cache.last_used().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    since_epoch.and_then(|time| time.as_millis().try_into().ok()).unwrap_or(0)
+}

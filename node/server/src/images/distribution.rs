@@ -1,0 +1,134 @@
+//! Resolves image names to digests. If the registry is unavailable, the images on the nodes are used instead.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::HeaderMap;
+use bollard::models::{DistributionInspect, OciDescriptor};
+use shoal_cluster::intent::model::service::ImageRef;
+use shoal_engine::images::sources::{Found, PullError};
+use shoal_images::registry::Login;
+use shoal_images::{Digest, Reference};
+use shoal_operations::describe::names::image_text;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::{ImageAccess, login};
+use crate::http::error::{ApiError, abbreviate};
+use crate::http::params::Segment;
+
+const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
+/// Timeout for an authenticated pull to start.
+const BEGIN_MAX: Duration = Duration::from_secs(15);
+
+/// Docker's response with an additional field for the warning.
+#[derive(Debug, serde::Serialize)]
+pub(crate) struct Resolved {
+    #[serde(flatten)]
+    inspect: DistributionInspect,
+    #[serde(rename = "Warning", skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
+}
+
+/// `GET /distribution/{name}/json`. The Docker CLI calls this to pin an image before it creates a service.
+pub(crate) async fn inspect(
+    State(node): State<ImageAccess>,
+    Segment(rest): Segment,
+    headers: HeaderMap,
+) -> Result<Json<Resolved>, ApiError> {
+    let name = rest.strip_suffix("/json").ok_or(ApiError::NoSuchPath)?;
+    let reference: Reference = name.parse().map_err(|error| invalid(name, &error))?;
+    let (digest, warning) = match reference.digest().filter(|digest| is_known(&node, *digest)) {
+        Some(digest) => (digest, None),
+        None => find(&node, name, reference, login(&headers)?).await?,
+    };
+
+    let descriptor = OciDescriptor {
+        media_type: Some(MANIFEST_TYPE.to_owned()),
+        digest: Some(digest.to_string()),
+        size: Some(node.images.open_blob(&digest).map_or(0, |(_, bytes)| i64::try_from(bytes).unwrap_or(i64::MAX))),
+        ..OciDescriptor::default()
+    };
+    Ok(Json(Resolved { inspect: DistributionInspect { descriptor, platforms: Vec::new() }, warning }))
+}
+
+/// Pins an image to its manifest digest, so that all nodes run the same image even if the tag moves. Also returns a
+/// warning about the resolved name, if there is one.
+///
+/// If the digest equals the digest in `current`, the image is not looked up again, because the nodes that have it may
+/// be down.
+pub(crate) async fn pin(
+    node: &ImageAccess,
+    image: ImageRef,
+    current: Option<&ImageRef>,
+    login: Option<Login>,
+) -> Result<(ImageRef, Option<String>), ApiError> {
+    let unchanged = current.is_some_and(|current| image.digest.is_some() && current.digest == image.digest);
+    let is_here = |digest: &String| digest.parse().is_ok_and(|digest| is_known(node, digest));
+    if unchanged || image.digest.as_ref().is_some_and(is_here) {
+        return Ok((image, None));
+    }
+
+    let text = image_text(&image);
+    let reference: Reference = text.parse().map_err(|error| invalid(&text, &error))?;
+    let (digest, warning) = find(node, &text, reference.clone(), login.clone()).await?;
+    if login.is_some() && !is_known(node, digest) {
+        begin_pull(node, reference, login).await;
+    }
+    Ok((ImageRef { digest: Some(digest.to_string()), ..image }, warning))
+}
+
+/// Starts pulling an image with the operator's credentials, and returns once the layers are being fetched.
+///
+/// The credentials are only available during this request, so this node pulls the image and the other nodes fetch it
+/// from here. A task that started earlier would contact the registry without credentials and fail.
+async fn begin_pull(node: &ImageAccess, reference: Reference, login: Option<Login>) {
+    let sources = Arc::clone(&node.sources);
+    let changed = Arc::clone(&node.images_changed);
+    let (progress, mut begun) = mpsc::channel(1);
+
+    tokio::spawn(async move {
+        match sources.pull(reference, login, Arc::new(move |_| _ = progress.try_send(()))).await {
+            Ok(_) => changed.notify_one(),
+            Err(error) => tracing::warn!(%error, "cannot pull a service's image with the operator's credentials"),
+        }
+    });
+    let _ = timeout(BEGIN_MAX, begun.recv()).await;
+}
+
+/// Resolves a name to a manifest or index.
+async fn find(node: &ImageAccess, name: &str, reference: Reference, login: Option<Login>) -> Result<Found, ApiError> {
+    let is_name = !name.starts_with("sha256:") && node.images.resolve(&reference.to_string()).is_some();
+    // A local match that is not a name is an image ID, which a registry cannot resolve.
+    if let Some(digest) = node.images.resolve(name).filter(|_| !is_name) {
+        return Ok((node.images.index_of(&digest), None));
+    }
+
+    node.sources.find(reference, login).await.map_err(|error| match error {
+        PullError::Denied(_) | PullError::AtWorkers(_) | PullError::Outdated(_) => ApiError::from(error),
+        PullError::NotFound(why) | PullError::Failed(why) => nowhere(name, &why),
+    })
+}
+
+/// Returns `true` if any node that is up has the image with this manifest.
+fn is_known(node: &ImageAccess, digest: Digest) -> bool {
+    let views = node.cluster.views();
+    // Nodes report either `reference@digest` or only the digest.
+    let text = digest.to_string();
+    let at_a_node = views.images.iter().any(|(image, nodes)| image.ends_with(&text) && !nodes.is_empty());
+    at_a_node || node.images.resolve(&digest.to_string()).is_some()
+}
+
+fn nowhere(name: &str, why: &str) -> ApiError {
+    let name = abbreviate(name);
+    ApiError::NotFound(format!(
+        "image {name:?} is on no node of this cluster ({why}): pull it, or load an archive from docker save with \
+         \"shoal image load FILE\""
+    ))
+}
+
+fn invalid(name: &str, error: &dyn std::error::Error) -> ApiError {
+    ApiError::BadRequest(format!("invalid image name {:?}: {error}", abbreviate(name)))
+}

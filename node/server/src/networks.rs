@@ -1,0 +1,437 @@
+//! Handles `/networks`: cluster networks, local networks and the pre-defined networks of both kinds.
+
+pub(crate) mod attachments;
+pub(crate) mod convert;
+pub(crate) mod host_network;
+pub(crate) mod ingress;
+mod warnings;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse, NetworkPruneResponse};
+use serde_json::{Value, json};
+use shoal_api::timestamp::rfc3339;
+use shoal_cluster::intent::model::object::{BUILT_IN, Network as StoredNetwork, NetworkSpec, ObjectName};
+use shoal_cluster::intent::model::service::ServiceSpec;
+use shoal_cluster::intent::model::service::host_network::NAME as HOST;
+use shoal_cluster::intent::model::verbatim::Verbatim;
+use shoal_cluster::membership::member::Role;
+use shoal_cluster::rules::Rules;
+use shoal_cluster::{Command, CommandError, NewObject, ObjectId, Views};
+use shoal_engine::driver::commands::ApplyError;
+use shoal_engine::events::{Events, Kind};
+use shoal_engine::network::containers::built_in_id;
+use shoal_engine::standalone::networks::{BRIDGE, NONE};
+use shoal_engine::standalone::{Error, Standalone};
+use shoal_operations::cluster::ClusterAccess;
+use shoal_sys::random::random;
+
+use crate::http::body::Parsed;
+use crate::http::error::{ApiError, abbreviate};
+use crate::http::filters::{Filters, in_map};
+use crate::http::params::{Params, Segment};
+use crate::lookup;
+
+const FILTERS: &[&str] = &["id", "name", "driver", "scope", "type", "label", "dangling"];
+const PRUNE_FILTERS: &[&str] = &["label", "label!", "until"];
+/// The driver of cluster networks.
+const DRIVER: &str = "overlay";
+/// Fields that are stored and shown but have no effect.
+const SUBNETS: &str = "IPAM.Config";
+const OPTIONS: &str = "Options";
+/// The label that Compose sets on the networks of a project.
+const COMPOSE_LABEL: &str = "com.docker.compose.project";
+
+/// The cluster's networks and this node's local networks. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct NetworkAccess {
+    pub(crate) cluster: ClusterAccess,
+    /// The containers that belong to no service.
+    pub(crate) standalone: Arc<Standalone>,
+    /// Recent events, for `docker events`.
+    pub(crate) events: Arc<Events>,
+}
+
+pub(crate) fn routes() -> Router<NetworkAccess> {
+    Router::new()
+        .route("/networks", get(list))
+        .route("/networks/", get(list))
+        .route("/networks/create", post(create))
+        .route("/networks/prune", post(prune))
+        .route("/networks/{id}", get(inspect).delete(remove))
+}
+
+/// `GET /networks`
+pub(crate) async fn list(State(node): State<NetworkAccess>, params: Params) -> Result<Json<Vec<Network>>, ApiError> {
+    let filters = Filters::read(&params, FILTERS)?;
+    let dangling = filters.flag("dangling")?;
+    filters.check("type", |kind| ["builtin", "custom"].contains(&kind))?;
+    let views = node.cluster.views();
+    let named = filters.patterns("name")?;
+
+    let matches = |network: &Network| {
+        let id = network.id.as_deref().unwrap_or_default();
+        let name = network.name.as_deref().unwrap_or_default();
+        let is_predefined = is_predefined(network);
+        let is_permanent = is_predefined && is_local(network) || network.ingress == Some(true);
+        filters.any("id", |prefix| id.starts_with(prefix))
+            && named(name)
+            && filters.any("driver", |driver| network.driver.as_deref() == Some(driver))
+            && filters.any("scope", |scope| network.scope.as_deref() == Some(scope))
+            && filters.any("type", |kind| kind == if is_predefined { "builtin" } else { "custom" })
+            && filters.labels("label", in_map(network.labels.as_ref().unwrap_or(&HashMap::new())))
+            && dangling.is_none_or(|dangling| dangling != (is_permanent || has_users(&node, &views, network)))
+    };
+
+    Ok(Json(all(&node, &views).into_iter().filter(matches).collect()))
+}
+
+/// Returns all networks that this node shows. The local networks come after the user-defined cluster networks.
+fn all(node: &NetworkAccess, views: &Views) -> Vec<Network> {
+    let mut networks = Vec::new();
+    if check_member(&node.cluster).is_ok() {
+        networks.extend(views.networks.values().map(|network| show(views, network)));
+        networks.extend((!host_network::is_hidden(views)).then(host_network::show));
+        networks.push(built_in(views));
+        networks.extend(ingress::show(views));
+    } else {
+        networks.push(host_network::show());
+    }
+
+    networks.extend(node.standalone.networks.list());
+    networks
+}
+
+/// Finds a network by its ID, its name or a prefix of its ID. If two networks have the name, a user-defined network is
+/// preferred, and then a local network.
+fn find(node: &NetworkAccess, views: &Views, text: &str, scope: Option<&str>) -> Result<Network, ApiError> {
+    let mut networks = all(node, views);
+    networks.retain(|network| id(network) != host_network::id());
+    networks.retain(|network| scope.is_none() || network.scope.as_deref() == scope);
+    // Services can use the host network too, so it is in every scope.
+    networks.push(host_network::show());
+
+    let named = networks.iter().filter(|network| name(network) == text);
+    let named = named.min_by_key(|network| (is_predefined(network), !is_local(network)));
+    lookup::find("network", text, networks.iter(), |network| id(network).to_owned(), named).cloned()
+}
+
+/// `GET /networks/{id or name}`. The response lists only this node's containers.
+pub(crate) async fn inspect(
+    State(node): State<NetworkAccess>,
+    Segment(text): Segment,
+    params: Params,
+) -> Result<Json<Value>, ApiError> {
+    let views = node.cluster.views();
+    let network = match params.text("scope") {
+        // Docker's client looks up the networks of a service in this scope.
+        Some("swarm") => convert::find_for_service(&node, &views, &text)?,
+        scope => find(&node, &views, &text, scope)?,
+    };
+
+    let mut containers = node.standalone.networks.containers_on(id(&network));
+    if !is_local(&network) || name(&network) == HOST {
+        containers.extend(attachments::containers_on(&views, node.cluster.about.id, name(&network)));
+    }
+
+    let mut shown = json!(network);
+    shown["Containers"] = containers.into();
+    Ok(Json(shown))
+}
+
+/// `POST /networks/create`
+pub(crate) async fn create(
+    State(node): State<NetworkAccess>,
+    Parsed(request): Parsed<NetworkCreateRequest>,
+) -> Result<(StatusCode, Json<NetworkCreateResponse>), ApiError> {
+    refuse(&request)?;
+    let wants_local = wants_local(&node.cluster, &request);
+    let mut others = all(&node, &node.cluster.views());
+    others.retain(|other| is_local(other) != wants_local && (wants_local || !is_predefined(other)));
+    if others.iter().any(|other| name(other) == request.name) {
+        return Err(ApiError::Conflict(format!("network with name {} already exists", request.name)));
+    }
+
+    let created = if wants_local {
+        let id = to_completion(async move { node.standalone.networks.create(request).await }).await?;
+        NetworkCreateResponse { id, warning: String::new() }
+    } else {
+        create_in_cluster(&node.cluster, request).await?
+    };
+    Ok((StatusCode::CREATED, Json(created)))
+}
+
+/// Returns `true` if a request is for a local network. Docker's client sends the bridge driver by default, so on a
+/// manager the driver alone does not select a local network.
+fn wants_local(node: &ClusterAccess, request: &NetworkCreateRequest) -> bool {
+    let is_of_compose = request.labels.as_ref().is_some_and(|labels| labels.contains_key(COMPOSE_LABEL));
+    let is_manager = node.is_locked() || node.role() == Role::Manager && !node.is_removed();
+
+    match request.scope.as_deref().unwrap_or_default() {
+        _ if request.driver.as_deref() == Some(DRIVER) => false,
+        "" => is_of_compose || !is_manager,
+        scope => scope == "local",
+    }
+}
+
+async fn create_in_cluster(
+    node: &ClusterAccess,
+    request: NetworkCreateRequest,
+) -> Result<NetworkCreateResponse, ApiError> {
+    check_member(node)?;
+    if request.name == HOST {
+        return Err(ApiError::BadRequest(format!("{HOST} is a pre-defined network and cannot be created")));
+    }
+    let warning = warnings::without_effect(&request);
+    let name = ObjectName::new(&request.name).map_err(|error| ApiError::BadRequest(error.to_string()))?;
+    let subnets = request.ipam.and_then(|ipam| ipam.config).filter(|subnets| !subnets.is_empty());
+    for subnet in subnets.iter().flatten() {
+        check_subnet(subnet)?;
+    }
+
+    let options = request.options.filter(|options| !options.is_empty());
+    let keeps = node.views().upgrade.rules() >= Rules::V5;
+    let kept = [(SUBNETS, json!(subnets)), (OPTIONS, json!(options))]
+        .into_iter()
+        .filter(|(_, value)| keeps && !value.is_null());
+    let labels: BTreeMap<String, String> = request.labels.unwrap_or_default().into_iter().collect();
+
+    let spec = NetworkSpec {
+        attachable: request.attachable.unwrap_or_default(),
+        internal: request.internal.unwrap_or_default(),
+        verbatim: kept.map(|(field, value)| (field.to_owned(), value.to_string())).collect(),
+    };
+
+    let id = ObjectId(random());
+    node.apply(Command::CreateNetwork { new: NewObject { id, name, labels }, spec }).await?;
+    Ok(NetworkCreateResponse { id: id.to_string(), warning })
+}
+
+fn check_subnet(config: &IpamConfig) -> Result<(), ApiError> {
+    let text = config.subnet.as_deref().unwrap_or_default();
+    let invalid =
+        |_| ApiError::BadRequest(format!("invalid subnet {:?}: expected a value like 10.0.1.0/24", abbreviate(text)));
+    text.parse::<ipnet::IpNet>().map_err(invalid)?;
+    Ok(())
+}
+
+/// Rejects unsupported network options.
+fn refuse(request: &NetworkCreateRequest) -> Result<(), ApiError> {
+    let driver = request.driver.as_deref().unwrap_or_default();
+    let ipam = request.ipam.clone().unwrap_or_default();
+    if request.ingress == Some(true) {
+        return Err(ApiError::UseInstead(ingress::IS_AUTOMATIC));
+    }
+
+    let template = request.config_from.as_ref().and_then(|from| from.network.as_ref());
+    let directly = "pass the options directly to `network create`";
+    let asked = [
+        (
+            !matches!(driver, "" | BRIDGE | DRIVER),
+            "network drivers other than bridge and overlay (Driver)",
+            "use one of them, or the network `host`",
+        ),
+        (request.config_only == Some(true), "docker network create --config-only (ConfigOnly)", directly),
+        (template.is_some_and(|name| !name.is_empty()), "docker network create --config-from (ConfigFrom)", directly),
+        (
+            !matches!(ipam.driver.as_deref(), None | Some("" | "default")),
+            "docker network create --ipam-driver (IPAM)",
+            "omit it, and choose the addresses of a new cluster with `shoal up --address-pool`",
+        ),
+    ];
+
+    match asked.into_iter().find(|(asked, ..)| *asked) {
+        Some((_, feature, instead)) => Err(ApiError::not_supported(feature, instead)),
+        None => Ok(()),
+    }
+}
+
+/// `DELETE /networks/{id or name}`
+pub(crate) async fn remove(State(node): State<NetworkAccess>, Segment(text): Segment) -> Result<StatusCode, ApiError> {
+    let views = node.cluster.views();
+    let network = find(&node, &views, &text, None)?;
+    let name = name(&network);
+    if is_predefined(&network) {
+        return Err(Error::Forbidden(format!("{name} is a pre-defined network and cannot be removed")).into());
+    }
+    if network.ingress == Some(true) {
+        return Err(ApiError::Forbidden(ingress::IS_AUTOMATIC));
+    }
+
+    match views.networks.values().find(|stored| stored.id.to_string() == id(&network)) {
+        Some(_) if has_containers(&node, &views, &network) => {
+            let reason = format!("network {name} has active endpoints: stop or disconnect its containers on all nodes");
+            return Err(Error::Forbidden(reason).into());
+        }
+        Some(stored) => {
+            node.cluster.apply(Command::RemoveNetwork(stored.id)).await?;
+        }
+        None => remove_local(&node, &network).await?,
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn remove_local(node: &NetworkAccess, network: &Network) -> Result<(), Error> {
+    let networks = Arc::clone(&node.standalone.networks);
+    let id = id(network).to_owned();
+    to_completion(async move { networks.remove(&id).await }).await
+}
+
+/// `POST /networks/prune`. Only a manager prunes cluster networks.
+pub(crate) async fn prune(
+    State(node): State<NetworkAccess>,
+    params: Params,
+) -> Result<Json<NetworkPruneResponse>, ApiError> {
+    let filters = Filters::read(&params, PRUNE_FILTERS)?;
+    let views = node.cluster.views();
+    let until_ms = filters.until_ms()?;
+
+    let mut deleted = Vec::new();
+    for network in node.standalone.networks.created_before(until_ms) {
+        if filters.prunes(&network.labels.clone().unwrap_or_default()) {
+            match remove_local(&node, &network).await {
+                Ok(()) => deleted.extend(network.name),
+                Err(Error::Forbidden(_) | Error::NotFound(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    let is_manager = node.cluster.role() == Role::Manager && !node.cluster.is_removed();
+    for network in views.networks.values().filter(|network| is_manager && network.created_ms < until_ms) {
+        let shown = show(&views, network);
+        if !has_users(&node, &views, &shown) && filters.prunes(&shown.labels.unwrap_or_default()) {
+            node.cluster.apply(Command::RemoveNetwork(network.id)).await?;
+            deleted.push(network.name.to_string());
+        }
+    }
+
+    node.events.local(Kind::Network, "prune", "", [("reclaimed".to_owned(), "0".to_owned())].into());
+    Ok(Json(NetworkPruneResponse { networks_deleted: Some(deleted) }))
+}
+
+/// Returns `true` if `text` is the name or ID of the built-in network.
+pub(crate) fn is_built_in(text: &str) -> bool {
+    text == BUILT_IN || text == built_in_id()
+}
+
+/// Returns the ID of the named network.
+pub(crate) fn id_of(views: &Views, name: &str) -> Option<String> {
+    if name == BUILT_IN {
+        return Some(built_in_id());
+    }
+    if host_network::is_named(views, name) {
+        return Some(host_network::id());
+    }
+    Some(views.networks.get(&ObjectName::new(name).ok()?)?.id.to_string())
+}
+
+/// Runs a change to its end even if the client disconnects.
+pub(crate) async fn to_completion<T: Send + 'static>(
+    change: impl Future<Output = Result<T, Error>> + Send + 'static,
+) -> Result<T, Error> {
+    tokio::spawn(change).await.map_err(|error| Error::failed(&error))?
+}
+
+/// Returns an error if this node has no current copy of the cluster's networks.
+fn check_member(node: &ClusterAccess) -> Result<(), ApiError> {
+    if node.is_waiting() {
+        return Err(ApiError::not_member(node));
+    }
+    if node.is_removed() { Err(ApplyError::from(CommandError::Removed).into()) } else { Ok(()) }
+}
+
+fn id(network: &Network) -> &str {
+    network.id.as_deref().unwrap_or_default()
+}
+
+fn name(network: &Network) -> &str {
+    network.name.as_deref().unwrap_or_default()
+}
+
+fn is_local(network: &Network) -> bool {
+    network.scope.as_deref() == Some("local")
+}
+
+fn is_predefined(network: &Network) -> bool {
+    if is_local(network) { [BRIDGE, HOST, NONE].contains(&name(network)) } else { name(network) == BUILT_IN }
+}
+
+/// Returns `true` if a service or a running container uses a network.
+fn has_users(node: &NetworkAccess, views: &Views, network: &Network) -> bool {
+    has_containers(node, views, network) || !is_local(network) && is_used(views, name(network))
+}
+
+/// Returns `true` if a standalone container runs on a network, on this node or on another node that is up.
+fn has_containers(node: &NetworkAccess, views: &Views, network: &Network) -> bool {
+    let mut remote =
+        views.containers.iter().filter(|container| container.node != node.cluster.about.id && container.reachable);
+    !node.standalone.networks.containers_on(id(network)).is_empty()
+        || !is_local(network) && remote.any(|container| container.report.networks.contains_key(name(network)))
+}
+
+fn is_used(views: &Views, name: &str) -> bool {
+    let on = |spec: &ServiceSpec| match spec.networks.as_slice() {
+        [] => name == BUILT_IN && !spec.task.container.host_network,
+        networks => networks.iter().any(|attachment| attachment.network.as_str() == name),
+    };
+    views.services.iter().flat_map(|service| service.in_use(views.verdict(&service.id))).any(on)
+}
+
+/// Returns the named network in Docker's format.
+pub(crate) fn named(views: &Views, name: &str) -> Option<Network> {
+    match name {
+        BUILT_IN => Some(built_in(views)),
+        _ if host_network::is_named(views, name) => Some(host_network::show()),
+        _ => Some(show(views, views.networks.get(&ObjectName::new(name).ok()?)?)),
+    }
+}
+
+fn kept<T: serde::de::DeserializeOwned>(verbatim: &Verbatim, field: &str) -> Option<T> {
+    serde_json::from_str(verbatim.get(field)?).ok()
+}
+
+fn show(views: &Views, network: &StoredNetwork) -> Network {
+    let plain = built_in(views);
+    let verbatim = &network.spec.verbatim;
+    Network {
+        ipam: plain.ipam.map(|ipam| Ipam { config: kept(verbatim, SUBNETS).or(ipam.config), ..ipam }),
+        options: kept(verbatim, OPTIONS).or(plain.options),
+        name: Some(network.name.to_string()),
+        id: Some(network.id.to_string()),
+        created: Some(rfc3339(network.created_ms)),
+        internal: Some(network.spec.internal),
+        attachable: Some(network.spec.attachable),
+        labels: Some(network.labels.clone().into_iter().collect()),
+        ..plain
+    }
+}
+
+fn built_in(views: &Views) -> Network {
+    let subnet = |subnet: String| IpamConfig { subnet: Some(subnet), ..IpamConfig::default() };
+    // All IPv6 blocks in a cluster share the first 32 bits. See `docs/internals/protocol.md#addresses`.
+    let prefix = u128::from(views.routes.own.v6) & !(u128::MAX >> 32);
+    let subnets = vec![subnet(views.pool.to_string()), subnet(format!("{}/32", std::net::Ipv6Addr::from(prefix)))];
+
+    Network {
+        name: Some(BUILT_IN.to_owned()),
+        id: Some(built_in_id()),
+        scope: Some("swarm".to_owned()),
+        driver: Some("overlay".to_owned()),
+        enable_ipv4: Some(true),
+        enable_ipv6: Some(true),
+        ipam: Some(Ipam { driver: Some("default".to_owned()), config: Some(subnets), options: None }),
+        internal: Some(false),
+        attachable: Some(false),
+        ingress: Some(false),
+        config_only: Some(false),
+        options: Some(Default::default()),
+        labels: Some(Default::default()),
+        ..Network::default()
+    }
+}

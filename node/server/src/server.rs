@@ -1,0 +1,88 @@
+//! The API server. It keeps one socket open for the daemon's whole life, before and after the node joins a cluster.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::Context;
+use axum::Router;
+use axum::extract::{FromRef, Request};
+use axum::routing::get;
+use shoal_operations::monitoring::MonitoringAccess;
+use shoal_sys::supervisor;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use crate::http::current::CurrentNode;
+use crate::http::socket::ApiSocket;
+use crate::http::{connections, tcp};
+use crate::monitoring::dashboard::{DashboardConfig, DashboardServer};
+use crate::router::router;
+use crate::state::ApiState;
+
+pub struct Server {
+    node: watch::Sender<Option<(MonitoringAccess, Router)>>,
+    dashboard: Arc<DashboardServer>,
+    stopping: CancellationToken,
+    serving: JoinHandle<()>,
+}
+
+impl Server {
+    /// Starts serving on the socket. Requests wait until [`answer_for`](Self::answer_for) provides a node.
+    pub fn start(socket: ApiSocket, dashboard: DashboardConfig) -> Self {
+        let (node, current) = watch::channel(None);
+        let current = CurrentNode(current);
+        let dashboard = DashboardServer::new(dashboard, current.clone());
+
+        let for_requests = Arc::clone(&dashboard);
+        let dispatch = move |mut request: Request| {
+            request.extensions_mut().insert(Arc::clone(&for_requests));
+            current.clone().handle(request)
+        };
+
+        let stopping = CancellationToken::new();
+        let limits = connections::Limits::default();
+        let serving =
+            connections::serve(socket, Router::new().fallback(dispatch), limits, stopping.clone().cancelled_owned());
+        Self { node, dashboard, stopping, serving: supervisor::spawn("api", serving) }
+    }
+
+    /// Opens the TCP ports for the metrics and the dashboard, if they are configured.
+    pub async fn open_ports(&self, metrics: Option<SocketAddr>) -> anyhow::Result<()> {
+        if let Some(address) = metrics {
+            let listener = TcpListener::bind(address).await.with_context(|| {
+                format!("cannot serve metrics on {address}: free the address or choose another with --metrics-listen")
+            })?;
+
+            let current = CurrentNode(self.node.subscribe());
+            let metrics = get(move |request: Request| current.clone().handle(request));
+            supervisor::spawn(
+                "metrics",
+                tcp::serve(listener, Router::new().route("/metrics", metrics), CancellationToken::new()),
+            );
+        }
+        self.dashboard.start().await
+    }
+
+    pub async fn close_dashboard(&self) {
+        self.dashboard.close().await;
+    }
+
+    /// Handles all further requests with this node, including requests on connections that are already open.
+    pub fn answer_for(&self, node: ApiState) {
+        self.node.send_replace(Some((MonitoringAccess::from_ref(&node), router(node))));
+    }
+
+    /// Stops accepting requests.
+    pub fn stop(&self) {
+        self.stopping.cancel();
+    }
+
+    /// Stops the server and briefly waits for responses in progress.
+    pub async fn finish(self) {
+        self.stop();
+        // If the task panicked, the panic has already been logged.
+        let _ = self.serving.await;
+    }
+}

@@ -1,0 +1,109 @@
+//! Reports concurrent writes (`/shoal/conflicts`) and the number of nodes that have stored a change.
+//!
+//! Docker has no equivalent, because Swarm rejects writes without a quorum.
+
+use std::collections::BTreeSet;
+
+use axum::Json;
+use axum::extract::State;
+use serde_json::{Value, json};
+use shoal_api::status::{ConcurrentWrite, Conflict};
+use shoal_cluster::Views;
+use shoal_cluster::intent::conflict::{Conflict as Found, ConflictingWrite as Version, Written};
+use shoal_cluster::intent::key::{Key, Kind};
+use shoal_cluster::name::Name;
+use shoal_operations::cluster::ClusterAccess;
+
+use super::spec::{answer, show};
+use super::{nodes, ports};
+use crate::http::error::ApiError;
+use crate::lookup;
+
+/// `GET /shoal/conflicts`
+pub async fn list(State(node): State<ClusterAccess>) -> Result<Json<Value>, ApiError> {
+    let views = node.views();
+    let written = views.conflicts.iter().map(|found| conflict(&views, found));
+    let revoked = views.revoked_writes.iter().map(|found| Conflict { set_aside: true, ..conflict(&views, found) });
+    answer(&node, &written.chain(revoked).chain(ports::conflicts(&views)).collect::<Vec<_>>())
+}
+
+/// Returns the conflict for the named service, if there is one.
+pub(crate) fn of_service(views: &Views, name: &Name) -> Option<Conflict> {
+    let key = Key::service(name);
+    views.conflicts.iter().find(|found| found.key == key).map(|found| conflict(views, found))
+}
+
+/// Returns a warning if a write to the named service would also overwrite concurrent writes from other nodes.
+pub(crate) fn replaced(views: &Views, name: &Name) -> Option<String> {
+    let others = of_service(views, name)?.versions.into_iter().skip(1);
+    let authors: BTreeSet<String> = others.map(|write| write.author_name.unwrap_or(write.author)).collect();
+    let authors = authors.into_iter().collect::<Vec<_>>().join(", ");
+    Some(format!("this also replaces the changes made to {name} on {authors} while the nodes were disconnected"))
+}
+
+fn conflict(views: &Views, found: &Found) -> Conflict {
+    let kind = match found.key.kind() {
+        Some(Kind::Service) => "service".to_owned(),
+        Some(Kind::Node) => "node".to_owned(),
+        Some(Kind::Block) => "block".to_owned(),
+        Some(Kind::Volume) => "volume".to_owned(),
+        Some(Kind::Verdict) => "verdict".to_owned(),
+        Some(Kind::Share) => "share".to_owned(),
+        Some(Kind::Network) => "network".to_owned(),
+        Some(Kind::Secret) => "secret".to_owned(),
+        Some(Kind::Config) => "config".to_owned(),
+        Some(Kind::Part) => "part".to_owned(),
+        Some(Kind::Completions) => "completions".to_owned(),
+        Some(Kind::Settings) => "swarm".to_owned(),
+        Some(Kind::Format) => "format".to_owned(),
+        _ => found.key.kind.to_string(),
+    };
+
+    let versions = found.versions.iter().map(|version| concurrent_write(views, found, version)).collect();
+    Conflict { kind, name: found.key.name.clone(), versions, set_aside: false }
+}
+
+fn concurrent_write(views: &Views, found: &Found, version: &Version) -> ConcurrentWrite {
+    let author = views.members.iter().find(|member| member.id == version.author);
+    ConcurrentWrite {
+        author: version.author.to_string(),
+        author_name: author.map(|member| member.meta.name.to_string()),
+        written_ms: version.stamp.wall_ms,
+        spec: spec(views, &version.written(&found.key)),
+        removed: version.value.is_none(),
+        service: None,
+    }
+}
+
+fn spec(views: &Views, written: &Written) -> Option<Value> {
+    match written {
+        Written::Service(service) => serde_json::to_value(show(&service.spec)).ok(),
+        Written::Node(node) => {
+            Some(json!({ "Availability": nodes::availability(node.spec.availability), "Labels": node.spec.labels }))
+        }
+        Written::Volume(node) => Some(json!({ "Node": lookup::node_name(views, node) })),
+        Written::Network(network) => {
+            Some(json!({ "ID": network.id.to_string(), "Internal": network.spec.internal, "Labels": network.labels }))
+        }
+        Written::Data(data) => {
+            Some(json!({ "ID": data.id.to_string(), "Bytes": data.spec.bytes, "Labels": data.labels }))
+        }
+        Written::Nothing | Written::Unknown => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_engine::testing;
+
+    use super::*;
+
+    #[test]
+    fn warning_names_the_overwritten_author() {
+        let views = testing::views();
+        let name = |name: &str| Name::new(name).unwrap();
+        let other = views.conflicts[0].versions[1].author.to_string();
+        assert!(replaced(&views, &name("web")).unwrap().contains(&other));
+        assert_eq!(replaced(&views, &name("db")), None);
+    }
+}
