@@ -13,7 +13,7 @@ use shoal_api::problems::{Problem, ProblemKind};
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_cluster::Views;
 use shoal_cluster::membership::member::{Member, MemberState};
-use shoal_engine::diagnostics::conditions::DISK_NEARLY_FULL;
+use shoal_engine::diagnostics::conditions::kind::{Condition, ConditionKind};
 
 use crate::describe::pending::PendingReasons;
 use crate::describe::{ca, conditions, receivers};
@@ -132,14 +132,21 @@ fn node_down(views: &Views, member: &Member) -> Problem {
 
 fn of_host(views: &Views, member: &Member) -> impl Iterator<Item = Problem> {
     let name = &member.meta.name;
-    let is_disk = |text: &String| text.starts_with("the disk of ") && text.contains(DISK_NEARLY_FULL);
-    let (disk, others): (Vec<String>, Vec<String>) = conditions::of(views, &member.id).partition(is_disk);
+    let mut disk = None;
+    let mut others = Vec::new();
+    for condition in views.conditions.get(&member.id).into_iter().flatten() {
+        let text = conditions::describe(views, condition);
+        match Condition::decode(condition).kind {
+            ConditionKind::DiskFull => disk = Some(text),
+            ConditionKind::Other => others.push(text),
+        }
+    }
 
-    let disk = disk.first().map(|text| Problem {
+    let disk = disk.map(|text| Problem {
         kind: ProblemKind::DiskFull,
         subject: name.to_string(),
         summary: format!("The disk of node {name} is nearly full"),
-        cause: text.split_inclusive(DISK_NEARLY_FULL).next().unwrap_or_default().to_owned(),
+        cause: text.rsplit_once(": ").map_or(text.as_str(), |(cause, _advice)| cause).to_owned(),
         advice: format!("Free some space on {name}, for example with:"),
         command: "shoal image prune --all".to_owned(),
     });

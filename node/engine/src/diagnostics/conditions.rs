@@ -4,6 +4,7 @@
 //! block services are also saved to disk, so that a daemon restart does not move those services back to this node.
 
 mod clock;
+pub mod kind;
 mod obstacles;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,9 +29,6 @@ use crate::volumes::{Volumes, users};
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The usage in percent at which the conntrack table is reported as nearly full.
 const NEARLY_FULL: u64 = 95;
-
-/// Identifies the condition of a nearly full disk. Earlier releases report the same words, so they must not change.
-pub const DISK_NEARLY_FULL: &str = " is nearly full";
 
 /// Checks the host for conditions.
 struct Watcher {
@@ -106,10 +104,7 @@ impl Watcher {
     fn warnings(&self, views: &Views) -> Vec<String> {
         let mut warnings = Vec::new();
         if DiskSpace::of(&self.data).as_ref().is_some_and(DiskSpace::is_nearly_full) {
-            warnings.push(format!(
-                "the disk of {}{DISK_NEARLY_FULL}: free some space, for example with `shoal image prune --all`",
-                self.data.display()
-            ));
+            warnings.push(kind::disk_full(&self.data));
         }
 
         let conntrack = |name| {

@@ -2,6 +2,7 @@
 
 use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::{NodeId, ServiceId, Views};
+use shoal_engine::diagnostics::conditions::kind::Condition;
 
 use super::names::{node_name, service_name};
 
@@ -18,18 +19,20 @@ pub fn warnings(views: &Views) -> impl Iterator<Item = String> {
 
 /// Describes the conditions of one node.
 pub fn of(views: &Views, node: &NodeId) -> impl Iterator<Item = String> {
-    views.conditions.get(node).into_iter().flatten().map(|condition| {
-        let mut names: Vec<String> =
-            condition.blocks.iter().take(NAMED_MAX).map(|id| service_name(views, id)).collect();
-        if condition.blocks.len() > NAMED_MAX {
-            names.push("others".to_owned());
-        }
-        if names.is_empty() {
-            text(condition)
-        } else {
-            format!("{}, so {} cannot start", text(condition), names.join(", "))
-        }
-    })
+    views.conditions.get(node).into_iter().flatten().map(|condition| describe(views, condition))
+}
+
+/// Describes a condition, and names the services that it blocks.
+pub(crate) fn describe(views: &Views, condition: &NodeCondition) -> String {
+    let mut names: Vec<String> = condition.blocks.iter().take(NAMED_MAX).map(|id| service_name(views, id)).collect();
+    if condition.blocks.len() > NAMED_MAX {
+        names.push("others".to_owned());
+    }
+    if names.is_empty() {
+        text(condition)
+    } else {
+        format!("{}, so {} cannot start", text(condition), names.join(", "))
+    }
 }
 
 /// Describes the conditions that prevent nodes from starting a service.
@@ -44,5 +47,5 @@ pub fn blocking(views: &Views, service: ServiceId) -> impl Iterator<Item = Strin
 
 /// Replaces control characters, because the text comes from another node and is printed to a terminal.
 fn text(condition: &NodeCondition) -> String {
-    condition.text.replace(char::is_control, " ")
+    Condition::decode(condition).text.replace(char::is_control, " ")
 }

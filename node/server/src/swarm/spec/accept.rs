@@ -9,11 +9,10 @@ use bollard::models::{
 use shoal_cluster::intent::model::service::{
     ImageRef, Mode, Resources, RestartCondition, RestartPolicy, ServiceSpec, SpecError, TaskSpec,
 };
-use shoal_cluster::intent::model::verbatim::VERBATIM_FORMAT;
 use shoal_cluster::name::Name;
 use shoal_cluster::rules::Rules;
+use shoal_engine::executor;
 use shoal_engine::executor::template::{self, HOSTNAME_BYTES_MAX};
-use shoal_engine::executor::{self};
 use shoal_engine::network::{policy, ports};
 use shoal_images::Reference;
 
