@@ -16,6 +16,7 @@ use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, MonitoringCommand, NodeId, ObjectId, Views};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
+use tracing::Instrument;
 
 use crate::cluster::ClusterAccess;
 use crate::problems;
@@ -57,8 +58,9 @@ pub async fn send(node: ClusterAccess) {
             {
                 let message = Message::new(&node, &due.alert, due.problem);
                 let webhook = Webhook::of(&node, &views, receiver);
+                let span = tracing::debug_span!("alert", receiver = %receiver.name, kind = due.alert.kind, subject = due.alert.subject);
                 let request = deliver(node.clone(), receiver.name.to_string(), webhook, message, due.alert);
-                requests.insert(receiver.id, tokio::spawn(request));
+                requests.insert(receiver.id, tokio::spawn(request.instrument(span)));
             }
         }
     }

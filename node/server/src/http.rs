@@ -11,4 +11,5 @@ pub(crate) mod peer;
 pub(crate) mod socket;
 pub(crate) mod spec_error;
 pub(crate) mod tcp;
+pub(crate) mod trace;
 pub(crate) mod unsupported;

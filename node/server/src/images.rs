@@ -42,6 +42,7 @@ use tokio::sync::Notify;
 
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::{Params, Segment};
+use crate::http::trace;
 
 pub(crate) use auth::login;
 pub(crate) use build_cache::build_cache;
@@ -97,7 +98,7 @@ where
     F: FnOnce(&Arc<ImageStore>) -> Result<T, ApiError> + Send + 'static,
 {
     let images = Arc::clone(store);
-    let done = tokio::task::spawn_blocking(move || call(&images)).await;
+    let done = trace::spawn_blocking(move || call(&images)).await;
     done.map_err(|error| ApiError::internal(&error))?
 }
 

@@ -35,6 +35,7 @@ use crate::http::body::Parsed;
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::filters::{Filters, in_map};
 use crate::http::params::{Params, Segment};
+use crate::http::trace;
 use crate::lookup;
 
 const FILTERS: &[&str] = &["id", "name", "driver", "scope", "type", "label", "dangling"];
@@ -335,7 +336,7 @@ pub(crate) fn id_of(views: &Views, name: &str) -> Option<String> {
 pub(crate) async fn to_completion<T: Send + 'static>(
     change: impl Future<Output = Result<T, Error>> + Send + 'static,
 ) -> Result<T, Error> {
-    tokio::spawn(change).await.map_err(|error| Error::failed(&error))?
+    trace::spawn(change).await.map_err(|error| Error::failed(&error))?
 }
 
 /// Returns an error if this node has no current copy of the cluster's networks.

@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::extract::{FromRef, Request};
 use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderValue, Method, Uri, header};
-use axum::middleware::map_response;
+use axum::middleware::{from_fn, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post, put};
 use axum::{Json, Router};
@@ -23,7 +23,7 @@ use crate::engine::{
 };
 use crate::http::body::drain;
 use crate::http::error::{ApiError, abbreviate};
-use crate::http::unsupported;
+use crate::http::{trace, unsupported};
 use crate::images::{self, distribution};
 use crate::monitoring::{alerts, audit, dashboard, metrics, problems, resources};
 use crate::networks;
@@ -67,7 +67,7 @@ pub(super) fn router(node: ApiState) -> Router {
         }
     };
 
-    Router::new().fallback(dispatch).layer(map_response(add_headers))
+    Router::new().fallback(dispatch).layer(map_response(add_headers)).layer(from_fn(trace::request))
 }
 
 /// Returns a warning if a response about services or their data may be out of date.

@@ -152,7 +152,9 @@ impl Webhook {
             .build()
             .map_err(describe)?;
 
+        tracing::debug!(id = message.id, status = message.status, format = self.format.word(), "sending an alert");
         let status = self.with_body(client.post(self.url.clone()), message).send().await.map_err(describe)?.status();
+        tracing::debug!(%status, "the receiver responded");
         if status.is_success() { Ok(()) } else { Err(DeliveryError::Status(status)) }
     }
 

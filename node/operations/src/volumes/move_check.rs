@@ -88,6 +88,7 @@ pub async fn check(
         }
 
         let to = node_name(&views, &plan.to);
+        tracing::debug!(volume = %name, to, ?problems, "rejected a destination");
         refusal.get_or_insert(MoveRefusal::Unsuitable { name: name.clone(), node: to, problems });
     }
 

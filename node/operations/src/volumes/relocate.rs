@@ -15,6 +15,7 @@ use shoal_engine::tasks::{StorageRequest, TaskError, VolumeRequest};
 use shoal_engine::volumes::inventory::InventoryRequest;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use tracing::Instrument;
 
 use super::VolumeAccess;
 use super::hold::{Hold, HoldError};
@@ -76,14 +77,11 @@ enum StepError {
 pub fn start(node: VolumeAccess, checked: CheckedMove) -> mpsc::Receiver<MoveEvent> {
     // The second half of the channel is reserved for the few events that are not progress.
     let (events, receiver) = mpsc::channel(2 * PROGRESS_WAITING_MAX);
-    tokio::spawn(async move {
-        let mut running = Move { node, checked, events, holds: Vec::new(), copied: Vec::new() };
-        let last = match running.run().await {
-            Ok(()) => MoveEvent::Done,
-            Err(error) => MoveEvent::Failed(error.to_string()),
-        };
-        let _ = running.events.send(last).await;
-    });
+    let summary = checked.summary(&node.cluster.views());
+    let span = tracing::debug_span!("volume_move", volumes = summary.volumes.join(","), to = summary.node);
+
+    let running = Move { node, checked, events, holds: Vec::new(), copied: Vec::new() };
+    tokio::spawn(running.run_and_report().instrument(span));
     receiver
 }
 
@@ -98,6 +96,15 @@ struct Move {
 }
 
 impl Move {
+    async fn run_and_report(mut self) {
+        let last = match self.run().await {
+            Ok(()) => MoveEvent::Done,
+            Err(error) => MoveEvent::Failed(error.to_string()),
+        };
+        tracing::debug!(result = ?last, "the move has ended");
+        let _ = self.events.send(last).await;
+    }
+
     async fn run(&mut self) -> Result<(), MoveError> {
         let plan = self.checked.plan.clone();
         if plan.volumes.is_empty() {
@@ -279,6 +286,7 @@ impl Move {
 
     /// Never waits, so that a client that stops reading cannot keep the tasks stopped.
     fn report(&self, event: MoveEvent) {
+        tracing::debug!(?event, "the move has advanced");
         let _ = self.events.try_send(event);
     }
 }

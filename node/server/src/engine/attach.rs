@@ -21,6 +21,7 @@ use super::exec::{self, Detach, StreamOptions};
 use super::{ContainerAccess, logs};
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
+use crate::http::trace;
 
 /// Maximum number of output chunks queued between a container and the client.
 const WAITING_MAX: usize = 4;
@@ -140,7 +141,7 @@ fn replay_and_follow(sources: Sources, wanted: Wanted) -> Session {
         Some(mut live) => stream::poll_fn(move |context| live.poll_recv(context)).boxed(),
         None => stream::iter([SessionOutput::Exit(0)]).boxed(),
     };
-    tokio::spawn(forward(earlier.chain(later).boxed(), wanted, sender));
+    trace::spawn(forward(earlier.chain(later).boxed(), wanted, sender));
     Session { pid, input, output }
 }
 

@@ -16,6 +16,7 @@ use super::ContainerAccess;
 use super::containers::{Target, target};
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::Params;
+use crate::http::trace;
 use crate::images::draft::{Draft, Origin};
 use crate::images::{self, ImageAccess};
 
@@ -39,7 +40,7 @@ pub(crate) async fn commit(
 
     // A separate task resumes the container even if the client disconnects.
     let pause = params.text("pause").is_none() || params.flag("pause");
-    let captured = tokio::spawn(capture(node.clone(), Arc::clone(&container), pause)).await;
+    let captured = trace::spawn(capture(node.clone(), Arc::clone(&container), pause)).await;
     let (layer, diff_id) = captured.map_err(|error| ApiError::internal(&error))??;
 
     let origin = Origin { id: container.id.clone(), config: record.config.clone(), image };

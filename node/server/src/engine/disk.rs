@@ -19,6 +19,7 @@ use shoal_operations::volumes::VolumeAccess;
 use super::{ContainerAccess, containers, volumes};
 use crate::http::error::ApiError;
 use crate::http::params::Params;
+use crate::http::trace;
 use crate::images::{self, ImageAccess};
 
 /// `GET /system/df?type=KIND`
@@ -39,7 +40,7 @@ pub(crate) async fn usage(
     let containers = containers::summaries(&container_access, &Params::with("all", "1"), container).await?;
     let Json(volumes) = volumes::list(State(volume_access.clone()), Params::default()).await?;
 
-    let counted = tokio::task::spawn_blocking(move || {
+    let counted = trace::spawn_blocking(move || {
         let (layers_bytes, images) = image.then(|| of_images(&image_access, images, &containers)).unzip();
         json!({
             "LayersSize": layers_bytes.unwrap_or_default(),

@@ -20,6 +20,7 @@ use tokio::sync::{broadcast, mpsc};
 use crate::http::error::ApiError;
 use crate::http::filters::Filters;
 use crate::http::params::Params;
+use crate::http::trace;
 
 const FILTERS: &[&str] = &[
     "type",
@@ -89,7 +90,7 @@ pub(crate) async fn events(State(events): State<Arc<Events>>, params: Params) ->
     let (past, live) = events.subscribe(since);
     let (sender, lines) = mpsc::channel(1);
 
-    tokio::spawn(send(past, live, until, filters, sender));
+    trace::spawn(send(past, live, until, filters, sender));
     let stream = futures::stream::unfold(lines, |mut lines| async move {
         let line: Bytes = lines.recv().await?;
         Some((Ok::<_, Infallible>(line), lines))

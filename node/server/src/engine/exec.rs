@@ -30,6 +30,7 @@ use super::logs::{STDERR, content_type, frame};
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
+use crate::http::trace;
 use host::ExecHost;
 use instances::Instance;
 
@@ -123,7 +124,7 @@ pub(crate) async fn start(
     let started = begin(node, id, instance);
     if start.detach {
         let mut session = started.await?;
-        tokio::spawn(async move { ended.with(pump::discard(&mut session.output).await) });
+        trace::spawn(async move { ended.with(pump::discard(&mut session.output).await) });
         return Ok(StatusCode::OK.into_response());
     }
 
@@ -191,7 +192,7 @@ pub(crate) async fn answer(
     let kind = [(header::CONTENT_TYPE, HeaderValue::from_static(content_type(options.raw)))];
     match upgrade {
         Some(upgrade) => {
-            tokio::spawn(pump::upgraded(upgrade, session, options, ended));
+            trace::spawn(pump::upgraded(upgrade, session, options, ended));
             let switch = [
                 (header::CONNECTION, HeaderValue::from_static("Upgrade")),
                 (header::UPGRADE, HeaderValue::from_static("tcp")),

@@ -30,6 +30,7 @@ use super::ContainerAccess;
 use super::containers::{self, Target};
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
+use crate::http::trace;
 use crate::lookup;
 use follow::{Scope, follow};
 use options::Options;
@@ -101,7 +102,7 @@ fn check_readable(container: &ContainerOptions) -> Result<(), ApiError> {
 
 fn answer(node: ClusterAccess, scope: Scope, options: Options, tty: bool) -> Response {
     let (sender, frames) = mpsc::channel(WAITING_MAX);
-    tokio::spawn(follow(node, scope, options, tty, sender));
+    trace::spawn(follow(node, scope, options, tty, sender));
     let stream = futures::stream::unfold(frames, |mut frames| async move {
         let frame: Bytes = frames.recv().await?;
         Some((Ok::<_, Infallible>(frame), frames))

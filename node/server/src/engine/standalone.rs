@@ -13,6 +13,7 @@ use shoal_engine::standalone::{Error, Standalone};
 
 use super::ContainerAccess;
 use crate::http::error::ApiError;
+use crate::http::trace;
 
 /// Runs a change to its end, even if the client disconnects.
 pub(super) async fn complete<T, F>(
@@ -23,6 +24,6 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T, Error>> + Send + 'static,
 {
-    let changed = tokio::spawn(change(Arc::clone(&node.standalone))).await;
+    let changed = trace::spawn(change(Arc::clone(&node.standalone))).await;
     Ok(changed.map_err(|error| ApiError::internal(&error))??)
 }

@@ -31,6 +31,7 @@ use crate::http::body::Parsed;
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::filters::{Filters, in_map};
 use crate::http::params::{Params, Segment};
+use crate::http::trace;
 use crate::lookup;
 use crate::swarm::spec;
 
@@ -181,7 +182,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce(&VolumeAccess) -> Result<T, VolumeError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let node = node.clone();
-    let done = tokio::task::spawn_blocking(move || work(&node)).await;
+    let done = trace::spawn_blocking(move || work(&node)).await;
     Ok(done.map_err(|error| ApiError::internal(&error))??)
 }
 

@@ -15,13 +15,13 @@ use shoal_builder::dockerfile::stages::Stages;
 use shoal_builder::{Build, Buildah, Cache, Network, Options, StepFailed, Workspace};
 use shoal_images::{Image, ImageHold, ImageStore};
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::spawn_blocking;
 
 use super::progress::{self, Lines, ProgressMessage, ReportTimes, short_id};
 use super::{ImageAccess, find, tag, upload};
 use crate::http::body::drain;
 use crate::http::error::ApiError;
 use crate::http::params::Params;
+use crate::http::trace;
 use network::BuildNetwork;
 use request::BuildRequest;
 
@@ -75,7 +75,7 @@ impl Job {
         let result = self.run_in_workspace(&build, context).await;
 
         let was_interrupted = self.lines.is_closed();
-        let closed = spawn_blocking(move || build.workspace.close(was_interrupted)).await;
+        let closed = trace::spawn_blocking(move || build.workspace.close(was_interrupted)).await;
         result.and(closed.map_err(|error| ApiError::internal(&error)))
     }
 

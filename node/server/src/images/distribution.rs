@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use super::{ImageAccess, login};
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::Segment;
+use crate::http::trace;
 
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 /// Timeout for an authenticated pull to start.
@@ -89,7 +90,7 @@ async fn begin_pull(node: &ImageAccess, reference: Reference, login: Option<Logi
     let changed = Arc::clone(&node.images_changed);
     let (progress, mut begun) = mpsc::channel(1);
 
-    tokio::spawn(async move {
+    trace::spawn(async move {
         match sources.pull(reference, login, Arc::new(move |_| _ = progress.try_send(()))).await {
             Ok(_) => changed.notify_one(),
             Err(error) => tracing::warn!(%error, "cannot pull a service's image with the operator's credentials"),

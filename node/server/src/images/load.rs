@@ -17,6 +17,7 @@ use super::upload::{self, ARCHIVE_BYTES_MAX};
 use crate::http::body::Parsed;
 use crate::http::error::{ApiError, with_causes};
 use crate::http::params::Params;
+use crate::http::trace;
 
 /// Loads an archive in `docker save` format. Reports progress and the loaded images as Docker Engine does.
 pub(crate) async fn load(
@@ -33,7 +34,7 @@ pub(crate) async fn load(
     let archive = upload::reader(request.into_body());
     let watcher = (!params.flag("quiet")).then(|| sender.clone());
     let runtime = tokio::runtime::Handle::current();
-    tokio::task::spawn_blocking(move || {
+    trace::spawn_blocking(move || {
         let mut archive = ProgressReader { archive, read_bytes: 0, total_bytes: length, last: None, watcher };
         let loaded = node.images.load(&mut archive);
         let ProgressReader { archive: mut rest, watcher, .. } = archive;

@@ -16,6 +16,7 @@ use shoal_images::{Descriptor, Digest};
 use tokio::sync::mpsc;
 
 use crate::http::error::ApiError;
+use crate::http::trace;
 
 /// Minimum time between two progress lines for the same item.
 pub(super) const LINE_INTERVAL: Duration = Duration::from_millis(100);
@@ -60,7 +61,7 @@ where
     F: Future<Output = Result<(), ApiError>> + Send + 'static,
 {
     let (sender, mut lines) = mpsc::channel(LINES_WAITING_MAX);
-    let failure = stream::once(tokio::spawn(operation(sender))).filter_map(|outcome| {
+    let failure = stream::once(trace::spawn(operation(sender))).filter_map(|outcome| {
         std::future::ready(outcome.unwrap_or_else(|_| Err(stopped())).err().map(ProgressMessage::Failed))
     });
     respond(stream::poll_fn(move |context| lines.poll_recv(context)).chain(failure)).await

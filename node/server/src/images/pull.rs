@@ -15,6 +15,7 @@ use super::ImageAccess;
 use super::progress::{ProgressMessage, ReportTimes, answer};
 use crate::http::error::ApiError;
 use crate::http::params::Params;
+use crate::http::trace;
 
 /// `POST /images/create?fromImage=NAME&tag=TAG_OR_DIGEST`
 pub(super) async fn start(node: ImageAccess, params: &Params, headers: &HeaderMap) -> Result<Response, ApiError> {
@@ -23,7 +24,7 @@ pub(super) async fn start(node: ImageAccess, params: &Params, headers: &HeaderMa
 
     let login = super::login(headers)?;
     let (sender, lines) = mpsc::unbounded_channel();
-    tokio::spawn(pull(node, reference, login, sender));
+    trace::spawn(pull(node, reference, login, sender));
     answer(lines).await
 }
 

@@ -14,6 +14,7 @@ use tokio_util::io::{ReaderStream, SyncIoBridge};
 
 use super::ImageAccess;
 use crate::http::error::{ApiError, with_causes};
+use crate::http::trace;
 
 /// Size of the output buffer.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -51,7 +52,7 @@ pub(super) async fn answer(node: &ImageAccess, names: Vec<String>) -> Result<Res
     let images = Arc::clone(&node.images);
     let (archive, sender) = tokio::io::duplex(BUFFER_BYTES);
     let (done, end) = oneshot::channel();
-    tokio::task::spawn_blocking(move || {
+    trace::spawn_blocking(move || {
         // Protect the images from concurrent removal and pruning.
         let _held: Vec<ImageHold> = chosen.iter().map(|(digest, _)| ImageHold::new(&images, *digest)).collect();
         let mut writer = io::BufWriter::with_capacity(BUFFER_BYTES, SyncIoBridge::new(sender));

@@ -11,6 +11,7 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::ImageAccess;
 use crate::http::error::{ApiError, with_causes};
+use crate::http::trace;
 
 /// Maximum size of an uploaded archive. It equals the store's default limit for a single blob.
 pub(super) const ARCHIVE_BYTES_MAX: u64 = 16 << 30;
@@ -34,7 +35,7 @@ pub(super) fn reader(body: Body) -> impl Read + Send + 'static {
 
 /// Reads the rest of an archive in the background. Some clients read the response only after sending everything.
 pub(super) fn discard(mut rest: impl Read + Send + 'static) {
-    tokio::task::spawn_blocking(move || io::copy(&mut rest, &mut io::sink()));
+    trace::spawn_blocking(move || io::copy(&mut rest, &mut io::sink()));
 }
 
 /// Starts downloading the URL in a query parameter. Errors omit the URL, because it can contain credentials.

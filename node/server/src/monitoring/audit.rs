@@ -16,13 +16,13 @@ use shoal_engine::monitoring::audit::{AuditLog, Filter, Newest};
 use shoal_engine::monitoring::queries::Query;
 use shoal_operations::cluster::{ClusterAccess, as_user};
 use shoal_operations::monitoring::MonitoringAccess;
-use tokio::task::spawn_blocking;
 
 use crate::engine::ContainerAccess;
 use crate::http::audit::{Changes, Created, NamedObject};
 use crate::http::error::ApiError;
 use crate::http::params::Params;
 use crate::http::peer::Peer;
+use crate::http::trace;
 use crate::lookup;
 
 /// The number of entries in a response, unless the request asks for another number.
@@ -125,7 +125,7 @@ async fn user_of(node: &ContainerAccess, peer: Peer) -> String {
             None => format!("{} in a container", peer.user()),
         }
     };
-    spawn_blocking(lookup).await.unwrap_or_else(|_| "unknown".to_owned())
+    trace::spawn_blocking(lookup).await.unwrap_or_else(|_| "unknown".to_owned())
 }
 
 /// `GET /shoal/audit?tail=N&since=TIME&until=TIME&user=NAME&node=NAME&text=TEXT`
@@ -185,7 +185,7 @@ async fn of_this_node(node: &MonitoringAccess, filter: Filter) -> Result<AuditEn
     let log = Arc::clone(&node.monitoring.audit);
     let own = node.cluster.about.id;
     let searched =
-        spawn_blocking(move || log.search(own, &filter)).await.map_err(|error| ApiError::internal(&error))?;
+        trace::spawn_blocking(move || log.search(own, &filter)).await.map_err(|error| ApiError::internal(&error))?;
     let entries = searched.map_err(|error| ApiError::internal(&error))?;
 
     let views = node.cluster.views();

@@ -16,6 +16,7 @@ use shoal_operations::describe::{attempts, conditions, ports, waits};
 
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::Params;
+use crate::http::trace;
 use crate::lookup;
 
 /// Maximum number of changes in one forecast, and of nodes in one `join` change.
@@ -35,7 +36,7 @@ pub(crate) async fn plan(State(node): State<ClusterAccess>, params: Params) -> R
         texts.take(CHANGES_MAX).map(|text| change(&views, node.about.id, text)).collect::<Result<_, _>>()?;
 
     // This takes about a second for the largest clusters.
-    let computed = tokio::task::spawn_blocking(move || answer(&views, &changes)).await;
+    let computed = trace::spawn_blocking(move || answer(&views, &changes)).await;
     computed.map(Json).map_err(|error| ApiError::internal(&error))
 }
 
@@ -59,7 +60,7 @@ pub(crate) async fn why(State(node): State<ClusterAccess>, params: Params) -> Re
     let waits = waits::waits_for(&views, service, slot);
 
     let inputs = Inputs::clone(&views.inputs);
-    let computed = tokio::task::spawn_blocking(move || Placement::of(inputs)).await;
+    let computed = trace::spawn_blocking(move || Placement::of(inputs)).await;
     let placement = computed.map_err(|error| ApiError::internal(&error))?;
     let why = placement.why(&id, slot);
 

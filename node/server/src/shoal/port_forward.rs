@@ -20,6 +20,7 @@ use crate::engine::exec::take_upgrade;
 use crate::http::connections::split_upgraded;
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
+use crate::http::trace;
 use crate::lookup;
 use crate::networks::host_network;
 
@@ -48,7 +49,7 @@ pub async fn connect(
     for address in addresses(&views, node.about.id, service) {
         match dial(SocketAddr::new(address, port)).await {
             Ok(task) => {
-                tokio::spawn(relay(upgrade, task));
+                trace::spawn(relay(upgrade, task));
                 let headers = [(header::CONNECTION, "Upgrade"), (header::UPGRADE, "tcp")];
                 return Ok((StatusCode::SWITCHING_PROTOCOLS, headers));
             }

@@ -27,6 +27,7 @@ use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 use crate::http::filters::{Filters, in_map};
 use crate::http::params::{Params, Segment};
+use crate::http::trace;
 use crate::lookup;
 
 const FILTERS: &[&str] = &["id", "name", "names", "label"];
@@ -147,7 +148,7 @@ fn is_template(kind: DataKind, driver: Option<&Driver>) -> Result<bool, ApiError
 async fn check_template(kind: DataKind, bytes: &[u8]) -> Result<(), ApiError> {
     let invalid = |reason| ApiError::BadRequest(format!("the {} is not a valid template: {reason}", kind.word()));
     let bytes = bytes.to_vec();
-    let checked = tokio::task::spawn_blocking(move || render::check(kind, &bytes)).await;
+    let checked = trace::spawn_blocking(move || render::check(kind, &bytes)).await;
     checked.unwrap_or_else(|error| Err(error.to_string())).map_err(invalid)
 }
 

@@ -18,6 +18,7 @@ use crate::engine::ContainerAccess;
 use crate::engine::exec::take_upgrade;
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
+use crate::http::trace;
 
 /// RFC 6455 appends this constant to the client's key.
 const KEY_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -41,7 +42,7 @@ pub(crate) async fn attach(
         wanted = Wanted { stdin: true, stdout: true, stderr: true, ..wanted };
     }
     let (session, _) = open(&node, &id, &mut wanted).await?;
-    tokio::spawn(relay(upgrade, session));
+    trace::spawn(relay(upgrade, session));
 
     let accept = BASE64_STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, &[key.as_bytes(), KEY_SUFFIX].concat()));
     let switch = [(header::CONNECTION, "Upgrade"), (header::UPGRADE, "websocket")];

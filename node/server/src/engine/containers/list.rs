@@ -31,6 +31,7 @@ use crate::engine::ContainerAccess;
 use crate::engine::standalone::show;
 use crate::http::error::ApiError;
 use crate::http::params::Params;
+use crate::http::trace;
 use crate::lookup;
 use crate::networks::attachments;
 use crate::swarm::ports;
@@ -54,7 +55,7 @@ pub(crate) struct Listed<'a> {
 impl Listed<'_> {
     pub(super) async fn written_bytes(&self) -> u64 {
         let written = self.writable_layer.clone();
-        tokio::task::spawn_blocking(move || tree_bytes(&written)).await.unwrap_or_default()
+        trace::spawn_blocking(move || tree_bytes(&written)).await.unwrap_or_default()
     }
 
     pub(super) async fn add_sizes(&self, shown: &mut Value) {

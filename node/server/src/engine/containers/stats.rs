@@ -19,6 +19,7 @@ use super::{Target, ask, target, time, unexpected};
 use crate::engine::ContainerAccess;
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
+use crate::http::trace;
 
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -44,7 +45,7 @@ pub(crate) async fn stats(
     }
 
     let (sender, lines) = mpsc::channel(1);
-    tokio::spawn(follow(node, target, name, first, sender));
+    trace::spawn(follow(node, target, name, first, sender));
     let stream = futures::stream::unfold(lines, |mut lines| async move {
         let line: Bytes = lines.recv().await?;
         Some((Ok::<_, Infallible>(line), lines))

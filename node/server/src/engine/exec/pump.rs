@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use super::{Detach, stderr_frame};
 use crate::engine::logs::{STDERR, STDOUT, frame};
 use crate::http::connections::split_upgraded;
+use crate::http::trace;
 
 /// The exit status of a command whose node was lost, as with `ssh`.
 pub(super) const LOST: i32 = 255;
@@ -83,7 +84,7 @@ pub(super) async fn upgraded(
 
     // A terminal is hung up when its input ends. Without a terminal, the client still expects the remaining output.
     let hangs_up = tty && has_input;
-    let mut input_task = tokio::spawn(forward_input(reading, input, has_input, tty.then_some(detach)));
+    let mut input_task = trace::spawn(forward_input(reading, input, has_input, tty.then_some(detach)));
 
     let code = loop {
         let received = tokio::select! {
