@@ -125,6 +125,7 @@ const ENGINE_LAYERS: &[&str] = &[
     "volumes",
     "images",
     "network",
+    "container",
     "executor",
     "tasks",
     "standalone",

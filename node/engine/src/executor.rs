@@ -2,18 +2,14 @@
 //!
 //! Each task has one supervisor for its whole life. Commands are idempotent.
 
-pub(crate) mod docker_paths;
 pub mod drain;
 mod end;
 mod files;
 pub mod health;
 mod history;
-pub mod host_network;
 mod labels;
 mod listening;
-pub mod logs;
 pub(crate) mod one_off;
-pub mod oom;
 mod options;
 mod plugins;
 pub mod render;
@@ -43,14 +39,13 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub use self::docker_paths::is_docker_socket;
 use self::end::{is_exit_known, supervise};
 use self::files::TaskFiles;
 use self::health::HealthStates;
 use self::listening::Observer;
 pub use self::options::{check, host_paths};
 use self::retry::retry;
-pub use self::spec::{parse_signal, real_time_signal};
+use crate::container::logs::{Forwarders, LogOptions};
 use shoal_sys::error_chain::chain;
 
 use crate::images::Images;
@@ -117,7 +112,7 @@ pub struct Executor {
     /// Cancelled once the tasks of the previous daemon are adopted and its leftovers are removed.
     recovered: CancellationToken,
     supervisors: TaskTracker,
-    forwarders: logs::Forwarders,
+    forwarders: Forwarders,
 }
 
 impl Executor {
@@ -144,7 +139,7 @@ impl Executor {
             stopping: CancellationToken::new(),
             recovered: CancellationToken::new(),
             supervisors: TaskTracker::new(),
-            forwarders: logs::Forwarders::default(),
+            forwarders: Forwarders::default(),
         })
     }
 
@@ -272,7 +267,7 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
     }
 
     for order in orders.iter().map(|(order, _)| order).chain(finished.iter().map(|(order, _)| order)) {
-        logs::forward(executor, order);
+        forward_log(executor, order);
     }
 
     let mut ids: Vec<TaskId> = orders.iter().map(|(order, _)| order.id).collect();
@@ -361,7 +356,7 @@ async fn run_task(executor: Arc<Executor>, mut order: TaskOrder, stop: Cancellat
 
     match started {
         Ok(()) => {
-            logs::forward(&executor, &order);
+            forward_log(&executor, &order);
             let observer = Observer::start(&executor, &order).await;
             if order.spec.health.is_none() {
                 executor.emit(TaskEvent::Running(order.id));
@@ -427,6 +422,13 @@ async fn create_and_start(executor: &Executor, order: &mut TaskOrder) -> Result<
     attach(executor, order, created.pid).await.map_err(|error| without_code(&error))?;
     wait_for_rules(executor, order).await;
     executor.runtime.start(&key).await.map_err(failed)
+}
+
+/// Starts to forward the log of a task's container, if its log driver has a server.
+fn forward_log(executor: &Executor, order: &TaskOrder) {
+    if let Ok(options) = LogOptions::parse(&order.spec.container) {
+        executor.forwarders.start_once(&executor.runtime, &order.id.to_string(), options);
+    }
 }
 
 /// Connects a container to the overlay, unless it uses the host network.

@@ -48,9 +48,9 @@ pub use self::record::{Record, Status};
 use shoal_sys::error_chain::chain;
 use shoal_sys::file;
 
+use crate::container::logs::Forwarders;
 use crate::events::{Events, Kind};
 use crate::executor::Executor;
-use crate::executor::logs::Forwarders;
 use crate::volumes::Volumes;
 
 /// The directory of standalone containers and local networks, relative to the data directory.

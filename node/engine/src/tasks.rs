@@ -28,7 +28,7 @@ use shoal_containers::log::LogLine;
 use shoal_containers::{ContainerProcess, ContainerSpec, ExecSpec, Exit, Stats, WindowSize};
 use tokio::sync::mpsc;
 
-use crate::executor::health::Health;
+use crate::container::health::Health;
 use crate::volumes::inventory::InventoryRequest;
 
 pub use access::check as check_access;

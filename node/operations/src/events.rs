@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use shoal_cluster::{NodeId, TaskId, Views};
 use shoal_containers::Runtime;
+use shoal_engine::container::oom::{self, OomKills};
 use shoal_engine::events::{Event, Events, Kind};
-use shoal_engine::executor::oom::{self, OomKills};
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 

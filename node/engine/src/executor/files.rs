@@ -20,7 +20,8 @@ use shoal_cluster::intent::model::service::file::{FileMount, RELOAD_LABEL};
 use shoal_cluster::{TaskId, TaskOrder, Views};
 use shoal_containers::{Mount, MountSource};
 
-use super::{Executor, render, spec, template};
+use super::{Executor, render, template};
+use crate::container::signal::signal;
 
 /// How long a task waits for its secrets and configs to reach this node. Gossip normally needs less than a second, or
 /// a few seconds if the node was offline for a long time.
@@ -134,7 +135,7 @@ fn decrypt(executor: &Executor, views: &Views, file: &FileMount) -> Result<Vec<u
 }
 
 fn reload_signal(order: &TaskOrder) -> Option<i32> {
-    spec::signal(order.spec.labels.get(RELOAD_LABEL)?)
+    signal(order.spec.labels.get(RELOAD_LABEL)?)
 }
 
 /// Updates the secrets and configs of a task that has a reload signal, and sends the signal after each change.

@@ -4,78 +4,21 @@
 //! ignored until both the start period and one interval have passed, so a task is never declared unhealthy earlier
 //! than in Docker.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use serde::{Deserialize, Serialize};
 use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
 use shoal_cluster::{TaskId, TaskOrder};
 use shoal_containers::Runtime;
 use shoal_images::DockerConfig;
 use tokio::time::Instant;
 
-mod probe;
+use crate::container::health::{Health, HealthStatus, INTERVAL_MS, Probe, RETRIES, SHELL, START_INTERVAL_MS, probe};
 
-pub use probe::{OUTPUT_BYTES_MAX, Probe, probe_command};
-
-/// Docker's default for [`HealthCheck::interval_ms`] and [`HealthCheck::timeout_ms`].
-pub const INTERVAL_MS: u64 = 30_000;
-/// Docker's default for [`HealthCheck::start_interval_ms`].
-pub const START_INTERVAL_MS: u64 = 5_000;
-/// Docker's default for [`HealthCheck::retries`].
-pub const RETRIES: u32 = 3;
-/// The number of probe results kept per task, as in Docker.
-pub const PROBES_KEPT: usize = 5;
 /// The delay after the first probe of a starting task. It doubles after each probe, up to the start interval.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
-/// Docker's default shell for `CMD-SHELL` checks.
-pub const SHELL: [&str; 2] = ["/bin/sh", "-c"];
-
-/// The health of a task.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Health {
-    pub status: HealthStatus,
-    /// The number of consecutive failures, not including ignored failures in the start period.
-    pub failing_streak: u32,
-    /// The most recent probes, oldest first.
-    pub probes: VecDeque<Probe>,
-}
-
-/// The health status of a task, as Docker defines it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HealthStatus {
-    /// No probe has succeeded yet.
-    #[default]
-    Starting,
-    /// A probe has succeeded.
-    Healthy,
-    /// The check failed `retries` times in a row. The task is stopped.
-    Unhealthy,
-}
-
-impl HealthStatus {
-    /// Returns the status as `docker inspect` shows it.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Starting => "starting",
-            Self::Healthy => "healthy",
-            Self::Unhealthy => "unhealthy",
-        }
-    }
-}
-
-impl std::fmt::Display for HealthStatus {
-    /// Formats the status as `docker ps` shows it.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Starting => "health: starting",
-            Self::Healthy => "healthy",
-            Self::Unhealthy => "unhealthy",
-        })
-    }
-}
 
 /// The health of this node's tasks.
 #[derive(Debug)]
@@ -148,25 +91,6 @@ impl HealthStates {
 
     fn tasks(&self) -> MutexGuard<'_, HashMap<TaskId, Health>> {
         self.tasks.lock()
-    }
-}
-
-impl Health {
-    pub fn record(&mut self, probe: Probe, is_past_grace: bool, retries: u32) {
-        if probe.exit_code == 0 {
-            self.status = HealthStatus::Healthy;
-            self.failing_streak = 0;
-        } else if is_past_grace || self.status != HealthStatus::Starting {
-            self.failing_streak = self.failing_streak.saturating_add(1);
-            if self.failing_streak >= retries {
-                self.status = HealthStatus::Unhealthy;
-            }
-        }
-
-        self.probes.push_back(probe);
-        while self.probes.len() > PROBES_KEPT {
-            self.probes.pop_front();
-        }
     }
 }
 
@@ -276,30 +200,6 @@ mod tests {
 
     fn probe(exit_code: i32) -> Probe {
         Probe { started_at_ms: 1, ended_at_ms: 2, exit_code, output: String::new() }
-    }
-
-    #[test]
-    fn only_consecutive_late_failures_count() {
-        let mut health = Health::default();
-        for _ in 0..9 {
-            health.record(probe(1), false, 2);
-        }
-        assert_eq!((health.status, health.failing_streak, health.probes.len()), (HealthStatus::Starting, 0, 5));
-
-        health.record(probe(0), false, 2);
-        assert_eq!(health.status, HealthStatus::Healthy);
-
-        // The first success ends the start period.
-        health.record(probe(1), false, 2);
-        health.record(probe(0), true, 2);
-        health.record(probe(1), true, 2);
-        assert_eq!((health.status, health.failing_streak), (HealthStatus::Healthy, 1));
-        health.record(probe(1), true, 2);
-        assert_eq!(health.status, HealthStatus::Unhealthy);
-
-        let mut never = Health::default();
-        never.record(probe(1), true, 1);
-        assert_eq!(never.status, HealthStatus::Unhealthy);
     }
 
     #[test]

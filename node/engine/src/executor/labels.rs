@@ -9,6 +9,8 @@ use shoal_cluster::hash::digest;
 use shoal_cluster::intent::model::service::file::RELOAD_LABEL;
 use shoal_containers::{ContainerSpec, Device};
 
+use crate::container::signal::signal;
+
 /// The number of user ids in one user namespace.
 const IDS: u32 = 1 << 16;
 /// The range of host ids that systemd reserves for containers. Each namespace starts at a multiple of [`IDS`] in it
@@ -23,7 +25,7 @@ pub(super) fn apply(labels: &BTreeMap<String, String>, spec: &mut ContainerSpec)
         Some(other) => return Err(format!("invalid label {USERNS}={other}: the value is neither private nor host")),
     };
 
-    let is_signal = |name: &str| super::spec::signal(name).is_some_and(|number| (0..=64).contains(&number));
+    let is_signal = |name: &str| signal(name).is_some_and(|number| (0..=64).contains(&number));
     if let Some(name) = labels.get(RELOAD_LABEL)
         && !is_signal(name)
     {

@@ -9,8 +9,9 @@ use shoal_cluster::intent::model::service::container::{
 use shoal_cluster::intent::model::service::runtime::AppArmor;
 use shoal_containers::{self as runtime, ContainerSpec, Limits, Privileges};
 
-use super::logs::{LogContext, LogOptions};
-use super::{docker_paths, files, labels};
+use super::{files, labels};
+use crate::container::docker_paths;
+use crate::container::logs::{LogContext, LogOptions};
 
 /// Every container has shared memory at this path. A tmpfs mount here only sets its size.
 const SHARED_MEMORY: &str = "/dev/shm";

@@ -1,8 +1,5 @@
 //! Runs full Go templates, such as the secrets and configs that have `--template-driver golang`.
 
-pub(super) mod bounded;
-mod meter;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -13,7 +10,7 @@ use shoal_cluster::TaskOrder;
 use shoal_cluster::intent::model::object::DataKind;
 use shoal_cluster::intent::model::service::file::FileMount;
 
-pub(super) use self::meter::Budget;
+use crate::container::template::{Budget, bounded};
 
 /// The kernel's limit on the size of one environment variable.
 pub(super) const TEXT_BYTES_MAX: usize = 128 * 1024;

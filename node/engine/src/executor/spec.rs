@@ -8,6 +8,7 @@ use oci_spec::image::ImageConfiguration;
 use shoal_api::extra_hosts::HOST_GATEWAY;
 use shoal_cluster::TaskOrder;
 use shoal_cluster::address::Addresses;
+use shoal_cluster::intent::model::service::TaskSpec;
 use shoal_cluster::intent::model::service::container::Dns;
 use shoal_cluster::plan::names::ZONE;
 use shoal_containers::{ContainerSpec, Lease};
@@ -15,8 +16,10 @@ use shoal_dns::SHORT_ID_CHARS;
 use shoal_images::Image;
 
 use super::files::TaskFiles;
-use super::logs::{LogContext, LogOptions};
-use super::{Executor, docker_paths, health, host_network, options, template};
+use super::{Executor, health, options, template};
+use crate::container::logs::{LogContext, LogOptions};
+use crate::container::signal::signal_or_default;
+use crate::container::{docker_paths, resolver};
 
 /// The default options in `resolv.conf`. With `ndots:1`, names without a dot are tried in the search domains first.
 const OPTIONS: &str = "ndots:1 timeout:2 attempts:3";
@@ -34,7 +37,7 @@ pub(super) fn container(
 ) -> Result<ContainerSpec, String> {
     let mut spec = base(executor, order, &image.config, layers, dns);
     if order.spec.container.host_network {
-        host_network::apply(&order.spec, &mut spec);
+        use_host_network(&order.spec, &mut spec);
     }
     options::apply(&order.spec, &mut spec, &TaskFiles::directory(executor, order), |number, name| match name {
         Some(name) => executor.volumes.path(name),
@@ -80,6 +83,18 @@ fn resolve_host_gateway(hosts: &mut [(IpAddr, String)], node: Addresses) {
     for (address, _) in hosts.iter_mut().filter(|(address, _)| *address == HOST_GATEWAY) {
         *address = node.iter().next().unwrap_or(HOST_GATEWAY);
     }
+}
+
+/// Replaces the settings that [`base`] has derived from the task's overlay addresses.
+fn use_host_network(task: &TaskSpec, spec: &mut ContainerSpec) {
+    let host_name = || nix::unistd::gethostname().ok()?.into_string().ok();
+    if let Some(name) = task.hostname.clone().or_else(host_name) {
+        spec.hostname = name;
+    }
+
+    spec.hosts.clear();
+    spec.resolv_conf =
+        resolver::resolv_conf(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default(), &task.container.dns);
 }
 
 fn base(
@@ -175,38 +190,6 @@ pub(super) fn stop_signal(order: &TaskOrder) -> i32 {
     signal_or_default(order.spec.stop_signal.as_deref())
 }
 
-fn signal_or_default(name: Option<&str>) -> i32 {
-    let number = name.and_then(|name| signal(name).or_else(|| real_time_signal(name)));
-    number.unwrap_or(nix::sys::signal::Signal::SIGTERM as i32)
-}
-
-/// Parses the number or the name of any signal, including real-time signals.
-pub fn parse_signal(name: &str) -> Option<i32> {
-    signal(name).or_else(|| real_time_signal(name)).filter(|number| (1..=64).contains(number))
-}
-
-/// Parses a signal number, or a signal name with or without the `SIG` prefix.
-pub(super) fn signal(name: &str) -> Option<i32> {
-    let name = name.to_ascii_uppercase();
-    let full = if name.starts_with("SIG") { name.clone() } else { format!("SIG{name}") };
-    name.parse().ok().or_else(|| full.parse::<nix::sys::signal::Signal>().ok().map(|signal| signal as i32))
-}
-
-/// Parses a name such as `SIGRTMIN+3`, which stops systemd. The `SIG` prefix is optional.
-pub fn real_time_signal(name: &str) -> Option<i32> {
-    const RTMIN: i32 = 34;
-    const RTMAX: i32 = 64;
-
-    let upper = name.to_ascii_uppercase();
-    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
-    let from = |prefix: &str, base: i32| match name.strip_prefix(prefix)? {
-        "" => Some(base),
-        offset if offset.starts_with(['+', '-']) => base.checked_add(offset.parse().ok()?),
-        _ => None,
-    };
-    from("RTMIN", RTMIN).or_else(|| from("RTMAX", RTMAX)).filter(|number| (RTMIN..=RTMAX).contains(number))
-}
-
 #[cfg(test)]
 mod tests {
     use std::net::{Ipv4Addr, Ipv6Addr};
@@ -218,14 +201,6 @@ mod tests {
         let given = ["A=1", "AB=2", "HTTP_PROXY=http://image:1"].map(str::to_owned);
         let own = ["HTTP_PROXY", "A=3", "GONE"].map(str::to_owned);
         assert_eq!(environment(given.into_iter(), &own), ["A=1", "AB=2", "A=3"]);
-    }
-
-    /// The stop signal of an image reaches the executor as it was written.
-    #[test]
-    fn stop_signal_can_be_a_real_time_signal() {
-        for (name, number) in [("SIGRTMIN+3", 37), ("rtmax-1", 63), ("SIGRTMAX+1", 15), ("SIGQUIT", 3)] {
-            assert_eq!(signal_or_default(Some(name)), number, "{name}");
-        }
     }
 
     #[test]

@@ -11,7 +11,8 @@ use shoal_cluster::intent::model::service::{Service, TaskSpec};
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, TaskId, TaskOrder, Views};
 
-use super::render::{self, Budget};
+use super::render;
+use crate::container::template::Budget;
 
 /// The kernel's limit on the length of a hostname.
 pub const HOSTNAME_BYTES_MAX: usize = 64;

@@ -6,7 +6,7 @@ use bollard::models::{ContainerConfig, HealthConfig, HostConfigIsolationEnum as 
 use shoal_images::Image;
 
 use super::{Error, Record, given, health, restart};
-use crate::executor::parse_signal;
+use crate::container::signal::parse_signal;
 
 /// Each event of a container carries its labels, and the node keeps the recent events in memory.
 const LABELS_BYTES_MAX: usize = 256 << 10;

@@ -12,7 +12,7 @@ use shoal_api::timestamp::now_ms;
 
 use super::resources::positive;
 use super::{Container, Error, Record, Standalone};
-use crate::executor::health::{self, Health, HealthStatus, INTERVAL_MS, RETRIES, SHELL, START_INTERVAL_MS};
+use crate::container::health::{self, Health, HealthStatus, INTERVAL_MS, RETRIES, SHELL, START_INTERVAL_MS};
 
 pub(super) struct Check {
     command: Vec<String>,

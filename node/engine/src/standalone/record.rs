@@ -10,9 +10,9 @@ use shoal_containers::Exit;
 
 use super::mounts::MountPoint;
 use super::{Error, given};
-use crate::executor::health::{Health, HealthStatus};
-use crate::executor::logs::{JSON_FILE, LogOptions};
-use crate::executor::parse_signal;
+use crate::container::health::{Health, HealthStatus};
+use crate::container::logs::{JSON_FILE, LogOptions};
+use crate::container::signal::parse_signal;
 
 /// The name of the record in a container's directory. The container exists once this file does.
 pub(super) const FILE: &str = "container.json";

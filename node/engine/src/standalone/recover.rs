@@ -10,7 +10,7 @@ use shoal_containers::{ContainerState, remove_tree};
 use shoal_sys::supervisor;
 
 use super::{CONTAINERS, Container, Error, Record, Standalone, Status, StopOptions, health, on_disk, record, restart};
-use crate::executor::oom::{self, OomKills};
+use crate::container::oom::{self, OomKills};
 
 /// A copy of the kernel's boot ID. A daemon that stops its containers deletes this file.
 const BOOT_ID: &str = "boot-id";

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use shoal_containers::{ContainerSpec, ContainerState, Namespace, Runtime};
 
 use super::{Container, Error, Record, Standalone, config, given, on_disk, resources, security};
-use crate::executor::logs::LogContext;
+use crate::container::logs::LogContext;
 use crate::executor::one_off;
 
 impl Standalone {

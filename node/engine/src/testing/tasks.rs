@@ -9,7 +9,7 @@ use shoal_containers::log::LogLine;
 use shoal_containers::{ContainerProcess, ContainerSpec, ExecSpec, Exit, Mount, MountSource, Stats};
 use tokio::sync::mpsc;
 
-use crate::executor::health::{Health, HealthStatus, OUTPUT_BYTES_MAX, Probe};
+use crate::container::health::{Health, HealthStatus, OUTPUT_BYTES_MAX, Probe};
 use crate::tasks::*;
 
 /// Fake tasks with fixed logs. The name of an exec command selects how the command behaves.

@@ -21,7 +21,7 @@ use shoal_api::services::NOTE_LABEL;
 use shoal_cluster::intent::model::service::container::ContainerOptions;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, TaskId};
-use shoal_engine::executor::logs::LogOptions;
+use shoal_engine::container::logs::LogOptions;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::tasks::spec_of_task;
 use tokio::sync::mpsc;

@@ -114,7 +114,7 @@ pub(crate) async fn info(State(node): State<ContainerAccess>) -> Json<SystemInfo
         plugins: Some(PluginsInfo {
             network: Some(["bridge", "host", "null", "overlay"].map(str::to_owned).to_vec()),
             volume: Some(plugins::drivers(views.plugins.get(&about.id))),
-            log: Some(shoal_engine::executor::logs::DRIVERS.map(str::to_owned).to_vec()),
+            log: Some(shoal_engine::container::logs::DRIVERS.map(str::to_owned).to_vec()),
             ..PluginsInfo::default()
         }),
         memory_limit: Some(true),

@@ -7,7 +7,7 @@ use shoal_api::status::FailedProbe;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{ServiceId, Views};
-use shoal_engine::executor::health::{Health, HealthStatus};
+use shoal_engine::container::health::{Health, HealthStatus};
 use shoal_operations::cluster::ClusterAccess;
 use tokio::time::timeout;
 

@@ -18,7 +18,7 @@ use shoal_cluster::intent::model::service::container::{Mount, MountSource};
 use shoal_cluster::intent::model::service::{Mode, Service, ServiceSpec};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{Command, Receipt, ServiceId, Views};
-use shoal_engine::executor::is_docker_socket;
+use shoal_engine::container::docker_paths::is_docker_socket;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::rollouts::{still_paused, update_status};
 use shoal_operations::describe::{self, jobs, waits};

@@ -8,7 +8,7 @@ use http_body_util::BodyExt;
 use shoal_cluster::intent::model::history::{Ended, Kept};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{NodeId, TaskId};
-use shoal_engine::executor::health::HealthStatus;
+use shoal_engine::container::health::HealthStatus;
 use shoal_engine::tasks::Tasks;
 use shoal_engine::testing::tasks::{Scripted, VOLUME, line};
 

@@ -5,7 +5,7 @@ use axum::http::{Method, StatusCode};
 use futures::FutureExt;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
-use shoal_engine::executor::health::OUTPUT_BYTES_MAX;
+use shoal_engine::container::health::OUTPUT_BYTES_MAX;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tower::ServiceExt;

@@ -12,7 +12,7 @@ use shoal_overlay::local::RESOLVER;
 use super::endpoint::{Driver, Endpoint, LIST_MAX};
 use super::run::Run;
 use super::{Entry, Networks, check_count, check_word, invalid, links, parse};
-use crate::executor::host_network::resolv_conf;
+use crate::container::resolver::resolv_conf;
 use crate::standalone::{Error, given};
 
 const EXTRA_HOSTS_MAX: usize = 1_024;

@@ -16,7 +16,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use shoal_cluster::view::TaskView;
 use shoal_containers::{ContainerProcess, Exit};
-use shoal_engine::executor::parse_signal;
+use shoal_engine::container::signal::parse_signal;
 use shoal_engine::standalone::{StopOptions, WaitCondition};
 use shoal_engine::tasks::{TaskRequest, TaskResponse};
 use tokio::time::timeout;

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use serde_json::Value;
-use shoal_engine::executor::health::HealthStatus;
+use shoal_engine::container::health::HealthStatus;
 use shoal_images::Image;
 
 use super::{Listed, image_named, target};

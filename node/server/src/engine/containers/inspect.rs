@@ -12,7 +12,7 @@ use shoal_cluster::intent::model::object::BUILT_IN;
 use shoal_cluster::intent::model::service::container::ContainerOptions;
 use shoal_cluster::view::TaskView;
 use shoal_containers::{ContainerSpec, Mount, MountSource};
-use shoal_engine::executor::health::{Health, OUTPUT_BYTES_MAX, PROBES_KEPT, Probe};
+use shoal_engine::container::health::{Health, OUTPUT_BYTES_MAX, PROBES_KEPT, Probe};
 use shoal_engine::tasks::{Details, TaskRequest, TaskResponse};
 use shoal_operations::describe::names::image_text;
 use shoal_operations::describe::tasks::{labels, spec_of_task};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_cluster::TaskId;
-use shoal_engine::executor::logs::{LogContext, LogOptions};
+use shoal_engine::container::logs::{LogContext, LogOptions};
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::tasks::spec_of_task;
 use tokio::time::timeout;

@@ -310,7 +310,7 @@ fn signal(name: Option<String>) -> Result<Option<String>, AcceptError> {
     let upper = given.to_ascii_uppercase();
     let full = if upper.starts_with("SIG") { upper } else { format!("SIG{upper}") };
     // Older nodes know real-time signals only by their numbers.
-    if let Some(number) = executor::real_time_signal(given) {
+    if let Some(number) = shoal_engine::container::signal::real_time_signal(given) {
         return Ok(Some(number.to_string()));
     }
 

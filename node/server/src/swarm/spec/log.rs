@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use bollard::models::{ServiceSpec, TaskSpecLogDriver};
 use shoal_cluster::intent::model::service::container::{ContainerOptions, Log};
 use shoal_cluster::intent::model::service::runtime::LogDriver;
-use shoal_engine::executor::logs::{DRIVERS, JSON_FILE, take_limits};
+use shoal_engine::container::logs::{DRIVERS, JSON_FILE, take_limits};
 
 use super::accept::map;
 use crate::http::error::abbreviate;

@@ -39,7 +39,7 @@ pub struct Probe {
     pub output: String,
 }
 
-pub(super) async fn run(runtime: &Runtime, order: &TaskOrder, check: &HealthCheck) -> Probe {
+pub(crate) async fn run(runtime: &Runtime, order: &TaskOrder, check: &HealthCheck) -> Probe {
     let started_at_ms = now_ms();
     let limit = Duration::from_millis(check.timeout_ms.unwrap_or(INTERVAL_MS));
 

@@ -26,24 +26,24 @@ const WIDTH_MAX: usize = u16::MAX as usize;
 
 /// The steps and bytes that templates may still use. Clones share them.
 #[derive(Clone)]
-pub(in crate::executor) struct Budget {
+pub(crate) struct Budget {
     steps: Arc<Counter>,
     bytes: Arc<Counter>,
 }
 
 impl Budget {
     /// Returns the budget of a secret or config.
-    pub(super) fn of_file() -> Self {
+    pub(crate) fn of_file() -> Self {
         Self::new(4_000_000, 32 << 20)
     }
 
     /// Returns the budget that the strings of a spec share.
-    pub(in crate::executor) fn of_spec() -> Self {
+    pub(crate) fn of_spec() -> Self {
         Self::new(200_000, 4 << 20)
     }
 
     /// Returns the budget of a host name or a log tag. Every node expands the host name of every task.
-    pub(in crate::executor) fn of_name() -> Self {
+    pub(crate) fn of_name() -> Self {
         Self::new(3_000, 256 << 10)
     }
 
@@ -59,7 +59,7 @@ impl Budget {
         self.steps.add(START_STEPS + source.len())
     }
 
-    pub(in crate::executor) fn is_exceeded(&self) -> bool {
+    pub(crate) fn is_exceeded(&self) -> bool {
         self.steps.add(0).is_err() || self.bytes.add(0).is_err()
     }
 }

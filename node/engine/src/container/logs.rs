@@ -12,5 +12,4 @@ mod syslog;
 
 pub use context::LogContext;
 pub use forward::Forwarders;
-pub(super) use forward::forward;
 pub use options::{DRIVERS, JSON_FILE, LogOptions, take_limits};

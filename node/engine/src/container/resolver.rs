@@ -1,21 +1,6 @@
-//! Gives a task on the host network the host's name and name servers, as Docker does.
+//! Derives a container's `resolv.conf` from the host's, as Docker does.
 
-use std::fs;
-
-use shoal_cluster::intent::model::service::TaskSpec;
 use shoal_cluster::intent::model::service::container::Dns;
-use shoal_containers::ContainerSpec;
-
-/// Replaces the settings that [`super::spec`] has derived from the task's overlay addresses.
-pub(super) fn apply(task: &TaskSpec, spec: &mut ContainerSpec) {
-    let host_name = || nix::unistd::gethostname().ok()?.into_string().ok();
-    if let Some(name) = task.hostname.clone().or_else(host_name) {
-        spec.hostname = name;
-    }
-
-    spec.hosts.clear();
-    spec.resolv_conf = resolv_conf(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default(), &task.container.dns);
-}
 
 /// Returns the host's `resolv.conf`, in which each of the service's DNS settings replaces the host's.
 pub fn resolv_conf(of_host: &str, dns: &Dns) -> String {

@@ -12,7 +12,7 @@ const BRANCHES_MAX: usize = 5_000;
 const STACK_BYTES: usize = 32 << 20;
 
 #[derive(Debug, thiserror::Error)]
-pub(in crate::executor) enum Error {
+pub(crate) enum Error {
     #[error(transparent)]
     Template(#[from] TemplateError),
     #[error("each if, range and with needs exactly one {{{{end}}}}")]
@@ -26,13 +26,13 @@ pub(in crate::executor) enum Error {
 }
 
 /// Checks the syntax of a template.
-pub(in crate::executor) fn check(template: Template, source: &str, budget: &Budget) -> Result<(), Error> {
+pub(crate) fn check(template: Template, source: &str, budget: &Budget) -> Result<(), Error> {
     budget.count_source(source)?;
     on_large_stack(|| parse(template, source).map(drop))
 }
 
 /// Executes `source` with the name, options and functions of `template`. `fields` is the value of `.`.
-pub(in crate::executor) fn execute(
+pub(crate) fn execute(
     template: Template,
     source: &str,
     fields: &serde_json::Value,

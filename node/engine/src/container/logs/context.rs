@@ -10,7 +10,7 @@ use shoal_containers::ContainerSpec;
 use shoal_dns::SHORT_ID_CHARS;
 
 use super::options::LogOptions;
-use crate::executor::render::{Budget, bounded};
+use crate::container::template::{Budget, bounded};
 
 /// The container label that stores the [`LogContext`] as JSON.
 const LABEL: &str = "shoal.log-context";
@@ -77,7 +77,7 @@ impl LogContext {
     }
 
     /// Rejects a tag with invalid syntax. Its fields are checked when a task starts.
-    pub(in crate::executor) fn check(options: &LogOptions) -> Result<(), String> {
+    pub(crate) fn check(options: &LogOptions) -> Result<(), String> {
         let parsed =
             options.tag.as_deref().map(|source| bounded::check(tag_template(), source, &Budget::of_name())).transpose();
         parsed.map(drop).map_err(|reason| format!("invalid log option tag: {reason}"))

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use shoal_cluster::TaskOrder;
 use shoal_containers::Runtime;
 use shoal_containers::log::{LogLine, LogQuery};
 use shoal_sys::error_chain::chain;
@@ -18,7 +17,6 @@ use super::context::LogContext;
 use super::destination::{Address, Connection};
 use super::journald;
 use super::options::{LogOptions, Server};
-use crate::executor::Executor;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_MIN: Duration = Duration::from_millis(100);
@@ -52,18 +50,14 @@ struct Forwarder {
     closing: CancellationToken,
 }
 
-/// Starts to forward the log of a task's container, if its log driver has a server.
-pub(in crate::executor) fn forward(executor: &Executor, order: &TaskOrder) {
-    let id = order.id.to_string();
-    let is_complete = || executor.runtime.log_position(&id).is_some_and(|position: Position| position.is_end);
-    if let Ok(options @ LogOptions { server: Some(_), .. }) = LogOptions::parse(&order.spec.container)
-        && !is_complete()
-    {
-        executor.forwarders.start(&executor.runtime, &id, options);
-    }
-}
-
 impl Forwarders {
+    /// Like [`Self::start`], for a container that never runs again. Does nothing if its whole log has been sent.
+    pub(crate) fn start_once(&self, runtime: &Runtime, id: &str, options: LogOptions) {
+        if options.server.is_some() && !runtime.log_position(id).is_some_and(|position: Position| position.is_end) {
+            self.start(runtime, id, options);
+        }
+    }
+
     /// Forwards the lines of a container that have not been sent yet, if its log driver has a server.
     pub fn start(&self, runtime: &Runtime, id: &str, options: LogOptions) {
         let Some(server) = options.server else { return };
