@@ -8,6 +8,7 @@ mod compose;
 mod containers;
 mod files;
 mod fixture;
+mod model;
 mod networks;
 mod recovery;
 mod volumes;
@@ -24,6 +25,7 @@ pub(crate) fn tests() -> Vec<harness::Trial> {
         ("builds", builds::TESTS),
         ("cli", cli::TESTS),
         ("compose", compose::TESTS),
+        ("model", model::TESTS),
         ("recovery", recovery::TESTS),
     ];
 

@@ -14,6 +14,7 @@ mod options;
 mod plugins;
 pub mod render;
 mod retry;
+pub mod settings;
 mod socket;
 mod spec;
 pub mod stop_delay;
@@ -22,6 +23,7 @@ pub mod usage;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,6 +40,7 @@ use shoal_overlay::Overlay;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tracing::{Instrument, Span, debug};
 
 use self::end::{is_exit_known, supervise};
 use self::files::TaskFiles;
@@ -143,6 +146,11 @@ impl Executor {
         })
     }
 
+    /// Runs work for a task in the background. A shutdown waits for it.
+    fn spawn(&self, task: impl Display, work: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(self.supervisors.track_future(work.instrument(span(task))));
+    }
+
     /// Sends an event to the core. During shutdown the core may already be gone, and the event is dropped.
     fn emit(&self, event: TaskEvent) {
         let _ = self.events.send(event);
@@ -153,6 +161,10 @@ impl Executor {
         let service = views.services.iter().find(|service| service.id == order.service);
         template::Context { node: self.node, node_name: &self.node_name, service }
     }
+}
+
+fn span(task: impl Display) -> Span {
+    tracing::debug_span!("task", id = %task)
 }
 
 /// Reads the task order from a container's labels.
@@ -178,19 +190,21 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
             TaskCommand::Start(order) => {
                 if let std::collections::hash_map::Entry::Vacant(vacant) = stops.entry(order.id) {
                     let stop = vacant.insert(executor.stopping.child_token()).clone();
-                    tokio::spawn(executor.supervisors.track_future(run_task(Arc::clone(&executor), order, stop)));
+                    executor.spawn(order.id, run_task(Arc::clone(&executor), order, stop));
                 }
             }
             TaskCommand::Stop(id) | TaskCommand::Drain(id) if !stops.contains_key(&id) => {
                 executor.emit(TaskEvent::Ended { id, exit_code: None, error: String::new() });
             }
             TaskCommand::Drain(id) => {
+                debug!(parent: &span(id), "draining the task before it stops");
                 let delay = stop_delay::wait(executor.views.clone(), id);
                 stop_after(&executor, id, stops[&id].clone(), delay, drain::LIMIT_MAX);
             }
             TaskCommand::Stop(id) => {
                 let is_running = |status: ContainerStatus| matches!(status.state, ContainerState::Running { .. });
                 let delay = stop_delay::of_last_task(&executor.views.borrow(), &id);
+                debug!(parent: &span(id), ?delay, "stopping the task");
                 if delay.is_zero() || !executor.runtime.status(&id.to_string()).is_some_and(is_running) {
                     stops[&id].cancel();
                 } else {
@@ -200,10 +214,10 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
             TaskCommand::Remove(id) => {
                 stops.remove(&id);
                 let removing = Arc::clone(&executor);
-                tokio::spawn(executor.supervisors.track_future(async move {
+                executor.spawn(id, async move {
                     // `retry` has already logged any error.
                     let _ = retry("remove", &id.to_string(), &removing.stopping, || remove(&removing, id)).await;
-                }));
+                });
             }
         }
     }
@@ -225,12 +239,12 @@ fn stop_after(
         drain::wait(&draining, id, drain_limit).await;
     };
 
-    tokio::spawn(executor.supervisors.track_future(async move {
+    executor.spawn(id, async move {
         tokio::select! {
             () = drained => stop.cancel(),
             () = stop.cancelled() => {}
         }
-    }));
+    });
 }
 
 /// Recovers the containers that the previous daemon left behind, and returns their stop tokens.
@@ -321,7 +335,7 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
         stops.insert(order.id, stop.clone());
 
         let adopting = Arc::clone(executor);
-        tokio::spawn(executor.supervisors.track_future(async move {
+        executor.spawn(order.id, async move {
             let _held = adopting.images.hold(&order.spec.image);
             let renewing = async {
                 socket::renew(&adopting, &order).await;
@@ -331,7 +345,7 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
                 () = supervise(&adopting, &order, observer, &stop) => {}
                 () = renewing => {}
             }
-        }));
+        });
     }
 
     stops
@@ -340,22 +354,24 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
 /// Removes a container that belongs to no task, in the background.
 fn discard(executor: &Arc<Executor>, id: String) {
     let removing = Arc::clone(executor);
-    tokio::spawn(executor.supervisors.track_future(async move {
+    executor.spawn(id.clone(), async move {
         let _ = retry("remove", &id, &removing.stopping, || removing.runtime.remove(&id)).await;
-    }));
+    });
 }
 
 /// Starts a task and supervises it until it exits.
 async fn run_task(executor: Arc<Executor>, mut order: TaskOrder, stop: CancellationToken) {
+    debug!(service = %order.service_name, slot = order.slot, revision = order.revision, "starting the task");
     // Protect the image from pruning while the task runs, even if its service is updated or removed.
     let _held = executor.images.hold(&order.spec.image);
     let started = tokio::select! {
-    started = create_and_start(&executor, &mut order) => started,
-            () = stop.cancelled() => Err((None, String::new())),
-        };
+        started = create_and_start(&executor, &mut order) => started,
+        () = stop.cancelled() => Err((None, String::new())),
+    };
 
     match started {
         Ok(()) => {
+            debug!("started the container");
             forward_log(&executor, &order);
             let observer = Observer::start(&executor, &order).await;
             if order.spec.health.is_none() {
@@ -364,6 +380,7 @@ async fn run_task(executor: Arc<Executor>, mut order: TaskOrder, stop: Cancellat
             supervise(&executor, &order, observer, &stop).await;
         }
         Err((exit_code, error)) => {
+            debug!(exit_code, error, is_cancelled = stop.is_cancelled(), "the task did not start");
             forget_dns_clients(&executor, &order);
 
             let key = order.id.to_string();
@@ -400,9 +417,10 @@ async fn create_and_start(executor: &Executor, order: &mut TaskOrder) -> Result<
         .await
         .map_err(|error| without_code(&error))?;
 
+    debug!(image = wanted.reference, digest = %image.digest, "the image is ready");
     executor.emit(TaskEvent::Starting(order.id));
-    spec::apply_image_defaults(order, &image);
     expand_templates(executor, order).map_err(|error| (None, error))?;
+    let settings = spec::resolve(executor, order, &image).map_err(|error| (None, error))?;
     register_dns_clients(executor, order);
     let dns = executor.views.borrow().routes.own.node();
 
@@ -410,15 +428,17 @@ async fn create_and_start(executor: &Executor, order: &mut TaskOrder) -> Result<
     // The files must stay mounted until the container has bind-mounted them.
     let _files = TaskFiles::create(executor, order).await.map_err(|error| (None, error))?;
 
-    let mut spec = spec::container(executor, order, &image, layers, dns).map_err(|error| (None, error))?;
+    let mut spec = spec::container(executor, order, &settings, layers, dns).map_err(|error| (None, error))?;
     plugins::mount(executor, order, &mut spec).await.map_err(|error| (None, error))?;
     let label = serde_json::to_string(order).map_err(|error| without_code(&error))?;
     spec.labels.insert(ORDER_LABEL.to_owned(), label);
 
+    debug!(mounts = spec.mounts.len(), "the volumes, secrets and configs are ready");
     let failed = |error: StartError| (Some(error.exit_code()), chain(&error) + &platform_hint(&error, &image.config));
     // A task must not start writing to a volume while a snapshot of the volume is taken.
     let _starting = executor.volumes.gates.enter(&executor.volumes.written_by(&spec.mounts)).await;
     let created = executor.runtime.create(&spec).await.map_err(failed)?;
+    debug!(pid = created.pid, addresses = ?order.addresses, "created the container; connecting its network");
     attach(executor, order, created.pid).await.map_err(|error| without_code(&error))?;
     wait_for_rules(executor, order).await;
     executor.runtime.start(&key).await.map_err(failed)
@@ -501,19 +521,23 @@ fn platform_hint(error: &StartError, image: &ImageConfiguration) -> String {
 async fn remove(executor: &Executor, id: TaskId) -> Result<(), RuntimeError> {
     let key = id.to_string();
     if let Err(error) = executor.overlay.detach(&key).await {
-        tracing::debug!(task = key, error = chain(&error), "no network link to remove");
+        debug!(error = chain(&error), "no network link to remove");
     }
 
     executor.forwarders.flush(&key).await;
     executor.runtime.remove(&key).await?;
     executor.health.forget(&id);
     files::release(executor, &id);
+    remove_anonymous_volumes(executor, id).await;
+    debug!("removed the task");
+    Ok(())
+}
 
+async fn remove_anonymous_volumes(executor: &Executor, id: TaskId) {
     let volumes = Arc::clone(&executor.volumes);
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || volumes.remove_of_task(&id)).await {
-        tracing::warn!(task = key, error = chain(&error), "cannot remove the anonymous volumes of a task");
+        tracing::warn!(task = %id, error = chain(&error), "cannot remove the anonymous volumes of a task");
     }
-    Ok(())
 }
 
 /// Stops and removes all tasks of this node concurrently, including tasks that are still starting.
@@ -528,6 +552,8 @@ pub async fn stop_all(executor: &Arc<Executor>) {
             executor.forwarders.flush(&container.id).await;
             if let Err(error) = executor.runtime.remove(&container.id).await {
                 tracing::warn!(task = container.id, error = chain(&error), "cannot remove a container");
+            } else if let Some(order) = order_of(&container) {
+                remove_anonymous_volumes(&executor, order.id).await;
             }
         }
     });

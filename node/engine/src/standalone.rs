@@ -18,13 +18,10 @@ pub mod networks;
 mod record;
 mod recover;
 mod remove;
-mod resources;
 mod restart;
 mod run;
-mod security;
 mod spec;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -41,10 +38,12 @@ pub use self::container::{Container, WaitCondition};
 pub use self::control::StopOptions;
 pub use self::create::NewContainer;
 pub use self::like::LIKE_LABEL;
-use self::mounts::Mounts;
+use self::mounts::{MountPoint, Mounts};
 use self::names::Registry;
 use self::networks::Networks;
-pub use self::record::{Record, Status};
+pub use self::record::Record;
+use crate::container::description::{Description, event_attributes};
+use crate::container::{SettingsError, Status};
 use shoal_sys::error_chain::chain;
 use shoal_sys::file;
 
@@ -83,6 +82,15 @@ impl Error {
 
     fn no_such_container(name: &str) -> Self {
         Self::NotFound(format!("No such container: {name:.200}"))
+    }
+}
+
+impl From<SettingsError> for Error {
+    fn from(error: SettingsError) -> Self {
+        match error {
+            SettingsError::Invalid(message) => Self::Invalid(message),
+            SettingsError::Unsupported(message) => Self::Unsupported(message),
+        }
     }
 }
 
@@ -178,6 +186,21 @@ impl Standalone {
         self.registry.lock().find_exactly(text)
     }
 
+    pub fn describe(&self, container: &Container) -> Description {
+        let record = container.record();
+        Description {
+            id: container.id.clone(),
+            created_ms: record.created_ms,
+            settings: record.settings(),
+            state: record.state.clone(),
+            mounts: record.mounts.iter().filter(|mount| mount.is_listed()).map(MountPoint::show).collect(),
+            network: self.networks.settings(&container.id),
+            link_names: self.networks.link_names(&container.id),
+            writable_layer: Some(container.storage().join("upper")),
+            ..Description::default()
+        }
+    }
+
     /// Publishes an event about a container.
     pub fn emit(&self, container: &Container, action: &str) {
         self.emit_with(container, action, &[]);
@@ -186,11 +209,12 @@ impl Standalone {
     /// Publishes an event with further attributes.
     pub fn emit_with(&self, container: &Container, action: &str, further: &[(&str, String)]) {
         let record = container.record();
-        let mut attributes: BTreeMap<String, String> = record.labels();
-        attributes.insert("name".to_owned(), record.name.clone());
-        attributes.insert("image".to_owned(), record.config.image.clone().unwrap_or_default());
+        let mut attributes = event_attributes(record.config.labels.clone(), &record.name, &record.config.image);
         attributes.extend(further.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
 
+        // The action of an exec includes its command line, which can contain secrets.
+        let event = action.split(':').next();
+        tracing::debug!(parent: &container.span(), event, "publishing an event");
         self.events.local(Kind::Container, action, &container.id, attributes);
     }
 }

@@ -1,23 +1,24 @@
 //! Runs health checks and keeps their results. The owner decides what happens to an unhealthy container.
 
-pub(crate) mod probe;
+mod check;
+mod monitor;
+mod probe;
 
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-pub use probe::{OUTPUT_BYTES_MAX, Probe, probe_command};
+pub(crate) use self::monitor::{Monitor, Schedule};
+pub use self::probe::{OUTPUT_BYTES_MAX, Probe};
 
 /// Docker's default for the interval and the timeout.
-pub const INTERVAL_MS: u64 = 30_000;
+const INTERVAL_MS: u64 = 30_000;
 /// Docker's default for the interval during the start period.
-pub const START_INTERVAL_MS: u64 = 5_000;
+const START_INTERVAL_MS: u64 = 5_000;
 /// Docker's default for the number of retries.
-pub const RETRIES: u32 = 3;
+const RETRIES: u32 = 3;
 /// The number of probe results kept per container, as in Docker.
 pub const PROBES_KEPT: usize = 5;
-/// Docker's default shell for `CMD-SHELL` checks.
-pub const SHELL: [&str; 2] = ["/bin/sh", "-c"];
 
 /// The health of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,7 +65,7 @@ impl std::fmt::Display for HealthStatus {
 }
 
 impl Health {
-    pub fn record(&mut self, probe: Probe, is_past_grace: bool, retries: u32) {
+    fn record(&mut self, probe: Probe, is_past_grace: bool, retries: u32) {
         if probe.exit_code == 0 {
             self.status = HealthStatus::Healthy;
             self.failing_streak = 0;

@@ -2,8 +2,7 @@
 
 /// Returns the number of a container's stop signal, which is SIGTERM unless `name` is a valid signal.
 pub(crate) fn signal_or_default(name: Option<&str>) -> i32 {
-    let number = name.and_then(|name| signal(name).or_else(|| real_time_signal(name)));
-    number.unwrap_or(nix::sys::signal::Signal::SIGTERM as i32)
+    name.and_then(parse_signal).unwrap_or(nix::sys::signal::Signal::SIGTERM as i32)
 }
 
 /// Parses the number or the name of any signal, including real-time signals.
@@ -37,7 +36,7 @@ pub fn real_time_signal(name: &str) -> Option<i32> {
 mod tests {
     use super::*;
 
-    /// The stop signal of an image reaches the executor as it was written.
+    /// The stop signal of an image arrives as it was written.
     #[test]
     fn stop_signal_can_be_a_real_time_signal() {
         for (name, number) in [("SIGRTMIN+3", 37), ("rtmax-1", 63), ("SIGRTMAX+1", 15), ("SIGQUIT", 3)] {

@@ -30,11 +30,12 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
     let grace = Duration::from_millis(order.spec.stop_grace_ms);
     let stop_container = || executor.runtime.stop(&key, spec::stop_signal(order), grace);
     let end = async || {
+        tracing::debug!(signal = spec::stop_signal(order), ?grace, "stopping the container");
         tokio::select! {
-        exit = retry("stop", &key, &executor.stopping, stop_container) => exit,
-        // The container may exit on its own between two attempts.
-                    exit = executor.runtime.wait(&key) => exit,
-                }
+            exit = retry("stop", &key, &executor.stopping, stop_container) => exit,
+            // The container may exit on its own between two attempts.
+            exit = executor.runtime.wait(&key) => exit,
+        }
     };
     let on_healthy = || {
         observer.refresh();
@@ -45,26 +46,26 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
     let mut acknowledged = false;
     let mut disconnected = None;
     let exit = tokio::select! {
-            exit = executor.runtime.wait(&key) => exit,
-            () = stop.cancelled() => {
-                acknowledge_exit(executor, &key);
-                acknowledged = true;
-                plugins::wait_for_users(executor, order).await;
-                end().await
-            }
-            reason = plugins::disconnected(executor, order) => {
-                disconnected = Some(reason);
-                executor.emit(TaskEvent::Unhealthy(order.id));
-                end().await
-            }
-            never = files::reload(executor, order) => match never {},
-            never = observer.watch() => match never {},
-    () = health::watch(&executor.health, &executor.runtime, order, on_healthy) => {
-                unhealthy = true;
-                executor.emit(TaskEvent::Unhealthy(order.id));
-                end().await
-            }
-        };
+        exit = executor.runtime.wait(&key) => exit,
+        () = stop.cancelled() => {
+            acknowledge_exit(executor, &key);
+            acknowledged = true;
+            plugins::wait_for_users(executor, order).await;
+            end().await
+        }
+        reason = plugins::disconnected(executor, order) => {
+            disconnected = Some(reason);
+            executor.emit(TaskEvent::Unhealthy(order.id));
+            end().await
+        }
+        never = files::reload(executor, order) => match never {},
+        never = observer.watch() => match never {},
+        () = health::watch(&executor.health, &executor.runtime, order, on_healthy) => {
+            unhealthy = true;
+            executor.emit(TaskEvent::Unhealthy(order.id));
+            end().await
+        }
+    };
 
     if let Err(error) = executor.overlay.detach(&key).await {
         tracing::warn!(task = key, error = chain(&error), "cannot remove the network link of a task");
@@ -79,6 +80,7 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
         Ok(exit) => (Some(exit.code), disconnected.unwrap_or_else(|| describe_exit(&exit))),
         Err(error) => (None, chain(&error)),
     };
+    tracing::debug!(exit_code, error, "the container has exited");
     executor.emit(TaskEvent::Ended { id: order.id, exit_code, error });
     drop(observer);
 

@@ -1,24 +1,19 @@
-//! Runs the health checks of this node's tasks and keeps the results for `inspect`.
-//!
-//! The first probe runs as soon as the task has started, and probes repeat quickly until one succeeds. Failures are
-//! ignored until both the start period and one interval have passed, so a task is never declared unhealthy earlier
-//! than in Docker.
+//! Keeps the health of this node's tasks, and reports when a task becomes healthy or unhealthy.
 
 use std::collections::HashMap;
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use shoal_cluster::address::Addresses;
 use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
 use shoal_cluster::{TaskId, TaskOrder};
 use shoal_containers::Runtime;
-use shoal_images::DockerConfig;
-use tokio::time::Instant;
 
-use crate::container::health::{Health, HealthStatus, INTERVAL_MS, Probe, RETRIES, SHELL, START_INTERVAL_MS, probe};
-
-/// The delay after the first probe of a starting task. It doubles after each probe, up to the start interval.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
+use crate::container::config::ContainerConfig;
+use crate::container::health::{Health, HealthStatus, Monitor, Schedule};
 
 /// The health of this node's tasks.
 #[derive(Debug)]
@@ -68,21 +63,15 @@ impl HealthStates {
         self.tasks().insert(id, Health { status, ..Health::default() });
     }
 
-    /// Records a probe and returns the resulting status.
-    fn record(&self, id: &TaskId, probe: Probe, is_past_grace: bool, retries: u32) -> HealthStatus {
-        let mut tasks = self.tasks();
-        let health = tasks.entry(*id).or_default();
-        health.record(probe, is_past_grace, retries);
-        let status = health.status;
-        drop(tasks);
+    fn record(&self, id: &TaskId, health: &Health) {
+        self.tasks().insert(*id, health.clone());
 
-        if status == HealthStatus::Healthy
+        if health.status == HealthStatus::Healthy
             && !self.was_healthy(id)
             && let Err(error) = std::fs::write(self.marker(id), "")
         {
             tracing::warn!(task = %id, %error, "cannot mark a task as healthy; a restart will check it again");
         }
-        status
     }
 
     fn marker(&self, id: &TaskId) -> PathBuf {
@@ -94,48 +83,15 @@ impl HealthStates {
     }
 }
 
-/// Returns the effective health check of a task, or `None` if it has no check.
-///
-/// Each setting comes from the service, then from the image, then from Docker's defaults.
-pub(super) fn complete(wanted: Option<&HealthCheck>, image: &DockerConfig) -> Option<HealthCheck> {
-    let from_image = image.healthcheck.clone().unwrap_or_default();
-    let wanted = wanted.cloned().unwrap_or_else(|| HealthCheck::new(HealthTest::Image));
-
-    let test = match wanted.test {
-        HealthTest::Image => image_test(from_image.test.as_deref().unwrap_or_default(), image)?,
-        HealthTest::None => return None,
-        HealthTest::Shell(line) => in_shell(line, image),
-        test @ (HealthTest::Command(_) | HealthTest::Http { .. } | HealthTest::Tcp { .. }) => test,
-    };
-
-    let ms = |own: Option<u64>, ns: Option<i64>, default| {
-        let from_image = ns.and_then(|ns| u64::try_from(ns).ok()).map(|ns| ns.div_ceil(1_000_000));
-        own.or(from_image.filter(|ms| *ms > 0)).or(Some(default))
-    };
-    let retries = from_image.retries.and_then(|retries| u32::try_from(retries).ok()).filter(|retries| *retries > 0);
-
-    Some(HealthCheck {
-        test,
-        interval_ms: ms(wanted.interval_ms, from_image.interval, INTERVAL_MS),
-        timeout_ms: ms(wanted.timeout_ms, from_image.timeout, INTERVAL_MS),
-        start_period_ms: ms(wanted.start_period_ms, from_image.start_period, 0),
-        start_interval_ms: ms(wanted.start_interval_ms, from_image.start_interval, START_INTERVAL_MS),
-        retries: wanted.retries.or(retries).or(Some(RETRIES)),
-    })
-}
-
-fn image_test(words: &[String], image: &DockerConfig) -> Option<HealthTest> {
-    match words.split_first() {
-        Some((kind, command)) if kind == "CMD" && !command.is_empty() => Some(HealthTest::Command(command.to_vec())),
-        Some((kind, line)) if kind == "CMD-SHELL" && !line.is_empty() => Some(in_shell(line.join(" "), image)),
-        Some(_) | None => None,
+/// Returns the check that runs for a task, given its service's check and its merged configuration.
+pub(super) fn resolve(of_service: Option<&HealthCheck>, config: &ContainerConfig) -> Option<HealthCheck> {
+    match of_service.map(|check| check.test.clone()) {
+        // Only a service can make the node itself open connections. An image cannot.
+        Some(test @ (HealthTest::Http { .. } | HealthTest::Tcp { .. })) => {
+            Some(config.healthcheck.as_ref()?.with_test(test))
+        }
+        _ => config.health_check(),
     }
-}
-
-fn in_shell(line: String, image: &DockerConfig) -> HealthTest {
-    let shell = image.shell.clone().filter(|shell| !shell.is_empty());
-    let shell = shell.unwrap_or_else(|| SHELL.map(str::to_owned).to_vec());
-    HealthTest::Command([shell, vec![line]].concat())
 }
 
 /// Probes a running task and returns when it is unhealthy. Never returns if the task has no health check.
@@ -143,63 +99,37 @@ fn in_shell(line: String, image: &DockerConfig) -> HealthTest {
 /// `on_healthy` is called when the task becomes healthy for the first time.
 pub(super) async fn watch(states: &HealthStates, runtime: &Runtime, order: &TaskOrder, on_healthy: impl FnOnce()) {
     let Some(check) = &order.spec.health else { return std::future::pending().await };
-    let interval = Duration::from_millis(check.interval_ms.unwrap_or(INTERVAL_MS));
-    let start_interval = Duration::from_millis(check.start_interval_ms.unwrap_or(START_INTERVAL_MS)).min(interval);
-    let grace = Duration::from_millis(check.start_period_ms.unwrap_or_default()).max(interval);
+    let loopback = Addresses { v4: Some(Ipv4Addr::LOCALHOST), v6: Ipv6Addr::LOCALHOST };
+    let addresses = Some(if order.spec.container.host_network { loopback } else { order.addresses });
+    let id = order.id.to_string();
+    let monitor = Monitor { runtime, id: &id, check, addresses, schedule: Schedule::Eager, age: Duration::ZERO };
 
-    let key = order.id.to_string();
-    let paused_at_start = runtime.resumed(&key).await;
-    let started = Instant::now();
-    let mut pause = FIRST_PAUSE;
-    let mut on_healthy = Some(on_healthy);
-    let mut status = HealthStatus::Starting;
-    if states.was_healthy(&order.id) {
-        status = HealthStatus::Healthy;
-        on_healthy = None;
-    }
+    let status = if states.was_healthy(&order.id) { HealthStatus::Healthy } else { HealthStatus::Starting };
+    let mut on_healthy = (status == HealthStatus::Starting).then_some(on_healthy);
     states.begin(order.id, status);
 
-    loop {
-        let paused_before = runtime.resumed(&key).await;
-        let probe = probe::run(runtime, order, check).await;
-        let paused = runtime.resumed(&key).await;
-        if probe.exit_code != 0 && paused != paused_before {
-            // The task was paused for a snapshot, so it could not respond.
-            continue;
+    let probing = monitor.run(Health { status, ..Health::default() }, |health| {
+        states.record(&order.id, health);
+        if health.status == HealthStatus::Healthy
+            && let Some(on_healthy) = on_healthy.take()
+        {
+            on_healthy();
         }
-
-        let running_for = started.elapsed().saturating_sub(paused.saturating_sub(paused_at_start));
-        let is_past_grace = running_for >= grace;
-        status = states.record(&order.id, probe, is_past_grace, check.retries.unwrap_or(RETRIES));
-
-        match status {
-            HealthStatus::Unhealthy => return,
-            HealthStatus::Healthy => {
-                if let Some(on_healthy) = on_healthy.take() {
-                    on_healthy();
-                }
-                tokio::time::sleep(interval).await;
-            }
-            HealthStatus::Starting => {
-                let next = pause.min(start_interval);
-                // Run the first probe whose failure matters exactly when Docker would run it.
-                let grace_left = grace.saturating_sub(running_for);
-                let delay = if grace_left.is_zero() { interval } else { next.min(grace_left) };
-                tokio::time::sleep(delay).await;
-                pause = pause.saturating_mul(2);
-            }
-        }
-    }
+        if health.status == HealthStatus::Unhealthy { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    });
+    probing.await;
 }
 
 #[cfg(test)]
 mod tests {
-    use shoal_images::ImageHealth;
+    use shoal_images::{DockerConfig, ImageHealth};
 
     use super::*;
 
-    fn probe(exit_code: i32) -> Probe {
-        Probe { started_at_ms: 1, ended_at_ms: 2, exit_code, output: String::new() }
+    fn complete(of_service: Option<&HealthCheck>, image: &DockerConfig) -> Option<HealthCheck> {
+        let mut config = ContainerConfig { healthcheck: of_service.map(Into::into), ..ContainerConfig::default() };
+        config.merge_health_check(image);
+        resolve(of_service, &config)
     }
 
     #[test]
@@ -219,7 +149,7 @@ mod tests {
 
         let check = complete(None, &image).unwrap();
         assert_eq!(check.test, HealthTest::Command(words(&["/bin/bash", "-ec", "curl localhost"]).unwrap()));
-        assert_eq!((check.interval_ms, check.timeout_ms, check.retries), (Some(2), Some(INTERVAL_MS), Some(7)));
+        assert_eq!((check.interval_ms, check.timeout_ms, check.retries), (Some(2), Some(30_000), Some(7)));
 
         let own = HealthCheck { interval_ms: Some(9), ..HealthCheck::new(HealthTest::Tcp { port: 80 }) };
         let check = complete(Some(&own), &image).unwrap();
@@ -239,9 +169,9 @@ mod tests {
         let states = HealthStates::open(directory.path().join("health")).unwrap();
 
         states.begin(one, HealthStatus::Starting);
-        assert_eq!(states.record(&one, probe(1), false, 1), HealthStatus::Starting);
+        states.record(&one, &Health { status: HealthStatus::Starting, ..Health::default() });
         assert!(!states.was_healthy(&one));
-        assert_eq!(states.record(&one, probe(0), false, 1), HealthStatus::Healthy);
+        states.record(&one, &Health { status: HealthStatus::Healthy, ..Health::default() });
 
         let again = HealthStates::open(directory.path().join("health")).unwrap();
         assert!(again.was_healthy(&one) && !again.was_healthy(&other) && again.of(&one).is_none());

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 pub(super) use shoal_api::services::{DEVICES, USERNS};
 use shoal_cluster::hash::digest;
 use shoal_cluster::intent::model::service::file::RELOAD_LABEL;
-use shoal_containers::{ContainerSpec, Device};
+use shoal_containers::ContainerSpec;
 
+use crate::container::config::DeviceMapping;
 use crate::container::signal::signal;
 
 /// The number of user ids in one user namespace.
@@ -31,13 +32,11 @@ pub(super) fn apply(labels: &BTreeMap<String, String>, spec: &mut ContainerSpec)
     {
         return Err(format!("invalid label {RELOAD_LABEL}={name}: expected a signal such as HUP, or 0 for no signal"));
     }
-
-    spec.devices = devices(labels).collect();
     Ok(())
 }
 
 /// Returns the devices that a task's labels request.
-pub(super) fn devices(labels: &BTreeMap<String, String>) -> impl Iterator<Item = Device> {
+pub(super) fn devices(labels: &BTreeMap<String, String>) -> impl Iterator<Item = DeviceMapping> {
     labels.get(DEVICES).into_iter().flat_map(|list| list.split(',')).filter(|text| !text.is_empty()).map(device)
 }
 
@@ -49,14 +48,18 @@ fn first_id(container: &str) -> u32 {
 }
 
 /// Parses a device as Docker does. The second part may be either the container path or the access mode.
-fn device(text: &str) -> Device {
+fn device(text: &str) -> DeviceMapping {
     let mut parts = text.splitn(3, ':');
     let host = parts.next().unwrap_or_default();
     let (target, access) = match (parts.next(), parts.next()) {
         (Some(access), None) if !access.starts_with('/') => (host, access),
         (target, access) => (target.unwrap_or(host), access.unwrap_or("rwm")),
     };
-    Device { host: host.into(), target: target.to_owned(), access: access.to_owned() }
+    DeviceMapping {
+        path_on_host: host.to_owned(),
+        path_in_container: target.to_owned(),
+        cgroup_permissions: access.to_owned(),
+    }
 }
 
 #[cfg(test)]
@@ -82,11 +85,9 @@ mod tests {
 
     #[test]
     fn devices_parse_as_in_docker() {
-        let spec = spec_with_label(DEVICES, "/dev/fuse,/dev/a:r,/dev/b:/dev/c,/dev/d:/dev/e:rw").unwrap();
-        let read: Vec<_> = spec
-            .devices
-            .iter()
-            .map(|device| format!("{} {} {}", device.host.display(), device.target, device.access))
+        let labels = [(DEVICES.to_owned(), "/dev/fuse,/dev/a:r,/dev/b:/dev/c,/dev/d:/dev/e:rw".to_owned())].into();
+        let read: Vec<_> = devices(&labels)
+            .map(|device| format!("{} {} {}", device.path_on_host, device.path_in_container, device.cgroup_permissions))
             .collect();
         assert_eq!(read, ["/dev/fuse /dev/fuse rwm", "/dev/a /dev/a r", "/dev/b /dev/c rwm", "/dev/d /dev/e rw"]);
     }

@@ -1,32 +1,36 @@
-//! Translates a service's container options into the runtime's container spec.
+//! Validates a service's container options, and adds those that only tasks have to the runtime's spec.
 
 use std::path::{Path, PathBuf};
 
 use shoal_cluster::intent::model::service::TaskSpec;
 use shoal_cluster::intent::model::service::container::{
-    ContainerOptions, ExtraHost, Mount, MountSource, Ulimit, VolumeOptions,
+    ContainerOptions, ExtraHost, Mount, MountSource, VolumeOptions,
 };
-use shoal_cluster::intent::model::service::runtime::AppArmor;
-use shoal_containers::{self as runtime, ContainerSpec, Limits, Privileges};
+use shoal_containers::{self as runtime, ContainerSpec};
 
+use super::settings::{self, shared_memory};
 use super::{files, labels};
 use crate::container::docker_paths;
 use crate::container::logs::{LogContext, LogOptions};
-
-/// Every container has shared memory at this path. A tmpfs mount here only sets its size.
-const SHARED_MEMORY: &str = "/dev/shm";
+use crate::container::spec::Defaults;
 
 /// Rejects container options that are invalid on every node.
 ///
 /// Anything that depends on the node, such as a host path or a user name, is checked when the task starts.
 pub fn check(task: &TaskSpec) -> Result<(), String> {
-    let mut spec = ContainerSpec {
-        id: "check".to_owned(),
-        layers: vec![PathBuf::from("/layer")],
-        args: vec!["command".to_owned()],
-        cgroup_parent: "shoal".to_owned(),
-        ..ContainerSpec::default()
-    };
+    let defaults = Defaults { cgroup_parent: "shoal", ..Defaults::default() };
+    let mut spec = settings::requested(task).spec("check", &defaults).map_err(|error| error.to_string())?;
+
+    // These fields depend on the image or on templates.
+    spec.layers = vec![PathBuf::from("/layer")];
+    spec.args = vec!["command".to_owned()];
+    spec.env.clear();
+    spec.cwd.clear();
+    spec.hostname.clear();
+    spec.user.clear();
+    // A service's profile must be JSON, so the names that `--security-opt` accepts are invalid here.
+    spec.privileges.seccomp_profile.clone_from(&task.container.seccomp_profile);
+
     apply(task, &mut spec, Path::new("/files"), |_, _| PathBuf::from("/volume"))?;
     LogContext::check(&LogOptions::parse(&task.container)?)?;
     spec.check().map_err(|error| error.to_string())
@@ -41,10 +45,10 @@ pub fn host_paths(task: &TaskSpec) -> impl Iterator<Item = PathBuf> {
     let plain = bind_paths.filter(|path| !path.contains("{{") && !docker_paths::has_substitute(Path::new(path)));
     plain
         .map(|path| Path::new(path).components().collect())
-        .chain(labels::devices(&task.labels).map(|device| device.host))
+        .chain(labels::devices(&task.labels).map(|device| device.path_on_host.into()))
 }
 
-/// Applies a task's options to its container spec.
+/// Adds a task's host entries, mounts and user namespace to its container spec.
 ///
 /// `secrets` is the directory with the task's secrets and configs. `directory` returns the path of a volume, given the
 /// index of the mount and the volume's name, if it has one.
@@ -55,21 +59,8 @@ pub(super) fn apply(
     directory: impl Fn(usize, Option<&str>) -> PathBuf,
 ) -> Result<(), String> {
     let options = &task.container;
-    spec.readonly_rootfs = task.read_only;
-    spec.limits = Limits {
-        memory_bytes: task.limits.memory_bytes,
-        nano_cpus: task.limits.nano_cpus,
-        pids_max: task.limits.pids_max,
-        ..Limits::default()
-    };
-    spec.groups.clone_from(&options.groups);
-    spec.host_network = options.host_network;
-    spec.init = options.init;
-    spec.tty = options.tty;
-    spec.stdin = options.open_stdin;
     spec.hosts.extend(options.hosts.iter().map(|ExtraHost { address, names }| (*address, names.join(" "))));
 
-    spec.shm_bytes = options.mounts.iter().find_map(shared_memory);
     let mounts = options.mounts.iter().enumerate().filter(|(_, mount)| shared_memory(mount).is_none());
     spec.mounts = mounts.map(|(number, mount)| runtime_mount(options, mount, |name| directory(number, name))).collect();
     spec.mounts.extend(files::mounts(&options.files, secrets));
@@ -77,25 +68,7 @@ pub(super) fn apply(
     let shared = options.propagation.iter().filter(|(_, mode)| mode.is_shared());
     spec.shared_mounts = shared.map(|(target, _)| target.clone()).collect();
 
-    spec.ulimits = options.ulimits.iter().map(ulimit).collect();
-    spec.sysctls.clone_from(&options.sysctls);
-    spec.privileges = privileges(options);
-    spec.oom_score_adj = options.oom_score_adj;
-
-    let log = LogOptions::parse(options)?;
-    spec.log = log.limits;
-    spec.log_storage = log.storage;
     labels::apply(&task.labels, spec)
-}
-
-/// Returns the size of a mount that only sets the size of `/dev/shm`.
-fn shared_memory(mount: &Mount) -> Option<u64> {
-    match mount.source {
-        MountSource::Tmpfs { bytes_max, mode: None } if mount.target == SHARED_MEMORY && !mount.read_only => bytes_max,
-        MountSource::Tmpfs { .. } | MountSource::Bind(_) | MountSource::BindSlave(_) | MountSource::Volume { .. } => {
-            None
-        }
-    }
 }
 
 fn runtime_mount(
@@ -122,31 +95,12 @@ fn file_system(volume: &VolumeOptions) -> runtime::FileSystem {
     runtime::FileSystem { kind, device, options }
 }
 
-fn ulimit(ulimit: &Ulimit) -> runtime::Ulimit {
-    let limit = |limit: i64| u64::try_from(limit).unwrap_or(u64::MAX);
-    runtime::Ulimit { name: ulimit.name.clone(), soft: limit(ulimit.soft), hard: limit(ulimit.hard) }
-}
-
-fn privileges(options: &ContainerOptions) -> Privileges {
-    Privileges {
-        cap_add: options.capabilities_added.clone(),
-        cap_drop: options.capabilities_dropped.clone(),
-        new_privileges: options.new_privileges,
-        unfiltered: options.unfiltered,
-        seccomp_profile: options.seccomp_profile.clone(),
-        apparmor: match &options.apparmor {
-            None | Some(AppArmor::Disabled) => runtime::AppArmor::Inherited,
-            Some(AppArmor::Default) => runtime::AppArmor::BuiltIn,
-            Some(AppArmor::Profile(name)) => runtime::AppArmor::Named(name.clone()),
-        },
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use shoal_cluster::intent::model::service::ImageRef;
-    use shoal_cluster::intent::model::service::container::VolumeName;
+    use shoal_cluster::intent::model::service::container::{Ulimit, VolumeName};
 
+    use super::settings::SHARED_MEMORY;
     use super::*;
 
     fn task(change: impl Fn(&mut ContainerOptions)) -> TaskSpec {
@@ -184,12 +138,9 @@ mod tests {
 
     #[test]
     fn tmpfs_at_dev_shm_sets_its_size() {
-        let mut spec = ContainerSpec::default();
-        let mounts = vec![tmpfs("/a", None), tmpfs(SHARED_MEMORY, Some(1 << 20))];
-        apply(&task(|options| options.mounts.clone_from(&mounts)), &mut spec, Path::new("/files"), |_, _| {
-            PathBuf::new()
-        })
-        .unwrap();
+        let task = task(|options| options.mounts = vec![tmpfs("/a", None), tmpfs(SHARED_MEMORY, Some(1 << 20))]);
+        let mut spec = settings::requested(&task).spec("task", &Defaults::default()).unwrap();
+        apply(&task, &mut spec, Path::new("/files"), |_, _| PathBuf::new()).unwrap();
 
         assert_eq!((spec.shm_bytes, spec.mounts.len()), (Some(1 << 20), 1));
     }

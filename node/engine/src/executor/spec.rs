@@ -1,25 +1,24 @@
-//! Builds a container spec from a task order and its image, following Docker's rules.
+//! Resolves a task's settings, and builds its container spec with the cluster's network, volumes and lease.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use oci_spec::image::ImageConfiguration;
 use shoal_api::extra_hosts::HOST_GATEWAY;
 use shoal_cluster::TaskOrder;
 use shoal_cluster::address::Addresses;
-use shoal_cluster::intent::model::service::TaskSpec;
 use shoal_cluster::intent::model::service::container::Dns;
+use shoal_cluster::intent::model::service::runtime::AppArmor;
 use shoal_cluster::plan::names::ZONE;
-use shoal_containers::{ContainerSpec, Lease};
-use shoal_dns::SHORT_ID_CHARS;
+use shoal_containers::{self as runtime, ContainerSpec, Lease};
 use shoal_images::Image;
 
 use super::files::TaskFiles;
-use super::{Executor, health, options, template};
-use crate::container::logs::{LogContext, LogOptions};
+use super::settings::{self, SwarmLabels};
+use super::{Executor, health, options, template, volumes};
+use crate::container::config::default_hostname;
 use crate::container::signal::signal_or_default;
-use crate::container::{docker_paths, resolver};
+use crate::container::spec::Defaults;
+use crate::container::{Settings, docker_paths, non_empty, resolver};
 
 /// The default options in `resolv.conf`. With `ndots:1`, names without a dot are tried in the search domains first.
 const OPTIONS: &str = "ndots:1 timeout:2 attempts:3";
@@ -27,55 +26,100 @@ const OPTIONS: &str = "ndots:1 timeout:2 attempts:3";
 /// ([`shoal_cluster::limits::FENCE`]) before they replace the task.
 const LEASE_MS: u64 = 20_000;
 
+/// Returns the settings of a task whose templates have been expanded.
+///
+/// The image's stop signal, health check and volumes are also added to the order, where a later daemon finds them.
+pub(super) fn resolve(executor: &Executor, order: &mut TaskOrder, image: &Image) -> Result<Settings, String> {
+    let mut settings = settings::requested(&order.spec);
+    settings.name = template::task_name(order, executor.template_context(&executor.views.borrow(), order));
+    settings.image_id = image.config_digest.to_string();
+
+    let config = &mut settings.config;
+    let labels = SwarmLabels {
+        node: executor.node,
+        service: order.service,
+        service_name: order.service_name.to_string(),
+        task: order.id,
+        task_name: settings.name.clone(),
+    };
+    labels.add_to(&mut config.labels);
+    if config.hostname.is_empty() {
+        config.hostname = default_hostname(&order.id.to_string(), &settings.host);
+    }
+    config.merge_environment(&task_variables(executor, order));
+    config.merge_image(image);
+
+    order.spec.stop_signal = non_empty(&config.stop_signal).map(str::to_owned);
+    order.spec.health = health::resolve(order.spec.health.as_ref(), config);
+    volumes::add_from_image(&mut order.spec.container, &config.volumes)?;
+    Ok(settings)
+}
+
+/// Returns the variables that describe a task to its own processes.
+fn task_variables(executor: &Executor, order: &TaskOrder) -> Vec<String> {
+    let mut addresses = Vec::new();
+    if !order.spec.container.host_network {
+        addresses.extend(order.addresses.iter().map(|address| address.to_string()));
+    }
+
+    let mut variables = vec![
+        format!("SHOAL_NODE={}", executor.node_name),
+        format!("SHOAL_SERVICE={}", order.service_name),
+        format!("SHOAL_TASK={}", order.id),
+        format!("SHOAL_SLOT={}", order.slot),
+        format!("SHOAL_ADDRESSES={}", addresses.join(",")),
+    ];
+    for (kind, units) in &order.resources {
+        variables.push(format!("DOCKER_RESOURCE_{}={units}", kind.to_ascii_uppercase()));
+    }
+    variables
+}
+
 /// Returns the container spec for `order`. `dns` is the address of the node's DNS server.
 pub(super) fn container(
     executor: &Executor,
     order: &TaskOrder,
-    image: &Image,
+    settings: &Settings,
     layers: Vec<PathBuf>,
     dns: Addresses,
 ) -> Result<ContainerSpec, String> {
-    let mut spec = base(executor, order, &image.config, layers, dns);
-    if order.spec.container.host_network {
-        use_host_network(&order.spec, &mut spec);
+    let task = &order.spec;
+    let has_default_profile = task.container.apparmor == Some(AppArmor::Default);
+    let defaults = Defaults {
+        cgroup_parent: &executor.cgroup_parent,
+        limits_where_possible: executor.limits_where_possible,
+        apparmor: if has_default_profile { runtime::AppArmor::BuiltIn } else { runtime::AppArmor::Inherited },
+    };
+
+    let mut spec = settings.spec(&order.id.to_string(), &defaults).map_err(|error| error.to_string())?;
+    spec.layers = layers;
+    spec.labels.clone_from(&task.labels);
+    spec.lease = order.fenced.then(|| Lease {
+        file: executor.lease.clone(),
+        timeout_ms: LEASE_MS,
+        signal: stop_signal(order),
+        grace_ms: task.stop_grace_ms,
+    });
+
+    if spec.host_network {
+        let of_host = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+        spec.resolv_conf = resolver::resolv_conf(&of_host, &task.container.dns);
+    } else {
+        spec.resolv_conf = resolv_conf(dns, &task.container.dns);
+        // Scripts expect `hostname -i` to print a single address, so the IPv6 address is listed only without IPv4.
+        spec.hosts.extend(order.addresses.iter().next().map(|address| (address, spec.hostname.clone())));
     }
-    options::apply(&order.spec, &mut spec, &TaskFiles::directory(executor, order), |number, name| match name {
+
+    options::apply(task, &mut spec, &TaskFiles::directory(executor, order), |number, name| match name {
         Some(name) => executor.volumes.path(name),
         None => executor.volumes.path_of_task(&order.id, number),
     })?;
-
     docker_paths::substitute(&mut spec, &executor.socket, executor.volumes.directory());
-    store_log_context(executor, order, image, &mut spec)?;
     resolve_host_gateway(&mut spec.hosts, dns);
-    spec.limits.where_possible = executor.limits_where_possible;
+
+    settings.store_log_context(&mut spec)?;
+    settings::store(settings, &mut spec);
     Ok(spec)
-}
-
-/// Stores the tag and the attributes of the container's log lines in its spec.
-fn store_log_context(
-    executor: &Executor,
-    order: &TaskOrder,
-    image: &Image,
-    spec: &mut ContainerSpec,
-) -> Result<(), String> {
-    let name = template::task_name(order, executor.template_context(&executor.views.borrow(), order));
-    let swarm = [
-        ("com.docker.swarm.node.id", executor.node.to_string()),
-        ("com.docker.swarm.service.id", order.service.to_string()),
-        ("com.docker.swarm.service.name", order.service_name.to_string()),
-        ("com.docker.swarm.task", String::new()),
-        ("com.docker.swarm.task.id", order.id.to_string()),
-        ("com.docker.swarm.task.name", name.clone()),
-    ];
-
-    let image_labels = image.config.config().as_ref().and_then(|config| config.labels().clone());
-    let mut labels: BTreeMap<String, String> = image_labels.into_iter().flatten().collect();
-    labels.extend(order.spec.labels.clone());
-    labels.extend(swarm.map(|(key, value)| (key.to_owned(), value)));
-
-    let image_name = order.spec.image.reference.clone();
-    let context = LogContext { name, image_name, image_id: image.config_digest.to_string(), ..LogContext::default() };
-    context.store(&LogOptions::parse(&order.spec.container)?, &labels, spec)
 }
 
 /// Replaces the `host-gateway` placeholder with the node's overlay address.
@@ -83,94 +127,6 @@ fn resolve_host_gateway(hosts: &mut [(IpAddr, String)], node: Addresses) {
     for (address, _) in hosts.iter_mut().filter(|(address, _)| *address == HOST_GATEWAY) {
         *address = node.iter().next().unwrap_or(HOST_GATEWAY);
     }
-}
-
-/// Replaces the settings that [`base`] has derived from the task's overlay addresses.
-fn use_host_network(task: &TaskSpec, spec: &mut ContainerSpec) {
-    let host_name = || nix::unistd::gethostname().ok()?.into_string().ok();
-    if let Some(name) = task.hostname.clone().or_else(host_name) {
-        spec.hostname = name;
-    }
-
-    spec.hosts.clear();
-    spec.resolv_conf =
-        resolver::resolv_conf(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default(), &task.container.dns);
-}
-
-fn base(
-    executor: &Executor,
-    order: &TaskOrder,
-    image: &ImageConfiguration,
-    layers: Vec<PathBuf>,
-    dns: Addresses,
-) -> ContainerSpec {
-    let config = image.config().clone().unwrap_or_default();
-    let spec = &order.spec;
-    let id = order.id.to_string();
-    let hostname = spec.hostname.clone().unwrap_or_else(|| id[..SHORT_ID_CHARS].to_owned());
-    let addresses: Vec<String> =
-        order.addresses.iter().filter(|_| !spec.container.host_network).map(|address| address.to_string()).collect();
-    let env = [
-        ("SHOAL_NODE", executor.node_name.clone()),
-        ("SHOAL_SERVICE", order.service_name.to_string()),
-        ("SHOAL_TASK", id.clone()),
-        ("SHOAL_SLOT", order.slot.to_string()),
-        ("SHOAL_ADDRESSES", addresses.join(",")),
-    ];
-    let env = env.into_iter().map(|(name, value)| format!("{name}={value}"));
-    let resources = order.resources.iter();
-    let env =
-        env.chain(resources.map(|(kind, units)| format!("DOCKER_RESOURCE_{}={units}", kind.to_ascii_uppercase())));
-
-    ContainerSpec {
-        labels: spec.labels.clone().into_iter().collect(),
-        layers,
-        args: command(order, config.entrypoint().as_deref(), config.cmd().as_deref()),
-        env: environment(config.env().iter().flatten().cloned().chain(env), &spec.env),
-        cwd: spec.workdir.clone().or_else(|| config.working_dir().clone()).unwrap_or_default(),
-        user: spec.user.clone().or_else(|| config.user().clone()).unwrap_or_default(),
-        resolv_conf: resolv_conf(dns, &spec.container.dns),
-        // Scripts expect `hostname -i` to print a single address, so the IPv6 address is listed only without IPv4.
-        hosts: order.addresses.iter().take(1).map(|address| (address, hostname.clone())).collect(),
-        hostname,
-        cgroup_parent: executor.cgroup_parent.clone(),
-        lease: order.fenced.then(|| Lease {
-            file: executor.lease.clone(),
-            timeout_ms: LEASE_MS,
-            signal: stop_signal(order),
-            grace_ms: spec.stop_grace_ms,
-        }),
-        id,
-        ..ContainerSpec::default()
-    }
-}
-
-/// Fills in the stop signal and the health check from the image, where the service does not set them.
-///
-/// Both are stored in the order, because a restarted daemon reads them from there.
-pub(super) fn apply_image_defaults(order: &mut TaskOrder, image: &Image) {
-    let signal = || image.config.config().as_ref().and_then(|config| config.stop_signal().clone());
-    order.spec.stop_signal = order.spec.stop_signal.take().or_else(signal);
-    order.spec.health = health::complete(order.spec.health.as_ref(), &image.docker);
-}
-
-/// Returns the inherited environment variables, followed by the service's own.
-///
-/// As in Docker, a name without a value removes the inherited variable.
-fn environment(inherited: impl Iterator<Item = String>, own: &[String]) -> Vec<String> {
-    let is_kept = |entry: &String| !own.iter().any(|own| entry.split('=').next() == Some(own.as_str()));
-    inherited.filter(is_kept).chain(own.iter().filter(|entry| entry.contains('=')).cloned()).collect()
-}
-
-/// Returns the command line. A command in the service replaces both the image's entrypoint and its arguments.
-fn command(order: &TaskOrder, entrypoint: Option<&[String]>, cmd: Option<&[String]>) -> Vec<String> {
-    let spec = &order.spec;
-    if !spec.command.is_empty() {
-        return [&spec.command[..], &spec.args[..]].concat();
-    }
-
-    let args = if spec.args.is_empty() { cmd.unwrap_or_default() } else { &spec.args[..] };
-    [entrypoint.unwrap_or_default(), args].concat()
 }
 
 /// Returns the container's `resolv.conf`, which points to the node's DNS server.
@@ -195,13 +151,6 @@ mod tests {
     use std::net::{Ipv4Addr, Ipv6Addr};
 
     use super::*;
-
-    #[test]
-    fn name_without_value_unsets_variable() {
-        let given = ["A=1", "AB=2", "HTTP_PROXY=http://image:1"].map(str::to_owned);
-        let own = ["HTTP_PROXY", "A=3", "GONE"].map(str::to_owned);
-        assert_eq!(environment(given.into_iter(), &own), ["A=1", "AB=2", "A=3"]);
-    }
 
     #[test]
     fn host_gateway_resolves_to_the_node() {

@@ -1,13 +1,47 @@
 //! Creates a task's volumes before it starts, and checks that they belong on this node.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 
-use shoal_cluster::intent::model::service::container::{ContainerOptions, MountSource};
+use shoal_cluster::intent::model::service::container::{ContainerOptions, Mount, MountSource};
 use shoal_cluster::{NodeId, TaskOrder, Views};
 use shoal_sys::error_chain::chain;
 
 use super::Executor;
+use crate::container::config::Set;
 use crate::volumes::{VolumeError, Volumes};
+
+const IMAGE_VOLUMES_MAX: usize = 1_000;
+
+/// Adds an anonymous volume for each `VOLUME` of the image. As in Swarm, these volumes are removed with their task.
+///
+/// Unlike in Swarm, a `VOLUME` below one of the service's mounts is left out. Releases up to 0.2.0 ignored it, so
+/// the service's mount can have data at that path, which an anonymous volume would hide.
+pub(super) fn add_from_image(container: &mut ContainerOptions, paths: &Set) -> Result<(), String> {
+    if paths.len() > IMAGE_VOLUMES_MAX {
+        return Err(format!("the image declares {} volumes, but the limit is {IMAGE_VOLUMES_MAX}", paths.len()));
+    }
+
+    let mut taken: Vec<String> = container.mounts.iter().map(|mount| mount.target.clone()).collect();
+    taken.extend(container.files.iter().map(|file| file.path()));
+    let targets: BTreeSet<String> = paths.keys().map(|path| shoal_api::paths::clean(path)).collect();
+
+    let mut added = Vec::new();
+    for target in targets {
+        let path = Path::new(&target);
+        if target == "/" || path.starts_with("/proc") {
+            tracing::warn!(?path, "ignoring a VOLUME of an image, because nothing can be mounted at its path");
+        } else if !taken.iter().any(|other| path.starts_with(other)) {
+            let source = MountSource::Volume { name: None, no_copy: false, labels: BTreeMap::new() };
+            added.push(Mount { target, read_only: false, source });
+        }
+    }
+
+    // A mount hides earlier mounts below its target, so the service's own mounts come last.
+    container.mounts.splice(..0, added);
+    Ok(())
+}
 
 /// Creates the volumes that a task mounts, unless they exist. Waits while the data of one of them is missing.
 ///
@@ -80,15 +114,27 @@ fn check(views: &Views, node: NodeId, order: &TaskOrder) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::net::Ipv6Addr;
 
     use shoal_cluster::TaskId;
     use shoal_cluster::address::Addresses;
     use shoal_cluster::intent::model::service::Mode;
-    use shoal_cluster::intent::model::service::container::{Mount, VolumeName};
+    use shoal_cluster::intent::model::service::container::VolumeName;
 
     use super::*;
+
+    #[test]
+    fn image_volumes_hide_no_mount_of_the_service() {
+        let own = Mount::volume(VolumeName::new("data").unwrap());
+        let nested = Mount { target: "/var/log".to_owned(), ..own.clone() };
+        let mut container = ContainerOptions { mounts: vec![own, nested], ..Default::default() };
+
+        let paths = ["/data/", "/data/db", "/database", "/var/lib", "var", "/var/", "/", "/proc/sys"];
+        add_from_image(&mut container, &paths.map(|path| (path.to_owned(), Default::default())).into()).unwrap();
+
+        let targets: Vec<&str> = container.mounts.iter().map(|mount| mount.target.as_str()).collect();
+        assert_eq!(targets, ["/database", "/var", "/var/lib", "/data", "/var/log"]);
+    }
 
     #[test]
     fn local_data_is_not_hidden_by_a_plugin() {

@@ -37,7 +37,7 @@ impl Standalone {
     /// Sets the size of a container's terminal, if it has one.
     pub async fn resize(&self, container: &Container, size: WindowSize) -> Result<(), Error> {
         container.check_running()?;
-        if container.record().has_tty() {
+        if container.record().config.tty {
             self.runtime.resize(&container.id, size).await?;
         }
 
@@ -56,9 +56,9 @@ impl Standalone {
 
     async fn open_streams(&self, container: &Container, has_input: bool) -> Result<Session, Error> {
         let record = container.record();
-        let session = tasks::attach_streams(&self.runtime, &container.id, record.has_tty(), has_input).await?;
+        let session = tasks::attach_streams(&self.runtime, &container.id, record.config.tty, has_input).await?;
 
-        if has_input && record.config.stdin_once == Some(true) && !record.has_tty() {
+        if has_input && record.config.stdin_once && !record.config.tty {
             // The input stays open until this client closes its end.
             self.runtime.close_stdin(&container.id).await?;
         }

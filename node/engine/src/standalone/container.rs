@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use shoal_images::Image;
 use shoal_sys::file;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{OwnedMutexGuard, broadcast};
@@ -13,8 +12,9 @@ use tokio_util::sync::DropGuard;
 
 use super::attach::EarlyClient;
 use super::networks::Member;
-use super::record::{self, Record, Status};
+use super::record::{self, Record};
 use super::{Error, on_disk};
+use crate::container::Status;
 use crate::images::HeldImage;
 
 pub struct Container {
@@ -72,17 +72,14 @@ impl Container {
         Arc::clone(&self.record.lock())
     }
 
-    pub fn image(&self) -> Option<&Image> {
-        self.image.as_ref().ok().map(|held| &held.image)
-    }
-
     /// Returns the directory with the writable layer and the log.
     pub fn storage(&self) -> PathBuf {
         self.directory.join("storage")
     }
 
-    pub fn writable_layer(&self) -> PathBuf {
-        self.storage().join("upper")
+    /// Returns the span for log lines about this container.
+    pub(super) fn span(&self) -> tracing::Span {
+        tracing::debug_span!(parent: None, "container", id = %self.id)
     }
 
     /// Returns an error unless the container has a process.

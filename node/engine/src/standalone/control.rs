@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bollard::models::HostConfig;
 use nix::sys::signal::Signal;
 
 use super::container::Locked;
-use super::{Container, Error, Record, Standalone, Status, WaitCondition, resources, restart};
+use super::{Container, Error, Record, Standalone, Status, WaitCondition, restart};
+use crate::container::config::HostConfig;
+use crate::container::resources;
 
 const KILL: i32 = Signal::SIGKILL as i32;
 const DEFAULT_TIMEOUT_S: i64 = 10;

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use bollard::models::{ContainerConfig, HostConfig, NetworkingConfig};
+use bollard::models::NetworkingConfig;
 use sha2::{Digest, Sha256};
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::TaskOrder;
 use shoal_sys::file;
-use shoal_sys::host;
 use shoal_sys::random::random;
 
 use super::mounts::MountPoint;
-use super::{CONTAINERS, Container, Error, Record, Standalone, config, given, on_disk};
+use super::{CONTAINERS, Container, Error, Record, Standalone, on_disk};
+use crate::container::config::{ContainerConfig, HostConfig, default_hostname};
 use crate::images::{HeldImage, hold_for_container};
 
 /// A request to create a container.
@@ -51,9 +51,10 @@ impl Standalone {
         let NewContainer { id, like, mut config, host, networking } = request;
         let image = self.hold_image(image_id.clone()).await.map_err(Error::NotFound)?;
 
-        config::merge_image(&mut config, &image.image);
-        let shares_host = [&host.network_mode, &host.uts_mode].into_iter().any(|mode| given(mode) == Some("host"));
-        config::or_text(&mut config.hostname, &Some(if shares_host { host::hostname() } else { format!("{id:.12}") }));
+        config.merge_image(&image.image);
+        if config.hostname.is_empty() {
+            config.hostname = default_hostname(&id, &host);
+        }
 
         let mut record = Record { created_ms: now_ms(), image_id, config, host, like, ..Record::default() };
         self.check(&id, &record)?;

@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
-use bollard::models::HealthConfig;
 use shoal_cluster::intent::model::service::Service;
 
-use super::config::{is_empty, merge_environment, or_text};
-use super::{Error, NewContainer, Standalone, given, task_id};
+use super::{Error, NewContainer, Standalone, task_id};
+use crate::container::config::HealthConfig;
+use crate::container::{is_empty, set_default};
 use crate::executor::{Executor, one_off};
 
 /// The container label that names the service.
@@ -28,10 +28,10 @@ impl Standalone {
         let image_id = one_off::fetch_image(executor, &order).await.map_err(Error::Failed)?;
 
         let NewContainer { config, host, networking, .. } = request;
-        config.image = Some(task.image.reference.clone());
-        merge_environment(config, &task.env);
-        or_text(&mut config.user, &task.user);
-        or_text(&mut config.working_dir, &task.workdir);
+        config.image = task.image.reference.clone();
+        config.merge_environment(&task.env);
+        set_default(&mut config.user, task.user.as_deref());
+        set_default(&mut config.working_dir, task.workdir.as_deref());
         host.group_add.get_or_insert_default().extend(task.container.groups.clone());
         if is_empty(&config.cmd) && config.entrypoint.is_none() {
             config.entrypoint = Some(task.command.clone()).filter(|command| !command.is_empty());
@@ -41,9 +41,9 @@ impl Standalone {
         // The image's health check is meant for the service's own command.
         config.healthcheck.get_or_insert(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..Default::default() });
 
-        if matches!(given(&host.network_mode), None | Some("default")) {
+        if matches!(host.network_mode.as_str(), "" | "default") {
             let networks = if task.container.host_network { vec!["host".to_owned()] } else { networks };
-            host.network_mode = networks.first().cloned();
+            host.network_mode = networks.first().cloned().unwrap_or_default();
             networking.endpoints_config = Some(networks.into_iter().map(|name| (name, Default::default())).collect());
         }
 

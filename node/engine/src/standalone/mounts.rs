@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bollard::models::{ContainerConfig, HostConfig};
 use parking_lot::Mutex;
 use shoal_cluster::{NodeId, Views};
 use shoal_containers::{ContainerSpec, Runtime};
@@ -22,6 +21,7 @@ use self::parse::Request;
 pub use self::point::MountPoint;
 use self::point::{Bind, Source, Volume};
 use super::Error;
+use crate::container::config::{ContainerConfig, HostConfig};
 use crate::container::docker_paths;
 use crate::events::{Events, Kind};
 use crate::volumes::driver::Driver;

@@ -18,6 +18,7 @@ mod ports;
 mod proxy;
 mod recover;
 mod run;
+mod stored;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

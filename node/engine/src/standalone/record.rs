@@ -1,18 +1,14 @@
 //! The configuration and state of a standalone container, as they are stored in `container.json`.
 
-use std::collections::BTreeMap;
-
-use bollard::models::{ContainerConfig, HostConfig};
-use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use shoal_cluster::TaskOrder;
-use shoal_containers::Exit;
 
+use super::Error;
 use super::mounts::MountPoint;
-use super::{Error, given};
-use crate::container::health::{Health, HealthStatus};
-use crate::container::logs::{JSON_FILE, LogOptions};
-use crate::container::signal::parse_signal;
+use crate::container::config::{ContainerConfig, HostConfig};
+use crate::container::logs::LogOptions;
+use crate::container::signal::signal_or_default;
+use crate::container::{Settings, State};
 
 /// The name of the record in a container's directory. The container exists once this file does.
 pub(super) const FILE: &str = "container.json";
@@ -34,107 +30,66 @@ pub struct Record {
     pub state: State,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct State {
-    pub status: Status,
-    pub pid: Option<i32>,
-    pub exit_code: i32,
-    /// The reason why the last start failed, or why the exit code is unknown.
-    pub error: String,
-    pub is_oom_killed: bool,
-    /// Milliseconds since the Unix epoch, or 0.
-    pub started_ms: u64,
-    /// Milliseconds since the Unix epoch, or 0.
-    pub finished_ms: u64,
-    /// The number of automatic restarts since a user started the container.
-    pub restart_count: u32,
-    /// The last delay before an automatic restart.
-    pub restart_delay_ms: u64,
-    /// Whether a user has stopped the container, which suspends its restart policy.
-    pub is_stopped_by_user: bool,
-    /// Whether the removal that is in progress includes the anonymous volumes.
-    pub removes_volumes: bool,
-    pub health: Option<Health>,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Status {
-    #[default]
-    Created,
-    Running,
-    Paused,
-    /// The container has exited and waits for an automatic restart.
-    Restarting,
-    Exited,
-    Removing,
-}
-
 impl Record {
-    /// Returns the entrypoint, followed by the command.
-    pub fn command(&self) -> Vec<String> {
-        self.config.entrypoint.iter().chain(&self.config.cmd).flatten().cloned().collect()
-    }
-
-    pub fn has_tty(&self) -> bool {
-        self.config.tty == Some(true)
-    }
-
-    pub fn labels(&self) -> BTreeMap<String, String> {
-        self.config.labels.clone().into_iter().flatten().collect()
+    pub(super) fn settings(&self) -> Settings {
+        Settings {
+            name: self.name.clone(),
+            image_name: self.config.image.clone(),
+            image_id: self.image_id.clone(),
+            config: self.config.clone(),
+            host: self.host.clone(),
+        }
     }
 
     pub fn log_options(&self) -> Result<LogOptions, Error> {
-        let log = self.host.log_config.clone().unwrap_or_default();
-        let options = log.config.into_iter().flatten().collect();
-        LogOptions::of_driver(given(&log.typ).unwrap_or(JSON_FILE), options).map_err(Error::Invalid)
-    }
-
-    pub(super) fn is_auto_removed(&self) -> bool {
-        self.host.auto_remove == Some(true)
+        LogOptions::of_config(&self.host.log_config).map_err(Error::Invalid)
     }
 
     pub(super) fn stop_signal(&self) -> i32 {
-        given(&self.config.stop_signal).and_then(parse_signal).unwrap_or(Signal::SIGTERM as i32)
+        signal_or_default(Some(&self.config.stop_signal))
     }
 }
 
-impl State {
-    /// Returns `true` if the container has a process, even a paused one.
-    pub fn is_running(&self) -> bool {
-        matches!(self.status, Status::Running | Status::Paused)
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::container::description::Description;
+
+    /// Files in the format of release 0.2.0, each with the `Config` and `HostConfig` that `docker inspect` showed.
+    const FILES: [(&str, &str); 2] = [
+        (include_str!("testdata/bare-container.json"), include_str!("testdata/bare-inspect.json")),
+        (include_str!("testdata/full-container.json"), include_str!("testdata/full-inspect.json")),
+    ];
+
+    fn assert_contains(whole: &Value, part: &Value, path: &str) {
+        let Some(fields) = part.as_object().filter(|fields| !fields.is_empty()) else {
+            return assert_eq!(whole, part, "{path}");
+        };
+        for (name, value) in fields {
+            assert_contains(&whole[name], value, &format!("{path}/{name}"));
+        }
     }
 
-    pub fn is_paused(&self) -> bool {
-        self.status == Status::Paused
+    #[test]
+    fn stored_fields_are_written_back() {
+        for (file, _) in FILES {
+            let record: Record = serde_json::from_str(file).unwrap();
+            assert_contains(&json!(record), &serde_json::from_str(file).unwrap(), "");
+        }
     }
 
-    /// Returns `true` if the container runs or is about to restart. Docker's API calls this "running".
-    pub fn is_active(&self) -> bool {
-        self.is_running() || self.status == Status::Restarting
-    }
+    #[test]
+    fn stored_containers_are_shown_as_before() {
+        for (file, expected) in FILES {
+            let record: Record = serde_json::from_str(file).unwrap();
+            let description = Description { settings: record.settings(), ..Description::default() };
+            let shown = json!(description.into_inspection(Vec::new()));
 
-    pub(super) fn record_start(&mut self, pid: i32, started_ms: u64) {
-        self.status = Status::Running;
-        self.pid = Some(pid);
-        self.started_ms = started_ms;
-        self.exit_code = 0;
-        self.error.clear();
-        self.is_oom_killed = false;
-        self.is_stopped_by_user = false;
-        self.health = None;
-    }
-
-    pub(super) fn record_exit(&mut self, exit: &Exit) {
-        self.status = Status::Exited;
-        self.pid = None;
-        self.finished_ms = exit.finished_at_ms;
-        self.exit_code = exit.code;
-        self.error = exit.error.clone().unwrap_or_default();
-        self.is_oom_killed |= exit.oom;
-        if let Some(health) = &mut self.health {
-            health.status = HealthStatus::Unhealthy;
+            let expected: Value = serde_json::from_str(expected).unwrap();
+            assert_eq!(shown["Config"], expected["Config"]);
+            assert_eq!(shown["HostConfig"], expected["HostConfig"]);
         }
     }
 }

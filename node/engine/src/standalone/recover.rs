@@ -85,13 +85,14 @@ impl Standalone {
         let resumed = Arc::clone(container);
 
         if state.is_running() {
+            tracing::debug!(parent: &container.span(), pid = state.pid, "adopting the container");
             // This also handles an exit that the previous daemon has missed.
             self.supervise(container);
             tokio::spawn(async move {
                 standalone.repair(&resumed).await;
                 drop(locked);
             });
-        } else if state.status == Status::Removing || is_boot && record.is_auto_removed() {
+        } else if state.status == Status::Removing || is_boot && record.host.auto_remove {
             let volumes = state.removes_volumes || state.status != Status::Removing;
             tokio::spawn(async move { standalone.remove_or_warn(&resumed, &mut locked, volumes).await });
         } else if state.status == Status::Restarting || is_boot && restart::is_due_at_boot(&record) {

@@ -19,7 +19,7 @@ impl Standalone {
             }
 
             if !force {
-                let status = format!("{:?}", record.state.status).to_lowercase();
+                let status = record.state.status.word();
                 return Err(Error::Conflict(format!(
                     "cannot remove container \"/{}\": container is {status}: stop the container before you remove \
                      it, or use --force",

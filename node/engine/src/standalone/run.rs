@@ -6,6 +6,7 @@ use std::time::Duration;
 use shoal_api::timestamp::now_ms;
 use shoal_containers::{ContainerSpec, Exit, FailureKind, StartError, WindowSize};
 use shoal_sys::error_chain::chain;
+use tracing::{Instrument, debug};
 
 use super::container::Locked;
 use super::mounts::{Mounts, Starting};
@@ -105,7 +106,7 @@ impl Standalone {
             return Err(Error::Conflict("the daemon is shutting down".to_owned()));
         }
 
-        match self.start_process(container, locked).await {
+        match self.start_process(container, locked).instrument(container.span()).await {
             Ok(pid) => {
                 let started_ms = self.runtime.status(&container.id).map_or(0, |status| status.started_at_ms);
                 container.change(|record| {
@@ -116,12 +117,13 @@ impl Standalone {
                 self.supervise(container);
 
                 // The next daemon learns of this run from the runtime, and a reboot removes a container with `--rm`.
-                if !container.record().is_auto_removed() {
+                if !container.record().host.auto_remove {
                     container.save_or_warn(locked).await;
                 }
                 Ok(())
             }
             Err(StartFailure { error, exit_code }) => {
+                debug!(parent: &container.span(), %error, exit_code, "the start failed");
                 locked.early_clients.clear();
                 if let Err(error) = self.runtime.remove(&container.id).await {
                     tracing::warn!(container = container.id, %error, "cannot clean up after a failed start");
@@ -144,6 +146,7 @@ impl Standalone {
         self.runtime.remove(id).await.map_err(Error::from)?;
 
         let mut spec = self.spec(container).await?;
+        debug!(layers = spec.layers.len(), mounts = record.mounts.len(), "preparing the mounts and networks");
         let _starting = self.mounts.mount(id, &record.mounts, &mut spec).await?;
         let _secrets = match &record.like {
             Some(order) => {
@@ -156,6 +159,7 @@ impl Standalone {
         self.join_namespaces(&record, &mut spec).await?;
 
         let created = self.runtime.create(&spec).await?;
+        debug!(pid = created.pid, "created the process; connecting its networks");
         self.networks.attach(id, created.pid).await?;
         if let Some(size) = console_size(&record) {
             self.runtime.resize(id, size).await.map_err(Error::from)?;
@@ -172,7 +176,8 @@ impl Standalone {
 
         let standalone = Arc::clone(self);
         let container = Arc::clone(container);
-        tokio::spawn(async move {
+        let span = container.span();
+        let supervising = async move {
             let exit = tokio::select! {
                 exit = standalone.runtime.wait(&container.id) => exit,
                 never = health::watch(&standalone, &container) => match never {},
@@ -180,7 +185,8 @@ impl Standalone {
             if let Ok(mut locked) = container.lock().await {
                 standalone.finish(&container, &mut locked, &exit.unwrap_or_else(|_| unknown_exit())).await;
             }
-        });
+        };
+        tokio::spawn(supervising.instrument(span));
     }
 
     pub(super) fn forward_log(&self, container: &Container) {
@@ -190,6 +196,7 @@ impl Standalone {
     }
 
     async fn finish(self: &Arc<Self>, container: &Arc<Container>, locked: &mut Locked, exit: &Exit) {
+        debug!(exit_code = exit.code, oom = exit.oom, "the container has exited");
         self.disconnect(container).await;
         let before = container.record();
         if exit.oom && !before.state.is_oom_killed {
@@ -234,6 +241,7 @@ impl Standalone {
 
     /// Starts a container after a delay. A failed start is retried, because a network or a volume may be late.
     pub(super) fn restart_after(self: &Arc<Self>, container: &Arc<Container>, locked: &mut Locked, delay: Duration) {
+        debug!(parent: &container.span(), ?delay, "scheduled a restart");
         let cancelled = self.stopping.child_token();
         locked.scheduled_restart = Some(cancelled.clone().drop_guard());
 
@@ -256,7 +264,7 @@ impl Standalone {
     }
 
     async fn save_or_auto_remove(&self, container: &Container, locked: &mut Locked) {
-        if container.record().is_auto_removed() {
+        if container.record().host.auto_remove {
             self.remove_or_warn(container, locked, true).await;
         } else {
             container.save_or_warn(locked).await;
@@ -272,5 +280,5 @@ fn unknown_exit() -> Exit {
 
 fn console_size(record: &Record) -> Option<WindowSize> {
     let &[rows @ (1..), columns @ (1..)] = record.host.console_size.as_deref()? else { return None };
-    record.has_tty().then_some(WindowSize { rows: rows.try_into().ok()?, columns: columns.try_into().ok()? })
+    record.config.tty.then_some(WindowSize { rows: rows.try_into().ok()?, columns: columns.try_into().ok()? })
 }

@@ -3,10 +3,12 @@
 use std::io;
 use std::sync::Arc;
 
-use shoal_containers::{ContainerSpec, ContainerState, Namespace, Runtime};
+use shoal_containers::{AppArmor, ContainerSpec, ContainerState, Namespace, Runtime};
 
-use super::{Container, Error, Record, Standalone, config, given, on_disk, resources, security};
+use super::{Container, Error, Record, Standalone, config, on_disk};
 use crate::container::logs::LogContext;
+use crate::container::spec::Defaults;
+use crate::container::{resources, security};
 use crate::executor::one_off;
 
 impl Standalone {
@@ -15,7 +17,7 @@ impl Standalone {
         config::check(record)?;
         resources::check(&record.host)?;
 
-        let spec = ContainerSpec { layers: vec!["/layer".into()], ..self.settings(id, record)? };
+        let spec = ContainerSpec { layers: vec!["/layer".into()], ..self.base_spec(id, record)? };
         spec.check().map_err(|error| Error::Invalid(error.to_string()))
     }
 
@@ -25,58 +27,26 @@ impl Standalone {
         let layers = move || unpacking.image.as_ref().map_err(String::clone).and_then(|image| image.layers());
         let layers = on_disk("use the container's image", move || layers().map_err(io::Error::other)).await?;
 
-        let settings = self.settings(&container.id, &container.record())?;
-        Ok(ContainerSpec { layers, storage: Some(container.storage()), ..settings })
+        let base = self.base_spec(&container.id, &container.record())?;
+        Ok(ContainerSpec { layers, storage: Some(container.storage()), ..base })
     }
 
-    fn settings(&self, id: &str, record: &Record) -> Result<ContainerSpec, Error> {
-        let Record { config, host, .. } = record;
-        let log = record.log_options()?;
-        let terminal = record.has_tty().then(|| "TERM=xterm".to_owned());
-        let variables = config.env.iter().flatten().filter(|entry| entry.contains('=')).cloned();
-
-        let mut spec = ContainerSpec {
-            id: id.to_owned(),
-            args: record.command(),
-            env: terminal.into_iter().chain(variables).collect(),
-            cwd: config.working_dir.clone().unwrap_or_default(),
-            user: config.user.clone().unwrap_or_default(),
-            groups: host.group_add.clone().unwrap_or_default(),
-            hostname: config.hostname.clone().unwrap_or_default(),
-            domainname: config.domainname.clone().unwrap_or_default(),
-            host_network: given(&host.network_mode) == Some("host"),
-            readonly_rootfs: host.readonly_rootfs == Some(true),
-            init: host.init == Some(true),
-            tty: record.has_tty(),
-            stdin: config.open_stdin == Some(true),
-            is_disposable: record.is_auto_removed(),
-            shm_bytes: resources::positive(host.shm_size),
-            sysctls: host.sysctls.clone().into_iter().flatten().collect(),
-            ulimits: host.ulimits.iter().flatten().map(resources::ulimit).collect(),
-            limits: resources::limits(host, self.limits_where_possible),
-            tuning: resources::tuning(host),
-            oom_score_adj: host.oom_score_adj.unwrap_or_default(),
-            log: log.limits,
-            log_storage: log.storage,
-            cgroup_parent: given(&host.cgroup_parent).unwrap_or(&self.cgroup_parent).trim_matches('/').to_owned(),
-            keeps_cgroup_parent: given(&host.cgroup_parent).is_some(),
-            ..ContainerSpec::default()
+    fn base_spec(&self, id: &str, record: &Record) -> Result<ContainerSpec, Error> {
+        let defaults = Defaults {
+            cgroup_parent: &self.cgroup_parent,
+            limits_where_possible: self.limits_where_possible,
+            apparmor: AppArmor::BuiltIn,
         };
-        security::apply(host, &mut spec)?;
 
-        let context = LogContext {
-            name: record.name.clone(),
-            image_name: config.image.clone().unwrap_or_default(),
-            image_id: record.image_id.clone(),
-            ..LogContext::default()
-        };
-        context.store(&log, &record.labels(), &mut spec).map_err(Error::Invalid)?;
+        let settings = record.settings();
+        let mut spec = settings.spec(id, &defaults)?;
+        settings.store_log_context(&mut spec).map_err(Error::Invalid)?;
         Ok(spec)
     }
 
     /// Returns the tag and the attributes of a container's log lines.
     pub fn log_context(&self, container: &Container) -> Result<LogContext, Error> {
-        Ok(LogContext::of(&self.settings(&container.id, &container.record())?.labels))
+        Ok(LogContext::of(&self.base_spec(&container.id, &container.record())?.labels))
     }
 
     /// Applies the modes of the form `container:ID`.

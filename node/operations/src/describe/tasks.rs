@@ -1,11 +1,13 @@
 //! Describes tasks: their slots, specs, errors and container labels.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::{Mode, Service, TaskSpec};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
+use shoal_engine::container::description::event_attributes;
+use shoal_engine::executor::settings::SwarmLabels;
 
 use super::jobs;
 use super::names::{container_name, image_text, service_of};
@@ -47,27 +49,25 @@ pub fn spec_of_task<'a>(views: &'a Views, task: &TaskView) -> Option<&'a TaskSpe
 }
 
 /// Returns a container's labels: the container labels from the service spec, and Swarm's standard labels.
-pub fn labels(views: &Views, task: &TaskView) -> HashMap<String, String> {
+pub fn labels(views: &Views, task: &TaskView) -> BTreeMap<String, String> {
     let report = &task.report;
     let service = service_of(views, task);
-    let own = spec_of_task(views, task).map(|spec| spec.labels.clone()).unwrap_or_default();
+    let mut labels = spec_of_task(views, task).map(|spec| spec.labels.clone()).unwrap_or_default();
     let name = service.map_or_else(|| report.service.to_string(), |service| service.spec.name.to_string());
 
-    let swarm = [
-        ("com.docker.swarm.node.id", task.node.to_string()),
-        ("com.docker.swarm.service.id", report.service.to_string()),
-        ("com.docker.swarm.service.name", name),
-        ("com.docker.swarm.task", String::new()),
-        ("com.docker.swarm.task.id", report.id.to_string()),
-        ("com.docker.swarm.task.name", container_name(views, task)),
-    ];
-
-    own.into_iter().chain(swarm.map(|(key, value)| (key.to_owned(), value))).collect()
+    let swarm = SwarmLabels {
+        node: task.node,
+        service: report.service,
+        service_name: name,
+        task: report.id,
+        task_name: container_name(views, task),
+    };
+    swarm.add_to(&mut labels);
+    labels
 }
 
 /// Returns the attributes of a container's events: its labels, name and image.
 pub fn attributes(views: &Views, task: &TaskView) -> BTreeMap<String, String> {
     let image = spec_of_task(views, task).map_or_else(String::new, |spec| image_text(&spec.image));
-    let named = [("name", container_name(views, task)), ("image", image)];
-    labels(views, task).into_iter().chain(named.map(|(key, value)| (key.to_owned(), value))).collect()
+    event_attributes(labels(views, task), &container_name(views, task), &image)
 }

@@ -80,7 +80,7 @@ async fn open(node: &ContainerAccess, id: &str, wanted: &mut Wanted) -> Result<(
     let sources = match containers::target(node, id)? {
         Target::Task(task) => of_task(node, &task, *wanted).await?,
         Target::Standalone(container) => {
-            wanted.stdin &= container.record().config.open_stdin == Some(true);
+            wanted.stdin &= container.record().config.open_stdin;
             of_standalone(node, &container, *wanted).await?
         }
     };
@@ -125,7 +125,7 @@ async fn of_standalone(node: &ContainerAccess, container: &Container, wanted: Wa
         let batches = logs::standalone::read(node, container, query).await?;
         earlier = Some(batches.map(|batch| batch.map_err(|error| error.to_string())).boxed());
     }
-    Ok(Sources { tty: container.record().has_tty(), live, earlier })
+    Ok(Sources { tty: container.record().config.tty, live, earlier })
 }
 
 /// Returns a session that outputs the existing log first, followed by the live output.

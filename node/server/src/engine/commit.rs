@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use bollard::models::ContainerConfig;
 use serde_json::{Value, json};
 use shoal_builder::dockerfile::changes::set_variable;
-use shoal_engine::standalone::Container;
+use shoal_engine::standalone::{Container, Record};
 use shoal_images::{Digest, ImageHold, Part};
 
 use super::ContainerAccess;
@@ -33,7 +33,8 @@ pub(crate) async fn commit(
     };
 
     let record = container.record();
-    let config = merged(record.config.clone(), overrides(&body)?);
+    let own = to_model(&record).map_err(|error| ApiError::internal(&error))?;
+    let config = merged(own.clone(), overrides(&body)?);
     let draft = Draft::read(&params, config, params.text("comment").unwrap_or_default())?;
     let image = images::find(&node.images, &record.image_id).await?;
     let _hold = ImageHold::new(&node.images, image.digest);
@@ -43,7 +44,7 @@ pub(crate) async fn commit(
     let captured = trace::spawn(capture(node.clone(), Arc::clone(&container), pause)).await;
     let (layer, diff_id) = captured.map_err(|error| ApiError::internal(&error))??;
 
-    let origin = Origin { id: container.id.clone(), config: record.config.clone(), image };
+    let origin = Origin { id: container.id.clone(), config: own, image };
     let id = draft.finish(&node, Some(&origin), layer, diff_id).await?;
     node.standalone.emit(&container, "commit");
     Ok((StatusCode::CREATED, Json(json!({ "Id": id }))))
@@ -80,6 +81,14 @@ async fn stage(node: &ImageAccess, container: &Arc<Container>) -> Result<(Part, 
         images.stage_layer(|out| shoal_containers::write_layer(&spec, out)).map_err(|error| ApiError::internal(&error))
     });
     staged.await
+}
+
+/// Returns a container's configuration as the type from which images are built. Both have Docker's field names.
+fn to_model(record: &Record) -> serde_json::Result<ContainerConfig> {
+    let mut config: ContainerConfig = serde_json::from_value(serde_json::to_value(&record.config)?)?;
+    config.user.take_if(|user| user.is_empty());
+    config.working_dir.take_if(|path| path.is_empty());
+    Ok(config)
 }
 
 fn overrides(body: &[u8]) -> Result<ContainerConfig, ApiError> {

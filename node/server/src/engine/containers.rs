@@ -3,6 +3,7 @@
 //! Lists contain only this node's containers. Containers on other nodes can be addressed by name or ID.
 
 mod control;
+mod describe;
 mod filter;
 mod inspect;
 mod list;
@@ -21,8 +22,8 @@ use crate::http::error::ApiError;
 use crate::images;
 
 pub(crate) use control::{kill, stop, stop_options, top, wait};
-pub(crate) use inspect::{inspect, show_health, time};
-pub(crate) use list::{Listed, command_line, list, summaries};
+pub(crate) use inspect::inspect;
+pub(crate) use list::{list, summaries};
 pub(crate) use remove::{prune, remove};
 pub(crate) use stats::stats;
 pub(crate) use target::{Target, exec_target, target};

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use shoal_api::volumes::ShownVolume;
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_engine::container::description::Summary;
 use shoal_images::disk::tree_bytes;
 use shoal_images::{Digest, Image};
 use shoal_operations::volumes::VolumeAccess;
@@ -55,7 +56,7 @@ pub(crate) async fn usage(
 }
 
 /// Returns the total size of all images, and each image with its shared size and container count.
-fn of_images(node: &ImageAccess, shown: Vec<ImageSummary>, containers: &[Value]) -> (u64, Vec<Value>) {
+fn of_images(node: &ImageAccess, shown: Vec<ImageSummary>, containers: &[Summary]) -> (u64, Vec<Value>) {
     let found = |shown: &ImageSummary| node.images.image(&node.images.resolve(&shown.id)?).ok();
     let images: Vec<(Image, ImageSummary)> =
         shown.into_iter().filter_map(|shown| Some((found(&shown)?, shown))).collect();
@@ -80,7 +81,8 @@ fn of_images(node: &ImageAccess, shown: Vec<ImageSummary>, containers: &[Value])
     let shown = images.iter().map(|(image, shown)| {
         let mut value = json!(shown);
         value["SharedSize"] = shared(image).into();
-        value["Containers"] = containers.iter().filter(|container| container["ImageID"] == shown.id).count().into();
+        value["Containers"] =
+            containers.iter().filter(|one| one.container.image_id.as_ref() == Some(&shown.id)).count().into();
         // Older clients look for the size here.
         value["VirtualSize"] = value["Size"].clone();
         value

@@ -1,10 +1,9 @@
-//! Handles the endpoints that only standalone containers have, and shows these containers in Docker's formats.
+//! Handles the endpoints that only standalone containers have.
 //!
 //! The endpoints that also serve tasks are in [`super::containers`].
 
 pub(crate) mod control;
 pub(crate) mod create;
-pub(super) mod show;
 pub(super) mod top;
 
 use std::sync::Arc;

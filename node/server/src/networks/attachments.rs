@@ -2,6 +2,8 @@
 //!
 //! A task has one IPv4 and one IPv6 address. The same addresses are shown on each of its networks.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Map, Value, json};
 use shoal_cluster::address::Addresses;
 use shoal_cluster::intent::model::object::BUILT_IN;
@@ -9,6 +11,7 @@ use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::host_network::NAME as HOST;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, Views};
+use shoal_engine::container::description::{EndpointAddresses, EndpointSettings};
 use shoal_engine::network::containers::PREFIX_V6;
 
 use crate::{lookup, networks};
@@ -63,27 +66,28 @@ pub(crate) fn of_task(views: &Views, service: &Service, task: &TaskView) -> Vec<
 }
 
 /// Returns `NetworkSettings.Networks` of a task's container.
-pub(crate) fn of_container(views: &Views, task: &TaskView) -> Map<String, Value> {
-    let addresses = task.report.addresses;
-    let lives = !task.report.state.is_final() && has_addresses(views, task);
-    let gateway = views.blocks.get(&task.node).and_then(|block| block.node().v4);
-    let text = |address: Option<String>| address.filter(|_| lives).unwrap_or_default();
-
-    let endpoint = |name: String| {
-        let endpoint = json!({
-            "NetworkID": networks::id_of(views, &name), "EndpointID": task.report.id.to_string(), "MacAddress": "",
-            "IPAddress": text(addresses.v4.map(|v4| v4.to_string())), "IPPrefixLen": views.pool.prefix(),
-            "Gateway": text(gateway.map(|v4| v4.to_string())),
-            "GlobalIPv6Address": text(Some(addresses.v6.to_string())), "GlobalIPv6PrefixLen": PREFIX_V6,
-        });
-        (name, endpoint)
+pub(crate) fn of_container(views: &Views, task: &TaskView) -> BTreeMap<String, EndpointSettings> {
+    let Some(service) = lookup::service_of(views, task) else { return BTreeMap::new() };
+    let mut addresses = EndpointAddresses {
+        endpoint_id: task.report.id.to_string(),
+        ipv4_prefix: views.pool.prefix(),
+        ipv6_prefix: PREFIX_V6,
+        ..EndpointAddresses::default()
     };
 
-    lookup::service_of(views, task)
-        .into_iter()
-        .flat_map(|service| names_of_task(views, service, task))
-        .map(endpoint)
-        .collect()
+    if !task.report.state.is_final() && has_addresses(views, task) {
+        let gateway = views.blocks.get(&task.node).and_then(|block| block.node().v4);
+        addresses.ipv4_gateway = gateway.map(|v4| v4.to_string()).unwrap_or_default();
+        addresses.ipv4_address = task.report.addresses.v4.map(|v4| v4.to_string()).unwrap_or_default();
+        addresses.ipv6_address = task.report.addresses.v6.to_string();
+    }
+
+    let mut endpoints = BTreeMap::new();
+    for name in names_of_task(views, service, task) {
+        let network_id = networks::id_of(views, &name).unwrap_or_default();
+        endpoints.insert(name, EndpointSettings { network_id, addresses: addresses.clone(), ..Default::default() });
+    }
+    endpoints
 }
 
 /// Returns a network's `Containers` field, which lists the containers of one node.

@@ -1,12 +1,11 @@
 //! Runs one health probe: a command in the container, an HTTP request or a TCP connection.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use shoal_api::timestamp::now_ms;
-use shoal_cluster::TaskOrder;
 use shoal_cluster::address::Addresses;
 use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
 use shoal_containers::{Exec, ExecSpec, Runtime};
@@ -33,33 +32,26 @@ pub struct Probe {
     pub started_at_ms: u64,
     /// Milliseconds since the Unix epoch.
     pub ended_at_ms: u64,
-    /// 0 if the task is healthy.
+    /// 0 if the container is healthy.
     pub exit_code: i32,
     /// The command's output or a description of the result, truncated to [`OUTPUT_BYTES_MAX`].
     pub output: String,
 }
 
-pub(crate) async fn run(runtime: &Runtime, order: &TaskOrder, check: &HealthCheck) -> Probe {
+pub(super) async fn run(runtime: &Runtime, id: &str, addresses: Option<Addresses>, check: &HealthCheck) -> Probe {
     let started_at_ms = now_ms();
     let limit = Duration::from_millis(check.timeout_ms.unwrap_or(INTERVAL_MS));
 
     let (exit_code, output) = match &check.test {
-        HealthTest::Command(command) => exec(runtime, &order.id.to_string(), command, limit).await,
-        HealthTest::Http { port, path } => probe_addresses(order, *port, Some(path), limit).await,
-        HealthTest::Tcp { port } => probe_addresses(order, *port, None, limit).await,
-        // `health::complete` has already replaced these variants.
+        HealthTest::Command(command) => exec(runtime, id, command, limit).await,
+        HealthTest::Http { port, path } => probe_addresses(addresses, *port, Some(path), limit).await,
+        HealthTest::Tcp { port } => probe_addresses(addresses, *port, None, limit).await,
+        // A resolved check has none of these tests.
         HealthTest::Shell(_) | HealthTest::Image | HealthTest::None => {
             (NO_EXIT_CODE, "the health check has no test".to_owned())
         }
     };
 
-    Probe { started_at_ms, ended_at_ms: now_ms(), exit_code, output: truncate(output) }
-}
-
-/// Probes the container with this ID by running a command in it.
-pub async fn probe_command(runtime: &Runtime, id: &str, command: &[String], limit: Duration) -> Probe {
-    let started_at_ms = now_ms();
-    let (exit_code, output) = exec(runtime, id, command, limit).await;
     Probe { started_at_ms, ended_at_ms: now_ms(), exit_code, output: truncate(output) }
 }
 
@@ -77,7 +69,7 @@ async fn exec(runtime: &Runtime, key: &str, command: &[String], limit: Duration)
         Ok(code) => code,
         Err(_) => {
             if let Err(error) = runtime.signal_exec(key, exec.pid, nix::sys::signal::Signal::SIGKILL as i32).await {
-                tracing::debug!(task = key, error = chain(&error), "cannot kill a health check");
+                tracing::debug!(error = chain(&error), "cannot kill a health check");
             }
             let _ = timeout(KILL_TIMEOUT, exec.exit()).await;
             output = format!("the health check took longer than {} ms", limit.as_millis()).into_bytes();
@@ -115,11 +107,14 @@ async fn read(from: &mut (impl AsyncRead + Unpin)) -> Vec<u8> {
 /// Sends an HTTP request for `path`, or only connects if there is no path.
 ///
 /// The task's addresses are tried in turn until one succeeds, because a program may listen on only IPv4 or only IPv6.
-async fn probe_addresses(order: &TaskOrder, port: u16, path: Option<&str>, limit: Duration) -> (i32, String) {
+async fn probe_addresses(
+    addresses: Option<Addresses>,
+    port: u16,
+    path: Option<&str>,
+    limit: Duration,
+) -> (i32, String) {
     let mut failures = Vec::new();
-    let loopback = Addresses { v4: Some(Ipv4Addr::LOCALHOST), v6: Ipv6Addr::LOCALHOST };
-    let task = if order.spec.container.host_network { loopback } else { order.addresses };
-    let addresses: Vec<SocketAddr> = task.iter().map(|ip: IpAddr| SocketAddr::new(ip, port)).collect();
+    let addresses: Vec<_> = addresses.iter().flat_map(|all| all.iter()).map(|ip| SocketAddr::new(ip, port)).collect();
     let tried = timeout(limit, async {
         for address in addresses {
             let attempt = match path {

@@ -1,4 +1,4 @@
-//! Parses and validates a service's log driver and its options.
+//! Parses and validates a container's log driver and its options.
 
 use std::collections::BTreeMap;
 
@@ -8,6 +8,8 @@ use shoal_cluster::intent::model::service::runtime::LogDriver;
 use shoal_containers::{LogLimits, LogStorage};
 
 use super::syslog::Syslog;
+use crate::container::config::LogConfig;
+use crate::container::non_empty;
 
 pub const JSON_FILE: &str = "json-file";
 /// The supported drivers.
@@ -48,7 +50,9 @@ pub(super) struct Unread(BTreeMap<String, String>);
 
 impl LogOptions {
     /// Parses a driver and its options as Docker's API has them.
-    pub(crate) fn of_driver(name: &str, mut options: BTreeMap<String, String>) -> Result<Self, String> {
+    pub fn of_config(config: &LogConfig) -> Result<Self, String> {
+        let name = non_empty(&config.driver).unwrap_or(JSON_FILE);
+        let mut options = config.options.clone();
         let log = Some(take_limits(name, &mut options)?);
         let log_driver = Some(LogDriver { name: name.to_owned(), options });
         Self::parse(&ContainerOptions { log, log_driver, ..ContainerOptions::default() })

@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
-use bollard::models::{
-    ContainerConfig, HostConfig, Mount, MountBindOptions, MountBindOptionsPropagationEnum as Propagation,
-    MountTmpfsOptions, MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig,
-};
 use shoal_cluster::intent::model::service::container::VolumeName;
 
 use super::point::{Bind, MountPoint, Source, Volume};
 use super::tmpfs;
+use crate::container::config::{
+    BindOptions, ContainerConfig, DriverConfig, HostConfig, Mount, MountType, Propagation, TmpfsOptions, VolumeOptions,
+};
 use crate::standalone::Error;
 use crate::volumes::driver::Driver;
 use crate::volumes::local::{ANONYMOUS_LABEL, Wanted, anonymous_name};
@@ -40,11 +39,11 @@ pub(super) fn requests(
     host: &HostConfig,
     inherited: Vec<(Vec<MountPoint>, Option<bool>)>,
 ) -> Result<Vec<Request>, Error> {
-    let driver = host.volume_driver.as_deref().unwrap_or_default();
+    let driver = host.volume_driver.as_str();
     let binds = host.binds.iter().flatten().map(|text| short(text, driver).map_err(invalid(text)));
     let mounts = host.mounts.iter().flatten().map(|mount| {
         check_supported(mount)?;
-        long(mount).map_err(invalid(mount.target.as_deref().unwrap_or_default()))
+        long(mount).map_err(invalid(&mount.target))
     });
     let in_memory = host.tmpfs.iter().flatten().map(|(path, options)| {
         target(path).and_then(|target| tmpfs::parse(target, options, false)).map(Request::from).map_err(invalid(path))
@@ -70,7 +69,7 @@ pub(super) fn requests(
         }
     }
 
-    for path in config.volumes.iter().flatten() {
+    for path in config.volumes.keys() {
         // Some images declare volumes with relative paths.
         let request = target(&format!("/{path}")).and_then(|target| volume(target, "", with_driver(driver)));
         add(&mut by_target, request.map_err(invalid(path))?)?;
@@ -122,11 +121,11 @@ fn short(text: &str, driver: &str) -> Result<Request, String> {
     }
 
     let mut request = if is_bind {
-        let propagation = chosen.get("propagation").and_then(|text| text.parse().ok());
-        let options = MountBindOptions { propagation, create_mountpoint: Some(true), ..Default::default() };
+        let propagation = chosen.get("propagation").and_then(|&text| serde_json::from_value(text.into()).ok());
+        let options = BindOptions { propagation, create_mountpoint: Some(true), ..Default::default() };
         bind(target(path)?, source, &options)?
     } else {
-        let options = MountVolumeOptions { no_copy: Some(chosen.contains_key("copy")), ..with_driver(driver) };
+        let options = VolumeOptions { no_copy: Some(chosen.contains_key("copy")), ..with_driver(driver) };
         volume(target(path)?, source, options)?
     };
 
@@ -139,8 +138,8 @@ fn short(text: &str, driver: &str) -> Result<Request, String> {
 
 fn check_supported(mount: &Mount) -> Result<(), Error> {
     let bind = mount.bind_options.clone().unwrap_or_default();
-    let feature = match mount.typ {
-        Some(kind @ (MountType::CLUSTER | MountType::IMAGE | MountType::NPIPE)) => format!("the mount type {kind}"),
+    let feature = match mount.kind {
+        Some(kind @ (MountType::Cluster | MountType::Image | MountType::Npipe)) => format!("the mount type {kind}"),
         _ if bind.non_recursive == Some(true) => "BindOptions.NonRecursive".to_owned(),
         _ if bind.read_only_non_recursive == Some(true) => "BindOptions.ReadOnlyNonRecursive".to_owned(),
         _ => return Ok(()),
@@ -150,23 +149,23 @@ fn check_supported(mount: &Mount) -> Result<(), Error> {
 
 /// Parses the structure that `--mount` sends.
 fn long(mount: &Mount) -> Result<Request, String> {
-    let kind = mount.typ.ok_or("Type must be bind, volume or tmpfs")?;
+    let kind = mount.kind.ok_or("Type must be bind, volume or tmpfs")?;
     for (field, is_set, owner) in [
-        ("BindOptions", mount.bind_options.is_some(), MountType::BIND),
-        ("VolumeOptions", mount.volume_options.is_some(), MountType::VOLUME),
-        ("TmpfsOptions", mount.tmpfs_options.is_some(), MountType::TMPFS),
-        ("ImageOptions", mount.image_options.is_some(), MountType::IMAGE),
+        ("BindOptions", mount.bind_options.is_some(), MountType::Bind),
+        ("VolumeOptions", mount.volume_options.is_some(), MountType::Volume),
+        ("TmpfsOptions", mount.tmpfs_options.is_some(), MountType::Tmpfs),
+        ("ImageOptions", mount.image_options.is_some(), MountType::Image),
     ] {
         if is_set && kind != owner {
             return Err(format!("a {kind} mount cannot have {field}"));
         }
     }
 
-    let target = target(mount.target.as_deref().unwrap_or_default())?;
+    let target = target(&mount.target)?;
     let source = mount.source.as_deref().unwrap_or_default();
     let mut request = match kind {
-        MountType::BIND => bind(target, source, &mount.bind_options.clone().unwrap_or_default())?,
-        MountType::VOLUME => volume(target, source, mount.volume_options.clone().unwrap_or_default())?,
+        MountType::Bind => bind(target, source, &mount.bind_options.clone().unwrap_or_default())?,
+        MountType::Volume => volume(target, source, mount.volume_options.clone().unwrap_or_default())?,
         _ if !source.is_empty() => return Err("a tmpfs mount cannot have a Source".to_owned()),
         _ => tmpfs::parse(target, &tmpfs_text(mount.tmpfs_options.clone().unwrap_or_default()), true)?.into(),
     };
@@ -176,7 +175,7 @@ fn long(mount: &Mount) -> Result<Request, String> {
 }
 
 /// Converts the options of `--mount type=tmpfs` to the syntax of `--tmpfs`.
-fn tmpfs_text(options: MountTmpfsOptions) -> String {
+fn tmpfs_text(options: TmpfsOptions) -> String {
     /// Go clients can express the sticky bit with this bit of `os.FileMode`.
     const GO_STICKY: i64 = 1 << 20;
 
@@ -187,24 +186,24 @@ fn tmpfs_text(options: MountTmpfsOptions) -> String {
     others.chain(size).chain(mode).collect::<Vec<String>>().join(",")
 }
 
-fn bind(target: String, source: &str, options: &MountBindOptions) -> Result<Request, String> {
+fn bind(target: String, source: &str, options: &BindOptions) -> Result<Request, String> {
     let source = Source::Bind(Bind {
         path: normalize("source", source)?.into(),
-        propagation: options.propagation.filter(|mode| *mode != Propagation::EMPTY).unwrap_or(Propagation::RPRIVATE),
+        propagation: options.propagation.filter(|mode| *mode != Propagation::Unset).unwrap_or(Propagation::Rprivate),
         creates_source: options.create_mountpoint == Some(true),
     });
     Ok(MountPoint { target, is_read_only: false, mode: String::new(), source }.into())
 }
 
-fn with_driver(name: &str) -> MountVolumeOptions {
-    let driver = MountVolumeOptionsDriverConfig { name: Some(name.to_owned()), options: None };
-    MountVolumeOptions { driver_config: Some(driver), ..Default::default() }
+fn with_driver(name: &str) -> VolumeOptions {
+    let driver = DriverConfig { name: Some(name.to_owned()), options: None };
+    VolumeOptions { driver_config: Some(driver), ..Default::default() }
 }
 
 /// Returns the mount of a volume, which is anonymous if `source` is empty. Its driver and path are filled in later.
-fn volume(target: String, source: &str, options: MountVolumeOptions) -> Result<Request, String> {
+fn volume(target: String, source: &str, options: VolumeOptions) -> Result<Request, String> {
     let is_anonymous = source.is_empty();
-    let mut labels: BTreeMap<String, String> = options.labels.into_iter().flatten().collect();
+    let mut labels: BTreeMap<String, String> = options.labels.unwrap_or_default();
     let name = if is_anonymous {
         labels.insert(ANONYMOUS_LABEL.to_owned(), String::new());
         anonymous_name()
@@ -218,8 +217,7 @@ fn volume(target: String, source: &str, options: MountVolumeOptions) -> Result<R
     }
 
     let config = options.driver_config.unwrap_or_default();
-    let driver =
-        Driver::parse(&name, &config.name.unwrap_or_default(), config.options.into_iter().flatten().collect())?;
+    let driver = Driver::parse(&name, &config.name.unwrap_or_default(), config.options.unwrap_or_default())?;
     let wanted = Wanted { name: name.clone(), driver, labels, owner: None };
 
     let copies = options.no_copy != Some(true);
@@ -252,15 +250,7 @@ fn normalize(what: &str, path: &str) -> Result<String, String> {
         return Err(format!("the {what} is longer than {PATH_BYTES_MAX} bytes or contains a NUL byte"));
     }
 
-    let mut parts = Vec::new();
-    for part in path.split('/').filter(|part| !matches!(*part, "" | ".")) {
-        if part == ".." {
-            parts.pop();
-        } else {
-            parts.push(part);
-        }
-    }
-    Ok(format!("/{}", parts.join("/")))
+    Ok(shoal_api::paths::clean(path))
 }
 
 #[cfg(test)]
@@ -270,7 +260,7 @@ mod tests {
     use super::*;
 
     fn points(volumes: &[&str], host: Value, inherited: Vec<MountPoint>) -> Result<Vec<MountPoint>, Error> {
-        let volumes = Some(volumes.iter().map(ToString::to_string).collect());
+        let volumes = volumes.iter().map(|path| (path.to_string(), Default::default())).collect();
         let config = ContainerConfig { volumes, ..Default::default() };
         let requests = requests(&config, &serde_json::from_value(host).unwrap(), vec![(inherited, Some(true))])?;
         Ok(requests.into_iter().map(|request| request.point).collect())
@@ -283,8 +273,8 @@ mod tests {
         let points = points(&["/a/", "/b", "c"], json!({ "Binds": ["/srv/:/x/../a:rslave"] }), inherited).unwrap();
 
         assert_eq!(points.iter().map(|point| point.target.as_str()).collect::<Vec<_>>(), ["/a", "/b", "/c"]);
-        assert!(points[0].show()["Source"] == "/srv" && points[0].show()["Propagation"] == "rslave");
-        assert!(points[1].show()["Name"] == "two" && points[1].is_read_only);
+        assert!(points[0].show().source.unwrap() == "/srv" && points[0].show().propagation.unwrap() == "rslave");
+        assert!(points[1].show().name.unwrap() == "two" && points[1].is_read_only);
         assert!(points[2].volume().unwrap().is_anonymous);
         assert_eq!(serde_json::from_value::<Vec<MountPoint>>(json!(points)).unwrap(), points);
     }

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use bollard::models::MountBindOptionsPropagationEnum as Propagation;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use shoal_cluster::intent::model::service::container::{VolumeName, VolumeOptions};
 use shoal_containers::{ContainerSpec, FileSystem, Mount, MountSource};
 
+use crate::container::config::Propagation;
+use crate::container::description::{ShownSource, mount_point};
 use crate::volumes::driver::Driver;
 
 /// A validated mount. It does not change after its container has been created.
@@ -66,25 +66,15 @@ impl MountPoint {
     }
 
     /// Returns the mount in the format of `docker inspect`.
-    pub fn show(&self) -> Value {
-        let mut shown = match &self.source {
-            Source::Bind(bind) => {
-                json!({ "Type": "bind", "Source": bind.path.to_string_lossy(), "Propagation": bind.propagation })
+    pub(crate) fn show(&self) -> bollard::models::MountPoint {
+        let source = match &self.source {
+            Source::Bind(bind) => ShownSource::Bind { path: &bind.path, propagation: bind.propagation },
+            Source::Volume(Volume { path, name, driver, .. }) => {
+                ShownSource::Volume { path, name: Some(name.as_str()), driver: driver.name() }
             }
-            Source::Volume(volume) => json!({
-                "Type": "volume",
-                "Name": volume.name.as_str(),
-                "Source": volume.path.to_string_lossy(),
-                "Driver": volume.driver.name(),
-                "Propagation": "",
-            }),
-            Source::Tmpfs(_) => json!({ "Type": "tmpfs", "Source": "", "Propagation": "" }),
+            Source::Tmpfs(_) => ShownSource::Tmpfs,
         };
-
-        shown["Destination"] = json!(self.target);
-        shown["Mode"] = json!(self.mode);
-        shown["RW"] = json!(!self.is_read_only);
-        shown
+        mount_point(source, &self.target, &self.mode, self.is_read_only)
     }
 
     pub(super) fn volume(&self) -> Option<&Volume> {
@@ -98,9 +88,9 @@ impl MountPoint {
     pub(super) fn apply(self, spec: &mut ContainerSpec) {
         let source = match self.source {
             Source::Bind(bind) => match bind.propagation {
-                Propagation::EMPTY | Propagation::PRIVATE | Propagation::RPRIVATE => MountSource::Bind(bind.path),
+                Propagation::Unset | Propagation::Private | Propagation::Rprivate => MountSource::Bind(bind.path),
                 // The runtime cannot make a shared mount read-only, so a read-only mount only receives mounts.
-                Propagation::SHARED | Propagation::RSHARED if !self.is_read_only => {
+                Propagation::Shared | Propagation::Rshared if !self.is_read_only => {
                     spec.shared_mounts.push(self.target.clone());
                     MountSource::BindSlave(bind.path)
                 }

@@ -1,36 +1,34 @@
 //! Shows the endpoints and ports of containers in Docker's formats.
 
-use std::collections::BTreeMap;
-
 use bollard::models::EndpointIpamConfig;
 use serde_json::{Map, Value, json};
 use shoal_overlay::local::Link;
 
 use super::endpoint::{Driver, Endpoint};
+use super::ports::Published;
 use super::run::Run;
 use super::{BRIDGE, Entry, Networks};
+use crate::container::description::{EndpointAddresses, EndpointSettings, NetworkSettings};
 
 impl Networks {
-    /// Returns a container's `NetworkSettings`.
-    pub fn settings(&self, id: &str) -> Value {
+    pub(crate) fn settings(&self, id: &str) -> NetworkSettings {
         let state = self.state.lock();
-        let entry = state.entries.get(id);
-        let run = entry.and_then(|entry| entry.run.as_ref());
-        let pid = entry.and_then(|entry| entry.pid);
+        let Some(entry) = state.entries.get(id) else { return NetworkSettings::default() };
 
-        let mut networks = Map::new();
-        if let Some(entry) = entry {
-            networks.extend(entry.config.endpoints.iter().map(|one| (one.network.name.clone(), entry.show(one))));
+        let mut settings = NetworkSettings::new(id, entry.pid);
+        for endpoint in &entry.config.endpoints {
+            settings.networks.insert(endpoint.network.name.clone(), entry.show(endpoint));
         }
 
-        let settings = json!({
-            "Bridge": "", "HairpinMode": false, "LinkLocalIPv6Address": "", "LinkLocalIPv6PrefixLen": 0,
-            "SecondaryIPAddresses": null, "SecondaryIPv6Addresses": null,
-            "SandboxID": pid.map_or("", |_| id),
-            "SandboxKey": pid.map(|pid| format!("/proc/{pid}/ns/net")).unwrap_or_default(),
-            "Ports": run.map(ports).unwrap_or_default(), "Networks": networks,
-        });
-        with_addresses(settings, run.and_then(|run| run.link_to(Some(BRIDGE))))
+        let Some(run) = &entry.run else { return settings };
+        settings.default_addresses = run.link_to(Some(BRIDGE)).map(show_addresses).unwrap_or_default();
+        if !run.interfaces.is_empty() {
+            settings.ports.extend(run.requested.exposed.iter().map(|port| (port.to_string(), None)));
+        }
+        for Published { port, host } in &run.published {
+            settings.publish(port.to_string(), host.ip().to_string(), host.port().to_string());
+        }
+        settings
     }
 
     /// Returns the running containers on the network with this ID, for its `Containers` field.
@@ -66,7 +64,7 @@ impl Networks {
 }
 
 impl Entry {
-    fn show(&self, endpoint: &Endpoint) -> Value {
+    fn show(&self, endpoint: &Endpoint) -> EndpointSettings {
         let link = self.run.as_ref().and_then(|run| run.interface_of(endpoint)).map(|interface| &interface.link);
         let or_null = |list: Vec<String>| Some(list).filter(|list| !list.is_empty());
         let fixed = |is_ipv4| endpoint.fixed.iter().find(|ip| ip.is_ipv4() == is_ipv4).map(ToString::to_string);
@@ -83,46 +81,38 @@ impl Entry {
             aliases.push(short_id);
         }
 
-        let shown = json!({
-            "NetworkID": endpoint.network.id, "IPAMConfig": Some(ipam).filter(|ipam| *ipam != Default::default()),
-            "Links": or_null(endpoint.links.clone()), "Aliases": or_null(aliases),
-            "DNSNames": or_null(self.names(endpoint)), "DriverOpts": endpoint.options, "GwPriority": endpoint.priority,
-        });
-        let mut shown = with_addresses(shown, link);
+        let mut addresses = link.map(show_addresses).unwrap_or_default();
         if let Some(chosen) = endpoint.mac {
-            shown["MacAddress"] = json!(mac(chosen));
+            addresses.mac_address = mac(chosen);
         }
-        shown
+
+        EndpointSettings {
+            network_id: endpoint.network.id.clone(),
+            ipam_config: (ipam != EndpointIpamConfig::default()).then_some(ipam),
+            links: or_null(endpoint.links.clone()),
+            aliases: or_null(aliases),
+            dns_names: or_null(self.names(endpoint)),
+            driver_opts: endpoint.options.clone(),
+            gw_priority: endpoint.priority,
+            addresses,
+        }
     }
 }
 
-/// Adds the fields that describe a link. Without a link they are empty.
-fn with_addresses(mut shown: Value, link: Option<&Link>) -> Value {
-    shown["EndpointID"] = json!(link.map_or("", |link| &link.id));
-    shown["MacAddress"] = json!(link.map(|link| mac(link.mac)).unwrap_or_default());
-
-    for (is_ipv4, [ip, prefix, gateway]) in [
-        (true, ["IPAddress", "IPPrefixLen", "Gateway"]),
-        (false, ["GlobalIPv6Address", "GlobalIPv6PrefixLen", "IPv6Gateway"]),
-    ] {
-        let address = link.and_then(|link| link.address(is_ipv4));
-        shown[ip] = json!(address.map(|address| address.ip.to_string()).unwrap_or_default());
-        shown[prefix] = json!(address.map_or(0, |address| address.prefix));
-        shown[gateway] = json!(address.map(|address| address.gateway.to_string()).unwrap_or_default());
+fn show_addresses(link: &Link) -> EndpointAddresses {
+    let mut shown =
+        EndpointAddresses { endpoint_id: link.id.clone(), mac_address: mac(link.mac), ..Default::default() };
+    if let Some(address) = link.address(true) {
+        shown.ipv4_address = address.ip.to_string();
+        shown.ipv4_prefix = address.prefix;
+        shown.ipv4_gateway = address.gateway.to_string();
+    }
+    if let Some(address) = link.address(false) {
+        shown.ipv6_address = address.ip.to_string();
+        shown.ipv6_prefix = address.prefix;
+        shown.ipv6_gateway = address.gateway.to_string();
     }
     shown
-}
-
-/// Returns the bindings of each exposed port. A port that is not published has `None`.
-fn ports(run: &Run) -> BTreeMap<String, Option<Vec<Value>>> {
-    let exposed = run.requested.exposed.iter().filter(|_| !run.interfaces.is_empty());
-    let mut ports: BTreeMap<_, Option<Vec<_>>> = exposed.map(|port| (port.to_string(), None)).collect();
-
-    for published in &run.published {
-        let binding = json!({ "HostIp": published.host.ip(), "HostPort": published.host.port().to_string() });
-        ports.entry(published.port.to_string()).or_default().get_or_insert_default().push(binding);
-    }
-    ports
 }
 
 fn mac(bytes: [u8; 6]) -> String {

@@ -1,12 +1,12 @@
 //! Implements `--link`. On the default network a link adds variables and a hosts entry, and elsewhere a DNS alias.
 
-use bollard::models::HostConfig;
 use shoal_containers::ContainerSpec;
 
 use super::endpoint::LIST_MAX;
 use super::members::Config;
 use super::run::Run;
 use super::{BRIDGE, Entry, Networks, State, check_count, check_word};
+use crate::container::config::HostConfig;
 use crate::standalone::Error;
 
 /// Splits `NAME`, `NAME:ALIAS` or `/NAME:/PARENT/ALIAS` into the name and the alias.

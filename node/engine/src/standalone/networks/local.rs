@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest};
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_cluster::address::BLOCK_PREFIX_V4;
@@ -17,6 +16,7 @@ use shoal_sys::file;
 use shoal_sys::host::BRIDGE_PREFIX;
 
 use super::ipam::{self, Subnet, overlap};
+use super::stored::{self, Stored};
 use super::{BRIDGE, HOST, NONE, Networks, check_count, invalid, not_found, parse, random_id};
 use crate::events::Kind;
 use crate::standalone::{Error, on_disk};
@@ -36,13 +36,6 @@ const OPTION_HOST_ADDRESS: &str = "com.docker.network.bridge.host_binding_ipv4";
 const OPTION_IPV6: &str = "com.docker.network.enable_ipv6";
 
 type ByName = BTreeMap<String, Arc<LocalNetwork>>;
-
-/// The contents of a network's file.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-struct Stored {
-    created_ms: u64,
-    network: Network,
-}
 
 /// A bridge network.
 #[derive(Debug)]
@@ -79,33 +72,34 @@ impl LocalNetwork {
         }
 
         let created_ms = now_ms();
-        let network = Network {
-            created: Some(rfc3339(created_ms)),
-            enable_ipv6: Some(request.enable_ipv6.unwrap_or_default()),
-            ipam: Some(Ipam { driver: Some("default".to_owned()), config: Some(configs), options: ipam.options }),
-            internal: Some(request.internal.unwrap_or_default()),
-            attachable: Some(request.attachable.unwrap_or_default()),
-            options: Some(request.options.unwrap_or_default()),
-            labels: Some(request.labels.unwrap_or_default()),
+        let mut network = stored::Network {
+            created: rfc3339(created_ms),
+            enable_ipv6: request.enable_ipv6.unwrap_or_default(),
+            internal: request.internal.unwrap_or_default(),
+            attachable: request.attachable.unwrap_or_default(),
+            options: request.options.unwrap_or_default(),
+            labels: request.labels.unwrap_or_default(),
             ..plain(id, &request.name, BRIDGE)
         };
+        network.ipam.config = configs.into_iter().map(Into::into).collect();
+        network.ipam.options = ipam.options;
         Self::parse(Stored { created_ms, network })
     }
 
     fn parse(stored: Stored) -> Result<Self, Error> {
         let network = stored.network.clone();
-        let id = network.id.unwrap_or_default();
-        let has_ipv6 = network.enable_ipv6.unwrap_or_default();
-        let is_internal = network.internal.unwrap_or_default();
+        let id = network.id;
+        let has_ipv6 = network.enable_ipv6;
+        let is_internal = network.internal;
 
-        let configs = network.ipam.and_then(|ipam| ipam.config).unwrap_or_default();
-        let subnets = configs.iter().map(Subnet::parse).collect::<Result<Vec<_>, _>>()?;
+        let subnets =
+            network.ipam.config.iter().map(|one| Subnet::parse(&one.show())).collect::<Result<Vec<_>, _>>()?;
         let active = subnets.iter().filter(|subnet| has_ipv6 || subnet.gateway.is_ipv4());
         let gateways: Vec<_> = active.flat_map(|one| IpNet::new(one.gateway, one.network.prefix_len())).collect();
         let resolver = gateways.iter().map(IpNet::addr).find(IpAddr::is_ipv4).ok_or_else(|| invalid("subnet", ""))?;
 
         let mut parsed = Self {
-            name: network.name.unwrap_or_default(),
+            name: network.name,
             bridge: Bridge { name: format!("{BRIDGE_PREFIX}{id:.9}"), mtu: 1500, gateways },
             policy: BridgePolicy { resolver, is_internal, is_isolated: false, masquerades: true },
             host_address: None,
@@ -114,7 +108,7 @@ impl LocalNetwork {
             has_ipv6,
             stored,
         };
-        for (option, value) in network.options.iter().flatten() {
+        for (option, value) in &network.options {
             parsed.set_option(option, value)?;
         }
         Ok(parsed)
@@ -203,39 +197,32 @@ fn used_subnets(networks: &ByName) -> Vec<IpNet> {
     subnets_of(networks).chain(host_subnets().into_iter().map(IpNet::V4)).collect()
 }
 
-/// Returns a local network without subnets in Docker's format.
-fn plain(id: String, name: &str, driver: &str) -> Network {
-    Network {
-        id: Some(id),
-        name: Some(name.to_owned()),
-        created: Some(rfc3339(0)),
-        scope: Some("local".to_owned()),
-        driver: Some(driver.to_owned()),
-        enable_ipv4: Some(true),
-        enable_ipv6: Some(false),
-        ipam: Some(Ipam { driver: Some("default".to_owned()), config: Some(Vec::new()), options: None }),
-        internal: Some(false),
-        attachable: Some(false),
-        ingress: Some(false),
-        config_only: Some(false),
-        options: Some(Default::default()),
-        labels: Some(Default::default()),
-        ..Network::default()
+/// Returns a local network without subnets.
+fn plain(id: String, name: &str, driver: &str) -> stored::Network {
+    stored::Network {
+        id,
+        name: name.to_owned(),
+        created: rfc3339(0),
+        scope: "local".to_owned(),
+        driver: driver.to_owned(),
+        enable_ipv4: true,
+        ipam: stored::Ipam { driver: "default".to_owned(), ..Default::default() },
+        ..Default::default()
     }
 }
 
 impl Networks {
     /// Returns the bridge networks and `none` in Docker's format.
     pub fn list(&self) -> Vec<Network> {
-        let none = plain(predefined_id(&self.directory, NONE), NONE, "null");
-        self.state.lock().networks.values().map(|network| network.stored.network.clone()).chain([none]).collect()
+        let none = plain(predefined_id(&self.directory, NONE), NONE, "null").show();
+        self.state.lock().networks.values().map(|network| network.stored.network.show()).chain([none]).collect()
     }
 
     /// Returns the user-defined networks that were created before this time.
     pub fn created_before(&self, until_ms: u64) -> Vec<Network> {
         let state = self.state.lock();
         let old = state.networks.values().filter(|one| one.name != BRIDGE && one.stored.created_ms < until_ms);
-        old.map(|network| network.stored.network.clone()).collect()
+        old.map(|network| network.stored.network.show()).collect()
     }
 
     /// Creates a bridge network and returns its ID. The bridge itself is created for the first container.

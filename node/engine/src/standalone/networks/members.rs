@@ -3,14 +3,16 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use bollard::models::{ContainerConfig, EndpointSettings, HostConfig, NetworkingConfig};
+use bollard::models::{EndpointSettings, NetworkingConfig};
 use serde::{Deserialize, Serialize};
 use shoal_sys::file;
 
 use super::endpoint::{Driver, Endpoint};
 use super::{BRIDGE, Entry, Member, Networks, check_count, names, ports};
+use crate::container::config::{ContainerConfig, HostConfig};
+use crate::container::non_empty;
 use crate::standalone::like::LIKE_LABEL;
-use crate::standalone::{Error, given, on_disk};
+use crate::standalone::{Error, on_disk};
 
 /// The file in a container's directory that contains its [`Config`].
 pub(super) const CONFIG_FILE: &str = "network.json";
@@ -67,13 +69,13 @@ impl Networks {
         names::resolver(host)?;
         names::extra_hosts(host)?;
 
-        let mode = given(&host.network_mode).unwrap_or("default");
-        let hostname = container.hostname.clone().unwrap_or_default();
+        let mode = non_empty(&host.network_mode).unwrap_or("default");
+        let hostname = container.hostname.clone();
         let mut config = Config { is_guest: mode.starts_with("container:"), hostname, ..Config::default() };
         if config.is_guest {
             check_guest(host)?;
         } else if container.network_disabled != Some(true) {
-            let is_like_service = container.labels.as_ref().is_some_and(|labels| labels.contains_key(LIKE_LABEL));
+            let is_like_service = container.labels.contains_key(LIKE_LABEL);
             for endpoint in self.first_endpoints(mode, networking)? {
                 if !is_like_service {
                     self.check_attachable(&endpoint.network)?;
@@ -84,7 +86,7 @@ impl Networks {
         }
 
         // A container with --rm is removed after a power failure, so its file does not have to be synced.
-        let is_disposable = host.auto_remove == Some(true);
+        let is_disposable = host.auto_remove;
         let path = member.directory.join(CONFIG_FILE);
         let bytes = serde_json::to_vec(&config).map_err(|error| Error::failed(&error))?;
         let write = move || match is_disposable {
@@ -207,8 +209,8 @@ impl Networks {
 fn check_guest(host: &HostConfig) -> Result<(), Error> {
     let has = |list: &Option<Vec<String>>| list.as_ref().is_some_and(|list| !list.is_empty());
     let options = [
-        ("--publish", host.port_bindings.as_ref().is_some_and(|ports| !ports.is_empty())),
-        ("--publish-all", host.publish_all_ports == Some(true)),
+        ("--publish", !host.port_bindings.is_empty()),
+        ("--publish-all", host.publish_all_ports),
         ("--link", has(&host.links)),
         ("--dns", has(&host.dns)),
         ("--add-host", has(&host.extra_hosts)),

@@ -3,7 +3,6 @@
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 
-use bollard::models::{ContainerConfig, HostConfig};
 use shoal_api::extra_hosts::{HOST_GATEWAY, parse_address};
 use shoal_cluster::intent::model::service::container::Dns;
 use shoal_containers::ContainerSpec;
@@ -12,8 +11,10 @@ use shoal_overlay::local::RESOLVER;
 use super::endpoint::{Driver, Endpoint, LIST_MAX};
 use super::run::Run;
 use super::{Entry, Networks, check_count, check_word, invalid, links, parse};
+use crate::container::config::{ContainerConfig, HostConfig};
+use crate::container::non_empty;
 use crate::container::resolver::resolv_conf;
-use crate::standalone::{Error, given};
+use crate::standalone::Error;
 
 const EXTRA_HOSTS_MAX: usize = 1_024;
 
@@ -91,7 +92,7 @@ impl Entry {
         }
 
         let hostname = &self.config.hostname;
-        let full = given(&container.domainname).map_or(hostname.clone(), |domain| format!("{hostname}.{domain}"));
+        let full = non_empty(&container.domainname).map_or(hostname.clone(), |domain| format!("{hostname}.{domain}"));
         let names = full.split_once('.').map_or(full.clone(), |(short, _)| format!("{full} {short}"));
         for interface in &run.interfaces {
             spec.hosts.extend(interface.advertised().map(|address| (address, names.clone())));

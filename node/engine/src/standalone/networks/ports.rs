@@ -6,7 +6,6 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 use std::{fmt, io};
 
-use bollard::models::{ContainerConfig, HostConfig, PortBinding};
 use serde::{Deserialize, Serialize};
 use shoal_overlay::has_ipv6;
 use shoal_overlay::local::PortForward;
@@ -15,6 +14,7 @@ use socket2::{Domain, Socket, Type};
 use super::proxy::Proxy;
 use super::run::Run;
 use super::{Networks, check_count, invalid, parse};
+use crate::container::config::{ContainerConfig, HostConfig, PortBinding};
 use crate::network::ports::{BACKLOG, share_dns_port};
 use crate::standalone::{Error, given};
 
@@ -87,14 +87,14 @@ fn parse_range(text: &str) -> Result<RangeInclusive<u16>, Error> {
 /// Parses the exposed and published ports of a container.
 pub(super) fn requested(container: &ContainerConfig, host: &HostConfig) -> Result<Requested, Error> {
     let mut exposed = Vec::new();
-    for text in container.exposed_ports.iter().flatten() {
+    for text in container.exposed_ports.keys() {
         exposed.extend(Port::parse(text)?);
         check_count("exposed ports", exposed.len(), EXPOSED_MAX)?;
     }
 
     let mut requested = Requested::default();
     let automatic = [PortBinding::default()];
-    for (text, bindings) in host.port_bindings.iter().flatten() {
+    for (text, bindings) in &host.port_bindings {
         for port in Port::parse(text)? {
             for binding in bindings.as_deref().filter(|bindings| !bindings.is_empty()).unwrap_or(&automatic) {
                 requested.publish(port.clone(), binding)?;
@@ -103,7 +103,7 @@ pub(super) fn requested(container: &ContainerConfig, host: &HostConfig) -> Resul
     }
 
     for port in exposed {
-        if requested.exposed.insert(port.clone()) && host.publish_all_ports == Some(true) {
+        if requested.exposed.insert(port.clone()) && host.publish_all_ports {
             requested.publish(port, &PortBinding::default())?;
         }
     }

@@ -3,7 +3,6 @@
 use std::fs;
 use std::net::IpAddr;
 
-use bollard::models::{ContainerConfig, HostConfig};
 use serde::{Deserialize, Serialize};
 use shoal_cluster::reports::containers::ContainerRequest;
 use shoal_containers::ContainerSpec;
@@ -13,6 +12,7 @@ use super::endpoint::{Driver, Endpoint};
 use super::interfaces::Interface;
 use super::ports::{self, Published, Requested};
 use super::{Networks, names, no_settings, not_found};
+use crate::container::config::{ContainerConfig, HostConfig};
 use crate::standalone::{Error, on_disk};
 
 /// The file in a container's directory that contains its [`Run`].

@@ -2,7 +2,6 @@
 //!
 //! As in Swarm, the service's restart policy decides whether a stopped task is replaced.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::Json;
@@ -10,10 +9,10 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use bollard::models::{ContainerTopResponse, ContainerWaitExitError, ContainerWaitResponse};
 use bytes::Bytes;
 use futures::FutureExt;
 use nix::sys::signal::Signal;
-use serde_json::{Value, json};
 use shoal_cluster::view::TaskView;
 use shoal_containers::{ContainerProcess, Exit};
 use shoal_engine::container::signal::parse_signal;
@@ -135,17 +134,15 @@ pub(crate) async fn wait(
 }
 
 /// Returns a response whose headers are sent before its body is ready.
-fn later(body: impl Future<Output = Value> + Send + 'static) -> Response {
-    let body = body.map(|body| Ok::<_, Infallible>(Bytes::from(body.to_string())));
+fn later(body: impl Future<Output = ContainerWaitResponse> + Send + 'static) -> Response {
+    let body = body.map(|body| serde_json::to_vec(&body).map(Bytes::from));
     ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(body.into_stream())).into_response()
 }
 
 /// Builds the response body of `wait`. `error` explains why the exit code is unknown.
-fn wait_response(code: i32, error: Option<String>) -> Value {
-    match error {
-        None => json!({ "StatusCode": code }),
-        Some(message) => json!({ "StatusCode": code, "Error": { "Message": message } }),
-    }
+fn wait_response(code: i32, error: Option<String>) -> ContainerWaitResponse {
+    let error = error.map(|message| ContainerWaitExitError { message: Some(message) });
+    ContainerWaitResponse { status_code: code.into(), error }
 }
 
 /// `GET /containers/{id}/top`
@@ -153,7 +150,7 @@ pub(crate) async fn top(
     State(node): State<ContainerAccess>,
     Segment(id): Segment,
     params: Params,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Json<ContainerTopResponse>, ApiError> {
     let options = params.text("ps_args").unwrap_or(PS_OPTIONS);
     let unsupported = |instead| {
         let feature = format!("docker top with ps options ({})", abbreviate(options));
@@ -182,15 +179,13 @@ pub(crate) async fn top(
         }
     };
 
-    Ok(Json(json!({
-        "Titles": ["UID", "PID", "PPID", "RSS", "TIME", "CMD"],
-        "Processes": processes.iter().map(row).collect::<Vec<_>>(),
-    })))
+    let titles = ["UID", "PID", "PPID", "RSS", "TIME", "CMD"].map(str::to_owned).to_vec();
+    Ok(Json(ContainerTopResponse { titles: Some(titles), processes: Some(processes.iter().map(row).collect()) }))
 }
 
-fn row(process: &ContainerProcess) -> [String; 6] {
+fn row(process: &ContainerProcess) -> Vec<String> {
     let seconds = process.cpu_ms / 1_000;
-    [
+    vec![
         process.uid.to_string(),
         process.pid.to_string(),
         process.parent.to_string(),

@@ -1,12 +1,14 @@
 //! The filters of `docker ps`.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use serde_json::Value;
-use shoal_engine::container::health::HealthStatus;
+use bollard::models::PortSummary;
+use shoal_engine::container::Status;
+use shoal_engine::container::description::Description;
 use shoal_images::Image;
 
-use super::{Listed, image_named, target};
+use super::{image_named, target};
 use crate::engine::ContainerAccess;
 use crate::http::error::ApiError;
 use crate::http::filters::Filters;
@@ -35,13 +37,14 @@ const STATES: [&str; 7] = ["created", "restarting", "running", "removing", "paus
 pub(super) struct ContainerFilter {
     filters: Filters,
     named: Box<dyn Fn(&str) -> bool + Send + Sync>,
-    ancestors: Vec<Image>,
+    /// The IDs of the images that match `ancestor`.
+    descendants: BTreeSet<String>,
     before: Option<(u64, String)>,
     since: Option<(u64, String)>,
 }
 
 impl ContainerFilter {
-    pub(super) async fn read(node: &ContainerAccess, params: &Params, all: &[Listed<'_>]) -> Result<Self, ApiError> {
+    pub(super) async fn read(node: &ContainerAccess, params: &Params, all: &[Description]) -> Result<Self, ApiError> {
         let filters = Filters::read(params, FILTERS)?;
         filters.check("status", |state| STATES.contains(&state))?;
         filters.check("exited", |code| code.parse::<i32>().is_ok())?;
@@ -50,23 +53,17 @@ impl ContainerFilter {
             filters.check(name, |text| port_range(text).is_some())?;
         }
 
-        let mut ancestors = Vec::new();
-        for name in filters.values("ancestor").collect::<Vec<_>>() {
-            if let Some(image) = image_named(node, name).await {
-                ancestors.push(image);
-            }
-        }
-
+        let descendants = descendants(node, filters.values("ancestor").collect(), all).await;
         let order_of = |text: &str| {
             let id = target(node, text)?.id();
-            let here = all.iter().find(|container| container.order.1 == id);
-            here.map(|container| container.order.clone()).ok_or_else(|| ApiError::not_found("container", text))
+            let here = all.iter().find(|container| container.id == id);
+            here.map(position).ok_or_else(|| ApiError::not_found("container", text))
         };
 
         let bound = |name| filters.values(name).next().or(params.text(name)).map(order_of).transpose();
         let before = bound("before")?;
         let since = bound("since")?;
-        Ok(Self { named: Box::new(filters.patterns("name")?), filters, ancestors, before, since })
+        Ok(Self { named: Box::new(filters.patterns("name")?), filters, descendants, before, since })
     }
 
     /// Returns `true` if the filters select by state. Exited containers are then included even without `all`.
@@ -74,44 +71,64 @@ impl ContainerFilter {
         self.filters.has("status")
     }
 
-    pub(super) fn matches(&self, container: &Listed<'_>) -> bool {
-        let Listed { summary, order, .. } = container;
+    pub(super) fn matches(&self, container: &Description) -> bool {
+        let Description { id, settings, state, .. } = container;
         let filters = &self.filters;
-        let list = |field: &str| summary[field].as_array().into_iter().flatten();
+        let health = state.health.as_ref().map_or("none", |health| health.status.word());
 
-        let has_port = |text: &str, field: &str| {
-            let Some((numbers, protocol)) = port_range(text) else { return false };
-            let is_in_range = |port: &Value| port[field].as_i64().is_some_and(|number| numbers.contains(&number));
-            list("Ports").any(|port| port["Type"] == protocol && is_in_range(port))
-        };
-
-        let is_on = |text: &str| {
-            let has_id = |endpoint: &Value| endpoint["NetworkID"].as_str().is_some_and(|id| id.starts_with(text));
-            let mut networks = summary["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
-            networks.any(|(name, endpoint)| name == text || has_id(endpoint))
-        };
-
-        let mounts =
-            |text: &str| list("Mounts").any(|one| ["Name", "Source", "Destination"].iter().any(|key| one[key] == text));
-        let is_named = |name: &str| (self.named)(name) || (self.named)(name.trim_start_matches('/'));
-        let descends = |image: &Image| self.ancestors.iter().any(|ancestor| is_built_on(image, ancestor));
-
-        filters.any("id", |prefix| order.1.starts_with(prefix))
-            && summary["Names"][0].as_str().is_some_and(is_named)
-            && filters.any("status", |state| summary["State"] == state)
-            && filters.any("exited", |code| code.parse().ok() == container.exit_code)
-            && filters.any("health", |word| word == container.health.map_or("none", HealthStatus::word))
+        filters.any("id", |prefix| id.starts_with(prefix))
+            && ((self.named)(&settings.name) || (self.named)(&format!("/{}", settings.name)))
+            && filters.any("status", |word| word == state.status.word())
+            && filters.any("exited", |code| state.status == Status::Exited && code.parse() == Ok(state.exit_code))
+            && filters.any("health", |word| word == health)
             && filters.any("is-task", |task| matches!(task, "1" | "true") == container.is_task)
             && filters.any("isolation", |isolation| isolation == "default")
-            && filters.any("ancestor", |_| container.image.is_some_and(descends))
-            && filters.any("expose", |text| has_port(text, "PrivatePort"))
-            && filters.any("publish", |text| has_port(text, "PublicPort"))
-            && filters.any("network", is_on)
-            && filters.any("volume", mounts)
-            && filters.labels("label", |name| summary["Labels"][name].as_str())
-            && self.before.as_ref().is_none_or(|before| order < before)
-            && self.since.as_ref().is_none_or(|since| order > since)
+            && filters.any("ancestor", |_| self.descendants.contains(&settings.image_id))
+            && filters.any("expose", |text| has_port(container, text, |port| Some(port.private_port)))
+            && filters.any("publish", |text| has_port(container, text, |port| port.public_port))
+            && filters.any("network", |text| is_on_network(container, text))
+            && filters.any("volume", |text| has_mount(container, text))
+            && filters.labels("label", |name| settings.config.labels.get(name).map(String::as_str))
+            && self.before.as_ref().is_none_or(|before| position(container) < *before)
+            && self.since.as_ref().is_none_or(|since| position(container) > *since)
     }
+}
+
+/// Returns the key by which containers are ordered.
+pub(super) fn position(container: &Description) -> (u64, String) {
+    (container.created_ms, container.id.clone())
+}
+
+/// Returns the IDs of the containers' images that are built on one of the named images.
+async fn descendants(node: &ContainerAccess, names: Vec<&str>, all: &[Description]) -> BTreeSet<String> {
+    let ids: BTreeSet<&String> = all.iter().map(|container| &container.settings.image_id).collect();
+    let mut found = BTreeSet::new();
+    for name in names {
+        let Some(ancestor) = image_named(node, name).await else { continue };
+        for &id in &ids {
+            if image_named(node, id).await.is_some_and(|image| is_built_on(&image, &ancestor)) {
+                found.insert(id.clone());
+            }
+        }
+    }
+    found
+}
+
+fn has_port(container: &Description, text: &str, number_of: fn(&PortSummary) -> Option<u16>) -> bool {
+    let Some((numbers, protocol)) = port_range(text) else { return false };
+    container.open_ports().iter().any(|port| {
+        port.typ.is_some_and(|kind| kind.as_ref() == protocol)
+            && number_of(port).is_some_and(|number| numbers.contains(&i64::from(number)))
+    })
+}
+
+fn is_on_network(container: &Description, text: &str) -> bool {
+    container.network.networks.iter().any(|(name, endpoint)| name == text || endpoint.network_id.starts_with(text))
+}
+
+fn has_mount(container: &Description, text: &str) -> bool {
+    let names = container.mounts.iter().flat_map(|mount| [&mount.name, &mount.source, &mount.destination]);
+    names.flatten().any(|name| name == text)
 }
 
 /// Parses `80`, `80/udp` or `8000-8080/tcp`.

@@ -2,17 +2,18 @@
 //!
 //! Removing a container deletes its log and writable layer. As in Swarm, a task stays in its slot's history.
 
+use std::collections::HashMap;
+
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use serde_json::{Value, json};
+use bollard::models::ContainerPruneResponse;
 use shoal_engine::standalone::Error;
 use shoal_engine::tasks::TaskRequest;
-use shoal_operations::describe::tasks::labels;
 
 use super::{Target, ask, control, list, target};
 use crate::engine::ContainerAccess;
-use crate::engine::standalone::{complete, show};
+use crate::engine::standalone::complete;
 use crate::http::error::ApiError;
 use crate::http::filters::Filters;
 use crate::http::params::{Params, Segment};
@@ -60,38 +61,34 @@ pub(crate) async fn remove(
 }
 
 /// `POST /containers/prune?filters`: removes this node's exited containers.
-pub(crate) async fn prune(State(node): State<ContainerAccess>, params: Params) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn prune(
+    State(node): State<ContainerAccess>,
+    params: Params,
+) -> Result<Json<ContainerPruneResponse>, ApiError> {
     let filters = Filters::read(&params, &["label", "label!", "until"])?;
     let until_ms = filters.until_ms()?;
-    let views = node.cluster.views();
     let mut deleted = Vec::new();
-
     let mut bytes = 0;
-    for container in list::all(&node, &views).await? {
-        if !container.runs() && container.created_ms() < until_ms && filters.prunes(&labels(&views, container.task)) {
-            bytes += container.listed(&node, &views).written_bytes().await;
-            ask(&node.cluster, container.task, TaskRequest::Remove).await?;
-            deleted.push(container.id());
-        }
-    }
 
-    for container in node.standalone.list() {
-        let record = container.record();
-        let labels = record.config.labels.clone().unwrap_or_default();
-        if record.state.is_active() || record.created_ms >= until_ms || !filters.prunes(&labels) {
+    for (target, container) in list::all(&node).await? {
+        let labels: HashMap<String, String> = container.settings.config.labels.clone().into_iter().collect();
+        if container.state.is_active() || container.created_ms >= until_ms || !filters.prunes(&labels) {
             continue;
         }
 
-        let written = show::listed(&node, &container).written_bytes().await;
-        let id = container.id.clone();
-        match complete(&node, |all| async move { all.remove(&container, false, false).await }).await {
+        let size = list::measure(&node, &container).await;
+        let removed = match target {
+            Target::Task(task) => ask(&node.cluster, &task, TaskRequest::Remove).await.map(drop),
+            Target::Standalone(one) => complete(&node, |all| async move { all.remove(&one, false, false).await }).await,
+        };
+        match removed {
             // The container has started in the meantime.
             Err(ApiError::Standalone(Error::Conflict(_))) => continue,
             result => result?,
         }
-        bytes += written;
-        deleted.push(id);
+        bytes += size.map_or(0, |size| size.written_bytes);
+        deleted.push(container.id);
     }
 
-    Ok(Json(json!({ "ContainersDeleted": deleted, "SpaceReclaimed": bytes })))
+    Ok(Json(ContainerPruneResponse { containers_deleted: Some(deleted), space_reclaimed: Some(bytes) }))
 }

@@ -8,14 +8,19 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use bollard::models::{
+    ContainerBlkioStatEntry, ContainerCpuStats, ContainerCpuUsage, ContainerMemoryStats, ContainerNetworkStats,
+    ContainerPidsStats, ContainerStatsResponse, ContainerThrottlingData,
+};
 use bytes::Bytes;
-use serde_json::{Map, Value, json};
-use shoal_containers::{BlockStats, NetworkStats, Stats};
+use serde::Serialize;
+use shoal_containers::{NetworkStats, Stats};
+use shoal_engine::container::description::time;
 use shoal_engine::standalone::Container;
 use shoal_engine::tasks::{Sample, TaskRequest, TaskResponse, host_sample};
 use tokio::sync::mpsc;
 
-use super::{Target, ask, target, time, unexpected};
+use super::{Target, ask, target, unexpected};
 use crate::engine::ContainerAccess;
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
@@ -23,6 +28,20 @@ use crate::http::trace;
 
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Serialize)]
+struct ShownSample {
+    #[serde(flatten)]
+    others: ContainerStatsResponse,
+    blkio_stats: BlockIo,
+}
+
+/// Without block devices, the lists are `null`. bollard's model would omit them.
+#[derive(Default, Serialize)]
+struct BlockIo {
+    io_service_bytes_recursive: Option<Vec<ContainerBlkioStatEntry>>,
+    io_serviced_recursive: Option<Vec<ContainerBlkioStatEntry>>,
+}
 
 /// `GET /containers/{id}/stats?stream=BOOL&one-shot=BOOL`
 pub(crate) async fn stats(
@@ -55,9 +74,8 @@ pub(crate) async fn stats(
 
 /// Sends samples until the container exits or the client disconnects.
 async fn follow(node: ContainerAccess, target: Target, name: String, first: Box<Sample>, lines: mpsc::Sender<Bytes>) {
-    let line = |value: Value| Bytes::from(format!("{value}\n"));
     let mut last = first;
-    if lines.send(line(show(&target, &name, &last, None))).await.is_err() {
+    if lines.send(line(&show(&target, &name, &last, None))).await.is_err() {
         return;
     }
 
@@ -67,7 +85,7 @@ async fn follow(node: ContainerAccess, target: Target, name: String, first: Box<
             () = lines.closed() => return,
         }
         let Ok(next) = sample(&node, &target).await else { return };
-        if lines.send(line(show(&target, &name, &next, Some(&last)))).await.is_err() {
+        if lines.send(line(&show(&target, &name, &next, Some(&last)))).await.is_err() {
             return;
         }
         last = next;
@@ -100,73 +118,95 @@ async fn of_standalone(node: &ContainerAccess, container: &Container) -> Result<
     }
 }
 
-fn show(target: &Target, name: &str, sample: &Sample, before: Option<&Sample>) -> Value {
-    let stats = &sample.stats;
-    let networks: Map<String, Value> =
-        stats.networks.iter().map(|network| (network.name.clone(), show_network(network))).collect();
-
-    json!({
-            "id": target.id(),
-            "name": format!("/{name}"),
-            "read": time(stats.read_at_ms),
-            "preread": time(before.map_or(0, |before| before.stats.read_at_ms)),
-            "num_procs": 0,
-            "cpu_stats": cpu(sample),
-            "precpu_stats": before.map_or_else(|| cpu(&Sample::default()), cpu),
-            "memory_stats": {
-                "usage": stats.memory_bytes,
-                "max_usage": stats.memory_peak_bytes,
-                "limit": stats.memory_limit_bytes.unwrap_or(sample.memory_bytes),
-                "failcnt": stats.oom_kills,
-    // Clients look for either the cgroup v2 name or the cgroup v1 name.
-                "stats": {
-                    "inactive_file": stats.memory_inactive_file_bytes,
-                    "total_inactive_file": stats.memory_inactive_file_bytes,
-                },
-            },
-            "pids_stats": { "current": stats.pids, "limit": stats.pids_limit.unwrap_or_default() },
-            "networks": networks,
-            "blkio_stats": {
-                "io_service_bytes_recursive": blocks(stats, 0),
-                "io_serviced_recursive": blocks(stats, 1),
-            },
-            "storage_stats": {},
-        })
+fn line(sample: &ShownSample) -> Bytes {
+    Bytes::from(serde_json::to_string(sample).expect("all keys are strings") + "\n")
 }
 
-fn cpu(sample: &Sample) -> Value {
+fn show(target: &Target, name: &str, sample: &Sample, before: Option<&Sample>) -> ShownSample {
     let stats = &sample.stats;
-    json!({
-        "cpu_usage": {
-            "total_usage": stats.cpu_ns,
-            "usage_in_usermode": stats.cpu_user_ns,
-            "usage_in_kernelmode": stats.cpu_system_ns,
-        },
-        "system_cpu_usage": sample.machine_cpu_ns,
-        "online_cpus": sample.cpus,
-        "throttling_data": {
-            "periods": stats.cpu_periods,
-            "throttled_periods": stats.cpu_throttled_periods,
-            "throttled_time": stats.cpu_throttled_ns,
-        },
-    })
-}
+    let networks = stats.networks.iter().map(|network| (network.name.clone(), show_network(network)));
 
-/// Returns bytes (`which` = 0) or requests (`which` = 1) per block device, or `None` if there are no devices.
-fn blocks(stats: &Stats, which: usize) -> Option<Vec<Value>> {
-    let entry = |block: &BlockStats, op: &str, counts: [u64; 2]| {
-        let (major, minor) = block.device;
-        json!({ "major": major, "minor": minor, "op": op, "value": counts[which] })
+    let others = ContainerStatsResponse {
+        id: Some(target.id()),
+        name: Some(format!("/{name}")),
+        read: Some(time(stats.read_at_ms)),
+        preread: Some(time(before.map_or(0, |before| before.stats.read_at_ms))),
+        num_procs: Some(0),
+        cpu_stats: Some(cpu(sample)),
+        precpu_stats: Some(cpu(before.unwrap_or(&Sample::default()))),
+        memory_stats: Some(memory(sample)),
+        pids_stats: Some(ContainerPidsStats { current: Some(stats.pids), limit: stats.pids_limit.or(Some(0)) }),
+        networks: Some(networks.collect()),
+        storage_stats: Some(Default::default()),
+        ..Default::default()
     };
-    let both = |block: &BlockStats| [entry(block, "read", block.read), entry(block, "write", block.written)];
-    (!stats.blocks.is_empty()).then(|| stats.blocks.iter().flat_map(both).collect())
+    ShownSample { others, blkio_stats: block_io(stats) }
 }
 
-fn show_network(network: &NetworkStats) -> Value {
-    let [rx_bytes, rx_packets, rx_errors, rx_dropped] = network.received;
-    let [tx_bytes, tx_packets, tx_errors, tx_dropped] = network.sent;
-    json!({
-        "rx_bytes": rx_bytes, "rx_packets": rx_packets, "rx_errors": rx_errors, "rx_dropped": rx_dropped,
-        "tx_bytes": tx_bytes, "tx_packets": tx_packets, "tx_errors": tx_errors, "tx_dropped": tx_dropped,
-    })
+fn cpu(sample: &Sample) -> ContainerCpuStats {
+    let stats = &sample.stats;
+    ContainerCpuStats {
+        cpu_usage: Some(ContainerCpuUsage {
+            total_usage: Some(stats.cpu_ns),
+            usage_in_usermode: Some(stats.cpu_user_ns),
+            usage_in_kernelmode: Some(stats.cpu_system_ns),
+            ..Default::default()
+        }),
+        system_cpu_usage: Some(sample.machine_cpu_ns),
+        online_cpus: Some(sample.cpus),
+        throttling_data: Some(ContainerThrottlingData {
+            periods: Some(stats.cpu_periods),
+            throttled_periods: Some(stats.cpu_throttled_periods),
+            throttled_time: Some(stats.cpu_throttled_ns),
+        }),
+    }
+}
+
+fn memory(sample: &Sample) -> ContainerMemoryStats {
+    let stats = &sample.stats;
+    // Clients look for either the cgroup v2 name or the cgroup v1 name.
+    let names = ["inactive_file", "total_inactive_file"];
+
+    ContainerMemoryStats {
+        usage: Some(stats.memory_bytes),
+        max_usage: Some(stats.memory_peak_bytes),
+        limit: Some(stats.memory_limit_bytes.unwrap_or(sample.memory_bytes)),
+        failcnt: Some(stats.oom_kills),
+        stats: Some(names.map(|name| (name.to_owned(), stats.memory_inactive_file_bytes)).into()),
+        ..Default::default()
+    }
+}
+
+fn block_io(stats: &Stats) -> BlockIo {
+    let mut shown = BlockIo::default();
+    for block in &stats.blocks {
+        let (major, minor) = block.device;
+        for (operation, counts) in [("read", block.read), ("write", block.written)] {
+            let [bytes, requests] = counts.map(|count| ContainerBlkioStatEntry {
+                major: Some(major),
+                minor: Some(minor),
+                op: Some(operation.to_owned()),
+                value: Some(count),
+            });
+            shown.io_service_bytes_recursive.get_or_insert_default().push(bytes);
+            shown.io_serviced_recursive.get_or_insert_default().push(requests);
+        }
+    }
+    shown
+}
+
+fn show_network(network: &NetworkStats) -> ContainerNetworkStats {
+    let [rx_bytes, rx_packets, rx_errors, rx_dropped] = network.received.map(Some);
+    let [tx_bytes, tx_packets, tx_errors, tx_dropped] = network.sent.map(Some);
+    ContainerNetworkStats {
+        rx_bytes,
+        rx_packets,
+        rx_errors,
+        rx_dropped,
+        tx_bytes,
+        tx_packets,
+        tx_errors,
+        tx_dropped,
+        ..Default::default()
+    }
 }

@@ -59,7 +59,7 @@ pub(super) async fn answer(
         prefix = format!("{} ", encoded.trim_start_matches(','));
     }
 
-    let tty = record.has_tty();
+    let tty = record.config.tty;
     let tail = tail.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX));
     let batches = read(node, container, LogQuery { tail, since, until, stdout, stderr, follow }).await?;
     let frames = batches.take_until(end).map_ok(move |lines| encode(&lines, tty, timestamps, &prefix));

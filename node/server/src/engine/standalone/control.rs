@@ -5,8 +5,9 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use bollard::models::HostConfig;
-use serde_json::{Map, Value, json};
+use bollard::models::ContainerUpdateResponse;
+use serde_json::{Map, Value};
+use shoal_engine::container::config::HostConfig;
 use shoal_engine::standalone::Container;
 
 use super::complete;
@@ -88,8 +89,8 @@ pub(crate) async fn update(
     State(node): State<ContainerAccess>,
     Segment(id): Segment,
     Parsed(change): Parsed<HostConfig>,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Json<ContainerUpdateResponse>, ApiError> {
     let container = find(&node, &id)?;
     complete(&node, |all| async move { all.update(&container, change).await }).await?;
-    Ok(Json(json!({ "Warnings": [] })))
+    Ok(Json(ContainerUpdateResponse { warnings: Some(Vec::new()) }))
 }

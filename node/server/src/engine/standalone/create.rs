@@ -4,9 +4,10 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use bollard::models::{HostConfig, NetworkingConfig};
+use bollard::models::{ContainerCreateResponse, NetworkingConfig};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use shoal_engine::container::config::HostConfig;
 use shoal_engine::standalone::{LIKE_LABEL, NewContainer};
 use shoal_images::Image;
 
@@ -42,16 +43,16 @@ pub(crate) async fn create(
 
     let image_id = choose_image(&node, &mut request, params.text("platform")).await?;
     let mut warnings = Vec::new();
-    let has_ports = request.host.port_bindings.as_ref().is_some_and(|ports| !ports.is_empty());
-    if has_ports && request.host.network_mode.as_deref() == Some("host") {
-        warnings.push("published ports have no effect on the host network");
+    if !request.host.port_bindings.is_empty() && request.host.network_mode == "host" {
+        warnings.push("published ports have no effect on the host network".to_owned());
     }
 
     let name = params.text("name").map(str::to_owned);
     let container = complete(&node, |all| async move { all.create(name.as_deref(), image_id, request).await }).await?;
 
+    let response = ContainerCreateResponse { id: container.id.clone(), warnings };
     let audited = Extension(Created(container.record().name.clone()));
-    Ok((StatusCode::CREATED, audited, Json(json!({ "Id": container.id, "Warnings": warnings }))).into_response())
+    Ok((StatusCode::CREATED, audited, Json(response)).into_response())
 }
 
 fn parse(mut body: Map<String, Value>) -> Result<NewContainer, ApiError> {
@@ -66,23 +67,27 @@ fn parse(mut body: Map<String, Value>) -> Result<NewContainer, ApiError> {
 
     let body = Value::Object(body);
     let OtherFields { mut host_config, mut networking_config, mac_address } = from_value(body.clone())?;
-    let mode = host_config.network_mode.take().filter(|mode| !mode.is_empty());
-    let mode = host_config.network_mode.insert(mode.unwrap_or_else(|| "default".to_owned()));
+    if host_config.network_mode.is_empty() {
+        host_config.network_mode = "default".to_owned();
+    }
 
     if !mac_address.is_empty() {
         let endpoints = networking_config.endpoints_config.get_or_insert_default();
-        let only = endpoints.keys().next().filter(|_| endpoints.len() == 1).cloned();
-        endpoints.entry(only.unwrap_or_else(|| mode.clone())).or_default().mac_address = Some(mac_address);
+        let network = match endpoints.keys().next() {
+            Some(only) if endpoints.len() == 1 => only.clone(),
+            _ => host_config.network_mode.clone(),
+        };
+        endpoints.entry(network).or_default().mac_address = Some(mac_address);
     }
     Ok(NewContainer::new(from_value(body)?, host_config, networking_config))
 }
 
 /// Replaces the name in a mode such as `container:NAME` with the container's ID.
-fn resolve_container(node: &ContainerAccess, mode: &mut Option<String>) -> Result<(), ApiError> {
-    if let Some(name) = mode.as_deref().and_then(|mode| mode.strip_prefix("container:")) {
+fn resolve_container(node: &ContainerAccess, mode: &mut String) -> Result<(), ApiError> {
+    if let Some(name) = mode.strip_prefix("container:") {
         // Clients would respond to status 404 by pulling the image.
         let target = containers::target(node, name).map_err(|error| ApiError::BadRequest(error.to_string()))?;
-        *mode = Some(format!("container:{}", target.id()));
+        *mode = format!("container:{}", target.id());
     }
     Ok(())
 }
@@ -93,7 +98,8 @@ async fn choose_image(
     request: &mut NewContainer,
     platform: Option<&str>,
 ) -> Result<String, ApiError> {
-    if let Some(name) = request.config.image.as_deref().filter(|name| !name.is_empty()) {
+    let name = &request.config.image;
+    if !name.is_empty() {
         let image = images::find(&node.images, name).await?;
         if let Some(platform) = platform.filter(|platform| !is_for(&image, platform)) {
             return Err(ApiError::NotFound(format!(
@@ -104,7 +110,7 @@ async fn choose_image(
         return Ok(image.config_digest.to_string());
     }
 
-    let Some(name) = request.config.labels.as_ref().and_then(|labels| labels.get(LIKE_LABEL)) else {
+    let Some(name) = request.config.labels.get(LIKE_LABEL) else {
         return Err(ApiError::BadRequest("no image specified".to_owned()));
     };
     if node.cluster.is_waiting() {
@@ -132,7 +138,7 @@ mod tests {
         let request = parse(body.as_object().unwrap().clone()).unwrap();
 
         assert_eq!(request.config.cmd.unwrap(), ["date"]);
-        assert_eq!(request.config.volumes.unwrap(), ["/data"]);
+        assert_eq!(request.config.volumes.into_keys().collect::<Vec<_>>(), ["/data"]);
         let endpoints = request.networking.endpoints_config.unwrap();
         assert_eq!(endpoints["default"].mac_address.as_deref(), Some("02:00:00:00:00:01"));
     }

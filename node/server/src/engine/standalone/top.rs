@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::io;
 use std::process::Stdio;
 
-use serde_json::{Value, json};
+use bollard::models::ContainerTopResponse;
 use shoal_containers::ContainerProcess;
 use tokio::process::Command;
 
@@ -13,7 +13,10 @@ use crate::http::error::{ApiError, abbreviate};
 const OPTIONS_BYTES_MAX: usize = 512;
 
 /// Returns the response of `top`, or `None` if the host has no `ps`.
-pub(crate) async fn with_ps(processes: &[ContainerProcess], options: &str) -> Result<Option<Value>, ApiError> {
+pub(crate) async fn with_ps(
+    processes: &[ContainerProcess],
+    options: &str,
+) -> Result<Option<ContainerTopResponse>, ApiError> {
     if options.len() > OPTIONS_BYTES_MAX {
         return Err(ApiError::BadRequest(format!("the ps options exceed {OPTIONS_BYTES_MAX} bytes")));
     }
@@ -35,10 +38,10 @@ pub(crate) async fn with_ps(processes: &[ContainerProcess], options: &str) -> Re
 }
 
 /// Keeps the rows with these PIDs. Only the last column can contain spaces.
-fn select(table: &str, pids: &HashSet<String>) -> Option<Value> {
+fn select(table: &str, pids: &HashSet<String>) -> Option<ContainerTopResponse> {
     let mut lines = table.lines();
-    let titles: Vec<&str> = lines.next()?.split_whitespace().collect();
-    let column = titles.iter().position(|title| *title == "PID")?;
+    let titles: Vec<String> = lines.next()?.split_whitespace().map(str::to_owned).collect();
+    let column = titles.iter().position(|title| title == "PID")?;
 
     let mut rows = Vec::new();
     for line in lines {
@@ -49,5 +52,5 @@ fn select(table: &str, pids: &HashSet<String>) -> Option<Value> {
             rows.push(row);
         }
     }
-    Some(json!({ "Titles": titles, "Processes": rows }))
+    Some(ContainerTopResponse { titles: Some(titles), processes: Some(rows) })
 }

@@ -3,9 +3,9 @@
 use std::io;
 use std::process::Stdio;
 
-use bollard::models::{ContainerConfig, HostConfig};
 use shoal_builder::{Network, Workspace};
 use shoal_containers::ContainerSpec;
+use shoal_engine::container::config::{ContainerConfig, HostConfig};
 use shoal_engine::standalone::networks::Member;
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, Command};
@@ -34,7 +34,7 @@ impl BuildNetwork {
         let networks = &node.standalone.networks;
         let id = &workspace.id;
         let config = ContainerConfig::default();
-        let host = HostConfig { network_mode: Some(mode.to_owned()), ..HostConfig::default() };
+        let host = HostConfig { network_mode: mode.to_owned(), ..HostConfig::default() };
         let member = Member { id: id.clone(), name: format!("build-{id:.12}"), directory: workspace.path("") };
         networks.register(member, &config, &host, None).await?;
 

@@ -4,9 +4,9 @@
 
 use bollard::models::HealthConfig;
 use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
+use shoal_engine::container::config;
 
 use super::accept::{milliseconds, texts};
-use super::show::nanoseconds;
 use crate::http::error::abbreviate;
 use crate::http::spec_error::AcceptError;
 
@@ -61,22 +61,6 @@ fn test(words: Vec<String>) -> Result<HealthTest, AcceptError> {
 
 /// Converts a health check to Docker's format.
 pub(crate) fn show(check: &HealthCheck) -> HealthConfig {
-    let words = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect::<Vec<_>>();
-    let test = match &check.test {
-        HealthTest::Image => Vec::new(),
-        HealthTest::None => words(&["NONE"]),
-        HealthTest::Command(command) => [words(&["CMD"]), command.clone()].concat(),
-        HealthTest::Shell(line) => words(&["CMD-SHELL", line]),
-        HealthTest::Http { port, path } => words(&["HTTP", &port.to_string(), path]),
-        HealthTest::Tcp { port } => words(&["TCP", &port.to_string()]),
-    };
-
-    HealthConfig {
-        test: (!test.is_empty()).then_some(test),
-        interval: check.interval_ms.map(nanoseconds),
-        timeout: check.timeout_ms.map(nanoseconds),
-        retries: check.retries.map(i64::from),
-        start_period: check.start_period_ms.map(nanoseconds),
-        start_interval: check.start_interval_ms.map(nanoseconds),
-    }
+    let config::HealthConfig { test, interval, timeout, retries, start_period, start_interval } = check.into();
+    HealthConfig { test, interval, timeout, retries, start_period, start_interval }
 }

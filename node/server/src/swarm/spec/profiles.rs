@@ -71,20 +71,3 @@ pub(super) fn show(options: &ContainerOptions, shown: &mut TaskSpecContainerSpec
         }
     }
 }
-
-/// Returns a container's `HostConfig.SecurityOpt`.
-pub(crate) fn security_options(options: &ContainerOptions) -> Vec<String> {
-    let seccomp = if options.unfiltered { Some("unconfined") } else { options.seccomp_profile.as_deref() };
-    let apparmor = match &options.apparmor {
-        Some(AppArmor::Profile(name)) => Some(name.as_str()),
-        Some(AppArmor::Disabled) => Some("unconfined"),
-        Some(AppArmor::Default) | None => None,
-    };
-
-    let given = [
-        ("seccomp", seccomp),
-        ("apparmor", apparmor),
-        ("no-new-privileges", (!options.new_privileges).then_some("true")),
-    ];
-    given.into_iter().filter_map(|(option, value)| Some(format!("{option}={}", value?))).collect()
-}

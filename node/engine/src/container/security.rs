@@ -4,23 +4,23 @@ use std::fs;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
-use bollard::models::{HostConfig, HostConfigCgroupnsModeEnum};
 use shoal_containers::{AppArmor, ContainerSpec, Device, Namespace, Privileges};
 
-use super::{Error, given};
+use super::config::{CgroupnsMode, HostConfig};
+use super::{SettingsError, non_empty};
 
 /// How deep `--device DIRECTORY` looks for devices.
 const DEVICE_DEPTH_MAX: usize = 4;
 
 /// Applies all options except the namespaces of other containers, whose PIDs are known only at the start.
-pub(super) fn apply(host: &HostConfig, spec: &mut ContainerSpec) -> Result<(), Error> {
-    spec.privileged = host.privileged == Some(true);
+pub(super) fn apply(host: &HostConfig, apparmor: &AppArmor, spec: &mut ContainerSpec) -> Result<(), SettingsError> {
+    spec.privileged = host.privileged;
     spec.unmasked = host.masked_paths.as_ref().is_some_and(Vec::is_empty);
     spec.privileges = Privileges {
         cap_add: host.cap_add.clone().unwrap_or_default(),
         cap_drop: host.cap_drop.clone().unwrap_or_default(),
         new_privileges: true,
-        apparmor: if spec.privileged { AppArmor::Inherited } else { AppArmor::BuiltIn },
+        apparmor: if spec.privileged { AppArmor::Inherited } else { apparmor.clone() },
         ..Privileges::default()
     };
     for option in host.security_opt.iter().flatten() {
@@ -29,35 +29,37 @@ pub(super) fn apply(host: &HostConfig, spec: &mut ContainerSpec) -> Result<(), E
 
     spec.device_rules = host.device_cgroup_rules.clone().unwrap_or_default();
     for mapping in host.devices.iter().flatten() {
-        let source = given(&mapping.path_on_host).unwrap_or_default();
-        let target = given(&mapping.path_in_container).unwrap_or(source).to_owned();
-        let access = given(&mapping.cgroup_permissions).unwrap_or("rwm").to_owned();
+        let source = mapping.path_on_host.as_str();
+        let target = non_empty(&mapping.path_in_container).unwrap_or(source).to_owned();
+        let access = non_empty(&mapping.cgroup_permissions).unwrap_or("rwm").to_owned();
         add_devices(Device { host: source.into(), target, access }, DEVICE_DEPTH_MAX, &mut spec.devices);
     }
 
     spec.namespaces.pid = namespace("PID", &host.pid_mode, &["container:"])?;
     spec.namespaces.ipc = namespace("IPC", &host.ipc_mode, &["container:", "private", "shareable", "none"])?;
     spec.namespaces.uts = namespace("UTS", &host.uts_mode, &[])?;
-    if host.cgroupns_mode == Some(HostConfigCgroupnsModeEnum::HOST) {
+    if host.cgroupns_mode == CgroupnsMode::Host {
         spec.namespaces.cgroup = Namespace::Host;
     }
     Ok(())
 }
 
 /// Returns the container that a mode such as `container:ID` names.
-pub(super) fn joined(mode: &Option<String>) -> Option<&str> {
-    mode.as_deref()?.strip_prefix("container:")
+pub(crate) fn joined(mode: &str) -> Option<&str> {
+    mode.strip_prefix("container:")
 }
 
-fn namespace(kind: &str, mode: &Option<String>, others: &[&str]) -> Result<Namespace, Error> {
-    match given(mode).and_then(|mode| mode.split_inclusive(':').next()) {
+fn namespace(kind: &str, mode: &str, others: &[&str]) -> Result<Namespace, SettingsError> {
+    match mode.split_inclusive(':').next() {
         Some("host") => Ok(Namespace::Host),
-        Some(mode) if !others.contains(&mode) => Err(Error::Invalid(format!("invalid {kind} mode: {mode:.200}"))),
+        Some(mode) if !others.contains(&mode) => {
+            Err(SettingsError::Invalid(format!("invalid {kind} mode: {mode:.200}")))
+        }
         Some(_) | None => Ok(Namespace::Private),
     }
 }
 
-fn apply_option(option: &str, spec: &mut ContainerSpec) -> Result<(), Error> {
+fn apply_option(option: &str, spec: &mut ContainerSpec) -> Result<(), SettingsError> {
     let privileges = &mut spec.privileges;
     match option.split_once(['=', ':']).unwrap_or((option, "")) {
         ("no-new-privileges", "" | "true" | "1") => privileges.new_privileges = false,
@@ -70,9 +72,11 @@ fn apply_option(option: &str, spec: &mut ContainerSpec) -> Result<(), Error> {
         ("apparmor", profile) => privileges.apparmor = AppArmor::Named(profile.to_owned()),
         ("systempaths", "unconfined") => spec.unmasked = true,
         ("label", _) => {
-            return Err(Error::Unsupported("shoal does not support SELinux labels: remove the option".to_owned()));
+            return Err(SettingsError::Unsupported(
+                "shoal does not support SELinux labels: remove the option".to_owned(),
+            ));
         }
-        _ => return Err(Error::Invalid(format!("invalid --security-opt: {option:.200}"))),
+        _ => return Err(SettingsError::Invalid(format!("invalid --security-opt: {option:.200}"))),
     }
     Ok(())
 }
