@@ -167,20 +167,13 @@ impl Node {
 
         // Start the driver.
         let doctor = Doctor::new(Arc::clone(&shared.overlay), transport.clone(), views.clone());
+        let volumes = Arc::clone(&stores.volumes);
         let inputs = Inputs {
             transport: listeners.events,
             tasks: task_events,
             images: image_list,
             usage: usage::watch(&executor),
-            conditions: conditions::watch(
-                own,
-                views.clone(),
-                Arc::clone(&stores.volumes),
-                doctor,
-                data,
-                &transport,
-                &ports,
-            ),
+            conditions: conditions::watch(own, views.clone(), volumes, doctor, data, &transport, &ports),
             listening,
             host_addresses: host_addresses::watch(args.interface.clone()),
             link_down: link::watch(own, args.interface.clone(), views.clone()),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{AsyncReadExt, AsyncWriteExt, FutureExt};
+use futures::{AsyncReadExt, AsyncWriteExt};
 use shoal_cluster::membership::member::{MemberState, Role};
 use shoal_cluster::{TaskId, Views};
 use shoal_containers::{ExecSpec, WindowSize};

@@ -166,7 +166,7 @@ async fn used(node: &VolumeAccess) -> Result<BTreeSet<VolumeName>, ApiError> {
 }
 
 /// Returns the named volume that a mount uses.
-pub(crate) fn volume_of(mount: &Mount) -> Option<VolumeName> {
+fn volume_of(mount: &Mount) -> Option<VolumeName> {
     match &mount.source {
         MountSource::Volume { directory, .. } => Volumes::name_at(directory),
         MountSource::Bind(_) | MountSource::BindSlave(_) | MountSource::Tmpfs { .. } => None,
