@@ -15,7 +15,7 @@ use shoal_client::options::{Filters, Resource};
 use super::examples;
 use super::format::InspectArgs;
 use super::input::confirm;
-use super::objects::{self};
+use super::objects;
 use super::output::Output;
 use super::service::labels;
 
