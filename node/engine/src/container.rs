@@ -70,7 +70,7 @@ pub(crate) fn positive(number: i64) -> Option<u64> {
     (number > 0).then_some(number.unsigned_abs())
 }
 
-/// Converts a size or a duration to the number type of Docker's API.
-pub fn signed(number: u64) -> i64 {
-    i64::try_from(number).unwrap_or(i64::MAX)
+/// Converts a size, a count or a duration to the number type of Docker's API.
+pub fn signed(number: impl TryInto<i64>) -> i64 {
+    number.try_into().unwrap_or(i64::MAX)
 }

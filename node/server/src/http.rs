@@ -6,6 +6,7 @@ pub(crate) mod connections;
 pub(crate) mod current;
 pub(crate) mod error;
 pub(crate) mod filters;
+pub(crate) mod json;
 pub(crate) mod params;
 pub(crate) mod peer;
 pub(crate) mod socket;

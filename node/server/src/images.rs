@@ -41,6 +41,7 @@ use shoal_sys::host::is_own_platform;
 use tokio::sync::Notify;
 
 use crate::http::error::{ApiError, abbreviate};
+use crate::http::json::SortedJson;
 use crate::http::params::{Params, Segment};
 use crate::http::trace;
 
@@ -113,7 +114,7 @@ async fn named(
     match (request.method(), rest.rsplit_once('/')) {
         (&Method::GET, Some((name, "json"))) => {
             let image = find(&node.images, name).await?;
-            blocking(&node.images, move |images| Ok(Json(show::inspect(images, &image)).into_response())).await
+            blocking(&node.images, move |images| Ok(SortedJson(show::inspect(images, &image)).into_response())).await
         }
         (&Method::GET, Some((name, "history"))) => {
             Ok(Json(show::history(&find(&node.images, name).await?)).into_response())

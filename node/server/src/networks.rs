@@ -13,8 +13,11 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse, NetworkPruneResponse};
-use serde_json::{Value, json};
+use bollard::models::{
+    EndpointResource, Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse, NetworkPruneResponse,
+};
+use serde::Serialize;
+use serde_json::json;
 use shoal_api::timestamp::rfc3339;
 use shoal_cluster::intent::model::object::{BUILT_IN, Network as StoredNetwork, NetworkSpec, ObjectName};
 use shoal_cluster::intent::model::service::ServiceSpec;
@@ -34,6 +37,7 @@ use shoal_sys::random::random;
 use crate::http::body::Parsed;
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::filters::{Filters, in_map};
+use crate::http::json::SortedJson;
 use crate::http::params::{Params, Segment};
 use crate::http::trace;
 use crate::lookup;
@@ -122,12 +126,21 @@ fn find(node: &NetworkAccess, views: &Views, text: &str, scope: Option<&str>) ->
     lookup::find("network", text, networks.iter(), |network| id(network).to_owned(), named).cloned()
 }
 
+/// A network with this node's containers on it.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct ShownNetwork {
+    #[serde(flatten)]
+    network: Network,
+    containers: BTreeMap<String, EndpointResource>,
+}
+
 /// `GET /networks/{id or name}`. The response lists only this node's containers.
 pub(crate) async fn inspect(
     State(node): State<NetworkAccess>,
     Segment(text): Segment,
     params: Params,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<SortedJson<ShownNetwork>, ApiError> {
     let views = node.cluster.views();
     let network = match params.text("scope") {
         // Docker's client looks up the networks of a service in this scope.
@@ -140,9 +153,7 @@ pub(crate) async fn inspect(
         containers.extend(attachments::containers_on(&views, node.cluster.about.id, name(&network)));
     }
 
-    let mut shown = json!(network);
-    shown["Containers"] = containers.into();
-    Ok(Json(shown))
+    Ok(SortedJson(ShownNetwork { network, containers }))
 }
 
 /// `POST /networks/create`

@@ -8,7 +8,6 @@ use axum::middleware::{from_fn, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post, put};
 use axum::{Json, Router};
-use serde_json::json;
 use shoal_api::{API_VERSION, API_VERSION_MIN};
 use shoal_cluster::CommandError;
 use shoal_cluster::intent::model::object::DataKind;
@@ -206,7 +205,7 @@ fn local_routes() -> Router<ApiState> {
         .route("/exec/{id}/json", get(exec::inspect))
         .route("/networks/{id}/connect", post(endpoints::connect))
         .route("/networks/{id}/disconnect", post(endpoints::disconnect))
-        .route("/plugins", get(async || Json(json!([]))))
+        .route("/plugins", get(async || Json(Vec::<bollard::models::Plugin>::new())))
 }
 
 async fn not_found(method: Method, uri: Uri, body: Body) -> ApiError {

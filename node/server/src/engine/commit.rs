@@ -7,7 +7,6 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
 use bollard::models::ContainerConfig;
-use serde_json::{Value, json};
 use shoal_builder::dockerfile::changes::set_variable;
 use shoal_engine::standalone::{Container, Record};
 use shoal_images::{Digest, ImageHold, Part};
@@ -15,6 +14,7 @@ use shoal_images::{Digest, ImageHold, Part};
 use super::ContainerAccess;
 use super::containers::{Target, target};
 use crate::http::error::{ApiError, abbreviate};
+use crate::http::json::IdResponse;
 use crate::http::params::Params;
 use crate::http::trace;
 use crate::images::draft::{Draft, Origin};
@@ -26,7 +26,7 @@ pub(crate) async fn commit(
     State(containers): State<ContainerAccess>,
     params: Params,
     body: Bytes,
-) -> Result<(StatusCode, Json<Value>), ApiError> {
+) -> Result<(StatusCode, Json<IdResponse>), ApiError> {
     let name = params.text("container").ok_or_else(|| ApiError::BadRequest("container is missing".to_owned()))?;
     let Target::Standalone(container) = target(&containers, name)? else {
         return Err(ApiError::not_supported("committing a service task", "copy its files with `docker cp`"));
@@ -47,7 +47,7 @@ pub(crate) async fn commit(
     let origin = Origin { id: container.id.clone(), config: own, image };
     let id = draft.finish(&node, Some(&origin), layer, diff_id).await?;
     node.standalone.emit(&container, "commit");
-    Ok((StatusCode::CREATED, Json(json!({ "Id": id }))))
+    Ok((StatusCode::CREATED, Json(IdResponse { id: id.to_string() })))
 }
 
 /// Stages the container's writable layer.

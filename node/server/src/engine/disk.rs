@@ -7,21 +7,51 @@ use std::path::Path;
 
 use axum::Json;
 use axum::extract::State;
-use bollard::models::ImageSummary;
-use serde_json::{Value, json};
+use bollard::models::{BuildCache, ImageSummary, VolumeUsageData};
+use serde::Serialize;
 use shoal_api::volumes::ShownVolume;
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_engine::container::description::Summary;
+use shoal_engine::container::signed;
 use shoal_images::disk::tree_bytes;
 use shoal_images::{Digest, Image};
 use shoal_operations::volumes::VolumeAccess;
 
 use super::{ContainerAccess, containers, volumes};
 use crate::http::error::ApiError;
+use crate::http::json::SortedJson;
 use crate::http::params::Params;
 use crate::http::trace;
 use crate::images::{self, ImageAccess};
+
+/// The response of `GET /system/df`. A kind that the client did not request is `null`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct DiskUsage {
+    layers_size: u64,
+    images: Option<Vec<ImageUsage>>,
+    containers: Option<Vec<Summary>>,
+    volumes: Option<Vec<VolumeUsage>>,
+    build_cache: Option<Vec<BuildCache>>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ImageUsage {
+    #[serde(flatten)]
+    summary: ImageSummary,
+    /// Older clients look for the size here.
+    virtual_size: i64,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct VolumeUsage {
+    #[serde(flatten)]
+    volume: ShownVolume,
+    usage_data: VolumeUsageData,
+}
 
 /// `GET /system/df?type=KIND`
 pub(crate) async fn usage(
@@ -29,7 +59,7 @@ pub(crate) async fn usage(
     State(container_access): State<ContainerAccess>,
     State(volume_access): State<VolumeAccess>,
     params: Params,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<SortedJson<DiskUsage>, ApiError> {
     const KINDS: [&str; 4] = ["image", "container", "volume", "build-cache"];
     if let Some(kind) = params.all("type").find(|kind| !KINDS.contains(kind)) {
         return Err(ApiError::BadRequest(format!("unknown object type: {}", crate::http::error::abbreviate(kind))));
@@ -43,20 +73,20 @@ pub(crate) async fn usage(
 
     let counted = trace::spawn_blocking(move || {
         let (layers_bytes, images) = image.then(|| of_images(&image_access, images, &containers)).unzip();
-        json!({
-            "LayersSize": layers_bytes.unwrap_or_default(),
-            "Images": images,
-            "Containers": container.then_some(containers),
-            "Volumes": volume.then(|| of_volumes(&volume_access, volumes.volumes)),
-            "BuildCache": cache.then(|| images::build_cache(&image_access.images)),
-        })
+        DiskUsage {
+            layers_size: layers_bytes.unwrap_or_default(),
+            images,
+            containers: container.then_some(containers),
+            volumes: volume.then(|| of_volumes(&volume_access, volumes.volumes)),
+            build_cache: cache.then(|| images::build_cache(&image_access.images)),
+        }
     });
 
-    counted.await.map(Json).map_err(|error| ApiError::internal(&error))
+    counted.await.map(SortedJson).map_err(|error| ApiError::internal(&error))
 }
 
 /// Returns the total size of all images, and each image with its shared size and container count.
-fn of_images(node: &ImageAccess, shown: Vec<ImageSummary>, containers: &[Summary]) -> (u64, Vec<Value>) {
+fn of_images(node: &ImageAccess, shown: Vec<ImageSummary>, containers: &[Summary]) -> (u64, Vec<ImageUsage>) {
     let found = |shown: &ImageSummary| node.images.image(&node.images.resolve(&shown.id)?).ok();
     let images: Vec<(Image, ImageSummary)> =
         shown.into_iter().filter_map(|shown| Some((found(&shown)?, shown))).collect();
@@ -78,20 +108,17 @@ fn of_images(node: &ImageAccess, shown: Vec<ImageSummary>, containers: &[Summary
 
     let alone: u64 = images.iter().map(|(image, _)| image.size_bytes - shared(image)).sum();
     let common: u64 = layers.values().filter(|(_, images)| *images > 1).map(|(bytes, _)| bytes).sum();
-    let shown = images.iter().map(|(image, shown)| {
-        let mut value = json!(shown);
-        value["SharedSize"] = shared(image).into();
-        value["Containers"] =
-            containers.iter().filter(|one| one.container.image_id.as_ref() == Some(&shown.id)).count().into();
-        // Older clients look for the size here.
-        value["VirtualSize"] = value["Size"].clone();
-        value
+    let shown = images.into_iter().map(|(image, mut summary)| {
+        summary.shared_size = signed(shared(&image));
+        summary.containers =
+            signed(containers.iter().filter(|one| one.container.image_id.as_ref() == Some(&summary.id)).count());
+        ImageUsage { virtual_size: summary.size, summary }
     });
 
     (alone + common, shown.collect())
 }
 
-fn of_volumes(node: &VolumeAccess, shown: Vec<ShownVolume>) -> Vec<Value> {
+fn of_volumes(node: &VolumeAccess, shown: Vec<ShownVolume>) -> Vec<VolumeUsage> {
     let views = node.cluster.views();
     let counted = shown.into_iter().map(|shown| {
         let services = views.services.iter().map(|service| &service.spec);
@@ -99,12 +126,9 @@ fn of_volumes(node: &VolumeAccess, shown: Vec<ShownVolume>) -> Vec<Value> {
         let mounts = |spec: &&ServiceSpec| name.as_ref().is_ok_and(|name| spec.mounts_volume(name));
         let containers = name.as_ref().map_or(0, |name| node.volumes.references.count(name));
 
-        let mut value = json!(shown);
-        value["UsageData"] = json!({
-            "Size": tree_bytes(Path::new(&shown.mountpoint)),
-            "RefCount": services.filter(mounts).count() + containers,
-        });
-        value
+        let size = signed(tree_bytes(Path::new(&shown.mountpoint)));
+        let ref_count = signed(services.filter(mounts).count() + containers);
+        VolumeUsage { volume: shown, usage_data: VolumeUsageData { size, ref_count } }
     });
 
     counted.collect()

@@ -2,6 +2,7 @@
 //!
 //! Container, image and volume events are local to this node. All other events are cluster-wide.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use serde_json::{Value, json};
+use serde::Serialize;
 use shoal_api::timestamp::since_epoch;
 use shoal_engine::events::{Event, Events, Kind};
 use tokio::sync::broadcast::error::RecvError;
@@ -37,27 +38,52 @@ const FILTERS: &[&str] = &[
     "label",
 ];
 
-fn show(event: &Event) -> Value {
-    let nanos = u64::try_from(event.at.as_nanos()).unwrap_or(u64::MAX);
-    let mut shown = json!({
-        "Type": event.kind.word(),
-        "Action": event.action,
-        "Actor": { "ID": event.id, "Attributes": event.attributes },
-        "scope": event.scope,
-        "time": event.at.as_secs(),
-        "timeNano": nanos,
-    });
+/// An event in Docker's format. Only old clients read `from`, `id` and `status`.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ShownEvent<'a> {
+    #[serde(rename = "Action")]
+    action: &'a str,
+    #[serde(rename = "Actor")]
+    actor: Actor<'a>,
+    #[serde(rename = "Type")]
+    kind: &'a str,
+    /// The image of a container, which is `null` if it is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    from: Option<Option<&'a String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<&'a str>,
+    scope: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    status: Option<&'a str>,
+    time: u64,
+    time_nano: u64,
+}
 
-    if matches!(event.kind, Kind::Container | Kind::Image) {
-        // Old clients read these fields.
-        shown["status"] = event.action.clone().into();
-        shown["id"] = event.id.clone().into();
-    }
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Actor<'a> {
+    attributes: &'a BTreeMap<String, String>,
+    #[serde(rename = "ID")]
+    id: &'a str,
+}
 
-    if event.kind == Kind::Container {
-        shown["from"] = event.attributes.get("image").cloned().into();
-    }
-    shown
+fn line(event: &Event) -> Bytes {
+    let has_old_fields = matches!(event.kind, Kind::Container | Kind::Image);
+    let shown = ShownEvent {
+        action: &event.action,
+        actor: Actor { attributes: &event.attributes, id: &event.id },
+        kind: event.kind.word(),
+        from: (event.kind == Kind::Container).then(|| event.attributes.get("image")),
+        id: has_old_fields.then_some(event.id.as_str()),
+        scope: event.scope,
+        status: has_old_fields.then_some(event.action.as_str()),
+        time: event.at.as_secs(),
+        time_nano: u64::try_from(event.at.as_nanos()).unwrap_or(u64::MAX),
+    };
+
+    let text = serde_json::to_string(&shown).expect("an event consists of strings and numbers");
+    format!("{text}\n").into()
 }
 
 fn matches(event: &Event, filters: &Filters) -> bool {
@@ -107,7 +133,6 @@ async fn send(
     lines: mpsc::Sender<Bytes>,
 ) {
     let wanted = |event: &Event| matches(event, &filters) && until.is_none_or(|until| event.at < until);
-    let line = |event: &Event| Bytes::from(format!("{}\n", show(event)));
     for event in past.iter().filter(|event| wanted(event)) {
         if lines.send(line(event)).await.is_err() {
             return;

@@ -20,7 +20,6 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use hyper::upgrade::OnUpgrade;
 use serde::Deserialize;
-use serde_json::{Value, json};
 use shoal_containers::{ExecSpec, WindowSize};
 use shoal_engine::tasks::{Session, SessionInput, SessionOutput, TaskError};
 use tokio::sync::mpsc;
@@ -29,6 +28,7 @@ use super::ContainerAccess;
 use super::logs::{STDERR, content_type, frame};
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
+use crate::http::json::IdResponse;
 use crate::http::params::{Params, Segment};
 use crate::http::trace;
 use host::ExecHost;
@@ -99,7 +99,7 @@ pub(crate) async fn create(
     let id = node.execs.create(instance)?;
 
     host.emit(&node, &action, &[("execID", id.clone())]);
-    Ok((StatusCode::CREATED, Json(json!({ "Id": id }))).into_response())
+    Ok((StatusCode::CREATED, Json(IdResponse { id })).into_response())
 }
 
 /// `POST /exec/{id}/start`
@@ -242,7 +242,7 @@ pub(crate) fn size(params: &Params) -> Result<WindowSize, ApiError> {
 pub(crate) async fn inspect(
     State(node): State<ContainerAccess>,
     Segment(id): Segment,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Json<instances::ShownInstance>, ApiError> {
     node.execs.show(&id).map(Json)
 }
 

@@ -16,6 +16,7 @@ use shoal_cluster::intent::model::service::generic::LABEL_PREFIX;
 use shoal_cluster::membership::member::{Member, Role};
 use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{CommandError, Views};
+use shoal_engine::container::signed;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::plugins;
 
@@ -91,7 +92,7 @@ pub(crate) async fn info(State(node): State<ContainerAccess>) -> Json<SystemInfo
     let views = node.cluster.views();
     let about = &node.cluster.about;
     let here = || views.tasks.iter().filter(|task| task.node == about.id && containers::was_started(&node, task));
-    let count = |count: usize| Some(i64::try_from(count).unwrap_or(i64::MAX));
+    let count = |count: usize| Some(signed(count));
     let records: Vec<_> = node.standalone.list().iter().map(|container| container.record()).collect();
     let all = here().count() + records.len();
     let paused = records.iter().filter(|record| record.state.is_paused()).count();
@@ -133,9 +134,9 @@ pub(crate) async fn info(State(node): State<ContainerAccess>) -> Json<SystemInfo
         os_version: os_release("VERSION_ID="),
         os_type: Some(os),
         architecture: Some(machine(&arch)),
-        ncpu: own.map(|own| i64::try_from(own.meta.nano_cpus / 1_000_000_000).unwrap_or(i64::MAX)),
+        ncpu: own.map(|own| signed(own.meta.nano_cpus / 1_000_000_000)),
         generic_resources: own.and_then(|own| crate::swarm::spec::generic_resources_of(&own.meta)),
-        mem_total: own.map(|own| i64::try_from(own.meta.memory_bytes).unwrap_or(i64::MAX)),
+        mem_total: own.map(|own| signed(own.meta.memory_bytes)),
         name: Some(about.name.to_string()),
         labels: Some(own.map(engine_labels).unwrap_or_default()),
         experimental_build: Some(false),
@@ -162,7 +163,7 @@ fn swarm_block(views: &Views, node: &ClusterAccess) -> SwarmInfo {
     }
 
     let is_manager = node.role() == Role::Manager;
-    let count = |count: usize| Some(i64::try_from(count).unwrap_or(i64::MAX));
+    let count = |count: usize| Some(signed(count));
     let managers = || views.listed().filter(|member| member.meta.role == Role::Manager);
     let peer =
         |member: &Member| PeerNode { node_id: Some(member.id.to_string()), addr: Some(member.meta.gossip.to_string()) };

@@ -8,9 +8,9 @@ use axum::http::HeaderMap;
 use base64::Engine as _;
 use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use bollard::models::AuthResponse;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
 use shoal_images::registry::Login;
 
 use super::ImageAccess;
@@ -95,16 +95,18 @@ fn decode<T: DeserializeOwned>(headers: &HeaderMap, name: &str) -> Result<Option
 pub(crate) async fn check_login(
     State(node): State<ImageAccess>,
     Parsed(asked): Parsed<DockerLogin>,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Json<AuthResponse>, ApiError> {
     let registry = registry_of(asked.serveraddress.as_deref().unwrap_or_default());
     let login =
         asked.login()?.ok_or_else(|| ApiError::BadRequest("a user name and a password are required".to_owned()))?;
     node.sources.check_login(registry, login).await.map_err(ApiError::from)?;
-    Ok(Json(json!({ "Status": "Login Succeeded", "IdentityToken": "" })))
+    Ok(Json(AuthResponse { status: "Login Succeeded".to_owned(), identity_token: Some(String::new()) }))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
 
     #[test]

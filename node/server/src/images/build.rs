@@ -10,13 +10,12 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
-use serde_json::{Value, json};
 use shoal_builder::dockerfile::stages::Stages;
 use shoal_builder::{Build, Buildah, Cache, Network, Options, StepFailed, Workspace};
 use shoal_images::{Image, ImageHold, ImageStore};
 use tokio::sync::{Semaphore, mpsc};
 
-use super::progress::{self, Lines, ProgressMessage, ReportTimes, short_id};
+use super::progress::{self, BuiltImage, Line, Lines, ProgressMessage, ReportTimes, short_id};
 use super::{ImageAccess, find, tag, upload};
 use crate::http::body::drain;
 use crate::http::error::ApiError;
@@ -91,7 +90,7 @@ impl Job {
 
         let network = BuildNetwork::join(&self.node, &self.request.network, &build.workspace).await?;
         // From here on, errors are part of the stream, where clients expect the errors of a build.
-        self.send(json!({ "stream": "" })).await;
+        self.send(Line::Output { stream: String::new() }).await;
         let built = tokio::select! {
             built = self.execute(build, &stages, &network.network) => built,
             () = self.lines.closed() => Err(anyhow::anyhow!("the client has cancelled the build")),
@@ -102,8 +101,7 @@ impl Job {
             Ok((image, _hold)) => self.publish(&image).await,
             Err(error) => {
                 let code = error.downcast_ref::<StepFailed>().map_or(1, |step| step.code);
-                let message = format!("{error:#}");
-                self.send(json!({ "errorDetail": { "code": code, "message": message }, "error": message })).await;
+                self.send(Line::error(format!("{error:#}"), Some(code.into()))).await;
                 Ok(())
             }
         }
@@ -162,14 +160,14 @@ impl Job {
 
         let is_worker =
             !self.node.cluster.is_waiting() && !self.node.cluster.views().is_manager(&self.node.cluster.about.id);
-        if let Some(reference) = self.request.tags.first().filter(|_| is_worker) {
+        if is_worker && let Some(reference) = self.request.tags.first() {
             let pinned = format!("{reference}@{}", image.digest);
             self.print(format!("This node is a worker. To use the image in a service, specify {pinned}\n")).await;
         }
 
-        self.send(json!({ "aux": { "ID": image.config_digest } })).await;
+        self.send(Line::Built { aux: BuiltImage { id: image.config_digest } }).await;
         if self.request.is_quiet {
-            self.send(json!({ "stream": format!("{}\n", image.config_digest) })).await;
+            self.send(Line::Output { stream: format!("{}\n", image.config_digest) }).await;
         }
         self.print(format!("Successfully built {}\n", short_id(image.config_digest))).await;
         for reference in &self.request.tags {
@@ -180,11 +178,11 @@ impl Job {
 
     async fn print(&self, text: String) {
         if !self.request.is_quiet {
-            self.send(json!({ "stream": text })).await;
+            self.send(Line::Output { stream: text }).await;
         }
     }
 
-    async fn send(&self, line: Value) {
+    async fn send(&self, line: Line) {
         // Sending fails if the client has disconnected.
         let _ = self.lines.send(ProgressMessage::Line(line)).await;
     }

@@ -5,9 +5,10 @@ use std::time::UNIX_EPOCH;
 
 use axum::Json;
 use axum::extract::State;
-use serde_json::{Value, json};
+use bollard::models::{BuildCache, BuildCacheTypeEnum, BuildPruneResponse};
 use shoal_api::timestamp::rfc3339;
 use shoal_builder::Cache;
+use shoal_engine::container::signed;
 use shoal_images::ImageStore;
 
 use super::ImageAccess;
@@ -16,10 +17,10 @@ use crate::http::filters::Filters;
 use crate::http::params::Params;
 
 const RECORD_ID: &str = "buildah";
-const RECORD_TYPE: &str = "regular";
+const RECORD_TYPE: BuildCacheTypeEnum = BuildCacheTypeEnum::REGULAR;
 
 /// Returns the `BuildCache` of `GET /system/df`. This call blocks.
-pub(crate) fn build_cache(store: &ImageStore) -> Vec<Value> {
+pub(crate) fn build_cache(store: &ImageStore) -> Vec<BuildCache> {
     let cache = Cache::of(store);
     let size = cache.size_bytes();
     if size == 0 {
@@ -27,20 +28,31 @@ pub(crate) fn build_cache(store: &ImageStore) -> Vec<Value> {
     }
 
     let used = rfc3339(last_used_ms(&cache));
-    vec![json!({
-        "ID": RECORD_ID, "Type": RECORD_TYPE, "Description": "layers and cache mounts of all builds", "Size": size,
-        "InUse": false, "Shared": false, "CreatedAt": used, "LastUsedAt": used, "UsageCount": 1,
-    })]
+    vec![BuildCache {
+        id: Some(RECORD_ID.to_owned()),
+        parents: None,
+        typ: Some(RECORD_TYPE),
+        description: Some("layers and cache mounts of all builds".to_owned()),
+        in_use: Some(false),
+        shared: Some(false),
+        size: Some(signed(size)),
+        created_at: Some(used.clone()),
+        last_used_at: Some(used),
+        usage_count: Some(1),
+    }]
 }
 
 /// `POST /build/prune?keep-storage&filters`
-pub(super) async fn prune(State(node): State<ImageAccess>, params: Params) -> Result<Json<Value>, ApiError> {
+pub(super) async fn prune(
+    State(node): State<ImageAccess>,
+    params: Params,
+) -> Result<Json<BuildPruneResponse>, ApiError> {
     // `docker system prune` passes on its label filters.
     let filters = Filters::read(&params, &["until", "id", "type", "label", "label!"])?;
     let until_ms = filters.until_ms()?;
     let keep_bytes = params.bound("keep-storage")?.max(params.bound("reserved-space")?).unwrap_or(0);
     let is_selected = filters.any("id", |id| id == RECORD_ID)
-        && filters.any("type", |kind| kind == RECORD_TYPE)
+        && filters.any("type", |kind| kind == RECORD_TYPE.as_ref())
         && filters.prunes(&HashMap::new());
 
     let pruned = super::blocking(&node.images, move |images| {
@@ -52,7 +64,8 @@ pub(super) async fn prune(State(node): State<ImageAccess>, params: Params) -> Re
     });
 
     let bytes = pruned.await?;
-    Ok(Json(json!({ "CachesDeleted": Vec::from_iter((bytes > 0).then_some(RECORD_ID)), "SpaceReclaimed": bytes })))
+    let deleted = if bytes > 0 { vec![RECORD_ID.to_owned()] } else { Vec::new() };
+    Ok(Json(BuildPruneResponse { caches_deleted: Some(deleted), space_reclaimed: Some(signed(bytes)) }))
 }
 
 fn last_used_ms(cache: &Cache) -> u64 {

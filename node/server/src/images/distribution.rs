@@ -8,6 +8,7 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 use bollard::models::{DistributionInspect, OciDescriptor};
 use shoal_cluster::intent::model::service::ImageRef;
+use shoal_engine::container::signed;
 use shoal_engine::images::sources::{Found, PullError};
 use shoal_images::registry::Login;
 use shoal_images::{Digest, Reference};
@@ -49,7 +50,7 @@ pub(crate) async fn inspect(
     let descriptor = OciDescriptor {
         media_type: Some(MANIFEST_TYPE.to_owned()),
         digest: Some(digest.to_string()),
-        size: Some(node.images.open_blob(&digest).map_or(0, |(_, bytes)| i64::try_from(bytes).unwrap_or(i64::MAX))),
+        size: Some(node.images.open_blob(&digest).map_or(0, |(_, bytes)| signed(bytes))),
         ..OciDescriptor::default()
     };
     Ok(Json(Resolved { inspect: DistributionInspect { descriptor, platforms: Vec::new() }, warning }))

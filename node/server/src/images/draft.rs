@@ -1,7 +1,8 @@
 //! Creates the image for a commit or an import, which adds one layer to a base image or to nothing.
 
 use bollard::models::ContainerConfig;
-use serde_json::json;
+use oci_spec::image::History;
+use serde::Serialize;
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_builder::dockerfile::changes;
 use shoal_builder::history;
@@ -24,6 +25,31 @@ pub(crate) struct Origin {
     pub(crate) id: String,
     pub(crate) config: ContainerConfig,
     pub(crate) image: Image,
+}
+
+/// An image configuration, with the fields that Docker adds to the OCI format.
+#[derive(Serialize)]
+struct Document<'a> {
+    architecture: String,
+    os: &'static str,
+    created: String,
+    author: &'a str,
+    comment: &'a str,
+    config: &'a ContainerConfig,
+    history: Vec<History>,
+    rootfs: RootFs<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    parent: Option<Digest>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    container: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    container_config: Option<&'a ContainerConfig>,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "type", rename = "layers")]
+struct RootFs<'a> {
+    diff_ids: &'a [Digest],
 }
 
 impl Draft {
@@ -51,7 +77,7 @@ impl Draft {
         let lower = origin.map_or(&[][..], |origin| &origin.image.layers);
         let parts = lower.iter().map(|layer| Part::stored(layer.blob.digest)).chain([layer]).collect();
         let diff_ids: Vec<Digest> = lower.iter().map(|layer| layer.diff_id).chain([diff_id]).collect();
-        let document = self.document(origin, &diff_ids);
+        let document = self.document(origin, &diff_ids).map_err(|error| ApiError::internal(&error))?;
 
         let assembled = super::blocking(&node.images, move |images| {
             images.assemble(document.as_bytes(), parts).map_err(|error| ApiError::internal(&error))
@@ -65,25 +91,36 @@ impl Draft {
         Ok(image.config_digest)
     }
 
-    /// Returns the image configuration.
-    fn document(&self, origin: Option<&Origin>, diff_ids: &[Digest]) -> String {
+    /// Returns the image configuration as JSON with sorted keys.
+    fn document(&self, origin: Option<&Origin>, diff_ids: &[Digest]) -> serde_json::Result<String> {
         let created = rfc3339(now_ms());
         let command = origin.and_then(|origin| origin.config.cmd.as_deref()).unwrap_or_default().join(" ");
-        let earlier = origin.map(|origin| history::completed(&origin.image)).unwrap_or_default();
-        let step = json!({ "created": created, "created_by": command, "author": self.author, "comment": self.comment });
-        let history: Vec<_> = earlier.iter().map(|step| json!(step)).chain([step]).collect();
+        let mut step = History::default();
+        step.set_created(Some(created.clone()));
+        step.set_created_by(Some(command));
+        step.set_author(Some(self.author.clone()));
+        step.set_comment(Some(self.comment.clone()));
 
-        let mut document = json!({
-            "architecture": shoal_sys::host::architecture(), "os": "linux",
-            "created": created, "author": self.author, "comment": self.comment,
-            "config": self.config, "history": history, "rootfs": { "type": "layers", "diff_ids": diff_ids },
-        });
-        if let Some(origin) = origin {
-            document["architecture"] = json!(origin.image.config.architecture());
-            document["parent"] = json!(origin.image.config_digest);
-            document["container"] = json!(origin.id);
-            document["container_config"] = json!(origin.config);
-        }
-        document.to_string()
+        let mut history = origin.map(|origin| history::completed(&origin.image)).unwrap_or_default();
+        history.push(step);
+
+        let architecture = match origin {
+            Some(origin) => origin.image.config.architecture().to_string(),
+            None => shoal_sys::host::architecture().to_owned(),
+        };
+        let document = Document {
+            architecture,
+            os: "linux",
+            created,
+            author: &self.author,
+            comment: &self.comment,
+            config: &self.config,
+            history,
+            rootfs: RootFs { diff_ids },
+            parent: origin.map(|origin| origin.image.config_digest),
+            container: origin.map(|origin| origin.id.as_str()),
+            container_config: origin.map(|origin| &origin.config),
+        };
+        Ok(serde_json::to_value(document)?.to_string())
     }
 }

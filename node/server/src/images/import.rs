@@ -3,10 +3,9 @@
 use axum::body::Body;
 use axum::response::Response;
 use bollard::models::ContainerConfig;
-use serde_json::json;
 
 use super::draft::Draft;
-use super::progress::{ProgressMessage, respond};
+use super::progress::{Line, ProgressMessage, respond};
 use super::{ImageAccess, upload};
 use crate::http::body::drain;
 use crate::http::error::{ApiError, with_causes};
@@ -43,5 +42,5 @@ pub(super) async fn import(
     let (layer, diff_id) = staged.await?;
     let id = draft.finish(node, None, layer, diff_id).await?;
     node.events.image("import", &id.to_string());
-    respond(futures::stream::iter([ProgressMessage::Line(json!({ "status": id }))])).await
+    respond(futures::stream::iter([ProgressMessage::Line(Line::Status { status: id.to_string() })])).await
 }

@@ -7,12 +7,11 @@ use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::header;
 use axum::response::Response;
-use serde_json::json;
 use shoal_images::{Digest, LoadError, Loaded};
 use tokio::sync::mpsc;
 
 use super::ImageAccess;
-use super::progress::{LINE_INTERVAL, ProgressMessage, answer};
+use super::progress::{Detail, LINE_INTERVAL, Line, ProgressMessage, answer};
 use super::upload::{self, ARCHIVE_BYTES_MAX};
 use crate::http::body::Parsed;
 use crate::http::error::{ApiError, with_causes};
@@ -94,11 +93,11 @@ impl<R: Read> Read for ProgressReader<R> {
         let count = self.archive.read(buffer)?;
         self.read_bytes += count as u64;
         let is_due = self.last.get_or_insert_with(Instant::now).elapsed() >= LINE_INTERVAL;
-        if let Some(watcher) = self.watcher.as_ref().filter(|_| is_due) {
+        if is_due && let Some(watcher) = &self.watcher {
             self.last = Some(Instant::now());
-            let detail = json!({ "current": self.read_bytes, "total": self.total_bytes });
-            let _ = watcher
-                .send(ProgressMessage::Line(json!({ "id": "archive", "status": "Loading", "progressDetail": detail })));
+            let progress_detail = Detail::Bytes { current: self.read_bytes, total: self.total_bytes };
+            let line = Line::Item { id: "archive".to_owned(), progress: None, progress_detail, status: "Loading" };
+            let _ = watcher.send(ProgressMessage::Line(line));
         }
 
         Ok(count)
@@ -116,7 +115,7 @@ fn refused(error: &LoadError) -> ApiError {
 
 /// Returns a message for each loaded image and publishes the `load` events.
 fn loaded_messages(node: &ImageAccess, loaded: &[Loaded]) -> Vec<ProgressMessage> {
-    let line = |text: String| ProgressMessage::Line(json!({ "stream": text }));
+    let line = |text: String| ProgressMessage::Line(Line::Output { stream: text });
     let mut lines = Vec::new();
     for image in loaded {
         for reference in &image.references {

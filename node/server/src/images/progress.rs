@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use bollard::models::ErrorDetail;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
-use serde_json::{Value, json};
+use serde::Serialize;
 use shoal_api::units::progress_bar;
 use shoal_images::progress::{PushStep, Step};
 use shoal_images::{Descriptor, Digest};
@@ -32,20 +33,71 @@ pub(super) type Lines = mpsc::Sender<ProgressMessage>;
 
 /// A message to the client. If the operation fails, the last message is `Failed`.
 pub(super) enum ProgressMessage {
-    Line(Value),
+    Line(Line),
     Failed(ApiError),
 }
 
 impl ProgressMessage {
     fn line(self) -> Bytes {
-        let value = match self {
-            Self::Line(value) => value,
-            Self::Failed(error) => {
-                json!({ "errorDetail": { "message": error.to_string() }, "error": error.to_string() })
-            }
+        let line = match self {
+            Self::Line(line) => line,
+            Self::Failed(error) => Line::error(error.to_string(), None),
         };
-        format!("{value}\r\n").into()
+        let text = serde_json::to_string(&line).expect("a line consists of strings and numbers");
+        format!("{text}\r\n").into()
     }
+}
+
+/// One line of the response.
+#[derive(Serialize)]
+#[serde(untagged, rename_all_fields = "camelCase")]
+pub(super) enum Line {
+    /// Text that the client prints as it is.
+    Output { stream: String },
+    /// The state of the whole operation.
+    Status { status: String },
+    /// The state of a layer or an archive. The client replaces the previous line with the same ID.
+    Item {
+        id: String,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        progress: Option<String>,
+        progress_detail: Detail,
+        status: &'static str,
+    },
+    /// The result of a build.
+    Built { aux: BuiltImage },
+    /// The result of a push.
+    Pushed { aux: PushedImage, progress_detail: Detail },
+    /// The reason why the operation failed.
+    Error { error: String, error_detail: ErrorDetail },
+}
+
+impl Line {
+    /// Returns an error line. The client exits with `code`.
+    pub(super) fn error(message: String, code: Option<i64>) -> Self {
+        Self::Error { error: message.clone(), error_detail: ErrorDetail { code, message: Some(message) } }
+    }
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+pub(super) enum Detail {
+    Empty {},
+    Bytes { current: u64, total: Option<u64> },
+}
+
+#[derive(Serialize)]
+pub(super) struct BuiltImage {
+    #[serde(rename = "ID")]
+    pub(super) id: Digest,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct PushedImage {
+    pub(super) digest: Digest,
+    pub(super) size: u64,
+    pub(super) tag: String,
 }
 
 /// Streams the messages of a channel. See [`respond`].
@@ -85,7 +137,7 @@ fn stopped() -> ApiError {
 }
 
 /// Sends a progress line, unless the client has fallen behind or has disconnected.
-pub(super) fn offer(lines: &mpsc::WeakSender<ProgressMessage>, line: Option<Value>) {
+pub(super) fn offer(lines: &mpsc::WeakSender<ProgressMessage>, line: Option<Line>) {
     if let Some((lines, line)) = lines.upgrade().zip(line) {
         let _ = lines.try_send(ProgressMessage::Line(line));
     }
@@ -96,7 +148,7 @@ pub(super) fn offer(lines: &mpsc::WeakSender<ProgressMessage>, line: Option<Valu
 pub(super) struct ReportTimes(HashMap<Digest, Instant>);
 
 impl ReportTimes {
-    pub(super) fn pull_line(&mut self, step: Step) -> Option<Value> {
+    pub(super) fn pull_line(&mut self, step: Step) -> Option<Line> {
         match step {
             Step::Wanted(digest) => Some(status_line(digest, "Pulling fs layer")),
             Step::Exists(digest) => Some(status_line(digest, "Already exists")),
@@ -107,7 +159,7 @@ impl ReportTimes {
         }
     }
 
-    pub(super) fn push_line(&mut self, blob: Descriptor, step: PushStep) -> Option<Value> {
+    pub(super) fn push_line(&mut self, blob: Descriptor, step: PushStep) -> Option<Line> {
         match step {
             PushStep::Exists => Some(status_line(blob.digest, "Layer already exists")),
             PushStep::Complete => Some(status_line(blob.digest, "Pushed")),
@@ -116,22 +168,24 @@ impl ReportTimes {
     }
 
     /// Returns a line with a progress bar, or `None` if the previous line for the blob is too recent.
-    fn bar_line(&mut self, digest: Digest, status: &str, done_bytes: u64, total_bytes: u64) -> Option<Value> {
+    fn bar_line(&mut self, digest: Digest, status: &'static str, done_bytes: u64, total_bytes: u64) -> Option<Line> {
         let is_due = self.0.get(&digest).is_none_or(|last| last.elapsed() >= LINE_INTERVAL);
         if !is_due && done_bytes < total_bytes {
             return None;
         }
 
         self.0.insert(digest, Instant::now());
-        Some(json!({
-            "status": status, "id": short_id(digest), "progress": progress_bar(done_bytes, total_bytes, BAR_CHARS),
-            "progressDetail": { "current": done_bytes, "total": total_bytes },
-        }))
+        Some(Line::Item {
+            id: short_id(digest),
+            progress: Some(progress_bar(done_bytes, total_bytes, BAR_CHARS)),
+            progress_detail: Detail::Bytes { current: done_bytes, total: Some(total_bytes) },
+            status,
+        })
     }
 }
 
-fn status_line(digest: Digest, status: &str) -> Value {
-    json!({ "status": status, "progressDetail": {}, "id": short_id(digest) })
+fn status_line(digest: Digest, status: &'static str) -> Line {
+    Line::Item { id: short_id(digest), progress: None, progress_detail: Detail::Empty {}, status }
 }
 
 pub(super) fn short_id(digest: Digest) -> String {
@@ -140,12 +194,14 @@ pub(super) fn short_id(digest: Digest) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[tokio::test]
     async fn line_is_sent_before_the_next_one_exists() {
         let (sender, lines) = mpsc::unbounded_channel();
-        assert!(sender.send(ProgressMessage::Line(json!(1))).is_ok());
+        assert!(sender.send(ProgressMessage::Line(Line::Output { stream: String::new() })).is_ok());
 
         let mut body = answer(lines).await.unwrap().into_body().into_data_stream();
         assert!(futures::FutureExt::now_or_never(body.next()).is_some());
@@ -154,7 +210,7 @@ mod tests {
     #[tokio::test]
     async fn panic_ends_the_stream_with_an_error() {
         let response = follow(|lines| async move {
-            let _ = lines.send(ProgressMessage::Line(json!(1))).await;
+            let _ = lines.send(ProgressMessage::Line(Line::Output { stream: String::new() })).await;
             panic!("expected in this test")
         });
 
@@ -163,11 +219,21 @@ mod tests {
     }
 
     #[test]
+    fn empty_fields_match_dockers_format() {
+        let digest = Digest::of(b"x");
+        let expected = json!({ "id": short_id(digest), "status": "Pushed", "progressDetail": {} });
+        assert_eq!(json!(status_line(digest, "Pushed")), expected);
+
+        let expected = json!({ "error": "failed", "errorDetail": { "message": "failed" } });
+        assert_eq!(json!(Line::error("failed".to_owned(), None)), expected);
+    }
+
+    #[test]
     fn progress_lines_match_dockers_format() {
         let mut report_times = ReportTimes::default();
         let digest = Digest::of(b"x");
         let step = |done_bytes| Step::Downloading { digest, done_bytes, total_bytes: 1000 };
-        let line = report_times.pull_line(step(500)).unwrap();
+        let line = json!(report_times.pull_line(step(500)).unwrap());
         assert_eq!(line["progressDetail"], json!({ "current": 500, "total": 1000 }));
         assert_eq!(line["id"].as_str().unwrap().len(), ID_CHARS);
         assert!(line["progress"].as_str().unwrap().starts_with(&format!("[{}>{}] ", "=".repeat(25), " ".repeat(25))));

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use bollard::models::{ImageDeleteResponseItem, ImagePruneResponse};
+use shoal_engine::container::signed;
 
 use super::ImageAccess;
 use crate::http::error::ApiError;
@@ -57,6 +58,6 @@ pub(crate) async fn prune(
 
     Ok(Json(ImagePruneResponse {
         images_deleted: Some(untagged.chain(deleted).collect()),
-        space_reclaimed: Some(i64::try_from(pruned.bytes).unwrap_or(i64::MAX)),
+        space_reclaimed: Some(signed(pruned.bytes)),
     }))
 }

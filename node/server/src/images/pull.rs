@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use axum::http::HeaderMap;
 use axum::response::Response;
-use serde_json::json;
 use shoal_engine::images::sources::PullError;
 use shoal_images::Reference;
 use shoal_images::progress::Step;
@@ -12,7 +11,7 @@ use shoal_images::registry::Login;
 use tokio::sync::mpsc;
 
 use super::ImageAccess;
-use super::progress::{ProgressMessage, ReportTimes, answer};
+use super::progress::{Line, ProgressMessage, ReportTimes, answer};
 use crate::http::error::ApiError;
 use crate::http::params::Params;
 use crate::http::trace;
@@ -64,9 +63,9 @@ async fn pull(
     match pulled {
         Ok((digest, is_newer)) => {
             node.events.image("pull", &reference.to_string());
-            send(ProgressMessage::Line(json!({ "status": format!("Digest: {digest}") })));
+            send(ProgressMessage::Line(Line::Status { status: format!("Digest: {digest}") }));
             let what = if is_newer { "Downloaded newer image for" } else { "Image is up to date for" };
-            send(ProgressMessage::Line(json!({ "status": format!("Status: {what} {reference}") })));
+            send(ProgressMessage::Line(Line::Status { status: format!("Status: {what} {reference}") }));
         }
         // Return 404 as Docker Engine does. On a 401, clients prompt for credentials, which makes scripts hang.
         // Client libraries recognise a missing image by the first words.

@@ -4,12 +4,11 @@ use std::sync::Arc;
 
 use axum::http::HeaderMap;
 use axum::response::Response;
-use serde_json::json;
 use shoal_images::progress::PushProgress;
 use shoal_images::registry::Login;
 use shoal_images::{Descriptor, ImageSummary, Reference};
 
-use super::progress::{self, Lines, ProgressMessage, ReportTimes};
+use super::progress::{self, Detail, Line, Lines, ProgressMessage, PushedImage, ReportTimes};
 use super::{ImageAccess, login, tag};
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::Params;
@@ -41,7 +40,7 @@ pub(super) async fn push(
     let heading = format!("The push refers to repository [{}/{}]", wanted.domain(), wanted.path());
     progress::follow(move |lines| async move {
         // Sending fails if the client has disconnected, which also cancels the push.
-        let _ = lines.send(ProgressMessage::Line(json!({ "status": heading }))).await;
+        let _ = lines.send(ProgressMessage::Line(Line::Status { status: heading })).await;
         for (reference, image) in selected {
             tokio::select! {
                 pushed = push_tag(&node, &reference, &image, login.as_ref(), &lines) => pushed?,
@@ -75,8 +74,11 @@ async fn push_tag(
 
     let tag = reference.tag().unwrap_or_default();
     for line in [
-        json!({ "status": format!("{tag}: digest: {digest} size: {size_bytes}") }),
-        json!({ "progressDetail": {}, "aux": { "Tag": tag, "Digest": digest, "Size": size_bytes } }),
+        Line::Status { status: format!("{tag}: digest: {digest} size: {size_bytes}") },
+        Line::Pushed {
+            aux: PushedImage { digest, size: size_bytes, tag: tag.to_owned() },
+            progress_detail: Detail::Empty {},
+        },
     ] {
         let _ = lines.send(ProgressMessage::Line(line)).await;
     }

@@ -2,9 +2,10 @@
 //!
 //! A task has one IPv4 and one IPv6 address. The same addresses are shown on each of its networks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
-use serde_json::{Map, Value, json};
+use bollard::models::{EndpointResource, IpamConfig, Network};
+use serde::Serialize;
 use shoal_cluster::address::Addresses;
 use shoal_cluster::intent::model::object::BUILT_IN;
 use shoal_cluster::intent::model::service::Service;
@@ -15,6 +16,50 @@ use shoal_engine::container::description::{EndpointAddresses, EndpointSettings};
 use shoal_engine::network::containers::PREFIX_V6;
 
 use crate::{lookup, networks};
+
+/// One entry of a task's `NetworksAttachments`.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct TaskAttachment {
+    network: SwarmNetwork,
+    addresses: Option<[String; 1]>,
+}
+
+/// A network in the format that Swarm uses in tasks.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct SwarmNetwork {
+    #[serde(rename = "ID")]
+    id: Option<String>,
+    spec: SwarmNetworkSpec,
+    driver_state: Driver,
+    #[serde(rename = "IPAMOptions")]
+    ipam_options: IpamOptions,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct SwarmNetworkSpec {
+    name: String,
+    labels: Option<HashMap<String, String>>,
+    driver_configuration: Driver,
+    scope: Option<String>,
+    internal: Option<bool>,
+    attachable: Option<bool>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct IpamOptions {
+    driver: Driver,
+    configs: Option<Vec<IpamConfig>>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Driver {
+    name: Option<String>,
+}
 
 /// Returns the names of a service's networks.
 pub(crate) fn names(views: &Views, service: &Service) -> Vec<String> {
@@ -41,28 +86,26 @@ pub(crate) fn with_prefix(views: &Views, addresses: Addresses) -> String {
 }
 
 /// Returns a task's `NetworksAttachments`. A finished task has none, because its address may have been reused.
-pub(crate) fn of_task(views: &Views, service: &Service, task: &TaskView) -> Vec<Value> {
+pub(crate) fn of_task(views: &Views, service: &Service, task: &TaskView) -> Vec<TaskAttachment> {
+    if task.report.state.is_final() {
+        return Vec::new();
+    }
+
     let has_addresses = !service.is_on_host_network(task.report.revision);
     let addresses = has_addresses.then(|| [with_prefix(views, task.report.addresses)]);
-    let attachment = |name: &String| {
-        let network = networks::named(views, name)?;
-        let driver = json!({ "Name": network.driver });
-        let spec = json!({
-            "Name": name, "Labels": network.labels, "DriverConfiguration": driver, "Scope": network.scope,
-            "Internal": network.internal, "Attachable": network.attachable,
-        });
-        let ipam = json!({ "Driver": { "Name": "default" }, "Configs": network.ipam?.config });
-        Some(json!({
-            "Network": { "ID": network.id, "Spec": spec, "DriverState": driver, "IPAMOptions": ipam },
-            "Addresses": addresses,
-        }))
-    };
+    let networks = names_of_task(views, service, task).into_iter().filter_map(|name| swarm_network(views, name));
+    networks.map(|network| TaskAttachment { network, addresses: addresses.clone() }).collect()
+}
 
-    names_of_task(views, service, task)
-        .iter()
-        .filter(|_| !task.report.state.is_final())
-        .filter_map(attachment)
-        .collect()
+fn swarm_network(views: &Views, name: String) -> Option<SwarmNetwork> {
+    let Network { id, driver, labels, scope, internal, attachable, ipam, .. } = networks::named(views, &name)?;
+    let driver_configuration = Driver { name: driver.clone() };
+    Some(SwarmNetwork {
+        id,
+        spec: SwarmNetworkSpec { name, labels, driver_configuration, scope, internal, attachable },
+        driver_state: Driver { name: driver },
+        ipam_options: IpamOptions { driver: Driver { name: Some("default".to_owned()) }, configs: ipam?.config },
+    })
 }
 
 /// Returns `NetworkSettings.Networks` of a task's container.
@@ -91,21 +134,26 @@ pub(crate) fn of_container(views: &Views, task: &TaskView) -> BTreeMap<String, E
 }
 
 /// Returns a network's `Containers` field, which lists the containers of one node.
-pub(crate) fn containers_on(views: &Views, node: NodeId, network: &str) -> Map<String, Value> {
-    let is_on = |service, task| names_of_task(views, service, task).iter().any(|name| name == network);
-    let here = views.tasks.iter().filter(|task| task.node == node && !task.report.state.is_final());
-    let shown =
-        here.filter(|task| lookup::service_of(views, task).is_some_and(|service| is_on(service, task))).map(|task| {
-            let id = task.report.id.to_string();
-            let addresses = Some(task.report.addresses).filter(|_| has_addresses(views, task));
-            let with_v4 = addresses.filter(|addresses| addresses.v4.is_some());
-            let endpoint = json!({
-                "Name": lookup::container_name(views, task), "EndpointID": id, "MacAddress": "",
-                "IPv4Address": with_v4.map(|addresses| with_prefix(views, addresses)).unwrap_or_default(),
-                "IPv6Address": addresses.map(|addresses| format!("{}/{PREFIX_V6}", addresses.v6)).unwrap_or_default(),
-            });
-            (id, endpoint)
-        });
+pub(crate) fn containers_on(views: &Views, node: NodeId, network: &str) -> BTreeMap<String, EndpointResource> {
+    let mut containers = BTreeMap::new();
+    for task in views.tasks.iter().filter(|task| task.node == node && !task.report.state.is_final()) {
+        if let Some(service) = lookup::service_of(views, task)
+            && names_of_task(views, service, task).iter().any(|name| name == network)
+        {
+            containers.insert(task.report.id.to_string(), endpoint(views, task));
+        }
+    }
+    containers
+}
 
-    shown.collect()
+fn endpoint(views: &Views, task: &TaskView) -> EndpointResource {
+    let addresses = has_addresses(views, task).then_some(task.report.addresses);
+    let with_v4 = addresses.filter(|addresses| addresses.v4.is_some());
+    EndpointResource {
+        name: Some(lookup::container_name(views, task)),
+        endpoint_id: Some(task.report.id.to_string()),
+        mac_address: Some(String::new()),
+        ipv4_address: Some(with_v4.map(|addresses| with_prefix(views, addresses)).unwrap_or_default()),
+        ipv6_address: Some(addresses.map(|addresses| format!("{}/{PREFIX_V6}", addresses.v6)).unwrap_or_default()),
+    }
 }

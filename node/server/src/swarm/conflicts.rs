@@ -2,11 +2,13 @@
 //!
 //! Docker has no equivalent, because Swarm rejects writes without a quorum.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
 use axum::extract::State;
-use serde_json::{Value, json};
+use bollard::models::NodeSpecAvailabilityEnum;
+use serde::Serialize;
+use serde_json::Value;
 use shoal_api::status::{ConcurrentWrite, Conflict};
 use shoal_cluster::Views;
 use shoal_cluster::intent::conflict::{Conflict as Found, ConflictingWrite as Version, Written};
@@ -75,21 +77,45 @@ fn concurrent_write(views: &Views, found: &Found, version: &Version) -> Concurre
     }
 }
 
+/// The fields that are shown for a write to an object other than a service.
+#[derive(Serialize)]
+#[serde(untagged, rename_all_fields = "PascalCase")]
+enum Summary<'a> {
+    Node {
+        availability: NodeSpecAvailabilityEnum,
+        labels: &'a BTreeMap<String, String>,
+    },
+    Volume {
+        node: String,
+    },
+    Network {
+        #[serde(rename = "ID")]
+        id: String,
+        internal: bool,
+        labels: &'a BTreeMap<String, String>,
+    },
+    Data {
+        #[serde(rename = "ID")]
+        id: String,
+        bytes: u32,
+        labels: &'a BTreeMap<String, String>,
+    },
+}
+
 fn spec(views: &Views, written: &Written) -> Option<Value> {
-    match written {
-        Written::Service(service) => serde_json::to_value(show(&service.spec)).ok(),
+    let summary = match written {
+        Written::Service(service) => return serde_json::to_value(show(&service.spec)).ok(),
         Written::Node(node) => {
-            Some(json!({ "Availability": nodes::availability(node.spec.availability), "Labels": node.spec.labels }))
+            Summary::Node { availability: nodes::availability(node.spec.availability), labels: &node.spec.labels }
         }
-        Written::Volume(node) => Some(json!({ "Node": lookup::node_name(views, node) })),
+        Written::Volume(node) => Summary::Volume { node: lookup::node_name(views, node) },
         Written::Network(network) => {
-            Some(json!({ "ID": network.id.to_string(), "Internal": network.spec.internal, "Labels": network.labels }))
+            Summary::Network { id: network.id.to_string(), internal: network.spec.internal, labels: &network.labels }
         }
-        Written::Data(data) => {
-            Some(json!({ "ID": data.id.to_string(), "Bytes": data.spec.bytes, "Labels": data.labels }))
-        }
-        Written::Nothing | Written::Unknown => None,
-    }
+        Written::Data(data) => Summary::Data { id: data.id.to_string(), bytes: data.spec.bytes, labels: &data.labels },
+        Written::Nothing | Written::Unknown => return None,
+    };
+    serde_json::to_value(summary).ok()
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::generic::LABEL_PREFIX;
 use shoal_cluster::membership::member::{Member, MemberState, Role};
 use shoal_cluster::{Command, NodeId, TrustCommand, Views};
+use shoal_engine::container::signed;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::{conditions, plugins};
 use shoal_operations::drain;
@@ -230,7 +231,7 @@ fn show(views: &Views, member: &Member, leader: Option<NodeId>, root: &TlsInfo) 
     let wanted = wanted(views, member);
     let times = views.node_times.get(&member.id).copied().unwrap_or_default();
     let meta = &member.meta;
-    let amount = |amount: u64| Some(i64::try_from(amount).unwrap_or(i64::MAX));
+    let amount = |amount: u64| Some(signed(amount));
 
     let role = match meta.role {
         Role::Manager => NodeSpecRoleEnum::MANAGER,

@@ -2,36 +2,58 @@
 
 pub(crate) mod addresses;
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use bollard::models::{ClusterInfo, ObjectVersion, SwarmSpec};
-use serde_json::{Value, json};
+use bollard::models::{
+    ClusterInfo, ObjectVersion, SwarmSpec, SwarmSpecCaConfig, SwarmSpecDispatcher, SwarmSpecEncryptionConfig,
+    SwarmSpecOrchestration, SwarmSpecRaft, SwarmSpecTaskDefaults,
+};
+use serde::Serialize;
+use serde_json::json;
 use shoal_api::status::Stored;
 use shoal_api::timestamp::rfc3339;
 use shoal_cluster::address::BLOCK_PREFIX_V4;
 use shoal_cluster::intent::model::verbatim::{HEARTBEAT, Verbatim, failover_delay};
 use shoal_cluster::limits::TASK_HISTORY_PER_SLOT;
 use shoal_cluster::{Command, ServiceId, TrustCommand, Views, hash};
+use shoal_engine::container::signed;
 use shoal_operations::cluster::ClusterAccess;
 
 use super::trust;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
+use crate::http::json::{SortedJson, is_zero_or_empty};
 use crate::http::params::Params;
 use addresses::{POOLS, PORT, SUBNET_SIZE, written};
 
 /// The counter that a client changes to rotate the root certificate.
 const FORCE_ROTATE: &str = "/CAConfig/ForceRotate";
 
+/// The response of `GET /swarm`.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct Swarm {
+    #[serde(flatten)]
+    cluster: ClusterInfo,
+    join_tokens: JoinTokens,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct JoinTokens {
+    worker: Option<String>,
+    manager: Option<String>,
+}
+
 /// `GET /swarm`. Tools distinguish managers from workers by whether this request succeeds.
-pub(crate) async fn inspect(State(node): State<ClusterAccess>) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn inspect(State(node): State<ClusterAccess>) -> Result<SortedJson<Swarm>, ApiError> {
     node.check_manager()?;
-    let mut swarm = json!(cluster(&node));
+    let cluster = cluster(&node);
     let tokens = node.tokens();
-    swarm["JoinTokens"] = json!({ "Worker": tokens.worker, "Manager": tokens.manager });
-    Ok(Json(swarm))
+    Ok(SortedJson(Swarm { cluster, join_tokens: JoinTokens { worker: tokens.worker, manager: tokens.manager } }))
 }
 
 /// `POST /swarm/update?version=N`
@@ -141,10 +163,9 @@ pub(crate) fn changes(node: &ClusterAccess, spec: &SwarmSpec, is_new: bool) -> R
 /// Returns the spec fields that are only stored to be read back. Rejects fields that would be misleading to ignore.
 pub(crate) fn accept(spec: &SwarmSpec) -> Result<Verbatim, ApiError> {
     let given = json!(spec);
-    let defaults = defaults();
-    let unset = [json!(false), json!(0), json!(""), json!([]), json!({})];
+    let defaults = json!(defaults());
     let explicit = |field: &str| {
-        given.pointer(field).filter(|value| !unset.contains(value) && Some(*value) != defaults.pointer(field))
+        given.pointer(field).filter(|value| !is_zero_or_empty(value) && Some(*value) != defaults.pointer(field))
     };
 
     if explicit("/CAConfig/ExternalCAs").is_some() {
@@ -178,35 +199,45 @@ pub(crate) fn accept(spec: &SwarmSpec) -> Result<Verbatim, ApiError> {
 }
 
 /// Returns the default cluster spec. `Raft` and `Dispatcher` have Swarm's default values.
-fn defaults() -> Value {
-    json!({
-        "Name": "default",
-        "Labels": {},
-        "Orchestration": { "TaskHistoryRetentionLimit": TASK_HISTORY_PER_SLOT },
-        "Raft": {
-            "SnapshotInterval": 10_000, "KeepOldSnapshots": 0, "LogEntriesForSlowFollowers": 500,
-            "ElectionTick": 10, "HeartbeatTick": 1,
-        },
-        "Dispatcher": { "HeartbeatPeriod": 5_000_000_000_u64 },
-        "TaskDefaults": {},
-    })
+fn defaults() -> SwarmSpec {
+    SwarmSpec {
+        name: Some("default".to_owned()),
+        labels: Some(HashMap::new()),
+        orchestration: Some(SwarmSpecOrchestration {
+            task_history_retention_limit: Some(signed(TASK_HISTORY_PER_SLOT)),
+        }),
+        raft: Some(SwarmSpecRaft {
+            snapshot_interval: Some(10_000),
+            keep_old_snapshots: Some(0),
+            log_entries_for_slow_followers: Some(500),
+            election_tick: Some(10),
+            heartbeat_tick: Some(1),
+        }),
+        dispatcher: Some(SwarmSpecDispatcher { heartbeat_period: Some(5_000_000_000) }),
+        task_defaults: Some(SwarmSpecTaskDefaults::default()),
+        ..SwarmSpec::default()
+    }
 }
 
 /// Returns the cluster's settings and CA state in Docker's format.
 pub(crate) fn cluster(node: &ClusterAccess) -> ClusterInfo {
     let views = node.views();
     let about = &node.about;
-    let mut spec = defaults();
+    let ca_config = SwarmSpecCaConfig {
+        node_cert_expiry: Some(signed(views.trust.lifetime_ms().saturating_mul(1_000_000))),
+        force_rotate: Some(force_rotate(&views)).filter(|count| *count > 0),
+        ..SwarmSpecCaConfig::default()
+    };
+    let encryption = SwarmSpecEncryptionConfig { auto_lock_managers: Some(views.trust.unlock().is_some()) };
+    let spec = SwarmSpec { ca_config: Some(ca_config), encryption_config: Some(encryption), ..defaults() };
+
+    // The stored settings are keyed by JSON pointer.
+    let mut spec = json!(spec);
     for (field, text) in &views.settings.verbatim {
         if let (Some(field), Ok(value)) = (spec.pointer_mut(field), serde_json::from_str(text)) {
             *field = value;
         }
     }
-
-    let valid_ns = views.trust.lifetime_ms().saturating_mul(1_000_000);
-    let rotations = Some(force_rotate(&views)).filter(|count| *count > 0);
-    spec["CAConfig"] = json!({ "NodeCertExpiry": valid_ns, "ForceRotate": rotations });
-    spec["EncryptionConfig"] = json!({ "AutoLockManagers": views.trust.unlock().is_some() });
 
     ClusterInfo {
         id: Some(ServiceId(hash::id128("shoal", &[&about.shoal])).to_string()),

@@ -51,7 +51,7 @@ struct TaskWithNetworks {
     #[serde(flatten)]
     task: Task,
     #[serde(rename = "NetworksAttachments", skip_serializing_if = "Vec::is_empty")]
-    networks: Vec<Value>,
+    networks: Vec<attachments::TaskAttachment>,
 }
 
 /// `GET /tasks`
@@ -170,7 +170,7 @@ fn visit(views: &Views, filter: &TaskFilter, show: &mut dyn FnMut(TaskWithNetwor
 }
 
 /// A callback that receives a task's service (if it still exists), the task and its networks.
-type Show<'a> = dyn FnMut(Option<&Service>, Task, Vec<Value>) + 'a;
+type Show<'a> = dyn FnMut(Option<&Service>, Task, Vec<attachments::TaskAttachment>) + 'a;
 
 fn visit_reported(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
     let services: HashMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();

@@ -1,7 +1,8 @@
 //! Shows the endpoints and ports of containers in Docker's formats.
 
-use bollard::models::EndpointIpamConfig;
-use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
+
+use bollard::models::{EndpointIpamConfig, EndpointResource};
 use shoal_overlay::local::Link;
 
 use super::endpoint::{Driver, Endpoint};
@@ -32,18 +33,20 @@ impl Networks {
     }
 
     /// Returns the running containers on the network with this ID, for its `Containers` field.
-    pub fn containers_on(&self, network: &str) -> Map<String, Value> {
-        let mut containers = Map::new();
+    pub fn containers_on(&self, network: &str) -> BTreeMap<String, EndpointResource> {
+        let mut containers = BTreeMap::new();
         for (entry, run) in self.state.lock().running() {
             let Some(endpoint) = entry.config.endpoints.iter().find(|one| one.network.id == network) else { continue };
             let link = run.interface_of(endpoint).map(|interface| &interface.link);
             let cidr = |is_ipv4| link?.address(is_ipv4).map(|address| format!("{}/{}", address.ip, address.prefix));
 
-            let shown = json!({
-                "Name": entry.member.name, "EndpointID": link.map_or("", |link| &link.id),
-                "MacAddress": link.map(|link| mac(link.mac)).unwrap_or_default(),
-                "IPv4Address": cidr(true).unwrap_or_default(), "IPv6Address": cidr(false).unwrap_or_default(),
-            });
+            let shown = EndpointResource {
+                name: Some(entry.member.name.clone()),
+                endpoint_id: Some(link.map(|link| link.id.clone()).unwrap_or_default()),
+                mac_address: Some(link.map(|link| mac(link.mac)).unwrap_or_default()),
+                ipv4_address: Some(cidr(true).unwrap_or_default()),
+                ipv6_address: Some(cidr(false).unwrap_or_default()),
+            };
             containers.insert(entry.member.id.clone(), shown);
         }
         containers

@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use bollard::models::{ExecInspectResponse, ProcessConfig};
 use parking_lot::{Mutex, MutexGuard};
-use serde_json::{Value, json};
+use serde::Serialize;
 use shoal_containers::{ExecSpec, WindowSize};
 use shoal_engine::tasks::SessionInput;
 use shoal_operations::describe::names::hex;
@@ -52,6 +53,16 @@ enum State {
     Running { pid: i32, input: mpsc::Sender<SessionInput> },
     /// The exit code is kept until the instance expires.
     Ended { code: i32 },
+}
+
+/// An instance in Docker's format.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct ShownInstance {
+    #[serde(flatten)]
+    details: ExecInspectResponse,
+    /// Docker sends `null` until the command has exited.
+    exit_code: Option<i32>,
 }
 
 impl Entry {
@@ -136,7 +147,7 @@ impl Instances {
     }
 
     /// Returns an instance in Docker's format.
-    pub(super) fn show(&self, id: &str) -> Result<Value, ApiError> {
+    pub(super) fn show(&self, id: &str) -> Result<ShownInstance, ApiError> {
         let all = self.lock();
         let Entry { instance, state, .. } = all.get(id).ok_or_else(|| missing(id))?;
         let (running, code, pid) = match state {
@@ -147,25 +158,27 @@ impl Instances {
         };
 
         let spec = &instance.spec;
-        Ok(json!({
-            "ID": id,
-            "ContainerID": instance.host.id(),
-            "Running": running,
-            "ExitCode": code,
-            "Pid": pid,
-            "OpenStdin": instance.has_input,
-            "OpenStdout": instance.outputs[0],
-            "OpenStderr": instance.outputs[1] && !spec.tty,
-            "CanRemove": false,
-            "DetachKeys": "",
-            "ProcessConfig": {
-                "entrypoint": spec.args.first(),
-                "arguments": spec.args.get(1..),
-                "tty": spec.tty,
-                "privileged": spec.privileged,
-                "user": spec.user,
-            },
-        }))
+        let process = ProcessConfig {
+            entrypoint: spec.args.first().cloned(),
+            arguments: spec.args.get(1..).map(<[String]>::to_vec),
+            tty: Some(spec.tty),
+            privileged: Some(spec.privileged),
+            user: Some(spec.user.clone()),
+        };
+        let details = ExecInspectResponse {
+            id: Some(id.to_owned()),
+            container_id: Some(instance.host.id()),
+            running: Some(running),
+            exit_code: None,
+            pid: Some(pid.into()),
+            open_stdin: Some(instance.has_input),
+            open_stdout: Some(instance.outputs[0]),
+            open_stderr: Some(instance.outputs[1] && !spec.tty),
+            can_remove: Some(false),
+            detach_keys: Some(String::new()),
+            process_config: Some(process),
+        };
+        Ok(ShownInstance { details, exit_code: code })
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Entry>> {
@@ -179,6 +192,8 @@ fn missing(id: &str) -> ApiError {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn instance() -> Instance {
@@ -201,7 +216,7 @@ mod tests {
         assert!(matches!(all.take(&id), Err(ApiError::Conflict(_))));
 
         all.runs(&id, 7, mpsc::channel(1).0);
-        assert_eq!(all.show(&id).unwrap()["Running"], true);
+        assert_eq!(json!(all.show(&id).unwrap())["Running"], true);
         let waits = all.create(instance()).unwrap();
         for _ in 0..INSTANCES_MAX + 10 {
             all.ended(&all.create(instance()).unwrap(), 0);
@@ -214,7 +229,7 @@ mod tests {
 
         all.ended(&id, 3);
         all.ended(&id, 4);
-        assert_eq!(all.show(&id).unwrap()["ExitCode"], 3);
+        assert_eq!(json!(all.show(&id).unwrap())["ExitCode"], 3);
 
         all.create_at(later, instance()).unwrap();
         assert!(matches!(all.show(&id), Err(ApiError::NotFound(_))));

@@ -6,6 +6,7 @@ use bollard::models::{
 };
 use shoal_cluster::intent::model::service::generic::{self, Reservations, Supply};
 use shoal_cluster::membership::member::NodeMeta;
+use shoal_engine::container::signed;
 
 use crate::http::error::abbreviate;
 use crate::http::spec_error::AcceptError;
@@ -55,7 +56,7 @@ pub(crate) fn of_node(meta: &NodeMeta) -> Option<GenericResources> {
 }
 
 fn discrete(kind: &str, count: u64) -> Resource {
-    let value = Some(i64::try_from(count).unwrap_or(i64::MAX));
+    let value = Some(signed(count));
     Resource {
         discrete_resource_spec: Some(Discrete { kind: Some(kind.to_owned()), value }),
         named_resource_spec: None,

@@ -7,6 +7,7 @@ use bollard::models::{
     MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig,
 };
 use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName, VolumeOptions};
+use shoal_engine::container::signed;
 
 use super::accept::{map, sample, text};
 use super::driver::names_plugin;
@@ -176,11 +177,8 @@ pub(super) fn show(mount: &Mount, elsewhere: &BTreeMap<VolumeName, VolumeOptions
             }
         }
         MountSource::Tmpfs { bytes_max, mode } => {
-            let options = MountTmpfsOptions {
-                size_bytes: bytes_max.map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX)),
-                mode: mode.map(i64::from),
-                options: None,
-            };
+            let options =
+                MountTmpfsOptions { size_bytes: bytes_max.map(signed), mode: mode.map(i64::from), options: None };
             DockerMount {
                 typ: Some(MountType::TMPFS),
                 tmpfs_options: (options != MountTmpfsOptions::default()).then_some(options),

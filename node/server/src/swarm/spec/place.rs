@@ -5,6 +5,7 @@ use bollard::models::{
 };
 use shoal_cluster::intent::model::constraint::{Constraint, ConstraintError, Spread};
 use shoal_cluster::intent::model::service::{PlacementSpec, Reserved};
+use shoal_engine::container::signed;
 
 use crate::http::error::abbreviate;
 use crate::http::spec_error::AcceptError;
@@ -61,7 +62,7 @@ fn platform(platform: &Platform) -> (String, String) {
 
 /// Converts reservations to Docker's format. Returns `None` if nothing is reserved.
 pub(super) fn show_reserved(reserved: &Reserved) -> Option<ResourceObject> {
-    let amount = |amount: u64| (amount > 0).then(|| i64::try_from(amount).unwrap_or(i64::MAX));
+    let amount = |amount: u64| (amount > 0).then(|| signed(amount));
     let shown = ResourceObject {
         nano_cpus: amount(reserved.nano_cpus),
         memory_bytes: amount(reserved.memory_bytes),

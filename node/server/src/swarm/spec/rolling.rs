@@ -6,6 +6,7 @@ use bollard::models::{
     ServiceSpecUpdateConfigFailureActionEnum as Action, ServiceSpecUpdateConfigOrderEnum as Order,
 };
 use shoal_cluster::intent::model::update::{DELAY_MS_MAX, FailureAction, UpdateConfig, UpdateOrder};
+use shoal_engine::container::signed;
 
 use super::NS_PER_MS;
 use crate::http::spec_error::AcceptError;
@@ -125,7 +126,7 @@ pub(super) fn show_rollback(config: &UpdateConfig) -> Rollback {
 }
 
 fn nanoseconds(ms: u64) -> i64 {
-    i64::try_from(ms).unwrap_or(i64::MAX).saturating_mul(NS_PER_MS)
+    signed(ms).saturating_mul(NS_PER_MS)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::{
     Resources, RestartCondition, RestartPolicy, Service, ServiceSpec, TaskSpec,
 };
+use shoal_engine::container::signed;
 use shoal_operations::describe::names::image_text;
 
 use super::{NS_PER_MS, container as options, defaults, generic, health, log, mode, place, rolling, uses, verbatim};
@@ -102,11 +103,11 @@ fn list(items: &[String]) -> Option<Vec<String>> {
 }
 
 pub(super) fn nanoseconds(ms: u64) -> i64 {
-    i64::try_from(ms).unwrap_or(i64::MAX).saturating_mul(NS_PER_MS)
+    signed(ms).saturating_mul(NS_PER_MS)
 }
 
 fn limits(limits: &Resources) -> Option<Limit> {
-    let amount = |amount: Option<u64>| amount.map(|amount| i64::try_from(amount).unwrap_or(i64::MAX));
+    let amount = |amount: Option<u64>| amount.map(signed);
     let limit = Limit {
         nano_cpus: amount(limits.nano_cpus),
         memory_bytes: amount(limits.memory_bytes),
@@ -125,7 +126,7 @@ fn restart(policy: &RestartPolicy) -> TaskSpecRestartPolicy {
     TaskSpecRestartPolicy {
         condition: Some(condition),
         delay: Some(nanoseconds(policy.delay_ms)),
-        max_attempts: Some(policy.attempts_max.map_or(0, |attempts| i64::try_from(attempts).unwrap_or(i64::MAX))),
+        max_attempts: Some(policy.attempts_max.map_or(0, signed)),
         window: policy.window_ms.map(nanoseconds),
     }
 }

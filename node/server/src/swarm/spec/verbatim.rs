@@ -9,6 +9,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use shoal_cluster::intent::model::verbatim::Verbatim;
 
+use crate::http::json::is_zero_or_empty;
+
 /// The only preserved field for which Docker returns an explicit zero.
 const WINDOW: &str = "/TaskTemplate/RestartPolicy/Window";
 /// The preserved fields, as JSON pointers. They must not contain secrets, because workers show them too.
@@ -36,9 +38,8 @@ const FIELDS: &[&str] = &[
 pub(super) fn keep(given: &DockerSpec, shown: &DockerSpec) -> Verbatim {
     let given = json!(given);
     let shown = json!(shown);
-    let unset = [json!(0), json!(""), json!([]), json!({})];
     let differs = |field: &str| {
-        let given = given.pointer(field).filter(|given| field == WINDOW || !unset.contains(given))?;
+        let given = given.pointer(field).filter(|given| field == WINDOW || !is_zero_or_empty(given))?;
         let shown = shown.pointer(field);
         (Some(given) != shown).then(|| (field.to_owned(), json!([shown, given]).to_string()))
     };
