@@ -29,18 +29,18 @@ pub use webhook::{DeliveryError, UrlError};
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends alerts for as long as the daemon runs.
-pub async fn send(node: ClusterAccess) {
-    let mut schedule = Schedule::new(node.about.id, Instant::now());
+pub async fn send(cluster: ClusterAccess) {
+    let mut schedule = Schedule::new(cluster.about.id, Instant::now());
     let mut requests: BTreeMap<ObjectId, JoinHandle<()>> = BTreeMap::new();
 
     loop {
         sleep(INTERVAL).await;
         // A request ends after its result is in the views, so read the views afterwards.
         requests.retain(|_, request| !request.is_finished());
-        let views = node.views();
+        let views = cluster.views();
 
         let managers = managers(&views);
-        let is_active = views.settled && managers.contains(&node.about.id) && !views.monitoring.receivers.is_empty();
+        let is_active = views.settled && managers.contains(&cluster.about.id) && !views.monitoring.receivers.is_empty();
         let problems = if is_active { problems::of_cluster(&views, now_ms()) } else { Vec::new() };
         let observed = Observation {
             now: Instant::now(),
@@ -56,10 +56,10 @@ pub async fn send(node: ClusterAccess) {
             if !requests.contains_key(&receiver.id)
                 && let Some(due) = schedule.due(&observed, receiver)
             {
-                let message = Message::new(&node, &due.alert, due.problem);
-                let webhook = Webhook::of(&node, &views, receiver);
+                let message = Message::new(&cluster, &due.alert, due.problem);
+                let webhook = Webhook::of(&cluster, &views, receiver);
                 let span = tracing::debug_span!("alert", receiver = %receiver.name, kind = due.alert.kind, subject = due.alert.subject);
-                let request = deliver(node.clone(), receiver.name.to_string(), webhook, message, due.alert);
+                let request = deliver(cluster.clone(), receiver.name.to_string(), webhook, message, due.alert);
                 requests.insert(receiver.id, tokio::spawn(request.instrument(span)));
             }
         }
@@ -74,7 +74,7 @@ fn managers(views: &Views) -> BTreeSet<NodeId> {
 }
 
 async fn deliver(
-    node: ClusterAccess,
+    cluster: ClusterAccess,
     name: String,
     webhook: Result<Webhook, DeliveryError>,
     message: Message,
@@ -92,7 +92,7 @@ async fn deliver(
     };
 
     // This fails if the receiver was removed or this node was demoted in the meantime.
-    if let Err(error) = node.apply(Command::Monitoring(command)).await {
+    if let Err(error) = cluster.apply(Command::Monitoring(command)).await {
         tracing::debug!(receiver = name, %error, "cannot record an alert");
     }
 }

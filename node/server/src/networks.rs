@@ -180,9 +180,9 @@ pub(crate) async fn create(
 
 /// Returns `true` if a request is for a local network. Docker's client sends the bridge driver by default, so on a
 /// manager the driver alone does not select a local network.
-fn wants_local(node: &ClusterAccess, request: &NetworkCreateRequest) -> bool {
+fn wants_local(cluster: &ClusterAccess, request: &NetworkCreateRequest) -> bool {
     let is_of_compose = request.labels.as_ref().is_some_and(|labels| labels.contains_key(COMPOSE_LABEL));
-    let is_manager = node.is_locked() || node.role() == Role::Manager && !node.is_removed();
+    let is_manager = cluster.is_locked() || cluster.role() == Role::Manager && !cluster.is_removed();
 
     match request.scope.as_deref().unwrap_or_default() {
         _ if request.driver.as_deref() == Some(DRIVER) => false,
@@ -192,10 +192,10 @@ fn wants_local(node: &ClusterAccess, request: &NetworkCreateRequest) -> bool {
 }
 
 async fn create_in_cluster(
-    node: &ClusterAccess,
+    cluster: &ClusterAccess,
     request: NetworkCreateRequest,
 ) -> Result<NetworkCreateResponse, ApiError> {
-    check_member(node)?;
+    check_member(cluster)?;
     if request.name == HOST {
         return Err(ApiError::BadRequest(format!("{HOST} is a pre-defined network and cannot be created")));
     }
@@ -207,7 +207,7 @@ async fn create_in_cluster(
     }
 
     let options = request.options.filter(|options| !options.is_empty());
-    let keeps = node.views().upgrade.rules() >= Rules::V5;
+    let keeps = cluster.views().upgrade.rules() >= Rules::V5;
     let kept = [(SUBNETS, json!(subnets)), (OPTIONS, json!(options))]
         .into_iter()
         .filter(|(_, value)| keeps && !value.is_null());
@@ -220,7 +220,7 @@ async fn create_in_cluster(
     };
 
     let id = ObjectId(random());
-    node.apply(Command::CreateNetwork { new: NewObject { id, name, labels }, spec }).await?;
+    cluster.apply(Command::CreateNetwork { new: NewObject { id, name, labels }, spec }).await?;
     Ok(NetworkCreateResponse { id: id.to_string(), warning })
 }
 
@@ -351,11 +351,11 @@ pub(crate) async fn to_completion<T: Send + 'static>(
 }
 
 /// Returns an error if this node has no current copy of the cluster's networks.
-fn check_member(node: &ClusterAccess) -> Result<(), ApiError> {
-    if node.is_waiting() {
-        return Err(ApiError::not_member(node));
+fn check_member(cluster: &ClusterAccess) -> Result<(), ApiError> {
+    if cluster.is_waiting() {
+        return Err(ApiError::not_member(cluster));
     }
-    if node.is_removed() { Err(ApplyError::from(CommandError::Removed).into()) } else { Ok(()) }
+    if cluster.is_removed() { Err(ApplyError::from(CommandError::Removed).into()) } else { Ok(()) }
 }
 
 fn id(network: &Network) -> &str {

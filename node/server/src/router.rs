@@ -13,6 +13,7 @@ use shoal_cluster::CommandError;
 use shoal_cluster::intent::model::object::DataKind;
 use shoal_cluster::reports::standing::Standing;
 use shoal_engine::driver::commands::{ApplyError, out_of_date};
+use shoal_operations::cluster::ClusterAccess;
 use tower::ServiceExt;
 
 use crate::engine::standalone::{control, create};
@@ -31,50 +32,54 @@ use crate::state::ApiState;
 use crate::swarm::{conflicts, data, lock, membership, nodes, ports, rollouts, schedules, services, settings, tasks};
 
 /// Builds the router for all requests. Every path is accepted with or without a version prefix such as `/v1.44`.
-pub(super) fn router(node: ApiState) -> Router {
-    let paths = paths(node.clone());
-    let dispatch = move |mut request: Request| {
-        let paths = paths.clone();
-        let node = node.clone();
-        async move {
-            node.view_refresh.catch_up().await;
-            match without_version(request.uri()) {
-                Ok(uri) if is_cluster_path(uri.path()) && node.cluster.is_removed() => {
-                    drain(request.into_body()).await;
-                    ApiError::from(ApplyError::from(CommandError::Removed)).into_response()
-                }
-                Ok(uri) if node.cluster.is_waiting() && requires_membership(uri.path()) => {
-                    drain(request.into_body()).await;
-                    if node.cluster.is_locked() { ApiError::Locked } else { ApiError::NotInCluster }.into_response()
-                }
-                Ok(uri) => {
-                    let warning = staleness(&node, uri.path());
-                    *request.uri_mut() = with_name_encoded(request.method(), uri);
-                    let handle = async |request| paths.oneshot(request).await.unwrap_or_else(|never| match never {});
-                    let mut response =
-                        audit::record(&node.monitoring.audit, &ContainerAccess::from_ref(&node), request, handle).await;
-                    if let Some(warning) = warning {
-                        response.headers_mut().insert(shoal_api::status::WARNING_HEADER, warning);
-                    }
-                    response
-                }
-                Err(error) => {
-                    drain(request.into_body()).await;
-                    error.into_response()
-                }
-            }
+pub(super) fn router(state: ApiState) -> Router {
+    let paths = paths(state.clone());
+    Router::new()
+        .fallback(move |request: Request| dispatch(state, paths, request))
+        .layer(map_response(add_headers))
+        .layer(from_fn(trace::request))
+}
+
+async fn dispatch(state: ApiState, paths: Router, mut request: Request) -> Response {
+    state.view_refresh.catch_up().await;
+    let uri = match admit(&state.cluster, request.uri()) {
+        Ok(uri) => uri,
+        Err(error) => {
+            drain(request.into_body()).await;
+            return error.into_response();
         }
     };
 
-    Router::new().fallback(dispatch).layer(map_response(add_headers)).layer(from_fn(trace::request))
+    let warning = staleness(&state.cluster, uri.path());
+    *request.uri_mut() = with_name_encoded(request.method(), uri);
+
+    let containers = ContainerAccess::from_ref(&state);
+    let handle = async |request| paths.oneshot(request).await.unwrap_or_else(|never| match never {});
+    let mut response = audit::record(&state.monitoring.audit, &containers, request, handle).await;
+    if let Some(warning) = warning {
+        response.headers_mut().insert(shoal_api::status::WARNING_HEADER, warning);
+    }
+    response
+}
+
+/// Checks that this node can handle a request in its membership state. Returns the URI without the version prefix.
+fn admit(cluster: &ClusterAccess, uri: &Uri) -> Result<Uri, ApiError> {
+    let uri = without_version(uri)?;
+    if is_cluster_path(uri.path()) && cluster.is_removed() {
+        return Err(ApplyError::from(CommandError::Removed).into());
+    }
+    if cluster.is_waiting() && requires_membership(uri.path()) {
+        return Err(ApiError::not_member(cluster));
+    }
+    Ok(uri)
 }
 
 /// Returns a warning if a response about services or their data may be out of date.
-fn staleness(node: &ApiState, path: &str) -> Option<HeaderValue> {
+fn staleness(cluster: &ClusterAccess, path: &str) -> Option<HeaderValue> {
     if !matches!(path.split('/').nth(1), Some("services" | "tasks" | "secrets" | "configs")) {
         return None;
     }
-    let views = node.cluster.views();
+    let views = cluster.views();
     let is_starting = !views.settled && views.listed().nth(1).is_some();
     out_of_date(if is_starting { Standing::Unsynced } else { views.standing })?.try_into().ok()
 }
@@ -94,18 +99,18 @@ fn requires_membership(path: &str) -> bool {
     is_cluster_path(path) || matches!(path, "/shoal/status" | "/swarm/update" | "/swarm/unlockkey")
 }
 
-fn paths(node: ApiState) -> Router {
+fn paths(state: ApiState) -> Router {
     cluster_routes()
         .merge(local_routes())
-        .merge(archive::routes().with_state(FromRef::from_ref(&node)))
-        .merge(images::routes().with_state(FromRef::from_ref(&node)))
-        .merge(networks::routes().with_state(FromRef::from_ref(&node)))
-        .merge(volumes::routes().with_state(FromRef::from_ref(&node)))
-        .nest("/secrets", data::routes(DataKind::Secret).with_state(node.cluster.clone()))
-        .nest("/configs", data::routes(DataKind::Config).with_state(node.cluster.clone()))
+        .merge(archive::routes().with_state(FromRef::from_ref(&state)))
+        .merge(images::routes().with_state(FromRef::from_ref(&state)))
+        .merge(networks::routes().with_state(FromRef::from_ref(&state)))
+        .merge(volumes::routes().with_state(FromRef::from_ref(&state)))
+        .nest("/secrets", data::routes(DataKind::Secret).with_state(state.cluster.clone()))
+        .nest("/configs", data::routes(DataKind::Config).with_state(state.cluster.clone()))
         .fallback(not_found)
         .method_not_allowed_fallback(not_allowed)
-        .with_state(node)
+        .with_state(state)
 }
 
 fn cluster_routes() -> Router<ApiState> {

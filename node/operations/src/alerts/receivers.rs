@@ -35,8 +35,8 @@ pub enum ReceiverError {
 }
 
 /// Validates and stores a new receiver.
-pub async fn add(node: &ClusterAccess, request: AddReceiver) -> Result<ReceiverAdded, ReceiverError> {
-    node.check_manager()?;
+pub async fn add(cluster: &ClusterAccess, request: AddReceiver) -> Result<ReceiverAdded, ReceiverError> {
+    cluster.check_manager()?;
     let url = webhook::parse_url(&request.url)?;
     let host = url.host_str().unwrap_or_default().to_owned();
     let format = request.format.unwrap_or_else(|| webhook::format_for(&url));
@@ -46,9 +46,9 @@ pub async fn add(node: &ClusterAccess, request: AddReceiver) -> Result<ReceiverA
         return Err(ReceiverError::Delay);
     }
 
-    let views = node.views();
+    let views = cluster.views();
     let plain = Plain(url.as_str().as_bytes().to_vec());
-    let has_url = |receiver: &&Receiver| node.unwrap(&views, &receiver.url).as_ref() == Some(&plain);
+    let has_url = |receiver: &&Receiver| cluster.unwrap(&views, &receiver.url).as_ref() == Some(&plain);
     if let Some(Receiver { name, .. }) = views.monitoring.receivers.iter().find(has_url) {
         return Err(ReceiverError::Duplicate(name.clone()));
     }
@@ -66,16 +66,18 @@ pub async fn add(node: &ClusterAccess, request: AddReceiver) -> Result<ReceiverA
         delay_ms: delay.as_millis() as u64,
     };
 
-    let stored = node.apply(Command::Monitoring(MonitoringCommand::AddReceiver(receiver))).await?.into();
+    let stored = cluster.apply(Command::Monitoring(MonitoringCommand::AddReceiver(receiver))).await?.into();
     Ok(ReceiverAdded { name: name.to_string(), stored })
 }
 
 /// Sends a test message from this node, without retries. A success clears the receiver's last error.
-pub async fn test(node: &ClusterAccess, receiver: &Receiver) -> Result<(), ReceiverError> {
-    let sent = async { Webhook::of(node, &node.views(), receiver)?.send(&Message::test(node)).await };
+pub async fn test(cluster: &ClusterAccess, receiver: &Receiver) -> Result<(), ReceiverError> {
+    let sent = async { Webhook::of(cluster, &cluster.views(), receiver)?.send(&Message::test(cluster)).await };
     sent.await.map_err(|reason| ReceiverError::Test { name: receiver.name.clone(), reason })?;
 
-    node.apply(Command::Monitoring(MonitoringCommand::RecordDelivery { receiver: receiver.id, error: None })).await?;
+    cluster
+        .apply(Command::Monitoring(MonitoringCommand::RecordDelivery { receiver: receiver.id, error: None }))
+        .await?;
     Ok(())
 }
 

@@ -78,7 +78,7 @@ pub(super) struct Message {
 
 impl Message {
     /// Describes an alert. `problem` is `None` if the alert is resolved.
-    pub(super) fn new(node: &ClusterAccess, alert: &SentAlert, problem: Option<&Problem>) -> Self {
+    pub(super) fn new(cluster: &ClusterAccess, alert: &SentAlert, problem: Option<&Problem>) -> Self {
         let id = hash::id128("alert-id", &[alert.name().as_bytes(), &alert.occurrence.to_be_bytes()]);
         let field = |get: fn(&Problem) -> &String| problem.map(get).cloned().unwrap_or_default();
 
@@ -93,23 +93,23 @@ impl Message {
             command: field(|problem| &problem.command),
             since: rfc3339(alert.since_ms),
             is_critical: problem.is_some_and(|problem| problem.kind.is_critical()),
-            ..Self::test(node)
+            ..Self::test(cluster)
         }
     }
 
-    pub(super) fn test(node: &ClusterAccess) -> Self {
+    pub(super) fn test(cluster: &ClusterAccess) -> Self {
         Self {
             id: ObjectId(random()).to_string(),
             status: "test",
             kind: "test".to_owned(),
-            subject: node.about.name.to_string(),
+            subject: cluster.about.name.to_string(),
             summary: "This is a test alert from shoal".to_owned(),
             cause: String::new(),
             advice: String::new(),
             command: String::new(),
             since: rfc3339(now_ms()),
-            cluster: shoal_mesh::identity::short(&node.about.shoal),
-            node: node.about.name.to_string(),
+            cluster: shoal_mesh::identity::short(&cluster.about.shoal),
+            node: cluster.about.name.to_string(),
             is_critical: false,
         }
     }
@@ -134,8 +134,8 @@ pub(super) struct Webhook {
 }
 
 impl Webhook {
-    pub(super) fn of(node: &ClusterAccess, views: &Views, receiver: &Receiver) -> Result<Self, DeliveryError> {
-        let plain = node.unwrap(views, &receiver.url).ok_or(DeliveryError::NoKey)?;
+    pub(super) fn of(cluster: &ClusterAccess, views: &Views, receiver: &Receiver) -> Result<Self, DeliveryError> {
+        let plain = cluster.unwrap(views, &receiver.url).ok_or(DeliveryError::NoKey)?;
         let url = parse_url(&String::from_utf8_lossy(&plain.0))?;
         Ok(Self { url, format: receiver.format.parse().unwrap_or(AlertFormat::Json) })
     }

@@ -107,6 +107,7 @@ fn conditions_of_a_down_node_are_not_resolved() {
     views.conditions.insert(node(1), vec![condition("the disk of /data is nearly full: free it"), condition("other")]);
 
     assert_eq!(kinds(&views, "node-a", NOW_MS), ["disk-full", "node-condition"]);
+    assert!(of_cluster(&views, NOW_MS).iter().any(|problem| problem.cause == "the disk of /data is nearly full"));
     assert!(is_hidden(&views, "disk-full", "node-c"));
     assert!(!is_hidden(&views, "disk-full", "node-a") && !is_hidden(&views, "node-down", "node-c"));
 }

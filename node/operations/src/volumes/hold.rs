@@ -44,11 +44,11 @@ pub(super) struct Hold {
 impl Hold {
     /// Asks a node to stop its tasks that mount these volumes.
     pub(super) async fn begin(
-        node: &ClusterAccess,
+        cluster: &ClusterAccess,
         at: NodeId,
         names: BTreeSet<VolumeName>,
     ) -> Result<Self, HoldError> {
-        let session = (node.task_router)(at).storage(StorageRequest::Hold(names)).await?;
+        let session = (cluster.task_router)(at).storage(StorageRequest::Hold(names)).await?;
         let input = session.input.clone();
         let renewing = tokio::spawn(async move {
             while input.send(SessionInput::Data(HoldMessage::Renew.bytes())).await.is_ok() {

@@ -40,12 +40,12 @@ pub enum ImportError {
 
 /// Chooses the node that receives an archive. The default is the volume's node if it is up, and otherwise this node.
 pub fn destination(
-    node: &ClusterAccess,
+    cluster: &ClusterAccess,
     name: &VolumeName,
     requested: Option<NodeId>,
     force: bool,
 ) -> Result<NodeId, ImportError> {
-    let views = node.views();
+    let views = cluster.views();
     if let Some(holder) = views.volumes.get(name) {
         if views.member(holder).is_some_and(|member| member.state.is_up()) {
             if requested.is_some_and(|requested| requested != *holder) {
@@ -59,7 +59,7 @@ pub fn destination(
             return Err(ImportError::HolderDown { name: name.clone(), node: node_name(&views, holder) });
         }
     }
-    Ok(requested.unwrap_or(node.about.id))
+    Ok(requested.unwrap_or(cluster.about.id))
 }
 
 /// Extracts an archive into a volume on node `at`, and records that node as its location unless it is local.

@@ -90,8 +90,8 @@ pub async fn of(node: &VolumeAccess, at: NodeId, request: InventoryRequest) -> R
     received.map_err(|_| InventoryError::Timeout)?
 }
 
-async fn receive(node: &ClusterAccess, at: NodeId, request: InventoryRequest) -> Result<Inventory, InventoryError> {
-    let session = (node.task_router)(at).storage(StorageRequest::Inventory(request)).await?;
+async fn receive(cluster: &ClusterAccess, at: NodeId, request: InventoryRequest) -> Result<Inventory, InventoryError> {
+    let session = (cluster.task_router)(at).storage(StorageRequest::Inventory(request)).await?;
     let mut pieces = std::pin::pin!(output(session));
 
     let mut bytes = Vec::new();

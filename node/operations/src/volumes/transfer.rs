@@ -35,13 +35,13 @@ pub enum TransferError {
 }
 
 /// Starts a request on the node `at`.
-pub async fn open(node: &ClusterAccess, at: NodeId, request: VolumeRequest) -> Result<Session, TransferError> {
-    let views = node.views();
+pub async fn open(cluster: &ClusterAccess, at: NodeId, request: VolumeRequest) -> Result<Session, TransferError> {
+    let views = cluster.views();
     let name = node_name(&views, &at);
-    if at != node.about.id && views.member(&at).is_some_and(|member| member.meta.rules() < Rules::V5) {
+    if at != cluster.about.id && views.member(&at).is_some_and(|member| member.meta.rules() < Rules::V5) {
         return Err(TransferError::EarlierRelease { node: name });
     }
-    (node.task_router)(at).volume(request).await.map_err(|reason| TransferError::Refused { node: name, reason })
+    (cluster.task_router)(at).volume(request).await.map_err(|reason| TransferError::Refused { node: name, reason })
 }
 
 /// Sends an archive to an import session. The import is completed only if `confirm` succeeds at the end of the

@@ -51,8 +51,8 @@ async fn image_named(node: &ContainerAccess, name: &str) -> Option<Image> {
 }
 
 /// Fetches a container's configuration and state from the task's node.
-pub(crate) async fn details(node: &ClusterAccess, task: &TaskView) -> Result<Box<Details>, ApiError> {
-    match ask(node, task, TaskRequest::Details).await? {
+pub(crate) async fn details(cluster: &ClusterAccess, task: &TaskView) -> Result<Box<Details>, ApiError> {
+    match ask(cluster, task, TaskRequest::Details).await? {
         TaskResponse::Details(details) => Ok(details),
         TaskResponse::Sample(_) | TaskResponse::Processes(_) | TaskResponse::Done | TaskResponse::Ended(_) => {
             Err(unexpected())
@@ -61,8 +61,8 @@ pub(crate) async fn details(node: &ClusterAccess, task: &TaskView) -> Result<Box
 }
 
 /// Sends a request to the task's node.
-async fn ask(node: &ClusterAccess, task: &TaskView, request: TaskRequest) -> Result<TaskResponse, ApiError> {
-    Ok((node.task_router)(task.node).request(task.report.id, request).await?)
+async fn ask(cluster: &ClusterAccess, task: &TaskView, request: TaskRequest) -> Result<TaskResponse, ApiError> {
+    Ok((cluster.task_router)(task.node).request(task.report.id, request).await?)
 }
 
 pub(super) fn unexpected() -> ApiError {

@@ -47,27 +47,27 @@ pub(crate) const STDERR: u8 = 2;
 
 /// `GET /services/{id}/logs`
 pub(crate) async fn service(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<Response, ApiError> {
     let options = Options::read(&params)?;
-    let views = node.views();
+    let views = cluster.views();
     let service = lookup::service(&views, &id)?;
     check_readable(&service.spec.task.container)?;
     let tty = service.spec.task.container.tty;
-    Ok(answer(node.clone(), Scope::Service(service.id), options, tty))
+    Ok(answer(cluster.clone(), Scope::Service(service.id), options, tty))
 }
 
 /// `GET /tasks/{id}/logs`
 pub(crate) async fn task(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<Response, ApiError> {
     let options = Options::read(&params)?;
-    let task = lookup::task(&node.views(), &id)?.clone();
-    of_task(node, &task, options).await
+    let task = lookup::task(&cluster.views(), &id)?.clone();
+    of_task(cluster, &task, options).await
 }
 
 /// `GET /containers/{id}/logs`
@@ -83,14 +83,14 @@ pub(crate) async fn container(
     }
 }
 
-async fn of_task(node: ClusterAccess, task: &TaskView, options: Options) -> Result<Response, ApiError> {
-    if let Some(spec) = spec_of_task(&node.views(), task) {
+async fn of_task(cluster: ClusterAccess, task: &TaskView, options: Options) -> Result<Response, ApiError> {
+    if let Some(spec) = spec_of_task(&cluster.views(), task) {
         check_readable(&spec.container)?;
     }
 
     // Fetch the details first, to return 404 for a missing container and to learn whether it has a terminal.
-    let details = containers::details(&node, task).await?;
-    Ok(answer(node, Scope::Task(task.report.id), options, details.spec.tty))
+    let details = containers::details(&cluster, task).await?;
+    Ok(answer(cluster, Scope::Task(task.report.id), options, details.spec.tty))
 }
 
 fn check_readable(container: &ContainerOptions) -> Result<(), ApiError> {
@@ -100,9 +100,9 @@ fn check_readable(container: &ContainerOptions) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn answer(node: ClusterAccess, scope: Scope, options: Options, tty: bool) -> Response {
+fn answer(cluster: ClusterAccess, scope: Scope, options: Options, tty: bool) -> Response {
     let (sender, frames) = mpsc::channel(WAITING_MAX);
-    trace::spawn(follow(node, scope, options, tty, sender));
+    trace::spawn(follow(cluster, scope, options, tty, sender));
     let stream = futures::stream::unfold(frames, |mut frames| async move {
         let frame: Bytes = frames.recv().await?;
         Some((Ok::<_, Infallible>(frame), frames))

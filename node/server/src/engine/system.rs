@@ -31,10 +31,10 @@ pub(crate) fn version_text(version: (u32, u32)) -> String {
 }
 
 /// `GET /_ping`
-pub(crate) async fn ping(State(node): State<ClusterAccess>) -> Response {
-    let swarm = match node.role() {
-        _ if node.is_locked() => "locked",
-        _ if node.is_waiting() => "inactive",
+pub(crate) async fn ping(State(cluster): State<ClusterAccess>) -> Response {
+    let swarm = match cluster.role() {
+        _ if cluster.is_locked() => "locked",
+        _ if cluster.is_waiting() => "inactive",
         Role::Manager => "active/manager",
         Role::Worker => "active/worker",
     };
@@ -48,9 +48,9 @@ pub(crate) async fn ping(State(node): State<ClusterAccess>) -> Response {
 }
 
 /// `GET /version`
-pub(crate) async fn version(State(node): State<ClusterAccess>) -> Json<SystemVersion> {
-    let views = node.views();
-    let (os, arch) = platform(&views, &node);
+pub(crate) async fn version(State(cluster): State<ClusterAccess>) -> Json<SystemVersion> {
+    let views = cluster.views();
+    let (os, arch) = platform(&views, &cluster);
     let details = [
         ("ApiVersion", version_text(API_VERSION)),
         ("MinAPIVersion", version_text(API_VERSION_MIN)),
@@ -149,9 +149,9 @@ pub(crate) async fn info(State(node): State<ContainerAccess>) -> Json<SystemInfo
     })
 }
 
-fn swarm_block(views: &Views, node: &ClusterAccess) -> SwarmInfo {
-    if node.is_waiting() {
-        let state = if node.is_locked() { LocalNodeState::LOCKED } else { LocalNodeState::INACTIVE };
+fn swarm_block(views: &Views, cluster: &ClusterAccess) -> SwarmInfo {
+    if cluster.is_waiting() {
+        let state = if cluster.is_locked() { LocalNodeState::LOCKED } else { LocalNodeState::INACTIVE };
         return SwarmInfo {
             node_id: Some(String::new()),
             node_addr: Some(String::new()),
@@ -162,13 +162,13 @@ fn swarm_block(views: &Views, node: &ClusterAccess) -> SwarmInfo {
         };
     }
 
-    let is_manager = node.role() == Role::Manager;
+    let is_manager = cluster.role() == Role::Manager;
     let count = |count: usize| Some(signed(count));
     let managers = || views.listed().filter(|member| member.meta.role == Role::Manager);
     let peer =
         |member: &Member| PeerNode { node_id: Some(member.id.to_string()), addr: Some(member.meta.gossip.to_string()) };
-    let own = views.member(&node.about.id);
-    let is_removed = node.is_removed();
+    let own = views.member(&cluster.about.id);
+    let is_removed = cluster.is_removed();
     let state = if is_removed {
         LocalNodeState::ERROR
     } else if views.settled {
@@ -178,7 +178,7 @@ fn swarm_block(views: &Views, node: &ClusterAccess) -> SwarmInfo {
     };
 
     SwarmInfo {
-        node_id: Some(node.about.id.to_string()),
+        node_id: Some(cluster.about.id.to_string()),
         node_addr: own.map(|own| own.meta.gossip.ip().to_canonical().to_string()),
         local_node_state: Some(state),
         control_available: Some(is_manager),
@@ -186,7 +186,7 @@ fn swarm_block(views: &Views, node: &ClusterAccess) -> SwarmInfo {
         remote_managers: Some(managers().map(peer).collect()),
         nodes: count(views.listed().count()),
         managers: count(managers().count()),
-        cluster: Some(settings::cluster(node)),
+        cluster: Some(settings::cluster(cluster)),
     }
 }
 
@@ -194,8 +194,8 @@ fn software() -> &'static str {
     env!("CARGO_PKG_VERSION")
 }
 
-fn platform(views: &Views, node: &ClusterAccess) -> (String, String) {
-    let own = views.member(&node.about.id).map(|own| (own.meta.os.clone(), own.meta.architecture.clone()));
+fn platform(views: &Views, cluster: &ClusterAccess) -> (String, String) {
+    let own = views.member(&cluster.about.id).map(|own| (own.meta.os.clone(), own.meta.architecture.clone()));
     own.unwrap_or_else(|| (std::env::consts::OS.to_owned(), std::env::consts::ARCH.to_owned()))
 }
 

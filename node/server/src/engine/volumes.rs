@@ -199,8 +199,8 @@ impl From<VolumeError> for ApiError {
     }
 }
 
-fn not_here(views: &Views, node: &ClusterAccess, name: &VolumeName) -> ApiError {
-    match views.volumes.get(name).filter(|holder| **holder != node.about.id) {
+fn not_here(views: &Views, cluster: &ClusterAccess, name: &VolumeName) -> ApiError {
+    match views.volumes.get(name).filter(|holder| **holder != cluster.about.id) {
         Some(holder) => {
             let state = waits::state_of(views, holder).map(|state| format!(", which {state}")).unwrap_or_default();
             let holder = lookup::node_name(views, holder);
@@ -213,14 +213,14 @@ fn not_here(views: &Views, node: &ClusterAccess, name: &VolumeName) -> ApiError 
     }
 }
 
-fn show(views: &Views, node: &ClusterAccess, volume: &Volume) -> ShownVolume {
+fn show(views: &Views, cluster: &ClusterAccess, volume: &Volume) -> ShownVolume {
     let is_local = volume.about.is_local;
-    let holder = views.volumes.get(&volume.name).filter(|holder| !is_local || **holder == node.about.id);
+    let holder = views.volumes.get(&volume.name).filter(|holder| !is_local || **holder == cluster.about.id);
     let share = views.shares.get(&volume.name).filter(|_| !is_local);
     let options = share.or(volume.about.options.as_ref());
     let status = match holder {
         _ if share.is_some() => Some("any".to_owned()),
-        Some(holder) if *holder == node.about.id => None,
+        Some(holder) if *holder == cluster.about.id => None,
         Some(holder) => Some(lookup::node_name(views, holder)),
         None => Some("none".to_owned()),
     };

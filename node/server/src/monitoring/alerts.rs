@@ -17,9 +17,9 @@ use crate::http::error::ApiError;
 use crate::http::params::Segment;
 
 /// `GET /shoal/alerts`
-pub(crate) async fn list(State(node): State<ClusterAccess>) -> Result<Json<Vec<ShownReceiver>>, ApiError> {
-    node.check_manager()?;
-    let views = node.views();
+pub(crate) async fn list(State(cluster): State<ClusterAccess>) -> Result<Json<Vec<ShownReceiver>>, ApiError> {
+    cluster.check_manager()?;
+    let views = cluster.views();
 
     let show = |receiver: &Receiver| {
         let alerts = views.monitoring.alerts.iter();
@@ -38,27 +38,27 @@ pub(crate) async fn list(State(node): State<ClusterAccess>) -> Result<Json<Vec<S
 
 /// `POST /shoal/alerts`
 pub(crate) async fn add(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Parsed(request): Parsed<AddReceiver>,
 ) -> Result<(StatusCode, Extension<Created>, Json<ReceiverAdded>), ApiError> {
-    let added = receivers::add(&node, request).await?;
+    let added = receivers::add(&cluster, request).await?;
     Ok((StatusCode::CREATED, Extension(Created(added.name.clone())), Json(added)))
 }
 
 /// `DELETE /shoal/alerts/{name}`
 pub(crate) async fn remove(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Segment(name): Segment,
 ) -> Result<Json<Stored>, ApiError> {
-    let name = find(&node.views(), &name)?.name.clone();
-    Ok(Json(node.apply(Command::Monitoring(MonitoringCommand::RemoveReceiver(name))).await?.into()))
+    let name = find(&cluster.views(), &name)?.name.clone();
+    Ok(Json(cluster.apply(Command::Monitoring(MonitoringCommand::RemoveReceiver(name))).await?.into()))
 }
 
 /// `POST /shoal/alerts/{name}/test`: sends a test message from this node, without retries.
-pub(crate) async fn test(State(node): State<ClusterAccess>, Segment(name): Segment) -> Result<StatusCode, ApiError> {
-    node.check_manager()?;
-    let views = node.views();
-    receivers::test(&node, find(&views, &name)?).await?;
+pub(crate) async fn test(State(cluster): State<ClusterAccess>, Segment(name): Segment) -> Result<StatusCode, ApiError> {
+    cluster.check_manager()?;
+    let views = cluster.views();
+    receivers::test(&cluster, find(&views, &name)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

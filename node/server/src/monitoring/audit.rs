@@ -93,10 +93,10 @@ impl Drop for Recording<'_> {
     }
 }
 
-pub(super) fn new_entry(node: &ClusterAccess, user: &str, action: &str, target: &str) -> AuditEntry {
+pub(super) fn new_entry(cluster: &ClusterAccess, user: &str, action: &str, target: &str) -> AuditEntry {
     AuditEntry {
         time_ms: now_ms(),
-        node: node.about.name.to_string(),
+        node: cluster.about.name.to_string(),
         user: user.to_owned(),
         action: action.to_owned(),
         target: target.to_owned(),

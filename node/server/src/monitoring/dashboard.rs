@@ -130,11 +130,11 @@ impl DashboardServer {
 
 /// `POST /shoal/dashboard`
 pub(crate) async fn create_link(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Extension(server): Extension<Arc<DashboardServer>>,
     Parsed(request): Parsed<NewLink>,
 ) -> Result<Json<Link>, ApiError> {
-    node.check_manager()?;
+    cluster.check_manager()?;
     let valid = request.valid_ms.map_or(VALID_DEFAULT, Duration::from_millis);
     if valid.is_zero() || valid > VALID_MAX {
         return Err(ApiError::BadRequest("the TTL must be greater than 0s and at most 2160h".to_owned()));
@@ -142,7 +142,7 @@ pub(crate) async fn create_link(
 
     let address = server.listen().await.map_err(|error| ApiError::internal(&error))?;
     let origin = server.config.url.clone().unwrap_or_else(|| {
-        let advertised = status::advertised(&node.views(), &node.about).parse::<SocketAddr>();
+        let advertised = status::advertised(&cluster.views(), &cluster.about).parse::<SocketAddr>();
         let ip = advertised.ok().filter(|_| address.ip().is_unspecified()).unwrap_or(address).ip();
         format!("http://{}", SocketAddr::new(ip, address.port()))
     });
@@ -154,12 +154,12 @@ pub(crate) async fn create_link(
 
 /// `DELETE /shoal/dashboard`: signs out all browsers, and revokes the unused links of all managers.
 pub(crate) async fn sign_out_all(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Extension(server): Extension<Arc<DashboardServer>>,
 ) -> Result<Json<Stored>, ApiError> {
     let revocation = server.dashboard.revoke_links();
-    node.apply(Command::Monitoring(MonitoringCommand::RemoveLogins(None))).await?;
-    Ok(Json(node.apply(Command::Monitoring(MonitoringCommand::AddLogin(revocation))).await?.into()))
+    cluster.apply(Command::Monitoring(MonitoringCommand::RemoveLogins(None))).await?;
+    Ok(Json(cluster.apply(Command::Monitoring(MonitoringCommand::AddLogin(revocation))).await?.into()))
 }
 
 /// Parses the value of `--dashboard-url` into an origin.

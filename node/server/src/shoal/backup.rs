@@ -13,7 +13,7 @@ use crate::http::peer::Peer;
 
 /// `POST /shoal/backup?pause=MS&images=1`. It is not a GET, because read-only socket proxies forward those.
 pub async fn create(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     peer: Option<Extension<Peer>>,
     params: Params,
 ) -> Result<Response, ApiError> {
@@ -24,8 +24,8 @@ pub async fn create(
         ));
     }
 
-    let data_dir = node.about.data_dir.clone();
+    let data_dir = cluster.about.data_dir.clone();
     let request = NodeBackup { data_dir, pause: pause_limit(&params)?, images: params.flag("images") };
-    let session = (node.task_router)(node.about.id).volume(VolumeRequest::Backup(request)).await;
+    let session = (cluster.task_router)(cluster.about.id).volume(VolumeRequest::Backup(request)).await;
     snapshot_response(session.map_err(|error| ApiError::internal(&error))?).await
 }

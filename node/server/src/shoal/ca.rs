@@ -16,9 +16,9 @@ use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 use crate::swarm::trust::{members, new_root};
 
-pub(crate) async fn show(State(node): State<ClusterAccess>) -> Json<Ca> {
-    let views = node.views();
-    let root = node.root_certificate(&views);
+pub(crate) async fn show(State(cluster): State<ClusterAccess>) -> Json<Ca> {
+    let views = cluster.views();
+    let root = cluster.root_certificate(&views);
     let trust = &views.trust;
 
     let holder = |member: &Member| Holder {
@@ -43,21 +43,21 @@ pub(crate) async fn show(State(node): State<ClusterAccess>) -> Json<Ca> {
 }
 
 pub(crate) async fn rotate(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Parsed(Rotation { certificate, key, distrust }): Parsed<Rotation>,
 ) -> Result<Json<Stored>, ApiError> {
-    node.check_manager()?;
-    let root = new_root(&node, certificate.as_deref(), key.as_deref())?;
-    if distrust && root.certificate() == node.root_certificate(&node.views()) {
+    cluster.check_manager()?;
+    let root = new_root(&cluster, certificate.as_deref(), key.as_deref())?;
+    if distrust && root.certificate() == cluster.root_certificate(&cluster.views()) {
         let message = "cannot distrust the old root: the given certificate is the current root";
         return Err(ApiError::BadRequest(message.to_owned()));
     }
-    Ok(Json(node.trust(root.rotation(distrust)).await?.into()))
+    Ok(Json(cluster.trust(root.rotation(distrust)).await?.into()))
 }
 
 /// `POST /shoal/ca/request`: returns a certificate signing request in PEM format.
-pub async fn request(State(node): State<ClusterAccess>) -> Result<Json<String>, ApiError> {
+pub async fn request(State(cluster): State<ClusterAccess>) -> Result<Json<String>, ApiError> {
     let (request, key) = NewRoot::request().map_err(|error| ApiError::internal(&error))?;
-    node.trust(TrustCommand::KeepRequest(key)).await?;
+    cluster.trust(TrustCommand::KeepRequest(key)).await?;
     Ok(Json(request))
 }

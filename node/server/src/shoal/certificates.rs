@@ -22,16 +22,16 @@ const EMAIL_BYTES_MAX: usize = 254;
 const TRUSTED_BYTES_MAX: usize = 32 * 1024;
 
 /// `GET /shoal/certificates`
-pub(crate) async fn list(State(node): State<ClusterAccess>) -> Json<Vec<ShownCertificate>> {
-    Json(status::list(&node.views(), now_ms()))
+pub(crate) async fn list(State(cluster): State<ClusterAccess>) -> Json<Vec<ShownCertificate>> {
+    Json(status::list(&cluster.views(), now_ms()))
 }
 
 /// `GET /shoal/certificates/{host}`: if an order has failed, this node also checks DNS and port 80 now.
 pub(crate) async fn explain(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Segment(host): Segment,
 ) -> Result<Json<ShownCertificate>, ApiError> {
-    let views = node.views();
+    let views = cluster.views();
     let host = find(&views, &host)?;
     let mut shown = with_schedule(&views, |schedule| status::of_host(&views, schedule, host));
 
@@ -42,14 +42,17 @@ pub(crate) async fn explain(
 }
 
 /// `POST /shoal/certificates/{host}/renew`: requests an attempt now, unless a rate limit forbids it.
-pub(crate) async fn renew(State(node): State<ClusterAccess>, Segment(host): Segment) -> Result<Json<Stored>, ApiError> {
-    node.check_manager()?;
-    let views = node.views();
+pub(crate) async fn renew(
+    State(cluster): State<ClusterAccess>,
+    Segment(host): Segment,
+) -> Result<Json<Stored>, ApiError> {
+    cluster.check_manager()?;
+    let views = cluster.views();
     let host = find(&views, &host)?;
 
     let order = with_schedule(&views, |schedule| requested(&views, schedule, host)).map_err(ApiError::Conflict)?;
     let command = CertificateCommand::WriteOrder { order: Box::new(order), key: None };
-    Ok(Json(node.apply(Command::Certificate(command)).await?.into()))
+    Ok(Json(cluster.apply(Command::Certificate(command)).await?.into()))
 }
 
 fn requested(views: &Views, schedule: Schedule<'_>, host: &str) -> Result<Order, String> {
@@ -80,19 +83,19 @@ fn find<'a>(views: &'a Views, host: &str) -> Result<&'a str, ApiError> {
 }
 
 /// `GET /shoal/acme`
-pub(crate) async fn settings(State(node): State<ClusterAccess>) -> Json<Acme> {
-    let AcmeSettings { is_enabled, directory, email, trusted_pem } = node.views().certificates.acme();
+pub(crate) async fn settings(State(cluster): State<ClusterAccess>) -> Json<Acme> {
+    let AcmeSettings { is_enabled, directory, email, trusted_pem } = cluster.views().certificates.acme();
     Json(Acme { enabled: is_enabled, directory, email, directory_ca: trusted_pem })
 }
 
 /// `POST /shoal/acme`
 pub(crate) async fn configure(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Parsed(update): Parsed<UpdateAcme>,
 ) -> Result<Json<Stored>, ApiError> {
-    node.check_manager()?;
-    let settings = updated(node.views().certificates.acme(), update).map_err(ApiError::BadRequest)?;
-    Ok(Json(node.apply(Command::Certificate(CertificateCommand::Configure(settings))).await?.into()))
+    cluster.check_manager()?;
+    let settings = updated(cluster.views().certificates.acme(), update).map_err(ApiError::BadRequest)?;
+    Ok(Json(cluster.apply(Command::Certificate(CertificateCommand::Configure(settings))).await?.into()))
 }
 
 fn updated(mut settings: AcmeSettings, update: UpdateAcme) -> Result<AcmeSettings, String> {

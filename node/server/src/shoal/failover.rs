@@ -17,8 +17,8 @@ use crate::http::error::ApiError;
 const DELAY_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// `POST /shoal/failover/now`
-pub async fn take_over(State(node): State<ClusterAccess>) -> Result<Json<TakenOver>, ApiError> {
-    let views = node.views();
+pub async fn take_over(State(cluster): State<ClusterAccess>) -> Result<Json<TakenOver>, ApiError> {
+    let views = cluster.views();
     let is_undecided = views.members.iter().any(|member| member.state == MemberState::Suspect);
     let missing: Vec<_> = views.listed().filter(|member| !member.state.is_up()).collect();
     if !views.settled || is_undecided || (missing.is_empty() && views.standing.is_isolated()) {
@@ -26,7 +26,7 @@ pub async fn take_over(State(node): State<ClusterAccess>) -> Result<Json<TakenOv
         return Err(ApiError::Conflict(text.to_owned()));
     }
 
-    commands::apply(&node.commands, Command::TakeOver).await?;
+    commands::apply(&cluster.commands, Command::TakeOver).await?;
     let nodes = missing.iter().filter(|member| !views.removed.contains_key(&member.id));
     let fenced = views.services.iter().filter(|service| service.spec.is_fenced() && !views.majority);
     Ok(Json(TakenOver {
@@ -36,17 +36,17 @@ pub async fn take_over(State(node): State<ClusterAccess>) -> Result<Json<TakenOv
 }
 
 /// `GET /shoal/failover/delay`
-pub(crate) async fn delay(State(node): State<ClusterAccess>) -> Json<FailoverDelay> {
-    Json(FailoverDelay { seconds: failover_delay(&node.views().settings.verbatim).as_secs() })
+pub(crate) async fn delay(State(cluster): State<ClusterAccess>) -> Json<FailoverDelay> {
+    Json(FailoverDelay { seconds: failover_delay(&cluster.views().settings.verbatim).as_secs() })
 }
 
 /// `POST /shoal/failover/delay`
 pub(crate) async fn set_delay(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Parsed(FailoverDelay { seconds }): Parsed<FailoverDelay>,
 ) -> Result<Json<Stored>, ApiError> {
     let delay = Duration::from_secs(seconds);
-    let mut settings = node.views().settings.clone();
+    let mut settings = cluster.views().settings.clone();
 
     if delay.is_zero() {
         settings.verbatim.remove(HEARTBEAT);
@@ -56,6 +56,7 @@ pub(crate) async fn set_delay(
         return Err(ApiError::BadRequest("the failover delay must be 0s, or between 15s and 24h".to_owned()));
     }
 
-    let applied = node.apply(Command::UpdateSettings { version: settings.index, verbatim: settings.verbatim }).await?;
+    let applied =
+        cluster.apply(Command::UpdateSettings { version: settings.index, verbatim: settings.verbatim }).await?;
     Ok(Json(applied.into()))
 }

@@ -22,14 +22,18 @@ const LINE_BYTES_MAX: usize = 400;
 ///
 /// If that task has no probe yet, or the slot is waiting for a restart, this returns the probe that made the previous
 /// task unhealthy.
-pub(super) async fn failed_probe(node: &ClusterAccess, views: &Views, slot: (ServiceId, u32)) -> Option<FailedProbe> {
+pub(super) async fn failed_probe(
+    cluster: &ClusterAccess,
+    views: &Views,
+    slot: (ServiceId, u32),
+) -> Option<FailedProbe> {
     // The views list the live tasks of a slot first, and then the finished tasks. Each group starts with the newest.
     let in_slot = |task: &&TaskView| (task.report.service, task.report.slot) == slot && task.reachable;
     let tasks: Vec<&TaskView> = views.tasks.iter().filter(in_slot).collect();
     let (finished, live): (Vec<_>, Vec<_>) = tasks.into_iter().partition(|task| task.report.state.is_final());
 
     if let Some(task) = live.iter().find(|task| task.desired).or(live.first()) {
-        if let Some(health) = health_of(node, task).await.filter(|health| !health.probes.is_empty()) {
+        if let Some(health) = health_of(cluster, task).await.filter(|health| !health.probes.is_empty()) {
             return describe(task, &health);
         }
         if task.report.state == TaskState::Running {
@@ -38,12 +42,12 @@ pub(super) async fn failed_probe(node: &ClusterAccess, views: &Views, slot: (Ser
     }
 
     let task = finished.first().filter(|task| task.report.state == TaskState::Failed)?;
-    let health = health_of(node, task).await.filter(|health| health.status == HealthStatus::Unhealthy)?;
+    let health = health_of(cluster, task).await.filter(|health| health.status == HealthStatus::Unhealthy)?;
     describe(task, &health)
 }
 
-async fn health_of(node: &ClusterAccess, task: &TaskView) -> Option<Health> {
-    timeout(NODE_TIMEOUT, containers::details(node, task)).await.ok()?.ok()?.health
+async fn health_of(cluster: &ClusterAccess, task: &TaskView) -> Option<Health> {
+    timeout(NODE_TIMEOUT, containers::details(cluster, task)).await.ok()?.ok()?.health
 }
 
 fn describe(task: &TaskView, health: &Health) -> Option<FailedProbe> {

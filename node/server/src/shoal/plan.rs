@@ -29,11 +29,11 @@ const ASSIGNED_MAX: usize = 100_000;
 const WAITS: &str = "; it waits for room there, which a running task of an unassigned slot still occupies";
 
 /// `GET /shoal/plan?change=fail:NODE,drain:NODE,join:N:LABEL=VALUE:…`
-pub(crate) async fn plan(State(node): State<ClusterAccess>, params: Params) -> Result<Json<PlanAnswer>, ApiError> {
-    let views = node.views();
+pub(crate) async fn plan(State(cluster): State<ClusterAccess>, params: Params) -> Result<Json<PlanAnswer>, ApiError> {
+    let views = cluster.views();
     let texts = params.text("change").unwrap_or_default().split(',').filter(|text| !text.is_empty());
     let changes: Vec<Change> =
-        texts.take(CHANGES_MAX).map(|text| change(&views, node.about.id, text)).collect::<Result<_, _>>()?;
+        texts.take(CHANGES_MAX).map(|text| change(&views, cluster.about.id, text)).collect::<Result<_, _>>()?;
 
     // This takes about a second for the largest clusters.
     let computed = trace::spawn_blocking(move || answer(&views, &changes)).await;

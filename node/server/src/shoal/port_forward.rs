@@ -32,21 +32,21 @@ const KEEPALIVE: Duration = Duration::from_secs(5);
 const BUFFER_BYTES: usize = 64 << 10;
 
 pub async fn connect(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Segment(id): Segment,
     params: Params,
     mut request: Request,
 ) -> Result<impl IntoResponse, ApiError> {
-    node.check_manager()?;
+    cluster.check_manager()?;
     let port = u16::try_from(params.number("port")?).ok().filter(|port| *port != 0);
     let port = port.ok_or_else(|| ApiError::BadRequest("port must be a number from 1 to 65535".to_owned()))?;
     let upgrade = take_upgrade(&mut request)
         .ok_or_else(|| ApiError::BadRequest("this request needs the header `Upgrade: tcp`".to_owned()))?;
 
-    let views = node.views();
+    let views = cluster.views();
     let service = lookup::service(&views, &id)?;
     let mut first_error = None;
-    for address in addresses(&views, node.about.id, service) {
+    for address in addresses(&views, cluster.about.id, service) {
         match dial(SocketAddr::new(address, port)).await {
             Ok(task) => {
                 trace::spawn(relay(upgrade, task));

@@ -24,7 +24,7 @@ const SETUID_MESSAGES: [&str; 5] =
 const CAPABILITY_MESSAGES: [&str; 3] = ["operation not permitted", "are you root", "you must be root"];
 
 /// Returns advice if the output of a slot's last failed task suggests that a program needed new privileges.
-pub(super) async fn hint(node: &ClusterAccess, views: &Views, service: &Service, slot: u32) -> Option<String> {
+pub(super) async fn hint(cluster: &ClusterAccess, views: &Views, service: &Service, slot: u32) -> Option<String> {
     // The views list the finished tasks of a slot with the newest first.
     let in_slot = |task: &&TaskView| (task.report.service, task.report.slot) == (service.id, slot) && task.reachable;
     let last = views.tasks.iter().filter(in_slot).find(|task| task.report.state.is_final())?;
@@ -33,7 +33,7 @@ pub(super) async fn hint(node: &ClusterAccess, views: &Views, service: &Service,
     }
 
     let evidence =
-        async { Some((containers::details(node, last).await.ok()?.spec.user, last_output(node, last).await)) };
+        async { Some((containers::details(cluster, last).await.ok()?.spec.user, last_output(cluster, last).await)) };
     let (user, output) = timeout(NODE_TIMEOUT, evidence).await.ok()??;
     points_to_privileges(&user, &output).then(|| {
         format!(
@@ -44,7 +44,7 @@ pub(super) async fn hint(node: &ClusterAccess, views: &Views, service: &Service,
     })
 }
 
-async fn last_output(node: &ClusterAccess, task: &TaskView) -> String {
+async fn last_output(cluster: &ClusterAccess, task: &TaskView) -> String {
     let request = LogRequest {
         tasks: vec![task.report.id],
         tail: Some(LINES_MAX),
@@ -55,7 +55,7 @@ async fn last_output(node: &ClusterAccess, task: &TaskView) -> String {
         follow: false,
     };
 
-    let mut events = (node.task_router)(task.node).logs(request);
+    let mut events = (cluster.task_router)(task.node).logs(request);
     let mut lines = Vec::new();
     while lines.len() < LINES_MAX as usize
         && let Some(LogEvent::Lines(more)) = events.recv().await

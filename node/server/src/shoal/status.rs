@@ -87,10 +87,10 @@ pub fn advertised(views: &Views, about: &NodeInfo) -> String {
 
 /// `POST /shoal/upgrade`
 pub(crate) async fn hold_format(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Parsed(HoldFormat { hold }): Parsed<HoldFormat>,
 ) -> Result<StatusCode, ApiError> {
-    node.apply(Command::HoldFormat(hold)).await?;
+    cluster.apply(Command::HoldFormat(hold)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -119,30 +119,30 @@ fn upgrade(views: &Views) -> UpgradeStatus {
 }
 
 /// `GET /shoal/usage`: returns the last reported resource usage of each task, keyed by task ID.
-pub async fn usage(State(node): State<ClusterAccess>) -> Json<BTreeMap<String, Usage>> {
-    Json(node.views().usage.iter().map(|(task, usage)| (task.to_string(), *usage)).collect())
+pub async fn usage(State(cluster): State<ClusterAccess>) -> Json<BTreeMap<String, Usage>> {
+    Json(cluster.views().usage.iter().map(|(task, usage)| (task.to_string(), *usage)).collect())
 }
 
 /// Returns the views. If the members' digests differ, they may just be stale, so this first requests fresh digests.
-async fn compared(node: &ClusterAccess) -> Arc<Views> {
-    let mut views = node.views.clone();
+async fn compared(cluster: &ClusterAccess) -> Arc<Views> {
+    let mut views = cluster.views.clone();
     let ask = async {
         for (most, enough) in [(SAMPLE, SAMPLE / 2), (usize::MAX, usize::MAX)] {
             let is_enough = |views: &Arc<Views>| {
                 let agreeing = views.agreement.peers.values().filter(|peer| agrees(views, peer));
-                agreeing.count() >= enough || agreed(views, &node.about)
+                agreeing.count() >= enough || agreed(views, &cluster.about)
             };
-            if !is_enough(&node.views()) {
+            if !is_enough(&cluster.views()) {
                 let request = CommandRequest { command: Command::Compare { most }, answer: oneshot::channel().0 };
                 // If the command queue is full, the driver is busy and the comparison can be skipped.
-                let _ = node.commands.try_send(request);
+                let _ = cluster.commands.try_send(request);
                 let _ = views.wait_for(is_enough).await;
             }
         }
     };
 
     let _ = timeout(COMPARE_MAX, ask).await;
-    node.views()
+    cluster.views()
 }
 
 /// Returns `true` if this node has settled and all members that are up last reported the same digests as this node.
@@ -157,12 +157,12 @@ pub(crate) fn agrees(views: &Views, peer: &PeerAgreement) -> bool {
     peer.intent == views.agreement.intent && peer.plan == views.agreement.plan
 }
 
-fn own(views: &Views, node: &ClusterAccess) -> NodeStatus {
-    let about = &node.about;
+fn own(views: &Views, cluster: &ClusterAccess) -> NodeStatus {
+    let about = &cluster.about;
     NodeStatus {
         id: about.id.to_string(),
         name: about.name.to_string(),
-        role: role_word(node.role()).to_owned(),
+        role: role_word(cluster.role()).to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         settled: views.settled,
         started_ms: about.started_ms,

@@ -22,11 +22,11 @@ use crate::http::error::ApiError;
 use crate::lookup;
 
 /// `GET /shoal/conflicts`
-pub async fn list(State(node): State<ClusterAccess>) -> Result<Json<Value>, ApiError> {
-    let views = node.views();
+pub async fn list(State(cluster): State<ClusterAccess>) -> Result<Json<Value>, ApiError> {
+    let views = cluster.views();
     let written = views.conflicts.iter().map(|found| conflict(&views, found));
     let revoked = views.revoked_writes.iter().map(|found| Conflict { set_aside: true, ..conflict(&views, found) });
-    answer(&node, &written.chain(revoked).chain(ports::conflicts(&views)).collect::<Vec<_>>())
+    answer(&cluster, &written.chain(revoked).chain(ports::conflicts(&views)).collect::<Vec<_>>())
 }
 
 /// Returns the conflict for the named service, if there is one.

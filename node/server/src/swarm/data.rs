@@ -84,9 +84,13 @@ pub(crate) fn routes(kind: DataKind) -> Router<ClusterAccess> {
         .route("/{id}/update", post(move |node, id, params, spec| update(kind, node, id, params, spec)))
 }
 
-async fn list(kind: DataKind, State(node): State<ClusterAccess>, params: Params) -> Result<Json<Vec<Shown>>, ApiError> {
+async fn list(
+    kind: DataKind,
+    State(cluster): State<ClusterAccess>,
+    params: Params,
+) -> Result<Json<Vec<Shown>>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
-    let views = node.views();
+    let views = cluster.views();
     let matches = |data: &&Data| {
         let labels = data.labels.clone().into_iter().collect();
         filters.any("id", |prefix| data.id.to_string().starts_with(prefix))
@@ -95,21 +99,21 @@ async fn list(kind: DataKind, State(node): State<ClusterAccess>, params: Params)
             && filters.labels("label", in_map(&labels))
     };
 
-    Ok(Json(views.data(kind).values().filter(matches).map(|data| show(kind, &node, &views, data)).collect()))
+    Ok(Json(views.data(kind).values().filter(matches).map(|data| show(kind, &cluster, &views, data)).collect()))
 }
 
 async fn inspect(
     kind: DataKind,
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Segment(id): Segment,
 ) -> Result<Json<Shown>, ApiError> {
-    let views = node.views();
-    Ok(Json(show(kind, &node, &views, find(kind, &views, &id)?)))
+    let views = cluster.views();
+    Ok(Json(show(kind, &cluster, &views, find(kind, &views, &id)?)))
 }
 
 async fn create(
     kind: DataKind,
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Parsed(spec): Parsed<SecretSpec>,
 ) -> Result<(StatusCode, Json<DataCreated>), ApiError> {
     if spec.driver.is_some() {
@@ -133,7 +137,7 @@ async fn create(
         check_certificate(&new.labels, &bytes)?;
     }
 
-    node.apply(Command::CreateData { kind, new, plain: Plain(bytes), is_template }).await?;
+    cluster.apply(Command::CreateData { kind, new, plain: Plain(bytes), is_template }).await?;
     Ok((StatusCode::CREATED, Json(DataCreated { id: id.to_string() })))
 }
 
@@ -169,23 +173,23 @@ fn decode(kind: DataKind, text: &str) -> Result<Vec<u8>, ApiError> {
 
 async fn update(
     kind: DataKind,
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Segment(id): Segment,
     params: Params,
     Parsed(spec): Parsed<SecretSpec>,
 ) -> Result<StatusCode, ApiError> {
     // Check the role before comparing the data. Otherwise a worker's client could test guesses of the contents.
-    node.check_manager()?;
+    cluster.check_manager()?;
     let version = params.number("version")?;
     let labels: BTreeMap<String, String> = spec.labels.unwrap_or_default().into_iter().collect();
 
     let id = {
-        let views = node.views();
+        let views = cluster.views();
         let data = find(kind, &views, &id)?;
         let other_name = spec.name.as_ref().is_some_and(|name| name != data.name.as_str());
         let other_bytes = match spec.data.as_deref() {
             None | Some("") => false,
-            Some(text) => opened(&node, &views, data).as_ref() != Some(&decode(kind, text)?),
+            Some(text) => opened(&cluster, &views, data).as_ref() != Some(&decode(kind, text)?),
         };
         let other_templating = is_template(kind, spec.templating.as_ref())? && !data.spec.is_template;
         if other_name || other_bytes || other_templating || spec.driver.is_some() {
@@ -194,23 +198,23 @@ async fn update(
 
         let is_relabelled = labels.get(CERTIFICATE_LABEL) != data.labels.get(CERTIFICATE_LABEL);
         if kind == DataKind::Secret && is_relabelled {
-            check_certificate(&labels, &opened(&node, &views, data).unwrap_or_default())?;
+            check_certificate(&labels, &opened(&cluster, &views, data).unwrap_or_default())?;
         }
         data.id
     };
 
-    node.apply(Command::LabelData { kind, id, version, labels }).await?;
+    cluster.apply(Command::LabelData { kind, id, version, labels }).await?;
     Ok(StatusCode::OK)
 }
 
 /// `POST /shoal/secrets/{id or name}` and `POST /shoal/configs/{id or name}`: replaces the contents with `Data`.
 pub(crate) async fn replace(
     kind: DataKind,
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Segment(id): Segment,
     Parsed(spec): Parsed<SecretSpec>,
 ) -> Result<Json<Stored>, ApiError> {
-    let views = node.views();
+    let views = cluster.views();
     let data = find(kind, &views, &id)?;
     let id = data.id;
     let plain = Plain(decode(kind, &spec.data.unwrap_or_default())?);
@@ -221,22 +225,22 @@ pub(crate) async fn replace(
         check_certificate(&data.labels, &plain.0)?;
     }
 
-    Ok(Json(node.apply(Command::UpdateData { kind, id, plain }).await?.into()))
+    Ok(Json(cluster.apply(Command::UpdateData { kind, id, plain }).await?.into()))
 }
 
 /// `POST /shoal/secrets/{id or name}/compare`: reports whether the contents equal `Data`, and changes nothing.
 pub(crate) async fn compare_secret(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Segment(id): Segment,
     Parsed(spec): Parsed<SecretSpec>,
 ) -> Result<Json<Compared>, ApiError> {
     // A worker's client must not be able to test guesses of the contents.
-    node.check_manager()?;
+    cluster.check_manager()?;
 
-    let views = node.views();
+    let views = cluster.views();
     let secret = find(DataKind::Secret, &views, &id)?;
     let sent = decode(DataKind::Secret, &spec.data.unwrap_or_default())?;
-    let stored = opened(&node, &views, secret).ok_or_else(|| {
+    let stored = opened(&cluster, &views, secret).ok_or_else(|| {
         ApiError::Unavailable(format!("this node has not received the secret {} yet: try again", secret.name))
     })?;
     Ok(Json(Compared { equal: stored == sent }))
@@ -244,11 +248,11 @@ pub(crate) async fn compare_secret(
 
 async fn remove(
     kind: DataKind,
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Segment(id): Segment,
 ) -> Result<StatusCode, ApiError> {
-    let id = find(kind, &node.views(), &id)?.id;
-    node.apply(Command::RemoveData { kind, id }).await?;
+    let id = find(kind, &cluster.views(), &id)?.id;
+    cluster.apply(Command::RemoveData { kind, id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -258,9 +262,9 @@ fn find<'a>(kind: DataKind, views: &'a Views, text: &str) -> Result<&'a Data, Ap
     lookup::find(kind.word(), text, objects.values(), |data| data.id.to_string(), named)
 }
 
-fn show(kind: DataKind, node: &ClusterAccess, views: &Views, data: &Data) -> Shown {
-    let is_hidden = node.role() == Role::Worker;
-    let bytes = (kind == DataKind::Config && !is_hidden).then(|| opened(node, views, data)).flatten();
+fn show(kind: DataKind, cluster: &ClusterAccess, views: &Views, data: &Data) -> Shown {
+    let is_hidden = cluster.role() == Role::Worker;
+    let bytes = (kind == DataKind::Config && !is_hidden).then(|| opened(cluster, views, data)).flatten();
     Shown {
         id: data.id.to_string(),
         version: Index { index: data.index },
@@ -277,8 +281,8 @@ fn show(kind: DataKind, node: &ClusterAccess, views: &Views, data: &Data) -> Sho
 }
 
 /// Decrypts the contents. Returns `None` if some parts have not arrived yet.
-fn opened(node: &ClusterAccess, views: &Views, data: &Data) -> Option<Vec<u8>> {
-    views.encrypted.open(&data.id, &node.about.id, &*node.about.vault).map(|plain| plain.0)
+fn opened(cluster: &ClusterAccess, views: &Views, data: &Data) -> Option<Vec<u8>> {
+    views.encrypted.open(&data.id, &cluster.about.id, &*cluster.about.vault).map(|plain| plain.0)
 }
 
 /// Rejects a secret that is labelled as a certificate but cannot be served.

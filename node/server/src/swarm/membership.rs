@@ -50,27 +50,27 @@ pub(crate) struct JoinBody {
 
 /// `POST /swarm/init`
 pub(crate) async fn init(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Parsed(mut body): Parsed<JoinBody>,
 ) -> Result<Json<String>, ApiError> {
     // Swarm users pass this flag to recover a lost quorum. shoal has no quorum, so there is nothing to do.
-    if body.force_new_cluster && !node.is_waiting() && !node.is_removed() {
+    if body.force_new_cluster && !cluster.is_waiting() && !cluster.is_removed() {
         tracing::warn!("--force-new-cluster has no effect: any manager accepts commands without a quorum");
-        node.check_manager()?;
-        return Ok(Json(node.about.id.to_string()));
+        cluster.check_manager()?;
+        return Ok(Json(cluster.about.id.to_string()));
     }
     if body.auto_lock_managers {
         body.spec.encryption_config.get_or_insert_default().auto_lock_managers = Some(true);
     }
-    Ok(Json(enter(&node, body, None).await?.to_string()))
+    Ok(Json(enter(&cluster, body, None).await?.to_string()))
 }
 
 /// `POST /swarm/join`
 pub(crate) async fn join(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Parsed(body): Parsed<JoinBody>,
 ) -> Result<StatusCode, ApiError> {
-    if !node.is_waiting() {
+    if !cluster.is_waiting() {
         return Err(ApiError::AlreadyInCluster);
     }
 
@@ -80,12 +80,16 @@ pub(crate) async fn join(
     }
 
     let seeds = body.remote_addrs.iter().flat_map(|remote| seeds(remote)).collect();
-    enter(&node, body, Some((seeds, token))).await.map(|_| StatusCode::OK)
+    enter(&cluster, body, Some((seeds, token))).await.map(|_| StatusCode::OK)
 }
 
-async fn enter(node: &ClusterAccess, body: JoinBody, join: Option<(Vec<String>, Token)>) -> Result<NodeId, ApiError> {
-    let MembershipState::Waits(daemon) = &node.standing else { return Err(ApiError::AlreadyInCluster) };
-    let trust = if join.is_none() { settings::changes(node, &body.spec, true)? } else { Vec::new() };
+async fn enter(
+    cluster: &ClusterAccess,
+    body: JoinBody,
+    join: Option<(Vec<String>, Token)>,
+) -> Result<NodeId, ApiError> {
+    let MembershipState::Waits(daemon) = &cluster.standing else { return Err(ApiError::AlreadyInCluster) };
+    let trust = if join.is_none() { settings::changes(cluster, &body.spec, true)? } else { Vec::new() };
     let reachable = |field, text| match address(field, text)? {
         Some(address) if address.ip().is_unspecified() => Err(no_address(field, text)),
         address => Ok(address.map(|address| address.ip())),
@@ -117,19 +121,20 @@ async fn enter(node: &ClusterAccess, body: JoinBody, join: Option<(Vec<String>, 
 }
 
 /// `POST /swarm/leave`: hands over this node's tasks and leaves the cluster permanently. Responds after leaving.
-pub(crate) async fn leave(State(node): State<ClusterAccess>, params: Params) -> Result<impl IntoResponse, ApiError> {
-    let MembershipState::Member(daemon) = &node.standing else {
-        if node.is_locked() {
+pub(crate) async fn leave(State(cluster): State<ClusterAccess>, params: Params) -> Result<impl IntoResponse, ApiError> {
+    let MembershipState::Member(daemon) = &cluster.standing else {
+        if cluster.is_locked() {
             if !params.flag("force") {
                 return Err(ApiError::Locked);
             }
-            return lock::ask(&node, None).await.map(|()| [(header::CONNECTION, "close")]);
+            return lock::ask(&cluster, None).await.map(|()| [(header::CONNECTION, "close")]);
         }
         return Err(ApiError::Unavailable("This node is not part of a swarm".to_owned()));
     };
 
-    let others_are_up = node.views().members.iter().any(|member| member.id != node.about.id && member.state.is_up());
-    if !others_are_up && !node.is_removed() && node.check_manager().is_ok() && !params.flag("force") {
+    let others_are_up =
+        cluster.views().members.iter().any(|member| member.id != cluster.about.id && member.state.is_up());
+    if !others_are_up && !cluster.is_removed() && cluster.check_manager().is_ok() && !params.flag("force") {
         return Err(ApiError::Unavailable(
             "no other node of this cluster is up: leaving could lose its services, secrets and configs. Start another \
              node, or use `--force` to suppress this message."

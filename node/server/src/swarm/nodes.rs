@@ -41,20 +41,23 @@ const DISCARDED_WARNING: &str = "--force discards the changes of that manager wh
                                  `shoal conflicts` lists them once the other nodes are back";
 
 /// `GET /nodes`
-pub(crate) async fn list(State(node): State<ClusterAccess>, params: Params) -> Result<Json<Vec<Node>>, ApiError> {
+pub(crate) async fn list(State(cluster): State<ClusterAccess>, params: Params) -> Result<Json<Vec<Node>>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
-    let views = node.views();
+    let views = cluster.views();
     let leader = leader(&views);
-    let root = trust::tls_info(&node, &views);
+    let root = trust::tls_info(&cluster, &views);
     let chosen = views.listed().filter(|member| matches(&filters, member, wanted(&views, member)));
     Ok(Json(chosen.map(|member| show(&views, member, leader, &root)).collect()))
 }
 
 /// `GET /nodes/{id or name}`
-pub(crate) async fn inspect(State(node): State<ClusterAccess>, Segment(id): Segment) -> Result<Json<Node>, ApiError> {
-    let views = node.views();
-    let member = lookup::node(&views, node.about.id, &id)?;
-    Ok(Json(show(&views, member, leader(&views), &trust::tls_info(&node, &views))))
+pub(crate) async fn inspect(
+    State(cluster): State<ClusterAccess>,
+    Segment(id): Segment,
+) -> Result<Json<Node>, ApiError> {
+    let views = cluster.views();
+    let member = lookup::node(&views, cluster.about.id, &id)?;
+    Ok(Json(show(&views, member, leader(&views), &trust::tls_info(&cluster, &views))))
 }
 
 /// `POST /nodes/{id or name}/update?version=N`
@@ -118,13 +121,13 @@ fn describe_changes(before: &IntendedSpec, after: &IntendedSpec, role: Option<&T
 
 /// `DELETE /nodes/{id or name}?force=1`: removes a node permanently. Removing a node that is up requires `force`.
 pub(crate) async fn remove(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<Json<Stored>, ApiError> {
-    let views = node.views();
-    let id = lookup::node(&views, node.about.id, &id)?.id;
-    let stored: Stored = node.apply(Command::RemoveNode { node: id, force: params.flag("force") }).await?.into();
+    let views = cluster.views();
+    let id = lookup::node(&views, cluster.about.id, &id)?.id;
+    let stored: Stored = cluster.apply(Command::RemoveNode { node: id, force: params.flag("force") }).await?.into();
     let knew_keys = views.is_manager(&id).then(|| FORMER_MANAGER_WARNING.to_owned());
     let may_discard = params.flag("force") && views.is_manager(&id) && views.standing.is_isolated();
     let stored = stored.and(may_discard.then(|| DISCARDED_WARNING.to_owned()));
@@ -144,11 +147,11 @@ fn secrets_known(views: &Views, node: &NodeId) -> Option<String> {
 
 /// `GET /shoal/nodes/{id or name}/data`: describes the data that only this node has, or returns `null`.
 pub(crate) async fn data(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Segment(id): Segment,
 ) -> Result<Json<Option<String>>, ApiError> {
-    let views = node.views();
-    Ok(Json(volumes_lost(&views, &lookup::node(&views, node.about.id, &id)?.id)))
+    let views = cluster.views();
+    Ok(Json(volumes_lost(&views, &lookup::node(&views, cluster.about.id, &id)?.id)))
 }
 
 /// Returns a warning that lists a node's volumes and the services that depend on them.
@@ -309,10 +312,10 @@ pub(crate) fn machine(architecture: &str) -> String {
 
 /// `GET /shoal/nodes/{id or name}/drain`
 pub(crate) async fn drain_status(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Segment(id): Segment,
 ) -> Result<Json<DrainStatus>, ApiError> {
-    let views = node.views();
-    let id = lookup::node(&views, node.about.id, &id)?.id;
+    let views = cluster.views();
+    let id = lookup::node(&views, cluster.about.id, &id)?.id;
     Ok(Json(drain::status(views, id).await.map_err(|error| ApiError::internal(&error))?))
 }

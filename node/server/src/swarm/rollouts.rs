@@ -18,11 +18,11 @@ use crate::lookup;
 
 /// `GET /shoal/services/{id or name}/history?specs=1`: lists the versions, starting with the current version.
 pub(crate) async fn history(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<Json<Vec<ServiceVersion>>, ApiError> {
-    let views = node.views();
+    let views = cluster.views();
     let service = lookup::service(&views, &id)?;
     let author = |id: &NodeId| views.member(id).map_or_else(|| id.to_string(), |member| member.meta.name.to_string());
     let state = status(&views, service).and_then(|status| status.state);
@@ -35,7 +35,7 @@ pub(crate) async fn history(
         image: image_text(&spec.task.image),
         replicas: (!spec.mode.is_global()).then_some(spec.replicas),
         state,
-        spec: params.flag("specs").then(|| answer(&node, &show(spec)).ok()).flatten().map(|Json(spec)| spec),
+        spec: params.flag("specs").then(|| answer(&cluster, &show(spec)).ok()).flatten().map(|Json(spec)| spec),
     };
 
     let current = past(service.version, service.updated_ms, &service.author, &service.spec, state);

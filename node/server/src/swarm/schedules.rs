@@ -14,11 +14,14 @@ use crate::http::params::Segment;
 use crate::lookup;
 
 /// `POST /shoal/services/{id or name}/run`
-pub(crate) async fn run(State(node): State<ClusterAccess>, Segment(id): Segment) -> Result<Json<RunStarted>, ApiError> {
-    let service = lookup::service(&node.views(), &id)?.id;
-    let applied = node.apply(Command::RunJob(service)).await?;
+pub(crate) async fn run(
+    State(cluster): State<ClusterAccess>,
+    Segment(id): Segment,
+) -> Result<Json<RunStarted>, ApiError> {
+    let service = lookup::service(&cluster.views(), &id)?.id;
+    let applied = cluster.apply(Command::RunJob(service)).await?;
 
-    let revision = lookup::service(&node.views(), &service.to_string())?.revision;
+    let revision = lookup::service(&cluster.views(), &service.to_string())?.revision;
     Ok(Json(RunStarted { iteration: iteration(revision), stored: applied.into() }))
 }
 

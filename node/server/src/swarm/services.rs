@@ -43,9 +43,9 @@ use crate::networks::{NetworkAccess, convert};
 const FILTERS: &[&str] = &["id", "name", "label", "mode", "runtime"];
 
 /// `GET /services`
-pub(crate) async fn list(State(node): State<ClusterAccess>, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn list(State(cluster): State<ClusterAccess>, params: Params) -> Result<Response, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
-    let views = node.views();
+    let views = cluster.views();
     let addresses = VirtualAddresses::of(&views);
 
     let chosen = views.services.iter().filter(|service| matches(&filters, service)).map(|service| Inspected {
@@ -58,7 +58,7 @@ pub(crate) async fn list(State(node): State<ClusterAccess>, params: Params) -> R
         schedule: describe::schedules::status(service, now_ms()),
     });
 
-    answer_each(&node, |emit| {
+    answer_each(&cluster, |emit| {
         for service in chosen {
             emit(service);
         }
@@ -94,11 +94,11 @@ fn matches(filters: &Filters, service: &Service) -> bool {
 
 /// `GET /services/{id or name}`: returns Docker's response, plus `Conflict` if there are concurrent writes.
 pub(crate) async fn inspect(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
-    let views = node.views();
+    let views = cluster.views();
     let service = lookup::service(&views, &id)?;
 
     let inspected = Inspected {
@@ -112,7 +112,7 @@ pub(crate) async fn inspect(
         schedule: describe::schedules::status(service, now_ms()),
     };
 
-    answer(&node, &inspected)
+    answer(&cluster, &inspected)
 }
 
 /// A service with its previous spec, its concurrent writes and its schedule.
@@ -130,7 +130,7 @@ struct Inspected {
 
 /// `POST /services/create`
 pub(crate) async fn create(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     State(images): State<ImageAccess>,
     State(networks): State<NetworkAccess>,
     headers: HeaderMap,
@@ -142,7 +142,7 @@ pub(crate) async fn create(
 
     let converted = convert::for_service(&networks, &mut spec).await?;
     let ignored = without_effect(&spec);
-    let mut spec = accept(&KnownObjects::of(&node.views()), spec)?;
+    let mut spec = accept(&KnownObjects::of(&cluster.views()), spec)?;
     schedules::check(None, &spec)?;
     let (image, image_warning) = pin(&images, spec.task.image, None, login(&headers)?).await?;
     spec.task.image = image;
@@ -151,9 +151,9 @@ pub(crate) async fn create(
     let used = ports::used_by_container(&networks, &spec.endpoint.ports);
     let socket = docker_socket_warning(&spec);
     let writers = super::writers::warning(&spec, None);
-    let room = waits::fits_nowhere(&node.views(), &spec);
+    let room = waits::fits_nowhere(&cluster.views(), &spec);
 
-    let applied = node.apply(Command::CreateService(spec)).await?;
+    let applied = cluster.apply(Command::CreateService(spec)).await?;
     match applied.receipt {
         Receipt::Service { id, .. } => {
             let warnings = [image_warning, warning, used, converted, ignored, socket, writers, room];
@@ -183,7 +183,7 @@ fn docker_socket_warning(spec: &ServiceSpec) -> Option<String> {
 
 /// `POST /services/{id or name}/update?version=N`
 pub(crate) async fn update(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     State(images): State<ImageAccess>,
     State(networks): State<NetworkAccess>,
     Segment(id): Segment,
@@ -192,7 +192,7 @@ pub(crate) async fn update(
     Parsed(mut spec): Parsed<DockerSpec>,
 ) -> Result<Json<Stored>, ApiError> {
     let version = params.number("version")?;
-    let views = node.views();
+    let views = cluster.views();
     let service = lookup::service(&views, &id)?;
     let id = service.id;
     let name = service.spec.name.clone();
@@ -205,25 +205,25 @@ pub(crate) async fn update(
 
     if let Some(rollback) = params.text("rollback").filter(|rollback| !matches!(*rollback, "" | "none")) {
         let to = rolled_back_to(rollback)?.or(working_version);
-        let replaced = conflicts::replaced(&node.views(), &name);
-        let applied = node.apply(Command::RollbackService { id, version, to }).await?;
+        let replaced = conflicts::replaced(&cluster.views(), &name);
+        let applied = cluster.apply(Command::RollbackService { id, version, to }).await?;
         return Ok(Json(Stored::from(applied).and(replaced)));
     }
 
     let converted = convert::for_service(&networks, &mut spec).await?;
     let ignored = without_effect(&spec);
-    let mut spec = accept(&KnownObjects::of(&node.views()), spec)?;
-    schedules::check(Some(&lookup::service(&node.views(), &id.to_string())?.spec), &spec)?;
+    let mut spec = accept(&KnownObjects::of(&cluster.views()), spec)?;
+    schedules::check(Some(&lookup::service(&cluster.views(), &id.to_string())?.spec), &spec)?;
     let (image, image_warning) = pin(&images, spec.task.image, Some(&current), login(&headers)?).await?;
     spec.task.image = image;
     let warning = ports::not_served(&spec.endpoint.ports);
     let used = ports::used_by_container(&networks, &spec.endpoint.ports);
     let socket = docker_socket_warning(&spec).filter(|_| !mounts_docker_socket(&previous));
     let writers = super::writers::warning(&spec, Some(&previous));
-    let room = waits::fits_nowhere(&node.views(), &spec);
-    let replaced = conflicts::replaced(&node.views(), &name);
-    let applied = node.apply(Command::UpdateService { id, version, spec }).await?;
-    let paused = still_paused(&node.views(), &id);
+    let room = waits::fits_nowhere(&cluster.views(), &spec);
+    let replaced = conflicts::replaced(&cluster.views(), &name);
+    let applied = cluster.apply(Command::UpdateService { id, version, spec }).await?;
+    let paused = still_paused(&cluster.views(), &id);
 
     let warnings = [image_warning, warning, used, converted, ignored, socket, writers, room, replaced, paused];
     Ok(Json(warnings.into_iter().fold(Stored::from(applied), Stored::and)))
@@ -242,9 +242,12 @@ fn rolled_back_to(text: &str) -> Result<Option<u64>, ApiError> {
 }
 
 /// `DELETE /services/{id or name}`
-pub(crate) async fn remove(State(node): State<ClusterAccess>, Segment(id): Segment) -> Result<Json<Stored>, ApiError> {
-    let id = lookup::service(&node.views(), &id)?.id;
-    Ok(Json(node.apply(Command::RemoveService(id)).await?.into()))
+pub(crate) async fn remove(
+    State(cluster): State<ClusterAccess>,
+    Segment(id): Segment,
+) -> Result<Json<Stored>, ApiError> {
+    let id = lookup::service(&cluster.views(), &id)?.id;
+    Ok(Json(cluster.apply(Command::RemoveService(id)).await?.into()))
 }
 
 fn shown(views: &Views, addresses: &VirtualAddresses, service: &Service, with_defaults: bool) -> DockerService {

@@ -58,13 +58,13 @@ pub(crate) async fn inspect(State(node): State<ClusterAccess>) -> Result<SortedJ
 
 /// `POST /swarm/update?version=N`
 pub(crate) async fn update(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     params: Params,
     Parsed(spec): Parsed<SwarmSpec>,
 ) -> Result<Json<Stored>, ApiError> {
     let mut verbatim = accept(&spec)?;
     let version = params.number("version")?;
-    let views = node.views();
+    let views = cluster.views();
 
     let warnings = without_effect(&verbatim);
     for field in [PORT, POOLS, SUBNET_SIZE, FORCE_ROTATE] {
@@ -79,7 +79,7 @@ pub(crate) async fn update(
         verbatim.insert(HEARTBEAT.to_owned(), stored.clone());
     }
 
-    let mut changes = changes(&node, &spec, false)?;
+    let mut changes = changes(&cluster, &spec, false)?;
     for (flag, manager) in [("rotateManagerToken", true), ("rotateWorkerToken", false)] {
         if params.flag(flag) {
             changes.push(TrustCommand::RotateToken { manager });
@@ -96,11 +96,11 @@ pub(crate) async fn update(
     // With a stale version, `UpdateSettings` below fails, so nothing may be changed before it.
     if version == views.settings.index {
         for change in changes {
-            node.trust(change).await?;
+            cluster.trust(change).await?;
         }
     }
 
-    let stored = Stored::from(node.apply(Command::UpdateSettings { verbatim, version }).await?);
+    let stored = Stored::from(cluster.apply(Command::UpdateSettings { verbatim, version }).await?);
     Ok(Json(warnings.into_iter().map(Some).fold(stored, Stored::and)))
 }
 
@@ -128,8 +128,8 @@ fn force_rotate(views: &Views) -> u64 {
 
 /// Returns the commands that apply a spec's root certificate, certificate lifetime and autolock settings. Omitted
 /// fields stay unchanged. If the cluster `is_new`, a given root replaces the generated root, which is then distrusted.
-pub(crate) fn changes(node: &ClusterAccess, spec: &SwarmSpec, is_new: bool) -> Result<Vec<TrustCommand>, ApiError> {
-    let views = node.views();
+pub(crate) fn changes(cluster: &ClusterAccess, spec: &SwarmSpec, is_new: bool) -> Result<Vec<TrustCommand>, ApiError> {
+    let views = cluster.views();
     let config = spec.ca_config.clone().unwrap_or_default();
     let mut changes = Vec::new();
 
@@ -145,8 +145,8 @@ pub(crate) fn changes(node: &ClusterAccess, spec: &SwarmSpec, is_new: bool) -> R
     let key = config.signing_ca_key.as_deref().filter(|pem| !pem.is_empty());
     let is_forced = config.force_rotate.is_some_and(|count| count != 0 && count != force_rotate(&views));
     if certificate.is_some() || key.is_some() || is_forced {
-        let root = trust::new_root(node, certificate, key)?;
-        if root.certificate() != node.root_certificate(&views) {
+        let root = trust::new_root(cluster, certificate, key)?;
+        if root.certificate() != cluster.root_certificate(&views) {
             changes.push(root.rotation(is_new));
         }
     }
@@ -220,9 +220,9 @@ fn defaults() -> SwarmSpec {
 }
 
 /// Returns the cluster's settings and CA state in Docker's format.
-pub(crate) fn cluster(node: &ClusterAccess) -> ClusterInfo {
-    let views = node.views();
-    let about = &node.about;
+pub(crate) fn cluster(cluster: &ClusterAccess) -> ClusterInfo {
+    let views = cluster.views();
+    let about = &cluster.about;
     let ca_config = SwarmSpecCaConfig {
         node_cert_expiry: Some(signed(views.trust.lifetime_ms().saturating_mul(1_000_000))),
         force_rotate: Some(force_rotate(&views)).filter(|count| *count > 0),
@@ -245,7 +245,7 @@ pub(crate) fn cluster(node: &ClusterAccess) -> ClusterInfo {
         created_at: Some(rfc3339(about.founded_ms)),
         updated_at: Some(rfc3339(about.founded_ms.max(views.settings.updated_ms))),
         spec: shoal_api::lenient::read_model(spec).ok(),
-        tls_info: Some(trust::tls_info(node, &views)),
+        tls_info: Some(trust::tls_info(cluster, &views)),
         root_rotation_in_progress: Some(trust::is_rotating(&views)),
         data_path_port: written(&views, PORT).or_else(|| Some(views.member(&about.id)?.meta.tunnel.port().into())),
         default_addr_pool: written(&views, POOLS).or_else(|| Some(vec![views.pool.to_string()])),

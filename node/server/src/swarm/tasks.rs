@@ -55,20 +55,23 @@ struct TaskWithNetworks {
 }
 
 /// `GET /tasks`
-pub(crate) async fn list(State(node): State<ClusterAccess>, params: Params) -> Result<Response, ApiError> {
-    let views = node.views();
-    let filter = TaskFilter::read(&params, &views, node.about.id)?;
-    answer_each(&node, |show| visit(&views, &filter, show))
+pub(crate) async fn list(State(cluster): State<ClusterAccess>, params: Params) -> Result<Response, ApiError> {
+    let views = cluster.views();
+    let filter = TaskFilter::read(&params, &views, cluster.about.id)?;
+    answer_each(&cluster, |show| visit(&views, &filter, show))
 }
 
 /// `GET /tasks/{id}`
-pub(crate) async fn inspect(State(node): State<ClusterAccess>, Segment(id): Segment) -> Result<Json<Value>, ApiError> {
-    let views = node.views();
+pub(crate) async fn inspect(
+    State(cluster): State<ClusterAccess>,
+    Segment(id): Segment,
+) -> Result<Json<Value>, ApiError> {
+    let views = cluster.views();
     let task = match find(&views, &id, None) {
         Some(task) => Some(task),
         None => find(&views, &lookup::task(&views, &id)?.report.id.to_string(), None),
     };
-    answer(&node, &task.ok_or_else(|| ApiError::not_found("task", &id))?)
+    answer(&cluster, &task.ok_or_else(|| ApiError::not_found("task", &id))?)
 }
 
 /// Returns the task with this ID. Passing the task's node makes the search faster.

@@ -19,12 +19,12 @@ const LIFETIME_MIN: Duration = Duration::from_secs(10);
 
 /// Builds a root from the operator's certificate and key, or generates a root if both are absent.
 pub(crate) fn new_root(
-    node: &ClusterAccess,
+    cluster: &ClusterAccess,
     certificate: Option<&str>,
     key: Option<&str>,
 ) -> Result<NewRoot, ApiError> {
-    let views = node.views();
-    let requested = || node.unwrap(&views, views.trust.request()?);
+    let views = cluster.views();
+    let requested = || cluster.unwrap(&views, views.trust.request()?);
     let root = match (certificate, key) {
         (None, None) => return NewRoot::generate().map_err(|error| ApiError::internal(&error)),
         (None, Some(_)) => Err(RootError::NoCertificate),
@@ -33,7 +33,7 @@ pub(crate) fn new_root(
     };
 
     let root = root.map_err(|error| ApiError::BadRequest(error.to_string()))?;
-    if !node.is_waiting() && views.upgrade.rules() < Rules::V15 && !root.has_plain_subject() {
+    if !cluster.is_waiting() && views.upgrade.rules() < Rules::V15 && !root.has_plain_subject() {
         return Err(ApiError::Unavailable(
             "older managers cannot issue certificates under the subject of this CA, so it needs format 15: upgrade \
              all nodes, and check the format with `shoal upgrade`"
@@ -58,8 +58,8 @@ pub(crate) fn is_rotating(views: &Views) -> bool {
 }
 
 /// Returns the current root in Docker's format.
-pub(crate) fn tls_info(node: &ClusterAccess, views: &Views) -> TlsInfo {
-    let root = node.root_certificate(views);
+pub(crate) fn tls_info(cluster: &ClusterAccess, views: &Views) -> TlsInfo {
+    let root = cluster.root_certificate(views);
     let (_, subject, key) = subject_of(root).unwrap_or_default();
     TlsInfo {
         trust_root: Some(authority::pem(&root.into())),

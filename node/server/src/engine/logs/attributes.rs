@@ -17,15 +17,15 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 const ALWAYS_SHOWN: [&str; 3] = ["com.docker.swarm.node.id", "com.docker.swarm.service.id", "com.docker.swarm.task.id"];
 
 /// Returns a task's attributes as `,NAME=VALUE…`. The result is empty if the task's node does not respond.
-pub(super) async fn fetch(node: &ClusterAccess, id: &TaskId) -> String {
-    let views = node.views();
+pub(super) async fn fetch(cluster: &ClusterAccess, id: &TaskId) -> String {
+    let views = cluster.views();
     let has_attributes = |task: &_| {
         let options = spec_of_task(&views, task).and_then(|spec| LogOptions::parse(&spec.container).ok());
         options.is_some_and(|options| options.has_attributes())
     };
     let Some(task) = views.task(id).filter(|task| has_attributes(task)) else { return String::new() };
 
-    match timeout(NODE_TIMEOUT, containers::details(node, task)).await {
+    match timeout(NODE_TIMEOUT, containers::details(cluster, task)).await {
         Ok(Ok(details)) => encode(&LogContext::of(&details.spec.labels).attributes),
         Ok(Err(_)) | Err(_) => String::new(),
     }

@@ -107,9 +107,9 @@ pub(crate) async fn import(
     imported.map(|()| StatusCode::NO_CONTENT)
 }
 
-fn named(node: &ClusterAccess, params: &Params) -> Result<Option<NodeId>, ApiError> {
+fn named(cluster: &ClusterAccess, params: &Params) -> Result<Option<NodeId>, ApiError> {
     let text = params.text("node").filter(|text| !text.is_empty());
-    text.map(|text| Ok(lookup::node(&node.views(), node.about.id, text)?.id)).transpose()
+    text.map(|text| Ok(lookup::node(&cluster.views(), cluster.about.id, text)?.id)).transpose()
 }
 
 impl From<TransferError> for ApiError {

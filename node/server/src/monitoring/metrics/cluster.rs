@@ -21,15 +21,15 @@ use crate::swarm::services;
 /// A metric with one series for each service to which it applies.
 type PerService = (&'static str, &'static str, fn(&Views, &Service) -> Option<Value>);
 
-pub(super) fn add(families: &mut Families, node: &ClusterAccess, views: &Views) {
+pub(super) fn add(families: &mut Families, cluster: &ClusterAccess, views: &Views) {
     nodes(families, views);
     services(families, views);
-    convergence(families, node, views);
+    convergence(families, cluster, views);
 
-    let own = views.trust.certificate(&node.about.id).map(|certificate| certificate.until_ms);
+    let own = views.trust.certificate(&cluster.about.id).map(|certificate| certificate.until_ms);
     let expiry =
         families.gauge("certificate_expiry_time_seconds", "Expiry time of the root and of this node's certificate.");
-    expiry.with([("certificate", "root")], Value::from_ms(ca::until_ms(node.root_certificate(views))));
+    expiry.with([("certificate", "root")], Value::from_ms(ca::until_ms(cluster.root_certificate(views))));
     if let Some(until_ms) = own {
         expiry.with([("certificate", "node")], Value::from_ms(until_ms));
     }
@@ -131,7 +131,7 @@ fn services(families: &mut Families, views: &Views) {
     }
 }
 
-fn convergence(families: &mut Families, node: &ClusterAccess, views: &Views) {
+fn convergence(families: &mut Families, cluster: &ClusterAccess, views: &Views) {
     families.gauge("cluster_settled", "Whether this node has caught up and acts on the plan.").set(views.settled);
     families.gauge("cluster_majority", "Whether this node sees a majority of the members.").set(views.majority);
     families.gauge("cluster_conflicts", "Objects with conflicting writes.").set(views.conflicts.len());
@@ -139,7 +139,7 @@ fn convergence(families: &mut Families, node: &ClusterAccess, views: &Views) {
 
     // Summaries are exchanged with one peer at a time, so an old summary differs even if its peer has caught up.
     let newest = views.agreement.peers.values().min_by_key(|peer| peer.age_ms);
-    let is_alone = !views.members.iter().any(|member| member.id != node.about.id && member.state.is_up());
+    let is_alone = !views.members.iter().any(|member| member.id != cluster.about.id && member.state.is_up());
     families
         .gauge("gossip_converged", "Whether the peer that this node last compared with had the same intent and plan.")
         .set(newest.map_or(is_alone, |peer| status::agrees(views, peer)));

@@ -50,13 +50,15 @@ pub(super) fn daemon(families: &mut Families, node: &MonitoringAccess) {
     families.gauge("disk_free_bytes", "Free space of the data directory's file system.").set(host.disk_free_bytes);
 }
 
-pub(super) fn network(families: &mut Families, node: &ClusterAccess, sources: &MemberSources) {
-    let traffic = (node.about.traffic)();
+pub(super) fn network(families: &mut Families, cluster: &ClusterAccess, sources: &MemberSources) {
+    let traffic = (cluster.about.traffic)();
     families
         .counter("gossip_bytes", "Traffic on the connections to other nodes: gossip, logs, images and volumes.")
         .with([("direction", "sent")], traffic.sent_bytes)
         .with([("direction", "received")], traffic.received_bytes);
-    families.gauge("gossip_throttled_peers", "Nodes that this node rate limits.").set((node.about.throttled)().len());
+    families
+        .gauge("gossip_throttled_peers", "Nodes that this node rate limits.")
+        .set((cluster.about.throttled)().len());
 
     let dns = sources.dns.stats();
     families
@@ -93,7 +95,7 @@ pub(super) fn network(families: &mut Families, node: &ClusterAccess, sources: &M
     }
 }
 
-pub(super) async fn tasks(families: &mut Families, node: &ClusterAccess, views: &Views, sources: &MemberSources) {
+pub(super) async fn tasks(families: &mut Families, cluster: &ClusterAccess, views: &Views, sources: &MemberSources) {
     let counters: [PerItem<Counts>; 3] = [
         ("task_starts", "Tasks that this node has started.", |counts| counts.starts.into()),
         ("task_restarts", "Tasks that replaced a task which had failed or exited.", |counts| counts.restarts.into()),
@@ -107,17 +109,17 @@ pub(super) async fn tasks(families: &mut Families, node: &ClusterAccess, views: 
         }
     }
 
-    let labels = container_labels(node, views);
+    let labels = container_labels(cluster, views);
     let mut stats = resources::of_tasks(&sources.runtime, labels.keys().copied().collect()).await;
     stats.sort_by_key(|(task, _)| &labels[task]);
     containers(families, &labels, &stats);
 }
 
 /// Returns the service and the slot of each running task on this node. No two tasks have the same labels.
-fn container_labels(node: &ClusterAccess, views: &Views) -> BTreeMap<TaskId, (String, String)> {
+fn container_labels(cluster: &ClusterAccess, views: &Views) -> BTreeMap<TaskId, (String, String)> {
     let mut labels = BTreeMap::new();
     for service in views.services.iter() {
-        let local = views.tasks_of(&service.id).iter().filter(|task| task.node == node.about.id);
+        let local = views.tasks_of(&service.id).iter().filter(|task| task.node == cluster.about.id);
         let mut running: Vec<_> =
             local.map(|task| &task.report).filter(|task| task.state == TaskState::Running).collect();
         // During a start-first update, a slot has two tasks. The views list the newer task first.

@@ -23,14 +23,14 @@ const SECRET: [&str; 4] = ["Args", "Command", "Env", "Healthcheck"];
 const SECRET_OF_MOUNTS: &str = "/VolumeOptions/DriverConfig";
 
 /// Serializes services or tasks for a client of `node`.
-pub(crate) fn answer<T: Serialize>(node: &ClusterAccess, specs: &T) -> Result<Json<Value>, ApiError> {
-    value_of(node, specs).map(Json).map_err(|error| ApiError::internal(&error))
+pub(crate) fn answer<T: Serialize>(cluster: &ClusterAccess, specs: &T) -> Result<Json<Value>, ApiError> {
+    value_of(cluster, specs).map(Json).map_err(|error| ApiError::internal(&error))
 }
 
 /// Serializes a list whose items `visit` produces one at a time. Holding thousands of items at once would use too much
 /// memory.
 pub(crate) fn answer_each<T: Serialize>(
-    node: &ClusterAccess,
+    cluster: &ClusterAccess,
     visit: impl FnOnce(&mut dyn FnMut(T)),
 ) -> Result<Response, ApiError> {
     let mut text = vec![b'['];
@@ -40,7 +40,7 @@ pub(crate) fn answer_each<T: Serialize>(
             if text.len() > 1 {
                 text.push(b',');
             }
-            written = value_of(node, &item).and_then(|value| serde_json::to_writer(&mut text, &value));
+            written = value_of(cluster, &item).and_then(|value| serde_json::to_writer(&mut text, &value));
         }
     });
 
@@ -49,11 +49,11 @@ pub(crate) fn answer_each<T: Serialize>(
     Ok(([(CONTENT_TYPE, "application/json")], text).into_response())
 }
 
-fn value_of<T: Serialize>(node: &ClusterAccess, specs: &T) -> serde_json::Result<Value> {
+fn value_of<T: Serialize>(cluster: &ClusterAccess, specs: &T) -> serde_json::Result<Value> {
     let mut value = serde_json::to_value(specs)?;
     of_docker(&mut value);
-    if node.role() == Role::Worker {
-        redact(&mut value, &node.about.id.to_string());
+    if cluster.role() == Role::Worker {
+        redact(&mut value, &cluster.about.id.to_string());
     }
     Ok(value)
 }
