@@ -186,7 +186,7 @@ fn swarm_block(views: &Views, cluster: &ClusterAccess) -> SwarmInfo {
         remote_managers: Some(managers().map(peer).collect()),
         nodes: count(views.listed().count()),
         managers: count(managers().count()),
-        cluster: Some(settings::cluster(cluster)),
+        cluster: Some(settings::cluster_info(cluster)),
     }
 }
 

@@ -41,8 +41,8 @@ pub(crate) async fn plan(State(cluster): State<ClusterAccess>, params: Params) -
 }
 
 /// `GET /shoal/why?service=NAME&slot=N`. For a global service, `slot` can be a node name.
-pub(crate) async fn why(State(node): State<ClusterAccess>, params: Params) -> Result<Json<WhyAnswer>, ApiError> {
-    let views = node.views();
+pub(crate) async fn why(State(cluster): State<ClusterAccess>, params: Params) -> Result<Json<WhyAnswer>, ApiError> {
+    let views = cluster.views();
     let service = lookup::service(&views, params.text("service").unwrap_or_default())?;
     let named = params.text("slot").filter(|_| service.spec.mode.is_global());
     let on_node =
@@ -102,7 +102,7 @@ pub(crate) async fn why(State(node): State<ClusterAccess>, params: Params) -> Re
         explanation.push_str(&detail);
     }
 
-    if let Some(hint) = super::privileges::hint(&node, &views, service, slot).await {
+    if let Some(hint) = super::privileges::hint(&cluster, &views, service, slot).await {
         explanation.push_str("; ");
         explanation.push_str(&hint);
     }
@@ -118,7 +118,7 @@ pub(crate) async fn why(State(node): State<ClusterAccess>, params: Params) -> Re
         node: at.map(|at| lookup::node_name(&views, &at)),
         why: explanation,
         refused: refused.iter().map(|node| lookup::node_name(&views, node)).collect(),
-        health: super::health::failed_probe(&node, &views, (id, slot)).await,
+        health: super::health::failed_probe(&cluster, &views, (id, slot)).await,
     }))
 }
 

@@ -62,19 +62,19 @@ pub(crate) async fn inspect(
 
 /// `POST /nodes/{id or name}/update?version=N`
 pub(crate) async fn update(
-    State(node): State<ClusterAccess>,
+    State(cluster): State<ClusterAccess>,
     Segment(id): Segment,
     params: Params,
     Parsed(spec): Parsed<NodeSpec>,
 ) -> Result<(Extension<Changes>, Json<Stored>), ApiError> {
     let (id, role) = {
-        let views = node.views();
-        let member = lookup::node(&views, node.about.id, &id)?;
+        let views = cluster.views();
+        let member = lookup::node(&views, cluster.about.id, &id)?;
         (member.id, member.meta.role)
     };
 
     let version = match params.number("version")? {
-        FIRST_INDEX if !node.views().nodes.contains_key(&id) => 0,
+        FIRST_INDEX if !cluster.views().nodes.contains_key(&id) => 0,
         version => version,
     };
     let has_name = spec.name.is_some_and(|name| !name.is_empty());
@@ -88,12 +88,12 @@ pub(crate) async fn update(
     let availability = accept_availability(spec.availability);
     let spec = IntendedSpec { availability, labels: spec.labels.unwrap_or_default().into_iter().collect() };
 
-    let before = node.views().nodes.get(&id).map(|node| node.spec.clone()).unwrap_or_default();
+    let before = cluster.views().nodes.get(&id).map(|node| node.spec.clone()).unwrap_or_default();
     let changes = Extension(describe_changes(&before, &spec, change.as_ref()));
 
     let begins_drain = availability == Availability::Drain && before.availability != Availability::Drain;
     let mut warnings = if begins_drain {
-        drain::warnings(node.views(), id).await.map_err(|error| ApiError::internal(&error))?
+        drain::warnings(cluster.views(), id).await.map_err(|error| ApiError::internal(&error))?
     } else {
         Vec::new()
     };
@@ -101,9 +101,9 @@ pub(crate) async fn update(
     let warn = |stored: Stored| warnings.into_iter().map(Some).fold(stored, Stored::and);
 
     // Update the spec before the role. This checks the version, and a node that demotes itself cannot write later.
-    let updated = node.apply(Command::UpdateNode { node: id, version, spec }).await?;
+    let updated = cluster.apply(Command::UpdateNode { node: id, version, spec }).await?;
     let Some(change) = change else { return Ok((changes, Json(warn(updated.into())))) };
-    let stored = warn(node.trust(change).await?.into());
+    let stored = warn(cluster.trust(change).await?.into());
     Ok((changes, Json(stored.and((role == Role::Manager).then(|| FORMER_MANAGER_WARNING.to_owned())))))
 }
 

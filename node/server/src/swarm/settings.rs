@@ -49,11 +49,11 @@ struct JoinTokens {
 }
 
 /// `GET /swarm`. Tools distinguish managers from workers by whether this request succeeds.
-pub(crate) async fn inspect(State(node): State<ClusterAccess>) -> Result<SortedJson<Swarm>, ApiError> {
-    node.check_manager()?;
-    let cluster = cluster(&node);
-    let tokens = node.tokens();
-    Ok(SortedJson(Swarm { cluster, join_tokens: JoinTokens { worker: tokens.worker, manager: tokens.manager } }))
+pub(crate) async fn inspect(State(cluster): State<ClusterAccess>) -> Result<SortedJson<Swarm>, ApiError> {
+    cluster.check_manager()?;
+    let info = cluster_info(&cluster);
+    let tokens = cluster.tokens();
+    Ok(SortedJson(Swarm { cluster: info, join_tokens: JoinTokens { worker: tokens.worker, manager: tokens.manager } }))
 }
 
 /// `POST /swarm/update?version=N`
@@ -220,7 +220,7 @@ fn defaults() -> SwarmSpec {
 }
 
 /// Returns the cluster's settings and CA state in Docker's format.
-pub(crate) fn cluster(cluster: &ClusterAccess) -> ClusterInfo {
+pub(crate) fn cluster_info(cluster: &ClusterAccess) -> ClusterInfo {
     let views = cluster.views();
     let about = &cluster.about;
     let ca_config = SwarmSpecCaConfig {

@@ -13,6 +13,7 @@ use super::{Target, describe, details, image_named, was_started};
 use crate::engine::ContainerAccess;
 use crate::http::error::ApiError;
 use crate::http::params::Params;
+use crate::http::trace;
 
 /// Limits concurrent list requests, because each holds all containers in memory while it waits for the disk.
 static LISTS: Semaphore = Semaphore::const_new(2);
@@ -79,7 +80,7 @@ pub(super) async fn all(node: &ContainerAccess) -> Result<Vec<(Target, Descripti
 /// Returns the disk usage of a container, unless it is on another node.
 pub(super) async fn measure(node: &ContainerAccess, container: &Description) -> Option<Size> {
     let layer = container.writable_layer.clone()?;
-    let written = tokio::task::spawn_blocking(move || tree_bytes(&layer)).await.unwrap_or_default();
+    let written = trace::spawn_blocking(move || tree_bytes(&layer)).await.unwrap_or_default();
     let of_image = image_named(node, &container.settings.image_id).await.map_or(0, |image| image.size_bytes);
     Some(Size { written_bytes: signed(written), total_bytes: signed(written + of_image) })
 }

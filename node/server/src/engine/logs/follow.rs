@@ -51,7 +51,7 @@ impl Scope {
 
 /// The state of one log request.
 struct LogCollector {
-    node: ClusterAccess,
+    cluster: ClusterAccess,
     scope: Scope,
     options: Options,
     tty: bool,
@@ -108,16 +108,16 @@ impl LogCursor {
 
 /// Sends frames until the logs end or the client disconnects.
 pub(super) async fn follow(
-    node: ClusterAccess,
+    cluster: ClusterAccess,
     scope: Scope,
     options: Options,
     tty: bool,
     frames: mpsc::Sender<Bytes>,
 ) {
     let order = if options.follow { MergeOrder::Following(REORDER_WINDOW) } else { MergeOrder::Strict };
-    let mut views = node.views.clone();
+    let mut views = cluster.views.clone();
     let mut collector = LogCollector {
-        node,
+        cluster,
         scope,
         options,
         tty,
@@ -229,7 +229,7 @@ impl LogCollector {
         };
 
         let number = self.sources.keys().next_back().map_or(0, |last| last + 1);
-        self.merger.add(number, (self.node.task_router)(node).logs(ask), ids.len() == 1);
+        self.merger.add(number, (self.cluster.task_router)(node).logs(ask), ids.len() == 1);
         self.sources.insert(number, (node, ids));
     }
 
@@ -237,7 +237,7 @@ impl LogCollector {
         let Merged::Lines(lines) = merged else { return };
         for line in lines {
             if self.options.details && !self.attributes.contains_key(&line.task) {
-                let attributes = attributes::fetch(&self.node, &line.task).await;
+                let attributes = attributes::fetch(&self.cluster, &line.task).await;
                 self.attributes.insert(line.task, attributes);
             }
         }
@@ -262,7 +262,7 @@ impl LogCollector {
                 if self.options.follow && is_lost {
                     self.failed.insert(node, Instant::now() + RETRY);
                 }
-                let views = self.node.views();
+                let views = self.cluster.views();
                 let first = tasks.iter().find_map(|id| views.task(id));
                 if let Some(task) = first
                     && self.noted.insert(node)
@@ -276,7 +276,7 @@ impl LogCollector {
     /// Schedules a retry for a task whose container is still being created. A finished task without a container has no
     /// log. A client that requested only that task has already received an error.
     fn await_container(&mut self, id: TaskId) {
-        let views = self.node.views();
+        let views = self.cluster.views();
         let task = views.task(&id).filter(|task| !task.report.state.is_final());
         let Some(task) = task.filter(|_| self.options.follow) else { return };
         for (_, tasks) in self.sources.values_mut() {
