@@ -6,6 +6,7 @@ use shoal_cluster::intent::model::service::TaskSpec;
 use shoal_cluster::intent::model::service::container::{
     ContainerOptions, ExtraHost, Mount, MountSource, VolumeOptions,
 };
+use shoal_cluster::intent::model::service::runtime::AppArmor;
 use shoal_containers::{self as runtime, ContainerSpec};
 
 use super::settings::{self, shared_memory};
@@ -48,7 +49,7 @@ pub fn host_paths(task: &TaskSpec) -> impl Iterator<Item = PathBuf> {
         .chain(labels::devices(&task.labels).map(|device| device.path_on_host.into()))
 }
 
-/// Adds a task's host entries, mounts and user namespace to its container spec.
+/// Adds a task's host entries, mounts, AppArmor profile and user namespace to its container spec.
 ///
 /// `secrets` is the directory with the task's secrets and configs. `directory` returns the path of a volume, given the
 /// index of the mount and the volume's name, if it has one.
@@ -67,6 +68,12 @@ pub(super) fn apply(
     spec.subpaths.clone_from(&options.subpaths);
     let shared = options.propagation.iter().filter(|(_, mode)| mode.is_shared());
     spec.shared_mounts = shared.map(|(target, _)| target.clone()).collect();
+
+    // For `--security-opt`, `docker-default` means the built-in profile, which a node without AppArmor skips. A
+    // profile that a service names is always required.
+    if let Some(AppArmor::Profile(name)) = &options.apparmor {
+        spec.privileges.apparmor = runtime::AppArmor::Named(name.clone());
+    }
 
     labels::apply(&task.labels, spec)
 }
@@ -143,6 +150,15 @@ mod tests {
         apply(&task, &mut spec, Path::new("/files"), |_, _| PathBuf::new()).unwrap();
 
         assert_eq!((spec.shm_bytes, spec.mounts.len()), (Some(1 << 20), 1));
+    }
+
+    #[test]
+    fn named_apparmor_profile_is_not_replaced() {
+        let task = task(|options| options.apparmor = Some(AppArmor::Profile("docker-default".to_owned())));
+        let mut spec = settings::requested(&task).spec("task", &Defaults::default()).unwrap();
+        apply(&task, &mut spec, Path::new("/files"), |_, _| PathBuf::new()).unwrap();
+
+        assert_eq!(spec.privileges.apparmor, runtime::AppArmor::Named("docker-default".to_owned()));
     }
 
     #[test]
