@@ -13,6 +13,8 @@ use crate::container::config::Set;
 use crate::volumes::{VolumeError, Volumes};
 
 const IMAGE_VOLUMES_MAX: usize = 1_000;
+/// The runtime mounts file systems at and below these paths, such as `/dev/shm` and `/sys/fs/cgroup`.
+const SYSTEM_PATHS: [&str; 3] = ["/dev", "/proc", "/sys"];
 
 /// Adds an anonymous volume for each `VOLUME` of the image. As in Swarm, these volumes are removed with their task.
 ///
@@ -30,8 +32,8 @@ pub(super) fn add_from_image(container: &mut ContainerOptions, paths: &Set) -> R
     let mut added = Vec::new();
     for target in targets {
         let path = Path::new(&target);
-        if target == "/" || path.starts_with("/proc") {
-            tracing::warn!(?path, "ignoring a VOLUME of an image, because nothing can be mounted at its path");
+        if target == "/" || SYSTEM_PATHS.iter().any(|system| path.starts_with(system)) {
+            tracing::warn!(?path, "ignoring a VOLUME of an image, because its path is reserved for system mounts");
         } else if !taken.iter().any(|other| path.starts_with(other)) {
             let source = MountSource::Volume { name: None, no_copy: false, labels: BTreeMap::new() };
             added.push(Mount { target, read_only: false, source });
@@ -134,6 +136,16 @@ mod tests {
 
         let targets: Vec<&str> = container.mounts.iter().map(|mount| mount.target.as_str()).collect();
         assert_eq!(targets, ["/database", "/var", "/var/lib", "/data", "/var/log"]);
+    }
+
+    #[test]
+    fn image_volumes_hide_no_system_mount() {
+        let mut container = ContainerOptions::default();
+        let paths = ["/dev", "/dev/shm", "/sys/fs/cgroup", "/system"];
+        add_from_image(&mut container, &paths.map(|path| (path.to_owned(), Default::default())).into()).unwrap();
+
+        let targets: Vec<&str> = container.mounts.iter().map(|mount| mount.target.as_str()).collect();
+        assert_eq!(targets, ["/system"]);
     }
 
     #[test]
