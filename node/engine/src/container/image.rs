@@ -7,6 +7,9 @@ use shoal_images::{DockerConfig, Image};
 use super::config::{ContainerConfig, Empty, HealthConfig};
 use super::{is_empty, set_default};
 
+/// A container does not inherit labels with these prefixes, because they grant access or identify a task.
+const RESERVED_LABELS: [&str; 2] = ["shoal.", "com.docker.swarm."];
+
 impl ContainerConfig {
     /// Fills in the settings that the user has left to the image.
     pub fn merge_image(&mut self, image: &Image) {
@@ -25,6 +28,12 @@ impl ContainerConfig {
             self.volumes.insert(path.clone(), Empty {});
         }
         for (name, value) in defaults.labels().clone().unwrap_or_default() {
+            self.merge_label(name, value);
+        }
+    }
+
+    fn merge_label(&mut self, name: String, value: String) {
+        if !RESERVED_LABELS.iter().any(|prefix| name.starts_with(*prefix)) {
             self.labels.entry(name).or_insert(value);
         }
     }
@@ -96,6 +105,15 @@ mod tests {
         assert_eq!(merged(words(&["sh"]), None), "sh");
         assert_eq!(merged(words(&[]), None), "serve");
         assert_eq!(merged(words(&[""]), words(&["sh"])), "sh");
+    }
+
+    #[test]
+    fn reserved_labels_are_not_inherited() {
+        let mut config = ContainerConfig::default();
+        for name in ["shoal.like", "com.docker.swarm.service.name", "tier"] {
+            config.merge_label(name.to_owned(), "web".to_owned());
+        }
+        assert_eq!(config.labels.into_keys().collect::<Vec<_>>(), ["tier"]);
     }
 
     #[test]
