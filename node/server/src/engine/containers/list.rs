@@ -66,6 +66,8 @@ pub(super) async fn all(node: &ContainerAccess) -> Result<Vec<(Target, Descripti
         // A container cannot be removed until its task has finished, so it is listed as running until then.
         if !task.report.state.is_final() {
             description.state.status = Status::Running;
+            // Unlike the start time, this is also known if the runtime has no record of the start.
+            description.state.started_ms = description.created_ms;
         }
         containers.push((Target::Task(task.clone()), description));
     }
