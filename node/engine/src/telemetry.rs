@@ -19,7 +19,7 @@ pub enum LogFormat {
     Json,
 }
 
-/// Starts logging to standard error. `level` is a filter such as `info` or `info,shoal_node::transport=debug`.
+/// Starts logging to standard error. `level` is a filter such as `info` or `info,shoal_mesh::transport=debug`.
 pub fn start(format: LogFormat, level: &str) -> anyhow::Result<()> {
     let filter = EnvFilter::try_new(format!("{QUIET},{}", filter::translate(level)))?;
     let builder = tracing_subscriber::fmt()

@@ -161,7 +161,7 @@ pub struct UpArgs {
     /// Log format.
     #[arg(long, env = "SHOAL_LOG_FORMAT", value_enum, default_value_t = LogFormat::Human)]
     pub log_format: LogFormat,
-    /// Log filter: a level (error, warn, info, debug, trace) or a list such as `info,shoal_node::transport=debug`.
+    /// Log filter: a level (error, warn, info, debug, trace) or a list such as `info,shoal_mesh::transport=debug`.
     #[arg(long, env = "SHOAL_LOG", value_name = "FILTER", default_value = "info")]
     pub log: String,
     /// The path of the API socket, from the global option that all commands share.

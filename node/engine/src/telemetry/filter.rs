@@ -1,7 +1,30 @@
 //! Keeps `--log` filters from earlier releases working.
 //!
-//! A log target is a module path. Earlier releases named the daemon's library `shoal` and had a flatter module tree,
-//! so their targets are translated to the current paths.
+//! A log target is a module path. The first releases named the daemon's library `shoal` and had a flatter module tree.
+//! Their targets are translated to those of the next release, which had everything in `shoal_node`, and then to the
+//! current crates.
+
+/// The modules that have left `shoal_node`, as `(old path, new path)`. A module comes after its ancestors.
+const SPLIT: &[(&str, &str)] = &[
+    ("shoal_node::api", "shoal_server"),
+    ("shoal_node::diagnostics", "shoal_engine::diagnostics"),
+    ("shoal_node::driver", "shoal_engine::driver"),
+    ("shoal_node::events", "shoal_engine::events"),
+    ("shoal_node::executor", "shoal_engine::executor"),
+    ("shoal_node::https", "shoal_engine::https"),
+    ("shoal_node::identity", "shoal_mesh::identity"),
+    ("shoal_node::images", "shoal_engine::images"),
+    ("shoal_node::images::builder", "shoal_builder"),
+    ("shoal_node::monitoring", "shoal_engine::monitoring"),
+    ("shoal_node::network", "shoal_engine::network"),
+    ("shoal_node::standalone", "shoal_engine::standalone"),
+    ("shoal_node::store", "shoal_engine::store"),
+    ("shoal_node::sys", "shoal_sys"),
+    ("shoal_node::tasks", "shoal_engine::tasks"),
+    ("shoal_node::telemetry", "shoal_engine::telemetry"),
+    ("shoal_node::transport", "shoal_mesh::transport"),
+    ("shoal_node::volumes", "shoal_engine::volumes"),
+];
 
 /// Modules with a new name, as `(old path, new path)`.
 const RENAMED: &[(&str, &str)] = &[
@@ -41,19 +64,37 @@ const MOVED: &[(&str, &str, &[&str])] = &[
 /// The plain target `shoal` needs no translation, because targets match by prefix.
 pub(super) fn translate(filter: &str) -> String {
     let mut directives = Vec::new();
+    // Directives for the modules that have moved out of a target.
+    let mut implied = Vec::new();
     for directive in filter.split(',') {
         // A directive has the form `target[span]=level`, and every part is optional.
         let (target, rest) = directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()));
-        match current_path(target.trim()) {
-            Some(path) => directives.push(format!("{path}{rest}")),
-            None => directives.push(directive.to_owned()),
+        let target = path_before_split(target.trim()).unwrap_or_else(|| target.trim().to_owned());
+        directives.push(format!("{}{rest}", path_after_split(&target)));
+
+        for (old, new) in SPLIT {
+            if target.starts_with("shoal_node") && old.starts_with(&target) {
+                implied.push((target.len(), format!("{new}{rest}")));
+            }
         }
     }
-    directives.join(",")
+
+    // The last directive for a target wins, so the most specific one comes last.
+    implied.sort_by_key(|(length, _)| *length);
+    implied.into_iter().map(|(_, directive)| directive).chain(directives).collect::<Vec<_>>().join(",")
 }
 
-/// Returns the current path for an old target, or `None` if the target is already current.
-fn current_path(target: &str) -> Option<String> {
+fn path_after_split(target: &str) -> String {
+    for (old, new) in SPLIT.iter().rev() {
+        if let Some(children) = target.strip_prefix(old) {
+            return format!("{new}{children}");
+        }
+    }
+    target.to_owned()
+}
+
+/// Translates a target of the first releases. Returns `None` for other targets.
+fn path_before_split(target: &str) -> Option<String> {
     // Look up the target and then each of its ancestors, so that the most specific entry wins.
     let mut module = target;
     while let Some((parent, name)) = module.rsplit_once("::") {
@@ -82,24 +123,35 @@ mod tests {
     #[test]
     fn old_targets_select_the_moved_code() {
         for (old, current) in [
-            ("shoal", "shoal_node::transport"),
-            ("shoal::transport", "shoal_node::transport::handshake"),
+            ("shoal", "shoal_mesh::transport"),
+            ("shoal::transport", "shoal_mesh::transport::handshake"),
+            ("shoal_node::transport", "shoal_mesh::transport::handshake"),
+            ("shoal_node::images", "shoal_builder::workspace"),
             ("shoal::up", "shoal_node::daemon::restart"),
             ("shoal::up::enter", "shoal_node::daemon::bootstrap"),
-            ("shoal::api::services", "shoal_node::api::swarm::services"),
-            ("shoal::api::images::save", "shoal_node::api::engine::images::save"),
+            ("shoal::api::services", "shoal_server::swarm::services"),
+            ("shoal::api::images::save", "shoal_server::engine::images::save"),
             ("shoal_overlay::peers", "shoal_overlay::tunnel::peers::dial"),
         ] {
             let filter: Targets = translate(&format!("info,{old}=debug")).parse().unwrap();
 
             assert!(filter.would_enable(current, &Level::DEBUG), "{old}");
-            assert_eq!(filter.would_enable("shoal_node::store", &Level::DEBUG), old == "shoal", "{old}");
+            assert_eq!(filter.would_enable("shoal_engine::store", &Level::DEBUG), old == "shoal", "{old}");
         }
     }
 
     #[test]
+    fn daemon_target_selects_all_its_former_modules() {
+        let filter: Targets = translate("shoal_node::api=warn,shoal_node=debug").parse().unwrap();
+
+        assert!(filter.would_enable("shoal_engine::store", &Level::DEBUG));
+        assert!(filter.would_enable("shoal_node::daemon", &Level::DEBUG));
+        assert!(!filter.would_enable("shoal_server::router", &Level::DEBUG));
+    }
+
+    #[test]
     fn only_old_targets_are_changed() {
-        for filter in ["", "debug", "info,shoal=debug", "shoal_node::api::engine=trace,rustls", "[span{a=1}]=warn"] {
+        for filter in ["", "debug", "info,shoal=debug", "shoal_server::engine=trace,rustls", "[span{a=1}]=warn"] {
             assert_eq!(translate(filter), filter);
         }
 
@@ -113,9 +165,18 @@ mod tests {
             paths.extend(names.iter().map(|name| format!("{parent}::{name}")));
         }
 
-        for path in paths {
-            let file = path.replace("shoal_node", "src").replace("shoal_overlay", "../overlay/src").replace("::", "/");
-            assert!(Path::new(env!("CARGO_MANIFEST_DIR")).join(file + ".rs").exists(), "{path}");
+        let split = SPLIT.iter().map(|(_, new)| new.to_string());
+
+        for path in paths.iter().map(|path| path_after_split(path)).chain(split) {
+            let (name, module) = path.split_once("::").unwrap_or((&path, "lib"));
+            let folder = match name.trim_start_matches("shoal_") {
+                "node" => ".",
+                "overlay" => "../overlay",
+                "builder" => "../runtime/builder",
+                other => other,
+            };
+            let file = format!("../{folder}/src/{}.rs", module.replace("::", "/"));
+            assert!(Path::new(env!("CARGO_MANIFEST_DIR")).join(file).exists(), "{path}");
         }
     }
 }
