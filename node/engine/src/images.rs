@@ -183,6 +183,7 @@ impl Images {
     ///
     /// # Errors
     /// Fails if the name cannot be resolved or no source provides the image. A partial image is never registered.
+    #[tracing::instrument(level = "debug", name = "pull", skip_all, fields(image = %reference))]
     pub async fn pull(
         self: &Arc<Self>,
         reference: &Reference,
@@ -194,6 +195,7 @@ impl Images {
         let digest = match resolved {
             Ok(resolved) => resolved.digest,
             Err(error) => {
+                tracing::debug!(%error, "the registry cannot resolve the name");
                 self.await_tag(reference).await;
                 let known = self.resolve(&reference.to_string()).ok_or_else(|| self.unknown(reference, error))?;
                 self.last_answer(reference, known).unwrap_or(known)
@@ -203,6 +205,7 @@ impl Images {
         let fetch_lock = self.fetch_lock(digest);
         let _one_at_a_time = fetch_lock.lock().await;
         let is_newer = self.store.image(&digest).is_err();
+        tracing::debug!(%digest, is_from_registry, is_newer, "resolved the name");
         if is_newer && !self.is_on_peer(&digest) {
             self.pull_or_wait(&pinned(reference, digest), digest, login, progress).await?;
         } else {
@@ -222,6 +225,7 @@ impl Images {
     }
 
     /// Fetches and unpacks an image if needed. Returns the image and its layer directories, bottom layer first.
+    #[tracing::instrument(level = "debug", name = "pull", skip_all, fields(image = reference))]
     pub async fn ensure(
         self: &Arc<Self>,
         reference: &str,
@@ -242,6 +246,7 @@ impl Images {
         let image = blocking(move || store.image(&digest)).await?;
         let store = Arc::clone(&self.store);
         let layers = blocking(move || store.unpack(&digest)).await?;
+        tracing::debug!(%digest, layers = layers.len(), "the image is unpacked");
         Ok((image, layers))
     }
 
@@ -285,6 +290,7 @@ impl Images {
         }
 
         if !has_blobs && let Err(peers) = self.fetch_from_peers(*digest, progress).await {
+            tracing::debug!(reason = peers, "no peer has provided the image");
             let image = reference.to_owned();
             let no_source = |registry| match self.describe_unavailable(digest) {
                 Some(place) => ImageError::Away { image, place, registry },

@@ -410,3 +410,8 @@ fn new_swarm(identity: &Identity, handshake: Arc<Handshake>) -> Swarm<Behaviour>
 pub mod testing;
 #[cfg(test)]
 mod tests;
+
+/// Returns the span for everything that concerns one peer.
+fn peer_span(node: NodeId) -> tracing::Span {
+    tracing::debug_span!(parent: None, "peer", %node)
+}

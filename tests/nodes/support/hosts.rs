@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
@@ -198,12 +198,17 @@ impl Host {
 
     /// Starts the node without waiting.
     pub(crate) fn launch(&mut self, arguments: &[&str]) -> Result<()> {
+        self.launch_command(self.up_command(arguments))
+    }
+
+    /// Returns the command that runs the node with these extra arguments.
+    pub(crate) fn up_command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         command.arg("--socket").arg(self.node.socket()).args(["up", "--name", &self.node.name]);
         command.env("SHOAL_LISTEN", format!("{}:7946", self.node.address)).args(["--upstream", "127.0.0.1:9"]);
         command.env("SHOAL_REBALANCE_DELAY", crate::support::REBALANCE_DELAY);
         command.arg("--data-dir").arg(self.node.directory.join("data")).args(arguments);
-        self.launch_command(command)
+        command
     }
 
     /// Starts a command as the host's daemon.
@@ -248,6 +253,11 @@ impl Host {
         Ok(std::os::unix::process::ExitStatusExt::core_dumped(
             &self.daemon.take().context("the daemon is not running")?.wait()?,
         ))
+    }
+
+    /// Returns the daemon's exit status, or an error if it still runs.
+    pub(crate) fn exit_status(&mut self) -> Result<ExitStatus> {
+        self.daemon.as_mut().context("the daemon was not started")?.try_wait()?.context("the daemon still runs")
     }
 
     /// Returns `true` if the daemon has exited.

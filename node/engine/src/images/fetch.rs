@@ -17,6 +17,7 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
+use tracing::{Instrument, debug, debug_span};
 
 use super::Images;
 use super::partial_blobs::PartialBlob;
@@ -85,6 +86,7 @@ impl Images {
                 return Ok(());
             }
 
+            debug!(blobs = missing.len(), "asking peers for the missing blobs");
             let slots = Arc::new(Semaphore::new(CONCURRENT_BLOBS));
             let mut fetches = JoinSet::new();
             for wanted in missing {
@@ -92,10 +94,11 @@ impl Images {
                 let images = Arc::clone(self);
                 let progress = Arc::clone(progress);
                 let slots = Arc::clone(&slots);
+                let span = debug_span!("blob", digest = %wanted.digest);
                 fetches.spawn(async move {
                     // The semaphore is never closed.
                     let _slot = slots.acquire().await;
-                    images.fetch_blob(image, wanted, is_expected, &progress).await
+                    images.fetch_blob(image, wanted, is_expected, &progress).instrument(span).await
                 });
             }
 
@@ -145,6 +148,7 @@ impl Images {
         .run()
         .await?;
 
+        debug!("stored the blob");
         progress(Step::Complete(wanted.digest));
         Ok(())
     }
@@ -192,7 +196,10 @@ impl Fetch<'_> {
             match self.fetch_from(*peer).await {
                 Ok(()) if self.commit().await? => return Ok(true),
                 Ok(()) => {}
-                Err(FetchError::Peer(reason)) => self.reason = reason,
+                Err(FetchError::Peer(reason)) => {
+                    debug!(%peer, reason, "the peer did not provide the blob");
+                    self.reason = reason;
+                }
                 Err(FetchError::Disk(reason)) => return Err(reason),
             }
         }
@@ -219,6 +226,7 @@ impl Fetch<'_> {
             )
             .into());
         }
+        debug!(%peer, from, total_bytes, "receiving the blob");
         self.begin(total_bytes).map_err(|error| FetchError::Disk(disk_error(&error)))?;
         if !self.senders.contains(&peer) {
             self.senders.push(peer);

@@ -86,6 +86,7 @@ impl Images {
         let images = Arc::clone(self);
         let answer = tokio::spawn(async move { images.is_manager_pulling(image).await });
 
+        tracing::debug!(%name, "pulling from the registry");
         let pull = self.pulls.begin(image);
         let Err(error) = self.registries.pull(&self.store, name, login, progress).await else { return Ok(()) };
         // Two managers that are both waiting must not wait for each other.
@@ -93,6 +94,7 @@ impl Images {
 
         let deadline = Instant::now() + WAIT_MAX;
         let mut is_pulling = answer.await.unwrap_or_default();
+        tracing::debug!(%error, manager_is_pulling = is_pulling, "the pull from the registry failed");
         while is_pulling && Instant::now() < deadline {
             sleep(RETRY_DELAY).await;
             // Ask before fetching, so that the last attempt starts after the manager's pull has ended.

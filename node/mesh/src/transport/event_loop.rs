@@ -18,7 +18,7 @@ use libp2p::{PeerId, StreamProtocol, Swarm};
 use shoal_cluster::id::NodeId;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
-use tracing::{debug, error, info};
+use tracing::{Instrument, Span, debug, error, info};
 
 use super::counted::Counters;
 use super::failure::{is_refusal, reason_of};
@@ -28,7 +28,7 @@ use super::nat::Alternatives;
 use super::peer_state::{PeerConnection, PeerState};
 use super::removed_peers;
 use super::streams::{BLOBS, InboundStream, MESSAGES, OpenReply, Streams, TASKS};
-use super::{Behaviour, BehaviourEvent, Shared, TransportEvent};
+use super::{Behaviour, BehaviourEvent, Shared, TransportEvent, peer_span};
 use crate::identity::{node_id_of_peer, peer_id_of};
 
 /// A connection without streams is closed after this time.
@@ -62,6 +62,31 @@ pub(super) enum TransportCommand {
     Open { to: NodeId, protocol: StreamProtocol, dial: bool, reply: OpenReply },
     /// A write to this peer timed out.
     WriteTimedOut(NodeId),
+}
+
+impl TransportCommand {
+    fn span(&self) -> Span {
+        match self {
+            Self::Close(node) | Self::Connect(node) | Self::WriteTimedOut(node) | Self::Open { to: node, .. } => {
+                peer_span(*node)
+            }
+            Self::SetAddresses(_) | Self::SetAlternatives(_) | Self::Dial(_) | Self::Listen(_) | Self::End => {
+                Span::none()
+            }
+        }
+    }
+}
+
+fn span_of(event: &SwarmEvent<BehaviourEvent>) -> Span {
+    match event {
+        SwarmEvent::Behaviour(BehaviourEvent::Streams(InboundStream { peer: peer_id, .. }))
+        | SwarmEvent::ConnectionEstablished { peer_id, .. }
+        | SwarmEvent::ConnectionClosed { peer_id, .. }
+        | SwarmEvent::OutgoingConnectionError { peer_id: Some(peer_id), .. } => {
+            node_id_of_peer(peer_id).map_or_else(Span::none, peer_span)
+        }
+        _ => Span::none(),
+    }
 }
 
 /// The event loop's state.
@@ -115,15 +140,21 @@ impl EventLoop {
     pub(super) async fn run(mut self) {
         loop {
             while self.tasks.try_join_next().is_some() {}
-            tokio::select! {
+            let command = tokio::select! {
                 biased;
                 command = self.commands.recv() => match command {
                     Some(TransportCommand::End) | None => return,
-                    Some(command) => self.handle_command(command).await,
+                    Some(command) => command,
                 },
-                Some(command) = self.internal_commands.recv() => self.handle_command(command).await,
-                event = self.swarm.select_next_some() => self.handle_event(event).await,
-            }
+                Some(command) = self.internal_commands.recv() => command,
+                event = self.swarm.select_next_some() => {
+                    let span = span_of(&event);
+                    self.handle_event(event).instrument(span).await;
+                    continue;
+                }
+            };
+            let span = command.span();
+            self.handle_command(command).instrument(span).await;
         }
     }
 
@@ -217,7 +248,7 @@ impl EventLoop {
         let Some(state) = self.peers.get_mut(&node) else { return };
         let writing =
             write_messages(node, state.queue.clone(), self.internal_sender.clone(), self.shared.counters.clone());
-        if let Some(previous) = state.writer.replace(self.tasks.spawn(writing)) {
+        if let Some(previous) = state.writer.replace(self.tasks.spawn(writing.instrument(peer_span(node)))) {
             previous.abort();
         }
     }
@@ -236,6 +267,7 @@ impl EventLoop {
     /// Closes all connections to a peer. Reports this immediately, because the peer may reconnect before they end.
     async fn close(&mut self, node: NodeId, planned: bool) {
         let Some(state) = self.peers.get_mut(&node).filter(|state| !state.connections.is_empty()) else { return };
+        debug!(%node, planned, "closing all connections");
         for connection in std::mem::take(&mut state.connections) {
             self.swarm.close_connection(connection.id);
         }
@@ -272,6 +304,7 @@ impl EventLoop {
             addresses.extend(observed);
         }
         addresses.truncate(ADDRESSES_MAX);
+        debug!(%node, ?addresses, "dialling");
         let options = DialOpts::peer_id(peer_id_of(&node))
             .condition(condition)
             .addresses(addresses.into_iter().map(multiaddress).collect())
@@ -290,6 +323,7 @@ impl EventLoop {
     async fn open(&mut self, to: NodeId, protocol: StreamProtocol, dial: bool, reply: OpenReply) {
         let state = self.peers.entry(to).or_insert_with(|| PeerState::new(self.shared.queue(to)));
         if let Some(connection) = state.best() {
+            debug!(%protocol, "opening a stream");
             self.swarm.behaviour_mut().streams.open(peer_id_of(&to), connection, protocol, reply);
         } else if dial && (state.dialling || state.may_dial(Instant::now())) {
             state.wait(protocol, reply);
@@ -458,6 +492,7 @@ impl EventLoop {
 
     fn take_stream(&mut self, InboundStream { peer, protocol, stream }: InboundStream) {
         let Some(node) = node_id_of_peer(&peer) else { return };
+        debug!(%protocol, "the peer opened a stream");
         if protocol == BLOBS || protocol == TASKS {
             let server = if protocol == BLOBS { &self.shared.blobs } else { &self.shared.tasks };
             // Dropping the stream closes it if there is no server, the queue is full, or the node was removed.
@@ -477,7 +512,7 @@ impl EventLoop {
         let events = self.events.clone();
         let counters = self.shared.counters.clone();
         self.tasks.spawn(async move {
-            read_messages(node, stream, queue, events, counters).await;
+            read_messages(node, stream, queue, events, counters).instrument(peer_span(node)).await;
             drop(slot);
         });
     }

@@ -8,9 +8,10 @@ use libp2p::Stream;
 use shoal_cluster::id::NodeId;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
-use tracing::debug;
+use tracing::{Instrument, debug};
 
 use super::limit_log::LimitLog;
+use super::peer_span;
 
 /// Serves `streams` until the transport stops, at most `serves_max` at a time and at most `each_max` for one peer.
 ///
@@ -44,7 +45,7 @@ pub async fn serve_streams<F>(
             continue;
         }
 
-        let served = serve(node, stream, slot.is_some());
+        let served = serve(node, stream, slot.is_some()).instrument(peer_span(node));
         serves.spawn(async move {
             if let Err(error) = served.await {
                 debug!(%node, %error, "a peer's request did not complete");

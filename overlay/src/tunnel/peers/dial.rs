@@ -111,6 +111,7 @@ impl Peers {
     /// Dials `peer` whenever there is no connection to it. Runs until the peer is removed from the routes.
     ///
     /// A node that `is_starting` dials without a grace period, because the peer cannot know when it is back.
+    #[tracing::instrument(level = "debug", name = "peer", skip_all, fields(node = %peer))]
     pub(super) async fn keep_connected(self: Arc<Self>, peer: NodeId, changed: Arc<Notify>, is_starting: bool) {
         let mut pause = REDIAL_MIN;
         let mut skips_grace = is_starting;

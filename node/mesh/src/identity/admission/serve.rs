@@ -84,6 +84,7 @@ pub async fn serve(identity: Arc<Identity>, directory: Arc<dyn MemberDirectory>,
 }
 
 /// Reads one request, sends the response and logs the outcome.
+#[tracing::instrument(level = "debug", name = "admission", skip_all, fields(address = %joiner.address))]
 async fn handle_joiner(
     identity: &Identity,
     directory: &dyn MemberDirectory,
