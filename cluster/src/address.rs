@@ -1,7 +1,7 @@
 //! The address blocks that nodes own in the overlay network.
 //!
 //! An IPv6 block is derived from the node's key, so it needs no coordination. IPv4 blocks are claimed in intent (see
-//! `docs/internals/protocol.md#addresses`). Each task gets a free host number in the block of its node.
+//! `docs/internals/replication.md#addresses`). Each task gets a free host number in the block of its node.
 
 mod pool;
 

@@ -16,7 +16,7 @@
 //! Services that write data ([`single_writer`]) and fenced services ([`fence`]) stop first instead. A new revision
 //! replaces tasks slot by slot, up to the rollout's watermark ([`rolling`]). Restart delays are in [`restart`], and
 //! tasks that fail before their process starts are in [`start_failures`]. The agent starts nothing until the executor
-//! has reported which containers outlived the previous daemon. See `docs/internals/scheduling.md#tasks`.
+//! has reported which containers outlived the previous daemon. See `docs/internals/rollouts.md#tasks`.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;

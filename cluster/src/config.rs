@@ -67,7 +67,7 @@ pub struct Config {
 
 /// The timers of the membership protocol, named as in SWIM (Das et al., 2002) and Lifeguard (Dadgar et al., 2018).
 ///
-/// The defaults were tuned with `shoal-simulations membership`. See `docs/internals/protocol.md#membership`.
+/// The defaults were tuned with `shoal-simulations membership`. See `docs/internals/membership.md`.
 #[derive(Clone, Debug)]
 pub struct MembershipConfig {
     /// The time between two pings from this node.

@@ -2,7 +2,7 @@
 //!
 //! These types build on `Dot` and `VClock` from the `crdts` crate. That crate's `Map` is not used, because it loses
 //! data when operations arrive out of order, its removals have no dot, and its encoding is not canonical. See
-//! `docs/internals/protocol.md#intent`.
+//! `docs/internals/replication.md#intent`.
 
 mod dot;
 mod register;

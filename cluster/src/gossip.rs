@@ -3,7 +3,7 @@
 //! A change is pushed in full to a few random members ([`eager_push`]). It is also announced as a digest to this
 //! node's neighbours ([`lazy_push`]), which request the change if they lack it ([`requests`]). Anti-entropy finds the
 //! changes that the pushes have missed, in [`rounds`] with one random member each. See
-//! `docs/internals/protocol.md#gossip`.
+//! `docs/internals/replication.md#gossip`.
 
 pub mod acknowledged;
 pub mod compare;

@@ -5,7 +5,7 @@
 //! compute the same digest.
 //!
 //! Single entries may arrive in any order. A range covers all writes of one actor between two counters, so writes
-//! that have since been overwritten leave no gaps in the version vector. See `docs/internals/protocol.md#intent`.
+//! that have since been overwritten leave no gaps in the version vector. See `docs/internals/replication.md#intent`.
 
 pub mod conflict;
 pub mod format;

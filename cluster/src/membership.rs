@@ -21,7 +21,7 @@
 //! `join_interval`.
 //!
 //! A node persists its own record before sending it, so that it always restarts with a higher incarnation. Membership
-//! is independent of intent and reports. See `docs/internals/protocol.md#membership`.
+//! is independent of intent and reports. See `docs/internals/membership.md`.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;

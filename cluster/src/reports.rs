@@ -3,7 +3,7 @@
 //! Each node is the only writer of its own report, but any node can relay it. A report is a list of items, and each
 //! change has a sequence number. A range of changes is applied only if it leaves no gap. When a node restarts or
 //! renumbers its report, it starts a new *edition*, which replaces the previous edition once it has arrived
-//! completely. See `docs/internals/protocol.md#reports`.
+//! completely. See `docs/internals/replication.md#reports`.
 
 pub mod attempts;
 pub mod condition;

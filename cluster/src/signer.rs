@@ -1,7 +1,7 @@
 //! Signatures that prove who wrote an entry and which nodes are managers.
 //!
 //! The core contains no ciphers, so the caller provides a [`Signer`]. The daemon signs with ed25519, and simulations
-//! and tests use [`HashSigner`]. See `docs/internals/protocol.md#authority`.
+//! and tests use [`HashSigner`]. See `docs/internals/trust.md#authority`.
 
 pub mod vault;
 

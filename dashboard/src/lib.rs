@@ -2,7 +2,7 @@
 //!
 //! The dashboard has no state of its own except for unused links and a few minutes of chart data. It reads the cluster
 //! through a [`Backend`], and makes every change through the node's ordinary API. See
-//! `docs/internals/design/0078-dashboard.md`.
+//! `docs/internals/operations.md#dashboard`.
 
 mod access;
 mod actions;

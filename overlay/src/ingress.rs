@@ -3,7 +3,7 @@
 //! The ingress node forwards a client's packets unchanged to a node with a task, and replies return on the same path.
 //! Only the task's node translates addresses, so the task sees the client's address. All nodes choose the same backend
 //! for an unknown connection, so a connection survives when its destination address moves to another node. See
-//! `docs/internals/design/0048-published-ports.md`.
+//! `docs/internals/network.md#published-ports`.
 
 mod hashing;
 pub(crate) mod raw_sockets;

@@ -3,7 +3,7 @@
 //! Given the [`Routes`], the local tasks and a [`Policy`], it maintains one TUN interface, one routed veth pair per
 //! task, the nftables rules, and a tunnel to each peer. A tunnel is a QUIC connection with mutual TLS plus a data
 //! channel for packets. This crate knows nothing about replicated state or images. See
-//! `docs/internals/architecture.md#overlay` and `docs/internals/protocol.md#tunnel`.
+//! `docs/internals/network.md#overlay` and `docs/internals/protocol.md#tunnel`.
 
 mod config;
 mod error;

@@ -1,6 +1,6 @@
 //! Bridges, links and rules for standalone containers. None of this needs a running [`crate::Overlay`].
 //!
-//! All functions apply to the caller's network namespace. See `docs/internals/design/0087-networks-of-containers.md`.
+//! All functions apply to the caller's network namespace. See `docs/internals/network.md#local-networks`.
 
 mod bridge;
 mod link;

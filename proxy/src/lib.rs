@@ -2,7 +2,7 @@
 //!
 //! The crate knows nothing about the cluster. A [`Proxy`] is given listening sockets, a [`Table`] and [`Credentials`],
 //! and each of them can be replaced while it runs. The daemon runs the proxy in a [`process`] of its own, and talks to
-//! it through the [`control`] protocol. See `docs/internals/design/0082-https-proxy.md`.
+//! it through the [`control`] protocol. See `docs/internals/https.md`.
 
 mod backend;
 mod body;

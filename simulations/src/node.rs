@@ -345,7 +345,7 @@ fn randomize_config(mut config: Config, nodes: usize, seed: &[u8; 32]) -> Config
     config
 }
 
-/// Returns node ids that prefer the same IPv4 block as the first machine (`docs/internals/protocol.md#addresses`).
+/// Returns node ids that prefer the same IPv4 block as the first machine (`docs/internals/replication.md#addresses`).
 fn colliding_ids() -> &'static [NodeId] {
     static IDS: OnceLock<Vec<NodeId>> = OnceLock::new();
     let block = |id: &NodeId| hash::rank64("block", &[&id.0]) % u64::from(Pool::default().virtual_blocks().start);

@@ -2,7 +2,7 @@
 //!
 //! A node continues from the history that any node has reported for a slot, including its own report from before a
 //! restart. It also reports the outcome of its own tasks. A slot that has finished is not started again on any node.
-//! See `docs/internals/scheduling.md#restarts`.
+//! See `docs/internals/rollouts.md#restarts`.
 
 use core::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Removes a task from DNS and load balancing a short time before the task is asked to exit.
 //!
 //! Clients that have just resolved the task's address keep using it until their DNS answer expires. See
-//! `docs/internals/scheduling.md#draining`.
+//! `docs/internals/rollouts.md#draining`.
 
 use super::task::Task;
 use super::{Agent, AgentAction, fence};

@@ -2,7 +2,7 @@
 //!
 //! A node that loses the majority stops its fenced tasks. Before the majority starts a replacement, it waits longer
 //! than that node needs to detect the partition. All times use this node's monotonic clock. See
-//! `docs/internals/scheduling.md#fenced-services`.
+//! `docs/internals/membership.md#fenced-services`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::time::Duration;

@@ -1,4 +1,4 @@
-//! Decides when to stop a task whose slot has moved to another node. See `docs/internals/scheduling.md#handover`.
+//! Decides when to stop a task whose slot has moved to another node. See `docs/internals/rollouts.md#handover`.
 
 use core::time::Duration;
 

@@ -3,7 +3,7 @@
 //! The daemon holds a volume while it moves to another node, and while this node has an outdated copy of it. The agent
 //! stops the tasks that mount a held volume and starts no new ones, so it does not claim the volume either. Such a
 //! stop does not count against the restart policy. Global services are exempt, because they use a separate volume on
-//! each node. See `docs/internals/design/0062-safe-volume-moves.md`.
+//! each node. See `docs/internals/storage.md#volume-moves`.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;

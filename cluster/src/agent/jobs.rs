@@ -1,7 +1,7 @@
 //! Records the completed slots of jobs in intent.
 //!
 //! A job's task is never moved while it runs. No node starts the slot again until that task has exited, or its node
-//! has been down for some time. See `docs/internals/scheduling.md#jobs`.
+//! has been down for some time. See `docs/internals/rollouts.md#jobs`.
 
 use core::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Decides which exited tasks still count as the location of their slot.
 //!
 //! A slot that has no location is placed like a new slot. It therefore keeps its location between two tasks, and
-//! during a move until the new node has a task. See `docs/internals/scheduling.md#rebalancing`.
+//! during a move until the new node has a task. See `docs/internals/placement.md#rebalancing`.
 
 use core::time::Duration;
 

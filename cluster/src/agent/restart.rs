@@ -3,7 +3,7 @@
 //! The delay doubles with each consecutive exit, up to
 //! [`RESTART_DELAY_MAX`](crate::intent::model::service::RESTART_DELAY_MAX). A task that ran for [`STABLE`] resets the
 //! count, and so does a new revision. A policy's attempt limit applies to consecutive restarts or, if the policy has a
-//! window, to the restarts within that window. See `docs/internals/scheduling.md#restarts`.
+//! window, to the restarts within that window. See `docs/internals/rollouts.md#restarts`.
 
 use alloc::vec::Vec;
 use core::time::Duration;

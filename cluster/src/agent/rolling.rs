@@ -1,7 +1,7 @@
 //! Decides which revision each local slot runs during a rollout, and reports the rollout's local progress.
 //!
 //! The goal and the watermark of each rollout come from `crate::plan::rollout`. This module reports the tasks that
-//! have run long enough and the slots that failed. See `docs/internals/scheduling.md#rollouts`.
+//! have run long enough and the slots that failed. See `docs/internals/rollouts.md#rollouts`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::time::Duration;

@@ -2,7 +2,7 @@
 //!
 //! A task keeps running if its slot has room nowhere. The plan sends new slots to other nodes if it can, and otherwise
 //! they wait here. Tasks that are moving to another node are ignored, because they stop soon. See
-//! `docs/internals/scheduling.md#handover`.
+//! `docs/internals/placement.md#stranded-tasks`.
 
 use alloc::collections::BTreeMap;
 

@@ -3,7 +3,7 @@
 //! The rule applies to the services that [`applies_to`] selects. The old node stops its task without waiting for a
 //! successor, and the new node starts a task only after the old task has exited. A task that writes to a share is
 //! also waited for when its node is down, until its lease has expired. Only a fenced service is safe in a partition.
-//! See `docs/internals/design/0056-single-writer-moves.md`.
+//! See `docs/internals/rollouts.md#single-writer-moves`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

@@ -2,7 +2,7 @@
 //!
 //! The error alone does not show whether the host or the revision is at fault, so the node reports the failure and
 //! lets another node try. Only a fault of the revision counts against a rollout. See
-//! `docs/internals/design/0071-start-failures.md`.
+//! `docs/internals/placement.md#nodes-that-cannot-start-a-service`.
 
 mod evidence;
 mod failing;

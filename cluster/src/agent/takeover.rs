@@ -1,6 +1,6 @@
 //! Decides whether this node may start a slot that another node may still be running, or that may no longer be wanted.
 //!
-//! The rule is not part of the plan, so plans stay equal. See `docs/internals/scheduling.md#nodes-without-a-majority`.
+//! The rule is not part of the plan, so plans stay equal. See `docs/internals/membership.md#nodes-without-a-majority`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

@@ -1,6 +1,6 @@
 //! Remembers that this node is new or has been away, which distinguishes a return from a mere restart of the daemon.
 //!
-//! See `docs/internals/design/0094-stranded-tasks-and-absences.md`.
+//! See `docs/internals/placement.md#stable-and-settled-nodes`.
 
 use super::Context;
 use crate::id::NodeId;

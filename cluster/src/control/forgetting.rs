@@ -1,6 +1,6 @@
 //! Deletes what the cluster has kept about removed nodes, except for the removals themselves.
 //!
-//! See `docs/internals/protocol.md#removal`.
+//! See `docs/internals/trust.md#removal`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! Begins and ends recoveries, and reports this node's snapshots. See `docs/internals/design/0093-recovery.md`.
+//! Begins and ends recoveries, and reports this node's snapshots. See `docs/internals/placement.md#recovery`.
 
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;

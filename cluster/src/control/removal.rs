@@ -3,7 +3,7 @@
 //! Intent lists the removed nodes ([`crate::intent::Intent::out`]), and membership follows that list. Members and
 //! removed nodes exchange only removals, so two sides that have removed each other reach the same decision. The
 //! daemon's transport rejects other traffic based on [`crate::Views::removed`]. See
-//! `docs/internals/protocol.md#removal`.
+//! `docs/internals/trust.md#removal`.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;

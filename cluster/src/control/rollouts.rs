@@ -2,7 +2,7 @@
 //!
 //! One manager writes the verdict on each rollout to intent, and the next manager takes over if it fails. Choosing one
 //! manager only saves writes: any manager may write a verdict, and all nodes agree on the greatest. See
-//! `docs/internals/scheduling.md#verdicts`.
+//! `docs/internals/rollouts.md#verdicts`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -1,7 +1,7 @@
 //! Starts the runs of scheduled jobs when they are due, and records how they end.
 //!
 //! One manager is responsible for each job, and the next manager takes over if it fails. Two managers that start the
-//! same tick write the same run. See `docs/internals/scheduling.md#scheduled-jobs`.
+//! same tick write the same run. See `docs/internals/rollouts.md#scheduled-jobs`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

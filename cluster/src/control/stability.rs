@@ -1,6 +1,6 @@
 //! Decides when this node has been available for long enough to get running tasks from other nodes.
 //!
-//! See `docs/internals/scheduling.md#rebalancing`.
+//! See `docs/internals/placement.md#stable-and-settled-nodes`.
 
 use alloc::sync::Arc;
 

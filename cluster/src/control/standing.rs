@@ -1,4 +1,4 @@
-//! Determines this node's [`Standing`]. See `docs/internals/scheduling.md#nodes-without-a-majority`.
+//! Determines this node's [`Standing`]. See `docs/internals/membership.md#nodes-without-a-majority`.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;

@@ -1,7 +1,7 @@
 //! The background work of managers that gives every node its role, its certificate and its keys.
 //!
 //! Any manager may do any of this work. To save writes, the first manager that is up does it. See
-//! `docs/internals/protocol.md#the-trust-controller`.
+//! `docs/internals/trust.md#the-trust-controller`.
 
 pub(super) mod certificates;
 mod import;

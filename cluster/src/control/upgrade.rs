@@ -1,6 +1,6 @@
 //! Activates a newer format once every member can read it, unless an operator holds the current format.
 //!
-//! See `docs/internals/design/0041-extensible-formats.md`.
+//! See `docs/internals/protocol.md#the-cluster-format`.
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -1,7 +1,7 @@
 //! Confirms the claims of new volumes, and the releases by workers.
 //!
 //! A confirmed claim wins over a tentative claim, and no worker can take its volume. See
-//! `docs/internals/scheduling.md#volumes`.
+//! `docs/internals/placement.md#volumes`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -1,7 +1,7 @@
 //! Digests announce a change, requests ask for it, and deltas deliver it. Nothing in this module has side effects.
 //!
 //! A digest needs about 15 bytes, while the change itself needs hundreds. A node can therefore receive the digest from
-//! several members and fetch the change from only one. See `docs/internals/protocol.md#lazy-push`.
+//! several members and fetch the change from only one. See `docs/internals/replication.md#lazy-push`.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;

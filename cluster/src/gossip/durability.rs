@@ -1,6 +1,6 @@
 //! Acknowledges the writes that are stored on disk, and collects tombstones once all members know them.
 //!
-//! See `docs/internals/protocol.md#durability` and `docs/internals/protocol.md#tombstones`.
+//! See `docs/internals/replication.md#durability` and `docs/internals/replication.md#tombstones`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

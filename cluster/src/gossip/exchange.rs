@@ -1,6 +1,6 @@
 //! Handles the messages of anti-entropy: summaries, hashes, ranges and repairs.
 //!
-//! See `docs/internals/protocol.md#anti-entropy`.
+//! See `docs/internals/replication.md#anti-entropy`.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;

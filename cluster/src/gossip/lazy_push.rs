@@ -2,7 +2,7 @@
 //!
 //! All members are arranged on several rings, each in a different order. A node's neighbours are its successors on
 //! these rings. Each member therefore receives from as many members as it sends to, and any two members are only a few
-//! hops apart. See `docs/internals/protocol.md#gossip`.
+//! hops apart. See `docs/internals/replication.md#gossip`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -1,7 +1,7 @@
 //! Pushes new entries and reports to other members, and handles their pushes.
 //!
 //! A few members get a change in full, and neighbours get a digest. A node that learns from a digest that it lacks a
-//! change requests it. See `docs/internals/protocol.md#eager-push` and `docs/internals/protocol.md#lazy-push`.
+//! change requests it. See `docs/internals/replication.md#eager-push` and `docs/internals/replication.md#lazy-push`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

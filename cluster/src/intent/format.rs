@@ -2,7 +2,7 @@
 //!
 //! The cluster format is stored in a register of [`Kind::Format`]. It is raised once every member can read a newer
 //! format, and it is never lowered. This module also records the values that this release cannot fully decode. See
-//! `docs/internals/design/0041-extensible-formats.md`.
+//! `docs/internals/protocol.md#the-cluster-format`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -3,7 +3,7 @@
 //! Suppose that a service is removed, a manager creates it again, and that manager's write is then revoked. Repair
 //! could now bring back a version from before the removal. The superseded tombstone prevents this: when such a version
 //! arrives, the tombstone returns to the register instead. Until then it is neither served nor forwarded. See
-//! `docs/internals/protocol.md#the-role-log`.
+//! `docs/internals/trust.md#revoked-writes`.
 
 use super::key::Key;
 use super::{Entry, Intent};

@@ -3,7 +3,7 @@
 //! A tombstone is needed only while some node may still hold the value that it removed. Once the members have
 //! acknowledged it and it is old enough, its register is dropped. All dropped tombstones are summarised in one
 //! context, so that a node that returns after a long absence cannot bring the values back. See
-//! `docs/internals/protocol.md#tombstones`.
+//! `docs/internals/replication.md#tombstones`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -2,7 +2,8 @@
 //!
 //! A check starts when the tunnel to a peer delivers nothing although it should, and ends when it delivers anything.
 //! The first probes go only through the tunnel. The later ones also open a TCP connection, which the peer's kernel
-//! accepts or refuses even while its daemon is busy, stopped or restarting. See design note 0074.
+//! accepts or refuses even while its daemon is busy, stopped or restarting. See
+//! `docs/internals/membership.md#silent-hosts`.
 
 use core::time::Duration;
 

@@ -3,7 +3,7 @@
 //! A cluster has no list of voters. The node that creates the cluster counts towards the majority. A node that joins
 //! counts once it sees a majority of the counting members, and it announces that in its metadata
 //! ([`super::member::NodeMeta::counts`]). Nodes that join the minority side of a partition therefore never turn it
-//! into the majority. See `docs/internals/protocol.md#membership`.
+//! into the majority. See `docs/internals/membership.md#the-majority`.
 
 use alloc::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Shortens the suspicion of a member whose host is silent, as found by a [`super::host_check`].
 //!
 //! The evidence never starts a suspicion, and it is not sent to other nodes. See
-//! `docs/internals/protocol.md#silent-hosts`.
+//! `docs/internals/membership.md#silent-hosts`.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;

@@ -1,6 +1,6 @@
 //! Tracks the members that have responded or refuted late. They are slow rather than down, and get longer timeouts.
 //!
-//! See `docs/internals/protocol.md#suspicion`.
+//! See `docs/internals/membership.md#suspicion`.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;

@@ -2,7 +2,7 @@
 //!
 //! The time starts at twice the timeout and shrinks to the timeout with the logarithm of the number of independent
 //! accusers (Lifeguard §4.2). If no other member could accuse the suspect, it starts at the timeout, as in memberlist.
-//! A lost connection or a silent host shortens it further. See `docs/internals/protocol.md#suspicion`.
+//! A lost connection or a silent host shortens it further. See `docs/internals/membership.md#suspicion`.
 
 use alloc::collections::BTreeSet;
 use core::time::Duration;

@@ -1,7 +1,7 @@
 //! Combines the restart attempts that all nodes have reported for a slot.
 //!
 //! This keeps a node from restarting a slot that another node has given up or finished. See
-//! `docs/internals/scheduling.md#restarts`.
+//! `docs/internals/rollouts.md#restarts`.
 
 use alloc::collections::BTreeSet;
 

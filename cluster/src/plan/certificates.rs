@@ -1,6 +1,6 @@
 //! Decides which certificate serves a host, when the next one is ordered, and which manager orders it.
 //!
-//! Every manager evaluates these rules on the same records. See `docs/internals/design/0083-certificates.md`.
+//! Every manager evaluates these rules on the same records. See `docs/internals/https.md#certificates`.
 
 mod attempt;
 mod rate_limits;

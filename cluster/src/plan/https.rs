@@ -1,7 +1,7 @@
 //! Decides which service holds each HTTPS route, and which nodes terminate TLS.
 //!
 //! The oldest claim on a route wins. A claim loses only if the route was claimed on both sides of a partition. See
-//! `docs/internals/design/0082-https-proxy.md`.
+//! `docs/internals/https.md`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -25,7 +25,7 @@
 //! When a node fails, [`loss`] updates an existing target. That is much faster and gives the same result.
 //!
 //! For speed, nodes, services and slots are referred to by their index in sorted vectors. The exact rules, and the
-//! proof that they have a unique result, are in `docs/internals/design/0010-placement.md`.
+//! proof that they have a unique result, are in `docs/internals/placement.md#the-target`.
 
 mod assignments;
 mod bound;

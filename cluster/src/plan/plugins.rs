@@ -1,7 +1,7 @@
 //! Restricts the placement of services that mount the volumes of plugins.
 //!
 //! Such a service runs only on nodes that report all its plugins. Its volumes are claimed like other named volumes,
-//! unless the plugin's scope is global. See `docs/internals/scheduling.md#volume-plugins`.
+//! unless the plugin's scope is global. See `docs/internals/placement.md#volume-plugins`.
 
 use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, BTreeSet};

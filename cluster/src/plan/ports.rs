@@ -2,7 +2,7 @@
 //!
 //! The claims on a port are sorted, and the first claim wins. If that claim is in host mode, the other host-mode
 //! claims share the port, on different nodes. A claim loses only if the port was published on both sides of a
-//! partition, or by an older release that did not open ports. See `docs/internals/design/0048-published-ports.md`.
+//! partition, or by an older release that did not open ports. See `docs/internals/network.md#published-ports`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

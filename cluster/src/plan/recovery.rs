@@ -1,4 +1,4 @@
-//! Keeps the placement fixed while the slots of a lost node move. See `docs/internals/design/0093-recovery.md`.
+//! Keeps the placement fixed while the slots of a lost node move. See `docs/internals/placement.md#recovery`.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;

@@ -3,7 +3,7 @@
 //! No node coordinates a rollout. From the task reports, every node computes the [`Watermark`], which is the highest
 //! slot that may be updated, and then updates its own slots up to there. The next verdict is derived from the reports
 //! too. This code needs no clock, because a task's own node reports when the task has run long enough. See
-//! `docs/internals/scheduling.md#rollouts`.
+//! `docs/internals/rollouts.md#rollouts`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 

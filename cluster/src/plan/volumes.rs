@@ -2,7 +2,7 @@
 //!
 //! A volume's data is on one node, so its tasks either run on that node or wait. If a volume does not exist yet, one
 //! task creates it before the other tasks start. During a rollout, the volumes of both revisions are considered. See
-//! `docs/internals/scheduling.md#volumes`.
+//! `docs/internals/placement.md#volumes`.
 
 mod slots;
 

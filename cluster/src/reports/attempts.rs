@@ -1,7 +1,7 @@
 //! The restart history of a slot, which lets the next node that runs the slot continue the restart policy.
 //!
 //! Every node that runs or used to run a slot reports its history. The report with the most exited tasks applies, even
-//! if its node is down. `crate::plan::attempts` reads these reports. See `docs/internals/scheduling.md#restarts`.
+//! if its node is down. `crate::plan::attempts` reads these reports. See `docs/internals/rollouts.md#restarts`.
 
 use alloc::vec::Vec;
 

@@ -1,7 +1,7 @@
 //! Node conditions are problems that a node has found on its own host.
 //!
 //! Operators can read them on every node, and the plan avoids a node for the services that it cannot start. See
-//! `docs/internals/scheduling.md#nodes-that-cannot-start-a-service`.
+//! `docs/internals/placement.md#nodes-that-cannot-start-a-service`.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;

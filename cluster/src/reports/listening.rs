@@ -1,6 +1,6 @@
 //! The ports on which tasks listen, and the addresses of each node's host.
 //!
-//! DNS and load balancing use both, but the plan does not. See `docs/internals/design/0059-names-that-answer.md`.
+//! DNS and load balancing use both, but the plan does not. See `docs/internals/network.md#address-families`.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;

@@ -1,4 +1,4 @@
-//! The tasks that a node had when a recovery began. See `docs/internals/design/0093-recovery.md`.
+//! The tasks that a node had when a recovery began. See `docs/internals/placement.md#recovery`.
 
 use alloc::vec::Vec;
 

@@ -1,6 +1,7 @@
 //! Whether a node has been available for long enough to get running tasks from other nodes.
 //!
-//! The plan has no clock, so each node measures this time itself. See `docs/internals/scheduling.md#rebalancing`.
+//! The plan has no clock, so each node measures this time itself. See
+//! `docs/internals/placement.md#stable-and-settled-nodes`.
 
 use serde::{Deserialize, Serialize};
 

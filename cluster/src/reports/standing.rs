@@ -1,6 +1,6 @@
 //! How far a node can trust its own state while it lacks a majority of the members.
 //!
-//! The plan does not depend on this. See `docs/internals/scheduling.md#nodes-without-a-majority`.
+//! The plan does not depend on this. See `docs/internals/membership.md#nodes-without-a-majority`.
 
 use alloc::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! The revisions whose tasks keep failing on a node before their process starts.
 //!
 //! The failing node draws all conclusions itself (`crate::agent`). Placement and rollouts only read them. See
-//! `docs/internals/scheduling.md#nodes-that-cannot-start-a-service`.
+//! `docs/internals/placement.md#nodes-that-cannot-start-a-service`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

@@ -1,7 +1,7 @@
 //! The interface for sealing keys, encrypting data and issuing certificates.
 //!
 //! The core decides which node gets which key and certificate, and the caller does the cryptography. See
-//! `docs/internals/protocol.md#encryption`.
+//! `docs/internals/trust.md#encryption`.
 
 use alloc::vec::Vec;
 use core::fmt::{self, Debug};

@@ -1,7 +1,7 @@
 //! Generates the nftables elements that balance virtual addresses and published ports across tasks.
 //!
 //! There is one table per IP version. When a task starts or stops, only a few map elements are rewritten.
-//! See `docs/internals/design/0048-published-ports.md`.
+//! See `docs/internals/network.md#published-ports`.
 
 mod buckets;
 mod layout;

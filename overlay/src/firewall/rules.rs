@@ -1,7 +1,7 @@
 //! Generates the nftables table for outbound access and network isolation from a [`Policy`].
 //!
 //! The base rules are fixed, and a policy change only updates set elements. The rules match our interfaces by group
-//! instead of by name or address. See `docs/internals/design/0047-packet-rules.md`.
+//! instead of by name or address. See `docs/internals/network.md#packet-rules`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -2,7 +2,7 @@
 //!
 //! The task gets an `eth0` with its addresses and default routes. The host side is named after a hash of the task's
 //! key and has routes to exactly those addresses. Both sides have permanent neighbour entries, so ARP and neighbour
-//! discovery are not needed. See `docs/internals/architecture.md#overlay`.
+//! discovery are not needed. See `docs/internals/network.md#overlay`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

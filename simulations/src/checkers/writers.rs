@@ -2,7 +2,7 @@
 //!
 //! An unplanned fault can hide a running task from the other nodes. The check is therefore suspended from the first
 //! such fault until the healed world is stable. Nodes that run a released core do not follow the rule. See
-//! `docs/internals/design/0056-single-writer-moves.md`.
+//! `docs/internals/rollouts.md#single-writer-moves`.
 
 use shoal_cluster::intent::model::service::TaskSpec;
 use shoal_cluster::intent::model::service::container::MountSource;

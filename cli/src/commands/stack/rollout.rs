@@ -1,7 +1,7 @@
 //! Deploys the services of a stack in the order of their dependencies, and waits until they have converged.
 //!
 //! Nothing about a deployment is stored. If it is interrupted, the next deployment plans the remaining steps. See
-//! `docs/internals/design/0065-ordered-deployments.md`.
+//! `docs/internals/rollouts.md#ordered-deployments`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;

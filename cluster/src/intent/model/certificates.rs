@@ -1,6 +1,6 @@
 //! The certificates of the HTTPS proxy, and the ACME settings, account and orders.
 //!
-//! See `docs/internals/design/0083-certificates.md`.
+//! See `docs/internals/https.md#certificates`.
 
 use alloc::format;
 use alloc::string::{String, ToString};

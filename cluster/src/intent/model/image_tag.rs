@@ -1,6 +1,6 @@
 //! Records which image each tag refers to, so that all managers resolve a tag to the same image.
 //!
-//! See `docs/internals/design/0068-image-tags.md`.
+//! See `docs/internals/storage.md#image-tags`.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

@@ -1,7 +1,7 @@
 //! Records which slots of a job have completed.
 //!
 //! Each node lists the slots that it has completed in its own register, so the writes never conflict. The completed
-//! slots of a job are the union of these registers. See `docs/internals/scheduling.md#jobs`.
+//! slots of a job are the union of these registers. See `docs/internals/rollouts.md#jobs`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

@@ -1,6 +1,6 @@
 //! The receivers of alerts, the alerts that they have been sent, and the logins of the dashboard.
 //!
-//! See `docs/internals/design/0078-dashboard.md` and `docs/internals/design/0080-alerts.md`.
+//! See `docs/internals/operations.md#dashboard` and `docs/internals/operations.md#alerts`.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,7 +1,7 @@
 //! Networks, secrets and configs, the objects that services refer to.
 //!
 //! The objects are stored by name. The encrypted data of secrets and configs is stored separately, by id. See
-//! `docs/internals/design/0031-networks-secrets-configs-stacks.md`.
+//! `docs/internals/replication.md#networks-secrets-and-configs`.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};

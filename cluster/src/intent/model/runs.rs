@@ -2,7 +2,7 @@
 //!
 //! Each scheduled job has a register of its own, so starting a run never writes the service. The newest run determines
 //! the revision of the job's tasks. Concurrent versions of the register are merged instead of being reported as a
-//! conflict. See `docs/internals/scheduling.md#scheduled-jobs`.
+//! conflict. See `docs/internals/rollouts.md#scheduled-jobs`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -2,7 +2,7 @@
 //!
 //! The result depends on the time zone data of this release, so it must never affect the plan directly. One manager
 //! evaluates a schedule and writes the resulting [runs](super::runs) to intent. See
-//! `docs/internals/design/0066-scheduled-jobs.md`.
+//! `docs/internals/rollouts.md#scheduled-jobs`.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -177,7 +177,7 @@ impl Service {
     }
 }
 
-/// The rules for where a service's tasks may run. See `docs/internals/design/0010-placement.md`.
+/// The rules for where a service's tasks may run. See `docs/internals/placement.md#the-target`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementSpec {
     /// A node must meet all of these constraints.
@@ -235,7 +235,7 @@ impl ServiceSpec {
     }
 
     /// Returns `true` if the service runs only on the majority side of a partition, so that no slot ever runs on both
-    /// sides. See `docs/internals/scheduling.md#fenced-services`.
+    /// sides. See `docs/internals/membership.md#fenced-services`.
     pub fn is_fenced(&self) -> bool {
         self.labels.get(PARTITION_LABEL).is_some_and(|value| value == FENCED)
     }
@@ -251,7 +251,7 @@ impl ServiceSpec {
     }
 
     /// Returns `true` if a running slot stays on its node for as long as the node is up, accepts tasks and has room.
-    /// Global services and jobs are never rebalanced anyway. See `docs/internals/scheduling.md#pinned-slots`.
+    /// Global services and jobs are never rebalanced anyway. See `docs/internals/placement.md#pinned-slots`.
     pub fn is_pinned(&self) -> bool {
         self.mode == Mode::Replicated && self.labels.get(REBALANCE_LABEL).is_some_and(|value| value == OFF)
     }

@@ -1,7 +1,7 @@
 //! The update settings of a service and the state of its rollout.
 //!
 //! This module only defines the data. [`crate::plan::rollout`] contains the logic. See
-//! `docs/internals/scheduling.md#rollouts`.
+//! `docs/internals/rollouts.md#rollouts`.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,7 @@
 //! Keeps fields that clients expect to read back unchanged, although shoal normalises or ignores them.
 //!
 //! Deployment tools compare what they read with what they would write. This crate stores the original text for them
-//! and bases a decision only on [`HEARTBEAT`]. See `docs/internals/design/0049-docker-api-compatibility.md`.
+//! and bases a decision only on [`HEARTBEAT`]. See `docs/internals/operations.md#reading-back`.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

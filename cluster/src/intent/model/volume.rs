@@ -1,7 +1,7 @@
 //! Volume claims record which node holds each named volume.
 //!
 //! A node claims a volume before it creates the volume. A manager can also assign a volume to any node. See
-//! `docs/internals/scheduling.md#volumes`.
+//! `docs/internals/placement.md#volumes`.
 
 use alloc::collections::BTreeMap;
 use core::cmp::Reverse;

@@ -3,7 +3,7 @@
 //! Managers may write anything. A worker may write only about itself: it claims a block and volumes, records job
 //! completions, reports the root CA of its certificate, and announces that it has left. A worker can overwrite only
 //! its own writes. Every entry is signed, so a node that forwards entries can neither change nor forge them. See
-//! `docs/internals/protocol.md#authority`.
+//! `docs/internals/trust.md#authority`.
 
 use alloc::string::ToString;
 use alloc::vec::Vec;

@@ -1,7 +1,7 @@
 //! Stores the root CA, node certificates, join tokens and the unlock key.
 //!
 //! This crate never parses a certificate. It only knows each certificate's node, issuing root and expiry time. See
-//! `docs/internals/protocol.md#certificates`.
+//! `docs/internals/trust.md#certificates`.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

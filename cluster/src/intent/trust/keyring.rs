@@ -2,7 +2,7 @@
 //!
 //! Managers share master keys called *rings*, and they create a new ring after each revocation. A secret is encrypted
 //! with a key that is derived from a ring. Workers receive only derived keys, never a ring. See
-//! `docs/internals/protocol.md#encryption`.
+//! `docs/internals/trust.md#encryption`.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -3,7 +3,7 @@
 //! A removal is stored in the node's register and overrides all concurrent writes to that node. During a partition,
 //! managers can remove each other, which would leave no manager. To prevent this, a removal is ignored if its target
 //! had earlier removed its author, directly or through other nodes. At least one of the managers therefore remains.
-//! Nodes with the same registers reach the same result. See `docs/internals/protocol.md#removal`.
+//! Nodes with the same registers reach the same result. See `docs/internals/trust.md#removal`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

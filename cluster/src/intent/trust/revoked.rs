@@ -5,7 +5,7 @@
 //! writes have no effect. They are still stored and forwarded, so that version vectors have no gaps.
 //!
 //! When the role log changes, writes move between the registers and the revoked writes in both directions. See
-//! `docs/internals/protocol.md#the-role-log`.
+//! `docs/internals/trust.md#revoked-writes`.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;

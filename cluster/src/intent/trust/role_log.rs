@@ -24,7 +24,7 @@
 //! this. Finally, a [`RoleChange::Close`] makes a revocation permanent: unlisted role changes by the revoked manager
 //! are then discarded on arrival, so that it cannot answer with a backdated revocation of its own.
 //!
-//! See `docs/internals/protocol.md#the-role-log`.
+//! See `docs/internals/trust.md#the-role-log`.
 
 #[cfg(test)]
 mod tests;

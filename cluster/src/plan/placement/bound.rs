@@ -1,7 +1,7 @@
 //! Places the slots that have their own volumes. Such a slot runs on the node that holds its volumes, or waits.
 //!
 //! Unlike a pinned slot, a bound slot never goes to another node. See
-//! `docs/internals/design/0061-volumes-per-slot.md`.
+//! `docs/internals/placement.md#volumes-per-slot`.
 
 use core::fmt;
 

@@ -3,7 +3,7 @@
 //!
 //! Their slots are placed one at a time, before the slots that make offers. Running slots keep their nodes. Global
 //! services come next, and then the remaining slots. Within each step, the service that asked first goes first. See
-//! `docs/internals/design/0076-host-network-ports-and-generic-resources.md`.
+//! `docs/internals/engine.md#host-ports-and-generic-resources`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

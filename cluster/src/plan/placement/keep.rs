@@ -2,7 +2,7 @@
 //!
 //! Nodes start the newly placed slots at different times, and every start changes the inputs. A task that starts on
 //! its assigned node must not change any other assignment. The rules therefore never compare the loads of nodes across
-//! services, and rely on the target for that balance. See `docs/internals/design/0084-rebalancing.md`.
+//! services, and rely on the target for that balance. See `docs/internals/placement.md#rebalancing`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

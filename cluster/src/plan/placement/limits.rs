@@ -8,7 +8,7 @@
 //!   above the node's own expected load if constraints make that clearly higher.
 //!
 //! The limits leave some slack, so that few slots have to leave their homes. The totals that they depend on are
-//! rounded, so that losing a node rarely changes them. See `docs/internals/design/0010-placement.md`.
+//! rounded, so that losing a node rarely changes them. See `docs/internals/placement.md#offers`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

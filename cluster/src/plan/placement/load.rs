@@ -1,7 +1,7 @@
 //! Measures how much of the cluster's capacity is reserved.
 //!
 //! In a nearly full cluster, placement has few choices. The loss of a node then moves more tasks than necessary, and
-//! some tasks may stay pending. See `docs/internals/design/0010-placement.md`.
+//! some tasks may stay pending. See `docs/internals/placement.md#rebalancing`.
 
 use alloc::collections::BTreeSet;
 

@@ -2,7 +2,7 @@
 //!
 //! Every move goes from a node with a surplus to a node with a deficit, so rebalancing ends and never swaps slots. A
 //! move also needs one of two reasons: its service is spread unevenly, or the new node has asked for its share. No
-//! move begins towards a settled node. See `docs/internals/scheduling.md#rebalancing`.
+//! move begins towards a settled node. See `docs/internals/placement.md#rebalancing`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

@@ -2,7 +2,7 @@
 //!
 //! A task is *stranded* if it keeps running although its slot has room nowhere, for example because its reservation
 //! was raised. Its node starts only the tasks that fit next to it. See
-//! `docs/internals/design/0094-stranded-tasks-and-absences.md`.
+//! `docs/internals/placement.md#stranded-tasks`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -6,7 +6,8 @@
 //! rejects all further offers.
 //!
 //! Slots and nodes both prefer offers of lower rank, so there is exactly one stable result, in whatever order the
-//! offers are made. [`super::loss`] relies on this. The proof is in `docs/internals/design/0010-placement.md`.
+//! offers are made. [`super::loss`] relies on this. The proof is in
+//! `docs/internals/placement.md#why-the-result-is-unique`.
 
 use alloc::vec::Vec;
 

@@ -1,7 +1,7 @@
 //! Finds the peers whose hosts have gone silent, by running a [`HostCheck`] whenever a tunnel does not answer.
 //!
 //! A tunnel is watched only while it carries outgoing packets, and when a check is requested, so idle tunnels cost
-//! nothing. See `docs/internals/protocol.md#silent-hosts`.
+//! nothing. See `docs/internals/membership.md#silent-hosts`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

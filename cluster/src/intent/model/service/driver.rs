@@ -1,7 +1,7 @@
 //! Volume drivers, and the propagation modes that a plugin needs to run as a task.
 //!
 //! Both are stored next to the mounts, by mount target, because the encoding of a mount cannot grow. See
-//! `docs/internals/design/0064-volume-plugins.md`.
+//! `docs/internals/storage.md#volume-plugins`.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

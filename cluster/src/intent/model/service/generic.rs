@@ -1,7 +1,7 @@
 //! Generic resources, such as GPUs or licences, which nodes declare and tasks reserve.
 //!
 //! A node announces each kind as an engine label, because older releases forward labels but no new member fields. See
-//! `docs/internals/design/0076-host-network-ports-and-generic-resources.md`.
+//! `docs/internals/engine.md#host-ports-and-generic-resources`.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Merges concurrent versions of a service setting by setting. See `docs/internals/protocol.md#merged-services`.
+//! Merges concurrent versions of a service setting by setting. See `docs/internals/replication.md#merged-services`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 

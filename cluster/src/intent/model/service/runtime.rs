@@ -1,6 +1,6 @@
 //! The options that only the task's node interprets: subpaths, security profiles, log drivers and templates.
 //!
-//! No decision of the core depends on them. See `docs/internals/design/0075-profiles-log-drivers-and-templates.md`.
+//! No decision of the core depends on them. See `docs/internals/engine.md#options-and-confinement`.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

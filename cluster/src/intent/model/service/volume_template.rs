@@ -2,7 +2,7 @@
 //!
 //! The mount of such a volume has a stand-in name, and [`ContainerOptions::volume_templates`] maps that name to the
 //! template. The agent expands the names before it starts a task. See
-//! `docs/internals/design/0061-volumes-per-slot.md`.
+//! `docs/internals/placement.md#volumes-per-slot`.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

@@ -1,6 +1,6 @@
 //! Determines how a service's data is protected from a second writer.
 //!
-//! See `docs/internals/design/0056-single-writer-moves.md`.
+//! See `docs/internals/rollouts.md#single-writer-moves`.
 
 use alloc::string::String;
 use alloc::vec::Vec;

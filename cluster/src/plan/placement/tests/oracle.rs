@@ -1,4 +1,4 @@
-//! A slow reference implementation of the rules in `docs/internals/design/0010-placement.md`.
+//! A slow reference implementation of the rules in `docs/internals/placement.md#the-target`.
 //!
 //! It uses no rings, indices or cached state, so it shares few mistakes with the real implementation.
 
