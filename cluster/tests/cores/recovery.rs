@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::support::{World, node_id, spec};
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};
+use shoal_cluster::intent::model::verbatim::HEARTBEAT;
 use shoal_cluster::plan::forecast::{Change, Forecast};
 use shoal_cluster::plan::placement::Inputs;
 use shoal_cluster::seed::Stream;
@@ -151,6 +152,20 @@ fn other_changes_end_the_recovery() {
         assert!(!world.core(0).plan().is_recovering());
         world.run_until("all agree", World::agreed);
     }
+}
+
+#[test]
+fn recovery_ends_at_its_deadline_if_a_slot_does_not_start() {
+    let mut world = cluster(1, 120);
+    let verbatim = [(HEARTBEAT.to_owned(), Duration::from_secs(300).as_nanos().to_string())].into();
+    world.apply(0, Command::UpdateSettings { version: 1, verbatim }).unwrap();
+    world.run(Duration::from_secs(5));
+    power_off(&mut world, 1);
+
+    world.run(Duration::from_secs(50));
+    assert!(world.core(0).plan().is_recovering());
+    world.run(Duration::from_secs(30));
+    assert!(!world.core(0).plan().is_recovering());
 }
 
 #[test]
