@@ -58,6 +58,8 @@ pub enum Input {
     HostAddresses(Vec<IpAddr>),
     /// All volume plugins on this node's host. Each change is sent to all nodes.
     Plugins(PluginStates),
+    /// The services whose running tasks have anonymous volumes on this node. Each change is sent to all nodes.
+    AnonymousData(BTreeSet<ServiceId>),
     /// All standalone containers of this node that are on cluster networks. Each change is sent to all nodes.
     Containers(Vec<ContainerRequest>),
     /// The deadline from [`crate::Cluster::poll_timeout`] has passed. An early or repeated timeout is harmless.

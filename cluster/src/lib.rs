@@ -260,6 +260,7 @@ impl Cluster {
             Input::Listening(listening) => ctx.reports.report_listening(&listening),
             Input::HostAddresses(addresses) => ctx.reports.report_host_addresses(addresses),
             Input::Plugins(plugins) => ctx.reports.report_plugins(plugins),
+            Input::AnonymousData(services) => ctx.reports.report_anonymous_data(services),
             Input::Containers(requests) => self.task_controller.set_containers(requests),
             Input::Timeout => {
                 ctx.membership.timeout(ctx.now.mono);

@@ -248,7 +248,10 @@ fn follow_services(
     let plugins = Plugins::new(membership, reports);
     nodes.drain(..nodes_dropped_by_mutation(intent).min(nodes.len()));
     let tasks_per_node_max = inputs::tasks_per_node_max(rules);
-    let services = inputs::with_avoided_nodes(services, &nodes, rules, reports, plugins.missing(intent, &nodes));
+    let mut services = inputs::with_avoided_nodes(services, &nodes, rules, reports, plugins.missing(intent, &nodes));
+    if rules >= Rules::V16 {
+        inputs::mark_anonymous_data(&mut services, &nodes, reports);
+    }
 
     let recovery =
         if rules >= Rules::V15 { recovery::in_progress(&services, &nodes, membership, reports) } else { None };

@@ -5,6 +5,7 @@
 //! renumbers its report, it starts a new *edition*, which replaces the previous edition once it has arrived
 //! completely. See `docs/internals/replication.md#reports`.
 
+mod anonymous_data;
 pub mod attempts;
 pub mod condition;
 pub mod containers;

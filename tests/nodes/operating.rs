@@ -45,6 +45,7 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     shared_volume_mounts_on_all_nodes,
     writers::killed_daemon_leaves_one_writer,
     slot_volumes::each_slot_stays_with_its_volume,
+    rebalancing::tasks_with_volumes_of_their_image_stay,
     rebalancing::only_the_tasks_of_a_lost_node_move,
     wait_times_out_with_reason,
     listed_names_and_formats_work,

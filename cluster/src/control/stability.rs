@@ -147,8 +147,12 @@ fn have_services_changed(own: NodeId, before: &Inputs, now: &Inputs) -> bool {
 
     // These fields change by themselves after a failure.
     let requirements = |service: &ServiceInput| {
-        let requirements =
-            ServiceInput { avoided: Default::default(), bindings: Default::default(), ..service.clone() };
+        let requirements = ServiceInput {
+            avoided: Default::default(),
+            bindings: Default::default(),
+            has_anonymous_data: false,
+            ..service.clone()
+        };
         service.job.is_none().then_some(requirements)
     };
     let is_tried_again =

@@ -42,6 +42,19 @@ pub(super) fn nodes(before: &[Arc<NodeInput>], intent: &Intent, membership: &Mem
     nodes.collect()
 }
 
+/// Marks the services that have anonymous volumes on one of these nodes.
+pub(super) fn mark_anonymous_data(services: &mut Arc<Vec<ServiceInput>>, nodes: &[Arc<NodeInput>], reports: &Reports) {
+    let reports = nodes.iter().filter_map(|node| reports.of(&node.id));
+    let reported: BTreeSet<&ServiceId> = reports.flat_map(|report| &report.anonymous_data).collect();
+
+    for index in 0..services.len() {
+        let has_data = reported.contains(&services[index].id);
+        if services[index].has_anonymous_data != has_data {
+            Arc::make_mut(services)[index].has_anonymous_data = has_data;
+        }
+    }
+}
+
 /// Makes each service avoid the nodes that report that they cannot start its tasks.
 ///
 /// Nodes are avoided only if another node could run the service. Otherwise the tasks keep being retried, which shows
@@ -162,6 +175,7 @@ pub(super) fn service_input(
         replicas_per_node_max: if is_one_per_node { 1 } else { placement.replicas_per_node_max },
         pinned,
         moves_max: super::locations::moves_max(intent, service).filter(|_| !pinned),
+        has_anonymous_data: false,
         avoided: BTreeSet::new(),
         bindings: BTreeMap::new(),
         exclusive,

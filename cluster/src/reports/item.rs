@@ -71,6 +71,8 @@ pub enum ItemKey {
     Snapshot(SnapshotKey),
     /// Kind 14. The key is empty, and the value is a [`Failover`].
     Failover,
+    /// Kind 15. The key is empty, and the value is a set of services.
+    AnonymousData,
     /// A kind that this release does not know.
     Other(u16, Vec<u8>),
 }
@@ -101,6 +103,7 @@ pub(super) enum ItemBody {
     Container(ContainerReport),
     Snapshot(Snapshot),
     Failover(Failover),
+    AnonymousData(BTreeSet<ServiceId>),
     Other(Vec<u8>),
     Withdrawn,
 }
@@ -119,6 +122,7 @@ const STABILITY: u16 = 11;
 const CONTAINER: u16 = 12;
 const SNAPSHOT: u16 = 13;
 const FAILOVER: u16 = 14;
+const ANONYMOUS_DATA: u16 = 15;
 
 impl Extensible for TaskReport {}
 impl Extensible for Failures {}
@@ -137,6 +141,7 @@ impl ItemKey {
             Self::Listeners(id) => (LISTENERS, wire::encode(id)),
             Self::HostAddresses => (HOST_ADDRESSES, Vec::new()),
             Self::Plugins => (PLUGINS, Vec::new()),
+            Self::AnonymousData => (ANONYMOUS_DATA, Vec::new()),
             Self::StartFailure(key) => (START_FAILURE, wire::encode(key)),
             Self::Stability => (STABILITY, Vec::new()),
             Self::Container(host) => (CONTAINER, wire::encode(host)),
@@ -158,6 +163,7 @@ impl ItemKey {
             LISTENERS => wire::decode(key).map(Self::Listeners).ok(),
             HOST_ADDRESSES if key.is_empty() => Some(Self::HostAddresses),
             PLUGINS if key.is_empty() => Some(Self::Plugins),
+            ANONYMOUS_DATA if key.is_empty() => Some(Self::AnonymousData),
             START_FAILURE => wire::decode(key).map(Self::StartFailure).ok(),
             STABILITY if key.is_empty() => Some(Self::Stability),
             CONTAINER => wire::decode(key).map(Self::Container).ok(),
@@ -224,6 +230,7 @@ impl ItemBody {
             ItemKey::Listeners(_) => (Self::Listeners(wire::decode(value)?), None),
             ItemKey::HostAddresses => (Self::HostAddresses(wire::decode(value)?), None),
             ItemKey::Plugins => (Self::Plugins(wire::decode(value)?), None),
+            ItemKey::AnonymousData => (Self::AnonymousData(wire::decode(value)?), None),
             ItemKey::StartFailure(_) => decode_extensible(value, Self::StartFailure)?,
             ItemKey::Stability => (Self::Stability(wire::decode(value)?), None),
             ItemKey::Container(_) => decode_extensible(value, Self::Container)?,

@@ -51,6 +51,8 @@ pub struct NodeReport {
     pub host_addresses: Option<Vec<IpAddr>>,
     /// The volume plugins on the node's host.
     pub plugins: PluginStates,
+    /// The services whose running tasks have anonymous volumes on the node.
+    pub anonymous_data: BTreeSet<ServiceId>,
     /// The revisions that the node cannot start.
     pub start_failures: LiteMap<StartFailureKey, StartFailure>,
     /// `None` until the node has been active and connected for the rebalance delay.
@@ -88,6 +90,7 @@ impl NodeReport {
             listening: LiteMap::new(),
             host_addresses: None,
             plugins: PluginStates::new(),
+            anonymous_data: BTreeSet::new(),
             start_failures: LiteMap::new(),
             stability: None,
             failover: None,
@@ -248,6 +251,7 @@ impl NodeReport {
             ItemKey::Listeners(id) => self.listening.contains_key(id),
             ItemKey::HostAddresses => self.host_addresses.is_some(),
             ItemKey::Plugins => !self.plugins.is_empty(),
+            ItemKey::AnonymousData => !self.anonymous_data.is_empty(),
             ItemKey::StartFailure(key) => self.start_failures.contains_key(key),
             ItemKey::Stability => self.stability.is_some(),
             ItemKey::Failover => self.failover.is_some(),
@@ -277,6 +281,7 @@ impl NodeReport {
                 | ItemBody::Conditions(_)
                 | ItemBody::HostAddresses(_)
                 | ItemBody::Plugins(_)
+                | ItemBody::AnonymousData(_)
                 | ItemBody::Stability(_)
                 | ItemBody::Failover(_)
                 | ItemBody::Container(_)
@@ -300,6 +305,7 @@ impl NodeReport {
             ItemKey::Listeners(id) => self.listening.get(id).map(wire::encode),
             ItemKey::HostAddresses => self.host_addresses.as_ref().map(wire::encode),
             ItemKey::Plugins => (!self.plugins.is_empty()).then(|| wire::encode(&self.plugins)),
+            ItemKey::AnonymousData => (!self.anonymous_data.is_empty()).then(|| wire::encode(&self.anonymous_data)),
             ItemKey::StartFailure(key) => self.start_failures.get(key).map(extension::encode),
             ItemKey::Stability => self.stability.as_ref().map(wire::encode),
             ItemKey::Failover => self.failover.as_ref().map(extension::encode),
@@ -331,6 +337,7 @@ impl NodeReport {
                 key,
                 ItemKey::Conditions
                     | ItemKey::Plugins
+                    | ItemKey::AnonymousData
                     | ItemKey::StartFailure(_)
                     | ItemKey::Stability
                     | ItemKey::Snapshot(_)
@@ -402,7 +409,9 @@ impl NodeReport {
             (ItemKey::HostAddresses, ItemBody::HostAddresses(addresses)) => self.host_addresses = Some(addresses),
             (ItemKey::HostAddresses, ItemBody::Withdrawn) => self.host_addresses = None,
             (ItemKey::Plugins, ItemBody::Plugins(plugins)) => self.plugins = plugins,
+            (ItemKey::AnonymousData, ItemBody::AnonymousData(services)) => self.anonymous_data = services,
             (ItemKey::Plugins, ItemBody::Withdrawn) => self.plugins.clear(),
+            (ItemKey::AnonymousData, ItemBody::Withdrawn) => self.anonymous_data.clear(),
             (ItemKey::StartFailure(key), ItemBody::StartFailure(failure)) => {
                 self.start_failures.insert(*key, failure);
             }
@@ -441,6 +450,7 @@ impl NodeReport {
                 | ItemKey::Listeners(_)
                 | ItemKey::HostAddresses
                 | ItemKey::Plugins
+                | ItemKey::AnonymousData
                 | ItemKey::StartFailure(_)
                 | ItemKey::Stability
                 | ItemKey::Failover
@@ -492,6 +502,7 @@ impl NodeReport {
     pub(super) fn restricts_placement(&self) -> bool {
         self.blocked().next().is_some()
             || !self.plugins.is_empty()
+            || !self.anonymous_data.is_empty()
             || !self.start_failures.is_empty()
             || self.stability.is_some()
             || !self.snapshots.is_empty()
@@ -524,6 +535,7 @@ impl NodeReport {
             | ItemKey::Listeners(_)
             | ItemKey::HostAddresses
             | ItemKey::Plugins
+            | ItemKey::AnonymousData
             | ItemKey::Stability
             | ItemKey::Failover
             | ItemKey::Container(_)

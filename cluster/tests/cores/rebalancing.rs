@@ -8,7 +8,7 @@ use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::wire::extension::FORMAT;
-use shoal_cluster::{Command, Receipt, ServiceId, TaskId};
+use shoal_cluster::{Command, Input, Receipt, ServiceId, TaskId};
 
 const TASKS: usize = 24;
 /// Longer than the rebalance delay plus all moves.
@@ -254,4 +254,25 @@ fn returned_node_evens_out_services_despite_a_daemon_restart() {
 fn lose_node_for_good(world: &mut World) {
     power_off(world, 2);
     world.run(SETTLE);
+}
+
+#[test]
+fn tasks_with_volumes_of_their_image_are_not_rebalanced() {
+    let mut world = cluster();
+    let before = lose_node(&mut world, |world| power_off(world, 2));
+    for node in [0, 1] {
+        let services = world.nodes[node].containers.values().map(|order| order.service).collect();
+        world.input(node, Input::AnonymousData(services));
+    }
+
+    world.start(2);
+    world.run(2 * SETTLE);
+    assert_eq!(tasks(&world, &[0, 1, 2]), before);
+    assert!(world.agreed());
+
+    for node in [0, 1] {
+        world.input(node, Input::AnonymousData(BTreeSet::new()));
+    }
+    world.run(SETTLE);
+    assert!(!tasks(&world, &[2]).is_empty());
 }

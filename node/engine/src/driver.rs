@@ -26,7 +26,8 @@ use shoal_cluster::reports::listening::Listeners;
 use shoal_cluster::reports::plugins::PluginStates;
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::{
-    Action, Cluster, CommandError, Input, Instant, NodeId, Now, Receipt, TaskCommand, TaskEvent, TaskId, Views,
+    Action, Cluster, CommandError, Input, Instant, NodeId, Now, Receipt, ServiceId, TaskCommand, TaskEvent, TaskId,
+    Views,
 };
 use shoal_mesh::transport::{Transport, TransportEvent};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -97,6 +98,8 @@ pub struct Inputs {
     pub conditions: watch::Receiver<Vec<NodeCondition>>,
     /// The ports on which the tasks of this node listen.
     pub listening: watch::Receiver<BTreeMap<TaskId, Listeners>>,
+    /// The running tasks that have anonymous volumes, and their services.
+    pub anonymous_data: watch::Receiver<BTreeMap<TaskId, ServiceId>>,
     /// The global addresses of the host.
     pub host_addresses: watch::Receiver<Vec<IpAddr>>,
     /// Whether this node's network link is down.
@@ -160,6 +163,7 @@ impl Driver {
         // The core has not seen the initial values of these channels yet.
         inputs.images.mark_changed();
         inputs.conditions.mark_changed();
+        inputs.anonymous_data.mark_changed();
         self.report_host_addresses(&mut inputs.host_addresses);
         self.report_plugins(&mut inputs.plugins);
         // No task may start before the core knows the addresses of adopted containers.
@@ -178,12 +182,12 @@ impl Driver {
             let core_deadline = self.clock.deadline(self.core.poll_timeout());
             let deadline = self.waiting.iter().map(|waiting| waiting.until).fold(core_deadline, std::cmp::Ord::min);
 
-            let answers = tokio::select! {
+            let mut answers = Vec::new();
+            tokio::select! {
                 event = inputs.transport.recv() => {
                     let Some(event) = event else { return Ok(()) };
                     self.handle_transport_event(event);
                     self.drain_events(&mut inputs.transport);
-                    Vec::new()
                 }
                 Some(event) = inputs.tasks.recv() => {
                     self.handle_task_event(event, &mut inputs.listening);
@@ -192,66 +196,59 @@ impl Driver {
                         let Ok(event) = inputs.tasks.try_recv() else { break };
                         self.handle_task_event(event, &mut inputs.listening);
                     }
-                    Vec::new()
                 }
                 Ok(()) = inputs.images.changed() => {
                     let images = inputs.images.borrow_and_update().clone();
                     self.core.handle(self.clock.now(), Input::Images(images));
-                    Vec::new()
                 }
                 Ok(()) = inputs.usage.changed() => {
                     let usage = inputs.usage.borrow_and_update().clone();
                     self.core.handle(self.clock.now(), Input::Usage(usage));
-                    Vec::new()
                 }
                 Ok(()) = inputs.conditions.changed() => {
                     let conditions = inputs.conditions.borrow_and_update().clone();
                     self.core.handle(self.clock.now(), Input::Conditions(conditions));
-                    Vec::new()
                 }
                 Ok(()) = inputs.listening.changed() => {
                     self.report_listening(&mut inputs.listening);
-                    Vec::new()
                 }
                 Ok(()) = inputs.host_addresses.changed() => {
                     self.report_host_addresses(&mut inputs.host_addresses);
-                    Vec::new()
                 }
                 Ok(()) = inputs.link_down.changed() => {
                     let is_down = *inputs.link_down.borrow_and_update();
                     self.core.handle(self.clock.now(), Input::LinkDown(is_down));
-                    Vec::new()
+                }
+                Ok(()) = inputs.anonymous_data.changed() => {
+                    let services = inputs.anonymous_data.borrow_and_update().values().copied().collect();
+                    self.core.handle(self.clock.now(), Input::AnonymousData(services));
                 }
                 Ok(()) = inputs.plugins.changed() => {
                     self.report_plugins(&mut inputs.plugins);
-                    Vec::new()
                 }
                 Ok(()) = inputs.containers.changed() => {
                     self.report_containers(&mut inputs.containers);
-                    Vec::new()
                 }
                 Ok(()) = inputs.silent_hosts.changed() => {
                     let hosts = inputs.silent_hosts.borrow_and_update().clone();
                     self.core.handle(self.clock.now(), Input::SilentHosts(hosts));
-                    Vec::new()
                 }
                 request = inputs.commands.recv() => {
                     let Some(CommandRequest { command, answer }) = request else { return Ok(()) };
                     self.idle.record_command(tokio::time::Instant::now());
                     let previous_write = self.core.written();
                     let result = self.core.apply(self.clock.now(), command);
-                    vec![PendingAnswer { sender: answer, result, previous_write }]
+                    answers.push(PendingAnswer { sender: answer, result, previous_write });
                 }
-                () = std::future::ready(()), if has_backlog => Vec::new(),
+                () = std::future::ready(()), if has_backlog => {}
                 () = self.throttle.due(), if !has_backlog => {
                     self.publish();
                     continue;
                 }
                 () = tokio::time::sleep_until(deadline) => {
                     self.core.handle(self.clock.now(), Input::Timeout);
-                    Vec::new()
                 }
-            };
+            }
             self.turn(&mut inputs.transport, answers).await?;
         }
     }

@@ -33,7 +33,7 @@ use shoal_cluster::limits::TASKS_PER_NODE_MAX;
 use shoal_cluster::reports::listening::Listeners;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::signer::Signer;
-use shoal_cluster::{NodeId, TaskCommand, TaskEvent, TaskId, TaskOrder, Views};
+use shoal_cluster::{NodeId, ServiceId, TaskCommand, TaskEvent, TaskId, TaskOrder, Views};
 use shoal_containers::{ContainerState, ContainerStatus, FailureKind, Runtime, RuntimeError, StartError};
 use shoal_dns::DnsServer;
 use shoal_overlay::Overlay;
@@ -108,6 +108,8 @@ pub struct Executor {
     views: watch::Receiver<Arc<Views>>,
     events: mpsc::UnboundedSender<TaskEvent>,
     listening: watch::Sender<BTreeMap<TaskId, Listeners>>,
+    /// The running tasks that have anonymous volumes, and their services.
+    anonymous_data: watch::Sender<BTreeMap<TaskId, ServiceId>>,
     /// The parent cgroup of this node's tasks.
     cgroup_parent: String,
     /// Cancelled when the node shuts down. This stops all tasks and prevents new tasks from starting.
@@ -138,12 +140,18 @@ impl Executor {
             views: parts.views,
             events: parts.events,
             listening: parts.listening,
+            anonymous_data: watch::Sender::default(),
             cgroup_parent: format!("shoal/{}", parts.node),
             stopping: CancellationToken::new(),
             recovered: CancellationToken::new(),
             supervisors: TaskTracker::new(),
             forwarders: Forwarders::default(),
         })
+    }
+
+    /// Follows the running tasks that have anonymous volumes, and their services.
+    pub fn watch_anonymous_data(&self) -> watch::Receiver<BTreeMap<TaskId, ServiceId>> {
+        self.anonymous_data.subscribe()
     }
 
     /// Runs work for a task in the background. A shutdown waits for it.
@@ -153,6 +161,9 @@ impl Executor {
 
     /// Sends an event to the core. During shutdown the core may already be gone, and the event is dropped.
     fn emit(&self, event: TaskEvent) {
+        if let TaskEvent::Ended { id, .. } = &event {
+            self.anonymous_data.send_if_modified(|tasks| tasks.remove(id).is_some());
+        }
         let _ = self.events.send(event);
     }
 
@@ -303,6 +314,7 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
     for (order, pid) in &orders {
         let Some(pid) = *pid else { continue };
         tracing::info!(task = %order.id, service = %order.service_name, slot = order.slot, "adopted a running task");
+        volumes::report_anonymous(executor, order);
         if let Err(error) = attach(executor, order, pid).await {
             tracing::warn!(task = %order.id, error = chain(&error), "cannot repair the network link of a task");
         }
@@ -372,6 +384,7 @@ async fn run_task(executor: Arc<Executor>, mut order: TaskOrder, stop: Cancellat
     match started {
         Ok(()) => {
             debug!("started the container");
+            volumes::report_anonymous(&executor, &order);
             forward_log(&executor, &order);
             let observer = Observer::start(&executor, &order).await;
             if order.spec.health.is_none() {

@@ -175,6 +175,7 @@ impl Node {
             usage: usage::watch(&executor),
             conditions: conditions::watch(own, views.clone(), volumes, doctor, data, &transport, &ports),
             listening,
+            anonymous_data: executor.watch_anonymous_data(),
             host_addresses: host_addresses::watch(args.interface.clone()),
             link_down: link::watch(own, args.interface.clone(), views.clone()),
             plugins: stores.volumes.plugins.watch(),

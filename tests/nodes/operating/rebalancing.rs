@@ -1,14 +1,16 @@
 //! Tests which tasks move when a node is drained, loses power or returns.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use serde_json::json;
 
 use crate::operating::IDLE;
 use crate::support::hosts::Hosts;
-use crate::support::until;
+use crate::support::{tools, until};
 
 const SERVICES: usize = 9;
 const TASKS: usize = 18;
@@ -50,6 +52,27 @@ pub(crate) fn only_the_tasks_of_a_lost_node_move(hosts: &mut Hosts) -> Result<()
     check_kept(&returned, &lost)?;
 
     hosts.hosts[0].ok(&format!("service rm {names}")).map(drop)
+}
+
+pub(crate) fn tasks_with_volumes_of_their_image_stay(hosts: &mut Hosts) -> Result<()> {
+    let config = json!({ "Volumes": { "/data": {} } });
+    let archive = tools::archive_with(&hosts.path("store"), "store:1", &config, &tools::TOOLS, |_: &Path| Ok(()))?;
+    let first = &hosts.hosts[0];
+    first.ok(&format!("image load {}", archive.display()))?;
+    first.ok("node update --availability drain node3")?;
+    first.ok("service create --name store --replicas 6 --init store:1 sleep 10000")?;
+    first.ok(&format!("service create --name plain --replicas 6 {IDLE}"))?;
+    let before = running(hosts, "store")?;
+
+    first.ok("node update --availability active node3")?;
+    until("the service without volumes is rebalanced", || {
+        ensure!(running(hosts, "plain")?.values().filter(|node| *node == "node3").count() == 2);
+        Ok(())
+    })?;
+    thread::sleep(QUIET);
+    ensure!(before.len() == 6 && running(hosts, "store")? == before, "a task has lost its volume");
+
+    first.ok("service rm store plain").map(drop)
 }
 
 /// Checks that every task in `these` is also in `others`, unless it runs on the third node.

@@ -45,6 +45,16 @@ pub(super) fn add_from_image(container: &mut ContainerOptions, paths: &Set) -> R
     Ok(())
 }
 
+/// Reports a running task to the core if it has anonymous volumes.
+pub(super) fn report_anonymous(executor: &Executor, order: &TaskOrder) {
+    let mounts = &order.spec.container.mounts;
+    if mounts.iter().any(|mount| !mount.read_only && matches!(mount.source, MountSource::Volume { name: None, .. })) {
+        executor.anonymous_data.send_modify(|tasks| {
+            tasks.insert(order.id, order.service);
+        });
+    }
+}
+
 /// Creates the volumes that a task mounts, unless they exist. Waits while the data of one of them is missing.
 ///
 /// # Errors

@@ -12,7 +12,7 @@ use shoal_cluster::wire::extension::FORMAT;
 
 use super::testing::{LOOPBACK, Node, TIMEOUT};
 use super::*;
-use crate::identity::admission::{self, AdmissionError, Admitted, MemberDirectory, Refusal};
+use crate::identity::admission::{self, AdmissionError, Admitted, Refusal};
 use crate::identity::{NodeKey, Role, Secret, Token};
 
 impl Node {
