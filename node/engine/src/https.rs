@@ -1,6 +1,6 @@
 //! Serves HTTPS for the services that ask for it, by running the proxy process and giving it routes and certificates.
 //!
-//! See `docs/internals/design/0082-https-proxy.md`.
+//! See `docs/internals/https.md`.
 
 pub mod certificates;
 mod outages;

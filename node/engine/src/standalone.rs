@@ -1,7 +1,7 @@
 //! Manages standalone containers, which `docker run` and Compose create.
 //!
 //! These containers belong to one machine. They are in neither intent nor the plan, and they outlive the node's
-//! membership in a cluster. See `docs/internals/design/0085-standalone-containers.md`.
+//! membership in a cluster. See `docs/internals/engine.md#standalone-containers`.
 //!
 //! The methods that change a container are not cancel-safe. Callers must run them to completion.
 

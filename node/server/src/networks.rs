@@ -426,7 +426,7 @@ fn show(views: &Views, network: &StoredNetwork) -> Network {
 
 fn built_in(views: &Views) -> Network {
     let subnet = |subnet: String| IpamConfig { subnet: Some(subnet), ..IpamConfig::default() };
-    // All IPv6 blocks in a cluster share the first 32 bits. See `docs/internals/protocol.md#addresses`.
+    // All IPv6 blocks in a cluster share the first 32 bits. See `docs/internals/replication.md#addresses`.
     let prefix = u128::from(views.routes.own.v6) & !(u128::MAX >> 32);
     let subnets = vec![subnet(views.pool.to_string()), subnet(format!("{}/32", std::net::Ipv6Addr::from(prefix)))];
 

@@ -1,8 +1,8 @@
 //! Passes the DNS records from one daemon to the next across a restart.
 //!
 //! A new daemon does not know the addresses of services until it has received the other nodes' reports
-//! (`docs/internals/protocol.md#reports`). Until then it answers with the previous daemon's records. Otherwise lookups
-//! of running services would briefly fail after every restart.
+//! (`docs/internals/replication.md#reports`). Until then it answers with the previous daemon's records. Otherwise
+//! lookups of running services would briefly fail after every restart.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs;

@@ -1,7 +1,7 @@
 //! Implements `shoal up --engine`, which runs a node that is not in a cluster yet.
 //!
 //! Such a node runs standalone containers, but does not listen for peers. It waits until a client asks
-//! it to create or join a cluster. See `docs/internals/design/0050-a-node-without-a-cluster.md`.
+//! it to create or join a cluster. See `docs/internals/operations.md#a-node-without-a-cluster`.
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;

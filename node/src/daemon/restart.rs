@@ -1,9 +1,9 @@
 //! Restarts the daemon without stopping its containers and without other nodes noticing.
 //!
 //! Peers treat a broken connection as evidence of a failure, and reschedule the node's tasks within a second
-//! (`docs/internals/protocol.md#suspicion`). The exiting daemon therefore starts a helper process, the socket holder,
-//! which keeps the connections open until the next daemon responds on the API socket. The overlay interface also
-//! persists, with its addresses and routes.
+//! (`docs/internals/membership.md#suspicion`). The exiting daemon therefore starts a helper process, the socket
+//! holder, which keeps the connections open until the next daemon responds on the API socket. The overlay interface
+//! also persists, with its addresses and routes.
 //!
 //! The socket holder also keeps the DNS sockets, the sockets of published ports and the overlay interface open, where
 //! queries, new clients and packets queue up. The next daemon takes them over before it opens the data directory. An

@@ -1,4 +1,4 @@
-//! Builds images with buildah. See `docs/internals/design/0089-builds.md`.
+//! Builds images with buildah. See `docs/internals/storage.md#builds`.
 
 mod buildah;
 mod checks;

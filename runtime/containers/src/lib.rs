@@ -3,7 +3,7 @@
 //! A [`ContainerSpec`] names the unpacked image layers and the command to run. The daemon passes it to [`Runtime`],
 //! which starts one small, single-threaded *shim* process per container ([`shim_main`]). The shim calls
 //! `libcontainer`, owns the mounts, writes the log, and records the container's [`Exit`]. Shims keep running when the
-//! daemon stops, and the next [`Runtime::open`] adopts them. See `docs/internals/architecture.md`.
+//! daemon stops, and the next [`Runtime::open`] adopts them. See `docs/internals/engine.md#the-shim`.
 
 mod apparmor;
 mod bundle;

@@ -1,7 +1,7 @@
 //! Implements Docker's log drivers on top of the log files that each container's shim writes.
 //!
 //! For `syslog` and `journald`, the daemon reads those files and forwards the lines, so a server can never block a
-//! task. See `docs/guides/logging.md`.
+//! task. See `docs/guides/containers.md#logging`.
 
 mod context;
 mod destination;

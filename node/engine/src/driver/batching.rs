@@ -2,7 +2,7 @@
 //!
 //! Every node learns of every step of every task, and computing the views takes time in proportion to the size of the
 //! cluster. In a large cluster, the progress of tasks on other nodes is therefore published in batches. See
-//! `docs/internals/design/0073-work-per-change.md`.
+//! `docs/internals/replication.md#work-per-change`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

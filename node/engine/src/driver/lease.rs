@@ -2,7 +2,7 @@
 //!
 //! The lease is a file whose modification time the driver updates every second while its loop is running. The shim of
 //! a fenced task stops the task when the file has not been updated for too long. See
-//! `docs/internals/scheduling.md#fenced-services`.
+//! `docs/internals/membership.md#fenced-services`.
 
 use std::fs::File;
 use std::io;

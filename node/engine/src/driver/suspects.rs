@@ -1,4 +1,4 @@
-//! Selects the suspects whose hosts this node checks. See `docs/internals/design/0074-silent-hosts.md`.
+//! Selects the suspects whose hosts this node checks. See `docs/internals/membership.md#silent-hosts`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
 //! Keeps finished tasks and their logs across a daemon restart or a power loss.
 //!
-//! See `docs/internals/design/0069-task-history-and-oom-kills.md`.
+//! See `docs/internals/engine.md#task-history-and-oom-kills`.
 
 use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::{TaskId, TaskOutcome};

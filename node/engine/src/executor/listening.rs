@@ -1,6 +1,6 @@
 //! Observes the ports and address families on which this node's tasks listen.
 //!
-//! The driver reports each change to all nodes. See `docs/internals/design/0059-names-that-answer.md`.
+//! The driver reports each change to all nodes. See `docs/internals/network.md#address-families`.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

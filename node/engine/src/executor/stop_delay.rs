@@ -1,6 +1,6 @@
 //! The delay between removing a task from load balancing and sending it the stop signal.
 //!
-//! See `docs/guides/services.md#graceful-shutdown`.
+//! See `docs/guides/updates.md#graceful-shutdown`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Gets certificates from an ACME CA or from secrets, and provides them to this node's HTTPS proxy.
 //!
-//! The rules are in [`shoal_cluster::plan::certificates`]. See `docs/internals/design/0083-certificates.md`.
+//! The rules are in [`shoal_cluster::plan::certificates`]. See `docs/internals/https.md#certificates`.
 
 mod attempt;
 pub mod bundle;

@@ -1,4 +1,4 @@
-//! Records and looks up the newest image of each tag. See `docs/internals/design/0068-image-tags.md`.
+//! Records and looks up the newest image of each tag. See `docs/internals/storage.md#image-tags`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Stores this node's audit log, and the copies that a manager keeps of the logs of other nodes.
 //!
 //! A request is written as one line when it arrives, and again with its status when it ends. The later line replaces
-//! the earlier line. See `docs/internals/design/0081-audit-log.md`.
+//! the earlier line. See `docs/internals/operations.md#audit-log`.
 
 pub mod copier;
 mod file;

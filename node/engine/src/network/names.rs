@@ -1,7 +1,7 @@
 //! Derives the DNS server's data from the views.
 //!
 //! The plan provides the names and their tasks. This module adds the details of each service, its stack, its starting
-//! tasks, their host names, and the addresses that answers must leave out. See design notes 0059 and 0067.
+//! tasks, their host names, and the addresses that answers must leave out. See `docs/internals/network.md#dns`.
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;

@@ -1,7 +1,7 @@
 //! Lets the transport and the overlay use each other's knowledge of how a peer is reached.
 //!
 //! The overlay also dials the addresses of gossip connections, and gossip goes through the tunnel wherever the tunnel
-//! crosses NAT or a relay. See `docs/internals/design/0091-nodes-behind-nat.md`.
+//! crosses NAT or a relay. See `docs/internals/network.md#nat`.
 
 use std::collections::BTreeMap;
 use std::fs;

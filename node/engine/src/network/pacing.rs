@@ -2,7 +2,7 @@
 //!
 //! Every node learns of every step of every task, so the rate of changes grows with the cluster. Most of these changes
 //! can wait: a service that has tasks loses nothing if one more task gets its first client a little later. Such
-//! changes are applied together. See `docs/internals/design/0073-work-per-change.md`.
+//! changes are applied together. See `docs/internals/replication.md#work-per-change`.
 
 use std::sync::Arc;
 use std::time::Instant;

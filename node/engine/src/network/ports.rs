@@ -2,7 +2,7 @@
 //!
 //! The ports in the views are compared with the open ports, so it is safe to skip a view or to apply it twice. During
 //! a restart, the daemon hands its listening sockets to its successor, and new clients wait in the socket's queue. A
-//! separate process finishes the open connections. See `docs/internals/design/0048-published-ports.md`.
+//! separate process finishes the open connections. See `docs/internals/network.md#published-ports`.
 
 mod choice;
 pub(crate) mod datagrams;

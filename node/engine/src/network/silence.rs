@@ -1,6 +1,6 @@
 //! Uses the overlay's knowledge of silent hosts: it steers new connections away from them, and informs membership.
 //!
-//! See `docs/internals/design/0074-silent-hosts.md`.
+//! See `docs/internals/membership.md#silent-hosts`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

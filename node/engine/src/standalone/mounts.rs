@@ -1,7 +1,7 @@
 //! Manages the volumes, bind mounts and tmpfs mounts of standalone containers, from their creation to their removal.
 //!
 //! The shim mounts everything in its own mount namespace, so only the mounts of plugins need to be undone. See
-//! `docs/internals/design/0088-local-volumes.md`.
+//! `docs/internals/storage.md#local-volumes`.
 
 mod parse;
 mod point;

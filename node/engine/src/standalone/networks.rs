@@ -2,7 +2,7 @@
 //!
 //! A container's *endpoints* are the networks that the user has asked for. While it runs, it has an interface for each
 //! local network and one for all cluster networks. Operations change the endpoints, and `run` then makes the host
-//! match them. See `docs/internals/design/0087-networks-of-containers.md`.
+//! match them. See `docs/internals/network.md#local-networks`.
 
 mod cluster;
 mod endpoint;

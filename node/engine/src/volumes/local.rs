@@ -1,7 +1,7 @@
 //! Finds or creates the volumes of standalone containers and Compose projects.
 //!
 //! A new volume is *local*: it is not recorded in intent, so other nodes can have their own volume with the same name.
-//! See `docs/internals/design/0088-local-volumes.md`.
+//! See `docs/internals/storage.md#local-volumes`.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,7 +1,7 @@
 //! Uses Docker's volume plugins: finds them, watches whether they answer, and creates and mounts their volumes.
 //!
 //! A plugin is another program, so every call has a timeout and every response has a size limit. See
-//! `docs/internals/design/0064-volume-plugins.md`.
+//! `docs/internals/storage.md#volume-plugins`.
 
 mod client;
 mod discovery;

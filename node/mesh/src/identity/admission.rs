@@ -3,7 +3,7 @@
 //! The exchange is one request and one response over TLS on the gossip port, selected by ALPN. The joining node knows
 //! only the CA fingerprint in its token, and sends its secret only after the seed has presented a certificate from
 //! that CA. The seed checks the secret, the clock and the node name before it reveals anything. See
-//! `docs/internals/protocol.md#admission`.
+//! `docs/internals/trust.md#admission`.
 
 mod join;
 mod serve;

@@ -1,4 +1,5 @@
-//! Symmetric encryption, and sealing of keys for a single node. See `docs/internals/protocol.md#encryption`.
+//! Symmetric encryption, and sealing of keys for a single node. See
+//! `docs/internals/protocol.md#signatures-and-ciphers`.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::agreement::{PrivateKey, UnparsedPublicKey, X25519, agree};

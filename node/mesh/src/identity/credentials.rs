@@ -3,7 +3,7 @@
 //! If intent contains a certificate for a peer, the peer is accepted by its key, regardless of dates and issuer. So
 //! are managers and the contacts from admission, because this node's copy of intent may lack both their certificates
 //! and their root. Any other peer needs a currently valid certificate from a trusted root. See
-//! `docs/internals/protocol.md#certificates`.
+//! `docs/internals/trust.md#certificates`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //!
 //! The managers' shared key is the key of the first root, so every node has its public half. Statements start with a
 //! domain prefix and therefore cannot be confused with certificates or TLS handshakes that the same keys sign. See
-//! `docs/internals/protocol.md#authority`.
+//! `docs/internals/trust.md#authority`.
 
 use std::fmt;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //!
 //! A copy is consistent only if nothing writes while it is made. This holds for clones too, because each file is
 //! cloned separately. File times prove nothing, because writes through `mmap` need not change them. See
-//! `docs/internals/design/0063-consistent-backups.md`.
+//! `docs/internals/storage.md#backups`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

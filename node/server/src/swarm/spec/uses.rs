@@ -1,7 +1,7 @@
 //! Converts a service's networks, secrets, configs and ports between Docker's format and shoal's.
 //!
 //! Docker clients refer to networks by ID or name, and to secrets and configs by both. shoal's spec stores the name of
-//! a network and the ID of a secret or config. See `docs/internals/design/0031-networks-secrets-configs-stacks.md`.
+//! a network and the ID of a secret or config. See `docs/internals/replication.md#networks-secrets-and-configs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
