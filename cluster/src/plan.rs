@@ -250,7 +250,7 @@ fn follow_services(
     let tasks_per_node_max = inputs::tasks_per_node_max(rules);
     let mut services = inputs::with_avoided_nodes(services, &nodes, rules, reports, plugins.missing(intent, &nodes));
     if rules >= Rules::V16 {
-        inputs::mark_anonymous_data(&mut services, &nodes, reports);
+        inputs::mark_anonymous_data(&mut services, &nodes, intent, reports);
     }
 
     let recovery =

@@ -10,7 +10,7 @@ use super::volumes::{self, Affinities};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
 use crate::intent::model::node::Availability;
-use crate::intent::model::service::{Mode, Service, ServiceSpec};
+use crate::intent::model::service::{Mode, REBALANCE_LABEL, Service, ServiceSpec};
 use crate::limits::PLACED_PER_NODE_MAX;
 use crate::membership::Membership;
 use crate::membership::member::{Member, NodeMeta, Role};
@@ -42,13 +42,20 @@ pub(super) fn nodes(before: &[Arc<NodeInput>], intent: &Intent, membership: &Mem
     nodes.collect()
 }
 
-/// Marks the services that have anonymous volumes on one of these nodes.
-pub(super) fn mark_anonymous_data(services: &mut Arc<Vec<ServiceInput>>, nodes: &[Arc<NodeInput>], reports: &Reports) {
+/// Marks the services that have anonymous volumes on one of these nodes, unless their label decides on rebalancing.
+pub(super) fn mark_anonymous_data(
+    services: &mut Arc<Vec<ServiceInput>>,
+    nodes: &[Arc<NodeInput>],
+    intent: &Intent,
+    reports: &Reports,
+) {
     let reports = nodes.iter().filter_map(|node| reports.of(&node.id));
     let reported: BTreeSet<&ServiceId> = reports.flat_map(|report| &report.anonymous_data).collect();
 
     for index in 0..services.len() {
-        let has_data = reported.contains(&services[index].id);
+        let id = &services[index].id;
+        let has_data = reported.contains(id)
+            && intent.service(id).is_some_and(|service| !service.spec.labels.contains_key(REBALANCE_LABEL));
         if services[index].has_anonymous_data != has_data {
             Arc::make_mut(services)[index].has_anonymous_data = has_data;
         }

@@ -270,9 +270,9 @@ fn tasks_with_volumes_of_their_image_are_not_rebalanced() {
     assert_eq!(tasks(&world, &[0, 1, 2]), before);
     assert!(world.agreed());
 
-    for node in [0, 1] {
-        world.input(node, Input::AnonymousData(BTreeSet::new()));
-    }
+    let mut service = world.core(0).intent().services().find(|service| service.spec.replicas == 3).unwrap().clone();
+    service.spec.labels.insert("shoal.rebalance".to_owned(), "on".to_owned());
+    world.apply(0, Command::UpdateService { id: service.id, version: service.index, spec: service.spec }).unwrap();
     world.run(SETTLE);
     assert!(!tasks(&world, &[2]).is_empty());
 }
