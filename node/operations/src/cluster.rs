@@ -7,6 +7,7 @@ use std::sync::Arc;
 use shoal_cluster::intent::trust::keyring::Wrapped;
 use shoal_cluster::membership::member::Role;
 use shoal_cluster::name::Name;
+use shoal_cluster::reports::standing::Standing;
 use shoal_cluster::signer::Signer;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Command, CommandError, NodeId, TrustCommand, Views};
@@ -75,6 +76,13 @@ impl ClusterAccess {
     /// Returns a snapshot of the current views.
     pub fn views(&self) -> Arc<Views> {
         Arc::clone(&self.views.borrow())
+    }
+
+    /// Returns a warning if this node's state may be out of date.
+    pub fn staleness(&self) -> Option<String> {
+        let views = self.views();
+        let is_starting = !views.settled && views.listed().nth(1).is_some();
+        commands::out_of_date(if is_starting { Standing::Unsynced } else { views.standing })
     }
 
     /// Returns `true` if this node was removed from its cluster.

@@ -11,8 +11,7 @@ use axum::{Json, Router};
 use shoal_api::{API_VERSION, API_VERSION_MIN};
 use shoal_cluster::CommandError;
 use shoal_cluster::intent::model::object::DataKind;
-use shoal_cluster::reports::standing::Standing;
-use shoal_engine::driver::commands::{ApplyError, out_of_date};
+use shoal_engine::driver::commands::ApplyError;
 use shoal_operations::cluster::ClusterAccess;
 use tower::ServiceExt;
 
@@ -79,9 +78,7 @@ fn staleness(cluster: &ClusterAccess, path: &str) -> Option<HeaderValue> {
     if !matches!(path.split('/').nth(1), Some("services" | "tasks" | "secrets" | "configs")) {
         return None;
     }
-    let views = cluster.views();
-    let is_starting = !views.settled && views.listed().nth(1).is_some();
-    out_of_date(if is_starting { Standing::Unsynced } else { views.standing })?.try_into().ok()
+    cluster.staleness()?.try_into().ok()
 }
 
 /// Returns `true` if a path refers to cluster state instead of this machine. A removed node rejects these paths,

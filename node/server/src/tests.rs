@@ -94,6 +94,19 @@ async fn writes_report_their_number_of_copies() {
 }
 
 #[tokio::test]
+async fn node_that_has_just_booted_warns_that_it_may_be_out_of_date() {
+    for settled in [false, true] {
+        let cluster = TestCluster::with(shoal_cluster::Views { settled, ..views() });
+        let (_, info) = ask(&cluster, Method::GET, "/info", "").await;
+        assert_eq!(info["Warnings"].to_string().contains("may be out of date"), !settled);
+
+        let request = Request::get("/services").body(Body::empty()).unwrap();
+        let response = router(cluster.handle.clone()).oneshot(request).await.unwrap();
+        assert_eq!(response.headers().contains_key(shoal_api::status::WARNING_HEADER), !settled);
+    }
+}
+
+#[tokio::test]
 async fn clients_can_negotiate_a_version() {
     for (method, path) in [(Method::GET, "/_ping"), (Method::HEAD, "/_ping"), (Method::GET, "/v1.24/_ping")] {
         assert_eq!(send(method, path, "").await.0, StatusCode::OK, "{path}");

@@ -100,7 +100,8 @@ pub(crate) async fn info(State(node): State<ContainerAccess>) -> Json<SystemInfo
         + records.iter().filter(|record| record.state.is_running()).count();
     let own = views.member(&about.id);
     let (os, arch) = platform(&views, &node.cluster);
-    let warnings = settings::without_effect(&views.settings.verbatim);
+    let mut warnings = settings::without_effect(&views.settings.verbatim);
+    warnings.extend(node.cluster.staleness());
 
     Json(SystemInfo {
         id: Some(about.id.to_string()),
