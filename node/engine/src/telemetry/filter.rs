@@ -7,10 +7,20 @@
 /// The modules that have left `shoal_node`, as `(old path, new path)`. A module comes after its ancestors.
 const SPLIT: &[(&str, &str)] = &[
     ("shoal_node::api", "shoal_server"),
+    ("shoal_node::api::engine::distribution", "shoal_server::images::distribution"),
+    ("shoal_node::api::engine::events", "shoal_operations::events"),
+    ("shoal_node::api::engine::images", "shoal_server::images"),
+    ("shoal_node::api::engine::images::commit", "shoal_server::engine::commit"),
+    ("shoal_node::api::engine::networks", "shoal_server::networks"),
+    ("shoal_node::api::engine::volumes::relocate", "shoal_operations::volumes"),
+    ("shoal_node::api::http::server", "shoal_server::server"),
+    ("shoal_node::api::monitoring::alerts::sender", "shoal_operations::alerts"),
     ("shoal_node::diagnostics", "shoal_engine::diagnostics"),
     ("shoal_node::driver", "shoal_engine::driver"),
     ("shoal_node::events", "shoal_engine::events"),
     ("shoal_node::executor", "shoal_engine::executor"),
+    ("shoal_node::executor::health", "shoal_engine::container::health"),
+    ("shoal_node::executor::logs", "shoal_engine::container::logs"),
     ("shoal_node::https", "shoal_engine::https"),
     ("shoal_node::identity", "shoal_mesh::identity"),
     ("shoal_node::images", "shoal_engine::images"),
@@ -130,7 +140,7 @@ mod tests {
             ("shoal::up", "shoal_node::daemon::restart"),
             ("shoal::up::enter", "shoal_node::daemon::bootstrap"),
             ("shoal::api::services", "shoal_server::swarm::services"),
-            ("shoal::api::images::save", "shoal_server::engine::images::save"),
+            ("shoal::api::images::save", "shoal_server::images::save"),
             ("shoal_overlay::peers", "shoal_overlay::tunnel::peers::dial"),
         ] {
             let filter: Targets = translate(&format!("info,{old}=debug")).parse().unwrap();

@@ -68,14 +68,14 @@ pub fn node_input(number: u8, name: &str) -> NodeInput {
 }
 
 fn member(number: u8, name: &str, state: MemberState) -> Member {
-    let gossip: SocketAddr = format!("192.0.2.{number}:7946").parse().unwrap();
+    let gossip: SocketAddr = format!("192.0.2.{number}:7946").parse().expect("the fixture is valid");
     let meta = NodeMeta {
         software: "0.1.0".to_owned(),
         os: "linux".to_owned(),
         architecture: "amd64".to_owned(),
         nano_cpus: 2_000_000_000,
         memory_bytes: 4 << 30,
-        ..NodeMeta::new(Name::new(name).unwrap(), gossip, Role::Manager)
+        ..NodeMeta::new(Name::new(name).expect("the fixture is valid"), gossip, Role::Manager)
     };
 
     Member { id: node(number), incarnation: 1, state, meta: meta.into() }
@@ -84,7 +84,7 @@ fn member(number: u8, name: &str, state: MemberState) -> Member {
 fn service(number: u8, name: &str, replicas: u32, label: &str) -> Service {
     let image = ImageRef { reference: format!("{name}:latest"), digest: Some(FAR_DIGEST.to_owned()) };
     let labels = BTreeMap::from([("tier".to_owned(), label.to_owned())]);
-    let mut spec = ServiceSpec::new(Name::new(name).unwrap(), replicas, TaskSpec::new(image));
+    let mut spec = ServiceSpec::new(Name::new(name).expect("the fixture is valid"), replicas, TaskSpec::new(image));
     spec.labels = labels;
     Service { version: 7, index: 7, revision: 2, ..new_service(ServiceId([number; 16]), spec) }
 }
@@ -121,7 +121,7 @@ fn conflict() -> Conflict {
         value,
     };
 
-    let key = Key::service(&Name::new("web").unwrap());
+    let key = Key::service(&Name::new("web").expect("the fixture is valid"));
     Conflict { key, versions: vec![concurrent_write(2, Some(b"not a service".to_vec())), concurrent_write(9, None)] }
 }
 
