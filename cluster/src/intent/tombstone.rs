@@ -76,12 +76,19 @@ impl Intent {
         let written_before = |key: &Key| self.versions(key).iter().all(|version| version.stamp.wall_ms <= before_ms);
         let tombstones = self.tombstones.by_order.range(..=upto);
         let old = tombstones.filter(|(order, key)| **order <= aged || written_before(key));
-        let due: Vec<Key> = old.map(|(_, key)| key.clone()).collect();
+        let due: Vec<Key> = old.filter(|(_, key)| self.knows_removed_writes(key)).map(|(_, key)| key.clone()).collect();
 
         for key in &due {
             self.collect_one(key);
         }
         (!due.is_empty()).then(|| self.collected.clone())
+    }
+
+    /// Returns `true` if this node knows every write that a register's tombstones have removed. Without the tombstones,
+    /// it would accept an unknown write as new.
+    fn knows_removed_writes(&self, key: &Key) -> bool {
+        let mut removed = self.versions(key).iter().flat_map(|version| version.context.iter());
+        removed.all(|(actor, counter)| self.vector.counter(&actor) >= counter)
     }
 
     /// Returns a context that covers all writes that may have been garbage-collected along with their tombstones.

@@ -240,6 +240,20 @@ fn winner_ignores_tombstone_collection() {
 }
 
 #[test]
+fn tombstone_stays_until_the_removed_writes_are_known() {
+    let mut author = Node::new(0);
+    let mut remover = Node::new(1);
+    let late = author.intent.write(10, key(0), Some(vec![1]));
+    remover.intent.learn(author.intent.write(20, key(0), Some(vec![2])));
+    remover.intent.write(30, key(0), None);
+
+    remover.intent.collect(u64::MAX, u64::MAX, 0);
+    remover.intent.learn(late);
+    remover.intent.collect(u64::MAX, u64::MAX, 0);
+    assert!(remover.intent.versions(&key(0)).is_empty());
+}
+
+#[test]
 fn old_tombstone_is_not_a_conflict() {
     let mut nodes: Vec<Node> = (0..2).map(Node::new).collect();
     let horizon_ms = HORIZON.as_millis() as u64;
