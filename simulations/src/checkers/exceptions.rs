@@ -35,10 +35,12 @@ pub(crate) enum Exception {
     RolloutsNoSlots,
     RolloutsNoManager,
     RolloutsRelease,
+    SchedulesNoManager,
     NodeIsFull,
     StartFailures,
     StrandedIdleRoom,
     StrandedTied,
+    TombstonesLostWrite,
     TrustLargeCluster,
     TrustLostRoot,
     UpgradedDrift,
@@ -49,7 +51,7 @@ pub(crate) enum Exception {
 }
 
 /// Each exception, its checker and its reason.
-pub(crate) const TABLE: [(Exception, &str); 39] = [
+pub(crate) const TABLE: [(Exception, &str); 41] = [
     (Exception::AgreementShortHorizon, "agreement: conflicts are not compared under a horizon of seconds"),
     (Exception::AgreementCollectedRemoval, "agreement: a node has collected a conflicting removal"),
     (Exception::AvailableNotPlain, "available: a job, or a global, fenced or rolling service"),
@@ -78,10 +80,12 @@ pub(crate) const TABLE: [(Exception, &str); 39] = [
     (Exception::RolloutsNoSlots, "rollouts: no slot is assigned"),
     (Exception::RolloutsNoManager, "rollouts: no manager can write the verdict"),
     (Exception::RolloutsRelease, "rollouts: a bug in a released core stalls an update"),
+    (Exception::SchedulesNoManager, "schedules: no manager is up to start a run"),
     (Exception::NodeIsFull, "several: the tasks of pending slots really fill a node"),
     (Exception::StartFailures, "several: slots move because their tasks fail to start"),
     (Exception::StrandedIdleRoom, "stranded: a job holds the room of finished runners"),
     (Exception::StrandedTied, "stranded: a slot is bound to its volumes"),
+    (Exception::TombstonesLostWrite, "tombstones: a removal covers a write that no node knows"),
     (Exception::TrustLargeCluster, "trust: keys are not checked above 30 nodes"),
     (Exception::TrustLostRoot, "trust: the root key was lost with its only disk"),
     (Exception::UpgradedDrift, "upgraded: the inputs of placement changed by themselves"),

@@ -59,11 +59,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
 
 /// Returns `true` if the reports decide a rollout, but no manager is up to write the verdict.
 fn lacks_only_a_manager(world: &World, core: &Cluster, service: &Service) -> bool {
-    let is_manager = |(index, node): (usize, &Node)| {
-        node.is_up() && core.intent().role_log().manages(node.id, index < world.options.managers())
-    };
-    !world.nodes.iter().enumerate().any(is_manager)
-        && rollout::ruling(service, core.intent().verdict(service), core.state()).is_some()
+    !has_manager(world, core) && rollout::ruling(service, core.intent().verdict(service), core.state()).is_some()
 }
 
 /// Returns `true` if any node of a service [`waits_for_upgrade`].
@@ -338,4 +334,12 @@ pub(super) fn may_overlap(node: &Node, predecessor: &Container, order: &TaskOrde
     let first =
         service.is_some_and(|service| [&service.spec.update, &service.spec.rollback].into_iter().any(starts_first));
     first && predecessor.phase == Phase::Running && predecessor.order.revision != order.revision
+}
+
+/// Returns `true` if a manager is up.
+pub(super) fn has_manager(world: &World, core: &Cluster) -> bool {
+    let is_manager = |(index, node): (usize, &Node)| {
+        node.is_up() && core.intent().role_log().manages(node.id, index < world.options.managers())
+    };
+    world.nodes.iter().enumerate().any(is_manager)
 }

@@ -11,6 +11,8 @@ use shoal_cluster::intent::model::runs::{Outcome, Runs};
 use shoal_cluster::intent::model::schedule::OVERLAP_LABEL;
 use shoal_cluster::{Cluster, ServiceId, TaskOrder};
 
+use super::exceptions::Exception;
+use super::rollouts::has_manager;
 use crate::options::Fault;
 use crate::world::World;
 
@@ -56,7 +58,8 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         let name = &job.spec.name;
         let is_fenced_off = job.spec.is_fenced() && !core.membership().has_majority();
         let is_queued = !job.is_idle() && job.spec.labels.get(OVERLAP_LABEL).is_some_and(|policy| policy == "queue");
-        if scheduled.handled_ms() < last_tick_ms && !is_fenced_off && !is_queued {
+        let is_overdue = scheduled.handled_ms() < last_tick_ms && !is_fenced_off && !is_queued;
+        if is_overdue && !Exception::SchedulesNoManager.when(!has_manager(world, core)) {
             return Err(format!("tick {last_tick_ms} of {name} was neither started nor skipped"));
         }
         if scheduled.handled_ms() > now_ms + 3 * 60 * MINUTE_MS {

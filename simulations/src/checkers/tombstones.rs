@@ -1,8 +1,31 @@
 //! Promise 8: all nodes collect a tombstone once every member knows it and it is older than the horizon.
 
+use std::collections::BTreeSet;
+
+use shoal_cluster::Cluster;
+
+use super::exceptions::Exception;
 use crate::world::World;
 
 /// Returns the nodes that still keep tombstones.
 pub(crate) fn kept(world: &World) -> Vec<usize> {
-    world.up().filter(|(_, core)| core.intent().tombstone_count() > 0).map(|(index, _)| index).collect()
+    let keeping = world.up().filter(|(_, core)| core.intent().tombstone_count() > 0);
+    keeping
+        .filter(|(_, core)| !Exception::TombstonesLostWrite.when(needs_all(world, core)))
+        .map(|(index, _)| index)
+        .collect()
+}
+
+/// Returns `true` if each of a node's tombstones covers a lost write, which could still turn up.
+fn needs_all(world: &World, core: &Cluster) -> bool {
+    let is_lost = |(actor, counter)| world.up().all(|(_, other)| other.intent().vector().counter(&actor) < counter);
+
+    let mut needed = BTreeSet::new();
+    for entry in core.intent().entries() {
+        let is_removed = core.intent().versions(&entry.key).iter().all(|version| version.value.is_none());
+        if is_removed && entry.version.context.iter().any(is_lost) {
+            needed.insert(entry.key);
+        }
+    }
+    needed.len() == core.intent().tombstone_count()
 }
