@@ -433,7 +433,7 @@ async fn create_and_start(executor: &Executor, order: &mut TaskOrder) -> Result<
     debug!(image = wanted.reference, digest = %image.digest, "the image is ready");
     executor.emit(TaskEvent::Starting(order.id));
     expand_templates(executor, order).map_err(|error| (None, error))?;
-    let settings = spec::resolve(executor, order, &image).map_err(|error| (None, error))?;
+    let settings = spec::resolve(executor, order, &image, &layers).map_err(|error| (None, error))?;
     register_dns_clients(executor, order);
     let dns = executor.views.borrow().routes.own.node();
 

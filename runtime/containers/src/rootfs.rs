@@ -12,7 +12,7 @@ use std::os::unix::fs::{OpenOptionsExt, chown, fchown, symlink};
 use std::path::Path;
 
 use nix::errno::Errno;
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
+use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2, readlinkat};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, mkdirat};
 use nix::unistd::{UnlinkatFlags, unlinkat};
@@ -227,6 +227,17 @@ impl Root {
                 Err(errno) => return Err(errno),
                 Ok(_) => {}
             }
+        }
+        Ok(())
+    }
+
+    /// If a path is a dangling symbolic link, creates the directory that it points to.
+    pub(super) fn create_link_target(&self, path: &str) -> nix::Result<()> {
+        if let Err(Errno::ENOENT) = self.open_dir(path)
+            && let Ok(link) = self.open_entry(path)
+        {
+            let target = Path::new(path).with_file_name(readlinkat(link, "")?);
+            self.create_dir(&target.to_string_lossy())?;
         }
         Ok(())
     }

@@ -13,6 +13,11 @@ use crate::support::until;
 pub(crate) const TESTS: &[(&str, Test<Engines>)] = &[
     ("task_matches_standalone_container", task_matches_standalone_container),
     ("task_gets_the_volumes_of_its_image", task_gets_the_volumes_of_its_image),
+    (
+        "image_volume_can_be_a_link_or_a_file_or_contain_a_secret",
+        image_volume_can_be_a_link_or_a_file_or_contain_a_secret,
+    ),
+    ("task_shows_its_port_bindings", task_shows_its_port_bindings),
 ];
 
 const IMAGE: &str = r#"-c 'ENTRYPOINT ["env"]' -c 'CMD ["sleep", "600"]' -c 'ENV A=image B=image' -c 'VOLUME /data' \
@@ -101,6 +106,28 @@ fn task_gets_the_volumes_of_its_image(engines: &mut Engines) -> Result<()> {
 
     remove_service(engines, "store", &task)?;
     engines.soon(WORKER, &format!("test -e {directory} || echo removed"), "removed")
+}
+
+fn image_volume_can_be_a_link_or_a_file_or_contain_a_secret(engines: &mut Engines) -> Result<()> {
+    engines.sh(MANAGER, "docker run --name linked box:1 ln -s missing /link")?;
+    engines.sh(MANAGER, "docker commit -c 'VOLUME /data /link /bin/busybox' linked 127.0.0.1:9/linked:1")?;
+    engines.sh(MANAGER, "echo hidden | docker secret create nested -")?;
+
+    let flags =
+        "--init --read-only --container-label shoal.userns=private --secret source=nested,target=/data/keys/one";
+    let task = start_task(engines, "linked", &format!("{flags} 127.0.0.1:9/linked:1 sleep 600"))?;
+    engines.prints(WORKER, &format!("docker exec {task} cat /data/keys/one"), "hidden")?;
+    engines.sh(WORKER, &format!("docker exec {task} touch /link/file"))?;
+
+    remove_service(engines, "linked", &task)?;
+    engines.sh(MANAGER, "docker secret rm nested").map(drop)
+}
+
+fn task_shows_its_port_bindings(engines: &mut Engines) -> Result<()> {
+    let task = start_task(engines, "bound", "--init -p mode=host,published=8471,target=80 box:1 sleep 600")?;
+    let shown = engines.host(WORKER).get(&format!("/containers/{task}/json"))?;
+    ensure!(shown["HostConfig"]["PortBindings"]["80/tcp"][0]["HostPort"] == "8471", "{shown}");
+    remove_service(engines, "bound", &task)
 }
 
 /// Creates a service with one task on the worker, and returns the ID of its container.

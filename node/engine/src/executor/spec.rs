@@ -29,7 +29,12 @@ const LEASE_MS: u64 = 20_000;
 /// Returns the settings of a task whose templates have been expanded.
 ///
 /// The image's stop signal, health check and volumes are also added to the order, where a later daemon finds them.
-pub(super) fn resolve(executor: &Executor, order: &mut TaskOrder, image: &Image) -> Result<Settings, String> {
+pub(super) fn resolve(
+    executor: &Executor,
+    order: &mut TaskOrder,
+    image: &Image,
+    layers: &[PathBuf],
+) -> Result<Settings, String> {
     let mut settings = settings::requested(&order.spec);
     settings.name = template::task_name(order, executor.template_context(&executor.views.borrow(), order));
     settings.image_id = image.config_digest.to_string();
@@ -51,7 +56,7 @@ pub(super) fn resolve(executor: &Executor, order: &mut TaskOrder, image: &Image)
 
     order.spec.stop_signal = non_empty(&config.stop_signal).map(str::to_owned);
     order.spec.health = health::resolve(order.spec.health.as_ref(), config);
-    volumes::add_from_image(&mut order.spec.container, &config.volumes)?;
+    volumes::add_from_image(&mut order.spec.container, &config.volumes, layers)?;
     Ok(settings)
 }
 

@@ -1,7 +1,7 @@
 //! Creates a task's volumes before it starts, and checks that they belong on this node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use shoal_cluster::intent::model::service::container::{ContainerOptions, Mount, MountSource};
@@ -20,7 +20,7 @@ const SYSTEM_PATHS: [&str; 3] = ["/dev", "/proc", "/sys"];
 ///
 /// Unlike in Swarm, a `VOLUME` below one of the service's mounts is left out. Releases up to 0.2.0 ignored it, so
 /// the service's mount can have data at that path, which an anonymous volume would hide.
-pub(super) fn add_from_image(container: &mut ContainerOptions, paths: &Set) -> Result<(), String> {
+pub(super) fn add_from_image(container: &mut ContainerOptions, paths: &Set, layers: &[PathBuf]) -> Result<(), String> {
     if paths.len() > IMAGE_VOLUMES_MAX {
         return Err(format!("the image declares {} volumes, but the limit is {IMAGE_VOLUMES_MAX}", paths.len()));
     }
@@ -34,6 +34,8 @@ pub(super) fn add_from_image(container: &mut ContainerOptions, paths: &Set) -> R
         let path = Path::new(&target);
         if target == "/" || SYSTEM_PATHS.iter().any(|system| path.starts_with(system)) {
             tracing::warn!(?path, "ignoring a VOLUME of an image, because its path is reserved for system mounts");
+        } else if is_file_in(layers, &target) {
+            tracing::warn!(?path, "ignoring a VOLUME of an image, because its path is a file");
         } else if !taken.iter().any(|other| path.starts_with(other)) {
             let source = MountSource::Volume { name: None, no_copy: false, labels: BTreeMap::new() };
             added.push(Mount { target, read_only: false, source });
@@ -43,6 +45,18 @@ pub(super) fn add_from_image(container: &mut ContainerOptions, paths: &Set) -> R
     // A mount hides earlier mounts below its target, so the service's own mounts come last.
     container.mounts.splice(..0, added);
     Ok(())
+}
+
+/// Returns `true` if the topmost layer that has this path has a file there. Links that leave a layer are ignored.
+fn is_file_in(layers: &[PathBuf], target: &str) -> bool {
+    for layer in layers.iter().rev().filter_map(|layer| layer.canonicalize().ok()) {
+        if let Ok(path) = layer.join(target.trim_start_matches('/')).canonicalize()
+            && path.starts_with(&layer)
+        {
+            return path.is_file();
+        }
+    }
+    false
 }
 
 /// Reports a running task to the core if it has anonymous volumes.
@@ -142,7 +156,7 @@ mod tests {
         let mut container = ContainerOptions { mounts: vec![own, nested], ..Default::default() };
 
         let paths = ["/data/", "/data/db", "/database", "/var/lib", "var", "/var/", "/", "/proc/sys"];
-        add_from_image(&mut container, &paths.map(|path| (path.to_owned(), Default::default())).into()).unwrap();
+        add_from_image(&mut container, &paths.map(|path| (path.to_owned(), Default::default())).into(), &[]).unwrap();
 
         let targets: Vec<&str> = container.mounts.iter().map(|mount| mount.target.as_str()).collect();
         assert_eq!(targets, ["/database", "/var", "/var/lib", "/data", "/var/log"]);
@@ -152,7 +166,7 @@ mod tests {
     fn image_volumes_hide_no_system_mount() {
         let mut container = ContainerOptions::default();
         let paths = ["/dev", "/dev/shm", "/sys/fs/cgroup", "/system"];
-        add_from_image(&mut container, &paths.map(|path| (path.to_owned(), Default::default())).into()).unwrap();
+        add_from_image(&mut container, &paths.map(|path| (path.to_owned(), Default::default())).into(), &[]).unwrap();
 
         let targets: Vec<&str> = container.mounts.iter().map(|mount| mount.target.as_str()).collect();
         assert_eq!(targets, ["/system"]);

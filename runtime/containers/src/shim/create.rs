@@ -24,8 +24,8 @@ use super::super::rootfs::{self, Root};
 use super::super::user::{self, User};
 use super::super::user_namespace::{self, UserNamespace};
 use super::super::{
-    AppArmor, ContainerSpec, FailureKind, MountSource, Namespace, Tuning, apparmor, bundle, classic_mounts, copy_up,
-    network,
+    AppArmor, ContainerSpec, FailureKind, Mount, MountSource, Namespace, Tuning, apparmor, bundle, classic_mounts,
+    copy_up, network,
 };
 use super::shared_mounts::SharedMounts;
 use super::{devices, share, subpath};
@@ -139,6 +139,7 @@ pub(super) fn create_user_namespace(spec: &ContainerSpec) -> Result<Option<UserN
 
 /// Replaces the sources of bind mounts and volumes with ID-mapped mounts for the user namespace.
 pub(super) fn map_mounts(spec: &mut ContainerSpec, namespace: &UserNamespace) -> Result<(), Failure> {
+    create_nested_mount_points(&spec.mounts);
     for (number, mount) in spec.mounts.iter_mut().enumerate() {
         if let MountSource::Bind(path) | MountSource::Volume { directory: path, .. } = &mut mount.source {
             let name = format!("{}-{number}", bundle::MOUNT);
@@ -147,6 +148,25 @@ pub(super) fn map_mounts(spec: &mut ContainerSpec, namespace: &UserNamespace) ->
         }
     }
     Ok(())
+}
+
+/// Creates the mount points that are inside volumes. The host's root user cannot create them in an ID-mapped mount.
+fn create_nested_mount_points(mounts: &[Mount]) {
+    for inner in mounts {
+        let target = Path::new(&inner.target);
+        let enclosing = mounts.iter().filter(|outer| outer.target != inner.target && target.starts_with(&outer.target));
+        let Some(outer) = enclosing.max_by_key(|outer| outer.target.len()) else { continue };
+
+        if let MountSource::Volume { directory, .. } = &outer.source
+            && let Ok(top) = File::open(directory)
+            && let Ok(path) = target.strip_prefix(&outer.target)
+        {
+            let is_file =
+                matches!(&inner.source, MountSource::Bind(from) | MountSource::BindSlave(from) if !from.is_dir());
+            // The path may lead out of the volume through a link. The OCI runtime reports a missing mount point.
+            let _ = Root::new(top.into(), 0).create_mount_point(&path.to_string_lossy(), !is_file);
+        }
+    }
 }
 
 /// Mounts a tmpfs for the OCI runtime's state, which is written often and read only by this shim.
@@ -254,6 +274,10 @@ pub(super) fn prepare_mount(root: &Root, target: &str, source: &MountSource) -> 
             Err(missing("the volume's directory", directory))
         }
         MountSource::Volume { directory, copy, .. } => {
+            root.create_link_target(target).map_err(|errno| {
+                Failure::new(FailureKind::Mount, format!("cannot create the directory that {target} links to: {errno}"))
+            })?;
+
             // There is nothing to copy if the target is missing from the image or is not a directory.
             let Some(inside) = root.directory(target).filter(|_| *copy) else { return Ok(()) };
             let failed =

@@ -42,6 +42,8 @@ pub(super) async fn task(node: &ContainerAccess, views: &Views, task: &TaskView,
     settings.host.network_mode = network.networks.keys().next().map_or(BUILT_IN, String::as_str).to_owned();
     settings.host.cgroup_parent.clone_from(&spec.cgroup_parent);
     settings.host.tmpfs = Some(tmpfs_targets(spec));
+    settings.host.port_bindings.clone_from(&network.ports);
+    settings.host.port_bindings.retain(|_, bindings| bindings.is_some());
 
     let about = &node.cluster.about;
     Description {
