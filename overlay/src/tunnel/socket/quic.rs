@@ -13,6 +13,7 @@ use std::task::{Context, Poll, Waker};
 use parking_lot::Mutex;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
+use shoal_sys::supervisor;
 use tokio::sync::Notify;
 
 use super::{Batch, Socket, Target};
@@ -74,7 +75,7 @@ impl QuicSocket {
     /// Creates the adapter, and a task in the current runtime that sends incomplete batches.
     pub(crate) fn new(socket: &Arc<Socket>, counters: &Arc<Counters>) -> (Self, ForQuic) {
         let unsent = Arc::new(Unsent { batch: Mutex::new(Batch::new(socket, counters)), added: Notify::new() });
-        tokio::spawn(Arc::clone(&unsent).flush_when_idle());
+        supervisor::spawn("tunnel-flush", Arc::clone(&unsent).flush_when_idle());
 
         let received = ForQuic::default();
         (Self { socket: Arc::clone(socket), received: received.clone(), unsent }, received)

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use shoal_sys::supervisor::supervised;
 use socket2::{SockRef, Socket};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -67,9 +68,11 @@ impl Proxy {
             let permits = Arc::clone(if port.is_udp() { &flows } else { &connections });
             let backend = Backend { address: target.subscribe(), port: port.number, permits };
             if port.is_udp() {
-                listeners.spawn(serve_udp(Arc::new(Datagrams::new(socket.into())?), backend));
+                let listener = serve_udp(Arc::new(Datagrams::new(socket.into())?), backend);
+                listeners.spawn(supervised("container-udp-port", listener));
             } else {
-                listeners.spawn(serve_tcp(TcpListener::from_std(socket.into())?, backend));
+                let listener = serve_tcp(TcpListener::from_std(socket.into())?, backend);
+                listeners.spawn(supervised("container-tcp-port", listener));
             }
         }
         Ok(Self { target, listeners })
