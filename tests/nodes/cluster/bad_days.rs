@@ -347,7 +347,7 @@ fn own_task(lab: &Lab, node: &Node) -> Result<(String, i32)> {
 
 pub(crate) fn killed_daemon_leaves_tasks_running(lab: &mut Lab) -> Result<()> {
     let node = lab.nodes[1].clone();
-    let (id, pid) = own_task(lab, &node)?;
+    let (id, pid) = until("the node runs a task", || own_task(lab, &node))?;
     node.kill()?;
     ensure!(processes_of_tasks(lab).get(&id) == Some(&pid), "the task died with the daemon");
 
@@ -355,7 +355,7 @@ pub(crate) fn killed_daemon_leaves_tasks_running(lab: &mut Lab) -> Result<()> {
     lab.settle("web", 3)?;
 
     // The other nodes may have replaced the task in the meantime. If not, the daemon must adopt the process.
-    let (after, adopted) = own_task(lab, &node)?;
+    let (after, adopted) = until("the node runs a task again", || own_task(lab, &node))?;
     ensure!(after != id || adopted == pid, "task {id} was started again as process {adopted}, it was {pid}");
     until("replaced tasks have ended", || {
         let processes = processes_of_tasks(lab);
