@@ -225,7 +225,7 @@ impl Images {
     }
 
     /// Fetches and unpacks an image if needed. Returns the image and its layer directories, bottom layer first.
-    #[tracing::instrument(level = "debug", name = "pull", skip_all, fields(image = reference))]
+    #[tracing::instrument(level = "debug", name = "pull", skip_all, fields(image = %reference))]
     pub async fn ensure(
         self: &Arc<Self>,
         reference: &str,

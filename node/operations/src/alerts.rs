@@ -58,7 +58,12 @@ pub async fn send(cluster: ClusterAccess) {
             {
                 let message = Message::new(&cluster, &due.alert, due.problem);
                 let webhook = Webhook::of(&cluster, &views, receiver);
-                let span = tracing::debug_span!("alert", receiver = %receiver.name, kind = due.alert.kind, subject = due.alert.subject);
+                let span = tracing::debug_span!(
+                    "alert",
+                    receiver = %receiver.name,
+                    kind = due.alert.kind,
+                    subject = due.alert.subject
+                );
                 let request = deliver(cluster.clone(), receiver.name.to_string(), webhook, message, due.alert);
                 requests.insert(receiver.id, tokio::spawn(request.instrument(span)));
             }
