@@ -76,7 +76,7 @@ impl Intent {
         let written_before = |key: &Key| self.versions(key).iter().all(|version| version.stamp.wall_ms <= before_ms);
         let tombstones = self.tombstones.by_order.range(..=upto);
         let old = tombstones.filter(|(order, key)| **order <= aged || written_before(key));
-        let due: Vec<Key> = old.filter(|(_, key)| self.knows_removed_writes(key)).map(|(_, key)| key.clone()).collect();
+        let due: Vec<Key> = old.filter(|(_, key)| !self.needs_tombstones(key)).map(|(_, key)| key.clone()).collect();
 
         for key in &due {
             self.collect_one(key);
@@ -84,11 +84,12 @@ impl Intent {
         (!due.is_empty()).then(|| self.collected.clone())
     }
 
-    /// Returns `true` if this node knows every write that a register's tombstones have removed. Without the tombstones,
-    /// it would accept an unknown write as new.
-    fn knows_removed_writes(&self, key: &Key) -> bool {
+    /// Returns `true` if a removed write could come back without the tombstones. This node would accept an unknown
+    /// write as new, and would restore a write that a revoked write has overwritten.
+    fn needs_tombstones(&self, key: &Key) -> bool {
         let mut removed = self.versions(key).iter().flat_map(|version| version.context.iter());
-        removed.all(|(actor, counter)| self.vector.counter(&actor) >= counter)
+        removed.any(|(actor, counter)| self.vector.counter(&actor) < counter)
+            || self.revoked_versions(key).iter().any(|revoked| !revoked.context.is_empty())
     }
 
     /// Returns a context that covers all writes that may have been garbage-collected along with their tombstones.

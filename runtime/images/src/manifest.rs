@@ -1,7 +1,7 @@
 //! The manifests that shoal writes.
 //!
-//! The digest of a manifest identifies an image in the cluster, so every release must encode the same image to the same
-//! bytes. For that reason, these types do not come from a library, and the order of their fields must not change.
+//! The digest of a manifest identifies an image in the cluster, so every release must encode the same image to the
+//! same bytes. For that reason, these types do not come from a library, and the order of their fields must not change.
 
 use oci_spec::image::MediaType;
 use serde::Serialize;

@@ -11,19 +11,20 @@ use crate::world::World;
 pub(crate) fn kept(world: &World) -> Vec<usize> {
     let keeping = world.up().filter(|(_, core)| core.intent().tombstone_count() > 0);
     keeping
-        .filter(|(_, core)| !Exception::TombstonesLostWrite.when(needs_all(world, core)))
+        .filter(|(_, core)| !Exception::TombstonesNeeded.when(needs_all(world, core)))
         .map(|(index, _)| index)
         .collect()
 }
 
-/// Returns `true` if each of a node's tombstones covers a lost write, which could still turn up.
+/// Returns `true` if each of a node's tombstones covers a lost write, or is beside a revoked write.
 fn needs_all(world: &World, core: &Cluster) -> bool {
     let is_lost = |(actor, counter)| world.up().all(|(_, other)| other.intent().vector().counter(&actor) < counter);
 
     let mut needed = BTreeSet::new();
     for entry in core.intent().entries() {
         let is_removed = core.intent().versions(&entry.key).iter().all(|version| version.value.is_none());
-        if is_removed && entry.version.context.iter().any(is_lost) {
+        let has_revoked = core.intent().revoked_entries().any(|revoked| revoked.key == entry.key);
+        if is_removed && (has_revoked || entry.version.context.iter().any(is_lost)) {
             needed.insert(entry.key);
         }
     }

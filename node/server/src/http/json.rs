@@ -1,7 +1,7 @@
 //! Shared parts of JSON bodies.
 //!
-//! Responses use bollard's models where possible. Those models omit empty fields and describe a later API version, so a
-//! response that needs a `null` or an older field has its own type next to its handler.
+//! Responses use bollard's models where possible. Those models omit empty fields and describe a later API version, so
+//! a response that needs a `null` or an older field has its own type next to its handler.
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
@@ -10,8 +10,8 @@ use serde_json::Value;
 
 use super::error::ApiError;
 
-/// A JSON response with sorted keys. bollard's models keep labels in hash maps, so the output of `docker inspect` would
-/// otherwise differ from one call to the next.
+/// A JSON response with sorted keys. bollard's models keep labels in hash maps, so the output of `docker inspect`
+/// would otherwise differ from one call to the next.
 pub(crate) struct SortedJson<T>(pub(crate) T);
 
 impl<T: Serialize> IntoResponse for SortedJson<T> {
