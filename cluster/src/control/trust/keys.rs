@@ -195,12 +195,10 @@ pub(crate) fn delete_grants(ctx: &mut Context, nodes: &BTreeSet<NodeId>) {
 ///
 /// A ring is withdrawn only once this node has it, so the last copy is never lost.
 pub(super) fn withdraw_rings_from_revoked(ctx: &mut Context) {
-    let role_log = ctx.intent.role_log();
     let encrypted = ctx.intent.encrypted();
-    let revoked = role_log.revoked().filter_map(|term| term.node()).filter(|node| !role_log.manages(*node, false));
 
     let mut grants = BTreeSet::new();
-    for node in revoked {
+    for node in revoked_managers(ctx) {
         for (id, era) in encrypted.rings() {
             if encrypted.sealed(&id, &node).is_some() && encrypted.sealed(&id, &ctx.own).is_some() {
                 grants.insert((id, era, node));
@@ -268,8 +266,16 @@ fn managers(ctx: &Context) -> Vec<NodeId> {
     let members = ctx.membership.insiders().filter(|member| plan::manages(&ctx.intent, member));
     managers.extend(members.map(|member| member.id));
 
-    managers.retain(|node| !ctx.intent.out().contains_key(node));
+    // A revoked manager can still appear to hold the shared key, if the grant of its term is missing or invalid.
+    let revoked = revoked_managers(ctx);
+    managers.retain(|node| !ctx.intent.out().contains_key(node) && !revoked.contains(node));
     managers.sort_unstable();
     managers.dedup();
     managers
+}
+
+/// Returns the nodes that have a revoked term and no current one.
+fn revoked_managers(ctx: &Context) -> BTreeSet<NodeId> {
+    let role_log = ctx.intent.role_log();
+    role_log.revoked().filter_map(|term| term.node()).filter(|node| !role_log.manages(*node, false)).collect()
 }
