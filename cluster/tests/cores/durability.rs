@@ -135,7 +135,7 @@ fn long_absence_resurrects_nothing() {
 /// A node that has collected a tombstone can receive the removed value again. It must then accept the tombstone again.
 /// Otherwise the value lives until the other nodes collect the tombstone: up to a sixteenth of the horizon, or hours.
 #[test]
-fn collected_tombstone_can_apply_again() {
+fn tombstone_of_an_unseen_service_outlasts_the_horizon() {
     let mut world = with_tombstones(0);
     world.crash(1);
     let id = create(&mut world, 2, "gone");
@@ -153,11 +153,11 @@ fn collected_tombstone_can_apply_again() {
     assert_eq!(tombstones(&world), [1]);
 
     world.run(Duration::from_secs(2_000));
-    assert_eq!(tombstones(&world), [0], "the others are away for longer than the horizon");
+    assert_eq!(tombstones(&world), [1], "the removed write can still arrive");
 
     world.start(2);
     world.run(Duration::from_secs(10));
-    assert_eq!(names(&mut world, 1), ["gone", "stays"], "no running node has the tombstone");
+    assert_eq!(names(&mut world, 1), ["stays"], "the stale node has brought the service back");
 
     world.start(0);
     world.run(Duration::from_secs(10));
