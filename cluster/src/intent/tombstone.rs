@@ -11,6 +11,7 @@ use alloc::vec::Vec;
 use super::Intent;
 use super::key::Key;
 use crate::crdt::{Context, Dot, Register};
+use crate::mutation::{self, Mutation};
 
 /// The registers that hold only tombstones, numbered in the order in which this node saw their removal.
 #[derive(Clone, Debug, Default)]
@@ -87,6 +88,10 @@ impl Intent {
     /// Returns `true` if a removed write could come back without the tombstones. This node would accept an unknown
     /// write as new, and would restore a write that a revoked write has overwritten.
     fn needs_tombstones(&self, key: &Key) -> bool {
+        if mutation::on(Mutation::CollectedUnheard) {
+            return false;
+        }
+
         let mut removed = self.versions(key).iter().flat_map(|version| version.context.iter());
         removed.any(|(actor, counter)| self.vector.counter(&actor) < counter)
             || self.revoked_versions(key).iter().any(|revoked| !revoked.context.is_empty())
