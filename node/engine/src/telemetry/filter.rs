@@ -1,7 +1,7 @@
 //! Keeps `--log` filters from earlier releases working.
 //!
 //! A log target is a module path. The first releases named the daemon's library `shoal` and had a flatter module tree.
-//! Their targets are translated to those of the next release, which had everything in `shoal_node`, and then to the
+//! Their targets are first translated to the paths in `shoal_node` that the next release used, and then to the
 //! current crates.
 
 /// The modules that have left `shoal_node`, as `(old path, new path)`. A module comes after its ancestors.
