@@ -66,6 +66,7 @@ const KNOWN: &[Known] = &[
     Known { name: "shoal.problems.ignore", place: Place::Container, needs: None },
     Known { name: "shoal.certificate", place: Place::Secret, needs: None },
     Known { name: "shoal.https.keys", place: Place::Node, needs: None },
+    Known { name: "shoal.ssh", place: Place::Node, needs: None },
     Known { name: "shoal.like", place: Place::Container, needs: None },
     Known { name: "shoal.stack.rerun", place: Place::Service, needs: None },
     Known { name: "shoal.copy-of", place: Place::Volume, needs: None },
