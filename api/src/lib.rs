@@ -10,6 +10,7 @@ pub mod dashboard;
 pub mod error;
 pub mod escape;
 pub mod extra_hosts;
+pub mod firewall;
 pub mod ignore;
 pub mod labels;
 pub mod lenient;

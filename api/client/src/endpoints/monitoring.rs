@@ -6,6 +6,7 @@ use serde::de::DeserializeOwned;
 use shoal_api::alerts::{AddReceiver, ReceiverAdded, ShownReceiver};
 use shoal_api::audit::AuditEntries;
 use shoal_api::dashboard::{Link, NewLink};
+use shoal_api::firewall::FirewallFix;
 use shoal_api::problems::Problem;
 use shoal_api::resources::{ClusterContainers, ClusterResources};
 use shoal_api::services::LOG_FILTERS_HEADER;
@@ -34,6 +35,11 @@ impl Client {
     /// Checks all nodes, and returns the problems of each node by its name.
     pub async fn doctor(&self) -> Result<BTreeMap<String, Vec<String>>> {
         self.get(&["shoal", "doctor"]).parse().await
+    }
+
+    /// Adds the missing rules to the firewalls of all nodes, or of one node. The keys are node names.
+    pub async fn fix_firewall(&self, node: Option<&str>) -> Result<BTreeMap<String, FirewallFix>> {
+        self.post(&["shoal", "doctor", "firewall"]).query_each("node", node).parse().await
     }
 
     pub async fn conflicts(&self) -> Result<Vec<Conflict>> {

@@ -1,0 +1,13 @@
+//! The response to `POST /shoal/doctor/firewall`, which adds the missing rules to ufw or firewalld.
+
+use serde::{Deserialize, Serialize};
+
+/// The result for one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FirewallFix {
+    /// The commands that succeeded. The list is empty if no rule was missing.
+    pub commands: Vec<String>,
+    /// The reason why the remaining rules were not added.
+    pub error: Option<String>,
+}
