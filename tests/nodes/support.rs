@@ -10,6 +10,7 @@ pub(crate) mod lab;
 pub(crate) mod load;
 pub(crate) mod lone;
 pub(crate) mod office;
+pub(crate) mod power;
 pub(crate) mod registry;
 pub(crate) mod suites;
 pub(crate) mod tools;
