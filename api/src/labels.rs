@@ -57,6 +57,8 @@ const KNOWN: &[Known] = &[
     Known { name: "shoal.canary.for", place: Place::Service, needs: Some("shoal.canary") },
     Known { name: "shoal.canary.max-error-rate", place: Place::Service, needs: Some("shoal.canary") },
     Known { name: "shoal.canary.min-requests", place: Place::Service, needs: Some("shoal.canary") },
+    Known { name: "shoal.deploy-keys", place: Place::Service, needs: None },
+    Known { name: "shoal.api", place: Place::Task, needs: None },
     Known { name: "shoal.new-privileges", place: Place::Task, needs: None },
     Known { name: "shoal.userns", place: Place::Task, needs: None },
     Known { name: "shoal.devices", place: Place::Task, needs: None },
@@ -94,6 +96,11 @@ impl Place {
             Self::Secret | Self::Config | Self::Network | Self::Volume => format!("set it on a {}", self.noun()),
         }
     }
+}
+
+/// Returns the names of the labels that have an effect on one kind of object.
+pub fn known(place: Place) -> impl Iterator<Item = &'static str> {
+    KNOWN.iter().filter(move |known| known.place == place).map(|known| known.name)
 }
 
 /// Returns a warning for each label of the object `name` that is meant for shoal but has no effect.

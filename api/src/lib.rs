@@ -1,5 +1,6 @@
 //! Types and text formats of the API, shared by the daemon and its clients.
 
+pub mod access;
 pub mod alerts;
 pub mod audit;
 pub mod ca;

@@ -57,6 +57,8 @@ pub const IMAGE_TAGS_MAX: usize = 2_000;
 pub const RECEIVERS_MAX: usize = 16;
 /// The maximum number of browsers that are signed in to the dashboard.
 pub const LOGINS_MAX: usize = 256;
+/// The maximum number of named SSH keys and dashboard users.
+pub const GRANTS_MAX: usize = 256;
 /// The maximum length of a user's name in the history of a service.
 pub const USER_BYTES_MAX: usize = 96;
 /// The maximum length of a volume driver's name.

@@ -83,7 +83,13 @@ impl Links {
 }
 
 pub(crate) fn new_revocation() -> Login {
-    Login { id: REVOCATION, user: String::new(), is_read_only: true, until_ms: now_ms() + REVOCATION_LIFETIME_MS }
+    Login {
+        id: REVOCATION,
+        user: String::new(),
+        is_read_only: true,
+        until_ms: now_ms() + REVOCATION_LIFETIME_MS,
+        grant: None,
+    }
 }
 
 impl Dashboard {
@@ -95,7 +101,8 @@ impl Dashboard {
     /// Creates a login, and returns it with its `Set-Cookie` header.
     pub(crate) async fn sign_in(&self, cluster: &str, token: String, grant: Grant) -> Result<(Login, String), String> {
         let until_ms = now_ms().saturating_add(grant.valid.as_millis() as u64);
-        let login = Login { id: id_of(&token), user: grant.user, is_read_only: grant.is_read_only, until_ms };
+        let login =
+            Login { id: id_of(&token), user: grant.user, is_read_only: grant.is_read_only, until_ms, grant: None };
 
         self.backend.add_login(login.clone()).await?;
         Ok((login, self.cookie(cluster, &token, grant.valid)))

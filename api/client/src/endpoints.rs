@@ -3,6 +3,7 @@
 //! An update names the `version` of the object that it is based on. If the object has changed since then, the update
 //! fails with [`shoal_api::error::ErrorCode::OutOfSequence`].
 
+mod access;
 mod cluster;
 mod containers;
 mod images;

@@ -54,7 +54,7 @@ pub(super) async fn run(
         return Ok(ExitCode::SUCCESS);
     }
 
-    let request = NewLink { read_only: args.read_only, valid_ms: Some(args.ttl.as_millis() as u64) };
+    let request = NewLink { read_only: args.read_only, valid_ms: Some(args.ttl.as_millis() as u64), grant: None };
     let link = client.create_dashboard_link(&request).await?;
     if !args.no_open
         && (args.tunnel || io::stdout().is_terminal())

@@ -1,5 +1,6 @@
 //! Validates operator commands against the replicated state and writes the results to intent.
 
+mod access;
 mod canary;
 mod certificates;
 mod contents;

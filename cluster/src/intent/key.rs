@@ -74,6 +74,8 @@ pub enum Kind {
     SentAlert,
     /// Maps the hash of a dashboard cookie to its [`Login`](super::model::monitoring::Login).
     Login,
+    /// Maps the id of a grant to its [`Grant`](super::model::access::Grant).
+    Grant,
     /// Holds the [`AcmeSettings`](super::model::certificates::AcmeSettings).
     AcmeSettings,
     /// Holds the [`AcmeAccount`](super::model::certificates::AcmeAccount).
@@ -91,7 +93,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    const ALL: [Self; 32] = [
+    const ALL: [Self; 33] = [
         Self::Service,
         Self::Block,
         Self::Node,
@@ -117,6 +119,7 @@ impl Kind {
         Self::Delivery,
         Self::SentAlert,
         Self::Login,
+        Self::Grant,
         Self::AcmeSettings,
         Self::AcmeAccount,
         Self::AcmeOrder,
@@ -145,6 +148,7 @@ impl Kind {
                 | Self::Delivery
                 | Self::SentAlert
                 | Self::Login
+                | Self::Grant
                 | Self::AcmeSettings
                 | Self::AcmeAccount
                 | Self::AcmeOrder
@@ -187,6 +191,7 @@ impl Kind {
             Self::AcmeOrder => 28,
             Self::HttpsCertificate => 29,
             Self::VolumeData => 30,
+            Self::Grant => 35,
             Self::ContentVersion => 40,
             Self::Undo => 41,
         }

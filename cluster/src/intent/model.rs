@@ -1,5 +1,6 @@
 //! The objects that intent stores: services, nodes, networks, secrets, configs and volumes.
 
+pub mod access;
 pub mod canary;
 pub mod certificates;
 pub mod constraint;

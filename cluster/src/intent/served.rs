@@ -174,6 +174,7 @@ impl Served {
             Some(Kind::Delivery) => return self.monitoring.deliveries.refresh(key, register),
             Some(Kind::SentAlert) => return self.monitoring.alerts.refresh(key, register),
             Some(Kind::Login) => return self.monitoring.logins.refresh(key, register),
+            Some(Kind::Grant) => return self.monitoring.grants.refresh(key, register),
             Some(Kind::AcmeSettings) => return self.certificates.settings.refresh(key, register),
             Some(Kind::AcmeAccount) => return self.certificates.accounts.refresh(key, register),
             Some(Kind::AcmeOrder) => return self.certificates.orders.refresh(key, register),

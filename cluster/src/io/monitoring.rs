@@ -1,8 +1,9 @@
-//! The commands for alerts and for the logins of the dashboard.
+//! The commands for alerts, for grants and for the logins of the dashboard.
 
 use alloc::string::String;
 
 use crate::id::ObjectId;
+use crate::intent::model::access::Grant;
 use crate::intent::model::monitoring::{Login, SentAlert};
 use crate::intent::model::object::ObjectName;
 use crate::signer::vault::Plain;
@@ -25,6 +26,9 @@ pub enum MonitoringCommand {
     AddLogin(Login),
     /// Remove one login, or all logins if the id is `None`.
     RemoveLogins(Option<ObjectId>),
+    AddGrant(Grant),
+    /// Remove the grants with this name, and their logins.
+    RemoveGrants(ObjectName),
 }
 
 /// A [`Receiver`](crate::intent::model::monitoring::Receiver) whose URL is not encrypted yet.

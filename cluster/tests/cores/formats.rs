@@ -119,7 +119,7 @@ fn alerts_and_users_need_format_8_but_logins_do_not() {
     let mut world = World::tuned(2, |config| config.meta.wire_version = if config.epoch == 1 { 5 } else { FORMAT });
     world.run_until("the format is 5", |world| in_force(world) == [5; 2]);
     assert!(matches!(world.apply(0, add_receiver.clone()), Err(CommandError::FormatBehind { .. })));
-    let login = Login { id, user: "ada".into(), is_read_only: false, until_ms: u64::MAX };
+    let login = Login { id, user: "ada".into(), is_read_only: false, until_ms: u64::MAX, grant: None };
     world.apply(0, Command::Monitoring(MonitoringCommand::AddLogin(login))).unwrap();
     world.apply(0, create("early")).unwrap();
 

@@ -495,6 +495,7 @@ fn image_tag_vectors() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 fn monitoring_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    use shoal_cluster::intent::model::access::{AccessRole, Grant, Scope};
     use shoal_cluster::intent::model::monitoring::{Delivery, Login, Receiver, SentAlert};
 
     let id = ObjectId([0x44; 16]);
@@ -509,7 +510,24 @@ fn monitoring_vectors() -> Vec<(&'static str, Vec<u8>)> {
         error: "a".into(),
         retry_after_ms: 0,
     };
-    let login = Login { id, user: "a".into(), is_read_only: true, until_ms: 2 };
+    let login = Login { id, user: "a".into(), is_read_only: true, until_ms: 2, grant: None };
+    let name = ObjectName::new("a").unwrap();
+    let scope = Scope {
+        stacks: [name.clone()].into(),
+        images: ["b".into()].into(),
+        domains: ["c".into()].into(),
+        ports: [80].into(),
+        may_build: true,
+    };
+    let grant = Grant {
+        id,
+        name,
+        role: AccessRole::Deploy,
+        scope,
+        ssh_key: Some("d".into()),
+        created_ms: 2,
+        until_ms: Some(3),
+    };
     let alert = SentAlert {
         receiver: id,
         kind: "a".into(),
@@ -527,6 +545,8 @@ fn monitoring_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value delivery", extension::encode(&delivery)),
         ("value sent alert", extension::encode(&alert)),
         ("value login", extension::encode(&login)),
+        ("value login of a grant", extension::encode(&Login { grant: Some(id), ..login })),
+        ("value grant", extension::encode(&grant)),
         ("value users of a service", extension::encode(&with_users).split_off(wire::encode(&with_users).len())),
     ]
 }

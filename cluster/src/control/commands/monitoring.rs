@@ -2,7 +2,7 @@
 
 use alloc::string::{String, ToString};
 
-use super::rows;
+use super::{access, rows};
 use crate::control::Context;
 use crate::control::trust::keys;
 use crate::control::upgrade::check_format;
@@ -27,6 +27,8 @@ pub(super) fn run(ctx: &mut Context, command: MonitoringCommand) -> Result<(), C
         MonitoringCommand::RecordDelivery { receiver, error, retry_after_ms } => {
             record_delivery(ctx, receiver, error, retry_after_ms)
         }
+        MonitoringCommand::AddGrant(grant) => access::add(ctx, &grant),
+        MonitoringCommand::RemoveGrants(name) => access::remove(ctx, &name),
         MonitoringCommand::AddLogin(login) => add_login(ctx, &login),
         MonitoringCommand::RemoveLogins(id) => {
             let logins = ctx.intent.monitoring().logins.clone();
@@ -108,12 +110,14 @@ fn remove_unneeded(ctx: &mut Context) {
 }
 
 /// Adds a login, and removes the expired logins. At the limit, the login that expires first makes room.
+/// A grant gives up its own logins first, so that it cannot sign out everyone else.
 ///
 /// The format is not checked, so that the dashboard also works during an upgrade. Older releases keep and forward the
 /// record without reading it.
 fn add_login(ctx: &mut Context, login: &Login) -> Result<(), CommandError> {
     let logins = ctx.intent.monitoring().logins.clone();
-    let first = logins.iter().min_by_key(|login| login.until_ms).filter(|_| logins.len() >= LOGINS_MAX).map(Row::name);
+    let first = logins.iter().min_by_key(|old| (old.grant != login.grant, old.until_ms));
+    let first = if logins.len() >= LOGINS_MAX { first.map(Row::name) } else { None };
     let now_ms = ctx.now.wall_ms;
 
     rows::write(ctx, login)?;

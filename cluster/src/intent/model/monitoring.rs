@@ -7,6 +7,7 @@ use alloc::string::{String, ToString};
 
 use serde::{Deserialize, Serialize};
 
+use super::access::Grant;
 use super::object::ObjectName;
 use super::table::{Row, Table};
 use crate::hash;
@@ -23,6 +24,7 @@ pub struct Monitoring {
     pub deliveries: Table<Delivery>,
     pub alerts: Table<SentAlert>,
     pub logins: Table<Login>,
+    pub grants: Table<Grant>,
 }
 
 /// A webhook that receives alerts.
@@ -80,11 +82,14 @@ pub struct SentAlert {
 pub struct Login {
     /// The hash of the browser's cookie.
     pub id: ObjectId,
-    /// The user who created the link.
+    /// The name of the grant, or else the user who created the link.
     pub user: String,
     pub is_read_only: bool,
     /// The expiry time, in milliseconds since the Unix epoch.
     pub until_ms: u64,
+    /// The grant whose role applies. The login ends with it. `None` for a link that a user of the socket made.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub grant: Option<ObjectId>,
 }
 
 impl Extensible for Receiver {}
@@ -92,7 +97,9 @@ impl Extensible for Delivery {
     const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 16, retry_after_ms)];
 }
 impl Extensible for SentAlert {}
-impl Extensible for Login {}
+impl Extensible for Login {
+    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 16, grant)];
+}
 
 impl Row for Receiver {
     const KIND: Kind = Kind::Receiver;

@@ -109,6 +109,7 @@ impl Entry {
                 | Kind::Delivery
                 | Kind::SentAlert
                 | Kind::Login
+                | Kind::Grant
                 | Kind::AcmeSettings
                 | Kind::AcmeAccount
                 | Kind::AcmeOrder

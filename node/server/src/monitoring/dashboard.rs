@@ -158,7 +158,7 @@ pub(crate) async fn create_link(
 
     let is_read_only = request.read_only || server.config.is_read_only;
     let path = server.dashboard.create_link(Grant { user: current_user().unwrap_or_default(), is_read_only, valid });
-    Ok(Json(Link { url: format!("{origin}{path}"), address, read_only: is_read_only }))
+    Ok(Json(Link { url: format!("{origin}{path}"), address, read_only: is_read_only, grant: None }))
 }
 
 /// `GET /shoal/dashboard/port-forward`: connects the client to the dashboard, which still requires a login.
