@@ -13,13 +13,19 @@ const FIELDS: [(&str, u32); 5] =
 /// Returns a warning about the schedule in the labels of the job `name`, with its next runs.
 pub fn warning(name: &str, labels: &HashMap<String, String>, now_ms: u64) -> Option<String> {
     let expression = labels.get(SCHEDULE_LABEL)?;
-    let schedule = Schedule::preview(expression, labels.get(TIMEZONE_LABEL).map(String::as_str))?;
+    let surprise = surprise(expression, labels.get(TIMEZONE_LABEL).map(String::as_str), now_ms)?;
+    Some(format!("service {name}: {surprise}"))
+}
+
+/// Returns a warning about an expression, with its next runs.
+pub fn surprise(expression: &str, zone: Option<&str>, now_ms: u64) -> Option<String> {
+    let schedule = Schedule::parse(expression, zone).ok()?;
     let fields: [&str; 5] = expression.split_whitespace().collect::<Vec<_>>().try_into().ok()?;
     let surprise = combined_days(fields).or_else(|| long_step(fields))?;
 
     let ticks = std::iter::successors(schedule.next_after(now_ms), |tick_ms| schedule.next_after(*tick_ms));
     let runs: Vec<String> = ticks.take(SHOWN_RUNS).filter_map(|tick_ms| schedule.local_time(tick_ms)).collect();
-    Some(format!("service {name}: the schedule {expression:?} {surprise}. Next runs: {}", runs.join(", ")))
+    Some(format!("the schedule {expression:?} {surprise}. Next runs: {}", runs.join(", ")))
 }
 
 /// Vixie cron requires both day fields to match if one of them starts with `*`. shoal does so only for a plain `*`.
@@ -60,7 +66,7 @@ mod tests {
         let text = warned("0 3 */2 * WED").unwrap();
         assert!(text.ends_with("1970-01-01 03:00 UTC, 1970-01-03 03:00 UTC, 1970-01-05 03:00 UTC"), "{text}");
 
-        let alternative = Schedule::preview(text.split('"').nth(3).unwrap(), None).unwrap();
+        let alternative = Schedule::parse(text.split('"').nth(3).unwrap(), None).unwrap();
         let second = alternative.next_after(alternative.next_after(0).unwrap()).unwrap();
         assert_eq!(alternative.local_time(second).unwrap(), "1970-01-21 03:00 UTC");
     }

@@ -3,6 +3,7 @@
 pub mod access;
 pub mod alerts;
 pub mod audit;
+pub mod backups;
 pub mod ca;
 pub mod canary;
 pub mod certificates;

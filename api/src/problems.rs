@@ -56,6 +56,9 @@ pub enum ProblemKind {
     /// A canary has had too few requests for a decision.
     CanaryInconclusive,
     JobMissed,
+    BackupFailed,
+    /// A scheduled backup has not succeeded in time, although no run has failed.
+    BackupOverdue,
     /// Another service holds a published port or an HTTPS route.
     EndpointConflict,
     WriteConflict,
@@ -102,7 +105,7 @@ impl Problem {
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 35] = [
+    pub const ALL: [Self; 37] = [
         Self::NodeRemoved,
         Self::NodeDown,
         Self::NoMajority,
@@ -123,6 +126,8 @@ impl ProblemKind {
         Self::UpdateRolledBack,
         Self::CanaryInconclusive,
         Self::JobMissed,
+        Self::BackupFailed,
+        Self::BackupOverdue,
         Self::EndpointConflict,
         Self::WriteConflict,
         Self::WriteDiscarded,
@@ -163,6 +168,8 @@ impl ProblemKind {
             Self::UpdateRolledBack => "update-rolled-back",
             Self::CanaryInconclusive => "canary-inconclusive",
             Self::JobMissed => "job-missed",
+            Self::BackupFailed => "backup-failed",
+            Self::BackupOverdue => "backup-overdue",
             Self::EndpointConflict => "endpoint-conflict",
             Self::WriteConflict => "write-conflict",
             Self::WriteDiscarded => "write-discarded",
@@ -211,6 +218,8 @@ impl ProblemKind {
             Self::VolumeDiverged | Self::WriteConflict | Self::WriteDiscarded => SubjectKind::Conflict,
             Self::NoMajority
             | Self::FailoverWaiting
+            | Self::BackupFailed
+            | Self::BackupOverdue
             | Self::CertificateExpiring
             | Self::AlertsFailing
             | Self::Warning => SubjectKind::Cluster,

@@ -1,5 +1,6 @@
 //! The inputs and outputs of the core. They are plain values that can be compared, recorded and replayed.
 
+mod backups;
 mod certificates;
 mod command;
 mod error;
@@ -15,6 +16,7 @@ use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use backups::BackupCommand;
 pub use certificates::CertificateCommand;
 pub use command::{Command, NewObject, Receipt};
 pub use error::CommandError;

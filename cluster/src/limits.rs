@@ -53,6 +53,10 @@ pub const OBJECTS_MAX: usize = 10_000;
 pub const SHARES_MAX: usize = 1_000;
 /// The maximum number of image tags that the cluster records. Beyond that, the oldest records are removed.
 pub const IMAGE_TAGS_MAX: usize = 2_000;
+/// The maximum number of locations that store backups.
+pub const BACKUP_TARGETS_MAX: usize = 16;
+/// The maximum number of backup schedules.
+pub const BACKUP_SCHEDULES_MAX: usize = 500;
 /// The maximum number of webhooks that receive alerts.
 pub const RECEIVERS_MAX: usize = 16;
 /// The maximum number of browsers that are signed in to the dashboard.

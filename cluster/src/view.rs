@@ -15,6 +15,7 @@ use crate::address::Block;
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::intent::conflict::Conflict;
 use crate::intent::format::Upgrade;
+use crate::intent::model::backups::Backups;
 use crate::intent::model::canary::Canary;
 use crate::intent::model::certificates::Certificates;
 use crate::intent::model::deployment::Undo;
@@ -28,6 +29,7 @@ use crate::intent::model::service::driver::VolumeDriver;
 use crate::intent::model::table::Table;
 use crate::intent::model::update::Verdict;
 use crate::intent::model::verbatim::Settings;
+use crate::intent::model::volume::Identity;
 use crate::intent::model::volume_data::CreatedVolumes;
 use crate::intent::trust::credentials::Trust;
 use crate::intent::trust::role_log::Signatory;
@@ -91,6 +93,10 @@ pub struct Views {
     pub volumes: BTreeMap<VolumeName, NodeId>,
     /// The volumes whose directory has existed on that node.
     pub created_volumes: CreatedVolumes,
+    /// The targets, schedules and results of backups.
+    pub backups: Backups,
+    /// The identity of each volume that has a backup schedule.
+    pub backed_up_volumes: BTreeMap<VolumeName, Identity>,
     /// The volumes that were created with driver options and are not tied to a node.
     pub shares: BTreeMap<VolumeName, VolumeOptions>,
     /// The volumes that operators have created with a plugin's driver.

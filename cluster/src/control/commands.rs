@@ -1,6 +1,7 @@
 //! Validates operator commands against the replicated state and writes the results to intent.
 
 mod access;
+mod backups;
 mod canary;
 mod certificates;
 mod contents;
@@ -84,6 +85,7 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, Comman
         Command::LabelData { kind, id, version, labels } => objects::label_data(ctx, kind, &id, version, labels),
         Command::RemoveData { kind, id } => objects::remove_data(ctx, kind, &id),
         Command::UpdateSettings { version, verbatim } => objects::update_settings(ctx, version, verbatim),
+        Command::Backup(command) => backups::run(ctx, command).map(|()| Receipt::Done),
         Command::Trust(command) => trust::run(ctx, command).map(|()| Receipt::Done),
         Command::Monitoring(command) => monitoring::run(ctx, command).map(|()| Receipt::Done),
         Command::Certificate(command) => certificates::run(ctx, command).map(|()| Receipt::Done),

@@ -90,10 +90,16 @@ pub enum Kind {
     ContentVersion,
     /// Maps a stack, a deployment and the hash of an object's key to an [`Undo`](super::model::deployment::Undo).
     Undo,
+    /// Maps the name of a backup target to its [`BackupTarget`](super::model::backups::BackupTarget).
+    BackupTarget,
+    /// Maps a volume and a target to their [`BackupSchedule`](super::model::backups::BackupSchedule).
+    BackupSchedule,
+    /// Maps the id of a schedule and a node id to a [`BackupResult`](super::model::backups::BackupResult).
+    BackupResult,
 }
 
 impl Kind {
-    const ALL: [Self; 33] = [
+    const ALL: [Self; 36] = [
         Self::Service,
         Self::Block,
         Self::Node,
@@ -127,6 +133,9 @@ impl Kind {
         Self::VolumeData,
         Self::ContentVersion,
         Self::Undo,
+        Self::BackupTarget,
+        Self::BackupSchedule,
+        Self::BackupResult,
     ];
 
     /// Returns `true` if operators write objects of this kind directly.
@@ -155,6 +164,9 @@ impl Kind {
                 | Self::HttpsCertificate
                 | Self::ContentVersion
                 | Self::Undo
+                | Self::BackupTarget
+                | Self::BackupSchedule
+                | Self::BackupResult
         )
     }
 
@@ -194,6 +206,9 @@ impl Kind {
             Self::Grant => 35,
             Self::ContentVersion => 40,
             Self::Undo => 41,
+            Self::BackupTarget => 42,
+            Self::BackupSchedule => 43,
+            Self::BackupResult => 44,
         }
     }
 }

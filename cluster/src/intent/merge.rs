@@ -124,7 +124,8 @@ impl Intent {
         }
         self.changes += 1;
         if key.kind().is_some_and(|kind| {
-            kind.is_trust_data() || matches!(kind, Kind::Part | Kind::ContentVersion | Kind::HttpsCertificate)
+            kind.is_trust_data()
+                || matches!(kind, Kind::Part | Kind::ContentVersion | Kind::HttpsCertificate | Kind::BackupSchedule)
         }) {
             self.trust_changes += 1;
         }

@@ -1,6 +1,7 @@
 //! The objects that intent stores: services, nodes, networks, secrets, configs and volumes.
 
 pub mod access;
+pub mod backups;
 pub mod canary;
 pub mod certificates;
 pub mod constraint;

@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use super::format::Formats;
 use super::index::index;
 use super::key::{Key, Kind};
+use super::model::backups::Backups;
 use super::model::certificates::Certificates;
 use super::model::deployment::Undo;
 use super::model::image_tag::ImageTags;
@@ -67,6 +68,7 @@ pub(super) struct Served {
     back: BTreeSet<ServiceId>,
     pub(super) formats: Formats,
     pub(super) image_tags: ImageTags,
+    pub(super) backups: Backups,
     pub(super) deployments: Table<Undo>,
     pub(super) monitoring: Monitoring,
     pub(super) certificates: Certificates,
@@ -168,6 +170,9 @@ impl Served {
             Some(Kind::Handed) => return self.objects.encrypted.refresh_handed(key, register),
             Some(Kind::Content) => return self.objects.encrypted.refresh_content(key, register),
             Some(Kind::ContentVersion) => return self.objects.encrypted.versions.refresh(key, register),
+            Some(Kind::BackupTarget) => return self.backups.targets.refresh(key, register),
+            Some(Kind::BackupSchedule) => return self.backups.schedules.refresh(key, register),
+            Some(Kind::BackupResult) => return self.backups.results.refresh(key, register),
             Some(Kind::Undo) => return self.deployments.refresh(key, register),
             Some(Kind::ImageTag) => return self.image_tags.refresh(key, register),
             Some(Kind::Receiver) => return self.monitoring.receivers.refresh(key, register),

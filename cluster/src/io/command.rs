@@ -5,7 +5,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use super::{CertificateCommand, MonitoringCommand, TrustCommand};
+use super::{BackupCommand, CertificateCommand, MonitoringCommand, TrustCommand};
 use crate::id::{NodeId, ObjectId, RolloutId, ServiceId};
 use crate::intent::model::deployment::Deployment;
 use crate::intent::model::node::NodeSpec;
@@ -116,6 +116,7 @@ pub enum Command {
         id: ObjectId,
         plain: Plain,
     },
+    Backup(BackupCommand),
     Trust(TrustCommand),
     Monitoring(MonitoringCommand),
     Certificate(CertificateCommand),
@@ -189,6 +190,7 @@ impl Command {
     pub(crate) fn is_allowed_on_workers(&self) -> bool {
         matches!(self, Self::ClaimVolume(_) | Self::ReleaseVolume(_) | Self::Compare { .. } | Self::Move { .. })
             || matches!(self, Self::HoldVolumes(_) | Self::RecordVolumes(_) | Self::TakeOver)
+            || matches!(self, Self::Backup(BackupCommand::Record(_)))
             || self.is_leave()
     }
 

@@ -51,6 +51,8 @@ pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts:
         completed: cluster.intent.jobs().map(|job| (job.id, cluster.intent.completed(job))).collect(),
         volumes: cluster.intent.volumes().clone(),
         created_volumes: Arc::clone(cluster.intent.created_volumes()),
+        backups: cluster.intent.backups().clone(),
+        backed_up_volumes: cluster.intent.backed_up_volumes(),
         shares: cluster.intent.shares(),
         plugin_volumes: cluster.intent.plugin_volumes(),
         plugins: plugins(cluster),

@@ -17,6 +17,9 @@ use shoal_cluster::gossip::message::{
 use shoal_cluster::id::{RolloutDirection, RolloutId};
 use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::Key;
+use shoal_cluster::intent::model::backups::{
+    BackupFailure, BackupResult, BackupSchedule, BackupSpec, BackupSuccess, BackupTarget, Retention,
+};
 use shoal_cluster::intent::model::canary::{Comparison, Phase, Sample};
 use shoal_cluster::intent::model::constraint::{Constraint, Spread};
 use shoal_cluster::intent::model::contents::{ContentRef, ContentState, ContentVersion, Pin};
@@ -345,6 +348,7 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         recovery_vectors(),
         format_16_vectors(),
         version_vectors(),
+        backup_vectors(),
     ]
     .concat()
 }
@@ -706,6 +710,38 @@ fn certificate_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value own certificate", extension::encode(&own)),
         ("keys of certificates", wire::encode(&[settings.key(), account.key(), order.key(), issued.key(), own.key()])),
         ("value https claims", extension::encode(&routed).split_off(wire::encode(&routed).len())),
+    ]
+}
+
+fn backup_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    let id = ObjectId([0x55; 16]);
+    let name = ObjectName::new("a").unwrap();
+    let credentials = shoal_cluster::intent::trust::keyring::Wrapped { ring: id, encrypted: vec![1] };
+    let target = BackupTarget { name: name.clone(), location: "/b".into(), credentials };
+    let spec = BackupSpec {
+        target: name,
+        volume: Some(VolumeName::new("data").unwrap()),
+        cron: "@daily".into(),
+        timezone: Some("UTC".into()),
+        keep: Retention { last: 1, hourly: 2, daily: 3, weekly: 4, monthly: 5, yearly: 6 },
+        pause_ms: Some(7),
+    };
+    let result = BackupResult {
+        schedule: id,
+        node: NodeId([0x11; 32]),
+        run: 1,
+        requests: 2,
+        started_ms: 3,
+        ended_ms: Some(4),
+        success: Some(BackupSuccess { snapshot: "c".into(), started_ms: 5, bytes: 6, paused_ms: 7 }),
+        failure: Some(BackupFailure { error: "d".into(), in_a_row: 8 }),
+        cleanup_failure: None,
+    };
+
+    vec![
+        ("value backup target", extension::encode(&target)),
+        ("value backup schedule", extension::encode(&BackupSchedule { id, spec, since_ms: 8, requests: 9 })),
+        ("value backup result", extension::encode(&result)),
     ]
 }
 

@@ -113,6 +113,9 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
         (Key::of(Kind::Content, id), value("value original content")),
         (Key::of(Kind::ContentVersion, shoal_cluster::ObjectId([3; 16])), value("value content version")),
         (Key::of(Kind::Undo, undo.name()), value("value undo")),
+        (Key::of(Kind::BackupTarget, "a"), value("value backup target")),
+        (Key::of(Kind::BackupSchedule, "data/a"), value("value backup schedule")),
+        (Key::of(Kind::BackupResult, format!("{id}.{node}")), value("value backup result")),
         (Key::verdict(&ServiceId([0x22; 16]), RolloutId(7)), value("value canary rejection")),
     ]
 }

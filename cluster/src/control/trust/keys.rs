@@ -185,6 +185,7 @@ pub(super) fn rings_in_use(intent: &Intent) -> BTreeSet<ObjectId> {
 
     let mut wrapped: Vec<&Wrapped> = keys.into_iter().flatten().collect();
     wrapped.extend(trust.tokens().filter_map(|token| token.secret.as_ref()));
+    wrapped.extend(intent.backups().targets.iter().map(|target| &target.credentials));
     wrapped.extend(intent.monitoring().receivers.iter().map(|receiver| &receiver.url));
     wrapped.extend(intent.certificates().accounts.iter().map(|account| &account.key));
     wrapped.extend(intent.certificates().orders.iter().filter_map(|order| order.key.as_ref()));

@@ -1,5 +1,6 @@
 //! Grants each worker the keys of the secrets and configs that its tasks need now, or would need if one node failed.
-//! Workers that terminate TLS also get the keys of all certificates.
+//! Workers that terminate TLS also get the keys of all certificates, and the node of a volume gets the credentials for
+//! its backups.
 //!
 //! Keys for current tasks are granted in the turn in which the plan changes. Standby keys need one forecast per node
 //! that could fail, so that work is spread over several turns. Keys are withdrawn only after all forecasts are done.
@@ -58,6 +59,7 @@ impl Readers {
             self.grant_needed(ctx, &assignments);
             self.grant_retries(ctx);
             self.grant_certificates(ctx);
+            self.grant_backups(ctx);
         }
 
         let mut work = 0;
@@ -155,6 +157,25 @@ impl Readers {
                 if self.needed.insert((content.parts, *node)) {
                     grant_content_key(ctx, &content, *node);
                 }
+            }
+        }
+    }
+
+    /// Grants each worker the credentials for the backups of its volumes.
+    fn grant_backups(&mut self, ctx: &mut Context) {
+        let schedules = ctx.intent.backups().schedules.clone();
+        for schedule in schedules.iter() {
+            let Some(volume) = &schedule.spec.volume else { continue };
+            let Some(node) = ctx.intent.volumes().get(volume).copied() else { continue };
+            if ctx.intent.role_log().manages(node, false) || ctx.intent.out().contains_key(&node) {
+                continue;
+            }
+
+            if let Some(content) = ctx.intent.encrypted().current(&schedule.id)
+                && self.rings.contains(&content.ring)
+                && self.needed.insert((content.parts, node))
+            {
+                grant_content_key(ctx, &content, node);
             }
         }
     }

@@ -84,15 +84,24 @@ impl Schedule {
         Ok(Some(Self { cron, zone, overlap }))
     }
 
-    /// Parses an expression and a time zone, for a preview of their ticks.
-    pub fn preview(expression: &str, zone: Option<&str>) -> Option<Self> {
-        if expression.len() > VALUE_BYTES_MAX || !expression.is_ascii() {
-            return None;
+    /// Parses an expression and a time zone that do not come from labels.
+    pub fn parse(expression: &str, zone: Option<&str>) -> Result<Self, SpecError> {
+        if !is_printable(expression) || !zone.is_none_or(is_printable) {
+            return Err(invalid(format!("use at most {VALUE_BYTES_MAX} printable ASCII characters")));
         }
 
-        let cron = parse_cron(expression.trim()).ok()?;
-        let zone = zone.map(str::trim).map_or(Ok(TimeZone::UTC), parse_zone).ok()?;
-        Some(Self { cron, zone, overlap: Overlap::Skip })
+        let cron = parse_cron(expression.trim())?;
+        let zone = zone.map(str::trim).map_or(Ok(TimeZone::UTC), parse_zone)?;
+        let schedule = Self { cron, zone, overlap: Overlap::Skip };
+        schedule.check_ticks()?;
+        Ok(schedule)
+    }
+
+    fn check_ticks(&self) -> Result<(), SpecError> {
+        if self.cron.is_some() && self.next_after(0).is_none() {
+            return Err(invalid("the expression matches no date: check the day of the month".into()));
+        }
+        Ok(())
     }
 
     /// Validates the schedule of a spec that is about to be written, and returns `true` if the spec has a schedule.
@@ -101,10 +110,8 @@ impl Schedule {
     /// ignored, so that such a service can still be updated.
     pub fn check(current: Option<&ServiceSpec>, spec: &ServiceSpec) -> Result<bool, SpecError> {
         let checked = Self::of(spec).and_then(|schedule| match schedule {
-            Some(schedule) if schedule.cron.is_some() && schedule.next_after(0).is_none() => {
-                Err(invalid("the expression matches no date: check the day of the month".into()))
-            }
-            schedule => Ok(schedule.is_some()),
+            Some(schedule) => schedule.check_ticks().map(|()| true),
+            None => Ok(false),
         });
 
         let is_unchanged = current.is_some_and(|current| has_same_labels(current, spec));
@@ -160,10 +167,14 @@ pub(crate) fn has_same_ticks(one: &ServiceSpec, other: &ServiceSpec) -> bool {
 
 fn label<'a>(spec: &'a ServiceSpec, key: &str) -> Result<Option<&'a str>, SpecError> {
     let Some(value) = spec.labels.get(key) else { return Ok(None) };
-    if value.len() > VALUE_BYTES_MAX || !value.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ') {
+    if !is_printable(value) {
         return Err(invalid(format!("label {key} must have at most {VALUE_BYTES_MAX} printable ASCII characters")));
     }
     Ok(Some(value.trim()))
+}
+
+fn is_printable(text: &str) -> bool {
+    text.len() <= VALUE_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ')
 }
 
 fn parse_cron(expression: &str) -> Result<Option<Cron>, SpecError> {

@@ -1,9 +1,9 @@
 //! Signs entries and decides which kinds of entries a node may write.
 //!
 //! Managers may write anything. A worker may write only about itself: it claims a block and volumes, records job
-//! completions, reports the root CA of its certificate, and announces that it has left. A worker can overwrite only
-//! its own writes. Every entry is signed, so a node that forwards entries can neither change nor forge them. See
-//! `docs/internals/trust.md#authority`.
+//! completions and backups, reports the root CA of its certificate, and announces that it has left. A worker can
+//! overwrite only its own writes. Every entry is signed, so a node that forwards entries can neither change nor forge
+//! them. See `docs/internals/trust.md#authority`.
 
 use alloc::string::ToString;
 use alloc::vec::Vec;
@@ -17,6 +17,7 @@ use crate::hash;
 use crate::id::ObjectId;
 use crate::intent::Entry;
 use crate::intent::key::{Key, Kind};
+use crate::intent::model::backups::BackupResult;
 use crate::signer::{AuthorProof, KeyHolder, Signer};
 use crate::wire;
 
@@ -91,6 +92,7 @@ impl Entry {
             // Readers of these kinds ignore claims on behalf of other nodes.
             Some(Kind::Block | Kind::Volume | Kind::VolumeData | Kind::Completions) => true,
             Some(kind @ (Kind::Node | Kind::Shown)) => self.key == Key::of(kind, author),
+            Some(Kind::BackupResult) => BackupResult::is_key_of(&self.key, &author),
             Some(
                 Kind::Service
                 | Kind::Verdict
@@ -105,6 +107,8 @@ impl Entry {
                 | Kind::ImageTag
                 | Kind::ContentVersion
                 | Kind::Undo
+                | Kind::BackupTarget
+                | Kind::BackupSchedule
                 | Kind::Receiver
                 | Kind::Delivery
                 | Kind::SentAlert

@@ -145,6 +145,8 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         containers: Vec::new(),
         plugins: Default::default(),
         plugin_volumes: Default::default(),
+        backups: Default::default(),
+        backed_up_volumes: Default::default(),
         created_volumes: Default::default(),
         conditions: BTreeMap::new(),
         shares: BTreeMap::new(),

@@ -179,6 +179,8 @@ pub fn views() -> Views {
         containers: Vec::new(),
         plugins: Default::default(),
         plugin_volumes: Default::default(),
+        backups: Default::default(),
+        backed_up_volumes: Default::default(),
         created_volumes: Default::default(),
         conditions: BTreeMap::new(),
         shares: BTreeMap::new(),

@@ -233,6 +233,7 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
         | Command::RollbackStack(_)
         | Command::DestroyContents(_)
         | Command::Trust(_)
+        | Command::Backup(_)
         | Command::Monitoring(_)
         | Command::Certificate(_)
         | Command::RunJob(_)

@@ -1,0 +1,180 @@
+//! Request and response bodies of `/shoal/backups`. In all of them, a `volume` of `None` means the cluster's state.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+pub use shoal_cluster::intent::model::backups::{BackupSuccess, Retention};
+
+use crate::status::Stored;
+
+/// The maximum total size of a target's location, password and variables.
+pub const CREDENTIALS_BYTES_MAX: usize = 16 << 10;
+
+/// The request body of `POST /shoal/backups/targets`. It does not implement `Debug`, because it contains secrets.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AddTarget {
+    pub name: String,
+    /// A location in restic's notation, such as `s3:s3.example.com/backups`.
+    pub repository: String,
+    pub password: String,
+    /// Environment variables for restic, such as the credentials of the storage.
+    pub env: BTreeMap<String, String>,
+    /// Replaces the password and the variables of an existing target.
+    pub force: bool,
+}
+
+/// The request body of `POST /shoal/backups/schedules`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AddSchedule {
+    #[serde(skip)]
+    pub selection: Selection,
+    pub cron: String,
+    pub timezone: Option<String>,
+    pub keep: Retention,
+    pub pause_ms: Option<u64>,
+}
+
+/// Selects schedules or stored backups. It travels in the query, where the audit log reads it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Selection {
+    pub volume: Option<String>,
+    pub target: Option<String>,
+}
+
+/// The response to a change of targets or schedules.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Changed {
+    /// The schedules for which a backup was requested.
+    pub schedules: Vec<ShownSchedule>,
+    pub warnings: Vec<String>,
+    pub stored: Stored,
+}
+
+/// The response to `GET /shoal/backups`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupList {
+    pub targets: Vec<ShownTarget>,
+    pub schedules: Vec<ShownSchedule>,
+    /// The volumes that are assigned to a node and have no schedule.
+    pub unscheduled: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShownTarget {
+    pub name: String,
+    /// The location without its credentials.
+    pub repository: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ShownSchedule {
+    pub id: String,
+    pub volume: Option<String>,
+    pub target: String,
+    pub cron: String,
+    pub timezone: Option<String>,
+    pub keep: Retention,
+    pub pause_ms: Option<u64>,
+    /// The node that runs the next backup.
+    pub node: Option<String>,
+    pub state: BackupState,
+    pub last_success: Option<BackupSuccess>,
+    /// The time of the next run, in milliseconds since the Unix epoch.
+    pub next_ms: Option<u64>,
+    /// The reason why the last run has failed.
+    pub error: Option<String>,
+    /// The reason why old backups were not removed.
+    pub cleanup_error: Option<String>,
+    /// The reason why no node can run a backup at the moment.
+    pub obstacle: Option<String>,
+    /// The number of requests for an immediate backup.
+    pub requests: u64,
+    /// The last request whose run has ended.
+    pub finished_requests: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum BackupState {
+    Ok,
+    Running,
+    Failed,
+    Overdue,
+    /// The first backup has not started yet.
+    #[default]
+    #[serde(other)]
+    Pending,
+}
+
+impl BackupState {
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Running => "running",
+            Self::Failed => "failed",
+            Self::Overdue => "overdue",
+            Self::Pending => "pending",
+        }
+    }
+}
+
+/// One complete backup in the response to `GET /shoal/backups/snapshots`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ShownSnapshot {
+    pub id: String,
+    /// In milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    pub bytes: u64,
+    /// The name of the node that made the backup.
+    pub node: String,
+    /// Identifies the cluster that made the backup.
+    pub cluster: String,
+    pub is_own_cluster: bool,
+}
+
+/// The request body of `POST /shoal/backups/restore`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Restore {
+    #[serde(skip)]
+    pub selection: Selection,
+    /// A prefix of a snapshot's ID. The default is the newest backup.
+    pub snapshot: Option<String>,
+    /// The name or ID of the node that receives a volume.
+    pub node: Option<String>,
+    /// Restores a volume under another name.
+    pub name: Option<String>,
+    /// Allows data to be replaced.
+    pub force: bool,
+    /// Also creates the services whose volumes have no backup.
+    pub empty_volumes: bool,
+    /// Leaves out the backup schedules and the alert receivers, for a test of the restore.
+    pub drill: bool,
+}
+
+/// One line of the response to `POST /shoal/backups/restore`. The last line is `Done` or `Failed`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RestoreEvent {
+    Progress(String),
+    Warning(String),
+    Failed(String),
+    /// Names the services that should start now.
+    Done(Vec<String>),
+}
+
+/// Names the contents of a backup in a sentence.
+pub fn subject(volume: Option<&str>) -> String {
+    volume.map_or_else(|| "the cluster state".to_owned(), |name| format!("volume {name}"))
+}
+
+/// Returns the periods for which backups are kept, each with its number of backups.
+pub fn periods(keep: Retention) -> impl Iterator<Item = (&'static str, u32)> {
+    let counts = [keep.last, keep.hourly, keep.daily, keep.weekly, keep.monthly, keep.yearly];
+    ["last", "hourly", "daily", "weekly", "monthly", "yearly"].into_iter().zip(counts).filter(|(_, count)| *count > 0)
+}

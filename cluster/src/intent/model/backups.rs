@@ -1,0 +1,170 @@
+//! The targets and schedules of backups, and the results that nodes record.
+//!
+//! See `docs/internals/storage.md#scheduled-backups`.
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString};
+
+use serde::{Deserialize, Serialize};
+
+use super::object::ObjectName;
+use super::service::container::VolumeName;
+use super::table::{Row, Table};
+use super::volume::Identity;
+use crate::id::{NodeId, ObjectId};
+use crate::intent::Intent;
+use crate::intent::key::{Key, Kind};
+use crate::intent::trust::keyring::Wrapped;
+use crate::wire::extension::Extensible;
+
+/// The records of this module. Clones are cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Backups {
+    pub targets: Table<BackupTarget>,
+    pub schedules: Table<BackupSchedule>,
+    pub results: Table<BackupResult>,
+}
+
+/// A location that stores backups.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupTarget {
+    pub name: ObjectName,
+    /// The location without its credentials.
+    pub location: String,
+    /// The complete location, the password and the credentials of the storage.
+    pub credentials: Wrapped,
+}
+
+/// Regular backups of one volume, or of the cluster's state, to one target.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupSchedule {
+    /// Also identifies the encrypted credentials, which open only the repository of this schedule.
+    pub id: ObjectId,
+    pub spec: BackupSpec,
+    /// The time at which the cron expression was set, in milliseconds since the Unix epoch.
+    pub since_ms: u64,
+    /// The number of times that an operator has asked for an immediate backup.
+    pub requests: u64,
+}
+
+/// The settings of a schedule.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupSpec {
+    pub target: ObjectName,
+    /// `None` for the cluster's state.
+    pub volume: Option<VolumeName>,
+    pub cron: String,
+    /// An IANA name. The default is UTC.
+    pub timezone: Option<String>,
+    pub keep: Retention,
+    /// The longest time for which the tasks that write to the volume may be paused.
+    pub pause_ms: Option<u64>,
+}
+
+/// The number of backups to keep for each period. If all numbers are 0, no backup is ever removed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Retention {
+    pub last: u32,
+    pub hourly: u32,
+    pub daily: u32,
+    pub weekly: u32,
+    pub monthly: u32,
+    pub yearly: u32,
+}
+
+/// The runs of one schedule on one node. Times are in milliseconds since the Unix epoch, on that node's clock.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupResult {
+    pub schedule: ObjectId,
+    pub node: NodeId,
+    /// Orders the runs of all nodes without their clocks. A run gets a greater number than all runs that it knows.
+    pub run: u64,
+    /// The value of [`BackupSchedule::requests`] at the start of the last run.
+    pub requests: u64,
+    pub started_ms: u64,
+    /// `None` while the last run is in progress.
+    pub ended_ms: Option<u64>,
+    pub success: Option<BackupSuccess>,
+    /// Set if the last run that has ended saved no backup.
+    pub failure: Option<BackupFailure>,
+    /// Set if old backups could not be removed after the last success.
+    pub cleanup_failure: Option<BackupFailure>,
+}
+
+/// A complete backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupSuccess {
+    pub snapshot: String,
+    pub started_ms: u64,
+    /// The size before deduplication and compression.
+    pub bytes: u64,
+    pub paused_ms: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupFailure {
+    pub error: String,
+    pub in_a_row: u32,
+}
+
+impl Extensible for BackupTarget {}
+impl Extensible for BackupSchedule {}
+impl Extensible for BackupResult {}
+
+impl Row for BackupTarget {
+    const KIND: Kind = Kind::BackupTarget;
+
+    fn name(&self) -> String {
+        self.name.to_string()
+    }
+}
+
+impl BackupSpec {
+    /// Returns the name of the schedule's record.
+    pub fn name(&self) -> String {
+        format!("{}/{}", self.volume.as_ref().map_or("", VolumeName::as_str), self.target)
+    }
+}
+
+impl Row for BackupSchedule {
+    const KIND: Kind = Kind::BackupSchedule;
+
+    fn name(&self) -> String {
+        self.spec.name()
+    }
+}
+
+impl BackupResult {
+    /// Returns `true` if a key names a result of this node.
+    pub(crate) fn is_key_of(key: &Key, node: &NodeId) -> bool {
+        key.name.split_once('.').is_some_and(|(_, named)| named == node.to_string())
+    }
+}
+
+impl Row for BackupResult {
+    const KIND: Kind = Kind::BackupResult;
+
+    fn name(&self) -> String {
+        format!("{}.{}", self.schedule, self.node)
+    }
+}
+
+impl Intent {
+    pub fn backups(&self) -> &Backups {
+        &self.served.backups
+    }
+
+    /// Returns the identity of each volume that has a schedule.
+    pub(crate) fn backed_up_volumes(&self) -> BTreeMap<VolumeName, Identity> {
+        let mut identities = BTreeMap::new();
+        for name in self.backups().schedules.iter().filter_map(|schedule| schedule.spec.volume.as_ref()) {
+            if let Some((version, claim)) = self.claim_of(name) {
+                let first = Identity { since_ms: version.stamp.wall_ms, moves: 0 };
+                identities.insert(name.clone(), claim.identity.unwrap_or(first));
+            }
+        }
+        identities
+    }
+}

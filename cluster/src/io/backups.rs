@@ -1,0 +1,47 @@
+//! The commands for scheduled backups and for restoring a cluster.
+
+use alloc::boxed::Box;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use super::NewObject;
+use crate::id::ObjectId;
+use crate::intent::model::backups::{BackupResult, BackupSpec};
+use crate::intent::model::contents::ContentRef;
+use crate::intent::model::object::{DataKind, ObjectName};
+use crate::intent::model::service::ServiceSpec;
+use crate::signer::vault::Plain;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BackupCommand {
+    /// Add or replace a target.
+    WriteTarget {
+        name: ObjectName,
+        location: String,
+        credentials: Plain,
+    },
+    /// Remove a target and its schedules.
+    RemoveTarget(ObjectName),
+    /// Add or replace a schedule, and request a backup.
+    WriteSchedule {
+        spec: BackupSpec,
+        credentials: Plain,
+    },
+    RemoveSchedule(ObjectId),
+    /// Request an immediate backup.
+    Run(ObjectId),
+    /// Record the start or the end of a run on this node. Workers accept this command too.
+    Record(BackupResult),
+    /// Create a secret or config with several versions. The last version becomes the current version.
+    RestoreData {
+        kind: DataKind,
+        new: NewObject,
+        versions: Vec<Plain>,
+        is_template: bool,
+    },
+    /// Create a service that mounts these versions of its secrets and configs.
+    RestoreService {
+        spec: Box<ServiceSpec>,
+        contents: Vec<ContentRef>,
+    },
+}
