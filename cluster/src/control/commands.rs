@@ -6,6 +6,7 @@ mod canary;
 mod certificates;
 mod contents;
 mod deployments;
+pub(super) mod destruction;
 mod https;
 mod image_tags;
 mod monitoring;
@@ -58,7 +59,7 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, Comman
         Command::DeployService { id, version, spec } => services::deploy(ctx, &id, version, spec),
         Command::InDeployment { deployment, command } => in_deployment(ctx, deployment, *command),
         Command::RollbackStack(deployment) => stack_rollback::run(ctx, &deployment),
-        Command::DestroyContents(parts) => contents::destroy(ctx, &parts),
+        Command::DestroyContents(parts) => destruction::destroy(ctx, &parts),
         Command::RunJob(id) => schedules::run_now(ctx, &id),
         Command::RemoveService(id) => services::remove(ctx, &id),
         Command::UpdateNode { node, version, spec } => update_node(ctx, node, version, spec),

@@ -17,6 +17,7 @@ use core::time::Duration;
 use self::readers::Readers;
 use self::retention::Retention;
 use super::Context;
+use super::commands::destruction;
 use crate::clock::Instant;
 use crate::crdt::Actor;
 use crate::id::NodeId;
@@ -140,6 +141,7 @@ impl TrustController {
             keys::reencrypt_legacy_data(ctx);
             finish_data_removals(ctx);
             if interval_elapsed {
+                destruction::enforce(ctx);
                 self.retention.collect(ctx);
             }
         } else {

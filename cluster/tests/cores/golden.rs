@@ -756,6 +756,7 @@ fn version_vectors() -> Vec<(&'static str, Vec<u8>)> {
         name: name.clone(),
         written_ms: 6,
         state: ContentState::Destroyed,
+        successor: Some(ObjectId([4; 16])),
     };
 
     let after = crate::support::spec("web", 1);

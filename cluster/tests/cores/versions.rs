@@ -180,3 +180,56 @@ fn later_deployment_stops_an_earlier_one() {
     world.apply(0, Command::RemoveService(service(&world, "web").id)).unwrap();
     assert!(world.core(0).intent().deployments().is_empty());
 }
+
+#[test]
+fn destruction_wins_over_a_concurrent_rollback() {
+    for (is_stack, cut_off) in [(true, 0), (true, 1), (false, 0), (false, 1)] {
+        let mut world = world(2);
+        let reloading = || {
+            let mut spec = with_secret("web");
+            spec.task.labels.insert(RELOAD_LABEL.into(), "HUP".into());
+            spec
+        };
+        world.apply(0, Command::CreateService(reloading())).unwrap();
+        let leaked = world.core(0).intent().encrypted().current(&SECRET).unwrap();
+        world.apply(0, within(1, replace(1))).unwrap();
+        deploy(&mut world, 1, reloading()).unwrap();
+        world.run(Duration::from_secs(30));
+
+        let Service { id, index: version, .. } = service(&world, "web");
+        world.side.insert(1);
+        world.apply(1 - cut_off, Command::DestroyContents([leaked.parts].into())).unwrap();
+        world.run(Duration::from_secs(1));
+        let rollback = if is_stack {
+            Command::RollbackStack(deployment(1))
+        } else {
+            Command::RollbackService { id, version, to: None }
+        };
+        world.apply(cut_off, rollback).unwrap();
+        world.heal();
+        world.run(Duration::from_secs(30));
+
+        for node in 0..2 {
+            let encrypted = world.core(node).intent().encrypted();
+            assert!(encrypted.part_keys(leaked.parts).is_empty());
+            assert_eq!(encrypted.open(&SECRET, &node_id(node), &HashSigner::Manager).unwrap().0, [1]);
+            assert_eq!(encrypted.mounted(&service(&world, "web").spec.task, &SECRET), encrypted.current(&SECRET));
+        }
+    }
+}
+
+#[test]
+fn stack_rollback_keeps_a_later_rotation() {
+    let mut world = world(1);
+    world.apply(0, Command::CreateService(with_ports("web", &[81]))).unwrap();
+    world.apply(0, within(1, replace(1))).unwrap();
+    deploy(&mut world, 1, with_ports("web", &[82])).unwrap();
+    world.run(Duration::from_secs(30));
+    world.apply(0, replace(2)).unwrap();
+    world.run(Duration::from_secs(30));
+
+    world.apply(0, Command::RollbackStack(deployment(1))).unwrap();
+    assert_eq!(service(&world, "web").spec.endpoint.ports[0].published, 81);
+    assert_eq!(secrets(&world, "web")[0], 2);
+    assert!(world.core(0).intent().encrypted().outdated(&service(&world, "web").spec.task).is_empty());
+}

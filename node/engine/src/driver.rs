@@ -7,6 +7,7 @@
 pub(crate) mod batching;
 pub mod commands;
 mod disk;
+mod erasure;
 mod idle;
 pub mod lease;
 pub(crate) mod suspects;
@@ -27,12 +28,13 @@ use shoal_cluster::reports::plugins::PluginStates;
 use shoal_cluster::reports::symptoms::Symptoms;
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::{
-    Action, Cluster, CommandError, Input, Instant, NodeId, Now, ObjectId, Receipt, ServiceId, TaskCommand, TaskEvent,
-    TaskId, Views,
+    Action, Cluster, CommandError, Input, Instant, NodeId, Now, Receipt, ServiceId, TaskCommand, TaskEvent, TaskId,
+    Views,
 };
 use shoal_mesh::transport::{Transport, TransportEvent};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use self::erasure::Erasure;
 use crate::driver::batching::Batch;
 use crate::driver::commands::{Applied, ApplyError, CommandRequest};
 use crate::driver::idle::{IdleDetector, StateVersion};
@@ -135,8 +137,7 @@ pub struct Driver {
     batch: Option<Batch>,
     waiting: Vec<UnconfirmedCommand>,
     lease: Lease,
-    /// The destroyed versions of secrets and configs at the time of the last write.
-    destroyed: BTreeSet<ObjectId>,
+    erasure: Erasure,
     /// When to rewrite the log again, if a failed rewrite has left destroyed contents in it.
     erase_at: Option<tokio::time::Instant>,
 }
@@ -157,6 +158,7 @@ impl Driver {
         let waiting = Vec::new();
         let store = Arc::new(Mutex::new(store));
         let backlog = Vec::new();
+        let erasure = Erasure::new(core.intent());
         let driver = Self {
             core,
             clock,
@@ -170,7 +172,7 @@ impl Driver {
             batch: None,
             waiting,
             lease,
-            destroyed: BTreeSet::new(),
+            erasure,
             erase_at: None,
         };
         (driver, watched)
@@ -438,10 +440,7 @@ impl Driver {
         self.on_disk(events, move || store.lock().append(&records)).await?;
 
         // The log keeps deleted records until it is rewritten.
-        let destroyed = self.core.intent().encrypted().destroyed();
-        let must_erase = is_retry || !destroyed.is_subset(&self.destroyed);
-        self.destroyed = destroyed;
-
+        let must_erase = self.erasure.update(self.core.intent()) || is_retry;
         if must_erase || self.store.lock().should_rewrite() {
             let store = Arc::clone(&self.store);
             let snapshot = self.core.snapshot();

@@ -88,16 +88,25 @@ fn check_destruction(hosts: &Hosts) -> Result<()> {
     fs::remove_dir(&obstacle)?;
 
     wait_for_output(manager, "secret destroy key 1", "rolled can no longer be rolled back to versions 1, 3, 4")?;
+    wait_until_erased(hosts)?;
+
+    fails(manager, "service rollback rolled", "version 1 of secret key was destroyed")?;
+    all_read(manager, "third")?;
+    manager.ok("service rollback --to 2 rolled")?;
+    ensure!(manager.ok("exec rolled.1 cat /run/secrets/key")? == "second");
+
+    manager.run_with(Path::new(PROGRAM), "secret create removed -", &"x".repeat(LEAKED_BYTES))?;
+    ensure!(state_bytes(manager)? > LEAKED_BYTES);
+    manager.ok("secret rm removed")?;
+    wait_until_erased(hosts)
+}
+
+fn wait_until_erased(hosts: &Hosts) -> Result<()> {
     for host in &hosts.hosts {
         until("the contents have left the disk", || {
             ensure!(state_bytes(host)? < LEAKED_BYTES);
             Ok(())
         })?;
     }
-
-    fails(manager, "service rollback rolled", "version 1 of secret key was destroyed")?;
-    all_read(manager, "third")?;
-    manager.ok("service rollback --to 2 rolled")?;
-    ensure!(manager.ok("exec rolled.1 cat /run/secrets/key")? == "second");
     Ok(())
 }

@@ -1,19 +1,17 @@
-//! Adds, restores and destroys the versions of secrets and configs.
+//! Adds and restores the versions of secrets and configs.
 
-use alloc::collections::BTreeSet;
 use alloc::string::ToString;
-use alloc::vec::Vec;
 
-use super::{rows, services};
+use super::rows;
 use crate::control::Context;
-use crate::control::trust::{keys, retention};
+use crate::control::trust::keys;
 use crate::id::ObjectId;
 use crate::intent::key::{Key, Kind};
 use crate::intent::model::contents::{ContentRef, ContentState, ContentVersion};
 use crate::intent::model::object::{Data, DataKind, ObjectName};
 use crate::intent::model::service::ServiceSpec;
 use crate::intent::trust::keyring::Content;
-use crate::io::{CommandError, Receipt, VersionError};
+use crate::io::{CommandError, VersionError};
 use crate::rules::Rules;
 use crate::signer::vault::Plain;
 use crate::wire::extension;
@@ -43,8 +41,8 @@ pub(super) fn add(
 
     let content = ctx.intent.encrypted().current(&data.id).expect("the contents have just been written");
     let name = data.name.clone();
-    let version = ContentVersion { content, kind, name, written_ms: ctx.now.wall_ms, state: ContentState::Stored };
-    rows::write(ctx, &version)
+    let written_ms = ctx.now.wall_ms;
+    rows::write(ctx, &ContentVersion { content, kind, name, written_ms, state: ContentState::Stored, successor: None })
 }
 
 /// Returns a version other than `current` that has these bytes.
@@ -52,7 +50,7 @@ fn find_earlier(ctx: &Context, current: ContentRef, plain: &Plain) -> Option<Con
     let encrypted = ctx.intent.encrypted();
     let versions = encrypted.records_of(current.id).map(|version| version.content);
     versions
-        .filter(|content| *content != current)
+        .filter(|content| *content != current && !encrypted.is_destroyed(content))
         .filter(|content| encrypted.open_version(content, &ctx.own, &*ctx.config.signer).as_ref() == Some(plain))
         .max()
 }
@@ -60,6 +58,9 @@ fn find_earlier(ctx: &Context, current: ContentRef, plain: &Plain) -> Option<Con
 /// Makes a stored version the current version.
 pub(super) fn restore(ctx: &mut Context, kind: DataKind, data: &Data, content: ContentRef) -> Result<(), CommandError> {
     let encrypted = ctx.intent.encrypted().clone();
+    if encrypted.is_destroyed(&content) {
+        return Err(missing(ctx, kind, &data.name, &content));
+    }
     let bytes = encrypted.bytes(content.parts).ok_or_else(|| missing(ctx, kind, &data.name, &content))?;
 
     // The parts are written again, because another manager may just have deleted them as unused.
@@ -83,7 +84,7 @@ pub(super) fn next_revision(ctx: &Context, id: &ObjectId) -> u64 {
     ctx.intent.encrypted().contents().get(id).map_or(0, |content| content.revision).saturating_add(1)
 }
 
-/// Writes the record of an existing version.
+/// Writes the record of an existing version, unless it was destroyed.
 pub(super) fn set_state(
     ctx: &mut Context,
     kind: DataKind,
@@ -91,37 +92,12 @@ pub(super) fn set_state(
     content: ContentRef,
     state: ContentState,
 ) -> Result<(), CommandError> {
-    let version = ContentVersion { state, ..ctx.intent.encrypted().describe(kind, data, content) };
-    rows::write(ctx, &version)
-}
-
-/// Deletes the versions with these parts, and keeps their records.
-pub(super) fn destroy(ctx: &mut Context, parts: &BTreeSet<ObjectId>) -> Result<Receipt, CommandError> {
-    let encrypted = ctx.intent.encrypted().clone();
-    let versions: Vec<&ContentVersion> = parts.iter().filter_map(|parts| encrypted.record(parts)).collect();
-
-    for ContentVersion { content, kind, name, .. } in &versions {
-        let what = kind.word();
-        let number = content.number;
-        let is_listed = ctx.intent.data(*kind).get(name).is_some_and(|data| data.id == content.id);
-        if is_listed && encrypted.current(&content.id) == Some(*content) {
-            return Err(VersionError::Current { what, name: name.clone(), number }.into());
-        }
-
-        let users = services::using(ctx, |spec| encrypted.mounts(&spec.task, content));
-        let users: Vec<&str> = users.map(|service| service.spec.name.as_str()).collect();
-        if !users.is_empty() {
-            return Err(VersionError::InUse { what, name: name.clone(), number, services: users.join(", ") }.into());
-        }
+    if ctx.intent.encrypted().is_destroyed(&content) {
+        return Ok(());
     }
 
-    ctx.in_order(|ctx| {
-        for version in versions {
-            retention::delete_parts(ctx, &version.content);
-            rows::write(ctx, &ContentVersion { state: ContentState::Destroyed, ..version.clone() })?;
-        }
-        Ok(Receipt::Done)
-    })
+    let version = ContentVersion { state, ..ctx.intent.encrypted().describe(kind, data, content) };
+    rows::write(ctx, &version)
 }
 
 /// Rejects a spec that mounts a version which this node does not have.
@@ -129,8 +105,8 @@ pub(super) fn check_stored(ctx: &Context, spec: &ServiceSpec) -> Result<(), Comm
     let encrypted = ctx.intent.encrypted();
     for file in &spec.task.container.files {
         if let Some(content) = encrypted.mounted(&spec.task, &file.id)
-            && !encrypted.has_parts(content.parts)
-            && (encrypted.current(&file.id) != Some(content) || encrypted.is_destroyed(&content))
+            && (encrypted.is_destroyed(&content)
+                || (!encrypted.has_parts(content.parts) && encrypted.current(&file.id) != Some(content)))
         {
             return Err(missing(ctx, file.kind, &file.name, &content));
         }

@@ -161,7 +161,7 @@ fn follows_update(ctx: &Context, service: &Service, id: &ObjectId) -> bool {
 }
 
 /// Gives a service the current version of a secret or config.
-fn mount_current(ctx: &mut Context, service: &Service, id: &ObjectId) -> Result<Receipt, CommandError> {
+pub(super) fn mount_current(ctx: &mut Context, service: &Service, id: &ObjectId) -> Result<Receipt, CommandError> {
     let mut kept = services::contents_in_force(ctx, service);
     kept.retain(|content| content.id != *id);
 

@@ -25,7 +25,7 @@ pub(super) fn run(ctx: &mut Context, deployment: &Deployment) -> Result<Receipt,
         return Err(VersionError::Superseded(stack.clone()).into());
     }
 
-    let changes = table.changes(deployment);
+    let changes = table.reversible(deployment, ctx.intent.encrypted());
     let rehearsed = ctx.rehearse(|ctx| undo_all(ctx, &changes));
     rehearsed.map_err(|error| VersionError::Irreversible { stack: stack.clone(), reason: error.to_string() })?;
 
@@ -36,7 +36,7 @@ pub(super) fn run(ctx: &mut Context, deployment: &Deployment) -> Result<Receipt,
     })
 }
 
-fn undo_all(ctx: &mut Context, changes: &[&Undo]) -> Result<(), CommandError> {
+fn undo_all(ctx: &mut Context, changes: &[Undo]) -> Result<(), CommandError> {
     let mut specs = Vec::new();
     for undo in changes {
         check_understood(ctx, &undo.change.object())?;
@@ -74,9 +74,11 @@ fn restore_data(ctx: &mut Context, kind: DataKind, before: &Data, content: Conte
     }
 
     let version = listed.unwrap_or(before).version.saturating_add(1);
+    let is_current = ctx.intent.encrypted().current(&before.id) == Some(content);
+    let spec = if is_current { listed.unwrap_or(before).spec.clone() } else { before.spec.clone() };
     contents::restore(ctx, kind, before, content)?;
 
-    let data = Data { version, updated_ms: ctx.now.wall_ms, author: ctx.own, ..before.clone() };
+    let data = Data { version, updated_ms: ctx.now.wall_ms, author: ctx.own, spec, ..before.clone() };
     let entry = ctx.intent.write_data(ctx.now.wall_ms, kind, &data);
     ctx.publish(entry);
     Ok(())

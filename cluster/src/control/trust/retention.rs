@@ -54,7 +54,7 @@ impl Retention {
 /// Deletes the oldest unused versions of a secret or config that has too many, without a grace period.
 pub(crate) fn trim(ctx: &mut Context, id: &ObjectId) {
     let mut versions = unused(&ctx.intent);
-    versions.retain(|version| version.content.id == *id);
+    versions.retain(|version| version.content.id == *id && version.state != ContentState::Destroyed);
     versions.sort_by_key(|version| Reverse(version.content.number));
 
     for version in versions.iter().skip(UNUSED_CONTENTS_MAX) {

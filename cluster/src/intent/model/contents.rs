@@ -46,6 +46,8 @@ pub struct ContentVersion {
     /// The time of the write, in milliseconds since the Unix epoch on the author's clock.
     pub written_ms: u64,
     pub state: ContentState,
+    /// For a destroyed version, the parts of the version that was current at that time.
+    pub successor: Option<ObjectId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,6 +67,10 @@ impl Row for ContentVersion {
     fn name(&self) -> String {
         self.content.parts.to_string()
     }
+
+    fn precedence(&self) -> u64 {
+        u64::from(self.state == ContentState::Destroyed)
+    }
 }
 
 impl Encrypted {
@@ -80,7 +86,14 @@ impl Encrypted {
         }
 
         let written_ms = if content.number == 1 { data.created_ms } else { data.updated_ms };
-        ContentVersion { content, kind, name: data.name.clone(), written_ms, state: ContentState::Stored }
+        ContentVersion {
+            content,
+            kind,
+            name: data.name.clone(),
+            written_ms,
+            state: ContentState::Stored,
+            successor: None,
+        }
     }
 
     /// Returns the records of one secret or config.
@@ -111,8 +124,7 @@ impl Encrypted {
     }
 
     pub fn is_destroyed(&self, content: &ContentRef) -> bool {
-        let is_marked = self.record(&content.parts).is_some_and(|version| version.state == ContentState::Destroyed);
-        is_marked && !self.has_parts(content.parts)
+        self.record(&content.parts).is_some_and(|version| version.state == ContentState::Destroyed)
     }
 
     /// Returns the ids of the destroyed versions of which this node has no part left.

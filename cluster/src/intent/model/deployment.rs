@@ -166,6 +166,14 @@ impl Undo {
     }
 }
 
+/// Returns the current version of a secret if it was written after `since_ms`, and otherwise `content`.
+fn after_rotation(encrypted: &Encrypted, content: ContentRef, since_ms: u64) -> ContentRef {
+    match encrypted.current(&content.id).and_then(|current| encrypted.record(&current.parts)) {
+        Some(current) if current.kind == DataKind::Secret && current.written_ms > since_ms => current.content,
+        _ => content,
+    }
+}
+
 /// Returns `true` for a job without a schedule.
 fn runs_when_written(spec: &ServiceSpec) -> bool {
     spec.mode.is_job() && Schedule::check(None, spec) != Ok(true)
@@ -191,6 +199,29 @@ impl Table<Undo> {
     /// Returns the changes of one deployment.
     pub fn changes(&self, deployment: &Deployment) -> Vec<&Undo> {
         self.iter().filter(|undo| undo.stack == deployment.stack && undo.position.id == deployment.id).collect()
+    }
+
+    /// Returns the changes that a rollback undoes. A secret that was replaced later keeps its new contents, because
+    /// the earlier password may be leaked or no longer valid.
+    pub fn reversible(&self, deployment: &Deployment, encrypted: &Encrypted) -> Vec<Undo> {
+        let mut changes: Vec<Undo> = self.changes(deployment).into_iter().cloned().collect();
+        let ended_ms = changes.iter().map(|undo| undo.written_ms).max().unwrap_or(0);
+
+        for undo in &mut changes {
+            match &mut undo.change {
+                Deployed::Data { content, .. } => *content = after_rotation(encrypted, *content, ended_ms),
+                Deployed::UpdatedService(before) | Deployed::RemovedService(before) => {
+                    let mounted: Vec<ContentRef> = encrypted.all_mounted(&before.spec.task).collect();
+                    let kept: Vec<ContentRef> =
+                        mounted.iter().map(|content| after_rotation(encrypted, *content, ended_ms)).collect();
+                    if kept != mounted {
+                        encrypted.pin(&mut before.spec, &kept);
+                    }
+                }
+                Deployed::CreatedService(_) | Deployed::RemovedNetwork(_) => {}
+            }
+        }
+        changes
     }
 
     /// Returns the specs that the next rollback of each stack restores.

@@ -290,7 +290,9 @@ impl Intent {
         let ids: Vec<ObjectId> = self.versions(&key).iter().filter_map(read).collect();
 
         let contents = ids.iter().map(|id| Key::of(Kind::Content, id)).filter(|key| !self.versions(key).is_empty());
-        let records = ids.iter().flat_map(|id| self.encrypted().records_of(*id)).map(Row::key);
+        let records = ids.iter().flat_map(|id| self.encrypted().records_of(*id));
+        // The record of a destroyed version stays, so that a concurrent rollback cannot restore the version.
+        let records = records.filter(|version| !self.encrypted().is_destroyed(&version.content)).map(Row::key);
         let parts: Vec<Key> = ids.iter().flat_map(|id| self.keys_of_parts(id)).chain(contents).chain(records).collect();
 
         [key].into_iter().chain(parts).map(|key| self.write(wall_ms, key, None)).collect()

@@ -16,6 +16,7 @@ use crate::crdt::{Register, Version};
 use crate::id::{self, NodeId, ObjectId};
 use crate::intent::key::{Key, Kind};
 use crate::intent::model::contents::{ContentRef, ContentVersion};
+use crate::intent::model::object::DataKind;
 use crate::intent::model::table::Table;
 use crate::intent::{Entry, Intent};
 use crate::limits::PART_BYTES_MAX;
@@ -302,6 +303,14 @@ impl Intent {
         }
 
         entries
+    }
+
+    /// Returns the ids of the parts of all versions of secrets that this node has.
+    pub fn secret_parts(&self) -> impl Iterator<Item = ObjectId> {
+        let encrypted = self.encrypted();
+        let current = self.data(DataKind::Secret).values().map(|data| encrypted.current_parts(&data.id));
+        let recorded = encrypted.versions.iter().filter(|version| version.kind == DataKind::Secret);
+        current.chain(recorded.map(|version| version.content.parts)).filter(|parts| encrypted.has_parts(*parts))
     }
 
     /// Returns the keys of all parts of a secret or config, including the parts of concurrent and earlier versions.

@@ -87,9 +87,11 @@ pub(crate) async fn roll_back(
 fn plan(views: &Views, stack: &ObjectName) -> Result<RollbackPlan, ApiError> {
     let services = views.services.iter().filter(|service| service.spec.is_in_stack(stack)).count();
     let position = views.deployments.positions(stack).pop_last().ok_or_else(|| unrecorded(views, stack, services))?;
-    let changes = views.deployments.changes(&Deployment { stack: stack.clone(), id: position.id });
+    let deployment = Deployment { stack: stack.clone(), id: position.id };
+    let changes = views.deployments.changes(&deployment);
+    let reversible = views.deployments.reversible(&deployment, &views.encrypted);
 
-    let mut steps: Vec<RollbackStep> = changes.iter().map(|undo| step(views, undo)).collect();
+    let mut steps: Vec<RollbackStep> = reversible.iter().map(|undo| step(views, undo)).collect();
     steps.sort_unstable();
 
     let removed = steps.iter().filter(|step| step.action == RollbackAction::Remove).count();
@@ -143,7 +145,7 @@ fn changed_since(views: &Views, stack: &ObjectName, changes: &[&Undo]) -> Option
     })
 }
 
-/// Returns a warning for each secret or config that loses contents which are newer than the deployment.
+/// Returns a warning for each secret or config whose contents are newer than the deployment.
 fn replaced_since(views: &Views, changes: &[&Undo]) -> Vec<String> {
     let mut warnings = Vec::new();
     for undo in changes {
@@ -153,12 +155,16 @@ fn replaced_since(views: &Views, changes: &[&Undo]) -> Vec<String> {
             && let Some(version) = views.encrypted.record(&current.parts)
             && changes.iter().all(|change| change.written_ms < version.written_ms)
         {
-            let word = kind.word();
             let name = &data.name;
-            warnings.push(format!(
-                "{word} {name} was replaced after this deployment, and the rollback undoes that too: to keep the \
-                 newer contents, repeat `shoal {word} update {name} FILE` afterwards"
-            ));
+            warnings.push(match kind {
+                DataKind::Secret => {
+                    format!("secret {name} was replaced after this deployment, and keeps its new contents")
+                }
+                DataKind::Config => format!(
+                    "config {name} was replaced after this deployment, and the rollback undoes that too: to keep the \
+                     newer contents, repeat `shoal config update {name} FILE` afterwards"
+                ),
+            });
         }
     }
     warnings
