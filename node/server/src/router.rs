@@ -145,9 +145,15 @@ fn cluster_routes() -> Router<ApiState> {
         .route("/shoal/certificates/{host}", get(certificates::explain))
         .route("/shoal/certificates/{host}/renew", post(certificates::renew))
         .route("/shoal/acme", get(certificates::settings).merge(post(certificates::configure)))
-        .route("/shoal/secrets/{id}", post(|node, id, spec| data::replace(DataKind::Secret, node, id, spec)))
+        .route(
+            "/shoal/secrets/{id}",
+            post(|node, id, sent, spec| data::replace(DataKind::Secret, node, id, sent, spec)),
+        )
         .route("/shoal/secrets/{id}/compare", post(data::compare_secret))
-        .route("/shoal/configs/{id}", post(|node, id, spec| data::replace(DataKind::Config, node, id, spec)))
+        .route(
+            "/shoal/configs/{id}",
+            post(|node, id, sent, spec| data::replace(DataKind::Config, node, id, sent, spec)),
+        )
         .route("/shoal/secrets/{id}/history", get(|node, id| data_versions::history(DataKind::Secret, node, id)))
         .route(
             "/shoal/secrets/{id}/destroy",

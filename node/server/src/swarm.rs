@@ -8,6 +8,7 @@ pub(crate) mod lock;
 pub(crate) mod membership;
 pub(crate) mod nodes;
 pub(crate) mod ports;
+mod reloads;
 pub mod rollouts;
 pub(crate) mod schedules;
 pub(crate) mod services;

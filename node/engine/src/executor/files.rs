@@ -127,7 +127,8 @@ async fn contents(executor: &Executor, views: &Views, order: &TaskOrder) -> Resu
 
     let fields = template::fields(order, executor.template_context(views, order));
     let order = order.clone();
-    let expanded = tokio::task::spawn_blocking(move || render::expand(&order, &fields, &mut files).map(|()| files));
+    let expanded =
+        tokio::task::spawn_blocking(move || render::expand(&order.spec, &fields, &mut files).map(|()| files));
     expanded.await.map_err(|error| error.to_string())?
 }
 

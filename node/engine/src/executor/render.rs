@@ -6,8 +6,8 @@ use std::sync::Arc;
 use gotmpl::{MissingKey, Template, TemplateError, Value};
 use parking_lot::Mutex;
 use shoal_api::template::joined;
-use shoal_cluster::TaskOrder;
 use shoal_cluster::intent::model::object::DataKind;
+use shoal_cluster::intent::model::service::TaskSpec;
 use shoal_cluster::intent::model::service::file::FileMount;
 
 use crate::container::template::{Budget, bounded};
@@ -32,17 +32,13 @@ pub fn check(kind: DataKind, contents: &[u8]) -> Result<(), String> {
 }
 
 /// Replaces each template in a task's files with its expansion. `fields` is the value of `.` in the templates.
-pub(super) fn expand(
-    order: &TaskOrder,
-    fields: &serde_json::Value,
-    files: &mut [(FileMount, Vec<u8>)],
-) -> Result<(), String> {
-    let templates = &order.spec.container.templated_files;
+pub fn expand(spec: &TaskSpec, fields: &serde_json::Value, files: &mut [(FileMount, Vec<u8>)]) -> Result<(), String> {
+    let templates = &spec.container.templated_files;
     if templates.is_empty() {
         return Ok(());
     }
 
-    let variables = order.spec.env.iter().filter_map(|entry| entry.split_once('='));
+    let variables = spec.env.iter().filter_map(|entry| entry.split_once('='));
     let env = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     let sources = Arc::new(Sources { files: files.to_vec(), env });
 

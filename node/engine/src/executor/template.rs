@@ -66,6 +66,18 @@ impl<'a> Values<'a> {
         Self { task: order.id, service: order.service, service_name, slot: order.slot, architecture, context }
     }
 
+    fn on_any_node(views: &'a Views, service: &'a Service, task: &TaskView) -> Option<Self> {
+        let node = &views.member(&task.node)?.meta;
+        Some(Self {
+            task: task.report.id,
+            service: service.id,
+            service_name: service.spec.name.as_str(),
+            slot: task.report.slot,
+            architecture: &node.architecture,
+            context: Context { node: task.node, node_name: node.name.as_str(), service: Some(service) },
+        })
+    }
+
     fn fields(&self) -> serde_json::Value {
         let labels = self.context.service.map(|service| service.spec.labels.clone()).unwrap_or_default();
         fields_from(|field| self.of(field), &labels)
@@ -101,6 +113,11 @@ impl<'a> Values<'a> {
 /// Returns all fields of a task, as the value of `.` in a full Go template.
 pub(super) fn fields(order: &TaskOrder, context: Context<'_>) -> serde_json::Value {
     Values::on_this_node(order, order.service_name.as_str(), context).fields()
+}
+
+/// Returns all fields of a task on any node, or `None` if the node is unknown.
+pub fn reported_fields(views: &Views, service: &Service, task: &TaskView) -> Option<serde_json::Value> {
+    Some(Values::on_any_node(views, service, task)?.fields())
 }
 
 fn fields_from(value: impl Fn(TemplateField<'_>) -> String, labels: &BTreeMap<String, String>) -> serde_json::Value {
@@ -139,15 +156,7 @@ pub fn hostname(views: &Views, service: &Service, task: &TaskView) -> Option<Str
         revisions.find(|(revision, _)| *revision == task.report.revision).map_or(&service.spec, |(_, spec)| spec);
     let template = spec.task.hostname.as_ref()?;
 
-    let node = &views.member(&task.node)?.meta;
-    let values = Values {
-        task: task.report.id,
-        service: service.id,
-        service_name: service.spec.name.as_str(),
-        slot: task.report.slot,
-        architecture: &node.architecture,
-        context: Context { node: task.node, node_name: node.name.as_str(), service: Some(service) },
-    };
+    let values = Values::on_any_node(views, service, task)?;
     values.expand(template, &Budget::of_name()).ok().filter(|name| name.len() <= HOSTNAME_BYTES_MAX)
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::extract::State;
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::routing::{delete, get, post};
 use axum::{Json, Router};
 use base64::Engine;
@@ -13,7 +13,7 @@ use serde::Serialize;
 use shoal_api::services::Compared;
 use shoal_api::status::Stored;
 use shoal_api::timestamp::{now_ms, rfc3339};
-use shoal_api::versions::DataCreated;
+use shoal_api::versions::{DEPLOYMENT_HEADER, DataCreated};
 use shoal_cluster::intent::model::certificates::{CERTIFICATE_LABEL, is_certificate};
 use shoal_cluster::intent::model::object::{Data, DataKind, ObjectName};
 use shoal_cluster::membership::member::Role;
@@ -208,8 +208,10 @@ pub(crate) async fn replace(
     kind: DataKind,
     State(cluster): State<ClusterAccess>,
     Segment(id): Segment,
+    headers: HeaderMap,
     Parsed(spec): Parsed<SecretSpec>,
 ) -> Result<Json<Stored>, ApiError> {
+    cluster.check_manager()?;
     let views = cluster.views();
     let data = find(kind, &views, &id)?;
     let id = data.id;
@@ -219,6 +221,10 @@ pub(crate) async fn replace(
     }
     if kind == DataKind::Secret && is_certificate(data) {
         check_certificate(&data.labels, &plain.0)?;
+    }
+    // A deployment is checked when it updates each service, which may get more files.
+    if !headers.contains_key(DEPLOYMENT_HEADER) {
+        super::reloads::check_contents(&cluster, id, &plain.0).await?;
     }
 
     Ok(Json(cluster.apply(Command::UpdateData { kind, id, plain }).await?.into()))

@@ -92,7 +92,15 @@ pub(crate) fn stack_uses_templates_profiles_and_log_options() -> Result<()> {
 
 fn failed_reload_is_a_problem(lone: &Lone) -> Result<()> {
     let cause = "service s_app cannot reload";
-    lone.run("config update s_page -", r#"{{secret "missing"}}"#)?;
+    let (succeeded, printed) = lone.run("config update s_page -", r#"{{secret "missing"}}"#)?;
+    ensure!(!succeeded && printed.contains(cause), "{printed}");
+
+    // The update is checked for only one task, so one of these templates is accepted and fails in the other task.
+    lone.ok("service scale s_app=2")?;
+    for slot in 1..=2 {
+        let template = r#"{{if eq .Task.Slot "SLOT"}}{{secret "missing"}}{{end}}"#;
+        lone.run("config update s_page -", &template.replace("SLOT", &slot.to_string()))?;
+    }
     wait_for(lone, "status --json", &["node-condition", cause])?;
 
     lone.run("config update s_page -", "repaired")?;
