@@ -105,6 +105,25 @@ install_from_conda() {
     install_once "$1" micromamba create --yes --quiet --log-level error --channel conda-forge --prefix "$@"
 }
 
+# Unpacks packages of any architecture, without their dependencies: unpack_packages DIRECTORY ARCHITECTURE PACKAGE...
+# It uses package lists of its own, so the machine needs no second architecture.
+unpack_packages() (
+    directory=$(realpath -m "$1")
+    work=$(mktemp -d)
+    trap 'rm -r "$work"' EXIT
+    apt=(apt-get -qq -o "APT::Architecture=$2" -o "APT::Architectures=$2" -o "APT::Sandbox::User=$(id -un)"
+        -o "Dir::State::Lists=$work/lists" -o Dir::State::Status=/dev/null -o "Dir::Cache=$work")
+    shift 2
+
+    mkdir -p "$directory" "$work/lists/partial"
+    cd "$work" || exit
+    "${apt[@]}" update
+    "${apt[@]}" download "$@"
+    for package in *.deb; do
+        dpkg-deb --extract "$package" "$directory"
+    done
+)
+
 # Prints the commit of each release, oldest first.
 released_commits() {
     awk '!/^#/ { print $2 }' releases.txt
