@@ -53,6 +53,11 @@ impl Release {
         format!("{} {} {} {}", self.image, self.config, self.secret, self.setting)
     }
 
+    /// After a reboot, a slot can have two tasks while it moves back to its node.
+    fn matches(&self, reports: &[String]) -> bool {
+        (REPLICAS..=REPLICAS + 1).contains(&reports.len()) && reports.iter().all(|report| *report == self.report())
+    }
+
     fn is_in_registry(&self) -> bool {
         self.name.starts_with(HOST)
     }
@@ -262,7 +267,7 @@ impl Run<'_> {
         }
 
         let reports = self.site.reports(0, SERVICE)?;
-        let winner = winners.into_iter().find(|release| reports == vec![release.report(); REPLICAS]);
+        let winner = winners.into_iter().find(|release| release.matches(&reports));
         self.running = winner.with_context(|| format!("the tasks report {reports:?} after\n{printed}"))?;
         Ok(())
     }
@@ -311,7 +316,7 @@ impl Run<'_> {
     fn check(&self, host: usize) -> Result<()> {
         let reports = self.site.reports(host, SERVICE)?;
         let expected = self.running.report();
-        ensure!(reports == [expected.as_str(); REPLICAS], "the tasks report {reports:?} instead of {expected:?}");
+        ensure!(self.running.matches(&reports), "the tasks report {reports:?} instead of {expected:?}");
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::support::hosts::Hosts;
 use crate::support::registry::Registry;
-use crate::support::{PROGRAM, skip, text, tools};
+use crate::support::{PROGRAM, skip, text, tools, until};
 
 /// Room for about 20 images.
 const DISK_MEGABYTES: usize = 128;
@@ -99,7 +99,15 @@ impl Site {
         let mut reports = Vec::new();
         for task in self.cluster.hosts[host].node.running(service)? {
             let id = task["ID"].as_str().context("expected a task ID")?;
-            reports.push(self.ok(host, &format!("exec {id} cat /tmp/report"))?.trim().to_owned());
+            match self.ok(host, &format!("exec {id} cat /tmp/report")) {
+                Ok(report) => reports.push(report.trim().to_owned()),
+                // The old task of a moving slot may just have stopped.
+                Err(error) => until("the task is no longer listed", || {
+                    let running = self.cluster.hosts[host].node.running(service)?;
+                    ensure!(running.iter().all(|task| task["ID"] != id), "{error}");
+                    Ok(())
+                })?,
+            }
         }
         Ok(reports)
     }
