@@ -177,7 +177,7 @@ pub(super) fn service_input(
         reserved: reserved(spec),
         stranded: service.reserved_before.map(|_| stranded(service)),
         constraints: placement.constraints.clone(),
-        platforms: placement.platforms.clone(),
+        platforms: spec.platforms(),
         spread: placement.spread.clone(),
         replicas_per_node_max: if is_one_per_node { 1 } else { placement.replicas_per_node_max },
         pinned,

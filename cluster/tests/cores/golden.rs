@@ -762,6 +762,7 @@ fn version_vectors() -> Vec<(&'static str, Vec<u8>)> {
     let after = crate::support::spec("web", 1);
     let mut before = after.clone();
     before.task.container.pins.push(Pin { content, replaces_tasks: true });
+    before.task.container.architecture = Some("arm64".into());
     let change = Deployed::UpdatedService(Replaced::new(before, Some(&after)));
     let undo = Undo { stack: name, position: Position { sequence: 7, started_ms: 8, id: 9 }, written_ms: 10, change };
 

@@ -3,6 +3,7 @@
 //! An image is pulled from its registry only if no node has it, and then by only one node. The list of local images is
 //! published in a watch channel, and the core reports it to all nodes.
 
+mod architecture;
 pub mod copies;
 mod fetch;
 mod held;

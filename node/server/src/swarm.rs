@@ -1,5 +1,6 @@
 //! Docker's Swarm endpoints: the cluster, nodes, services, tasks, secrets and configs.
 
+mod architecture;
 mod changes;
 pub(crate) mod conflicts;
 pub(crate) mod data;

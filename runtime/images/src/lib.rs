@@ -7,6 +7,8 @@
 //! before it is used. All functions outside [`registry`] block, so async callers wrap them in `spawn_blocking`.
 
 #[cfg(feature = "store")]
+mod architecture;
+#[cfg(feature = "store")]
 mod archive;
 mod compression;
 mod digest;
@@ -35,6 +37,8 @@ mod store;
 #[cfg(feature = "store")]
 mod tar_stream;
 
+#[cfg(feature = "store")]
+pub use architecture::Architecture;
 #[cfg(feature = "store")]
 pub use archive::{LoadError, Loaded};
 pub use compression::{CompressionError, decompress};

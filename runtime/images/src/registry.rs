@@ -35,8 +35,10 @@ pub use search::SearchResult;
 pub use tls::TlsFiles;
 
 use super::{
+    architecture::{self, Architecture},
     digest::Digest,
     document::{Descriptor, parse_json},
+    limits::Limits,
     platform,
     progress::{Progress, Step},
     reference::Reference,
@@ -141,6 +143,29 @@ impl Registries {
     pub async fn resolve(&self, reference: &Reference, login: Option<&Login>) -> Result<Resolved, RegistryError> {
         let resolve = |session: Arc<Session>| async move { session.resolve(&tag_or_digest(reference)).await };
         self.try_endpoints(reference, login, RESOLVE_TIMEOUT, resolve).await
+    }
+
+    /// Returns the architecture of an image, if it runs on only one. Nothing is stored.
+    ///
+    /// # Errors
+    /// See [`Registries::pull`].
+    pub async fn architecture(
+        &self,
+        reference: &Reference,
+        login: Option<&Login>,
+    ) -> Result<Option<&'static str>, RegistryError> {
+        let read = |session: Arc<Session>| async move {
+            let limits = Limits::default();
+            let (_, manifest) = session.manifest(&tag_or_digest(reference), limits.document_bytes_max).await?;
+            match architecture::of_manifest(&manifest, &limits)? {
+                Architecture::Known(architecture) => Ok(architecture),
+                Architecture::Needs(config) => {
+                    let (_, config) = session.document("blobs", &config.digest.to_string(), config.size_bytes).await?;
+                    Ok(architecture::of_configuration(&config)?)
+                }
+            }
+        };
+        self.try_endpoints(reference, login, RESOLVE_TIMEOUT, read).await
     }
 
     /// Returns all tags in the repository of a reference, or at least the first `wanted` tags. They are not validated.

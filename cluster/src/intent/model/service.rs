@@ -192,6 +192,14 @@ pub struct PlacementSpec {
 }
 
 impl ServiceSpec {
+    /// Returns the platforms to which placement is limited. Explicit platforms override the image's architecture.
+    pub fn platforms(&self) -> Vec<(String, String)> {
+        match &self.task.container.architecture {
+            Some(architecture) if self.placement.platforms.is_empty() => [(String::new(), architecture.clone())].into(),
+            _ => self.placement.platforms.clone(),
+        }
+    }
+
     /// Creates the spec of a replicated service with default settings.
     pub fn new(name: Name, replicas: u32, task: TaskSpec) -> Self {
         Self {

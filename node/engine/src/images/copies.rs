@@ -71,9 +71,12 @@ pub(super) fn turns(views: &Views, own: NodeId) -> BTreeMap<Digest, u32> {
         let up = views.members.iter().filter(|member| member.state.is_up()).map(|member| member.id);
         let mut candidates: Vec<NodeId> = up.filter(|node| !holders.contains(node)).collect();
 
-        // Managers come first, because only they can resolve the image's name.
-        candidates
-            .sort_by_cached_key(|node| (!views.is_manager(node), rank64("image copy", &[digest.as_bytes(), &node.0])));
+        // The holder of a multi-platform image has only its own architecture. Only managers can resolve the name.
+        let architecture = |node: &NodeId| views.member(node).map(|member| &member.meta.architecture);
+        candidates.sort_by_cached_key(|node| {
+            let is_foreign = architecture(node) != holders.first().and_then(architecture);
+            (is_foreign, !views.is_manager(node), rank64("image copy", &[digest.as_bytes(), &node.0]))
+        });
         if let Some((turn, _)) = (0..).zip(candidates).find(|(_, node)| *node == own) {
             turns.insert(digest, turn);
         }

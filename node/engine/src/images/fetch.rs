@@ -122,7 +122,7 @@ impl Images {
         }
     }
 
-    async fn fetch_blob(
+    pub(super) async fn fetch_blob(
         &self,
         image: Digest,
         wanted: Descriptor,

@@ -30,6 +30,13 @@ pub trait Sources: Send + Sync {
     /// Resolves a name at its registry, or else from the managers' images, with a warning if the result may be stale.
     fn find(&self, reference: Reference, login: Option<Login>) -> BoxFuture<'static, Result<Found, PullError>>;
 
+    /// Returns the architecture of a pinned image, if it runs on only one.
+    fn architecture(
+        &self,
+        reference: Reference,
+        login: Option<Login>,
+    ) -> BoxFuture<'static, Result<Option<&'static str>, String>>;
+
     /// Pulls the current image for a name.
     fn pull(
         &self,
@@ -73,6 +80,15 @@ pub enum PullError {
 pub struct ImageSources(pub Arc<Images>);
 
 impl Sources for ImageSources {
+    fn architecture(
+        &self,
+        reference: Reference,
+        login: Option<Login>,
+    ) -> BoxFuture<'static, Result<Option<&'static str>, String>> {
+        let images = Arc::clone(&self.0);
+        Box::pin(async move { images.architecture(&reference, login.as_ref()).await })
+    }
+
     fn find(&self, reference: Reference, login: Option<Login>) -> BoxFuture<'static, Result<Found, PullError>> {
         let images = Arc::clone(&self.0);
         Box::pin(async move { images.find(&reference, login.as_ref()).await.map_err(image_error) })

@@ -118,7 +118,7 @@ impl MovePlan {
                  `shoal service update --constraint-rm '{constraint}' {name}`, or choose another node"
             ));
         }
-        if !node.runs(&spec.placement.platforms) {
+        if !node.runs(&spec.platforms()) {
             return Some(format!("the image of service {name} does not support {}/{}", node.os, node.architecture));
         }
 

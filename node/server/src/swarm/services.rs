@@ -148,6 +148,7 @@ pub(crate) async fn create(
     schedules::check(None, &spec)?;
     let (image, image_warning) = pin(&images, spec.task.image, None, login(&headers)?).await?;
     spec.task.image = image;
+    let foreign = super::architecture::record(&images, &mut spec, login(&headers)?).await;
     let name = spec.name.clone();
     let warning = ports::not_served(&spec.endpoint.ports);
     let used = ports::used_by_container(&networks, &spec.endpoint.ports);
@@ -158,7 +159,7 @@ pub(crate) async fn create(
     let applied = cluster.apply(Command::CreateService(spec)).await?;
     match applied.receipt {
         Receipt::Service { id, .. } => {
-            let warnings = [image_warning, warning, used, converted, ignored, socket, writers, room];
+            let warnings = [image_warning, foreign, warning, used, converted, ignored, socket, writers, room];
             let stored = warnings.into_iter().chain(labels).fold(Stored::from(applied), Stored::and);
             let created = Created { id: id.to_string(), stored };
             Ok((StatusCode::CREATED, Extension(audit::Created(name.to_string())), Json(created)))
@@ -220,6 +221,7 @@ pub(crate) async fn update(
     schedules::check(Some(&lookup::service(&cluster.views(), &id.to_string())?.spec), &spec)?;
     let (image, image_warning) = pin(&images, spec.task.image, Some(&current), login(&headers)?).await?;
     spec.task.image = image;
+    let foreign = super::architecture::record(&images, &mut spec, login(&headers)?).await;
     let warning = ports::not_served(&spec.endpoint.ports);
     let used = ports::used_by_container(&networks, &spec.endpoint.ports);
     let socket = docker_socket_warning(&spec).filter(|_| !mounts_docker_socket(&previous));
@@ -238,8 +240,21 @@ pub(crate) async fn update(
     let outdated = if is_deployment { None } else { data_versions::outdated_warning(&cluster.views(), &id) };
     let paused = still_paused(&cluster.views(), &id);
 
-    let warnings =
-        [image_warning, warning, used, converted, ignored, socket, writers, room, replaced, paused, canary, outdated];
+    let warnings = [
+        image_warning,
+        foreign,
+        warning,
+        used,
+        converted,
+        ignored,
+        socket,
+        writers,
+        room,
+        replaced,
+        paused,
+        canary,
+        outdated,
+    ];
     Ok(Json(warnings.into_iter().chain(labels).fold(Stored::from(applied), Stored::and)))
 }
 

@@ -115,6 +115,10 @@ fn far(reference: &Reference) -> Result<Digest, PullError> {
 }
 
 impl Sources for FakeSources {
+    fn architecture(&self, _: Reference, _: Option<Login>) -> BoxFuture<'static, Result<Option<&'static str>, String>> {
+        Box::pin(async { Ok(None) })
+    }
+
     fn registries(&self) -> Registries {
         Registries::new(Default::default()).unwrap()
     }

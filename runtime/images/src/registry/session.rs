@@ -171,7 +171,17 @@ impl Session {
 
     /// Fetches a manifest or index by tag or digest, and verifies its digest.
     pub(super) async fn manifest(&self, which: &str, bytes_max: u64) -> Result<(Digest, Vec<u8>), RegistryError> {
-        let path = format!("manifests/{which}");
+        self.document("manifests", which, bytes_max).await
+    }
+
+    /// Downloads and verifies a document from the repository's `manifests` or `blobs`.
+    pub(super) async fn document(
+        &self,
+        kind: &str,
+        which: &str,
+        bytes_max: u64,
+    ) -> Result<(Digest, Vec<u8>), RegistryError> {
+        let path = format!("{kind}/{which}");
         let mut response = self.request(&Method::GET, &path, 0).await?;
         let mut document = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|error| self.unreachable(error.into()))? {

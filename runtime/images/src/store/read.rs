@@ -9,6 +9,7 @@ use oci_spec::image::ImageIndex;
 
 use super::{ImageStore, StoreError, blob::read_document, io_error};
 use crate::{
+    architecture::{self, Architecture},
     digest::Digest,
     document::{Descriptor, Image, Manifest, descriptor, parse_json},
     platform,
@@ -66,6 +67,25 @@ impl ImageStore {
             Lookup::Manifest(_, manifest) => Ok(self.missing_of(&manifest)),
             Lookup::Missing(document) => Ok(vec![document]),
         }
+    }
+
+    /// Returns the architecture of an image, or the document that the store lacks to tell. No layer is needed.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::Document`] if a document is invalid, and [`StoreError::Io`] if the disk fails.
+    pub fn architecture(&self, digest: &Digest) -> Result<Architecture, StoreError> {
+        let unusable = |source| StoreError::Document { digest: *digest, source };
+        let Some(manifest) = self.document("manifest", digest)? else {
+            return Ok(Architecture::Needs(Descriptor { digest: *digest, size_bytes: self.limits.document_bytes_max }));
+        };
+
+        let found = architecture::of_manifest(&manifest, &self.limits).map_err(unusable)?;
+        if let Architecture::Needs(config) = found
+            && let Some(config) = self.document("image configuration", &config.digest)?
+        {
+            return architecture::of_configuration(&config).map(Architecture::Known).map_err(unusable);
+        }
+        Ok(found)
     }
 
     fn missing_of(&self, manifest: &Manifest) -> Vec<Descriptor> {

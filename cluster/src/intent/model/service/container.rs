@@ -90,6 +90,9 @@ pub struct ContainerOptions {
     /// The versions of the secrets and configs in `files`, in order of id. The core sets them when it writes a spec.
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub pins: Vec<Pin>,
+    /// The architecture of the image, if it is known to run on only one. Clients do not see this field.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub architecture: Option<String>,
 }
 
 /// The arguments of `mount -t TYPE -o OPTIONS DEVICE` for a volume that is mounted from elsewhere.

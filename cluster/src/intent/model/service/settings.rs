@@ -123,7 +123,11 @@ impl Combiner<'_> {
             force_update,
         } = ours;
 
+        let has_other_image = *image != theirs.image;
         self.value("image", image, &theirs.image);
+        if *image == theirs.image && (has_other_image || container.architecture.is_none()) {
+            container.architecture.clone_from(&theirs.container.architecture);
+        }
         self.value("command", command, &theirs.command);
         self.value("args", args, &theirs.args);
         self.list("env", env, &theirs.env, |variable| variable.split('=').next().map(ToString::to_string));
@@ -179,6 +183,8 @@ impl Combiner<'_> {
             log_driver,
             templated_files,
             pins,
+            // It follows the image.
+            architecture: _,
         } = ours;
 
         self.list("groups", groups, &theirs.groups, Clone::clone);

@@ -64,6 +64,7 @@ impl Extensible for TaskSpec {
         extension_field!(16, since 7, container.host_network),
         extension_field!(17, since 7, container.generic_resources),
         extension_field!(18, since 16, container.pins),
+        extension_field!(19, since 16, container.architecture),
     ];
 }
 

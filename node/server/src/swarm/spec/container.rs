@@ -70,6 +70,7 @@ pub(super) fn options(
         log_driver,
         templated_files,
         pins: Vec::new(),
+        architecture: None,
     })
 }
 

@@ -1,0 +1,56 @@
+//! Keeps the tasks of a single-platform image on nodes of that architecture.
+
+use shoal_cluster::Views;
+use shoal_cluster::intent::model::service::ServiceSpec;
+use shoal_cluster::rules::Rules;
+use shoal_images::registry::Login;
+use shoal_operations::describe::names::image_text;
+
+use crate::images::ImageAccess;
+
+/// Records the architecture of a spec's pinned image. Returns a warning if tasks may get nodes that cannot run it.
+pub(super) async fn record(images: &ImageAccess, spec: &mut ServiceSpec, login: Option<Login>) -> Option<String> {
+    let views = images.cluster.views();
+    if inherit(&views, spec) || Rules::of(views.upgrade.in_force) < Rules::V16 {
+        return None;
+    }
+
+    let image = &spec.task.image.reference;
+    match images.sources.architecture(image_text(&spec.task.image).parse().ok()?, login).await {
+        Ok(Some(architecture)) if !has_node(&views, spec, architecture) => Some(format!(
+            "image {image} is for {architecture}, but no eligible node is: its tasks fail unless the nodes emulate it"
+        )),
+        Ok(architecture) => {
+            spec.task.container.architecture = architecture.map(str::to_owned);
+            None
+        }
+        Err(reason) if is_mixed(&views) => Some(format!(
+            "cannot read the platforms of image {image} ({reason}): if it is for one architecture, add a constraint on \
+             node.platform.arch"
+        )),
+        Err(_) => None,
+    }
+}
+
+/// Copies the architecture from the last version with this image, because a change would replace the tasks. Returns
+/// `false` if there is no such version, or if the architecture is unknown and the update is forced.
+fn inherit(views: &Views, spec: &mut ServiceSpec) -> bool {
+    let Some(service) = views.services.iter().find(|service| service.spec.name == spec.name) else { return false };
+    let mut tasks = service.versions().map(|(_, earlier)| &earlier.task);
+    let Some(earlier) = tasks.find(|task| task.image.digest == spec.task.image.digest) else { return false };
+
+    spec.task.container.architecture.clone_from(&earlier.container.architecture);
+    earlier.container.architecture.is_some() || spec.task.force_update <= earlier.force_update
+}
+
+/// Returns `true` if a node of this architecture meets the constraints, or might once it is up.
+fn has_node(views: &Views, spec: &ServiceSpec, architecture: &str) -> bool {
+    views.listed().filter(|member| member.meta.architecture == architecture).any(|member| {
+        let node = views.inputs.nodes.iter().find(|node| node.id == member.id);
+        node.is_none_or(|node| spec.placement.constraints.iter().all(|constraint| node.meets(constraint)))
+    })
+}
+
+fn is_mixed(views: &Views) -> bool {
+    views.listed().any(|member| member.meta.architecture != shoal_sys::host::architecture())
+}
