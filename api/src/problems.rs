@@ -28,6 +28,8 @@ pub struct Problem {
 #[serde(rename_all = "kebab-case")]
 pub enum ProblemKind {
     NodeRemoved,
+    /// The reporting node waits for the state that its damaged log has lost.
+    StateDamaged,
     NodeDown,
     /// The reporting node cannot reach a majority of the cluster.
     NoMajority,
@@ -105,8 +107,9 @@ impl Problem {
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 37] = [
+    pub const ALL: [Self; 38] = [
         Self::NodeRemoved,
+        Self::StateDamaged,
         Self::NodeDown,
         Self::NoMajority,
         Self::ServiceDegraded,
@@ -149,6 +152,7 @@ impl ProblemKind {
     pub fn word(self) -> &'static str {
         match self {
             Self::NodeRemoved => "node-removed",
+            Self::StateDamaged => "state-damaged",
             Self::NodeDown => "node-down",
             Self::NoMajority => "no-majority",
             Self::ServiceDegraded => "service-degraded",
@@ -204,6 +208,7 @@ impl ProblemKind {
             | Self::EndpointConflict
             | Self::LabelInactive => SubjectKind::Service,
             Self::NodeRemoved
+            | Self::StateDamaged
             | Self::NodeDown
             | Self::PortClosed
             | Self::DiskFull

@@ -7,6 +7,7 @@ use core::time::Duration;
 use crate::address::Pool;
 use crate::limits::{BATCH_BYTES_MAX, TOMBSTONE_HORIZON};
 use crate::membership::member::{Contacts, NodeMeta};
+use crate::record::DamagedLog;
 use crate::signer::Signer;
 
 /// The configuration of a [`crate::Cluster`]. The defaults suit a LAN.
@@ -63,6 +64,8 @@ pub struct Config {
     pub pool: Pool,
     /// The blocks that overlap this host's own networks. The node claims another block if it can. The default is none.
     pub avoided_blocks: BTreeSet<u16>,
+    /// The remains of a damaged log. The caller passes them at every start until the node has recovered.
+    pub damaged_log: Option<DamagedLog>,
 }
 
 /// The timers of the membership protocol, named as in SWIM (Das et al., 2002) and Lifeguard (Dadgar et al., 2018).
@@ -168,6 +171,7 @@ impl Config {
             plans: true,
             pool: Pool::default(),
             avoided_blocks: BTreeSet::new(),
+            damaged_log: None,
         }
     }
 }

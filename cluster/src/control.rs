@@ -13,6 +13,7 @@ pub(crate) mod planning;
 pub(crate) mod recovery;
 pub(crate) mod removal;
 pub(crate) mod rollouts;
+pub(crate) mod salvage;
 pub(crate) mod schedules;
 pub(crate) mod stability;
 pub(crate) mod standing;

@@ -16,6 +16,7 @@ pub mod message;
 mod push;
 pub mod requests;
 pub mod rounds;
+mod sources;
 pub mod write_acks;
 
 use alloc::collections::BTreeMap;

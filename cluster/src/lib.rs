@@ -48,6 +48,7 @@ use crate::control::forgetting::ForgettingController;
 use crate::control::planning::{PlanController, PlanUpdate};
 use crate::control::recovery::RecoveryController;
 use crate::control::rollouts::{self, RolloutController};
+use crate::control::salvage::Salvage;
 use crate::control::schedules::ScheduleController;
 use crate::control::stability::StabilityController;
 use crate::control::standing::StandingController;
@@ -117,6 +118,8 @@ pub struct Cluster {
     standing_controller: StandingController,
     forgetting_controller: ForgettingController,
     finished_slots: FinishedSlots,
+    /// Present while the node recovers from a damaged log.
+    salvage: Option<Salvage>,
     /// The cached views, or `None` if they are out of date.
     views: Option<Arc<Views>>,
     views_computed_at: Instant,
@@ -161,7 +164,11 @@ impl Cluster {
         Ok(Self::start(id, config, seed, now, restored))
     }
 
-    fn start(own: NodeId, config: Config, seed: [u8; 32], now: Now, mut restored: Restored) -> Self {
+    fn start(own: NodeId, mut config: Config, seed: [u8; 32], now: Now, mut restored: Restored) -> Self {
+        let damaged_log = config.damaged_log.take();
+        let (salvage, salvaged) =
+            damaged_log.map(|log| Salvage::begin(own, &log, &*config.signer, &mut restored)).unzip();
+
         // Using the wall clock keeps epochs unique even if the disk with the start counter was lost.
         let epoch = restored.next_epoch(&own, config.epoch.max(now.wall_ms / 1_000));
         let actor = Actor { node: own, epoch };
@@ -208,9 +215,16 @@ impl Cluster {
         };
         ctx.outbox.persist(&Record::Start(epoch));
         removal::restore(&mut ctx);
-        control::trust::restore(&mut ctx);
-        if alone {
-            ctx.outbox.notify(Event::Settled);
+        if let Some(records) = salvaged {
+            ctx.gossip.begin_recovery();
+            for record in &records {
+                ctx.outbox.persist(record);
+            }
+        } else {
+            control::trust::restore(&mut ctx);
+            if alone {
+                ctx.outbox.notify(Event::Settled);
+            }
         }
 
         let mut cluster = Self {
@@ -228,6 +242,7 @@ impl Cluster {
             standing_controller: StandingController::new(now.mono),
             forgetting_controller: ForgettingController::default(),
             finished_slots: FinishedSlots::default(),
+            salvage,
             views: None,
             views_computed_at: now.mono,
             ctx,
@@ -283,7 +298,11 @@ impl Cluster {
         self.advance_clock(now);
         let held = if let Command::HoldVolumes(names) = &command { Some(names.clone()) } else { None };
         let takes_over = command == Command::TakeOver;
+        let salvages = command == Command::Salvage;
         let receipt = commands::run(&mut self.ctx, command)?;
+        if salvages {
+            self.end_recovery();
+        }
         if takes_over {
             self.standing_controller.take_over(&self.ctx);
         }
@@ -346,6 +365,11 @@ impl Cluster {
     /// Returns the objects that were written concurrently. See [`Intent::conflicts`].
     pub fn conflicts(&self) -> Vec<Conflict> {
         self.ctx.intent.conflicts(self.ctx.config.tombstone_horizon)
+    }
+
+    /// Returns `true` while the node waits for the state that it has lost. See [`Config::damaged_log`].
+    pub fn is_recovering(&self) -> bool {
+        self.salvage.is_some()
     }
 
     pub fn intent(&self) -> &Intent {
@@ -452,6 +476,9 @@ impl Cluster {
     /// Runs the controllers until nothing changes, then sends the changes to other nodes.
     fn turn(&mut self) {
         self.task_controller.decisions.clear();
+        if self.salvage.as_mut().is_some_and(|salvage| salvage.has_caught_up(&mut self.ctx)) {
+            self.end_recovery();
+        }
         for _ in 0..STEPS_MAX {
             if !self.run_controllers() {
                 break;
@@ -464,6 +491,15 @@ impl Cluster {
             gossip.open_rounds(replica);
             gossip.push(replica);
         });
+    }
+
+    fn end_recovery(&mut self) {
+        if let Some(salvage) = self.salvage.take() {
+            salvage.finish(&mut self.ctx);
+            self.task_controller.inherit(&self.ctx);
+            self.trust_controller = TrustController::new(&self.ctx.intent);
+            self.views = None;
+        }
     }
 
     /// Runs each controller once. Returns `true` if any of them changed something that the others may react to.

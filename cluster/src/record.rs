@@ -106,6 +106,19 @@ pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
 const ENTRY: u16 = 2;
 const RAISED: u16 = 8;
 
+/// The records that can still be read from a damaged log, in their original order.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DamagedLog {
+    pub records: Vec<FoundRecord>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FoundRecord {
+    pub bytes: Vec<u8>,
+    /// Whether a checksum shows that the record is intact. Otherwise it is used only if it has a valid signature.
+    pub is_verified: bool,
+}
+
 /// The combined contents of the records from earlier runs.
 #[derive(Clone, Debug, Default)]
 pub struct Restored {

@@ -58,6 +58,8 @@ use crate::reports::usage::Usage;
 pub struct Views {
     /// Whether this node acts on the plan, because it has caught up with the cluster or has stopped waiting.
     pub settled: bool,
+    /// Whether the log was damaged, and intent is still incomplete. The node has not settled then.
+    pub is_recovering: bool,
     /// Whether this node sees a majority of the members. Without a majority, it runs no tasks of fenced services.
     pub majority: bool,
     /// How far this node can trust its state.

@@ -43,6 +43,9 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, Comman
     if mutation::on(Mutation::LoneNodeRefuses) && ctx.others_count() > 0 && ctx.others_up_count() == 0 {
         return Err(CommandError::TooManyServices(0));
     }
+    if ctx.gossip.is_recovering() && !command.is_allowed_during_recovery() {
+        return Err(CommandError::StateDamaged);
+    }
     if ctx.is_removed() && !command.is_leave() {
         return Err(CommandError::Removed);
     }
@@ -71,7 +74,7 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, Comman
             names.iter().try_fold(Receipt::Done, |_, name| volumes::place(ctx, name, node))
         }
         // These commands do not change intent. The caller passes them to their controllers.
-        Command::HoldVolumes(_) | Command::TakeOver => Ok(Receipt::Done),
+        Command::HoldVolumes(_) | Command::TakeOver | Command::Salvage => Ok(Receipt::Done),
         Command::RecordVolumes(names) => Ok(volumes::record_data(ctx, &names)),
         Command::ReleaseVolume(name) => volumes::release(ctx, &name),
         Command::WriteShare { name, options } => volumes::write_share(ctx, &name, options.as_ref()),

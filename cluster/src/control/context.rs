@@ -45,7 +45,7 @@ impl Context {
     }
 
     /// Runs a gossip operation on this node's replicated state.
-    pub(crate) fn with_gossip(&mut self, operation: impl FnOnce(&mut Gossip, &mut Replica<'_>)) {
+    pub(crate) fn with_gossip<T>(&mut self, operation: impl FnOnce(&mut Gossip, &mut Replica<'_>) -> T) -> T {
         let mut replica = Replica {
             own: self.own,
             now: self.now,
@@ -56,7 +56,7 @@ impl Context {
             plan: &self.plan,
             outbox: &mut self.outbox,
         };
-        operation(&mut self.gossip, &mut replica);
+        operation(&mut self.gossip, &mut replica)
     }
 
     /// Persists a write of this node and pushes it to other members.

@@ -28,6 +28,11 @@ impl TaskController {
         Self { agent, reconcile_due: true, decisions: Vec::new() }
     }
 
+    /// Treats the current services as if they had been on disk when the node started.
+    pub(crate) fn inherit(&mut self, ctx: &Context) {
+        self.agent.inherit(&ctx.intent);
+    }
+
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.agent.poll_timeout()
     }

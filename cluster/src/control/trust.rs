@@ -94,7 +94,7 @@ impl TrustController {
         let is_older = |member: &Member| member.state.is_up() && member.meta.rules() < Rules::V5;
         ctx.intent.has_older_members =
             !role_log_active && ctx.config.plans && ctx.membership.members().values().any(is_older);
-        if !ctx.config.plans || !role_log_active || ctx.is_removed() {
+        if !ctx.config.plans || !role_log_active || ctx.is_removed() || ctx.gossip.is_recovering() {
             return false;
         }
 

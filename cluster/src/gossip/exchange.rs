@@ -302,7 +302,7 @@ impl Gossip {
     }
 
     /// Returns the hashes of the replicated state. They are recomputed only after a change.
-    fn hashes(&mut self, replica: &mut Replica<'_>) -> StateHashes {
+    pub(super) fn hashes(&mut self, replica: &mut Replica<'_>) -> StateHashes {
         let intent_changes = replica.intent.changes();
         let report_changes = replica.reports.changes();
 

@@ -177,7 +177,8 @@ impl Gossip {
         let mut changed = false;
         let mut collected = false;
 
-        // A worker can vouch for the completeness of a range only if the range contains its own writes.
+        // A worker can vouch for the completeness of a range only if the range contains its own writes, or if the
+        // only manager has lost its state.
         let vouches = replica.is_manager(&from);
         let mut unvouched = false;
 
@@ -186,7 +187,7 @@ impl Gossip {
             let upto = range.upto;
             let range = if vouches {
                 range
-            } else if actor.node == from {
+            } else if actor.node == from || self.relies_on_workers(replica) {
                 Range { collected: 0, ..range }
             } else {
                 range.unvouched()

@@ -15,6 +15,8 @@ const AT_ONCE_MAX: usize = 100;
 /// Whether this node has caught up with the cluster and acts on the plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Settling {
+    /// The initial state if the log is damaged. No timeout ends it.
+    Recovering,
     /// The initial state if other members are known, because they may have newer data. It ends after the first round
     /// in which this node lacks nothing, or at `until`.
     Waiting { until: Instant },
@@ -74,6 +76,10 @@ impl Rounds {
         self.settling
     }
 
+    pub(super) fn set_settling(&mut self, settling: Settling) {
+        self.settling = settling;
+    }
+
     /// Starts a round with this peer in the current turn.
     pub fn sync_now(&mut self, peer: NodeId) {
         self.due.insert(peer);
@@ -115,7 +121,7 @@ impl Rounds {
     pub fn give_up(&mut self, now: Instant) -> bool {
         match self.settling {
             Settling::Waiting { until } if now >= until => self.settle(),
-            Settling::Waiting { .. } | Settling::Settled => false,
+            Settling::Recovering | Settling::Waiting { .. } | Settling::Settled => false,
         }
     }
 
@@ -123,7 +129,7 @@ impl Rounds {
     pub fn deadline(&self) -> Instant {
         match self.settling {
             Settling::Waiting { until } => until.min(self.next),
-            Settling::Settled => self.next,
+            Settling::Recovering | Settling::Settled => self.next,
         }
     }
 
@@ -193,8 +199,10 @@ impl Rounds {
     }
 
     fn settle(&mut self) -> bool {
-        let was_waiting = self.settling != Settling::Settled;
-        self.settling = Settling::Settled;
+        let was_waiting = matches!(self.settling, Settling::Waiting { .. });
+        if was_waiting {
+            self.settling = Settling::Settled;
+        }
         was_waiting
     }
 

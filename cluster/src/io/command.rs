@@ -161,6 +161,8 @@ pub enum Command {
     HoldFormat(bool),
     /// Confirm that the members which do not respond are off, so that this side takes over all their work.
     TakeOver,
+    /// Stop waiting for the peers of a node whose log is damaged, and continue with the records that can be read.
+    Salvage,
     /// Announce that this node is about to leave. Its tasks move to other nodes, which start the replacements first.
     ///
     /// The caller sends [`Command::Leave`] when no task is left or after a timeout.
@@ -189,9 +191,14 @@ impl Command {
     /// Returns `true` if the command affects only the node that runs it, so workers accept it too.
     pub(crate) fn is_allowed_on_workers(&self) -> bool {
         matches!(self, Self::ClaimVolume(_) | Self::ReleaseVolume(_) | Self::Compare { .. } | Self::Move { .. })
-            || matches!(self, Self::HoldVolumes(_) | Self::RecordVolumes(_) | Self::TakeOver)
+            || matches!(self, Self::HoldVolumes(_) | Self::RecordVolumes(_) | Self::TakeOver | Self::Salvage)
             || matches!(self, Self::Backup(BackupCommand::Record(_)))
             || self.is_leave()
+    }
+
+    /// Returns `true` if the command does not depend on the state that a damaged log has lost.
+    pub(crate) fn is_allowed_during_recovery(&self) -> bool {
+        matches!(self, Self::Salvage | Self::Compare { .. } | Self::Move { .. }) || self.is_leave()
     }
 
     /// Returns `true` if the command is a step in leaving the cluster. A removed node accepts only these commands.

@@ -96,6 +96,11 @@ pub enum CommandError {
     )]
     Removed,
     #[error(
+        "this node's copy of the cluster state is damaged, and it is waiting for another node to send the state: \
+         start the other managers, or if there are none, restore a backup or run `shoal node salvage`"
+    )]
+    StateDamaged,
+    #[error(
         "volume {volume} already lives on node {node}: use it there, remove it first, or run `shoal volume move \
          {volume} NODE` on a manager"
     )]

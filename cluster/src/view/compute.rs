@@ -36,6 +36,7 @@ pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts:
     Views {
         pool: cluster.plan.pool,
         settled: rounds.settling() == Settling::Settled,
+        is_recovering: rounds.settling() == Settling::Recovering,
         majority: cluster.membership.has_majority(),
         standing: cluster.reports.standing(&cluster.membership.own().id),
         failovers: failovers(cluster),

@@ -27,6 +27,7 @@ mod removal;
 mod reports;
 mod rollouts;
 mod running_jobs;
+mod salvage;
 mod schedules;
 mod start_failures;
 mod stranded;

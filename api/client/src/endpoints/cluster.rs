@@ -108,6 +108,10 @@ impl Client {
         self.post(&["shoal", "failover", "now"]).parse().await
     }
 
+    pub async fn salvage_state(&self) -> Result<()> {
+        self.post(&["shoal", "state", "salvage"]).send().await
+    }
+
     pub async fn failover_delay(&self) -> Result<FailoverDelay> {
         self.get(&["shoal", "failover", "delay"]).parse().await
     }

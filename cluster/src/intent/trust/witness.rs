@@ -15,6 +15,10 @@ pub(crate) struct Witnessed {
 }
 
 impl Intent {
+    pub(crate) fn forget_witnessed(&mut self) {
+        self.witnessed = Witnessed::default();
+    }
+
     /// Makes valid again what revocations have taken since the last call, if they name this node as a witness.
     pub(crate) fn keep_witnessed(&mut self, wall_ms: u64) -> Vec<Entry> {
         let Witnessed { writes, terms } = core::mem::take(&mut self.witnessed);

@@ -152,12 +152,18 @@ impl World {
 
     /// Starts a node from its disk.
     pub fn start(&mut self, number: usize) {
+        self.start_with(number, None);
+    }
+
+    /// Starts a node from its disk, and from the remains of an earlier log.
+    pub fn start_with(&mut self, number: usize, damaged_log: Option<shoal_cluster::record::DamagedLog>) {
         let now = self.now();
         let node = &mut self.nodes[number];
         node.epoch += 1;
 
         let mut config = Config::new([3; 32], node.epoch, meta(number), node.contacts.clone(), HashSigner::manager());
         (self.tune)(&mut config);
+        config.damaged_log = damaged_log;
         let mut seed = [number as u8; 32];
         seed[0] = node.epoch as u8;
         node.core = Some(Cluster::restore(node.id, config, seed, now, node.disk.clone().into_iter()).unwrap());

@@ -115,6 +115,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         settings: Default::default(),
         upgrade: Default::default(),
         settled: true,
+        is_recovering: false,
         majority: true,
         members,
         blocks: BTreeMap::new(),

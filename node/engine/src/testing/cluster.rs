@@ -143,6 +143,7 @@ pub fn views() -> Views {
         settings: Default::default(),
         upgrade: Default::default(),
         settled: true,
+        is_recovering: false,
         majority: true,
         rollouts: BTreeMap::new(),
         removed: BTreeMap::new(),

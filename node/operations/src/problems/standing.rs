@@ -24,6 +24,13 @@ pub(super) fn of_own_node(views: &Views, about: &NodeInfo, now_ms: u64) -> Optio
         return Some(problem(ProblemKind::NodeRemoved, name, &summary, &CommandError::Removed.to_string(), fix));
     }
 
+    if views.is_recovering {
+        let summary = format!("The cluster state on node {name} is damaged");
+        let cause = "the node starts and stops no tasks until another node has sent it the state";
+        let advice = "Start the other managers, or restore a backup. Otherwise continue with the readable part:";
+        return Some(problem(ProblemKind::StateDamaged, name, &summary, cause, Fix::new(advice, "shoal node salvage")));
+    }
+
     let mut causes = Vec::from_iter(out_of_date(views.standing));
     let mut jobs = views.services.iter().filter(|job| job.scheduled.is_some());
     if views.standing.is_isolated() && jobs.any(|job| !job.spec.runs_on_both_sides()) {

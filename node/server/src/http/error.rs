@@ -158,6 +158,7 @@ fn apply_status(error: &ApplyError) -> StatusCode {
         ApplyError::Refused(refusal) => match refusal {
             CommandError::NotManager
             | CommandError::Removed
+            | CommandError::StateDamaged
             | CommandError::Trust(TrustError::NoKeys | TrustError::NoRootKey)
             | CommandError::FormatBehind { .. }
             | CommandError::FormatNewer { .. } => StatusCode::SERVICE_UNAVAILABLE,

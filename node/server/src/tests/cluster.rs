@@ -246,6 +246,7 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
         | Command::HoldFormat(_)
         | Command::HandOver
         | Command::TakeOver
+        | Command::Salvage
         | Command::PlaceVolumes { .. }
         | Command::HoldVolumes(_)
         | Command::RecordVolumes(_)
