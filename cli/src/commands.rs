@@ -319,7 +319,9 @@ impl ClientCommand {
         );
         match (self, target) {
             (_, Target::Context(name, _)) if changes_membership => Err(ambiguous_context(name)),
-            (Self::Node(node::NodeCommand::Backup(_)), _) => target.check_single_node(),
+            (Self::Node(node::NodeCommand::Backup(_) | node::NodeCommand::Salvage { .. }), _) => {
+                target.check_single_node()
+            }
             _ => Ok(()),
         }
     }

@@ -71,6 +71,16 @@ pub enum NodeCommand {
     /// Run this as root on the node's own host. The node keeps running. The archive contains the node's keys.
     #[command(after_help = examples::NODE_BACKUP)]
     Backup(BackupArgs),
+    /// Continue with the readable part of this node's damaged state.
+    ///
+    /// A node normally repairs its state from the other nodes. Use this command only if no other manager can be
+    /// started and you have no backup. The damaged changes are lost, so a service can be missing or out of date, or
+    /// return after its removal. Volumes are kept.
+    Salvage {
+        /// Do not prompt for confirmation.
+        #[arg(short, long)]
+        force: bool,
+    },
     /// List the tasks on one or more nodes.
     Ps(NodePsArgs),
     /// Show detailed information about nodes as JSON.
@@ -181,6 +191,7 @@ pub(super) async fn run(command: NodeCommand, client: &Client, output: &mut Outp
             objects::remove_each(&nodes, async |node| client.remove_node(node, force).await.map(Some), output).await
         }
         NodeCommand::Backup(args) => backup::run(&args, client, output).await,
+        NodeCommand::Salvage { force } => salvage(force, client, output).await,
         NodeCommand::Ps(args) => ps(&args, client, output).await,
         NodeCommand::Inspect { pretty: true, nodes, .. } => {
             objects::pretty(Resource::Node, &nodes, client, output).await
@@ -226,6 +237,13 @@ async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::
     for warning in &status.warnings {
         output.warning(warning);
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn salvage(force: bool, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    confirm(force, "The changes in the damaged part of the state will be lost")?;
+    client.salvage_state().await?;
+    output.line("The node continues with the readable part of its state. Check your services, secrets and configs.")?;
     Ok(ExitCode::SUCCESS)
 }
 

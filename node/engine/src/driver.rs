@@ -186,6 +186,10 @@ impl Driver {
     /// Runs until the command channel or the transport closes. Returns an error if the store fails, because the node
     /// can then no longer acknowledge writes.
     pub async fn run(mut self, mut inputs: Inputs) -> Result<(), StoreError> {
+        let store = Arc::clone(&self.store);
+        let epoch = self.core.intent().actor().epoch;
+        self.on_disk(&mut inputs.transport, move || store.lock().record_epoch(epoch)).await?;
+
         // The core has not seen the initial values of these channels yet.
         inputs.images.mark_changed();
         inputs.conditions.mark_changed();
@@ -432,15 +436,26 @@ impl Driver {
     ) -> Result<(), StoreError> {
         // An operator who has freed some space and repeats the command must not wait for the next attempt.
         let is_retry = self.erase_at.is_some_and(|at| has_command || at <= tokio::time::Instant::now());
-        if records.is_empty() && !is_retry {
+        let has_recovered = !self.core.is_recovering() && self.store.lock().is_recovering();
+        if records.is_empty() && !is_retry && !has_recovered {
             return Ok(());
         }
 
         let store = Arc::clone(&self.store);
         self.on_disk(events, move || store.lock().append(&records)).await?;
+        if has_recovered {
+            let store = Arc::clone(&self.store);
+            self.on_disk(events, move || store.lock().end_recovery()).await?;
+            // The damaged log can contain any of the destroyed versions.
+            self.erasure = Default::default();
+        }
 
         // The log keeps deleted records until it is rewritten.
         let must_erase = self.erasure.update(self.core.intent()) || is_retry;
+        if must_erase {
+            let store = Arc::clone(&self.store);
+            self.on_disk(events, move || store.lock().erase_damaged_log()).await;
+        }
         if must_erase || self.store.lock().should_rewrite() {
             let store = Arc::clone(&self.store);
             let snapshot = self.core.snapshot();

@@ -7,17 +7,21 @@
 //! write records after containers have filled the disk.
 
 pub mod backup;
+mod damage;
 mod directory;
+mod length;
 mod log;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
-use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
+use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
+use shoal_cluster::record::DamagedLog;
 use shoal_sys::file;
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 pub use directory::{DataDirectory, LOCK};
 use log::Header;
@@ -32,6 +36,11 @@ const REWRITE_FACTOR: usize = 4;
 const AHEAD_BYTES: u64 = 16 << 20;
 /// Target payload size of a frame in a snapshot.
 const SNAPSHOT_FRAME_BYTES: usize = 1 << 20;
+
+/// The name of a damaged log until the node has recovered its state.
+const RECOVERING: &str = "log.recovering";
+/// The name of the last damaged log after that.
+const SET_ASIDE: &str = "log.damaged";
 
 const _: () = assert!(RECORD_BYTES_MAX + SNAPSHOT_FRAME_BYTES + 4 <= log::FRAME_BYTES_MAX);
 
@@ -53,24 +62,10 @@ pub enum StoreError {
     /// An earlier write failed with [`StoreError::Write`].
     #[error("cannot write {} because an earlier write failed; restart the node", path.display())]
     Failed { path: PathBuf },
-    #[error("{} is not a shoal log, or its header is damaged; restore it from a backup, or move the data directory away and join again", path.display())]
-    NotALog { path: PathBuf },
     #[error("{} is a log of version {version}, and shoal {} only reads version 1; install the release that wrote it, or a later one", path.display(), env!("CARGO_PKG_VERSION"))]
     OtherVersion { path: PathBuf, version: char },
     #[error("{} contains the state of another cluster; choose another directory with --data-dir, or move this directory away", path.display())]
     OtherCluster { path: PathBuf },
-    /// An acknowledged batch is damaged.
-    #[error("{} is damaged at byte {at}, before acknowledged records at byte {next}, so the disk has lost data; restore the file from a backup, or move the data directory away and join again", path.display())]
-    Damaged {
-        path: PathBuf,
-        /// Byte offset of the damaged batch.
-        at: usize,
-        /// Byte offset of the next intact batch.
-        next: usize,
-    },
-    /// The log exists, but the epoch file is missing or unreadable.
-    #[error("{} is missing or damaged, so this node could reuse old sequence numbers; restore the file from a backup, or move the data directory away and join again", path.display())]
-    Epoch { path: PathBuf },
     /// A record exceeds [`RECORD_BYTES_MAX`], or a batch does not fit in one frame.
     #[error("a batch of {bytes} bytes is too long for the store; the limit is {max} bytes")]
     TooLong { bytes: usize, max: usize },
@@ -90,6 +85,7 @@ pub struct Store {
     /// Whether the last preallocation failed because the disk is full.
     is_full: bool,
     failed: bool,
+    is_recovering: bool,
 }
 
 impl Store {
@@ -97,36 +93,25 @@ impl Store {
     /// cluster's CA.
     ///
     /// Returns all acknowledged records, oldest first. A torn last batch was never acknowledged, so it is truncated
-    /// with a warning. Damage before the last batch is an error.
+    /// with a warning. A log that has lost acknowledged data is replaced by an empty one. See [`Self::damaged_log`].
     pub fn open(directory: &DataDirectory, owner: [u8; 32]) -> Result<(Self, Vec<Vec<u8>>), StoreError> {
         let folder = directory.path().join("state");
         let log_path = folder.join("log");
         let epoch_path = folder.join("epoch");
-        if !log_path.exists() {
-            return Self::create(&folder, log_path, epoch_path, owner).map(|store| (store, Vec::new()));
+        if log_path.exists() || folder.join(length::FILE).exists() {
+            if let Some(IntactLog { header, scan, file_bytes }) = read_intact(&log_path, owner)? {
+                let file = open_for_append(&log_path, scan.end, file_bytes)?;
+                return Ok((Self::new(log_path, epoch_path, file, header, scan.end), scan.records));
+            }
+
+            error!(path = %log_path.display(), "the state log is damaged, so this node fetches the state from its peers: check the disk for errors");
+            set_aside(&log_path).map_err(|source| StoreError::Write { path: log_path.clone(), source })?;
         }
 
-        let bytes = read_from_disk(&log_path).map_err(|source| StoreError::Read { path: log_path.clone(), source })?;
-        let header = Header::decode(&bytes).ok_or_else(|| match Header::other_version(&bytes) {
-            Some(version) => StoreError::OtherVersion { path: log_path.clone(), version },
-            None => StoreError::NotALog { path: log_path.clone() },
-        })?;
-        if header.owner != owner {
-            return Err(StoreError::OtherCluster { path: log_path });
-        }
-
-        let scan = log::scan(&bytes, &header.salt).map_err(|damage| StoreError::Damaged {
-            path: log_path.clone(),
-            at: damage.at,
-            next: damage.next,
-        })?;
-        read_epoch(&epoch_path)?;
-
-        let file = open_for_append(&log_path, scan.end, bytes.len())?;
-        Ok((Self::new(log_path, epoch_path, file, header, scan.end), scan.records))
+        Ok((Self::create(&folder, log_path, epoch_path, owner)?, Vec::new()))
     }
 
-    /// Creates an empty log. The epoch file is written first, because a log without an epoch file is an error.
+    /// Creates an empty log.
     fn create(folder: &Path, log_path: PathBuf, epoch_path: PathBuf, owner: [u8; 32]) -> Result<Self, StoreError> {
         let failed = |path: &Path| {
             let path = path.to_path_buf();
@@ -146,12 +131,62 @@ impl Store {
     }
 
     fn new(log_path: PathBuf, epoch_path: PathBuf, file: File, header: Header, length: usize) -> Self {
-        Self { log_path, epoch_path, file, header, length, snapshot: length, is_full: false, failed: false }
+        let is_recovering = log_path.with_file_name(RECOVERING).exists();
+        Self {
+            log_path,
+            epoch_path,
+            file,
+            header,
+            length,
+            snapshot: length,
+            is_full: false,
+            failed: false,
+            is_recovering,
+        }
+    }
+
+    /// Returns the remains of the damaged log, if the node has yet to recover from it.
+    pub fn damaged_log(&self) -> Result<Option<DamagedLog>, StoreError> {
+        if !self.is_recovering {
+            return Ok(None);
+        }
+        let path = self.log_path.with_file_name(RECOVERING);
+        damage::read(&path).map(Some).map_err(|source| StoreError::Read { path, source })
+    }
+
+    pub(crate) fn is_recovering(&self) -> bool {
+        self.is_recovering
+    }
+
+    /// Records that the log is complete again.
+    pub(crate) fn end_recovery(&mut self) -> Result<(), StoreError> {
+        let kept = self.log_path.with_file_name(SET_ASIDE);
+        let renamed = file::rename(&self.log_path.with_file_name(RECOVERING), &kept);
+        self.check_written(renamed)?;
+
+        self.is_recovering = false;
+        info!(damaged_log = %kept.display(), "recovered the cluster state");
+        Ok(())
+    }
+
+    /// Deletes the last damaged log, which can contain secrets that have been destroyed since.
+    pub(crate) fn erase_damaged_log(&self) {
+        if let Err(error) = file::remove(&self.log_path.with_file_name(SET_ASIDE)) {
+            warn!(%error, "cannot delete the damaged log");
+        }
     }
 
     /// Appends a batch and makes it durable with one fsync. After an error the caller must stop acknowledging writes
     /// and exit; see [`StoreError::Write`].
     pub fn append<R: AsRef<[u8]>>(&mut self, records: &[R]) -> Result<(), StoreError> {
+        // The salvaged records may not fit in one frame. They are salvaged again if the daemon is interrupted.
+        if self.is_recovering {
+            return frames_of(records).try_for_each(|batch| self.append_frame(batch));
+        }
+        self.append_frame(records)
+    }
+
+    fn append_frame<R: AsRef<[u8]>>(&mut self, records: &[R]) -> Result<(), StoreError> {
         if records.is_empty() {
             return Ok(());
         }
@@ -163,6 +198,7 @@ impl Store {
         self.check_written(written)?;
 
         self.length += frame.len();
+        length::write(&self.log_path, &self.header.salt, self.length);
         self.reserve_space();
         Ok(())
     }
@@ -201,6 +237,7 @@ impl Store {
         self.header = header;
         self.length = bytes.len();
         self.snapshot = bytes.len();
+        length::write(&self.log_path, &self.header.salt, self.length);
         self.reserve_space();
         Ok(true)
     }
@@ -217,15 +254,27 @@ impl Store {
 
     /// Increments the epoch durably and returns it. No earlier start of this node had the same epoch.
     pub fn bump_epoch(&mut self) -> Result<u64, StoreError> {
-        let epoch = read_epoch(&self.epoch_path)?
-            .checked_add(1)
-            .ok_or_else(|| StoreError::Epoch { path: self.epoch_path.clone() })?;
+        let stored = read_epoch(&self.epoch_path);
+        let mut previous = stored.unwrap_or_default();
+        if self.is_recovering || stored.is_none() {
+            // The core uses the time of the start if that is higher. Earlier releases kept that epoch only in the log.
+            for path in [&self.epoch_path, &self.log_path.with_file_name(RECOVERING)] {
+                previous = previous.max(modified_seconds(path).unwrap_or_default());
+            }
+        }
 
+        let epoch = previous.saturating_add(1);
+        self.record_epoch(epoch)?;
+        Ok(epoch)
+    }
+
+    /// Stores the epoch that the core has chosen, so that it is never reused even if the log and the clock are lost.
+    pub(crate) fn record_epoch(&mut self, epoch: u64) -> Result<(), StoreError> {
         let text = format!("{epoch}\n");
         file::replace(&self.epoch_path, text.as_bytes(), file::SECRET_MODE)
             .or_else(|_| file::overwrite(&self.epoch_path, text.as_bytes()))
             .map_err(|source| StoreError::Write { path: self.epoch_path.clone(), source })?;
-        Ok(epoch)
+        Ok(())
     }
 
     /// Returns an error if an earlier write failed, or if a record or the batch is too large.
@@ -293,22 +342,57 @@ fn open_for_append(path: &Path, end: usize, length: usize) -> Result<File, Store
     Ok(file)
 }
 
-/// Reads a file from the disk instead of the page cache. After a failed fsync the kernel marks pages as clean even
-/// though they never reached the disk, so the cached pages are dropped first.
-fn read_from_disk(path: &Path) -> io::Result<Vec<u8>> {
-    let file = File::open(path)?;
-    // Flush any data that a killed daemon left in the cache. If that fails, the data is dropped below.
-    let _ = file.sync_data();
-    fadvise(&file, 0, None, Advice::DontNeed)?;
-    fs::read(path)
+struct IntactLog {
+    header: Header,
+    scan: log::Scan,
+    file_bytes: usize,
+}
+
+/// Reads the log. Returns `None` if acknowledged data is damaged or missing.
+fn read_intact(path: &Path, owner: [u8; 32]) -> Result<Option<IntactLog>, StoreError> {
+    let bytes = match damage::read_from_disk(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound || damage::is_bad_block(&error) => return Ok(None),
+        Err(source) => return Err(StoreError::Read { path: path.to_owned(), source }),
+    };
+    if let Some(version) = Header::other_version(&bytes) {
+        return Err(StoreError::OtherVersion { path: path.to_owned(), version });
+    }
+
+    let Some(header) = Header::decode(&bytes) else { return Ok(None) };
+    let scan = match log::scan(&bytes, &header.salt) {
+        Ok(scan) if scan.end >= length::read(path, &header.salt).unwrap_or_default() => scan,
+        Ok(_) => return Ok(None),
+        Err(log::Damage { at, next }) => {
+            warn!(from_byte = at, to_byte = next, "a part of the state log has a wrong checksum");
+            return Ok(None);
+        }
+    };
+    if !damage::resembles(&header.owner, &owner) {
+        return Err(StoreError::OtherCluster { path: path.to_owned() });
+    }
+    Ok(Some(IntactLog { header: Header { owner, ..header }, scan, file_bytes: bytes.len() }))
+}
+
+/// Starts a recovery. The log of an unfinished recovery has nothing that its damaged log and the peers lack.
+fn set_aside(log: &Path) -> io::Result<()> {
+    let aside = log.with_file_name(RECOVERING);
+    if aside.exists() {
+        return Ok(());
+    }
+    if !log.exists() {
+        return file::replace(&aside, &[], file::SECRET_MODE).map(drop);
+    }
+    file::rename(log, &aside)
 }
 
 /// Reads the epoch of the previous start.
-fn read_epoch(path: &Path) -> Result<u64, StoreError> {
-    fs::read_to_string(path)
-        .ok()
-        .and_then(|text| text.trim().parse().ok())
-        .ok_or_else(|| StoreError::Epoch { path: path.to_path_buf() })
+fn read_epoch(path: &Path) -> Option<u64> {
+    fs::read_to_string(path).ok()?.trim().parse().ok()
+}
+
+fn modified_seconds(path: &Path) -> Option<u64> {
+    Some(fs::metadata(path).ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?.as_secs())
 }
 
 fn salt() -> [u8; log::SALT_BYTES] {

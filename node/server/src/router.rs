@@ -45,7 +45,7 @@ pub(super) fn router(state: ApiState) -> Router {
 
 async fn dispatch(state: ApiState, paths: Router, mut request: Request) -> Response {
     state.view_refresh.catch_up().await;
-    let (version, uri) = match admit(&state.cluster, request.uri()) {
+    let (version, uri) = match admit(&state.cluster, request.method(), request.uri()) {
         Ok(admitted) => admitted,
         Err(error) => {
             drain(request.into_body()).await;
@@ -67,8 +67,9 @@ async fn dispatch(state: ApiState, paths: Router, mut request: Request) -> Respo
 }
 
 /// Checks that this node can handle a request in its membership state. Splits the version from the URI.
-fn admit(cluster: &ClusterAccess, uri: &Uri) -> Result<(ApiVersion, Uri), ApiError> {
+fn admit(cluster: &ClusterAccess, method: &Method, uri: &Uri) -> Result<(ApiVersion, Uri), ApiError> {
     let (version, uri) = split_version(uri)?;
+    crate::shoal::state::check_complete(cluster, method, uri.path())?;
     if is_cluster_path(uri.path()) && cluster.is_removed() {
         return Err(ApplyError::from(CommandError::Removed).into());
     }
@@ -174,6 +175,7 @@ fn cluster_routes() -> Router<ApiState> {
         .route("/shoal/volumes/{name}/relocation", get(volumes::relocate::check).merge(post(volumes::relocate::stream)))
         .route("/shoal/nodes/{id}/drain", get(nodes::drain_status))
         .route("/shoal/nodes/{id}/data", get(nodes::data))
+        .route("/shoal/state/salvage", post(crate::shoal::state::salvage))
         .route("/shoal/failover/now", post(failover::take_over))
         .route("/shoal/failover/delay", get(failover::delay).merge(post(failover::set_delay)))
         .route("/shoal/usage", get(status::usage))

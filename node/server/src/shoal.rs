@@ -9,6 +9,7 @@ mod health;
 pub mod plan;
 pub(crate) mod port_forward;
 mod privileges;
+pub(crate) mod state;
 pub mod status;
 pub mod tokens;
 pub(crate) mod validate;

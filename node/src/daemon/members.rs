@@ -51,7 +51,7 @@ impl MemberDirectory for ViewsDirectory {
 
     fn admits(&self) -> Admits {
         let views = self.views.borrow();
-        if !views.is_manager(&self.own) {
+        if !views.is_manager(&self.own) || views.is_recovering {
             Admits::Nobody
         } else if views.upgrade.rules() < Rules::V5 {
             Admits::ByFiles

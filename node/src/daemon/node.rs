@@ -138,7 +138,7 @@ impl Node {
 
         // Restore the core, and make sure that no other machine is running with this identity.
         let clock = Clock::start();
-        let config = configure(args, &identity, epoch, advertised)?;
+        let config = Config { damaged_log: store.damaged_log()?, ..configure(args, &identity, epoch, advertised)? };
         let vault = Arc::clone(&config.signer);
         let mut core = Cluster::restore(own, config, random(), clock.now(), records.into_iter())?;
         identity.follow(core.views());
@@ -365,6 +365,9 @@ fn open_store(directory: &DataDirectory, identity: &Identity) -> anyhow::Result<
     let (store, records) = Store::open(directory, identity.ca_fingerprint())?;
     for record in &records {
         record::check_format(record)?;
+    }
+    for found in store.damaged_log()?.iter().flat_map(|log| &log.records).filter(|found| found.is_verified) {
+        record::check_format(&found.bytes)?;
     }
     Ok((store, records))
 }

@@ -47,8 +47,22 @@ pub fn draft(path: &Path, bytes: &[u8], mode: u32) -> io::Result<File> {
 
 /// The second half of [`replace`]: renames the temporary file to `path`.
 pub fn publish(path: &Path) -> io::Result<()> {
-    fs::rename(path.with_extension("new"), path)?;
-    sync_directory(parent(path))
+    rename(&path.with_extension("new"), path)
+}
+
+/// Durably renames an entry within its directory.
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to)?;
+    sync_directory(parent(to))
+}
+
+/// Durably removes a file, if it exists.
+pub fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Ok(()) => sync_directory(parent(path)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 /// Overwrites the start of a file and syncs it. This works on a full disk, but is only atomic for a few bytes.
@@ -62,6 +76,11 @@ pub fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<File> {
 /// Makes the entries of a directory durable.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
+}
+
+/// Makes everything on the file system of `path` durable.
+pub fn sync_file_system(path: &Path) -> io::Result<()> {
+    Ok(rustix::fs::syncfs(File::open(path)?)?)
 }
 
 /// Creates a directory and its parents, accessible only to the owner. Existing directories are not changed.

@@ -27,7 +27,9 @@ pub fn entries(data: &Path) -> io::Result<Vec<u8>> {
     // The identity follows the state, so an older identity with a newer state is what a crash would leave. The log
     // needs no lock: it is replaced atomically, and the next start truncates a partly written last batch.
     let identity = read_identity(data)?;
-    let state = read_folder(data, "state")?;
+    let mut state = read_folder(data, "state")?;
+    // The length can be newer than this copy of the log.
+    state.retain(|file| !file.path.ends_with(super::length::FILE) && !file.path.ends_with(super::SET_ASIDE));
 
     let mut archive = Builder::new(Vec::new());
     for folder in ["identity", "state"] {

@@ -111,7 +111,7 @@ pub fn scan(bytes: &[u8], salt: &[u8; SALT_BYTES]) -> Result<Scan, Damage> {
 }
 
 /// Returns the payload of the frame at offset `at` if the frame is complete and its checksum matches.
-fn whole_frame<'a>(bytes: &'a [u8], at: usize, salt: &[u8; SALT_BYTES]) -> Option<&'a [u8]> {
+pub fn whole_frame<'a>(bytes: &'a [u8], at: usize, salt: &[u8; SALT_BYTES]) -> Option<&'a [u8]> {
     let rest = bytes.get(at..)?.strip_prefix(FRAME_MARK)?;
     let (length, rest) = rest.split_first_chunk::<4>()?;
     let (expected, rest) = rest.split_first_chunk::<CHECK_BYTES>()?;
@@ -125,7 +125,7 @@ fn next_whole_frame(bytes: &[u8], from: usize, salt: &[u8; SALT_BYTES]) -> Optio
 }
 
 /// Appends the records of a verified payload to `records`.
-fn split_records(mut payload: &[u8], records: &mut Vec<Vec<u8>>) {
+pub fn split_records(mut payload: &[u8], records: &mut Vec<Vec<u8>>) {
     while let Some((length, rest)) = payload.split_first_chunk::<4>() {
         let length = (u32::from_le_bytes(*length) as usize).min(rest.len());
         let (record, rest) = rest.split_at(length);

@@ -64,6 +64,8 @@ fn truncated_log_opens_and_accepts_writes() {
     let whole = fs::read(&log).expect("read");
 
     for length in log::HEADER_BYTES..whole.len() {
+        // The length of a torn write was never recorded.
+        fs::remove_file(log.with_file_name(super::length::FILE)).expect("remove");
         fs::write(&log, &whole[..length]).expect("write");
         let (directory, opened) = reopen(folder.path());
         let (mut store, records) = opened.expect("a torn log opens");
@@ -80,29 +82,34 @@ fn truncated_log_opens_and_accepts_writes() {
 }
 
 #[test]
-fn damage_is_reported_with_its_offset() {
-    let folder = tempfile::tempdir().expect("tempdir");
-    filled(folder.path());
-    let log = folder.path().join("state/log");
-    let mut bytes = fs::read(&log).expect("read");
-    bytes[log::HEADER_BYTES + 30] ^= 4;
-    fs::write(&log, &bytes).expect("write");
+fn damaged_log_is_kept_until_the_node_has_recovered() {
+    type Damage = fn(&mut Vec<u8>);
+    let damages: [(Damage, usize); 6] = [
+        (|bytes| bytes[0] ^= 4, 5),
+        (|bytes| bytes[log::MAGIC.len()] ^= 4, 0),
+        (|bytes| bytes[log::HEADER_BYTES + 30] ^= 4, 3),
+        (|bytes| *bytes.last_mut().unwrap() ^= 4, 3),
+        (|bytes| bytes.truncate(bytes.len() - 1), 3),
+        (Vec::clear, 0),
+    ];
 
-    let error = reopen(folder.path()).1.expect_err("the damage is detected");
-    assert!(matches!(error, StoreError::Damaged { at: log::HEADER_BYTES, .. }), "{error}");
-    assert!(error.to_string().contains("restore the file from a backup"));
-    assert_eq!(fs::read(&log).expect("read"), bytes, "a damaged log is not modified");
-}
+    for (damage, readable) in damages {
+        let folder = tempfile::tempdir().unwrap();
+        filled(folder.path());
+        reopen(folder.path()).1.unwrap().0.record_epoch(1 << 40).unwrap();
+        let log = folder.path().join("state/log");
+        let mut bytes = fs::read(&log).unwrap();
+        damage(&mut bytes);
+        fs::write(&log, &bytes).unwrap();
 
-#[test]
-fn invalid_header_is_not_overwritten() {
-    let folder = tempfile::tempdir().expect("tempdir");
-    filled(folder.path());
-    let log = folder.path().join("state/log");
-    for bytes in [b"".to_vec(), b"hello".to_vec(), vec![0; 4096]] {
-        fs::write(&log, &bytes).expect("write");
-        assert!(matches!(reopen(folder.path()).1, Err(StoreError::NotALog { .. })));
-        assert_eq!(fs::read(&log).expect("read"), bytes);
+        assert!(reopen(folder.path()).1.unwrap().1.is_empty());
+        let (mut store, _) = reopen(folder.path()).1.unwrap();
+        assert_eq!(store.damaged_log().unwrap().unwrap().records.len(), readable);
+        assert!(store.bump_epoch().unwrap() > 1 << 40);
+
+        store.end_recovery().unwrap();
+        assert_eq!(reopen(folder.path()).1.unwrap().0.damaged_log().unwrap(), None);
+        assert_eq!(fs::read(log.with_file_name(SET_ASIDE)).unwrap(), bytes);
     }
 }
 
@@ -270,6 +277,6 @@ fn epoch_increases_with_every_start() {
         assert_eq!(opened.expect("opens").0.bump_epoch().expect("epoch"), expected);
     }
 
-    fs::remove_file(folder.path().join("state/epoch")).expect("remove");
-    assert!(matches!(reopen(folder.path()).1, Err(StoreError::Epoch { .. })));
+    fs::write(folder.path().join("state/epoch"), "?").expect("write");
+    assert!(reopen(folder.path()).1.expect("opens").0.bump_epoch().expect("epoch") > 3);
 }

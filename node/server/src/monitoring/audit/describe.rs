@@ -91,7 +91,7 @@ pub(super) fn describe(node: &ContainerAccess, method: &Method, uri: &Uri) -> Op
 
 /// Returns `true` if the only segment after a collection is an operation instead of the name of an object.
 fn is_verb(collection: &str, segment: &str) -> bool {
-    matches!(collection, "swarm" | "ca" | "build" | "failover")
+    matches!(collection, "swarm" | "ca" | "build" | "failover" | "state")
         || matches!(segment, "create" | "prune" | "load" | "get")
 }
 
