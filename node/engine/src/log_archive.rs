@@ -2,6 +2,7 @@
 //!
 //! Each task has a directory with its log files and `task.json`. That record is written last, and contains no paths.
 
+mod lost_record;
 mod sweep;
 #[cfg(test)]
 mod tests;
@@ -115,6 +116,8 @@ struct Entry {
     record_bytes: usize,
     /// The log files, oldest first.
     files: Vec<Segment>,
+    /// Whether `task` is only a substitute for a record that cannot be read.
+    is_substitute: bool,
 }
 
 impl Entry {
@@ -126,7 +129,16 @@ impl Entry {
 
         let record = fs::read(path)?;
         let task: ArchivedTask = serde_json::from_slice(&record).map_err(|_| io::ErrorKind::InvalidData)?;
-        Ok(Self { name: task.id.to_string(), task, record_bytes: record.len(), files: stored::files(directory) })
+        if !directory.ends_with(task.id.to_string()) {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        Ok(Self {
+            name: task.id.to_string(),
+            task,
+            record_bytes: record.len(),
+            files: stored::files(directory),
+            is_substitute: false,
+        })
     }
 }
 
@@ -140,7 +152,7 @@ pub struct LogArchive {
 }
 
 impl LogArchive {
-    /// Reads the records, and removes the directories that a crash has left without a record. This blocks.
+    /// Reads the records. A log whose record is damaged or missing is kept like any other. This blocks.
     pub fn open(directory: PathBuf, retention: Retention) -> Self {
         let mut entries = BTreeMap::new();
         for found in fs::read_dir(&directory).into_iter().flatten().flatten() {
@@ -151,8 +163,10 @@ impl LogArchive {
                 }
                 Err(error) => {
                     tracing::warn!(path = %path.display(), %error, "cannot read the record of an ended task");
-                    if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) {
-                        let _ = fs::remove_dir_all(path);
+                    if let Some(entry) = lost_record::substitute(&path) {
+                        entries.insert(entry.task.id, Arc::new(entry));
+                    } else {
+                        lost_record::remove_unless_logged(&path);
                     }
                 }
             }
@@ -192,14 +206,15 @@ impl LogArchive {
     /// Adds a task with the log in the directory `log`, unless the task is already archived. This blocks.
     pub(crate) fn add(&self, mut task: ArchivedTask, log: Option<&Path>) -> io::Result<()> {
         let id = task.id;
-        if self.entries.lock().contains_key(&id) {
+        let existing = self.entries.lock().get(&id).cloned();
+        if existing.as_ref().is_some_and(|entry| !entry.is_substitute) {
             return Ok(());
         }
 
         task.is_first_failure = self.is_first_failure(&task);
         let directory = self.directory_of(&id);
         let written = write(&directory, task, log);
-        if written.is_err() {
+        if written.is_err() && existing.is_none() {
             let _ = fs::remove_dir_all(directory);
         }
         self.entries.lock().insert(id, Arc::new(written?));
@@ -211,6 +226,7 @@ impl LogArchive {
 fn write(directory: &Path, mut task: ArchivedTask, log: Option<&Path>) -> io::Result<Entry> {
     file::create_directory(directory)?;
     if let Some(log) = log {
+        lost_record::write_label(directory, &task)?;
         stored::link(log, directory)?;
         task.logged = stored::time_range(directory)?;
     }

@@ -69,7 +69,27 @@ fn archive_opens_after_a_move_and_a_torn_record() {
     let archive = LogArchive::open(top.path().join("after"), RETENTION);
     let range = TimeRange { since: Some("2".to_owned()), until: Some("4".to_owned()) };
     assert_eq!(numbers(&archive, &Selection { lines: Some(range), ..Selection::default() }), [3, 2]);
-    assert_eq!(numbers(&archive, &Selection { per_slot: Some(1), ..Selection::default() }), [4]);
+    assert_eq!(numbers(&archive, &Selection { per_slot: Some(1), ..Selection::default() }), [5]);
     assert!(stored::path(&archive.directory_of(&TaskId([4; 16]))).exists());
-    assert!(!archive.directory_of(&TaskId([5; 16])).exists());
+    assert!(stored::path(&archive.directory_of(&TaskId([5; 16]))).exists());
+}
+
+#[test]
+fn log_without_a_record_stays_with_its_service_until_it_expires() {
+    let top = tempfile::tempdir().unwrap();
+    let archive = LogArchive::open(top.path().to_owned(), RETENTION);
+    for number in [1, 2] {
+        add_failure(&archive, number, 7);
+        fs::remove_file(archive.directory_of(&TaskId([number; 16])).join(RECORD)).unwrap();
+    }
+
+    let archive = LogArchive::open(top.path().to_owned(), RETENTION);
+    let task = archive.find(&TaskId([1; 16])).unwrap();
+    assert_eq!((task.service, task.slot, task.logged.is_some()), (ServiceId([7; 16]), 1, true));
+
+    add_failure(&archive, 2, 7);
+    assert_eq!(archive.find(&TaskId([2; 16])).unwrap().outcome.exit_code, Some(1));
+
+    archive.sweep(&[], std::time::SystemTime::now() + 2 * RETENTION.age_max);
+    assert_eq!(fs::read_dir(top.path()).unwrap().count(), 0);
 }
