@@ -178,6 +178,8 @@ async fn enter_and_run(
     node_info::announce(args, &identity, &node.handle.cluster, is_new);
 
     let has_left = run_member(args, directory, &node, server).await?;
+    let images = Arc::clone(&node.handle.images);
+    tokio::task::spawn_blocking(move || images.sync_layers()).await?;
     args.engine |= node.handle.standalone.has_active_containers();
     Ok(has_left)
 }

@@ -17,6 +17,8 @@ use super::secrets;
 
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// The number of attempts to remove a cgroup while its processes exit, and the pause between them.
+/// The directory with a file for the boot during which the cache was last changed, until the cache has been synced.
+const UNSYNCED: &str = "unsynced";
 const CGROUP_ATTEMPTS: u32 = 100;
 const CGROUP_PAUSE: Duration = Duration::from_millis(50);
 
@@ -81,9 +83,10 @@ impl Cache {
     fn try_clean_up(&self) -> Result<()> {
         let Some(lock) = self.lock_if_idle()? else { return Ok(()) };
         remove_tree(&self.root.join("discarded"))?;
+        self.discard_after_power_cut()?;
         let interrupted = names_in(&self.root.join("work"));
         if interrupted.is_empty() {
-            return Ok(());
+            return Ok(self.sync()?);
         }
 
         // If this cleanup is interrupted too, its own workspace causes another one.
@@ -103,6 +106,32 @@ impl Cache {
             self.discard()?;
         }
         Ok(self.remove_workspace(&workspace.id)?)
+    }
+
+    /// buildah does not sync its layers, and would reuse layers whose files a power cut has emptied.
+    fn discard_after_power_cut(&self) -> io::Result<()> {
+        let boot = boot_id()?;
+        if names_in(&self.root.join(UNSYNCED)).iter().any(|name| *name != boot) {
+            self.discard()?;
+            self.sync()?;
+        }
+        Ok(())
+    }
+
+    fn mark_unsynced(&self) -> io::Result<()> {
+        let marks = self.root.join(UNSYNCED);
+        fs::create_dir_all(&marks)?;
+        File::create(marks.join(boot_id()?))?;
+        shoal_sys::file::sync_directory(&marks)?;
+        shoal_sys::file::sync_directory(&self.root)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        let marks = self.root.join(UNSYNCED);
+        if marks.exists() {
+            shoal_sys::file::sync_file_system(&self.root)?;
+        }
+        remove_tree(&marks)
     }
 
     fn lock_if_idle(&self) -> io::Result<Option<File>> {
@@ -139,9 +168,14 @@ impl Workspace {
     /// Creates a workspace. This call blocks while the cache is being pruned.
     pub fn create(cache: Cache) -> io::Result<Self> {
         fs::create_dir_all(&cache.root)?;
+        if let Some(_lock) = cache.lock_if_idle()? {
+            cache.discard_after_power_cut()?;
+        }
+
         let lock = File::create(cache.root.join("lock"))?;
         lock.lock_shared()?;
         lock.set_modified(SystemTime::now())?;
+        cache.mark_unsynced()?;
 
         Self::with_lock(cache, lock)
     }
@@ -177,6 +211,10 @@ impl Workspace {
         }
         self.cache.clean_up();
     }
+}
+
+fn boot_id() -> io::Result<String> {
+    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
 
 fn cgroup_name(id: &str) -> String {

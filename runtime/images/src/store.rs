@@ -18,6 +18,7 @@ mod hold;
 mod index;
 mod prune;
 mod read;
+mod synced;
 pub(super) mod temp;
 mod unfinished;
 mod unpack;
@@ -74,6 +75,8 @@ pub struct ImageStore {
     held: Mutex<BTreeMap<Digest, usize>>,
     /// Locks that serialise unpacking: the first for images without an [`ImageHold`], and the second for held images.
     unpacking: [Mutex<()>; 2],
+    /// Whether a thread is about to sync the unpacked layers.
+    is_sync_due: Arc<AtomicBool>,
     _lock: File,
 }
 
@@ -162,7 +165,7 @@ impl ImageStore {
     ///
     /// # Errors
     /// Returns [`StoreError::InUse`] if another process has opened the store, [`StoreError::Index`] if its index is
-    /// corrupt, and [`StoreError::Io`] for other failures.
+    /// unreadable or too new, and [`StoreError::Io`] for other failures.
     pub fn open(root: &Path) -> Result<Self, StoreError> {
         Self::open_with(root, Limits::default())
     }
@@ -184,11 +187,17 @@ impl ImageStore {
         unpack::open_layers(root, &temp)?;
 
         let path = root.join("index.json");
-        let mut index = Index::read(&path).map_err(|source| StoreError::Index { path, source })?;
+        let intact = match Index::read(&path) {
+            Ok(index) => Some(index),
+            Err(error) if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof) => None,
+            Err(source) => return Err(StoreError::Index { path, source }),
+        };
+        let is_damaged = intact.is_none();
+        let mut index = intact.unwrap_or_default();
         // On a full disk, blobs are deleted before the index is written.
         index.images.retain(|manifest, _| !matches!(blobs.path(manifest).try_exists(), Ok(false)));
 
-        Ok(Self {
+        let store = Self {
             root: root.to_owned(),
             limits,
             blobs,
@@ -197,8 +206,33 @@ impl ImageStore {
             is_unsaved: AtomicBool::new(false),
             held: Mutex::default(),
             unpacking: Default::default(),
+            is_sync_due: Arc::default(),
             _lock: lock,
-        })
+        };
+        if is_damaged {
+            store.rebuild_index(&path)?;
+        }
+        store.sync_layers_soon();
+        Ok(store)
+    }
+
+    /// Replaces a damaged index with all images that the blobs contain. Tasks and containers find them by digest.
+    fn rebuild_index(&self, path: &Path) -> Result<(), StoreError> {
+        let kept = path.with_extension("damaged");
+        std::fs::copy(path, &kept).map_err(io_error("write", &kept))?;
+        tracing::error!(kept = %kept.display(), "the image index is damaged, so this node's images have lost their names: tag, load or pull them again");
+
+        let mut index = Index::default();
+        for (digest, _) in self.blobs.list().map_err(io_error("list the blobs in", &self.root))? {
+            if let Ok(image) = self.image(&digest) {
+                index.register(image.digest, image.config_digest, BTreeSet::new());
+                index.add_indexes(image.digest, BTreeSet::from_iter((digest != image.digest).then_some(digest)));
+            }
+        }
+
+        self.write_index(&index)?;
+        *self.index.lock() = index;
+        Ok(())
     }
 
     pub fn root(&self) -> &Path {

@@ -113,7 +113,10 @@ pub(crate) fn tasks_run_again_after_reboot() -> Result<()> {
 
     node.remove_groups()?;
     let layers = node.path("data/images/layers");
-    for layer in fs::read_dir(&layers)?.flatten() {
+    for layer in fs::read_dir(&layers)?.flatten().collect::<Vec<_>>() {
+        // The new directory lacks the mark of a synced layer.
+        fs::remove_dir_all(layer.path())?;
+        fs::create_dir_all(layer.path().join("bin"))?;
         fs::write(layer.path().join("bin/sh"), "")?;
     }
 

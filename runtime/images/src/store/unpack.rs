@@ -1,7 +1,7 @@
 //! Unpacks each layer once into a directory that all images with that layer share.
 //!
-//! The directories are a cache and are not synced to disk. They are discarded after a reboot, because a power failure
-//! may have truncated their files.
+//! The directories are synced in the background. A reboot discards the ones that were not synced yet, because a power
+//! failure may have truncated their files.
 
 use std::{
     collections::BTreeMap,
@@ -39,7 +39,7 @@ pub enum UnpackError {
     },
 }
 
-/// Creates the `layers` directory, and empties it if the machine has rebooted since it was last used.
+/// Creates the `layers` directory, and removes its unsynced layers if the machine has rebooted since its last use.
 pub(super) fn open_layers(root: &Path, temp: &Temp) -> Result<(), StoreError> {
     let layers = root.join("layers");
     let mark = root.join("layers.boot");
@@ -55,7 +55,9 @@ pub(super) fn open_layers(root: &Path, temp: &Temp) -> Result<(), StoreError> {
 
     for entry in fs::read_dir(&layers).map_err(io_error("list", &layers))? {
         let path = entry.map_err(io_error("list", &layers))?.path();
-        temp.discard(&path).map_err(io_error("remove", &path))?;
+        if !super::synced::is_synced(&path) {
+            temp.discard(&path).map_err(io_error("remove", &path))?;
+        }
     }
     fs::write(&mark, boot).map_err(io_error("write", &mark))
 }
@@ -199,6 +201,7 @@ impl ImageStore {
             Err(_) if path.is_dir() => {}
             kept => kept.map_err(io_error("create", path))?,
         }
+        self.sync_layers_soon();
         Ok(path.clone())
     }
 

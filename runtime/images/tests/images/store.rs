@@ -202,9 +202,8 @@ fn restart_keeps_images_and_clears_tmp() {
 
     drop(store);
     fs::write(sandbox.store_path().join("index.json"), "{\"version\":1,\"im").unwrap();
-    let error = ImageStore::open(&sandbox.store_path()).unwrap_err();
-    assert!(matches!(error, StoreError::Index { .. }));
-    assert!(error.to_string().contains("index.json"), "{error}");
+    assert_eq!(sandbox.store().digests(), [digest]);
+    assert!(sandbox.store_path().join("index.damaged").exists());
     fs::write(sandbox.store_path().join("index.json"), r#"{"version":9,"images":[]}"#).unwrap();
     assert!(matches!(ImageStore::open(&sandbox.store_path()), Err(StoreError::Index { .. })));
 }
@@ -212,7 +211,7 @@ fn restart_keeps_images_and_clears_tmp() {
 /// After a power failure, the files of an unpacked layer may be empty. The blobs were synced and are intact.
 #[test]
 #[ignore = "needs root"]
-fn layers_are_unpacked_again_after_reboot() {
+fn only_unsynced_layers_are_unpacked_again_after_reboot() {
     let sandbox = Sandbox::new();
     let digest = {
         let store = sandbox.store();
@@ -232,6 +231,11 @@ fn layers_are_unpacked_again_after_reboot() {
     let layers = store.unpack(&digest).unwrap();
     assert_eq!(fs::read_to_string(layers[1].join("x")).unwrap(), "one");
     sandbox.assert_tidy();
+
+    store.sync_layers();
+    drop(store);
+    fs::write(sandbox.store_path().join("layers.boot"), "another boot").unwrap();
+    assert!(sandbox.store().is_unpacked(&digest));
 }
 
 #[test]
