@@ -131,6 +131,7 @@ const ENGINE_LAYERS: &[&str] = &[
     "executor",
     "tasks",
     "standalone",
+    "relocation",
     "diagnostics",
     "https",
     "monitoring",

@@ -11,6 +11,7 @@ mod cluster;
 mod dashboard;
 mod demo;
 mod deployments;
+mod disks;
 mod engine;
 mod https;
 mod logs;
@@ -81,6 +82,7 @@ fn main() -> Result<ExitCode> {
         Suite::new("dashboard", dashboard::tests()),
         Suite::new("monitoring", monitoring::tests()),
         Suite::new("https/canaries", https::tests_of_canaries()),
+        Suite::new("disks", disks::tests()),
         Suite::new("logs", logs::tests()),
         Suite::new("remote", remote::tests()),
         Suite::new("admission", admission::tests()),

@@ -14,6 +14,7 @@ pub mod images;
 pub mod log_archive;
 pub mod monitoring;
 pub mod network;
+pub mod relocation;
 pub mod retention;
 pub mod standalone;
 pub mod store;

@@ -213,19 +213,15 @@ impl Volumes {
         }
 
         let failed = |source| VolumeError::Io { doing: "create", name: name.to_string(), source };
-        let text = about.encode()?;
+        // Oversized labels must leave no directory behind.
+        about.encode()?;
         let top = self.directory.join(name.as_str());
         fs::create_dir_all(&top).map_err(failed)?;
-
-        // Sync the metadata only if its loss would change which data the name refers to.
-        if about.options.is_some() || (about.is_local && about.owner.is_none()) {
-            self.write_about(name, &about)?;
-        } else {
-            fs::write(top.join(METADATA), text).map_err(failed)?;
-        }
+        self.write_about(name, &about)?;
 
         // Create the data directory last, because its presence means that the volume exists.
         fs::create_dir_all(top.join(DATA)).map_err(failed)?;
+        self.sync_directory(name).map_err(failed)?;
         if !about.is_local {
             self.review_due.notify_one();
         }
@@ -258,6 +254,7 @@ impl Volumes {
 
         // Deleting a large volume must not delay the creation of containers.
         drop(changing);
+        file::sync_directory(&self.directory).map_err(failed)?;
         discarded.map_or(Ok(()), |path| remove_tree(&path)).map_err(failed)
     }
 

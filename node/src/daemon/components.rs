@@ -52,6 +52,9 @@ impl Stores {
         audit: Arc<AuditLog>,
     ) -> anyhow::Result<Self> {
         let images = open_images(data).await?;
+        let moved = data.to_owned();
+        let updated = tokio::task::spawn_blocking(move || shoal_engine::relocation::update_paths(&moved)).await?;
+        updated.context("cannot update the paths of the containers in the data directory")?;
         shoal_engine::images::clean_up_builds(&images);
         let runtime = open_runtime(args, data.join(executor::CONTAINERS)).await?;
         let volumes = open_volumes(args, data)?;

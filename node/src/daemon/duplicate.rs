@@ -37,7 +37,7 @@ impl RunsElsewhere {
     pub(super) fn save(data: &Path, address: SocketAddr, members: Vec<SocketAddr>) -> Self {
         let file = data.join(FILE);
         let text: String = [address].iter().chain(&members).map(|address| format!("{address}\n")).collect();
-        if let Err(error) = fs::write(&file, text) {
+        if let Err(error) = shoal_sys::file::replace(&file, text.as_bytes(), shoal_sys::file::PUBLIC_MODE) {
             tracing::warn!(%error, "cannot record the duplicate identity; the next daemon must detect it again");
         }
         Self { address, members, file }

@@ -3,6 +3,7 @@
 pub mod error_chain;
 pub mod file;
 pub mod host;
+pub mod host_path;
 pub mod random;
 pub mod sockets;
 pub mod supervisor;

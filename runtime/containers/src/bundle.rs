@@ -18,6 +18,10 @@ use serde::de::DeserializeOwned;
 
 pub(super) const SPEC: &str = "spec.json";
 pub(super) const EXIT: &str = "exit.json";
+/// Exists until the shim has created the container.
+pub(super) const CREATING: &str = "creating";
+/// The greeting of the running container, for a daemon to which the shim does not respond.
+pub(super) const STARTED: &str = "started.json";
 pub(super) const ACKNOWLEDGED: &str = "dismissed";
 /// The value of [`super::Runtime::record_outcome`].
 pub(super) const OUTCOME: &str = "outcome.json";
@@ -58,12 +62,22 @@ pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {
 /// Replaces a JSON file atomically. The file is not synced, because a host crash stops the container anyway, and the
 /// daemon handles a missing `exit.json`.
 pub(super) fn write<T: Serialize>(directory: &Path, name: &str, value: &T) -> io::Result<()> {
-    let bytes = serde_json::to_vec(value)?;
-    let temporary = directory.join(format!("{name}.new"));
+    let temporary = draft(directory, name, value)?;
+    fs::rename(temporary, directory.join(name))
+}
 
+/// Like [`write()`], but a host crash leaves either the old or the new contents.
+pub(super) fn write_synced<T: Serialize>(directory: &Path, name: &str, value: &T) -> io::Result<()> {
+    let temporary = draft(directory, name, value)?;
+    File::open(&temporary)?.sync_all()?;
+    fs::rename(temporary, directory.join(name))
+}
+
+fn draft<T: Serialize>(directory: &Path, name: &str, value: &T) -> io::Result<PathBuf> {
+    let temporary = directory.join(format!("{name}.new"));
     let mut file = File::options().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
-    file.write_all(&bytes)?;
-    fs::rename(&temporary, directory.join(name))
+    file.write_all(&serde_json::to_vec(value)?)?;
+    Ok(temporary)
 }
 
 /// Reads a file that [`write()`] wrote.

@@ -3,39 +3,83 @@
 //! Owners, modes and timestamps are preserved. The image is untrusted, but the container is not running yet, so its
 //! files cannot change during the copy. Symbolic links are copied and never followed. Other containers may change the
 //! volume meanwhile, so all writes go through descriptors.
+//!
+//! A marker file stays in the volume until the copy is on disk. The next container repeats an interrupted copy.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, FileTimes, Metadata};
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
+use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, openat, openat2};
 use nix::sys::stat::{Mode, mkdirat};
-use nix::unistd::{Gid, Uid, fchownat, mkfifoat, symlinkat};
+use nix::unistd::{Gid, Uid, UnlinkatFlags, fchownat, mkfifoat, symlinkat, unlinkat};
 
 /// Maximum number of files and directories to copy.
 const ENTRIES_MAX: usize = 1_000_000;
+/// Up to this many entries are synced one by one. For more entries, it is faster to sync the whole file system.
+const SINGLE_SYNCS_MAX: usize = 64;
+/// The marker. It also serves as a lock, and is empty until the copy begins.
+const MARKER: &str = ".shoal-filling";
 
 /// Copies a directory's contents, owner and mode into `volume`. Does nothing if the volume is not empty.
 ///
 /// `root` is the host UID of the container's root user, which is 0 except in a user namespace. IDs are shifted so
 /// that root is always 0 in the volume.
 pub(super) fn fill(source: &OwnedFd, volume: &Path, root: u32) -> io::Result<()> {
-    if fs::read_dir(volume)?.next().is_some() {
+    let marker_path = volume.join(MARKER);
+    if has_contents(volume)? && fs::symlink_metadata(&marker_path).is_err() {
         return Ok(());
     }
 
-    let volume = File::open(volume)?;
+    let top = File::open(volume)?;
     let image = PathBuf::from(format!("/proc/self/fd/{}", source.as_raw_fd()));
+    if has_contents(&image)? {
+        let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
+        let mut marker = File::from(openat(&top, MARKER, flags | OFlag::O_NOCTTY, Mode::from_bits_truncate(0o600))?);
+        if !marker.metadata()?.is_file() {
+            return Err(io::Error::other(format!("{MARKER} is not a regular file")));
+        }
+        // Some shares have no locks.
+        let _ = marker.lock();
+
+        // Another container may have finished the copy in the meantime.
+        let is_repeated = fs::symlink_metadata(&marker_path).is_ok_and(|metadata| metadata.len() > 0);
+        if !is_repeated && has_contents(volume)? {
+            return remove(&top, MARKER.as_ref());
+        }
+
+        marker.write_all(b"shoal is copying the files of an image to this volume.\n")?;
+        sync(&marker)?;
+        sync(&top)?;
+        copy_tree(&image, &top, root, is_repeated)?;
+        remove(&top, MARKER.as_ref())?;
+    } else {
+        // This container is about to write, so a later one must not repeat the copy from another image.
+        remove(&top, MARKER.as_ref())?;
+    }
+
+    copy_metadata(&top, &fs::metadata(&image)?, root)?;
+    sync(&top)
+}
+
+fn has_contents(directory: &Path) -> io::Result<bool> {
+    Ok(fs::read_dir(directory)?.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == MARKER)))
+}
+
+/// Copies and syncs all files. A repeated copy replaces the files of the interrupted one.
+fn copy_tree(image: &Path, volume: &File, root: u32, is_repeated: bool) -> io::Result<()> {
     let mut pending = vec![PathBuf::from(".")];
     let mut copied = 0;
+    let mut unsynced = Vec::new();
     // Timestamps and modes of directories are set last, after all entries have been written.
     let mut directories = Vec::new();
 
     while let Some(path) = pending.pop() {
-        let to = open_directory(&volume, &path)?;
+        let to = open_directory(volume, &path)?;
         for entry in fs::read_dir(image.join(&path))? {
             copied += 1;
             if copied > ENTRIES_MAX {
@@ -45,20 +89,55 @@ pub(super) fn fill(source: &OwnedFd, volume: &Path, root: u32) -> io::Result<()>
             let entry = entry?;
             let name = entry.file_name();
             let metadata = entry.metadata()?;
+            if name == MARKER {
+                continue;
+            }
             if metadata.is_dir() {
-                mkdirat(&to, name.as_os_str(), Mode::from_bits_truncate(0o755))?;
+                match mkdirat(&to, name.as_os_str(), Mode::from_bits_truncate(0o755)) {
+                    Ok(()) | Err(Errno::EEXIST) => {}
+                    Err(errno) => return Err(errno.into()),
+                }
                 pending.push(path.join(name));
             } else {
-                copy_entry(&entry.path(), &to, &name, &metadata, root)?;
+                if is_repeated {
+                    remove(&to, &name)?;
+                }
+                let file = copy_entry(&entry.path(), &to, &name, &metadata, root)?;
+                if copied <= SINGLE_SYNCS_MAX {
+                    unsynced.extend(file);
+                }
             }
         }
         directories.push((fs::metadata(image.join(&path))?, path));
     }
 
     for (metadata, path) in directories.iter().rev() {
-        copy_metadata(&open_directory(&volume, path)?, metadata, root)?;
+        let directory = open_directory(volume, path)?;
+        copy_metadata(&directory, metadata, root)?;
+        if copied <= SINGLE_SYNCS_MAX {
+            unsynced.push(directory);
+        }
     }
-    Ok(())
+
+    if copied > SINGLE_SYNCS_MAX {
+        return Ok(rustix::fs::syncfs(volume)?);
+    }
+    unsynced.iter().try_for_each(sync)
+}
+
+/// Syncs a file or a directory, unless its file system does not support that.
+fn sync(file: &File) -> io::Result<()> {
+    match file.sync_all() {
+        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
+        synced => synced,
+    }
+}
+
+fn remove(directory: &File, name: &OsStr) -> io::Result<()> {
+    match unlinkat(directory, name, UnlinkatFlags::NoRemoveDir) {
+        Ok(()) | Err(Errno::ENOENT) => Ok(()),
+        Err(errno) => Err(errno.into()),
+    }
 }
 
 /// Opens a directory in the volume. Fails if another container has replaced a part of the path with a symbolic link.
@@ -68,7 +147,8 @@ fn open_directory(volume: &File, path: &Path) -> io::Result<File> {
     Ok(openat2(volume, path, how)?.into())
 }
 
-fn copy_entry(from: &Path, directory: &File, name: &OsStr, metadata: &Metadata, root: u32) -> io::Result<()> {
+/// Returns the copy if it is a regular file.
+fn copy_entry(from: &Path, directory: &File, name: &OsStr, metadata: &Metadata, root: u32) -> io::Result<Option<File>> {
     let kind = metadata.file_type();
     let private = Mode::from_bits_truncate(0o600);
     let always = OFlag::O_NOFOLLOW | OFlag::O_NOCTTY | OFlag::O_CLOEXEC;
@@ -82,13 +162,14 @@ fn copy_entry(from: &Path, directory: &File, name: &OsStr, metadata: &Metadata, 
         let mut copy = open(OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL)?;
         io::copy(&mut File::open(from)?, &mut copy)?;
         copy_metadata(&copy, metadata, root)?;
+        return Ok(Some(copy));
     } else if kind.is_fifo() {
         mkfifoat(directory, name, private)?;
         copy_metadata(&open(OFlag::O_RDONLY | OFlag::O_NONBLOCK)?, metadata, root)?;
     }
 
     // Sockets and devices are not copied.
-    Ok(())
+    Ok(None)
 }
 
 fn owner(metadata: &Metadata, root: u32) -> (u32, u32) {
@@ -143,6 +224,12 @@ mod tests {
         assert_eq!(fs::read_to_string(volume.join("deep/er/file")).unwrap(), "text");
         assert_eq!(fs::metadata(volume.join("deep")).unwrap().mode() & 0o7777, 0o711);
         assert_eq!(fs::read_link(volume.join("link")).unwrap(), outside);
+
+        fs::write(volume.join(MARKER), "interrupted").unwrap();
+        fs::write(volume.join("deep/er/file"), "").unwrap();
+        fill(&open(), &volume, 0).unwrap();
+        assert_eq!(fs::read_to_string(volume.join("deep/er/file")).unwrap(), "text");
+        assert!(!volume.join(MARKER).exists());
 
         fs::remove_file(volume.join("deep/er/file")).unwrap();
         fill(&open(), &volume, 0).unwrap();

@@ -29,8 +29,9 @@ pub(super) fn socket(spec: &ContainerSpec, pid: i32, socket: &Path) -> io::Resul
         MountSource::Volume { .. } | MountSource::Tmpfs { .. } => false,
     };
 
+    let mounted = String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/mountinfo")).unwrap_or_default()).into_owned();
     let mut replaced = 0;
-    for mount in spec.mounts.iter().filter(is_of_socket) {
+    for mount in spec.mounts.iter().filter(|mount| !is_intact(&mounted, &mount.target, &socket)).filter(is_of_socket) {
         // The thread cannot return from the container's mount namespace, so each mount gets a new one.
         let is_replaced = std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().spawn_scoped(scope, || replace(spec, pid, &socket, mount))?;
@@ -39,6 +40,16 @@ pub(super) fn socket(spec: &ContainerSpec, pid: i32, socket: &Path) -> io::Resul
         replaced += usize::from(is_replaced);
     }
     Ok(replaced)
+}
+
+/// Returns `true` if `mountinfo` shows that the mount at `target` is neither a deleted file nor named like the socket.
+/// The source of such a mount must not be accessed, because its file system may hang.
+fn is_intact(mountinfo: &str, target: &str, socket: &Path) -> bool {
+    let line = mountinfo
+        .lines()
+        .rfind(|line| line.split(' ').nth(4).is_some_and(|point| Path::new(point) == Path::new(target)));
+    let source = line.and_then(|line| line.split(' ').nth(3));
+    source.is_some_and(|source| !source.ends_with("//deleted") && Path::new(source).file_name() != socket.file_name())
 }
 
 /// Replaces one mount, unless it already shows `socket`. The calling thread stays in the container's mount namespace.

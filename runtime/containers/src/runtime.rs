@@ -23,6 +23,7 @@ use super::{
     rebind,
 };
 
+mod adopt;
 mod attach;
 mod check;
 mod connection;
@@ -136,6 +137,20 @@ impl Runtime {
         Ok(runtime)
     }
 
+    /// Changes the stored specs in a state directory that is not open yet. This blocks.
+    pub fn edit_specs(state_dir: &Path, edit: impl Fn(&mut ContainerSpec)) -> io::Result<()> {
+        for entry in fs::read_dir(state_dir.join(CONTAINERS)).into_iter().flatten() {
+            let directory = entry?.path();
+            let Ok(stored) = bundle::read::<ContainerSpec>(&directory, bundle::SPEC) else { continue };
+            let mut spec = stored.clone();
+            edit(&mut spec);
+            if spec != stored {
+                bundle::write_synced(&directory, bundle::SPEC, &spec)?;
+            }
+        }
+        Ok(())
+    }
+
     async fn adopt_all(&self) -> Result<(), RuntimeError> {
         let directory = &self.inner.state_dir;
         let failed = || io_error(format!("read {}", directory.display()));
@@ -146,7 +161,7 @@ impl Runtime {
             if !bundle.is_dir() {
                 continue;
             }
-            adoptions.spawn(follow::adopt(self.inner.shim.clone(), bundle));
+            adoptions.spawn(adopt::adopt(self.inner.shim.clone(), bundle));
         }
 
         while let Some(adopted) = adoptions.join_next().await {
@@ -209,6 +224,7 @@ impl Runtime {
         match reply {
             Ok(Ok(Reply::Started { started_at_ms })) => {
                 handle.phase.send_modify(|phase| phase.start(started_at_ms));
+                adopt::record_start(&handle);
                 Ok(())
             }
             Ok(Ok(Reply::Failed(failure))) => {

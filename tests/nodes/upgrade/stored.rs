@@ -12,7 +12,8 @@ use crate::upgrade::Release;
 /// The options and the command of a task that only waits.
 const IDLE: &str = "--stop-signal KILL --update-monitor 100ms page:1 sleep 10000";
 
-/// Fills a cluster of the release, kills its hosts, and starts the current binary on the data directories.
+/// Fills a cluster of the release, kills its hosts, and starts the current binary on the data directories. One of
+/// them also moves to another path.
 pub(crate) fn stored_state_opens_completely(release: &Release) -> Result<()> {
     let mut hosts = Hosts::create(&release.binary)?;
     hosts.create_cluster()?;
@@ -29,6 +30,7 @@ pub(crate) fn stored_state_opens_completely(release: &Release) -> Result<()> {
     for host in &mut hosts.hosts {
         host.die();
     }
+    crate::disks::moved::move_files(&mut hosts.hosts[0])?;
     for host in &mut hosts.hosts {
         host.program = PathBuf::from(PROGRAM);
         host.launch(&[])?;

@@ -127,6 +127,7 @@ impl Watcher {
         }
 
         warnings.extend(self.doctor.warnings());
+        warnings.extend(shoal_sys::host_path::hung().iter().map(ToString::to_string));
         warnings.extend(self.orphaned_volumes(views));
         warnings
     }

@@ -74,6 +74,12 @@ pub(super) fn report_anonymous(executor: &Executor, order: &TaskOrder) {
 /// # Errors
 /// Fails if a volume cannot be created or is placed on another node.
 pub(super) async fn create(executor: &Executor, order: &TaskOrder) -> Result<(), String> {
+    // A shim that hangs on a path would delay other containers. The shim reports a missing path.
+    let paths: Vec<PathBuf> = super::host_paths(&order.spec).collect();
+    for path in paths {
+        shoal_sys::host_path::exists(&path).await.map_err(|hung| hung.to_string())?;
+    }
+
     for name in order.spec.container.volumes() {
         executor.volumes.wait_until_present(name, executor.node, &executor.views).await;
     }

@@ -73,7 +73,7 @@ impl Mounts {
         for request in &requests {
             if let Source::Bind(Bind { path, creates_source: false, .. }) = &request.point.source
                 && !docker_paths::has_substitute(path)
-                && !exists(path).await
+                && !source_exists(path).await?
             {
                 return Err(missing_source(path));
             }
@@ -84,7 +84,8 @@ impl Mounts {
             match self.provide(id, request).await {
                 Ok(point) => points.push(point),
                 Err(error) => {
-                    self.release(id, &points, true).await;
+                    // A failure of the cleanup has been logged.
+                    let _ = self.release(id, &points, true).await;
                     return Err(error);
                 }
             }
@@ -139,10 +140,18 @@ impl Mounts {
     }
 
     /// Releases the volumes of a container that is being removed. A volume that another container uses always stays.
-    pub async fn release(self: &Arc<Self>, id: &str, points: &[MountPoint], remove_anonymous: bool) {
+    ///
+    /// Returns an error if an anonymous volume cannot be removed. All volumes are released nevertheless.
+    pub async fn release(
+        self: &Arc<Self>,
+        id: &str,
+        points: &[MountPoint],
+        remove_anonymous: bool,
+    ) -> Result<(), Error> {
         self.unmount(id, points).await;
         self.volumes.references.remove(id);
 
+        let mut result = Ok(());
         for point in points {
             let Some(volume) = point.volume().filter(|volume| volume.is_anonymous) else { continue };
             let released = if remove_anonymous && self.volumes.references.count(&volume.name) == 0 {
@@ -154,6 +163,25 @@ impl Mounts {
 
             if let Err(error) = released {
                 tracing::warn!(container = id, %error, "cannot release an anonymous volume");
+                // A conflict means that another container has begun to use the volume.
+                if remove_anonymous && !matches!(error, Error::Conflict(_)) {
+                    result = Err(Error::Failed(format!(
+                        "removed the container, but not its volume {}: {error}",
+                        volume.name
+                    )));
+                }
+            }
+        }
+        result
+    }
+
+    /// Updates the stored paths of volumes, because the data directory may have moved.
+    pub(super) fn update_paths(&self, points: &mut [MountPoint]) {
+        for point in points {
+            if let Source::Volume(volume) = &mut point.source
+                && volume.driver.plugin().is_none()
+            {
+                volume.path = self.volumes.path(volume.name.as_str());
             }
         }
     }
@@ -212,7 +240,7 @@ impl Mounts {
     async fn prepare_bind(&self, bind: &Bind) -> Result<(), Error> {
         let path = &bind.path;
         // A directory in the place of a socket would keep its daemon from starting.
-        if docker_paths::has_substitute(path) || *path == self.api_socket || exists(path).await {
+        if docker_paths::has_substitute(path) || *path == self.api_socket || source_exists(path).await? {
             return Ok(());
         }
         if !bind.creates_source {
@@ -296,6 +324,10 @@ impl From<VolumeError> for Error {
             VolumeError::Plugin(_) | VolumeError::Io { .. } => Self::Failed(message),
         }
     }
+}
+
+async fn source_exists(path: &Path) -> Result<bool, Error> {
+    shoal_sys::host_path::exists(path).await.map_err(|error| Error::failed(&error))
 }
 
 async fn exists(path: &Path) -> bool {

@@ -23,7 +23,8 @@ impl Standalone {
     pub async fn recover(self: &Arc<Self>) -> Result<(), Error> {
         let top = self.directory.join(CONTAINERS);
         let reading = top.clone();
-        for (id, record) in on_disk("read the containers", move || read_records(&reading)).await? {
+        for (id, mut record) in on_disk("read the containers", move || read_records(&reading)).await? {
+            self.mounts.update_paths(&mut record.mounts);
             let image = self.hold_image(record.image_id.clone()).await;
             let container = Container::new(id.clone(), top.join(id), record, image);
             self.reconcile(&container);

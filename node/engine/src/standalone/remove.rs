@@ -1,11 +1,17 @@
 //! Removes containers. The record is marked first and deleted last, so the next daemon can finish a removal.
 
-use std::{fs, io};
+use std::io;
 
 use shoal_containers::remove_tree;
 
 use super::container::Locked;
 use super::{Container, Error, Standalone, Status, on_disk, record};
+
+/// A container whose own files have been deleted.
+pub(super) struct Deleted {
+    /// The reason why one of its anonymous volumes could not be removed.
+    volume_error: Option<Error>,
+}
 
 impl Standalone {
     /// Removes a container, and its anonymous volumes if `volumes` is set. `force` kills a running container first.
@@ -49,33 +55,37 @@ impl Standalone {
         });
         container.save_or_warn(locked).await;
 
-        if let Err(error) = self.delete(container, volumes).await {
-            container.change(|record| record.state.error = error.to_string());
-            container.announce_removal(Some(error.to_string()));
-            return Err(error);
-        }
+        let deleted = match self.delete(container, volumes).await {
+            Ok(deleted) => deleted,
+            Err(error) => {
+                container.change(|record| record.state.error = error.to_string());
+                container.announce_removal(Some(error.to_string()));
+                return Err(error);
+            }
+        };
 
         locked.is_removed = true;
         self.registry.lock().remove(container);
         self.emit(container, "destroy");
         container.announce_removal(None);
-        Ok(())
+        deleted.volume_error.map_or(Ok(()), Err)
     }
 
     /// Deletes everything that belongs to a container. Each step can be repeated.
-    pub(super) async fn delete(&self, container: &Container, volumes: bool) -> Result<(), Error> {
+    pub(super) async fn delete(&self, container: &Container, volumes: bool) -> Result<Deleted, Error> {
         let id = &container.id;
         self.forwarders.flush(id).await;
         self.runtime.remove(id).await?;
         self.networks.unregister(id).await;
-        self.mounts.release(id, &container.record().mounts, volumes).await;
+        let volume_error = self.mounts.release(id, &container.record().mounts, volumes).await.err();
 
         let directory = container.directory.clone();
         let delete = move || {
-            unless_missing(fs::remove_file(directory.join(record::FILE)))?;
+            shoal_sys::file::remove(&directory.join(record::FILE))?;
             unless_missing(remove_tree(&directory))
         };
-        on_disk("delete the container's files", delete).await
+        on_disk("delete the container's files", delete).await?;
+        Ok(Deleted { volume_error })
     }
 }
 

@@ -201,5 +201,24 @@ fn extract(files: &ContainerFiles, spec: &ContainerSpec, upload: &Upload, input:
     files.create_files_as_root()?;
     destination.extract(&mut *input, &Limits::default())?;
     io::copy(&mut input.take(PADDING_BYTES_MAX), &mut io::sink())?;
+    Ok(sync_storage(spec)?)
+}
+
+/// Syncs the disks of a container's writable layer and local volumes. Its overlay mount may ignore fsync.
+fn sync_storage(spec: &ContainerSpec) -> io::Result<()> {
+    let mut directories = Vec::from_iter(&spec.storage);
+    for mount in &spec.mounts {
+        if let shoal_containers::MountSource::Volume { directory, from: None, .. } = &mount.source {
+            directories.push(directory);
+        }
+    }
+
+    let mut synced = std::collections::BTreeSet::new();
+    for directory in directories {
+        let directory = std::fs::File::open(directory)?;
+        if synced.insert(rustix::fs::fstat(&directory)?.st_dev) {
+            rustix::fs::syncfs(directory)?;
+        }
+    }
     Ok(())
 }

@@ -14,6 +14,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{NodeId, Views};
+use shoal_sys::file;
 
 use super::holds::Holds;
 use super::missing::MISSING_INTERVAL;
@@ -81,6 +82,11 @@ impl Volumes {
         };
 
         let path = self.directory.join(name.as_str()).join(STATE);
+        if file::replace(&path, text.as_bytes(), file::PUBLIC_MODE).is_ok() {
+            return Ok(());
+        }
+
+        // A full disk has no room for a second file.
         fs::write(&path, text)?;
         fs::File::open(path)?.sync_all()
     }
@@ -105,7 +111,7 @@ impl Volumes {
                 && users::services(views, new).is_empty()
         };
         let new = names_for_copy(name).find(is_free).ok_or_else(|| failed(io::ErrorKind::AlreadyExists.into()))?;
-        fs::rename(self.directory.join(name.as_str()), self.directory.join(new.as_str())).map_err(failed)?;
+        file::rename(&self.directory.join(name.as_str()), &self.directory.join(new.as_str())).map_err(failed)?;
         tracing::info!(volume = %name, copy = %new, "renamed an outdated copy of a removed volume");
 
         let mut about = self.about(new.as_str());

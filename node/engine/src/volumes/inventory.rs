@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_sys::host::DiskSpace;
+use shoal_sys::host_path;
 
 use super::Volumes;
 use super::copies::CopyState;
@@ -92,7 +93,12 @@ impl Volumes {
         Inventory {
             volumes,
             free_bytes: DiskSpace::of(&self.directory).map(|space| space.free_bytes),
-            missing_paths: request.paths.iter().filter(|path| !Path::new(path).exists()).cloned().collect(),
+            missing_paths: request
+                .paths
+                .iter()
+                .filter(|path| !host_path::exists_blocking(Path::new(path)).unwrap_or(false))
+                .cloned()
+                .collect(),
         }
     }
 }

@@ -65,7 +65,7 @@ impl Volumes {
         names
     }
 
-    fn sync_directory(&self, name: &VolumeName) -> io::Result<()> {
+    pub(super) fn sync_directory(&self, name: &VolumeName) -> io::Result<()> {
         for directory in self.path(name.as_str()).ancestors().take(3) {
             File::open(directory)?.sync_all()?;
         }

@@ -48,15 +48,29 @@ pub(super) fn folder(data: &Path) -> PathBuf {
 /// Deletes the identity and the cluster state. Images and volumes are kept.
 pub(super) fn forget(data: &Path) -> io::Result<()> {
     let identity = folder(data);
-    let state = data.join("state");
-    let old = data.join("identity.old");
+    let old = data.join("identity.left");
 
     // Remove the identity first and atomically. The state is meaningless without it.
     fs::rename(&identity, &old)?;
     file::sync_directory(data)?;
 
-    fs::remove_dir_all(&state)?;
-    fs::remove_dir_all(&old)
+    finish_forgetting(data)
+}
+
+/// Deletes the remains of a cluster that the node has left, also after a crash.
+fn finish_forgetting(data: &Path) -> io::Result<()> {
+    let old = data.join("identity.left");
+    if !old.exists() {
+        return Ok(());
+    }
+
+    for directory in [data.join("state"), old] {
+        if directory.exists() {
+            fs::remove_dir_all(directory)?;
+            file::sync_directory(data)?;
+        }
+    }
+    Ok(())
 }
 
 /// Writes all files to a temporary directory and renames it, so that a partial identity is never visible.
@@ -65,6 +79,7 @@ pub(super) fn save(data: &Path, identity: &Identity) -> Result<(), IdentityError
     if target.exists() {
         return Err(IdentityError::Exists { path: target });
     }
+    finish_forgetting(data).map_err(|source| IdentityError::Unwritable { path: data.to_path_buf(), source })?;
     if data.join("state").join("log").exists() {
         return Err(IdentityError::Orphaned { path: data.to_path_buf() });
     }

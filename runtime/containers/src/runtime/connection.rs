@@ -10,7 +10,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::{UnixListener as StdUnixListener, UnixStream as StdUnixStream};
 use std::path::Path;
 
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -119,5 +119,6 @@ pub(super) async fn kill_shim(bundle: &Path) -> io::Result<()> {
         return Err(io::Error::other("the shim has not taken over its socket yet"));
     }
 
-    Ok(kill(Pid::from_raw(pid), Signal::SIGKILL)?)
+    // The group includes a `mount` program that the shim waits for.
+    Ok(killpg(Pid::from_raw(pid), Signal::SIGKILL)?)
 }

@@ -42,18 +42,9 @@ impl Runtime {
         let mut spec = self.spec(id).await?;
         spec.storage = Some(self.require(id)?.storage.clone());
 
-        spec.mounts.retain_mut(|mount| {
-            mount.readonly = true;
-            match &mut mount.source {
-                MountSource::Bind(path) | MountSource::BindSlave(path) => path.exists(),
-                MountSource::Volume { directory, copy, from } => {
-                    *copy = false;
-                    from.is_some() || directory.exists()
-                }
-                MountSource::Tmpfs { .. } => false,
-            }
-        });
-        Ok(spec)
+        // The source of a mount can hang.
+        let checked = tokio::task::spawn_blocking(move || with_remaining_mounts(spec)).await;
+        checked.map_err(|error| io_error(format!("check the mounts of container {id}"))(error.into()))
     }
 
     /// Opens the files of the container with this spec, which must have a storage directory.
@@ -114,6 +105,21 @@ impl Runtime {
         let (_, descriptors) = console::receive(&socket.into_std()?, &mut [0])?;
         descriptors.try_into().map_err(|_| io::Error::other("the shim sent an unexpected reply"))
     }
+}
+
+fn with_remaining_mounts(mut spec: ContainerSpec) -> ContainerSpec {
+    spec.mounts.retain_mut(|mount| {
+        mount.readonly = true;
+        match &mut mount.source {
+            MountSource::Bind(path) | MountSource::BindSlave(path) => path.exists(),
+            MountSource::Volume { directory, copy, from } => {
+                *copy = false;
+                from.is_some() || directory.exists()
+            }
+            MountSource::Tmpfs { .. } => false,
+        }
+    });
+    spec
 }
 
 /// Opens the mounts of a running container. This needs no request, so it also works with shims of earlier releases.

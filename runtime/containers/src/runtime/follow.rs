@@ -1,4 +1,4 @@
-//! Starts the shim for a new bundle or reconnects to an existing shim, and watches the shim until it exits.
+//! Starts the shim for a new bundle, and watches the shim until it exits.
 //!
 //! When the shim exits, the container's [`Handle`] changes to the exited state. The [`Exit`] comes from the shim's
 //! `exit.json`. If that file is missing, the exit reports that the shim was killed.
@@ -23,7 +23,7 @@ use super::super::shim::now_ms;
 use super::super::{ContainerSpec, Exit, RuntimeError, StartError, bundle};
 use super::connection::{self, ShimConnection};
 use super::throttle::throttled;
-use super::{Handle, Phase, REPLY_TIMEOUT, Runtime, ShimCommand, io_error, pause, start_error};
+use super::{Handle, Phase, REPLY_TIMEOUT, Runtime, ShimCommand, io_error, start_error};
 
 /// Limits concurrent cleanups. Each cleanup is a process, and a reboot can leave a thousand bundles to clean up.
 static SWEEPS: Semaphore = Semaphore::const_new(4);
@@ -70,11 +70,14 @@ pub(super) async fn create(
 ) -> Result<(Arc<Handle>, i32), StartError> {
     let bundle = directory.join(&spec.id);
     bundle::create_private_dir(&bundle).map_err(start_error("create", &bundle))?;
-    let created = match bundle::write(&bundle, bundle::SPEC, spec) {
-        Ok(()) => throttled(start_shim(shim, &bundle, REPLY_TIMEOUT)).await,
+    let marker = bundle.join(bundle::CREATING);
+    let created = match bundle::write(&bundle, bundle::SPEC, spec).and_then(|()| fs::write(&marker, "")) {
+        Ok(()) => throttled(spec, start_shim(shim, &bundle, REPLY_TIMEOUT)).await,
         Err(error) => Err(start_error("write to", &bundle)(error)),
     };
 
+    // The record of the start overrides a marker that remains.
+    let _ = fs::remove_file(marker);
     match created {
         Ok((connection, greeting, pid)) => Ok((follow(shim, bundle, spec, connection, &greeting), pid)),
         Err(error) => {
@@ -121,8 +124,10 @@ async fn start_shim(
             if let Some(group) = child.id() {
                 let _ = killpg(Pid::from_raw(group.cast_signed()), Signal::SIGKILL);
             }
-            wait_for_exit(child).await;
-            Err(StartError::Shim(format!("did not respond within {} s", reply_timeout.as_secs())))
+            // A process that waits for a hung file system may not exit.
+            let _ = timeout(super::KILL_TIMEOUT, wait_for_exit(child)).await;
+            let seconds = reply_timeout.as_secs();
+            Err(StartError::Shim(format!("did not respond within {seconds} s: check the file systems of its mounts")))
         }
     }
 }
@@ -148,32 +153,7 @@ pub(super) fn command(shim: &ShimCommand, bundle: &Path, stdin: Stdio) -> io::Re
     Ok(command)
 }
 
-/// Adopts a bundle from a previous daemon. Returns `None` if the bundle contains no container.
-pub(super) async fn adopt(shim: ShimCommand, bundle: PathBuf) -> Option<Arc<Handle>> {
-    let Ok(spec) = bundle::read::<ContainerSpec>(&bundle, bundle::SPEC) else {
-        // The daemon stopped before it started the shim or during a removal, or the host crashed.
-        if let Err(error) = discard(&shim, &bundle).await {
-            tracing::warn!(bundle = %bundle.display(), %error, "cannot remove a broken bundle");
-        }
-        return None;
-    };
-
-    pause::thaw_if_paused(&shim, &bundle).await;
-    match timeout(REPLY_TIMEOUT, ShimConnection::connect(&bundle)).await {
-        Ok(Ok((connection, greeting))) => Some(follow(&shim, bundle, &spec, connection, &greeting)),
-        failed => {
-            let timed_out = failed.is_err();
-            if timed_out {
-                tracing::warn!(container = %spec.id, "the shim is not responding; killing it");
-                let _ = connection::kill_shim(&bundle).await;
-            }
-            let exit = collect_exit(&shim, &bundle).await;
-            Some(Arc::new(handle(bundle, &spec, Phase::exited(exit))))
-        }
-    }
-}
-
-fn handle(bundle: PathBuf, spec: &ContainerSpec, phase: Phase) -> Handle {
+pub(super) fn handle(bundle: PathBuf, spec: &ContainerSpec, phase: Phase) -> Handle {
     Handle {
         id: spec.id.clone(),
         labels: spec.labels.clone(),
@@ -184,7 +164,7 @@ fn handle(bundle: PathBuf, spec: &ContainerSpec, phase: Phase) -> Handle {
     }
 }
 
-fn follow(
+pub(super) fn follow(
     shim: &ShimCommand,
     bundle: PathBuf,
     spec: &ContainerSpec,
@@ -206,7 +186,7 @@ fn follow(
 }
 
 /// Cleans up after a shim that has exited, and returns the container's exit status.
-async fn collect_exit(shim: &ShimCommand, bundle: &Path) -> Exit {
+pub(super) async fn collect_exit(shim: &ShimCommand, bundle: &Path) -> Exit {
     if let Err(error) = sweep(shim, bundle).await {
         tracing::warn!(bundle = %bundle.display(), %error, "cannot clean up after a container");
     }

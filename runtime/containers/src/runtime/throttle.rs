@@ -9,17 +9,23 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use crate::{ContainerSpec, MountSource};
+
 /// A creation that is still running after this time releases its permit, unless the CPU is busy. The creation may be
 /// stuck, for example on a mount whose server is unreachable.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 static CORES: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
 static PERMITS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(*CORES + 1));
+/// Containers that mount a share have their own queue, so that an unreachable server delays no other container.
+static SHARE_PERMITS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(*CORES + 1));
 
 /// Waits for a permit and then runs `creation`.
-pub(super) async fn throttled<T>(creation: impl Future<Output = T>) -> T {
+pub(super) async fn throttled<T>(spec: &ContainerSpec, creation: impl Future<Output = T>) -> T {
     let is_busy = || std::fs::read_to_string("/proc/loadavg").ok().and_then(|load| runnable(&load)) > Some(*CORES);
-    with_permit(&PERMITS, PERMIT_TIMEOUT, is_busy, creation).await
+    let has_share = spec.mounts.iter().any(|mount| matches!(mount.source, MountSource::Volume { from: Some(_), .. }));
+    let permits: &Semaphore = if has_share { &SHARE_PERMITS } else { &PERMITS };
+    with_permit(permits, PERMIT_TIMEOUT, is_busy, creation).await
 }
 
 async fn with_permit<T>(

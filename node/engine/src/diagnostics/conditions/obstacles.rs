@@ -81,8 +81,11 @@ impl Obstacles {
 
     fn probe(&self, views: &Views, service: &Service) -> Option<String> {
         let (_, task) = service.effective(views.verdict(&service.id));
-        let missing = executor::host_paths(task).find(|path| !path.exists());
-        let missing = missing.map(|path| format!("{} is missing", path.display()));
+        let missing = executor::host_paths(task).find_map(|path| match shoal_sys::host_path::exists_blocking(&path) {
+            Ok(true) => None,
+            Ok(false) => Some(format!("{} is missing", path.display())),
+            Err(hung) => Some(hung.to_string()),
+        });
         let full = || DiskSpace::of(&self.data).filter(DiskSpace::is_full).map(|_| "its disk is full".to_owned());
         let taken = || ports::on_host(service).find_map(|port| self.ports.taken(port));
         missing.or_else(full).or_else(taken)

@@ -81,9 +81,8 @@ impl<T: Clone + Serialize + DeserializeOwned> Records<T> {
 
     pub(super) async fn remove(&self, key: &str) {
         let path = self.path(key);
-        if let Err(error) = tokio::fs::remove_file(&path).await
-            && error.kind() != io::ErrorKind::NotFound
-        {
+        let removing = path.clone();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || file::remove(&removing)).await {
             tracing::warn!(path = %path.display(), %error, "cannot remove a record");
         }
         self.entries.lock().remove(key);
