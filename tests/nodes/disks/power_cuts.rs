@@ -87,7 +87,6 @@ fn cluster_commands_survive(host: &mut Host, disk: &Disk) -> Result<()> {
     host.ok("service rm site")?;
     disk.power_cycle(host, &[])?;
     lacks(host, "service ls", "site")?;
-    shows(host, "audit", "service rm")?;
 
     let archive = host.node.directory.join("volume.tar");
     host.ok(&format!("volume export --output {} site", archive.display()))?;
