@@ -189,6 +189,11 @@ impl Agent {
                     self.adopt(now, order, state);
                 }
             }
+            TaskEvent::ShuttingDown => {
+                for id in self.live().into_values().flatten() {
+                    self.advance(now, id, TaskState::Stopping);
+                }
+            }
             TaskEvent::Prepared(id) => self.prepared(id),
             TaskEvent::Starting(id) => self.advance(now, id, TaskState::Starting),
             TaskEvent::Running(id) => self.advance(now, id, TaskState::Running),

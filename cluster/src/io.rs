@@ -147,6 +147,9 @@ pub enum TaskEvent {
     /// The tasks in the following [`Self::Recovered`] that exited while the daemon was down. Each of them gets an
     /// [`Self::Ended`] as soon as its network link and mounts are released.
     AlreadyExited(Vec<TaskId>),
+    /// The executor is about to stop all tasks, because the node shuts down. The tasks leave load balancing, and their
+    /// exits count neither as failures nor as completions.
+    ShuttingDown,
     /// The containers that were found at startup and whose exit has not been reported yet. The agent starts no task
     /// before this event.
     ///

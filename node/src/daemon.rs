@@ -1,7 +1,7 @@
 //! Implements `shoal up`, which assembles a node, runs it and shuts it down.
 //!
 //! The order matters in two places. At startup, the node does not listen for peers until it may use its identity. At
-//! shutdown, it notifies the other nodes before it stops its tasks.
+//! shutdown, it stays a member until its containers have exited, because they need the overlay.
 
 mod address;
 mod args;
@@ -20,6 +20,7 @@ mod restart;
 mod runtime;
 mod seeds;
 mod stop;
+mod systemd;
 mod token;
 mod tunnel_cache;
 mod unlock;
@@ -80,6 +81,7 @@ async fn run_daemon(mut args: UpArgs) -> anyhow::Result<()> {
         "`shoal up` must run as root, because it creates network interfaces and containers: try `sudo shoal up`"
     );
     variables::log_unknown();
+    systemd::start().context("cannot use NOTIFY_SOCKET")?;
     if let Some(elsewhere) = RunsElsewhere::load(&args.data_dir) {
         return elsewhere.stay_inactive(&args).await;
     }
@@ -159,7 +161,7 @@ async fn enter_and_run(
                 outcome @ (UnlockOutcome::Left | UnlockOutcome::Stopped) => {
                     https::end_proxies(directory.path()).await;
                     if matches!(outcome, UnlockOutcome::Stopped) {
-                        stores.standalone.shut_down().await;
+                        stop::shut_down_containers(&stores.standalone).await;
                     }
                     args.engine |= stores.standalone.has_active_containers();
                     return Ok(matches!(outcome, UnlockOutcome::Left));
@@ -168,6 +170,7 @@ async fn enter_and_run(
         }
         Err(error) => return Err(error),
     };
+    token::delete_join_file(args);
     let identity = Arc::new(identity);
     let is_new = matches!(entered, Entered::Created(_));
     bootstrap::warn_about_unused_flags(args, &identity, is_new);
@@ -220,7 +223,7 @@ async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, serve
 
     let failure = match end {
         Ok(End::Leave(done)) => {
-            stop::stop(&node.handle, &node.executor, true).await;
+            stop::retire(&node.handle, &node.executor).await;
             node.handle.standalone.networks.leave_cluster().await;
             node.overlay.remove_rules().await;
             let forgotten = Identity::forget(&args.data_dir);
@@ -233,7 +236,7 @@ async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, serve
         }
         Ok(End::Stop) => {
             server.stop();
-            tokio::join!(stop::stop(&node.handle, &node.executor, false), node.handle.standalone.shut_down());
+            stop::shut_down(&node.handle, &node.executor).await;
             return Ok(false);
         }
         Ok(End::Restart) => {

@@ -3,6 +3,7 @@
 //! These tests need root and share one cluster.
 
 mod backups;
+pub(crate) mod boot;
 pub(crate) mod daemon;
 pub(crate) mod failover;
 mod rebalancing;

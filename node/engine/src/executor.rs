@@ -172,6 +172,18 @@ impl Executor {
         self.failed_reloads.lock().values().cloned().collect()
     }
 
+    /// Reports all tasks as stopping, so that they leave load balancing. The caller must then call [`stop_all`].
+    pub fn announce_shutdown(&self) {
+        self.emit(TaskEvent::ShuttingDown);
+    }
+
+    /// Returns the longest stop grace period of the tasks that have not exited.
+    pub fn longest_grace(&self) -> Duration {
+        let containers = self.runtime.list();
+        let live = containers.iter().filter(|container| !matches!(container.state, ContainerState::Exited(_)));
+        live.map(|container| stop_settings(container).1).max().unwrap_or_default()
+    }
+
     /// Runs work for a task in the background. A shutdown waits for it.
     fn spawn(&self, task: impl Display, work: impl Future<Output = ()> + Send + 'static) {
         tokio::spawn(self.supervisors.track_future(work.instrument(span(task))));

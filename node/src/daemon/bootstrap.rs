@@ -3,6 +3,7 @@
 //! Nothing is written until the checks have shown that the node can run. A cluster that was created by mistake would
 //! prevent the machine from joining the intended cluster.
 
+use std::convert::Infallible;
 use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
 
@@ -17,10 +18,12 @@ use shoal_server::{ClusterAccess, JoinRequest, Unlock};
 use shoal_sys::error_chain::chain;
 use shoal_sys::host;
 
-use super::{UpArgs, stop, token};
+use super::{UpArgs, stop, systemd, token};
 
 /// How long a newly joined manager waits for its keys before it serves the API anyway.
 const KEYS_MAX: Duration = Duration::from_secs(5);
+/// How long `systemctl start`, and therefore the boot, waits for a seed to admit the node.
+const START_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// How the node obtained its identity.
 pub(super) enum Entered {
@@ -67,10 +70,17 @@ pub(super) async fn from_flags(args: &UpArgs, loaded: Option<Identity>) -> anyho
         admitted = admission::join_any(&args.seed, &token, &key, name.as_str(), |seed, error| {
             tracing::warn!(seed, error = chain(error), "not admitted yet");
         }) => admitted?,
+        never = report_slow_join() => match never {},
         () = stop::stop_signal() => anyhow::bail!("stopped before a seed admitted this node"),
     };
     let identity = Identity::adopt(&args.data_dir, name.as_str(), key, &admitted)?;
     Ok(Some((identity, Entered::Member)))
+}
+
+async fn report_slow_join() -> Infallible {
+    tokio::time::sleep(START_WAIT_MAX).await;
+    systemd::ready("Waiting for a seed to admit this node");
+    std::future::pending().await
 }
 
 /// Warns about the flags that apply only to a new node or a new cluster.

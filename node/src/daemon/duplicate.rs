@@ -14,7 +14,7 @@ use shoal_mesh::transport::Transport;
 use shoal_mesh::transport::duplicates::{ANNOUNCE_INTERVAL, DUPLICATE_ADVICE, DuplicateNodes};
 use shoal_mesh::transport::hello::{Hello, ask};
 
-use super::{UpArgs, stop};
+use super::{UpArgs, stop, systemd};
 
 /// The marker file. Its first line is the original machine's address, and the other lines are members' addresses.
 const FILE: &str = "runs-elsewhere";
@@ -79,10 +79,12 @@ impl RunsElsewhere {
             }
         };
 
+        let stopped = stop::stop_signal();
+        systemd::ready("Inactive: this node's identity runs on another machine");
         tokio::select! {
             () = shoal_server::refuse(socket, self.to_string()) => {}
             () = announce => {}
-            () = stop::stop_signal() => {}
+            () = stopped => {}
         }
         Ok(())
     }

@@ -33,7 +33,7 @@ use tokio::time::timeout;
 
 use super::components::Stores;
 use super::node::HandleParts;
-use super::{UpArgs, bootstrap, node, restart, stop};
+use super::{UpArgs, bootstrap, node, restart, stop, systemd};
 
 /// The timeout for admission, as in Docker. The same timeout then applies to the wait for the node to settle.
 const ENTER_MAX: Duration = Duration::from_secs(20);
@@ -46,8 +46,12 @@ pub(super) async fn wait(
 ) -> anyhow::Result<Option<(Identity, JoinRequest)>> {
     stores.standalone.networks.leave_cluster().await;
 
+    let stopped = stop::stop_signal();
+    let restarted = restart::restart_signal();
+
     let (request_sender, mut requests) = mpsc::channel(1);
     server.answer_for(handle(args, stores, MembershipState::Waits(request_sender))?);
+    systemd::ready("Not in a cluster");
     tracing::info!(
         "this machine is not in a cluster yet: create one with `shoal up` or `docker swarm init`, or run \
          `shoal join-token` on a manager to see how to join"
@@ -69,11 +73,11 @@ pub(super) async fn wait(
     };
     tokio::select! {
         entered = entered => Ok(entered),
-        () = stop::stop_signal() => {
-            stores.standalone.shut_down().await;
+        () = stopped => {
+            stop::shut_down_containers(&stores.standalone).await;
             Ok(None)
         }
-        () = restart::restart_signal() => Ok(None),
+        () = restarted => Ok(None),
     }
 }
 

@@ -54,7 +54,7 @@ use super::dns_cache::LastNames;
 use super::duplicate::RunsElsewhere;
 use super::members::ViewsDirectory;
 use super::seeds::Seeds;
-use super::{UpArgs, address, components, monitoring, node_info, restart, stop};
+use super::{UpArgs, address, components, monitoring, node_info, restart, stop, systemd};
 
 /// Maximum number of operator commands that are queued for the driver.
 const COMMANDS_WAITING_MAX: usize = 256;
@@ -149,6 +149,8 @@ impl Node {
         let (task_command_sender, task_commands) = mpsc::unbounded_channel();
         let (task_event_sender, task_events) = mpsc::unbounded_channel();
         let (commands, command_requests) = mpsc::channel::<CommandRequest>(COMMANDS_WAITING_MAX);
+        let follow = address::follow(listeners.addresses, core.moved_from(), transport.clone(), commands.clone());
+        supervisor::spawn("address", follow);
         let lease = Lease::new(data.join("lease"));
         let (driver, views) = Driver::new(core, clock, store, transport.clone(), task_command_sender, lease);
         reconcile::follow_members(&transport, &own, &views.borrow());
@@ -191,7 +193,6 @@ impl Node {
         supervisor::spawn_permanent("executor", executor::run(Arc::clone(&executor), task_commands));
         start_network(&shared, data, &transport, &ports, last_names);
         supervisor::spawn("seeds", Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
-        supervisor::spawn("address", address::follow(advertised.ip(), transport.clone(), commands.clone()));
 
         // Start the driver.
         let doctor = Doctor::new(Arc::clone(&shared.overlay), transport.clone(), views.clone());
@@ -246,14 +247,18 @@ impl Node {
         let mut driver = self.driver.lock().await;
         let mut leaves = self.leaves.lock().await;
 
+        let stopped = stop::stop_signal();
+        let restarted = restart::restart_signal();
+        systemd::ready("Member of a cluster");
+
         tokio::select! {
             ended = &mut *driver => {
                 ended??;
                 anyhow::bail!("the driver has lost its connection to the transport")
             }
             Some(done) = leaves.recv() => Ok(End::Leave(done)),
-            () = stop::stop_signal() => Ok(End::Stop),
-            () = restart::restart_signal() => Ok(End::Restart),
+            () = stopped => Ok(End::Stop),
+            () = restarted => Ok(End::Restart),
             address = self.handle.copies.first() => Ok(End::Duplicate(address)),
         }
     }
@@ -268,6 +273,7 @@ struct PeerListeners {
     overlay: Arc<Overlay>,
     /// The address that other nodes use to reach this node.
     advertised: SocketAddr,
+    addresses: address::NodeAddresses,
 }
 
 impl PeerListeners {
@@ -294,7 +300,7 @@ impl PeerListeners {
         };
 
         let advertised = SocketAddr::new(addresses.advertise, transport.listen_address().port());
-        Ok(Self { transport, events, joiners, duplicates, overlay, advertised })
+        Ok(Self { transport, events, joiners, duplicates, overlay, advertised, addresses })
     }
 }
 

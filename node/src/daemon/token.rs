@@ -69,6 +69,17 @@ pub fn to_join(args: &UpArgs) -> anyhow::Result<Option<Token>> {
     }
 }
 
+/// Deletes the file from which the systemd unit has read the token. Call this once the node is a member.
+pub(super) fn delete_join_file(args: &UpArgs) {
+    if args.token_file.is_some()
+        && let Some(path) = env::var_os("SHOAL_JOIN_FILE")
+        && let Err(error) = std::fs::remove_file(&path)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, "cannot delete {}, which contains a join token", path.display());
+    }
+}
+
 fn open(path: &Path) -> io::Result<File> {
     let file = File::open(path)?;
     let mode = file.metadata()?.permissions().mode();

@@ -7,7 +7,7 @@ use shoal_server::{MembershipState, Server, Unlock};
 use tokio::sync::mpsc;
 
 use super::components::Stores;
-use super::{UpArgs, engine, restart, stop};
+use super::{UpArgs, engine, restart, stop, systemd};
 
 /// The error for a wrong unlock key. The first sentence is Docker's text.
 const WRONG_KEY: &str = "swarm could not be unlocked: invalid key provided. If the key was rotated while this node was \
@@ -34,6 +34,7 @@ pub(super) async fn wait(args: &UpArgs, stores: &Stores, server: &Server) -> any
 
     let (request_sender, mut requests) = mpsc::channel(1);
     server.answer_for(engine::handle(args, stores, MembershipState::Locked(request_sender))?);
+    systemd::ready("Locked: run `shoal unlock`");
     tracing::warn!("this manager is locked: run `shoal unlock`, or wait until another manager unlocks it");
 
     // Sending a response fails only if the client has disconnected.

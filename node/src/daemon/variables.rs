@@ -13,6 +13,7 @@ const WITHOUT_FLAG: &[&str] = &[
     "SHOAL_CONTEXT",
     "SHOAL_DOCKER_SOCKET",
     "SHOAL_HOST",
+    "SHOAL_JOIN_FILE",
     "SHOAL_KEEPER_OF",
     "SHOAL_NODE_BINARY",
     "SHOAL_SOCKET",

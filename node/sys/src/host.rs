@@ -140,23 +140,20 @@ pub fn name() -> Name {
     Name::new(label).unwrap_or_else(|_| Name::new("node").expect("`node` is a valid name"))
 }
 
-/// Chooses the address that this host advertises to other nodes.
-///
-/// The first choice is the source address of the route to `towards`. Without a route, the function uses the first
-/// address of an interface other than `tun`, and finally the loopback address.
-pub fn address(towards: Option<SocketAddr>, tun: &str) -> IpAddr {
+/// Returns the source address of the route to `towards`, or of the default route for IPv4.
+pub fn routed_address(towards: Option<SocketAddr>) -> Option<IpAddr> {
     // Connecting a UDP socket only looks up the route and sends nothing. 192.0.2.1 is reserved by RFC 5737.
     let towards = towards.unwrap_or_else(|| (Ipv4Addr::new(192, 0, 2, 1), 9).into());
     let any: IpAddr =
         if towards.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { std::net::Ipv6Addr::UNSPECIFIED.into() };
-    let routed = UdpSocket::bind((any, 0)).and_then(|socket| {
-        socket.connect(towards)?;
-        Ok(socket.local_addr()?.ip())
-    });
-    if let Ok(address) = routed {
-        return address;
-    }
 
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(towards).ok()?;
+    Some(socket.local_addr().ok()?.ip()).filter(|address| !address.is_unspecified())
+}
+
+/// Returns the first address of an interface other than `tun`, or else the loopback address.
+pub fn fallback_address(tun: &str) -> IpAddr {
     let candidates = assigned().filter(|entry| entry.interface != tun && !entry.address.is_loopback());
     let best = candidates.min_by_key(|entry| (!entry.is_running, entry.address.is_ipv6()));
     best.map_or(Ipv4Addr::LOCALHOST.into(), |entry| entry.address)

@@ -39,9 +39,10 @@ const SIGNATURE_POLICY: &str = r#"{
     }
 }"#;
 /// Makes the runtime's wrapper executable, even if the data directory is mounted with `noexec`, and runs buildah.
-const ALLOW_WRAPPER: &str = r#"[ -x runtime.sh ] || {
+/// The build steps must not inherit the daemon's protection from the OOM killer.
+const PREPARE_BUILD: &str = r#"[ -x runtime.sh ] || {
     mount --bind runtime.sh runtime.sh && mount -o remount,bind,exec runtime.sh
-}; exec "$@""#;
+}; echo 0 2>/dev/null >/proc/self/oom_score_adj; exec "$@""#;
 
 /// A major and a minor version of buildah.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,7 +104,7 @@ impl Buildah {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "unshare", "--pid", "--mount-proc", "--kill-child"]);
         if subcommand == "build" {
-            command.args(["sh", "-c", ALLOW_WRAPPER, "sh"]);
+            command.args(["sh", "-c", PREPARE_BUILD, "sh"]);
         }
         command.arg(&self.program);
         command.args(["--cgroup-manager=cgroupfs", "--log-level=error"]);

@@ -107,7 +107,7 @@ macro_rules! adapter {
                 Input::Task(event) => old::Input::Task(match event {
                     TaskEvent::Recovered(found) => old::TaskEvent::Recovered(convert(&found)),
                     TaskEvent::History(_) => panic!("the simulator keeps no finished containers"),
-                    TaskEvent::AlreadyExited(_) | TaskEvent::Prepared(_) => {
+                    TaskEvent::AlreadyExited(_) | TaskEvent::Prepared(_) | TaskEvent::ShuttingDown => {
                         panic!("this release does not get this event")
                     }
                     TaskEvent::Starting(id) => old::TaskEvent::Starting(task(id)),

@@ -23,6 +23,22 @@ fn moved_task_waits_for_its_successor() {
     assert_eq!(world.started.len(), 1);
 }
 
+#[test]
+fn exit_during_a_shutdown_is_neither_a_failure_nor_a_completion() {
+    for exit_code in [0, 143] {
+        let mut world = World::new(&[service(1, "web", 1, 1)]).recovered(Vec::new());
+        world.assigned = Some(id(1));
+        world.settle();
+        let task = world.the_running();
+
+        world.event(TaskEvent::ShuttingDown);
+        assert_eq!(world.in_state(TaskState::Stopping), [(1, 1)]);
+
+        world.end(task, exit_code);
+        assert_eq!(world.in_state(TaskState::Shutdown), [(1, 1)]);
+    }
+}
+
 /// The successor may run and exit before its node reports it as running.
 #[test]
 fn moved_task_stops_if_its_slot_has_finished() {

@@ -18,7 +18,7 @@ use crate::volumes::plugins::mount_point;
 const UNMOUNT_WAIT: Duration = Duration::from_secs(15);
 /// The time between two checks of a running task's mounts.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// How long a plugin's task keeps running for the tasks that use it, when all tasks leave the node.
+/// How long a plugin's task waits for the tasks that use it, in addition to their stop grace period.
 const USERS_WAIT: Duration = Duration::from_secs(60);
 const USERS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -79,7 +79,7 @@ pub(super) async fn wait_for_users(executor: &Executor, order: &TaskOrder) {
             sleep(USERS_POLL_INTERVAL).await;
         }
     };
-    let _ = timeout(USERS_WAIT, unused).await;
+    let _ = timeout(USERS_WAIT + executor.longest_grace(), unused).await;
 }
 
 fn is_evacuating(executor: &Executor) -> bool {

@@ -11,7 +11,7 @@ use crate::container::config::HostConfig;
 use crate::container::resources;
 
 const KILL: i32 = Signal::SIGKILL as i32;
-const DEFAULT_TIMEOUT_S: i64 = 10;
+pub(super) const DEFAULT_TIMEOUT_S: i64 = 10;
 /// The grace period that stands for "no timeout".
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// The time between a shim's last response and the report of its container's exit.

@@ -9,13 +9,14 @@ use futures::future::join_all;
 use shoal_containers::{ContainerState, remove_tree};
 use shoal_sys::supervisor;
 
+use super::control::DEFAULT_TIMEOUT_S;
 use super::{CONTAINERS, Container, Error, Record, Standalone, Status, StopOptions, health, on_disk, record, restart};
 use crate::container::oom::{self, OomKills};
 
 /// A copy of the kernel's boot ID. A daemon that stops its containers deletes this file.
 const BOOT_ID: &str = "boot-id";
-/// The longest grace period at shutdown. It must stay below the timeout of the systemd unit.
-const SHUTDOWN_TIMEOUT_MAX_S: i64 = 100;
+/// The grace period at shutdown of a container whose stop timeout is unlimited.
+const UNLIMITED_TIMEOUT_S: i64 = 15 * 60;
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 impl Standalone {
@@ -170,9 +171,16 @@ impl Standalone {
         self.networks.remove_unused().await;
     }
 
+    /// Returns the longest time that [`Self::shut_down`] gives a container to exit.
+    pub fn longest_grace(&self) -> Duration {
+        let containers = self.list();
+        let active = containers.iter().filter(|container| container.record().state.is_active());
+        let seconds = active.map(|container| shutdown_timeout_s(container)).max().unwrap_or_default();
+        Duration::from_secs(seconds.unsigned_abs())
+    }
+
     async fn stop_for_shutdown(&self, container: &Container) -> Result<(), Error> {
-        let is_too_long = |seconds: &i64| !(0..=SHUTDOWN_TIMEOUT_MAX_S).contains(seconds);
-        let timeout_s = container.record().config.stop_timeout.filter(is_too_long).map(|_| SHUTDOWN_TIMEOUT_MAX_S);
+        let timeout_s = Some(shutdown_timeout_s(container));
         self.end_run(container, container.lock().await?, StopOptions { signal: None, timeout_s }).await?;
 
         // The lock is free again once the exit is on disk.
@@ -180,6 +188,11 @@ impl Standalone {
         self.forwarders.flush(&container.id).await;
         Ok(())
     }
+}
+
+fn shutdown_timeout_s(container: &Container) -> i64 {
+    let seconds = container.record().config.stop_timeout.unwrap_or(DEFAULT_TIMEOUT_S);
+    if seconds < 0 { UNLIMITED_TIMEOUT_S } else { seconds }
 }
 
 /// Reads all records, and deletes the directories that have none. A damaged record and its files are left alone.

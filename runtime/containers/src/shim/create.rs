@@ -330,7 +330,7 @@ fn with_supported_limits(spec: &ContainerSpec, cgroup: &Cgroup) -> Result<Contai
         }
         Err(Failure::host(format!(
             "the limit on {controller} cannot be enforced: this node's cgroups have no {controller} controller; \
-             enable the controller in the kernel, or remove the limit"
+             enable the controller in the kernel, remove the limit, or start the node with --limits-where-possible"
         )))
     };
 
@@ -340,15 +340,21 @@ fn with_supported_limits(spec: &ContainerSpec, cgroup: &Cgroup) -> Result<Contai
     Ok(spec)
 }
 
+/// Makes this shim one of the OOM killer's last choices, because its container would die with it. Returns the score
+/// that is in force, which stays unchanged without `CAP_SYS_RESOURCE`.
+fn avoid_oom_killer() -> io::Result<i32> {
+    let _ = fs::write("/proc/self/oom_score_adj", "-998");
+    Ok(fs::read_to_string("/proc/self/oom_score_adj")?.trim().parse().unwrap_or_default())
+}
+
 fn host(cgroup: &Cgroup) -> io::Result<HostFacts> {
     let status = fs::read_to_string("/proc/self/status")?;
     let permitted = status.lines().find_map(|line| line.strip_prefix("CapPrm:")).unwrap_or_default();
-    let oom_score_adj = fs::read_to_string("/proc/self/oom_score_adj")?;
 
     Ok(HostFacts {
         capabilities: u64::from_str_radix(permitted.trim(), 16).unwrap_or_default(),
         ulimits: hard_limits(),
-        oom_score_adj: oom_score_adj.trim().parse().unwrap_or_default(),
+        oom_score_adj: avoid_oom_killer()?,
         cgroup_paths: cgroup.paths_inside(),
         cgroup_view: None,
         network: None,
