@@ -5,11 +5,14 @@
 use std::collections::BTreeMap;
 
 use shoal_cluster::Views;
+use shoal_cluster::intent::model::service::https::options::HEADER_LABEL_PREFIX;
 use shoal_cluster::plan::https::KEYS_LABEL;
 
 use crate::{escape, typos};
 
 const PREFIX: &str = "shoal.";
+/// Stands for all labels that set a response header.
+const ANY_HEADER: &str = "shoal.https.header.NAME";
 /// Maximum number of warnings about one object, or about a whole cluster.
 const WARNINGS_MAX: usize = 20;
 /// Maximum length of a label's name in a warning.
@@ -53,6 +56,15 @@ const KNOWN: &[Known] = &[
     Known { name: "shoal.https", place: Place::Service, needs: None },
     Known { name: "shoal.https.drain", place: Place::Service, needs: Some("shoal.https") },
     Known { name: "shoal.https.trusted-proxies", place: Place::Service, needs: Some("shoal.https") },
+    Known { name: "shoal.https.access-log", place: Place::Service, needs: Some("shoal.https") },
+    Known { name: "shoal.https.basic-auth", place: Place::Service, needs: Some("shoal.https") },
+    Known { name: "shoal.https.compress", place: Place::Service, needs: Some("shoal.https") },
+    Known { name: ANY_HEADER, place: Place::Service, needs: Some("shoal.https") },
+    Known { name: "shoal.https.hsts", place: Place::Service, needs: Some("shoal.https") },
+    Known { name: "shoal.https.keep-alive", place: Place::Service, needs: Some("shoal.https") },
+    Known { name: "shoal.https.proxy-protocol", place: Place::Service, needs: Some("shoal.https") },
+    Known { name: "shoal.https.redirect", place: Place::Service, needs: Some("shoal.https") },
+    Known { name: "shoal.https.strip-prefix", place: Place::Service, needs: Some("shoal.https") },
     Known { name: "shoal.canary", place: Place::Service, needs: None },
     Known { name: "shoal.canary.for", place: Place::Service, needs: Some("shoal.canary") },
     Known { name: "shoal.canary.max-error-rate", place: Place::Service, needs: Some("shoal.canary") },
@@ -156,6 +168,7 @@ fn limited(mut warnings: Vec<String>) -> Vec<String> {
 
 /// Returns the end of the warning about a label, or `None` if the label works or is meant for another program.
 fn reason(place: Place, key: &str, labels: &BTreeMap<&str, &str>) -> Option<String> {
+    let key = if key.starts_with(HEADER_LABEL_PREFIX) { ANY_HEADER } else { key };
     let Some(known) = KNOWN.iter().find(|known| known.name == key) else {
         return match intended(key) {
             Some(name) => Some(format!(": did you mean {name}?")),
@@ -184,6 +197,10 @@ fn intended(key: &str) -> Option<&'static str> {
     let mut names = KNOWN.iter().map(|known| known.name);
     if !key.starts_with(PREFIX) {
         return typos::closest(key, names, 1);
+    }
+
+    if key.starts_with("shoal.https.header") {
+        return Some(ANY_HEADER);
     }
 
     let last_part = key.rsplit('.').next();

@@ -19,6 +19,7 @@ pub mod lenient;
 pub mod paths;
 pub mod problems;
 pub mod release;
+pub mod requests;
 pub mod resources;
 pub mod schedules;
 pub mod services;

@@ -112,6 +112,19 @@ pub struct BuildOptions<'a> {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
+pub struct RequestLogOptions<'a> {
+    pub tail: usize,
+    pub service: Option<&'a str>,
+    pub only_errors: bool,
+    pub since: Option<&'a str>,
+    pub until: Option<&'a str>,
+    pub node: Option<&'a str>,
+    pub text: Option<&'a str>,
+    /// The cursor of the previous response.
+    pub after: Option<&'a str>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
 pub struct AuditOptions<'a> {
     pub tail: usize,
     pub since: Option<&'a str>,

@@ -125,7 +125,10 @@ impl Intent {
         self.changes += 1;
         if key.kind().is_some_and(|kind| {
             kind.is_trust_data()
-                || matches!(kind, Kind::Part | Kind::ContentVersion | Kind::HttpsCertificate | Kind::BackupSchedule)
+                || matches!(
+                    kind,
+                    Kind::Secret | Kind::Part | Kind::ContentVersion | Kind::HttpsCertificate | Kind::BackupSchedule
+                )
         }) {
             self.trust_changes += 1;
         }

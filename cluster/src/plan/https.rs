@@ -10,7 +10,10 @@ use itertools::Itertools;
 
 use crate::id::ServiceId;
 use crate::intent::model::node::NodeIntent;
+use crate::intent::model::object::ObjectName;
 use crate::intent::model::service::Service;
+use crate::intent::model::service::https::options::{BASIC_AUTH_LABEL, OptionError};
+use crate::intent::model::service::https::passwords::PasswordError;
 use crate::intent::model::service::https::{HTTPS_LABEL, LabelError, Route, Target};
 use crate::name::Name;
 
@@ -42,6 +45,15 @@ pub struct Claim {
 pub enum HttpsError {
     #[error(transparent)]
     Label(#[from] LabelError),
+    #[error(transparent)]
+    Option(#[from] OptionError),
+    #[error(
+        "the label {BASIC_AUTH_LABEL} must name an existing secret: create one with `htpasswd -nB USER | shoal secret \
+         create NAME -`"
+    )]
+    NoPasswords,
+    #[error("secret {secret} cannot be used for {BASIC_AUTH_LABEL}: {reason}; use the output of `htpasswd -nB USER`")]
+    Passwords { secret: ObjectName, reason: PasswordError },
     #[error("the service is too large to store with its HTTPS routes: remove some routes, labels or variables")]
     TooLarge,
     #[error("a job cannot have the label {HTTPS_LABEL}: use a replicated or global service")]
@@ -95,6 +107,17 @@ impl Https {
     /// Returns the host names of all routes, in order and without duplicates.
     pub fn hosts(&self) -> impl Iterator<Item = &str> {
         self.routes.keys().map(|route| route.host.as_str()).dedup()
+    }
+
+    /// Returns the host of the routes for a name: the name itself, or else its wildcard.
+    pub fn matching_host(&self, name: &str) -> Option<&str> {
+        let name = name.to_ascii_lowercase();
+        if let Some(exact) = self.hosts().find(|host| *host == name) {
+            return Some(exact);
+        }
+
+        let (_, parent) = name.split_once('.')?;
+        self.hosts().find(|host| host.strip_prefix("*.") == Some(parent))
     }
 
     /// Returns the services that hold a route of a host, in order of id and without duplicates.

@@ -8,12 +8,13 @@ use shoal_api::audit::AuditEntries;
 use shoal_api::dashboard::{Link, NewLink};
 use shoal_api::firewall::FirewallFix;
 use shoal_api::problems::Problem;
+use shoal_api::requests::RequestEntries;
 use shoal_api::resources::{ClusterContainers, ClusterResources};
 use shoal_api::services::LOG_FILTERS_HEADER;
 use shoal_api::status::{Conflict, Status, Stored};
 use shoal_cluster::reports::usage::Usage;
 
-use crate::options::{AuditOptions, Filters, LogOptions, LogSource, UsageScope};
+use crate::options::{AuditOptions, Filters, LogOptions, LogSource, RequestLogOptions, UsageScope};
 use crate::streams::{Connection, Log, Messages};
 use crate::{Client, Result};
 
@@ -115,6 +116,21 @@ impl Client {
             .query_each("user", options.user)
             .query_each("node", options.node)
             .query_each("text", options.text)
+            .parse()
+            .await
+    }
+
+    /// Reads the logs of the HTTPS proxies.
+    pub async fn request_log(&self, options: RequestLogOptions<'_>) -> Result<RequestEntries> {
+        self.get(&["shoal", "requests"])
+            .query("tail", options.tail)
+            .query("errors", options.only_errors)
+            .query_each("service", options.service)
+            .query_each("since", options.since)
+            .query_each("until", options.until)
+            .query_each("node", options.node)
+            .query_each("text", options.text)
+            .query_each("after", options.after)
             .parse()
             .await
     }

@@ -1,21 +1,25 @@
-//! Checks the HTTPS routes of a service for conflicts, and records when each route was claimed.
+//! Checks the HTTPS routes and options of a service, and records when each route was claimed.
 
 use alloc::vec::Vec;
 
 use crate::control::Context;
 use crate::control::upgrade::check_format;
-use crate::intent::model::service::https::HTTPS_LABEL;
+use crate::intent::model::object::{Data, DataKind};
+use crate::intent::model::service::https::options::BASIC_AUTH_LABEL;
+use crate::intent::model::service::https::{HTTPS_LABEL, passwords};
 use crate::intent::model::service::network::Protocol;
 use crate::intent::model::service::{Service, ServiceSpec};
 use crate::io::CommandError;
 use crate::plan::https::{HTTP_PORT, HTTPS_PORT, Https, HttpsError};
 use crate::rules::Rules;
+use crate::signer::vault::Plain;
 
 /// Rejects routes that the service cannot have, and published ports that the HTTPS proxy uses.
 ///
 /// A conflict that the service already had, for example after a network partition, is not an error.
 pub(super) fn check(ctx: &Context, current: Option<&Service>, spec: &ServiceSpec) -> Result<(), CommandError> {
     check_published(ctx, current, spec)?;
+    check_options(ctx, current, spec)?;
 
     // A label that an earlier release has stored must not block updates.
     let is_inherited =
@@ -35,6 +39,38 @@ pub(super) fn claimed_since(ctx: &Context, current: Option<&Service>, spec: &Ser
     routes.into_iter().map(|(route, _)| since(route)).collect()
 }
 
+/// Returns `true` if a service takes its users from this secret.
+pub(super) fn uses_passwords(ctx: &Context, spec: &ServiceSpec, secret: &Data) -> bool {
+    spec.password_secret(ctx.intent.data(DataKind::Secret)).is_some_and(|used| used.id == secret.id)
+}
+
+pub(super) fn check_passwords(secret: &Data, plain: &Plain) -> Result<(), HttpsError> {
+    passwords::parse(&plain.0).map(drop).map_err(|reason| HttpsError::Passwords { secret: secret.name.clone(), reason })
+}
+
+/// Rejects new options that are invalid, or that the nodes of an earlier release would ignore.
+fn check_options(ctx: &Context, current: Option<&Service>, spec: &ServiceSpec) -> Result<(), CommandError> {
+    let before = current.map(|service| service.spec.https_options()).unwrap_or_default();
+    let options = spec.https_options();
+    if let Some(error) = options.errors.iter().find(|error| !before.errors.contains(error)) {
+        return Err(HttpsError::from(error.clone()).into());
+    }
+    if options != before && options != Default::default() {
+        check_format(ctx, Rules::V16)?;
+    }
+
+    let keeps_secret = before.needs_password
+        && current.is_some_and(|old| old.spec.labels.get(BASIC_AUTH_LABEL) == spec.labels.get(BASIC_AUTH_LABEL));
+    if options.needs_password && !keeps_secret {
+        let secret = spec.password_secret(ctx.intent.data(DataKind::Secret)).ok_or(HttpsError::NoPasswords)?;
+        // The contents may not have arrived yet. Each node checks them again, and reports a problem.
+        if let Some(plain) = ctx.intent.encrypted().open(&secret.id, &ctx.own, &*ctx.config.signer) {
+            check_passwords(secret, &plain)?;
+        }
+    }
+    Ok(())
+}
+
 fn check_routes(ctx: &Context, current: Option<&Service>, spec: &ServiceSpec) -> Result<(), CommandError> {
     let routes = spec.https_routes().map_err(HttpsError::from)?;
     if routes.is_empty() {
@@ -46,7 +82,8 @@ fn check_routes(ctx: &Context, current: Option<&Service>, spec: &ServiceSpec) ->
     if spec.task.container.host_network {
         return Err(HttpsError::HostNetwork.into());
     }
-    check_format(ctx, Rules::V15)?;
+    let has_wildcard = routes.iter().any(|(route, _)| route.is_wildcard());
+    check_format(ctx, if has_wildcard { Rules::V16 } else { Rules::V15 })?;
 
     let others = || ctx.intent.services().filter(|other| current.is_none_or(|own| own.id != other.id));
     let before: Vec<_> = current.into_iter().flat_map(Service::https_claims).map(|(route, ..)| route).collect();

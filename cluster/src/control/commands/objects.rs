@@ -4,7 +4,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use super::{check_index, contents, deployments, services};
+use super::{check_index, contents, deployments, https, services};
 use crate::control::Context;
 use crate::control::trust::{keys, retention};
 use crate::control::upgrade::{check_format, check_understood};
@@ -113,6 +113,9 @@ pub(super) fn update_data(
     let current = find(kind.word(), ctx.intent.data(kind), id)?.clone();
     let spec = DataSpec { bytes: check_size(ctx, kind, &current.name, plain)?, ..current.spec };
     check_understood(ctx, &Key::object(kind.kind(), &current.name))?;
+    if ctx.intent.services().any(|service| https::uses_passwords(ctx, &service.spec, &current)) {
+        https::check_passwords(&current, plain)?;
+    }
 
     let affected: Vec<Service> =
         ctx.intent.services().filter(|service| follows_update(ctx, service, id)).cloned().collect();
@@ -213,6 +216,10 @@ pub(super) fn remove_data(ctx: &mut Context, kind: DataKind, id: &ObjectId) -> R
     let mounts_file =
         |spec: &ServiceSpec| spec.task.container.files.iter().any(|file| file.kind == kind && file.name == name);
     check_unused(ctx, kind.word(), &name, mounts_file)?;
+    // The proxy follows the newest labels, even after an automatic rollback.
+    if let Some(user) = ctx.intent.services().find(|service| https::uses_passwords(ctx, &service.spec, &data)) {
+        return Err(CommandError::ObjectInUse { what: kind.word(), name, services: user.spec.name.to_string() });
+    }
 
     // A deployment leaves the contents for a rollback, unless several objects have the name.
     let key = Key::object(kind.kind(), &name);

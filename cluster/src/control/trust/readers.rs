@@ -1,6 +1,6 @@
 //! Grants each worker the keys of the secrets and configs that its tasks need now, or would need if one node failed.
-//! Workers that terminate TLS also get the keys of all certificates, and the node of a volume gets the credentials for
-//! its backups.
+//! Workers that terminate TLS also get the keys of all certificates and password files, and the node of a volume gets
+//! the credentials for its backups.
 //!
 //! Keys for current tasks are granted in the turn in which the plan changes. Standby keys need one forecast per node
 //! that could fail, so that work is spread over several turns. Keys are withdrawn only after all forecasts are done.
@@ -14,6 +14,7 @@ use crate::control::Context;
 use crate::id::{NodeId, ObjectId, ServiceId};
 use crate::intent::key::Key;
 use crate::intent::model::contents::ContentRef;
+use crate::intent::model::object::DataKind;
 use crate::intent::trust::keyring::Purpose;
 use crate::mutation::{self, Mutation};
 use crate::plan::https::terminates_tls;
@@ -137,10 +138,13 @@ impl Readers {
         }
     }
 
-    /// Grants the workers that terminate TLS the keys of all certificates.
+    /// Grants the workers that terminate TLS the keys of all certificates and password files.
     fn grant_certificates(&mut self, ctx: &mut Context) {
-        let stored = ctx.intent.certificates().stored.clone();
-        if stored.is_empty() {
+        let secrets = ctx.intent.data(DataKind::Secret);
+        let passwords = ctx.intent.services().filter_map(|service| service.spec.password_secret(secrets));
+        let mut ids: Vec<ObjectId> = passwords.map(|secret| secret.id).collect();
+        ids.extend(ctx.intent.certificates().stored.iter().map(|certificate| certificate.contents));
+        if ids.is_empty() {
             return;
         }
 
@@ -149,7 +153,7 @@ impl Readers {
             |node: &NodeId| !ctx.intent.role_log().manages(*node, false) && !ctx.intent.out().contains_key(node);
         let workers: Vec<NodeId> = labelled.map(|node| node.node).filter(is_worker).collect();
 
-        for id in stored.iter().map(|certificate| certificate.contents) {
+        for id in ids {
             let current = ctx.intent.encrypted().current(&id);
             let Some(content) = current.filter(|content| self.rings.contains(&content.ring)) else { continue };
 

@@ -2,6 +2,9 @@
 //!
 //! The label is a comma-separated list of `HOST[/PATH]:PORT[/h2c]`. See `docs/guides/https.md`.
 
+pub mod options;
+pub mod passwords;
+
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt;
@@ -22,7 +25,7 @@ const QUOTED_CHARS_MAX: usize = 80;
 /// A host name and a path prefix. Only one service can hold a route.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Route {
-    /// The host name in lower case.
+    /// The host name in lower case. A wildcard such as `*.example.com` matches exactly one label.
     pub host: String,
     /// The path prefix without a trailing slash. It is empty for the whole host.
     pub path: String,
@@ -44,6 +47,12 @@ pub struct Target {
 pub struct LabelError {
     route: String,
     reason: &'static str,
+}
+
+impl Route {
+    pub fn is_wildcard(&self) -> bool {
+        self.host.starts_with("*.")
+    }
 }
 
 impl fmt::Display for Route {
@@ -104,8 +113,9 @@ fn parse_route(text: &str) -> Result<(Route, Target), &'static str> {
 }
 
 fn parse_host(host: &str) -> Result<String, &'static str> {
-    if host.contains('*') {
-        return Err("wildcards are not supported, so list each host name");
+    let name = host.strip_prefix("*.").filter(|parent| parent.contains('.')).unwrap_or(host);
+    if name.contains('*') {
+        return Err("a wildcard must be the whole first label, with at least two more labels, as in *.example.com");
     }
     if !host.is_ascii() {
         return Err("an international host name must be written in Punycode (xn--)");
@@ -117,7 +127,7 @@ fn parse_host(host: &str) -> Result<String, &'static str> {
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
-    if host.len() > HOST_BYTES_MAX || !host.split('.').all(is_valid) {
+    if host.len() > HOST_BYTES_MAX || !name.split('.').all(is_valid) {
         return Err("the host name is not a valid DNS name");
     }
     if host.rsplit('.').next().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit())) {
@@ -170,7 +180,10 @@ mod tests {
             ("a.test:+80", "1 to 65535"),
             ("a.test:65536", "1 to 65535"),
             ("a.test:80/api", "before the port"),
-            ("*.a.test:80", "wildcards"),
+            ("*.test:80", "wildcard"),
+            ("*a.b.test:80", "wildcard"),
+            ("*.*.a.test:80", "wildcard"),
+            ("a.*.b.test:80", "wildcard"),
             ("bücher.test:80", "Punycode"),
             (":80", "valid DNS name"),
             ("a..test:80", "valid DNS name"),
