@@ -447,7 +447,7 @@ impl Driver {
             let store = Arc::clone(&self.store);
             self.on_disk(events, move || store.lock().end_recovery()).await?;
             // The damaged log can contain any of the destroyed versions.
-            self.erasure = Default::default();
+            self.erasure = Erasure::new(self.core.intent());
         }
 
         // The log keeps deleted records until it is rewritten.
