@@ -39,6 +39,7 @@ mod join_token;
 mod lock;
 pub mod login;
 mod logs;
+mod machines;
 pub mod manual;
 mod messages;
 mod network;
@@ -237,7 +238,10 @@ pub enum ClientCommand {
     /// Show who changed the cluster, ran commands or read logs.
     #[command(after_help = examples::AUDIT)]
     Audit(audit::AuditArgs),
-    /// Show the progress of an upgrade, and control whether nodes can still be downgraded.
+    /// Upgrade all nodes, or show the progress of an upgrade.
+    ///
+    /// With --to, the command upgrades one node at a time through SSH, while the containers keep running. A node that
+    /// does not come back returns to its old binary, and the command stops. Run it again to continue.
     #[command(after_help = examples::UPGRADE)]
     Upgrade(upgrade::UpgradeArgs),
     /// List conflicting writes made by nodes that could not reach each other.
@@ -414,7 +418,7 @@ async fn execute(command: ClientCommand, selection: &TargetArgs) -> anyhow::Resu
         ClientCommand::Secret(command) => data::run(ObjectKind::Secret, command, &client, &mut output).await,
         ClientCommand::Config(command) => data::run(ObjectKind::Config, command, &client, &mut output).await,
         ClientCommand::Cert(command) => cert::run(command, &client, &mut output).await,
-        ClientCommand::Node(command) => node::run(command, &client, &mut output).await,
+        ClientCommand::Node(command) => node::run(command, &target, &client, &mut output).await,
         ClientCommand::Doctor => doctor::run(&client, &mut output).await,
         ClientCommand::Failover(command) => failover::run(command, &client, &mut output).await,
         ClientCommand::Conflicts(args) => conflicts::run(&args, &client, &mut output).await,
@@ -424,7 +428,7 @@ async fn execute(command: ClientCommand, selection: &TargetArgs) -> anyhow::Resu
         ClientCommand::Dashboard(args) => dashboard::run(&args, &target, &client, &mut output).await,
         ClientCommand::Alert(command) => alert::run(command, &client, &mut output).await,
         ClientCommand::Audit(args) => audit::run(&args, &client, &mut output).await,
-        ClientCommand::Upgrade(args) => upgrade::run(&args, &client, &mut output).await,
+        ClientCommand::Upgrade(args) => upgrade::run(&args, &target, &client, &mut output).await,
         ClientCommand::Login(args) => login::run(args, &client, &mut output).await,
         ClientCommand::Leave { force } => node::leave(force, &client, &mut output).await,
         ClientCommand::JoinToken(args) => join_token::run(&args, &client, &mut output).await,

@@ -86,6 +86,7 @@ fn main() -> Result<ExitCode> {
         Suite::new("disks", disks::tests()),
         Suite::new("logs", logs::tests()),
         Suite::new("remote", remote::tests()),
+        Suite::new("upgrade/ssh", remote::tests_of_upgrades()),
         Suite::new("admission", admission::tests()),
         Suite::new("addresses", addresses::tests()),
         Suite::new("security", security::tests()),

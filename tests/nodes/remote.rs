@@ -6,12 +6,14 @@ mod adding;
 mod connecting;
 mod machines;
 mod transfers;
+mod upgrading;
 
 use crate::support::harness::{self, named_by_function};
 use machines::Machines;
 
 const TESTS: &[(&str, harness::Test<Machines>)] = named_by_function![
     adding::failed_steps_leave_the_host_clean,
+    adding::machine_gets_what_it_lacks,
     adding::killed_client_leaves_the_host_clean,
     adding::three_commands_create_a_cluster,
     connecting::docker_needs_only_shoal_on_the_host,
@@ -28,4 +30,8 @@ const TESTS: &[(&str, harness::Test<Machines>)] = named_by_function![
 
 pub(crate) fn tests() -> Vec<harness::Trial> {
     harness::sharing(TESTS, Machines::create)
+}
+
+pub(crate) fn tests_of_upgrades() -> Vec<harness::Trial> {
+    vec![harness::trial("upgrading::five_nodes_upgrade_and_reboot", upgrading::five_nodes_upgrade_and_reboot)]
 }

@@ -87,7 +87,7 @@ fn trial(commit: &'static str, format: u64, name: &str, test: Test) -> harness::
     })
 }
 
-fn released_binary(commit: &str) -> Result<PathBuf> {
+pub(crate) fn released_binary(commit: &str) -> Result<PathBuf> {
     let output =
         Command::new("../.ci/released").args(["--for-tests", "--no-build", commit]).output().context(".ci/released")?;
     if !output.status.success() {

@@ -264,7 +264,18 @@ Examples:
   shoal node add root@192.0.2.3
 
   # Add a worker that has a different processor than this machine
-  shoal node add --role worker --binary ./shoal-aarch64 pi@192.0.2.4";
+  shoal node add --role worker --binary ./shoal-0.3.0-aarch64-linux.tar.gz pi@192.0.2.4
+
+  # Add a machine that runs ufw or firewalld
+  shoal node add --fix-firewall root@192.0.2.5";
+
+pub(super) const NODE_REBOOT: &str = "\
+Examples:
+  # Reboot the machines that have installed a new kernel
+  shoal node reboot --all --if-required
+
+  # Reboot node2, although a database has its volume there
+  shoal node reboot --force node2";
 
 pub(super) const CONTEXT_CREATE: &str = "\
 Examples:
@@ -492,6 +503,9 @@ Examples:
 
 pub(super) const UPGRADE: &str = "\
 Examples:
+  # Upgrade all nodes, each with the package for its architecture
+  shoal upgrade --to shoal_0.3.0_amd64.deb --to shoal_0.3.0_arm64.deb
+
   # Show which nodes still run an older release
   shoal upgrade
 

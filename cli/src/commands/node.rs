@@ -2,6 +2,7 @@
 
 pub(super) mod add;
 mod drain;
+mod reboot;
 
 use std::process::ExitCode;
 
@@ -20,6 +21,7 @@ use super::join_token::Role;
 use super::objects::{self, ListArgs};
 use super::output::Output;
 use super::service::{TaskListArgs, all_services, labels, tasks_where};
+use crate::remote::target::Target;
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
@@ -41,6 +43,12 @@ pub enum NodeCommand {
     /// a service would stop without your consent. The exit status is 0 only if the machine is safe to reboot.
     #[command(after_help = examples::NODE_DRAIN)]
     Drain(drain::DrainArgs),
+    /// Reboot machines through SSH, one at a time.
+    ///
+    /// Tasks move to other nodes while a machine shuts down. The command waits for the node and all services to recover
+    /// before it continues, and asks before it stops a service that cannot move.
+    #[command(after_help = examples::NODE_REBOOT)]
+    Reboot(reboot::RebootArgs),
     /// Promote nodes to managers.
     Promote {
         /// Node names or IDs.
@@ -174,12 +182,18 @@ async fn store(args: &NodeUpdateArgs, client: &Client) -> anyhow::Result<Stored>
     anyhow::bail!("cannot update node {}: other clients changed it {ATTEMPTS_MAX} times in a row, try again", args.node)
 }
 
-pub(super) async fn run(command: NodeCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(
+    command: NodeCommand,
+    target: &Target,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<ExitCode> {
     match command {
         NodeCommand::Add(_) => unreachable!("`node add` runs before a node is selected"),
         NodeCommand::Ls(args) => list(&args, client, output).await,
         NodeCommand::Update(args) => update(&args, client, output).await,
         NodeCommand::Drain(args) => drain::run(&args, client, output).await,
+        NodeCommand::Reboot(args) => reboot::run(&args, target, client, output).await,
         NodeCommand::Promote { nodes } => set_role(nodes, Role::Manager, client, output).await,
         NodeCommand::Demote { nodes } => set_role(nodes, Role::Worker, client, output).await,
         NodeCommand::Rm { nodes, force } => {

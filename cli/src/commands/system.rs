@@ -33,6 +33,9 @@ pub enum SystemCommand {
     Info(info::InfoArgs),
     /// Stream events of containers, images, services and nodes.
     Events(events::EventsArgs),
+    /// Print the service's unit and helper files as shell variables, for the upgrade script.
+    #[command(hide = true)]
+    HostFiles,
     #[command(flatten)]
     Host(HostCommand),
 }
@@ -61,6 +64,10 @@ pub fn run(command: SystemCommand, target: &TargetArgs) -> anyhow::Result<ExitCo
         }
         SystemCommand::Prune(args) => {
             super::with_node(target, async |client, output| disk::prune_all(&args, client, output).await)
+        }
+        SystemCommand::HostFiles => {
+            Output::new().verbatim(&super::machines::script::host_files())?;
+            Ok(ExitCode::SUCCESS)
         }
         SystemCommand::Info(args) => super::run(ClientCommand::Info(args), target),
         SystemCommand::Events(args) => super::run(ClientCommand::Events(args), target),

@@ -1,17 +1,35 @@
-//! `shoal upgrade` shows the progress of an upgrade and controls whether nodes can still be downgraded.
+//! `shoal upgrade` upgrades all nodes, shows the progress, and controls whether nodes can still be downgraded.
 
+mod rolling;
+
+use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Args;
 use shoal_api::error::ErrorCode;
 use shoal_api::status::{NodeBehind, UpgradeStatus};
+use shoal_api::units::parse_duration;
 use shoal_client::{Client, ClientError};
 
+use super::machines::health::Cluster;
 use super::output::Output;
 use super::table::table;
+use crate::remote::host::SshHost;
+use crate::remote::target::Target;
 
 #[derive(Debug, Args)]
 pub struct UpgradeArgs {
+    /// Install this build on all nodes: a Debian package, an archive, a binary, or a directory with the files of a
+    /// release (repeatable, for several architectures). Implies --hold, unless you pass --finish.
+    #[arg(long, value_name = "PACKAGE")]
+    to: Vec<PathBuf>,
+    /// SSH address of a machine that the command does not find by itself (repeatable).
+    #[arg(long, value_name = "USER@HOST", requires = "to")]
+    ssh: Vec<SshHost>,
+    /// Time that each node gets to come back, before it returns to its old binary.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "3m", requires = "to")]
+    timeout: Duration,
     /// Keep the current data format even after all nodes are upgraded, so that they can still be downgraded.
     #[arg(long, conflicts_with = "finish")]
     hold: bool,
@@ -20,7 +38,17 @@ pub struct UpgradeArgs {
     finish: bool,
 }
 
-pub(super) async fn run(args: &UpgradeArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(
+    args: &UpgradeArgs,
+    target: &Target,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<ExitCode> {
+    if !args.to.is_empty() {
+        rolling::run(args, &mut Cluster::new(target, client).await?, output).await?;
+        return Ok(ExitCode::SUCCESS);
+    }
+
     if args.hold || args.finish {
         client.hold_format(args.hold).await?;
     }

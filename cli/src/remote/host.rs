@@ -1,7 +1,7 @@
 //! Parses and prints the SSH address of a node: `ssh://[USER@]HOST[:PORT][/SOCKET]`.
 
 use std::fmt;
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::num::NonZeroU16;
 use std::str::FromStr;
 
@@ -26,6 +26,12 @@ pub struct SshHost {
 }
 
 impl SshHost {
+    /// Returns the host at an IP address, with the user and the port of another host.
+    pub fn at(address: IpAddr, like: Option<&Self>) -> Self {
+        let user = like.and_then(|host| host.user.clone());
+        Self { user, name: address.to_string(), port: like.and_then(|host| host.port), socket: None }
+    }
+
     /// Returns the arguments that select this host on the command line of `ssh`.
     pub fn arguments(&self) -> Vec<String> {
         let mut arguments = Vec::new();

@@ -14,15 +14,13 @@ use super::host::SshHost;
 /// Marks the lines that the remote command writes for the client. Login scripts can print other lines.
 pub const MESSAGE_PREFIX: &str = "shoal-ssh: ";
 
-const OPTIONS: [&str; 5] = [
-    "ConnectTimeout=10",
-    "ServerAliveInterval=5",
-    "ServerAliveCountMax=4",
-    "ClearAllForwardings=yes",
-    "RemoteCommand=none",
-];
-/// Timeout for logging in and starting the command, unless the user has to answer a prompt.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(45);
+const OPTIONS: [&str; 2] = ["ClearAllForwardings=yes", "RemoteCommand=none"];
+/// The `ConnectTimeout` for users who have not set it.
+const CONNECT_SECONDS: u32 = 10;
+/// OpenSSH's default for `ServerAliveCountMax`.
+const OPENSSH_ALIVE_COUNT: u32 = 3;
+/// The minimum time for logging in and starting the command, after the connection is established.
+const LOGIN_SECONDS: u32 = 35;
 /// Time that the remote command gets to clean up after its input has ended.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(150);
 /// Time to wait for the end of standard error. A `ProxyCommand` can keep the pipe open after `ssh` has exited.
@@ -57,6 +55,11 @@ impl Exit {
             ["Permission denied", "Host key verification failed"].iter().any(|text| self.message.contains(text));
         let can_ask = || std::fs::File::open("/dev/tty").is_ok() || std::env::var_os("SSH_ASKPASS").is_some();
         self.status == Some(SSH_FAILED) && is_refused && can_ask()
+    }
+
+    /// Returns `true` if the login succeeded, and the remote command failed.
+    pub fn is_from_command(&self) -> bool {
+        self.status.is_some_and(|status| status != 0 && status != SSH_FAILED)
     }
 
     pub fn is_command_missing(&self) -> bool {
@@ -94,14 +97,15 @@ impl RemoteCommand {
     /// Starts a command, writes `input` to it, and waits for its first message.
     pub async fn start(host: &SshHost, words: &[&str], input: &[u8], prompts: Prompts) -> Result<Self, Exit> {
         let failed = |message| Exit { status: None, message };
-        let mut command = Self::spawn(host, words, prompts)
+        let settings = Settings::of(host).await;
+        let mut command = Self::spawn(host, &settings, words, prompts)
             .map_err(|error| failed(format!("cannot run ssh ({error}): is the OpenSSH client installed?")))?;
 
         let greeting = async {
             command.input.write_all(input).await.ok()?;
             command.message().await
         };
-        let limit = if prompts == Prompts::Allowed { Duration::MAX } else { LOGIN_TIMEOUT };
+        let limit = if prompts == Prompts::Allowed { Duration::MAX } else { settings.start_timeout() };
         match timeout(limit, greeting).await {
             Ok(Some(_)) => Ok(command),
             Ok(None) => Err(command.finish().await),
@@ -109,9 +113,12 @@ impl RemoteCommand {
         }
     }
 
-    fn spawn(host: &SshHost, words: &[&str], prompts: Prompts) -> io::Result<Self> {
+    fn spawn(host: &SshHost, settings: &Settings, words: &[&str], prompts: Prompts) -> io::Result<Self> {
         let mut ssh = Command::new("ssh");
         ssh.args(["-T", "-a", "-x"]).args(OPTIONS.iter().flat_map(|option| ["-o", option]));
+        for option in settings.missing_timeouts() {
+            ssh.arg("-o").arg(option);
+        }
         if prompts == Prompts::Forbidden {
             ssh.args(["-o", "BatchMode=yes"]);
             detach_from_terminal(&mut ssh);
@@ -173,8 +180,66 @@ pub fn quote(word: &str) -> String {
     shlex::try_quote(word).expect("addresses and embedded files contain no NUL bytes").into_owned()
 }
 
-/// Returns the name or address that `ssh` connects to, after it has applied the user's configuration.
-pub async fn real_name(host: &SshHost) -> Option<String> {
-    let output = Command::new("ssh").arg("-G").args(host.arguments()).stdin(Stdio::null()).output().await.ok()?;
-    String::from_utf8_lossy(&output.stdout).lines().find_map(|line| line.strip_prefix("hostname ").map(str::to_owned))
+/// The user's SSH configuration for a host, as `ssh -G` prints it.
+pub struct Settings(String);
+
+impl Settings {
+    /// If `ssh` fails, the settings are empty. The attempt to connect then reports the reason.
+    pub async fn of(host: &SshHost) -> Self {
+        let mut ssh = Command::new("ssh");
+        let output = ssh.arg("-G").args(host.arguments()).stdin(Stdio::null()).kill_on_drop(true).output().await;
+        Self(output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default())
+    }
+
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))
+    }
+
+    fn number(&self, name: &str) -> Option<u32> {
+        self.get(name)?.parse().ok()
+    }
+
+    /// Returns options for the timeouts that the user has not set. Without them, a dead host would block a command.
+    fn missing_timeouts(&self) -> Vec<String> {
+        let mut options = Vec::new();
+        if self.number("connecttimeout").is_none() {
+            options.push(format!("ConnectTimeout={CONNECT_SECONDS}"));
+        }
+        if self.number("serveraliveinterval").unwrap_or(0) == 0 {
+            // A host that may take long to accept a connection may also take long to answer.
+            let interval = self.number("connecttimeout").unwrap_or(0).max(CONNECT_SECONDS) / 2;
+            options.push(format!("ServerAliveInterval={interval}"));
+            if self.number("serveralivecountmax").is_none_or(|count| count == OPENSSH_ALIVE_COUNT) {
+                options.push("ServerAliveCountMax=4".to_owned());
+            }
+        }
+        options
+    }
+
+    /// Returns the time for connecting, logging in and starting a command.
+    fn start_timeout(&self) -> Duration {
+        let connect = self.number("connecttimeout").unwrap_or(CONNECT_SECONDS);
+        if connect == 0 {
+            return Duration::MAX;
+        }
+
+        let attempts = self.number("connectionattempts").unwrap_or(1);
+        Duration::from_secs(u64::from(connect) * u64::from(attempts) + u64::from(connect.max(LOGIN_SECONDS)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_of_the_user_have_priority() {
+        let unset = Settings("connecttimeout none\nserveraliveinterval 0\nserveralivecountmax 3\n".to_owned());
+        assert_eq!(unset.missing_timeouts(), ["ConnectTimeout=10", "ServerAliveInterval=5", "ServerAliveCountMax=4"]);
+        assert_eq!(unset.start_timeout().as_secs(), 45);
+
+        let slow = Settings("connecttimeout 120\nconnectionattempts 2\nserveraliveinterval 30\n".to_owned());
+        assert!(slow.missing_timeouts().is_empty());
+        assert_eq!(slow.start_timeout().as_secs(), 360);
+    }
 }

@@ -13,6 +13,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 pub struct Standing {
+    /// The node's ID, which is empty outside a cluster.
+    pub id: String,
     pub name: String,
     pub state: LocalNodeState,
     /// The cluster's ID. A locked node does not report it.
@@ -31,6 +33,7 @@ impl Standing {
 
         let cluster = swarm.cluster.unwrap_or_default();
         Ok(Self {
+            id: swarm.node_id.unwrap_or_default(),
             name,
             state: swarm.local_node_state.unwrap_or(LocalNodeState::EMPTY),
             cluster: cluster.id,

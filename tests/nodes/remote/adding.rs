@@ -37,6 +37,23 @@ pub(crate) fn failed_steps_leave_the_host_clean(machines: &mut Machines) -> Resu
     Ok(())
 }
 
+/// The machine has another architecture and no nftables. Scripts stand in for `uname` and `apt-get`.
+pub(crate) fn machine_gets_what_it_lacks(machines: &mut Machines) -> Result<()> {
+    let prepare = r#"mv /usr/sbin/nft /usr/sbin/nft.packaged; cd /usr/local/bin
+        printf '#!/bin/sh\nif [ "$1" = -m ]; then echo riscv64; else echo Linux; fi\n' >uname
+        printf '#!/bin/sh\n[ -e /run/online ] && mv /usr/sbin/nft.packaged /usr/sbin/nft\n' >apt-get
+        chmod +x uname apt-get"#;
+    machines.on(0, prepare)?;
+    let printed = machines.fails("shoal node add one", "Install the package nftables")?;
+    ensure!(!printed.contains("Copying"), "{printed}");
+
+    machines.on(0, "touch /run/online")?;
+    let printed = machines.fails("shoal node add --binary /bin/true one", "a build of shoal for riscv64")?;
+    contains(&printed, "nftables stays installed")?;
+    machines.fails("env -u SHOAL_NODE_BINARY shoal node add one", "riscv64-linux.tar.gz with --binary")?;
+    machines.on(0, "nft list tables; rm /run/online /usr/local/bin/{uname,apt-get}").map(drop)
+}
+
 pub(crate) fn killed_client_leaves_the_host_clean(machines: &mut Machines) -> Result<()> {
     machines.grow(1)?;
     let before = machines.on(1, INVENTORY)?;
@@ -58,6 +75,8 @@ pub(crate) fn three_commands_create_a_cluster(machines: &mut Machines) -> Result
     let nodes = "shoal node ls --format '{{.Hostname}} {{.Status}}' | sort | xargs";
     until("all nodes are ready", || machines.prints(nodes, "one Ready three Ready two Ready"))?;
     machines.prints("shoal context inspect cluster | jq '.[0].Hosts | length'", "3")?;
+
+    machines.prints("shoal node inspect two | jq '.[0].Spec.Labels[\"shoal.ssh\"]'", "ssh://ada@two:22")?;
 
     let installation = "cat /run/service.pid; stat -c '%i %y' /usr/local/bin/* /etc/systemd/system/shoal.*";
     let before = machines.on(2, installation)?;

@@ -1,4 +1,4 @@
-//! Three empty servers and a laptop. Each has its own network and mount namespaces (see the script `boot`).
+//! Empty servers and a laptop. Each has its own network and mount namespaces (see the script `boot`).
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -10,7 +10,7 @@ use crate::support::hosts::Hosts;
 use crate::support::{PROGRAM, TIMEOUT, inside, text, tool, until};
 
 pub(crate) const LAPTOP: usize = 3;
-const NAMES: [&str; 4] = ["one", "two", "three", "laptop"];
+const NAMES: [&str; 6] = ["one", "two", "three", "laptop", "four", "five"];
 /// The socket of the third server. Shell commands get it as `$ODD_SOCKET`.
 const ODD_SOCKET: &str = "/run/it's a;b&(c)*/api $.sock";
 
@@ -33,8 +33,12 @@ impl Drop for Running {
 
 impl Machines {
     pub(crate) fn create() -> Result<Self> {
-        let mut hosts = Hosts::create(Path::new(PROGRAM))?;
-        hosts.add(Path::new(PROGRAM))?;
+        Self::with_servers(3)
+    }
+
+    /// Creates the laptop and three to five servers.
+    pub(crate) fn with_servers(count: usize) -> Result<Self> {
+        let hosts = Hosts::with_count(count + 1, Path::new(PROGRAM))?;
         succeed(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(hosts.path("key")))?;
 
         // Most of a debug build is debug information, which would make every copy slow.

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, ensure};
 use clap::Args;
@@ -15,8 +16,14 @@ use shoal_client::models::MembershipRequest;
 use shoal_client::{Client, ClientError};
 use shoal_cluster::address::Pool;
 use shoal_cluster::name::Name;
+use tokio::time::sleep;
 
+use super::{NodeUpdateArgs, store};
+use crate::commands::doctor;
 use crate::commands::join_token::Role;
+use crate::commands::machines::discovery::{ADDRESS_LABEL, recorded_address};
+use crate::commands::machines::health::POLL_INTERVAL;
+use crate::commands::machines::script;
 use crate::commands::output::Output;
 use crate::remote::contexts::{self, Contexts, HOSTS_MAX};
 use crate::remote::host::SshHost;
@@ -28,6 +35,8 @@ use crate::remote::target::{Target, TargetArgs};
 /// The token is used immediately. The margin is for managers whose clocks differ.
 const TOKEN_VALID_MS: u64 = 10 * 60 * 1000;
 const SEEDS_MAX: usize = 8;
+/// Time that a new node and the cluster get to learn about each other.
+const LISTED_TIMEOUT: Duration = Duration::from_secs(30);
 /// The data directory of a node on this machine, unless it was started with another.
 const LOCAL_DATA: &str = "/var/lib/shoal";
 
@@ -48,9 +57,14 @@ pub struct AddArgs {
     /// IPv4 network for the tasks of all nodes. Only used when creating a cluster [default: 10.64.0.0/10].
     #[arg(long, value_name = "CIDR")]
     address_pool: Option<Pool>,
-    /// Linux build of shoal to install, if the machine has none [default: this program].
+    /// Build of shoal to install if the machine has none: a binary, an archive, a Debian package, or a directory with
+    /// the files of a release (repeatable). The build for the machine's architecture is used [default: this program,
+    /// or a release archive in its directory].
     #[arg(long, env = "SHOAL_NODE_BINARY", value_name = "FILE")]
-    binary: Option<PathBuf>,
+    binary: Vec<PathBuf>,
+    /// Add the rules that shoal needs to the machine's ufw or firewalld, and open the published ports.
+    #[arg(long)]
+    fix_firewall: bool,
     /// Do not check the machine with `shoal doctor`.
     #[arg(long)]
     skip_checks: bool,
@@ -90,16 +104,62 @@ pub(in crate::commands) async fn run(
     let client = Client::new(session.clone());
     let entered = enter(args, &client, manager.as_ref(), output).await;
 
+    let mut code = ExitCode::SUCCESS;
+    if let Ok(standing) = &entered {
+        let manager = manager.as_ref().map_or(&client, |manager| &manager.client);
+        if let Err(error) = record_address(manager, standing, &session.host).await {
+            output.warning(format!("cannot store the SSH address in the node's label {ADDRESS_LABEL}: {error:#}"));
+        }
+        if args.fix_firewall && !open_published_ports(&client, standing, output).await {
+            code = ExitCode::FAILURE;
+        }
+    }
+
     // The script on the host undoes the installation now, unless the node is in a cluster.
     let exit = session.finish().await;
     let step = if manager.is_some() { "Joining the cluster" } else { "Creating a cluster" };
     let standing = entered.map_err(|error| failure(args, step, &format!("{error:#}\n{}", exit.message)))?;
+    for line in exit.message.lines() {
+        if let Some(("warning", text)) = line.strip_prefix(ssh::MESSAGE_PREFIX).map(script::parse) {
+            output.warning(text);
+        }
+    }
 
     let is_saved = manager.is_none() || matches!(target, Target::Context(..));
     if standing.is_manager && is_saved {
         save(&target, &session.host, &standing, output).context("the node was added, but the context was not saved")?;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(code)
+}
+
+/// Stores the machine's SSH address for upgrades and reboots, unless the node already has an address.
+async fn record_address(manager: &Client, standing: &Standing, host: &SshHost) -> anyhow::Result<()> {
+    let started = Instant::now();
+    let node = loop {
+        match manager.node(&standing.id).await {
+            Err(error) if error.is_status(404) && started.elapsed() < LISTED_TIMEOUT => sleep(POLL_INTERVAL).await,
+            found => break found?,
+        }
+    };
+
+    if recorded_address(&node).is_none() {
+        let label_add = vec![format!("{ADDRESS_LABEL}={host}")];
+        store(&NodeUpdateArgs { label_add, node: standing.id.clone(), ..NodeUpdateArgs::default() }, manager).await?;
+    }
+    Ok(())
+}
+
+/// Opens the ports that the cluster publishes, which the node did not know before it joined. Returns `true` on success.
+async fn open_published_ports(client: &Client, standing: &Standing, output: &mut Output) -> bool {
+    let started = Instant::now();
+    while started.elapsed() < LISTED_TIMEOUT && !client.status().await.is_ok_and(|status| status.node.settled) {
+        sleep(POLL_INTERVAL).await;
+    }
+
+    doctor::fix_firewall(client, Some(&standing.name), output).await.unwrap_or_else(|error| {
+        output.warning(format!("the node was added, but its firewall may block published ports: {error:#}"));
+        false
+    })
 }
 
 fn failure(args: &AddArgs, step: &str, reason: &str) -> anyhow::Error {
@@ -197,7 +257,7 @@ async fn enter(
 async fn seeds(manager: &Manager, advertised: &str) -> Vec<String> {
     let mut candidates = Vec::new();
     if let Some(host) = ssh_host(&manager.client)
-        && let Some(name) = ssh::real_name(host).await
+        && let Some(name) = ssh::Settings::of(host).await.get("hostname")
         && let Some((_, port)) = advertised.rsplit_once(':')
     {
         candidates.push(if name.contains(':') { format!("[{name}]:{port}") } else { format!("{name}:{port}") });

@@ -5,130 +5,99 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
 use shoal_api::SOCKET;
-use shoal_api::units::progress_bar;
 use shoal_client::encoded;
 use shoal_cluster::address::Pool;
-use tokio::fs::File;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{AddArgs, failure};
+use crate::commands::machines::{package, script};
 use crate::commands::output::Output;
 use crate::remote::host::SshHost;
 use crate::remote::session::{READY, Session};
-use crate::remote::ssh::{Prompts, RemoteCommand, quote};
+use crate::remote::ssh::RemoteCommand;
 
 const SCRIPT: &str = include_str!("install.sh");
-const UNIT: &str = include_str!("../../../../../packaging/shoal.service");
-const DOCKER_SOCKET: &str = include_str!("../../../../../packaging/docker-socket");
-const DOCKER_SSH: &str = include_str!("../../../../../packaging/docker-ssh");
 
-/// Runs its arguments as root. It has only one line, because the login shell can be any shell.
-const AS_ROOT: &str = r#"[ "$(id -u)" = 0 ] && exec "$@"; exec sudo -n "$@""#;
-const CHUNK_BYTES: usize = 1 << 20;
-const BAR_CHARS: u64 = 30;
+/// The state of the conversation with the script.
+struct Progress {
+    step: String,
+    /// The node's address, including its socket.
+    host: SshHost,
+}
 
 /// Makes sure that a node runs on the host, and connects to it. If the node is not in a cluster when the session ends,
 /// the host undoes the installation.
 pub(super) async fn run(args: &AddArgs, pool: Option<Pool>, output: &mut Output) -> anyhow::Result<Session> {
-    let mut step = "Connecting".to_owned();
-    output.note(&format!("{step} to {}", args.host));
+    let mut progress = Progress { step: "Connecting".to_owned(), host: args.host.clone() };
+    output.note(&format!("Connecting to {}", args.host));
 
-    let script = script(args, pool);
-    let loader = format!(r#"eval "$(head -c {})""#, script.len());
-    let words = ["sh", "-c", AS_ROOT, "sh", "sh", "-c", &loader];
-    let start = |prompts| RemoteCommand::start(&args.host, &words, script.as_bytes(), prompts);
-    let started = match start(Prompts::Forbidden).await {
-        Err(exit) if exit.needs_prompt() => start(Prompts::Allowed).await,
-        started => started,
-    };
-    let mut command = started.map_err(|exit| {
-        let hint = "Log in as root, or as a user who can run sudo without a password.";
-        failure(args, &step, &format!("{exit}\n{}", if exit.message.contains("sudo") { hint } else { "" }))
-    })?;
-
-    match follow(args, &mut command, &mut step, output).await {
-        Ok(Some(host)) => Session::over(host, command).await,
-        Ok(None) => Err(failure(args, &step, &command.finish().await.to_string())),
-        Err(error) => Err(failure(args, &step, &format!("{error:#}\n{}", command.finish().await.message))),
-    }
-}
-
-/// Returns the script with its parameters. The braces make the shell reject a script that arrives incomplete.
-fn script(args: &AddArgs, pool: Option<Pool>) -> String {
-    let parameters = [
-        ("unit", UNIT.replace("/usr/libexec/", "/usr/local/libexec/")),
-        ("docker_socket", DOCKER_SOCKET.to_owned()),
-        ("docker_ssh", DOCKER_SSH.to_owned()),
-        ("socket", args.host.socket.clone().unwrap_or_default()),
-        ("pool", pool.map(|pool| pool.to_string()).unwrap_or_default()),
-        ("skip_checks", args.skip_checks.to_string()),
+    let variables: [(&str, &str); 3] = [
+        ("pool", &pool.map(|pool| pool.to_string()).unwrap_or_default()),
+        ("skip_checks", &args.skip_checks.to_string()),
+        ("fix_firewall", &args.fix_firewall.to_string()),
     ];
-    let assignments = parameters.map(|(name, value)| format!("{name}={}\n", quote(&value))).concat();
-    format!("{{\n{assignments}{SCRIPT}}}\n")
+    let started = script::start(&args.host, &(script::host_files() + SCRIPT), &variables).await;
+    let mut command = started.map_err(|error| failure(args, &progress.step, &error.to_string()))?;
+
+    let followed = follow(args, &mut command, &mut progress, output).await;
+    if !matches!(followed, Ok(true)) {
+        let reason = script::failure(command, followed.err(), output).await;
+        return Err(failure(args, &progress.step, &format!("{reason:#}")));
+    }
+    Session::over(progress.host, command).await
 }
 
-/// Handles the script's messages. Returns the node's address, or `None` if the script has failed.
+/// Handles the script's messages. Returns `false` if the script has failed.
 async fn follow(
     args: &AddArgs,
     command: &mut RemoteCommand,
-    step: &mut String,
+    progress: &mut Progress,
     output: &mut Output,
-) -> anyhow::Result<Option<SshHost>> {
-    let mut host = args.host.clone();
+) -> anyhow::Result<bool> {
     while let Some(message) = command.message().await {
-        match message.split_once(' ').unwrap_or((&message, "")) {
-            (READY, _) => return Ok(Some(host)),
+        match script::parse(&message) {
+            (READY, _) => return Ok(true),
             ("step", name) => {
                 output.note(name);
-                name.clone_into(step);
+                name.clone_into(&mut progress.step);
             }
-            ("send", machine) => {
-                let path = binary(args, machine)?;
-                let sent = async { send(File::open(&path).await?, command, output).await }.await;
-                output.clear_progress();
-                sent.with_context(|| format!("cannot send {}", path.display()))?;
-            }
-            ("socket", path) if path == SOCKET || host.socket.is_some() => {}
+            ("warning", text) => output.warning(text),
+            ("send", architecture) => send_binary(args, architecture, command, output).await?,
+            ("note", line) => output.note(&format!("  {line}")),
+            ("socket", path) if path == SOCKET || progress.host.socket.is_some() => {}
             ("socket", path) => {
-                let address = format!("{host}/{}", encoded(path.trim_start_matches('/')));
-                host = address.parse().map_err(anyhow::Error::msg)?;
+                let address = format!("{}/{}", progress.host, encoded(path.trim_start_matches('/')));
+                progress.host = address.parse().map_err(anyhow::Error::msg)?;
             }
             _ => bail!("unexpected response from the host"),
         }
     }
-    Ok(None)
+    Ok(false)
 }
 
-/// Chooses the file to install on a host for which `uname -m` prints `machine`.
-fn binary(args: &AddArgs, machine: &str) -> anyhow::Result<PathBuf> {
-    if let Some(path) = &args.binary {
-        return Ok(path.clone());
-    }
+async fn send_binary(
+    args: &AddArgs,
+    architecture: &str,
+    command: &mut RemoteCommand,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let paths = if args.binary.is_empty() { vec![default_binary(architecture)?] } else { args.binary.clone() };
+    let packages = package::read_all(&paths)?;
+    let package = package::choose(&packages, architecture)?
+        .with_context(|| format!("the machine needs a build of shoal for {architecture}: pass it with --binary"))?;
 
-    let advice = format!("pass a Linux build of shoal for {machine} with --binary");
-    if !cfg!(feature = "node") {
-        bail!("this program contains only the client: {advice}");
-    }
-    ensure!(machine == ARCH, "this program is built for {ARCH}: {advice}");
-    Ok(std::env::current_exe()?)
+    let sent = script::send(command, &package.binary, output).await;
+    sent.with_context(|| format!("cannot send {}", package.path.display()))
 }
 
-async fn send(mut file: File, command: &mut RemoteCommand, output: &mut Output) -> anyhow::Result<()> {
-    let metadata = file.metadata().await?;
-    let total = metadata.len();
-    ensure!(metadata.is_file() && total > 0, "it is not a Linux executable");
-    command.input.write_all(format!("{total}\n").as_bytes()).await?;
-
-    let mut buffer = vec![0; CHUNK_BYTES];
-    let mut sent = 0;
-    while sent < total {
-        let chunk = &mut buffer[..(total - sent).min(CHUNK_BYTES as u64) as usize];
-        file.read_exact(chunk).await?;
-        ensure!(sent > 0 || chunk.starts_with(b"\x7fELF"), "it is not a Linux executable");
-
-        command.input.write_all(chunk).await?;
-        sent += chunk.len() as u64;
-        output.progress(&format!("copying… {}", progress_bar(sent, total, BAR_CHARS)));
+/// Returns this program if it runs on the architecture, or else the archive of the same release in its directory.
+fn default_binary(architecture: &str) -> anyhow::Result<PathBuf> {
+    let program = std::env::current_exe()?;
+    if cfg!(feature = "node") && architecture == ARCH {
+        return Ok(program);
     }
-    Ok(())
+
+    let name = format!("shoal-{}-{}-linux.tar.gz", env!("CARGO_PKG_VERSION"), architecture.replace('/', "-"));
+    let archive = program.with_file_name(&name);
+    ensure!(archive.exists(), "this program cannot run a node on {architecture}: pass {name} with --binary");
+    Ok(archive)
 }

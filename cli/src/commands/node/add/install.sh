@@ -1,42 +1,18 @@
 # shellcheck shell=sh
 # The host's side of `shoal node add`. It runs as root, installs the parts that are missing, and then connects the
-# client to the node. Standard input and output belong to the client.
+# client to the node. It follows `machines/common.sh`.
 #
 # When the script exits for any reason, including a lost connection, it undoes its changes unless the node is in a
 # cluster. It never replaces or removes a file that existed before.
-set -eu
-: "${unit?}" "${docker_socket?}" "${docker_ssh?}" "${socket?}" "${pool?}" "${skip_checks?}"
-export PATH="/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:$PATH"
-umask 022
-cd /
+: "${unit?}" "${docker_socket?}" "${docker_ssh?}" "${pool?}" "${skip_checks?}" "${fix_firewall?}"
+: "${service_socket?}" "${undo?}"
 
-# The commands that undo the changes so far, newest first.
-undo=''
+# The changes that are not undone, because other programs may rely on them by then.
+kept=''
 was_started=false
-
-tell() {
-    printf 'shoal-ssh: %s\n' "$*"
-}
-
-fail() {
-    printf '%s\n' "$*" >&2
-    exit 1
-}
-
-on_failure() {
-    undo="$1 || is_clean=false; $undo"
-}
-
-is_absent() {
-    [ ! -e "$1" ] && [ ! -L "$1" ]
-}
 
 node_state() {
     shoal system state </dev/null 2>/dev/null
-}
-
-control() {
-    systemctl "$@" </dev/null >&2 9<&-
 }
 
 finish() {
@@ -54,43 +30,10 @@ finish() {
 
     # The output is collected, because writing to a closed connection would make the commands fail.
     if output=$(is_clean=true; eval "$undo" 2>&1; $is_clean); then
-        echo "All changes to the host were undone." >&2
+        echo "${kept}All ${kept:+other }changes to the host were undone." >&2
     else
         printf 'Some changes to the host could not be undone:\n%s\n' "$output" >&2
     fi
-}
-
-# This function and the next get only fixed paths without special characters.
-make_directory() {
-    [ ! -d "$1" ] || return 0
-    make_directory "$(dirname "$1")"
-    mkdir "$1"
-    on_failure "rmdir $1"
-}
-
-# Usage: put PATH MODE CONTENTS
-put() {
-    is_absent "$1" || return 0
-    make_directory "$(dirname "$1")"
-    on_failure "rm -f $1"
-    printf '%s' "$3" >"$1"
-    chmod "$2" "$1"
-}
-
-# Exports the service's settings. The file has systemd's syntax, so the shell must not execute it.
-read_settings() {
-    [ -r /etc/default/shoal ] || return 0
-    while read -r line || [ -n "$line" ]; do
-        name=${line%%=*}
-        value=${line#*=}
-        case $value in
-            \"*\" | \'*\') value=${value#?} && value=${value%?} ;;
-        esac
-        case $name in
-            *[!A-Z_]*) ;;
-            SHOAL_*) export "$name=$value" ;;
-        esac
-    done </etc/default/shoal
 }
 
 copy_binary() {
@@ -100,25 +43,55 @@ copy_binary() {
     partial=/usr/local/bin/.shoal.partial
     on_failure "rm -f $partial"
 
-    tell send "$(uname -m)"
-    read -r bytes
-    head -c "$bytes" >$partial
-    [ "$(wc -c <$partial)" -eq "$bytes" ] || fail "The transfer is incomplete."
-
-    chmod 755 $partial
-    $partial up --help </dev/null >/dev/null ||
-        fail "The binary cannot run a node on this host ($(uname -m)): pass a suitable build with --binary."
-    $partial system --help </dev/null >/dev/null 2>&1 ||
-        fail "The binary does not support SSH clients: pass a newer build with --binary."
-    sync $partial
+    receive $partial
+    check_binary $partial
     on_failure "rm -f /usr/local/bin/shoal"
     mv $partial /usr/local/bin/shoal
 }
 
+install_package() {
+    if command -v apt-get >/dev/null; then
+        # A new machine has no package lists, or outdated lists.
+        apt_get install "$1" 2>/dev/null || { apt_get update; apt_get install "$1"; }
+    elif command -v dnf >/dev/null; then
+        dnf --quiet --assumeyes install "$1"
+    elif command -v zypper >/dev/null; then
+        zypper --quiet --non-interactive install "$1"
+    else
+        return 1
+    fi
+}
+
+# Usage: require PROGRAM PACKAGE
+require() {
+    if command -v "$1" >/dev/null; then return 0; fi
+    tell step Installing "$2"
+    if report=$(install_package "$2" </dev/null 2>&1 9<&-); then
+        kept="${kept}The package $2 stays installed. "
+    elif $skip_checks; then
+        tell warning "the package $2 is missing, and could not be installed"
+    else
+        fail "$report
+A node needs the program $1. Install the package $2, and run this command again."
+    fi
+}
+
 check_host() {
     tell step Checking the host
-    findings=$(env ${pool:+"SHOAL_ADDRESS_POOL=$pool"} shoal doctor </dev/null 2>&1) || fail "$findings
-Fix these problems, or ignore them with --skip-checks."
+    if $fix_firewall; then
+        option=--fix-firewall
+        kept="${kept}New firewall rules stay in place. "
+    else
+        option=''
+    fi
+
+    if ! findings=$(env ${pool:+"SHOAL_ADDRESS_POOL=$pool"} shoal doctor ${option:+"$option"} </dev/null 2>&1); then
+        $skip_checks || fail "$findings
+Fix these problems, or ignore them with --skip-checks. To have firewall commands run for you, pass --fix-firewall."
+    fi
+    if $fix_firewall; then
+        printf '%s\n' "$findings" | while read -r line; do tell note "$line"; done
+    fi
 }
 
 install_service() {
@@ -129,6 +102,7 @@ install_service() {
         on_failure "control daemon-reload"
         put /etc/systemd/system/shoal.service 644 "$unit"
         control daemon-reload
+        configure_network_managers
     fi
 
     if ! control is-enabled --quiet shoal.service; then
@@ -146,8 +120,8 @@ start_service() {
     if ! control is-active --quiet shoal.service; then on_failure "control stop shoal.service"; fi
 
     was_started=true
-    if control start shoal.service; then
-        deadline=$(($(date +%s) + 30))
+    if timeout 900 systemctl start shoal.service </dev/null >&2 9<&-; then
+        deadline=$(($(date +%s) + 120))
         while [ "$(date +%s)" -lt "$deadline" ]; do
             if node_state >/dev/null; then return 0; fi
             sleep 0.2
@@ -159,16 +133,10 @@ start_service() {
 
 trap finish EXIT
 trap 'exit 1' HUP INT TERM PIPE
-tell hello
 
 [ "$(uname -s)" = Linux ] || fail "A node needs Linux, but this host runs $(uname -s)."
-# Locking a directory leaves no file behind.
-exec 9</usr/local
-flock -n 9 || fail "Another \`shoal node add\` is running on this host: wait until it has finished."
+lock -n
 
-read_settings
-service_socket=${SHOAL_SOCKET:-/run/shoal/shoal.sock}
-export SHOAL_SOCKET="${socket:-$service_socket}"
 data=${SHOAL_DATA_DIR:-/var/lib/shoal}
 if is_absent "$data/identity"; then had_identity=false; else had_identity=true; fi
 tell socket "$SHOAL_SOCKET"
@@ -180,13 +148,15 @@ if [ "$state" = stopped ]; then
     [ "$SHOAL_SOCKET" = "$service_socket" ] ||
         fail "No node listens at $SHOAL_SOCKET: set SHOAL_SOCKET in /etc/default/shoal, or leave out the path."
 
+    require nft nftables
+    require tar tar
     command -v shoal >/dev/null || copy_binary
     shoal system --help </dev/null >/dev/null 2>&1 ||
         fail "This version of $(command -v shoal) does not support SSH clients: upgrade it."
 fi
 
 case $state in
-    stopped | inactive) $skip_checks || check_host ;;
+    stopped | inactive) if $fix_firewall || ! $skip_checks; then check_host; fi ;;
 esac
 if [ "$state" = stopped ]; then
     install_service
@@ -195,3 +165,8 @@ if [ "$state" = stopped ]; then
 fi
 
 shoal system dial-stdio --multiplex
+
+if [ "$(node_state)" = active ]; then
+    warning=$(enable_access_keys)
+    [ -z "$warning" ] || tell warning "$warning" >&2
+fi

@@ -1,0 +1,163 @@
+//! `shoal upgrade --to` runs `replace.sh` on one machine after another.
+
+use std::time::Instant;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use shoal_images::Digest;
+
+use super::UpgradeArgs;
+use crate::commands::machines::discovery::{self, Machine};
+use crate::commands::machines::health::{Cluster, PATIENCE, POLL_INTERVAL, Services};
+use crate::commands::machines::package::{self, Package};
+use crate::commands::machines::script;
+use crate::commands::output::Output;
+use crate::remote::ssh::RemoteCommand;
+
+const TIMEOUT_SECONDS_MAX: u64 = 24 * 60 * 60;
+
+/// The upgrade of one machine.
+struct Upgrade<'a> {
+    args: &'a UpgradeArgs,
+    machine: &'a Machine,
+    package: &'a Package,
+    /// The machine's position in the run, from 1 to `total`.
+    number: usize,
+    total: usize,
+}
+
+enum Outcome {
+    Unchanged,
+    Upgraded { version: String, before: Services },
+}
+
+pub(super) async fn run(args: &UpgradeArgs, cluster: &mut Cluster<'_>, output: &mut Output) -> anyhow::Result<()> {
+    ensure!((1..=TIMEOUT_SECONDS_MAX).contains(&args.timeout.as_secs()), "--timeout must be between 1s and 24h");
+    let packages = package::read_all(&args.to)?;
+
+    output.note("Checking the machines");
+    cluster.check_ready(args.timeout, output).await?;
+    let machines = discovery::find(&cluster.nodes().await?, &args.ssh, cluster.target, output).await?;
+
+    let mut upgrades = Vec::new();
+    for (number, machine) in (1..).zip(&machines) {
+        let package = package_for(machine, &packages)
+            .with_context(|| format!("cannot upgrade {}, so nothing was changed", machine.name))?;
+        cluster.check_unlockable(&machine.id).await?;
+        upgrades.push(Upgrade { args, machine, package, number, total: machines.len() });
+    }
+
+    for upgrade in &upgrades {
+        upgrade.run(cluster, output).await.map_err(|error| {
+            anyhow!(
+                "the upgrade stopped at {}:\n{error:#}\n{} of {} nodes are done. Run the command again to continue.",
+                upgrade.machine.name,
+                upgrade.number - 1,
+                upgrade.total
+            )
+        })?;
+    }
+    conclude(args, &machines, cluster, output).await
+}
+
+fn package_for<'a>(machine: &Machine, packages: &'a [Package]) -> anyhow::Result<&'a Package> {
+    let facts = &machine.facts;
+    ensure!(facts.is_service_active, "the node does not run as the systemd service shoal.service");
+
+    let package = package::choose(packages, &facts.architecture)?
+        .with_context(|| format!("it needs a build for {}: add it with another --to", facts.architecture))?;
+    ensure!(
+        package.debian.is_some() || !facts.is_packaged,
+        "shoal was installed there from a Debian package: pass the new .deb file with --to"
+    );
+    Ok(package)
+}
+
+async fn conclude(
+    args: &UpgradeArgs,
+    machines: &[Machine],
+    cluster: &mut Cluster<'_>,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    cluster.check_ready(args.timeout, output).await?;
+    let mut status = cluster.client.status().await?;
+    for member in &status.members {
+        let is_upgraded = machines.iter().any(|machine| machine.id == member.id);
+        ensure!(is_upgraded, "{} has joined in the meantime: run the command again to upgrade it", member.name);
+    }
+    output.line("All nodes run the requested build.")?;
+
+    if args.finish {
+        cluster.client.hold_format(false).await?;
+        let started = Instant::now();
+        while status.upgrade.in_force < status.upgrade.possible && started.elapsed() < PATIENCE {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            status = cluster.client.status().await?;
+        }
+    }
+    Ok(output.lines(&super::lines(&status.upgrade))?)
+}
+
+impl Upgrade<'_> {
+    async fn run(&self, cluster: &mut Cluster<'_>, output: &mut Output) -> anyhow::Result<()> {
+        let variables: [(&str, &str); 4] = [
+            ("digest", &Digest::of(&self.package.binary).hex()),
+            ("is_packaged", &self.machine.facts.is_packaged.to_string()),
+            ("has_peers", &(self.total > 1).to_string()),
+            ("seconds", &self.args.timeout.as_secs().to_string()),
+        ];
+        let mut command = script::start(&self.machine.host, include_str!("replace.sh"), &variables).await?;
+
+        let name = &self.machine.name;
+        match self.follow(&mut command, cluster, output).await {
+            Ok(Some(Outcome::Unchanged)) => output.line(&format!("{name} already runs this build."))?,
+            Ok(Some(Outcome::Upgraded { version, before })) => {
+                self.show("Waiting for the services", output);
+                let recovered = cluster.wait(&before, self.args.timeout, output).await;
+                recovered.context("the node runs the new build, but the cluster has not recovered")?;
+                output.line(&format!("{name} now runs {version}."))?;
+            }
+            failed => return Err(script::failure(command, failed.err(), output).await),
+        }
+        Ok(())
+    }
+
+    /// Handles the script's messages. Returns `None` if the script has failed.
+    async fn follow(
+        &self,
+        command: &mut RemoteCommand,
+        cluster: &mut Cluster<'_>,
+        output: &mut Output,
+    ) -> anyhow::Result<Option<Outcome>> {
+        let mut before = Services::default();
+        while let Some(message) = command.message().await {
+            match script::parse(&message) {
+                ("step", step) => self.show(step, output),
+                ("warning", text) => output.warning(format!("{}: {text}", self.machine.name)),
+                ("send", _) => script::send(command, self.file(), output).await.context("cannot send the package")?,
+                ("restart", _) => {
+                    // The nodes agree only after all have received the hold.
+                    cluster.check_ready(self.args.timeout, output).await?;
+                    cluster.client.hold_format(true).await?;
+                    before = cluster.check_ready(self.args.timeout, output).await?;
+                    cluster.check_unlockable(&self.machine.id).await?;
+                    script::confirm(command).await?;
+                }
+                ("unchanged", _) => return Ok(Some(Outcome::Unchanged)),
+                ("upgraded", version) => return Ok(Some(Outcome::Upgraded { version: version.to_owned(), before })),
+                _ => bail!("unexpected response from the host"),
+            }
+        }
+        Ok(None)
+    }
+
+    fn file(&self) -> &[u8] {
+        match &self.package.debian {
+            Some(debian) if self.machine.facts.is_packaged => debian,
+            _ => &self.package.binary,
+        }
+    }
+
+    fn show(&self, step: &str, output: &mut Output) {
+        output.note(&format!("[{}/{}] {}: {step}", self.number, self.total, self.machine.name));
+    }
+}

@@ -1,0 +1,20 @@
+// A build of shoal that passes all checks, but whose daemon exits at once. With -DHANG, it hangs instead.
+#include <signal.h>
+#include <stdio.h>
+#include <string.h>
+#include <unistd.h>
+
+int main(int count, char **words) {
+    const char *last = words[count - 1];
+    if (strcmp(last, "--version") == 0 || strcmp(last, "--help") == 0) {
+        puts("shoal 9.9.9");
+        return 0;
+    }
+#ifdef HANG
+    if (strcmp(last, "--engine") == 0) {
+        signal(SIGUSR2, SIG_IGN);
+        pause();
+    }
+#endif
+    return 1;
+}
