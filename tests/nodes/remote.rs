@@ -33,5 +33,5 @@ pub(crate) fn tests() -> Vec<harness::Trial> {
 }
 
 pub(crate) fn tests_of_upgrades() -> Vec<harness::Trial> {
-    vec![harness::trial("upgrading::five_nodes_upgrade_and_reboot", upgrading::five_nodes_upgrade_and_reboot)]
+    vec![harness::trial("ae806ba::upgrading::five_nodes_upgrade_and_reboot", upgrading::five_nodes_upgrade_and_reboot)]
 }
