@@ -1,5 +1,7 @@
 //! The requests and responses of `/shoal/certificates` and `/shoal/acme`.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 
 /// The certificate of one host, or a certificate secret that no host uses.
@@ -11,7 +13,7 @@ pub struct ShownCertificate {
     pub state: CertificateState,
     /// The services that have a route with this host name.
     pub services: Vec<String>,
-    /// The secret that contains the certificate. It is `None` for a certificate from an ACME CA.
+    /// The secret that contains the certificate. It is `None` for a certificate from a CA.
     pub secret: Option<String>,
     pub issuer: Option<String>,
     /// The expiry time, in milliseconds since the Unix epoch.
@@ -26,6 +28,12 @@ pub struct ShownCertificate {
     pub next_attempt_ms: Option<u64>,
     /// The rate limit that delays the next attempt.
     pub delayed_by: Option<String>,
+    /// Whether the internal CA is responsible for this name.
+    pub internal: bool,
+    /// The wildcard name whose certificate is ordered instead of a certificate for this name.
+    pub covered_by: Option<String>,
+    /// The name of the TXT record that the order is waiting for.
+    pub waiting_for: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +63,15 @@ pub struct Acme {
     pub email: Option<String>,
     /// The additional certificates that are trusted for the directory, in PEM format.
     pub directory_ca: Option<String>,
+    /// The key id for external account binding.
+    pub eab_key_id: Option<String>,
+    /// The name of the secret with the MAC key for external account binding.
+    pub eab_secret: Option<String>,
+    /// The URL of the cluster's account at the CA.
+    pub account: Option<String>,
+    /// The directories at which a former manager's account key has not been replaced yet.
+    #[serde(default)]
+    pub exposed_at: Vec<String>,
 }
 
 /// A change of the ACME settings. A missing field keeps its value, and an empty string restores the default.
@@ -65,6 +82,52 @@ pub struct UpdateAcme {
     pub directory: Option<String>,
     pub email: Option<String>,
     pub directory_ca: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub eab_key_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub eab_secret: Option<String>,
+}
+
+/// A domain whose names use the DNS-01 challenge or the internal CA.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ZoneSpec {
+    pub name: String,
+    #[serde(flatten)]
+    pub method: ZoneMethodSpec,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "method", rename_all = "kebab-case")]
+pub enum ZoneMethodSpec {
+    Dns(DnsSpec),
+    InternalCa,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DnsSpec {
+    pub provider: String,
+    /// The name of the secret with the provider's options.
+    pub secret: String,
+    pub propagation_timeout_ms: Option<u64>,
+    pub resolver: Option<IpAddr>,
+}
+
+/// The root certificate of the internal CA.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ShownRoot {
+    /// The certificate in PEM format, or `None` if the root has not been created yet.
+    pub certificate: Option<String>,
+    /// Whether a manager that had the private key has been demoted or removed.
+    pub exposed: bool,
+}
+
+/// A request to create the root of the internal CA.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct CreateRoot {
+    /// Whether an existing root is replaced.
+    pub replace: bool,
 }
 
 impl ShownCertificate {

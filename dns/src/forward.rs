@@ -29,7 +29,7 @@ const NEXT_AFTER: Duration = Duration::from_millis(300);
 /// How long the last responsive resolver is tried first. After that the configured order applies again, because the
 /// first resolver may know names that the others do not.
 const PREFERRED_FOR: Duration = Duration::from_secs(30);
-const DNS_PORT: u16 = 53;
+pub(crate) const DNS_PORT: u16 = 53;
 /// Only this much of `/etc/resolv.conf` is parsed.
 const RESOLV_CONF_BYTES_MAX: usize = 64 * 1024;
 /// How long the resolvers from `/etc/resolv.conf` are cached.

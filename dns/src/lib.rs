@@ -12,6 +12,7 @@ mod filters;
 mod forward;
 mod handler;
 mod lookup;
+mod resolver;
 mod scopes;
 mod server;
 mod short;
@@ -42,6 +43,7 @@ pub use crate::clients::Network;
 pub use crate::containers::{Container, Endpoint};
 pub use crate::details::{Details, SHORT_ID_CHARS, ServiceDetails};
 pub use crate::filters::Filters;
+pub use crate::resolver::Resolver;
 pub use crate::stats::Stats;
 
 /// The size of the UDP socket buffers. With the kernel's default, half of a burst of 1,000 queries is lost.

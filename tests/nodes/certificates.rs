@@ -4,6 +4,7 @@
 
 mod ca;
 mod cluster;
+pub(crate) mod private;
 
 use std::fs;
 use std::process::Command;

@@ -68,6 +68,7 @@ fn main() -> Result<ExitCode> {
         Suite::new("engine/manager", engine::tests_on_manager()),
         Suite::new("engine/worker", engine::tests_on_worker()),
         Suite::new("certificates", certificates::tests()),
+        Suite::new("certificates/private", certificates::private::tests()),
     ];
     all.extend(problems::suites());
     all.extend(upgrade::suites());

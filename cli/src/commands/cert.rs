@@ -1,5 +1,7 @@
 //! `shoal cert` lists and renews the certificates of the HTTPS proxy, and changes the ACME settings.
 
+mod zones;
+
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -11,6 +13,7 @@ use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_api::units::duration;
 use shoal_client::Client;
 
+use self::zones::{CaCommand, DnsCommand};
 use super::examples;
 use super::output::Output;
 use super::table::table;
@@ -44,6 +47,12 @@ pub enum CertCommand {
     /// An empty value restores the default of a setting.
     #[command(after_help = examples::CERT_CONFIG)]
     Config(ConfigArgs),
+    /// Manage the zones that use the DNS-01 challenge, for wildcards and for hosts that the CA cannot reach.
+    #[command(subcommand)]
+    Dns(DnsCommand),
+    /// Manage the internal CA, which issues certificates for private names such as app.lan.
+    #[command(subcommand)]
+    Ca(CaCommand),
 }
 
 #[derive(Debug, Args)]
@@ -60,6 +69,12 @@ pub struct ConfigArgs {
     /// Contact address for the account at the CA.
     #[arg(long, value_name = "ADDRESS")]
     email: Option<String>,
+    /// Key id for external account binding, which some CAs require for a new account.
+    #[arg(long, value_name = "ID", allow_hyphen_values = true)]
+    eab_key_id: Option<String>,
+    /// Name of the secret that contains the MAC key for external account binding.
+    #[arg(long, value_name = "SECRET")]
+    eab_secret: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -83,6 +98,8 @@ pub(super) async fn run(command: CertCommand, client: &Client, output: &mut Outp
             output.line(&format!("Ordering a certificate for {host}. Run `shoal why {host}` to see the result."))?;
         }
         CertCommand::Config(args) => configure(args, client, output).await?,
+        CertCommand::Dns(command) => zones::dns(command, client, output).await?,
+        CertCommand::Ca(command) => zones::ca(command, client, output).await?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -93,7 +110,11 @@ fn list(certificates: &[ShownCertificate], no_trunc: bool, output: &mut Output) 
         [
             shown.name.clone(),
             shown.state.words().to_owned(),
-            shown.secret.as_ref().map_or_else(|| "acme".to_owned(), |secret| format!("secret {secret}")),
+            match &shown.secret {
+                Some(secret) => format!("secret {secret}"),
+                None if shown.internal => "internal".to_owned(),
+                None => "acme".to_owned(),
+            },
             shown.issuer.clone().unwrap_or_default(),
             shown.until_ms.map(date).unwrap_or_default(),
             if no_trunc { error.to_owned() } else { short_line(error, ERROR_BYTES_MAX) },
@@ -115,18 +136,30 @@ async fn configure(args: ConfigArgs, client: &Client, output: &mut Output) -> an
         directory: args.directory,
         email: args.email,
         directory_ca: args.directory_ca.map(read).transpose()?,
+        eab_key_id: args.eab_key_id,
+        eab_secret: args.eab_secret,
     };
     if update != UpdateAcme::default() {
         output.stored(&client.update_acme(&update).await?);
     }
 
     let acme = client.acme().await?;
+    if update.eab_key_id.is_some_and(|id| !id.is_empty()) && acme.account.is_some() {
+        output.warning("the cluster already has an account at this CA, and the binding applies only to a new account");
+    }
+    for directory in &acme.exposed_at {
+        output.warning(format!("a former manager knows the account key for {directory}, which is not replaced yet"));
+    }
+
+    let binding = acme.eab_key_id.zip(acme.eab_secret).map(|(id, secret)| format!("{id} (secret {secret})"));
     let trusted = if acme.directory_ca.is_some() { "system roots and a custom root" } else { "system roots" };
     Ok(output.lines(&[
         format!("ACME:          {}", if acme.enabled { "on" } else { "off" }),
         format!("Directory:     {}", acme.directory),
         format!("Directory CA:  {trusted}"),
         format!("Email:         {}", acme.email.as_deref().unwrap_or("none")),
+        format!("Binding:       {}", binding.as_deref().unwrap_or("none")),
+        format!("Account:       {}", acme.account.as_deref().unwrap_or("not known yet")),
     ])?)
 }
 
@@ -150,6 +183,9 @@ pub(super) fn explanation(shown: &ShownCertificate) -> Vec<String> {
     let details = [
         ("services", Some(shown.services.join(", "))),
         ("secret", update),
+        ("covered by", shown.covered_by.clone()),
+        ("root certificate", shown.internal.then(|| "`shoal cert ca export` prints it for your clients".to_owned())),
+        ("waiting for the TXT record", shown.waiting_for.clone()),
         ("cause", shown.diagnosis.clone()),
         ("last error", shown.error.clone()),
         ("being ordered on", shown.ordering_on.clone()),

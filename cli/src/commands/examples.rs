@@ -550,6 +550,21 @@ Examples:
   # Try again after fixing a DNS record or a firewall
   shoal cert renew app.example.com";
 
+pub(super) const CERT_DNS_ADD: &str = "\
+Examples:
+  # Use Cloudflare's API. The file contains the line AUTH_TOKEN=...
+  shoal secret create dns cloudflare.env
+  shoal cert dns add example.com --provider cloudflare --secret dns
+
+  # Use your own name server. The secret has the lines SERVER=..., TSIG_KEY=... and TSIG_SECRET=...
+  shoal cert dns add example.org --provider rfc2136 --secret tsig";
+
+pub(super) const CERT_CA_EXPORT: &str = "\
+Examples:
+  # Trust the internal CA for one request
+  shoal cert ca export > root.crt
+  curl --cacert root.crt https://app.lan";
+
 pub(super) const CERT_CONFIG: &str = "\
 Examples:
   # Use the staging environment of Let's Encrypt, and then return to the default
@@ -558,6 +573,10 @@ Examples:
 
   # Use a private CA
   shoal cert config --directory https://ca.internal/acme/acme/directory --directory-ca root.pem
+
+  # Use a CA that requires external account binding
+  shoal secret create eab mac-key.txt
+  shoal cert config --directory https://acme.zerossl.com/v2/DV90 --eab-key-id KEY_ID --eab-secret eab
 
   # Serve only the certificates in secrets
   shoal cert config --acme off";

@@ -78,12 +78,20 @@ pub enum Kind {
     Grant,
     /// Holds the [`AcmeSettings`](super::model::certificates::AcmeSettings).
     AcmeSettings,
-    /// Holds the [`AcmeAccount`](super::model::certificates::AcmeAccount).
+    /// Maps the hash of a directory to its [`AcmeAccount`](super::model::certificates::AcmeAccount).
     AcmeAccount,
     /// Maps the hash of a directory and a host to its [`Order`](super::model::certificates::Order).
     AcmeOrder,
     /// Maps a host or the id of a secret to its [`Certificate`](super::model::certificates::Certificate).
     HttpsCertificate,
+    /// Maps a domain to its [`Zone`](super::model::certificates::zones::Zone).
+    CertificateZone,
+    /// Maps the hash of a name and a value to its [`TxtRecord`](super::model::certificates::zones::TxtRecord).
+    TxtRecord,
+    /// Holds the [`InternalRoot`](super::model::certificates::zones::InternalRoot).
+    InternalRoot,
+    /// Maps a host to its [`SuggestedRenewal`](super::model::certificates::SuggestedRenewal).
+    SuggestedRenewal,
     /// Maps a volume name to the claim under which its node has [had its directory](super::model::volume_data).
     VolumeData,
     /// Maps the id of the parts of a secret or config to a [`ContentVersion`](super::model::contents::ContentVersion).
@@ -99,7 +107,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    const ALL: [Self; 36] = [
+    const ALL: [Self; 40] = [
         Self::Service,
         Self::Block,
         Self::Node,
@@ -130,6 +138,10 @@ impl Kind {
         Self::AcmeAccount,
         Self::AcmeOrder,
         Self::HttpsCertificate,
+        Self::CertificateZone,
+        Self::TxtRecord,
+        Self::InternalRoot,
+        Self::SuggestedRenewal,
         Self::VolumeData,
         Self::ContentVersion,
         Self::Undo,
@@ -162,6 +174,10 @@ impl Kind {
                 | Self::AcmeAccount
                 | Self::AcmeOrder
                 | Self::HttpsCertificate
+                | Self::CertificateZone
+                | Self::TxtRecord
+                | Self::InternalRoot
+                | Self::SuggestedRenewal
                 | Self::ContentVersion
                 | Self::Undo
                 | Self::BackupTarget
@@ -203,6 +219,10 @@ impl Kind {
             Self::AcmeOrder => 28,
             Self::HttpsCertificate => 29,
             Self::VolumeData => 30,
+            Self::CertificateZone => 31,
+            Self::TxtRecord => 32,
+            Self::InternalRoot => 33,
+            Self::SuggestedRenewal => 34,
             Self::Grant => 35,
             Self::ContentVersion => 40,
             Self::Undo => 41,

@@ -184,6 +184,10 @@ impl Served {
             Some(Kind::AcmeAccount) => return self.certificates.accounts.refresh(key, register),
             Some(Kind::AcmeOrder) => return self.certificates.orders.refresh(key, register),
             Some(Kind::HttpsCertificate) => return self.certificates.stored.refresh(key, register),
+            Some(Kind::CertificateZone) => return self.certificates.zones.refresh(key, register),
+            Some(Kind::TxtRecord) => return self.certificates.txt_records.refresh(key, register),
+            Some(Kind::InternalRoot) => return self.certificates.roots.refresh(key, register),
+            Some(Kind::SuggestedRenewal) => return self.certificates.renewals.refresh(key, register),
             Some(Kind::Share | Kind::RoleLog | Kind::VolumeData) | None => return,
         };
 

@@ -126,6 +126,8 @@ pub enum CommandError {
         /// The name or id.
         name: String,
     },
+    #[error("secret {name} is in use by the DNS zone {zone}: run `shoal cert dns rm {zone}` first")]
+    SecretOfZone { name: ObjectName, zone: String },
     #[error("{what} {name} is in use by the following services: {services}; update or remove them first")]
     ObjectInUse {
         what: &'static str,

@@ -3,23 +3,27 @@
 //! Every manager evaluates these rules on the same records. See `docs/internals/https.md#certificates`.
 
 mod attempt;
+mod method;
 mod rate_limits;
 #[cfg(test)]
 mod tests;
 
 use alloc::collections::BTreeSet;
+use alloc::format;
 use alloc::vec::Vec;
 
 pub use self::attempt::{Failure, FailureKind};
+pub use self::method::{Method, NoMethod};
 pub use self::rate_limits::Limit;
 use super::https::Https;
 use crate::id::NodeId;
 use crate::intent::key::Key;
 use crate::intent::model::certificates::{
-    AcmeSettings, Certificate, Certificates, Challenge, Order, Source, is_certificate,
+    AcmeSettings, Certificate, Certificates, Challenge, Order, Source, SuggestedRenewal, is_certificate,
 };
 use crate::intent::model::object::{DataSpec, Objects};
 use crate::intent::model::table::Row;
+use crate::rules::Rules;
 
 const SECOND_MS: u64 = 1_000;
 const MINUTE_MS: u64 = 60 * SECOND_MS;
@@ -46,13 +50,24 @@ pub struct NextAttempt {
 pub struct Schedule<'a> {
     pub records: &'a Certificates,
     pub settings: &'a AcmeSettings,
+    pub https: &'a Https,
+    pub rules: Rules,
     pub now_ms: u64,
 }
 
 impl<'a> Schedule<'a> {
     /// Returns the certificate for a host. A user's own certificate takes precedence, even if it has expired.
     pub fn serving(&self, host: &str) -> Option<&'a Certificate> {
-        self.own_for(host).or_else(|| self.records.issued(host))
+        self.own_for(host).or_else(|| self.issued_for(host))
+    }
+
+    /// While a wildcard route is being added or removed, the previous certificate is served until the next is issued.
+    fn issued_for(&self, host: &str) -> Option<&'a Certificate> {
+        let exact = self.records.issued(host);
+        let wildcard = host.split_once('.').and_then(|(_, parent)| self.records.issued(&format!("*.{parent}")));
+
+        let preferred_last = if self.ordered_name(host) == host { [wildcard, exact] } else { [exact, wildcard] };
+        preferred_last.into_iter().flatten().max_by_key(|certificate| certificate.until_ms > self.now_ms)
     }
 
     /// Prefers a valid certificate, then an exact name, then the latest expiry.
@@ -66,7 +81,7 @@ impl<'a> Schedule<'a> {
 
     /// Returns the record of a host, or a new record if nothing has been ordered recently.
     pub fn order(&self, host: &str) -> Order {
-        let directory = &self.settings.directory;
+        let directory = &self.directory(host);
         let challenge = match self.records.issued(host).map(|certificate| &certificate.source) {
             Some(Source::Acme { challenge, .. }) => *challenge,
             _ => Challenge::default(),
@@ -81,18 +96,24 @@ impl<'a> Schedule<'a> {
         {
             order.succeeded_elsewhere(*received_ms);
         }
+
+        let uses_dns = self.method(host) == Ok(Method::Dns);
+        if self.settings.is_enabled && uses_dns != (order.challenge == Challenge::Dns) {
+            order.switch_to(if uses_dns { Challenge::Dns } else { Challenge::Http });
+        }
         order
     }
 
     /// Returns `true` if a host's certificate should have been renewed a while ago, which is 3 days out of 90.
     pub fn is_overdue(&self, host: &str) -> bool {
-        let overdue_ms = |certificate| renewal_ms(certificate).saturating_add(certificate.lifetime_ms() / 30);
-        self.records.issued(host).is_some_and(|certificate| self.now_ms > overdue_ms(certificate))
+        let Some(certificate) = self.records.issued(host) else { return false };
+        self.now_ms > self.renewal_ms(certificate).saturating_add(certificate.lifetime_ms() / 30)
     }
 
-    /// Returns the next attempt for a host that a service claims, or `None` if ACME is not used for the host.
+    /// Returns the next attempt for a host that a service claims, or `None` if nothing is ordered for the host.
     pub fn next_attempt(&self, order: &Order) -> Option<NextAttempt> {
-        if !self.settings.is_enabled || self.own_for(&order.host).is_some() {
+        let host = order.host.as_str();
+        if self.method(host).is_err() || self.own_for(host).is_some() || self.ordered_name(host) != host {
             return None;
         }
 
@@ -102,7 +123,7 @@ impl<'a> Schedule<'a> {
         } else if order.attempts > 0 {
             order.next_ms
         } else {
-            current.map_or(0, renewal_ms)
+            current.map_or(0, |certificate| self.renewal_ms(certificate))
         };
 
         let wanted = NextAttempt { at_ms: wanted_ms, limit: None };
@@ -135,26 +156,37 @@ impl<'a> Schedule<'a> {
     }
 
     /// Returns the host's certificate from the configured CA.
-    fn current(&self, host: &str) -> Option<&'a Certificate> {
+    pub fn current(&self, host: &str) -> Option<&'a Certificate> {
         let is_configured = |certificate: &&Certificate| match &certificate.source {
-            Source::Acme { directory, .. } => *directory == self.settings.directory,
+            Source::Acme { directory, .. } => *directory == self.directory(host),
             Source::Secret { .. } => false,
         };
         self.records.issued(host).filter(is_configured)
     }
+
+    /// A certificate is renewed when its CA suggests, or else after two thirds of its lifetime.
+    ///
+    /// It is also kept for a part of its lifetime after it was received. Otherwise a manager whose clock is far ahead,
+    /// or a CA that always suggests the past, would cause one order after another.
+    fn renewal_ms(&self, certificate: &Certificate) -> u64 {
+        let lifetime_ms = certificate.lifetime_ms();
+        let usual_ms = certificate.until_ms - lifetime_ms / 3;
+        let Source::Acme { host, received_ms, .. } = &certificate.source else { return usual_ms };
+
+        let (wanted_ms, kept_ms) = match self.records.renewals.get(host) {
+            Some(renewal) if renewal.contents == certificate.contents && *received_ms < usual_ms => {
+                (time_within(renewal).min(certificate.until_ms - lifetime_ms / 10), lifetime_ms / 1_000)
+            }
+            _ => (usual_ms, lifetime_ms / 3),
+        };
+        wanted_ms.max(received_ms.saturating_add(kept_ms.max(SECOND_MS)))
+    }
 }
 
-/// A certificate is renewed after two thirds of its lifetime.
-///
-/// It is also kept for a third of its lifetime after it was received. Otherwise a manager whose clock is far ahead
-/// would order one certificate after another.
-fn renewal_ms(certificate: &Certificate) -> u64 {
-    let third_ms = certificate.lifetime_ms() / 3;
-    let received_ms = match certificate.source {
-        Source::Acme { received_ms, .. } => received_ms,
-        Source::Secret { .. } => 0,
-    };
-    (certificate.until_ms - third_ms).max(received_ms.saturating_add(third_ms.max(SECOND_MS)))
+/// Chooses a time in the CA's window. The id of the contents is random, and the same on all managers.
+fn time_within(renewal: &SuggestedRenewal) -> u64 {
+    let random = u128::from_le_bytes(renewal.contents.0) as u64;
+    renewal.from_ms + random.checked_rem(renewal.until_ms.saturating_sub(renewal.from_ms)).unwrap_or(0)
 }
 
 /// The keys of the records that can be removed.
@@ -178,6 +210,7 @@ impl Unneeded {
             .orders
             .iter()
             .filter(|order| order.write.at_ms.saturating_add(WEEK_MS) < now_ms && !hosts.contains(order.host.as_str()));
-        Self(certificates.map(Row::key).chain(orders.map(Row::key)).collect())
+        let renewals = records.renewals.iter().filter(|renewal| !hosts.contains(renewal.host.as_str()));
+        Self(certificates.map(Row::key).chain(orders.map(Row::key)).chain(renewals.map(Row::key)).collect())
     }
 }

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use crate::support::{World, node_id};
-use shoal_cluster::intent::model::certificates::{Certificate, Challenge, LETS_ENCRYPT, OpenOrder, Order, Source};
+use shoal_cluster::intent::model::certificates::{
+    Certificate, Challenge, LETS_ENCRYPT, OpenOrder, Order, Registration, Source,
+};
 use shoal_cluster::intent::model::node::NodeSpec;
 use shoal_cluster::intent::trust::keyring::Purpose;
 use shoal_cluster::plan::https::KEYS_LABEL;
@@ -113,17 +115,62 @@ fn a_manager_that_was_replaced_cannot_write_its_order() {
 }
 
 #[test]
-fn a_demotion_replaces_the_account() {
+fn a_demotion_disables_the_account_until_it_has_a_new_key() {
     let mut world = world();
-    let create = |world: &mut World, thumbprint: &str| {
-        apply(world, 0, CertificateCommand::CreateAccount { thumbprint: thumbprint.into(), key: Plain(vec![1]) })
-            .unwrap();
-        let views = world.views(0);
-        views.certificates.account(views.revoked.len()).unwrap().thumbprint.clone()
-    };
+    store_account(&mut world, 0, "first", 0);
+    assert_eq!(usable_thumbprint(&mut world).unwrap(), "first");
 
-    assert_eq!(create(&mut world, "first"), "first");
-    assert_eq!(create(&mut world, "second"), "first");
     demote(&mut world, 1);
-    assert_eq!(create(&mut world, "third"), "third");
+    assert_eq!(usable_thumbprint(&mut world), None);
+    store_account(&mut world, 0, "second", 0);
+
+    let remove = CertificateCommand::RemoveAccount { directory: LETS_ENCRYPT.into(), thumbprint: "first".into() };
+    apply(&mut world, 0, remove).unwrap();
+    assert_eq!(usable_thumbprint(&mut world).unwrap(), "second");
+}
+
+#[test]
+fn the_older_of_two_concurrent_accounts_wins() {
+    for older in [0, 1] {
+        let mut world = world();
+        store_account(&mut world, older, "older", 1);
+        store_account(&mut world, 1 - older, "newer", 2);
+        world.run(Duration::from_secs(5));
+        assert_eq!(usable_thumbprint(&mut world).unwrap(), "older");
+    }
+}
+
+fn store_account(world: &mut World, number: usize, thumbprint: &str, created_ms: u64) {
+    let registration =
+        Registration { directory: LETS_ENCRYPT.into(), trusted_pem: None, url: String::new(), email: None, created_ms };
+    let command = CertificateCommand::StoreAccount {
+        thumbprint: thumbprint.into(),
+        key: Plain(vec![1]),
+        revocations: world.views(number).revoked.len() as u64,
+        registration: Box::new(registration),
+    };
+    apply(world, number, command).unwrap();
+}
+
+fn usable_thumbprint(world: &mut World) -> Option<String> {
+    let views = world.views(0);
+    views.certificates.account(views.revoked.len()).map(|account| account.thumbprint.clone())
+}
+
+#[test]
+fn the_internal_root_is_replaced_only_on_request_and_hidden_from_workers() {
+    let mut world = world();
+    label(&mut world, "on");
+
+    for (key, replace, expected) in [(1, false, 1), (2, false, 1), (3, true, 3)] {
+        let command = CertificateCommand::CreateRoot { certificate_pem: String::new(), key: Plain(vec![key]), replace };
+        apply(&mut world, 0, command).unwrap();
+        world.run(Duration::from_secs(5));
+
+        for (number, expected) in [(1, Some(Plain(vec![expected]))), (WORKER, None)] {
+            let views = world.views(number);
+            let wrapped = &views.certificates.root().unwrap().key;
+            assert_eq!(views.encrypted.unwrap(wrapped, &node_id(number), &HashSigner::Manager), expected);
+        }
+    }
 }

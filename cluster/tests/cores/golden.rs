@@ -349,6 +349,7 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         format_16_vectors(),
         version_vectors(),
         backup_vectors(),
+        zone_vectors(),
     ]
     .concat()
 }
@@ -670,8 +671,9 @@ fn certificate_vectors() -> Vec<(&'static str, Vec<u8>)> {
         directory: "d".into(),
         email: Some("e".into()),
         trusted_pem: Some("t".into()),
+        external_account: None,
     };
-    let account = AcmeAccount { thumbprint: "t".into(), key: key.clone(), revocations: 3 };
+    let account = AcmeAccount { thumbprint: "t".into(), key: key.clone(), revocations: 3, registration: None };
     let order = Order {
         write: OrderWrite { sequence: 4, author: NodeId([5; 32]), at_ms: 6 },
         is_running: true,
@@ -742,6 +744,57 @@ fn backup_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value backup target", extension::encode(&target)),
         ("value backup schedule", extension::encode(&BackupSchedule { id, spec, since_ms: 8, requests: 9 })),
         ("value backup result", extension::encode(&result)),
+    ]
+}
+
+fn zone_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    use shoal_cluster::intent::model::certificates::zones::{DnsProvider, InternalRoot, TxtRecord, Zone, ZoneMethod};
+    use shoal_cluster::intent::model::certificates::{
+        AcmeAccount, AcmeSettings, Challenge, ExternalAccount, Order, Registration, SuggestedRenewal,
+    };
+    use shoal_cluster::intent::model::table::Row;
+
+    let key = Wrapped { ring: ObjectId([1; 16]), encrypted: vec![2] };
+    let secret = ObjectName::new("s").unwrap();
+    let external_account = Some(ExternalAccount { key_id: "k".into(), secret: secret.clone() });
+    let settings = AcmeSettings { directory: "d".into(), external_account, ..AcmeSettings::default() };
+    let registration = Some(Registration {
+        directory: "d".into(),
+        trusted_pem: Some("t".into()),
+        url: "u".into(),
+        email: Some("e".into()),
+        created_ms: 3,
+    });
+    let account = AcmeAccount { thumbprint: "t".into(), key: key.clone(), revocations: 4, registration };
+    let order = Order { is_waiting: true, pauses_all: true, ..Order::new("d", "h", Challenge::Dns) };
+
+    let provider = DnsProvider { name: "p".into(), secret, propagation_ms: 5, resolver: Some([6; 4].into()) };
+    let zone = Zone { name: "z".into(), method: ZoneMethod::Dns(provider.clone()) };
+    let record = TxtRecord {
+        name: "n".into(),
+        value: "v".into(),
+        zone: "z".into(),
+        provider,
+        host: "h".into(),
+        order_url: "u".into(),
+        order_sequence: 7,
+        directory: "d".into(),
+        is_published: true,
+        at_ms: 8,
+    };
+    let root = InternalRoot { certificate_pem: "c".into(), key, generation: 9, created_ms: 10, revocations: 11 };
+    let renewal = SuggestedRenewal { host: "h".into(), contents: ObjectId([12; 16]), from_ms: 13, until_ms: 14 };
+
+    vec![
+        ("value external account", extension::encode(&settings)),
+        ("value registered account", extension::encode(&account)),
+        ("value waiting order", extension::encode(&order)),
+        ("value dns zone", extension::encode(&zone)),
+        ("value internal zone", extension::encode(&Zone { name: "z".into(), method: ZoneMethod::InternalCa })),
+        ("value txt record", extension::encode(&record)),
+        ("value internal root", extension::encode(&root)),
+        ("value suggested renewal", extension::encode(&renewal)),
+        ("keys of zones", wire::encode(&[account.key(), zone.key(), record.key(), root.key(), renewal.key()])),
     ]
 }
 

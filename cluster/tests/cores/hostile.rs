@@ -12,6 +12,7 @@ use shoal_cluster::gossip::message::{Message, Push};
 use shoal_cluster::id::RolloutId;
 use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::{Key, Kind};
+use shoal_cluster::intent::model::certificates::zones::TxtRecord;
 use shoal_cluster::intent::model::deployment::Undo;
 use shoal_cluster::intent::model::job::Completions;
 use shoal_cluster::intent::model::monitoring::SentAlert;
@@ -59,6 +60,7 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
     let part: (Key, Part) = wire::decode(&value("part")).unwrap();
     let volume: (Key, NodeId) = wire::decode(&value("volume claim")).unwrap();
     let completions: (Key, Completions) = wire::decode(&value("completions")).unwrap();
+    let (txt_record, _) = wire::extension::decode::<TxtRecord>(&value("value txt record")).unwrap();
     let (undo, _) = wire::extension::decode::<Undo>(&value("value undo")).unwrap();
     let id = shoal_cluster::ObjectId([0x55; 16]);
     let receiver = shoal_cluster::ObjectId([0x44; 16]);
@@ -110,6 +112,10 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
         (Key::of(Kind::AcmeOrder, "8wpusfegimbd1i23wc54lwu5a"), value("value acme order")),
         (Key::of(Kind::HttpsCertificate, "h"), value("value issued certificate")),
         (Key::of(Kind::HttpsCertificate, "secret:10dgnsxljkws1v3zd3tzz4b9t"), value("value own certificate")),
+        (Key::of(Kind::CertificateZone, "z"), value("value dns zone")),
+        (txt_record.key(), value("value txt record")),
+        (Key::of(Kind::InternalRoot, "acme"), value("value internal root")),
+        (Key::of(Kind::SuggestedRenewal, "h"), value("value suggested renewal")),
         (Key::of(Kind::Content, id), value("value original content")),
         (Key::of(Kind::ContentVersion, shoal_cluster::ObjectId([3; 16])), value("value content version")),
         (Key::of(Kind::Undo, undo.name()), value("value undo")),

@@ -146,6 +146,9 @@ fn cluster_routes() -> Router<ApiState> {
         .route("/shoal/certificates/{host}", get(certificates::explain))
         .route("/shoal/certificates/{host}/renew", post(certificates::renew))
         .route("/shoal/acme", get(certificates::settings).merge(post(certificates::configure)))
+        .route("/shoal/acme/zones", get(certificates::zones::list).merge(post(certificates::zones::add)))
+        .route("/shoal/acme/zones/{name}", delete(certificates::zones::remove))
+        .route("/shoal/acme/root", get(certificates::zones::root).merge(post(certificates::zones::create_root)))
         .route(
             "/shoal/secrets/{id}",
             post(|node, id, sent, spec| data::replace(DataKind::Secret, node, id, sent, spec)),

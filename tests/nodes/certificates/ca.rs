@@ -16,6 +16,9 @@ pub(crate) const LONG: u16 = 14_000;
 /// The port of the CA whose certificates are valid for [`SHORT_SECONDS`].
 pub(crate) const SHORT: u16 = 14_001;
 const SHORT_SECONDS: u64 = 12;
+/// The port of the CA that requires external account binding. Nodes reach it through `front.py` on port [`LONG`].
+pub(crate) const BINDING: u16 = 14_005;
+const MAC_KEY: &str = "YSB0ZXN0IGtleSB3aXRoIHRoaXJ0eS10d28gYnl0ZXM";
 
 pub(crate) struct Ca {
     pub(crate) host: Host,
@@ -34,26 +37,52 @@ impl Ca {
         dns.args(["-management", "127.0.0.1:8055", "-https01=", "-tlsalpn01=", "-defaultIPv4=", "-defaultIPv6="]);
         ca.spawn("dns", dns)?;
 
-        for (port, seconds) in [(LONG, 90 * 24 * 3_600), (SHORT, SHORT_SECONDS)] {
-            let config = json!({ "pebble": {
-                "listenAddress": format!("{address}:{port}"),
-                "managementListenAddress": format!("{address}:{}", port + 1_000),
-                "certificate": ca.path("server.crt"), "privateKey": ca.path("server.key"),
-                "httpPort": 80, "tlsPort": 443, "domainBlocklist": [BLOCKED], "certificateValidityPeriod": seconds,
-            }});
-            let path = ca.path(&format!("{port}.json"));
-            fs::write(&path, config.to_string())?;
-
-            let mut pebble = Command::new("pebble");
-            pebble.args(["-config", &path, "-dnsserver", &format!("{address}:53")]);
-            pebble.envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0"), ("PEBBLE_AUTHZREUSE", "0")]);
-            ca.spawn(&port.to_string(), pebble)?;
-
-            let fetch =
-                format!("curl -fsS --noproxy '*' --cacert server.crt https://{address}:{}/roots/0", port + 1_000);
-            until("the CA is ready", || ca.shell(&format!("{fetch} >> roots.pem")))?;
-        }
+        ca.start_pebble(LONG, 90 * 24 * 3_600)?;
+        ca.start_pebble(SHORT, SHORT_SECONDS)?;
         Ok(ca)
+    }
+
+    /// Starts Knot, one CA, and the servers of `front.py`, whose CDN forwards to `node`.
+    pub(crate) fn start_with_knot(host: Host, node: &str) -> Result<Self> {
+        let mut ca = Self { host, servers: Vec::new() };
+        let address = ca.host.node.address.clone();
+        ca.create_certificate("server", &format!("IP:{address}"))?;
+        fs::write(ca.path("mac.env"), MAC_KEY)?;
+        fs::write(ca.path("zones.sh"), include_str!("zones.sh"))?;
+        ca.shell(&format!("sh zones.sh {address}"))?;
+
+        let mut knot = Command::new("knotd");
+        knot.args(["--config", "knot.conf"]);
+        ca.spawn("dns", knot)?;
+        until("Knot is ready", || ca.shell(&format!("dig +short @{address} NS shoal.test | grep ^ns")))?;
+
+        ca.start_pebble(BINDING, 3_600)?;
+        let mut front = Command::new("python3");
+        front.args(["-c", include_str!("front.py"), &address, node]);
+        ca.spawn("front", front)?;
+        until("the front is ready", || ca.shell(&format!("curl -fsSk --noproxy '*' {}", ca.directory(LONG))))?;
+        Ok(ca)
+    }
+
+    fn start_pebble(&mut self, port: u16, seconds: u64) -> Result<()> {
+        let address = self.host.node.address.clone();
+        let config = json!({ "pebble": {
+            "listenAddress": format!("{address}:{port}"),
+            "managementListenAddress": format!("{address}:{}", port + 1_000),
+            "certificate": self.path("server.crt"), "privateKey": self.path("server.key"),
+            "httpPort": 80, "tlsPort": 443, "domainBlocklist": [BLOCKED], "certificateValidityPeriod": seconds,
+            "externalAccountBindingRequired": port == BINDING, "externalAccountMACKeys": { "customer": MAC_KEY },
+        }});
+        let path = self.path(&format!("{port}.json"));
+        fs::write(&path, config.to_string())?;
+
+        let mut pebble = Command::new("pebble");
+        pebble.args(["-config", &path, "-dnsserver", &format!("{address}:53")]);
+        pebble.envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0"), ("PEBBLE_AUTHZREUSE", "0")]);
+        self.spawn(&port.to_string(), pebble)?;
+
+        let fetch = format!("curl -fsS --noproxy '*' --cacert server.crt https://{address}:{}/roots/0", port + 1_000);
+        until("the CA is ready", || self.shell(&format!("{fetch} >> roots.pem"))).map(drop)
     }
 
     /// Starts a server in the directory of the host. Its output goes to the file `NAME.log`.

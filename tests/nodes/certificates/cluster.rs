@@ -21,18 +21,26 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn create() -> Result<Self> {
+        let cluster = Self::start(|host, _| Ca::start(host))?;
+        cluster.create_service("site", "site.shoal.test", 1)?;
+        Ok(cluster)
+    }
+
+    /// Starts a cluster without services. `start_ca` gets the CA's host and the address of the first node.
+    pub(crate) fn start(start_ca: fn(Host, &str) -> Result<Ca>) -> Result<Self> {
         let mut hosts = Hosts::create(Path::new(PROGRAM))?;
         for _ in 0..2 {
             hosts.add(Path::new(PROGRAM))?;
         }
-        let ca = Ca::start(hosts.hosts.pop().context("expected a host")?)?;
+        let ca = start_ca(hosts.hosts.pop().context("expected a host")?, &hosts.hosts[0].node.address)?;
 
         // The daemons use the CA's DNS server. Its address is mounted over the resolver's configuration.
         let program = hosts.path("shoal");
         fs::write(ca.path("resolv.conf"), format!("nameserver {}\n", ca.host.node.address))?;
         let mount = format!("mount --bind {} /etc/resolv.conf", ca.path("resolv.conf"));
         let up = format!("exec unshare --mount --propagation slave sh -c '{mount} && exec \"$@\"' sh {PROGRAM} \"$@\"");
-        fs::write(&program, format!("#!/bin/sh\n[ \"$3\" = up ] && {up}\nexec {PROGRAM} \"$@\"\n"))?;
+        let path = format!("PATH={}:$PATH", ca.path("bin"));
+        fs::write(&program, format!("#!/bin/sh\n{path}\n[ \"$3\" = up ] && {up}\nexec {PROGRAM} \"$@\"\n"))?;
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
         for host in &mut hosts.hosts {
             host.program.clone_from(&program);
@@ -54,7 +62,6 @@ impl Cluster {
 
         let image = tools::perl_archive(&cluster.hosts.path(""), "page:1", include_str!("../support/page.pl"))?;
         cluster.ok(&format!("image load {}", image.display()))?;
-        cluster.create_service("site", "site.shoal.test", 1)?;
         Ok(cluster)
     }
 
@@ -96,8 +103,14 @@ impl Cluster {
     /// Creates a service without tasks for the name `SERVICE.shoal.test`, and returns that name.
     pub(crate) fn claim(&self, service: &str) -> Result<String> {
         let name = format!("{service}.shoal.test");
-        self.ok(&format!("service create -d --name {service} --replicas 0 --label shoal.https={name}:80 page:1 sh"))?;
+        self.route(service, &[&name])?;
         Ok(name)
+    }
+
+    /// Creates a service without tasks for these names.
+    pub(crate) fn route(&self, service: &str, names: &[&str]) -> Result<()> {
+        let label = format!("shoal.https={}:80", names.join(":80,"));
+        self.ok(&format!("service create -d --name {service} --replicas 0 --label {label} page:1 sh")).map(drop)
     }
 
     /// Waits until these hosts serve the same valid certificate for a name, and returns its serial number.

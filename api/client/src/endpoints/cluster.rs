@@ -3,7 +3,7 @@
 use bollard::models::{Node, NodeSpec, Swarm, SwarmSpec, SystemVersion, UnlockKeyResponse};
 use serde_json::Value;
 use shoal_api::ca::{Ca, Rotation};
-use shoal_api::certificates::{Acme, ShownCertificate, UpdateAcme};
+use shoal_api::certificates::{Acme, CreateRoot, ShownCertificate, ShownRoot, UpdateAcme, ZoneSpec};
 use shoal_api::status::{FailoverDelay, HoldFormat, Join, NewToken, PlanAnswer, Stored, TakenOver, WhyAnswer};
 use shoal_api::storage::DrainStatus;
 
@@ -147,6 +147,26 @@ impl Client {
 
     pub async fn renew_certificate(&self, host: &str) -> Result<Stored> {
         self.post(&["shoal", "certificates", host, "renew"]).parse().await
+    }
+
+    pub async fn zones(&self) -> Result<Vec<ZoneSpec>> {
+        self.get(&["shoal", "acme", "zones"]).parse().await
+    }
+
+    pub async fn add_zone(&self, zone: &ZoneSpec) -> Result<Stored> {
+        self.post(&["shoal", "acme", "zones"]).json(zone).parse().await
+    }
+
+    pub async fn remove_zone(&self, name: &str) -> Result<Stored> {
+        self.delete(&["shoal", "acme", "zones", name]).parse().await
+    }
+
+    pub async fn internal_root(&self) -> Result<ShownRoot> {
+        self.get(&["shoal", "acme", "root"]).parse().await
+    }
+
+    pub async fn create_internal_root(&self, request: &CreateRoot) -> Result<Stored> {
+        self.post(&["shoal", "acme", "root"]).json(request).parse().await
     }
 
     pub async fn acme(&self) -> Result<Acme> {

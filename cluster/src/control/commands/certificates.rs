@@ -9,6 +9,7 @@ use crate::control::trust::keys;
 use crate::control::upgrade::check_format;
 use crate::id::ObjectId;
 use crate::intent::key::{Key, Kind};
+use crate::intent::model::certificates::zones::{InternalRoot, ZONES_MAX, Zone};
 use crate::intent::model::certificates::{AcmeAccount, Certificate, Order, OrderWrite};
 use crate::intent::model::object::DataKind;
 use crate::intent::model::table::Row;
@@ -21,11 +22,36 @@ use crate::rules::Rules;
 use crate::signer::vault::Plain;
 
 pub(super) fn run(ctx: &mut Context, command: CertificateCommand) -> Result<(), CommandError> {
-    check_format(ctx, Rules::V15)?;
+    check_format(ctx, needed_rules(&command))?;
 
     match command {
         CertificateCommand::Configure(settings) => rows::write(ctx, &settings),
-        CertificateCommand::CreateAccount { thumbprint, key } => create_account(ctx, thumbprint, &key),
+        CertificateCommand::StoreAccount { thumbprint, key, revocations, registration } => {
+            let key = keys::wrap(ctx, &key);
+            let registration = (ctx.intent.rules() >= Rules::V16).then_some(*registration);
+            rows::write(ctx, &AcmeAccount { thumbprint, key, revocations, registration })
+        }
+        CertificateCommand::RemoveAccount { directory, thumbprint } => {
+            let account = ctx.intent.certificates().account_at(&directory);
+            if let Some(key) = account.filter(|account| account.thumbprint == thumbprint).map(Row::key) {
+                ctx.delete(key);
+            }
+            Ok(())
+        }
+        CertificateCommand::WriteZone(zone) => write_zone(ctx, &zone),
+        CertificateCommand::RemoveZone(name) => {
+            ctx.delete(Key::of(Kind::CertificateZone, name));
+            Ok(())
+        }
+        CertificateCommand::WriteTxtRecord(record) => rows::write(ctx, &*record),
+        CertificateCommand::RemoveTxtRecord(record) => {
+            ctx.delete(record.key());
+            Ok(())
+        }
+        CertificateCommand::CreateRoot { certificate_pem, key, replace } => {
+            create_root(ctx, certificate_pem, &key, replace)
+        }
+        CertificateCommand::SuggestRenewal(renewal) => rows::write(ctx, &renewal),
         CertificateCommand::WriteOrder { order, key } => write_order(ctx, *order, key.as_ref()),
         CertificateCommand::Describe(certificate) => rows::write(ctx, &*certificate),
         CertificateCommand::Store { certificate, pem } => store(ctx, &certificate, &pem),
@@ -36,14 +62,44 @@ pub(super) fn run(ctx: &mut Context, command: CertificateCommand) -> Result<(), 
     }
 }
 
-fn create_account(ctx: &mut Context, thumbprint: String, key: &Plain) -> Result<(), CommandError> {
-    let revocations = ctx.intent.role_log().revoked().count();
-    if ctx.intent.certificates().account(revocations).is_some() {
-        return Ok(());
+fn needed_rules(command: &CertificateCommand) -> Rules {
+    match command {
+        CertificateCommand::Configure(settings) if settings.external_account.is_some() => Rules::V16,
+        CertificateCommand::Configure(_)
+        | CertificateCommand::StoreAccount { .. }
+        | CertificateCommand::RemoveAccount { .. }
+        | CertificateCommand::WriteOrder { .. }
+        | CertificateCommand::Describe(_)
+        | CertificateCommand::Store { .. }
+        | CertificateCommand::RemoveUnneeded => Rules::V15,
+        CertificateCommand::WriteZone(_)
+        | CertificateCommand::RemoveZone(_)
+        | CertificateCommand::WriteTxtRecord(_)
+        | CertificateCommand::RemoveTxtRecord(_)
+        | CertificateCommand::CreateRoot { .. }
+        | CertificateCommand::SuggestRenewal(_) => Rules::V16,
     }
+}
+
+fn write_zone(ctx: &mut Context, zone: &Zone) -> Result<(), CommandError> {
+    let zones = &ctx.intent.certificates().zones;
+    if zones.len() >= ZONES_MAX && zones.get(&zone.name).is_none() {
+        return Err(CommandError::TooManyObjects { what: "zone", max: ZONES_MAX });
+    }
+    rows::write(ctx, zone)
+}
+
+fn create_root(ctx: &mut Context, certificate_pem: String, key: &Plain, replace: bool) -> Result<(), CommandError> {
+    let generation = match ctx.intent.certificates().root() {
+        Some(root) if replace => root.generation.saturating_add(1),
+        Some(_) => return Ok(()),
+        None => 0,
+    };
 
     let key = keys::wrap(ctx, key);
-    rows::write(ctx, &AcmeAccount { thumbprint, key, revocations: revocations as u64 })
+    let revocations = ctx.intent.role_log().revoked().count() as u64;
+    let root = InternalRoot { certificate_pem, key, generation, created_ms: ctx.now.wall_ms, revocations };
+    rows::write(ctx, &root)
 }
 
 /// The comparison with the stored write stops a manager whose attempt another manager has taken over.
@@ -59,6 +115,8 @@ fn write_order(ctx: &mut Context, mut order: Order, key: Option<&Plain>) -> Resu
         Some(key) => Some(keys::wrap(ctx, key)),
         None => current.and_then(|current| current.key),
     };
+    order.pauses_all &= ctx.intent.rules() >= Rules::V16;
+
     let sequence = order.write.sequence.saturating_add(1);
     order.write = OrderWrite { sequence, author: ctx.own, at_ms: ctx.now.wall_ms };
     rows::write(ctx, &order)

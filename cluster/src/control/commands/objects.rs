@@ -212,6 +212,12 @@ pub(super) fn remove_data(ctx: &mut Context, kind: DataKind, id: &ObjectId) -> R
     let data = find(kind.word(), ctx.intent.data(kind), id)?.clone();
     let name = data.name.clone();
 
+    if kind == DataKind::Secret
+        && let Some(zone) = ctx.intent.certificates().zone_using(&name)
+    {
+        return Err(CommandError::SecretOfZone { name, zone: zone.name.clone() });
+    }
+
     // Compare by name, because the removal also covers objects that were created concurrently under the same name.
     let mounts_file =
         |spec: &ServiceSpec| spec.task.container.files.iter().any(|file| file.kind == kind && file.name == name);

@@ -188,6 +188,7 @@ pub(super) fn rings_in_use(intent: &Intent) -> BTreeSet<ObjectId> {
     wrapped.extend(intent.backups().targets.iter().map(|target| &target.credentials));
     wrapped.extend(intent.monitoring().receivers.iter().map(|receiver| &receiver.url));
     wrapped.extend(intent.certificates().accounts.iter().map(|account| &account.key));
+    wrapped.extend(intent.certificates().root().map(|root| &root.key));
     wrapped.extend(intent.certificates().orders.iter().filter_map(|order| order.key.as_ref()));
 
     let contents = intent.encrypted().contents().values().map(|content| content.ring);

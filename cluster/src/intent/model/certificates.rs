@@ -2,12 +2,15 @@
 //!
 //! See `docs/internals/https.md#certificates`.
 
+pub mod zones;
+
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
+use self::zones::{InternalRoot, TxtRecord, Zone, is_within};
 use super::object::{Data, ObjectName};
 use super::table::{Row, Table};
 use crate::hash;
@@ -15,7 +18,7 @@ use crate::id::{NodeId, ObjectId};
 use crate::intent::Intent;
 use crate::intent::key::Kind;
 use crate::intent::trust::keyring::Wrapped;
-use crate::wire::extension::Extensible;
+use crate::wire::extension::{Extensible, Field, extension_field};
 
 /// The label that marks a secret as a certificate, if its value is `true` or `on`.
 pub const CERTIFICATE_LABEL: &str = "shoal.certificate";
@@ -32,6 +35,10 @@ pub struct Certificates {
     pub accounts: Table<AcmeAccount>,
     pub orders: Table<Order>,
     pub stored: Table<Certificate>,
+    pub zones: Table<Zone>,
+    pub txt_records: Table<TxtRecord>,
+    pub roots: Table<InternalRoot>,
+    pub renewals: Table<SuggestedRenewal>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,9 +50,19 @@ pub struct AcmeSettings {
     pub email: Option<String>,
     /// The certificates that are trusted for the directory in addition to the system's CAs, in PEM format.
     pub trusted_pem: Option<String>,
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub external_account: Option<ExternalAccount>,
 }
 
-/// The key with which all managers sign their requests to any CA.
+/// The customer account to which the CA binds a new ACME account (RFC 8555, section 7.3.4).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExternalAccount {
+    pub key_id: String,
+    /// The secret with the MAC key.
+    pub secret: ObjectName,
+}
+
+/// The key with which all managers sign their requests to a CA.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcmeAccount {
     /// The JWK thumbprint of the key, which is all that a node needs to answer an HTTP-01 challenge.
@@ -55,6 +72,31 @@ pub struct AcmeAccount {
     /// The number of manager terms that had been revoked when the key was created. A manager that is revoked later
     /// knows the key, so the key is then replaced.
     pub revocations: u64,
+    /// It is `None` for the only account of format 15, whose key is tried at any CA.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub registration: Option<Registration>,
+}
+
+/// Describes an account at one CA.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Registration {
+    pub directory: String,
+    /// A copy of [`AcmeSettings::trusted_pem`], so that the key can be replaced after the settings have changed.
+    pub trusted_pem: Option<String>,
+    pub url: String,
+    /// The contact that the CA has accepted.
+    pub email: Option<String>,
+    pub created_ms: u64,
+}
+
+/// The period in which the CA wants a certificate to be renewed (RFC 9773), in milliseconds since the Unix epoch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SuggestedRenewal {
+    pub host: String,
+    /// Identifies the certificate.
+    pub contents: ObjectId,
+    pub from_ms: u64,
+    pub until_ms: u64,
 }
 
 /// The public facts about a certificate.
@@ -74,6 +116,7 @@ pub struct Certificate {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Source {
+    /// A certificate from an ACME CA, or from the internal CA if the directory is [`InternalRoot::directory`].
     Acme {
         host: String,
         directory: String,
@@ -97,6 +140,8 @@ pub enum Challenge {
     #[default]
     Http,
     TlsAlpn,
+    /// Since format 16.
+    Dns,
 }
 
 /// The attempts to get a certificate for one host from one CA. The record outlives the services of the host.
@@ -132,6 +177,12 @@ pub struct Order {
     pub history: History,
     /// The contents of the certificate that the attempts are meant to replace.
     pub replaces: Option<ObjectId>,
+    /// Whether the attempt has paused until its TXT record reaches the name servers.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub is_waiting: bool,
+    /// Whether `retry_after_ms` applies to all hosts, because the request did not name a host.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub pauses_all: bool,
 }
 
 /// Identifies one write of an [`Order`].
@@ -168,7 +219,13 @@ pub struct History {
 
 impl Default for AcmeSettings {
     fn default() -> Self {
-        Self { is_enabled: true, directory: LETS_ENCRYPT.to_string(), email: None, trusted_pem: None }
+        Self {
+            is_enabled: true,
+            directory: LETS_ENCRYPT.to_string(),
+            email: None,
+            trusted_pem: None,
+            external_account: None,
+        }
     }
 }
 
@@ -177,16 +234,36 @@ impl Certificates {
         self.settings.get(ONLY).cloned().unwrap_or_default()
     }
 
-    /// Returns the account, unless a revoked manager knows its key. `revocations` is the number of revoked terms.
+    /// Returns the account at the configured CA, unless a revoked manager knows its key. `revocations` is the number of
+    /// revoked terms.
     pub fn account(&self, revocations: usize) -> Option<&AcmeAccount> {
-        self.accounts.get(ONLY).filter(|account| account.revocations >= revocations as u64)
+        self.account_at(&self.acme().directory).filter(|account| !account.is_exposed(revocations))
+    }
+
+    /// Returns the account at a CA, even if its key must be replaced.
+    pub fn account_at(&self, directory: &str) -> Option<&AcmeAccount> {
+        self.accounts.get(&AcmeAccount::name_of(directory)).or_else(|| self.accounts.get(ONLY))
+    }
+
+    pub fn root(&self) -> Option<&InternalRoot> {
+        self.roots.get(ONLY)
+    }
+
+    /// Returns the most specific zone that contains a name.
+    pub fn zone_of(&self, name: &str) -> Option<&Zone> {
+        self.zones.iter().filter(|zone| is_within(name, &zone.name)).max_by_key(|zone| zone.name.len())
+    }
+
+    /// Returns a zone whose DNS provider needs a secret.
+    pub fn zone_using(&self, secret: &ObjectName) -> Option<&Zone> {
+        self.zones.iter().find(|zone| zone.provider().is_some_and(|provider| provider.secret == *secret))
     }
 
     pub fn order(&self, directory: &str, host: &str) -> Option<&Order> {
         self.orders.get(&Order::name_of(directory, host))
     }
 
-    /// Returns the certificate that an ACME CA has issued for a host.
+    /// Returns the certificate that an ACME CA or the internal CA has issued for a host.
     pub fn issued(&self, host: &str) -> Option<&Certificate> {
         self.stored.get(host)
     }
@@ -194,6 +271,17 @@ impl Certificates {
     /// Returns the certificates from secrets.
     pub fn own(&self) -> impl Iterator<Item = &Certificate> + Clone {
         self.stored.iter().filter(|certificate| certificate.is_own())
+    }
+}
+
+impl AcmeAccount {
+    /// Returns `true` if a revoked manager knows the key. `revocations` is the number of revoked terms.
+    pub fn is_exposed(&self, revocations: usize) -> bool {
+        self.revocations < revocations as u64
+    }
+
+    fn name_of(directory: &str) -> String {
+        ObjectId(hash::id128("account", &[directory.as_bytes()])).to_string()
     }
 }
 
@@ -224,10 +312,12 @@ impl Certificate {
 }
 
 impl Challenge {
+    /// Returns the challenge to try after this challenge has failed.
     pub fn other(self) -> Self {
         match self {
             Self::Http => Self::TlsAlpn,
             Self::TlsAlpn => Self::Http,
+            Self::Dns => Self::Dns,
         }
     }
 
@@ -235,6 +325,7 @@ impl Challenge {
         match self {
             Self::Http => "HTTP-01",
             Self::TlsAlpn => "TLS-ALPN-01",
+            Self::Dns => "DNS-01",
         }
     }
 }
@@ -259,6 +350,8 @@ impl Order {
             diagnosis: None,
             history: History::default(),
             replaces: None,
+            is_waiting: false,
+            pauses_all: false,
         }
     }
 
@@ -272,10 +365,35 @@ pub fn is_certificate(secret: &Data) -> bool {
     secret.labels.get(CERTIFICATE_LABEL).is_some_and(|value| value == "true" || value == "on")
 }
 
-impl Extensible for AcmeSettings {}
-impl Extensible for AcmeAccount {}
+/// Returns a precedence that prefers the highest generation, and then the earliest creation.
+fn oldest_of_generation(generation: u64, created_ms: u64) -> u64 {
+    const TIME_MS_MAX: u64 = (1 << 44) - 1;
+    generation.saturating_mul(TIME_MS_MAX + 1) | TIME_MS_MAX.saturating_sub(created_ms)
+}
+
+impl Extensible for AcmeSettings {
+    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 16, external_account)];
+}
+
+impl Extensible for AcmeAccount {
+    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 16, registration)];
+}
+
+impl Extensible for Order {
+    const EXTENSIONS: &'static [Field<Self>] =
+        &[extension_field!(1, since 16, is_waiting), extension_field!(2, since 16, pauses_all)];
+}
+
 impl Extensible for Certificate {}
-impl Extensible for Order {}
+impl Extensible for SuggestedRenewal {}
+
+impl Row for SuggestedRenewal {
+    const KIND: Kind = Kind::SuggestedRenewal;
+
+    fn name(&self) -> String {
+        self.host.clone()
+    }
+}
 
 impl Row for AcmeSettings {
     const KIND: Kind = Kind::AcmeSettings;
@@ -289,11 +407,18 @@ impl Row for AcmeAccount {
     const KIND: Kind = Kind::AcmeAccount;
 
     fn name(&self) -> String {
-        ONLY.to_string()
+        match &self.registration {
+            Some(registration) => Self::name_of(&registration.directory),
+            None => ONLY.to_string(),
+        }
     }
 
+    /// The older account wins, because a CAA record may name it.
     fn precedence(&self) -> u64 {
-        self.revocations
+        match &self.registration {
+            Some(registration) => oldest_of_generation(self.revocations, registration.created_ms),
+            None => self.revocations,
+        }
     }
 }
 

@@ -118,6 +118,10 @@ impl Entry {
                 | Kind::AcmeAccount
                 | Kind::AcmeOrder
                 | Kind::HttpsCertificate
+                | Kind::CertificateZone
+                | Kind::TxtRecord
+                | Kind::InternalRoot
+                | Kind::SuggestedRenewal
                 | Kind::RoleLog
                 | Kind::Trust
                 | Kind::Certificate

@@ -5,7 +5,7 @@
 use alloc::string::String;
 
 use super::{DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS, Schedule, WEEK_MS};
-use crate::intent::model::certificates::{OpenOrder, Order};
+use crate::intent::model::certificates::{Challenge, OpenOrder, Order};
 
 /// The delay after each consecutive failure. The last delay repeats. The second attempt tries the other challenge.
 const BACK_OFF_MS: [u64; 9] =
@@ -13,6 +13,8 @@ const BACK_OFF_MS: [u64; 9] =
 /// After this many attempts in a row, only the back-off or a user starts the next one. A name whose DNS keeps changing
 /// would otherwise reach the 1,152 failures after which Let's Encrypt pauses it.
 const EARLY_ATTEMPTS_MAX: u32 = 50;
+/// The pause of an attempt whose TXT record has not reached all name servers.
+const PROPAGATION_PAUSE_MS: u64 = 10 * SECOND_MS;
 
 /// The reason why an attempt failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +27,7 @@ pub struct Failure {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailureKind {
-    /// The CA was unreachable, slow or busy. The order stays open.
+    /// The CA or the DNS provider was unreachable, slow or busy. The order stays open.
     Temporary,
     /// The CA rejected the account or the order.
     Refused,
@@ -45,13 +47,24 @@ impl Schedule<'_> {
         history.issued_ms.retain(|at_ms| at_ms.saturating_add(WEEK_MS) > now_ms);
         if order.open.is_none() {
             history.ordered_ms.push(now_ms);
+            history.ordered_ms.drain(..history.ordered_ms.len().saturating_sub(super::rate_limits::ORDERS_MAX));
         }
 
         order.replaces = self.current(&order.host).map(|certificate| certificate.contents);
         order.is_running = true;
         order.is_requested = false;
-        order.attempts = order.attempts.saturating_add(1);
+        order.pauses_all = false;
+        if !core::mem::take(&mut order.is_waiting) {
+            order.attempts = order.attempts.saturating_add(1);
+        }
         order.next_ms = now_ms.saturating_add(self.back_off_ms(order));
+    }
+
+    /// Pauses an attempt while its TXT record spreads, so that other hosts get their turn. This is not a failure.
+    pub fn wait(&self, order: &mut Order) {
+        order.is_running = false;
+        order.is_waiting = true;
+        order.next_ms = self.now_ms.saturating_add(PROPAGATION_PAUSE_MS);
     }
 
     /// Ends an attempt that has failed.
@@ -118,8 +131,19 @@ impl Order {
         self.succeeded();
     }
 
+    /// Starts again after the host's zone was added or removed. Earlier failures say nothing about the new challenge.
+    pub(super) fn switch_to(&mut self, challenge: Challenge) {
+        self.challenge = challenge;
+        self.is_requested |= self.attempts > 0;
+        self.attempts = 0;
+        self.is_waiting = false;
+        self.open = None;
+        self.diagnosis = None;
+    }
+
     /// Stops counting the order of an attempt that has failed before it could ask the CA for one.
     pub fn not_ordered(&mut self) {
+        self.pauses_all = true;
         if self.open.is_none() {
             self.history.ordered_ms.pop();
         }
@@ -130,7 +154,7 @@ impl Order {
         if self.diagnosis.is_some() && diagnosis.is_none() && self.attempts <= EARLY_ATTEMPTS_MAX {
             self.is_requested = true;
             // The check uses port 80, so this challenge is now known to work.
-            self.challenge = crate::intent::model::certificates::Challenge::Http;
+            self.challenge = Challenge::Http;
         }
         self.diagnosis = diagnosis;
     }

@@ -1,10 +1,13 @@
-//! Keeps the cluster below the rate limits of Let's Encrypt. The same limits apply to other CAs.
+//! Keeps the cluster below the rate limits of Let's Encrypt.
+//!
+//! Other CAs announce their limits with `Retry-After`. Only the limit on failed validations applies to them too.
 
 use alloc::vec::Vec;
 use core::fmt;
 
+use super::method::server_of;
 use super::{DAY_MS, HOUR_MS, WEEK_MS};
-use crate::intent::model::certificates::{Certificate, Certificates, Order};
+use crate::intent::model::certificates::{Certificate, Certificates, LETS_ENCRYPT, Order};
 
 /// Failed validations of one host in an hour. Let's Encrypt allows 5.
 const FAILED_MAX: usize = 4;
@@ -18,7 +21,7 @@ const SHORT_LIFETIME_MS: u64 = 6 * DAY_MS;
 /// New hosts of one registered domain in a week. Let's Encrypt allows 50.
 const DOMAIN_HOSTS_MAX: usize = 45;
 /// Orders of the account in three hours. Let's Encrypt allows 300.
-const ORDERS_MAX: usize = 250;
+pub(super) const ORDERS_MAX: usize = 250;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Limit {
@@ -49,16 +52,20 @@ pub(super) fn latest(
     at_ms: u64,
 ) -> Option<(u64, Limit)> {
     let mut ends = Vec::from([(order.retry_after_ms, Limit::RetryAfter)]);
+    let history = &order.history;
+    let of_ca = records.orders.iter().filter(|other| other.directory == order.directory);
+
+    let pausing = of_ca.clone().filter(|other| other.pauses_all);
+    ends.extend(pausing.map(|other| (other.retry_after_ms, Limit::RetryAfter)));
 
     // An open order has already been counted.
     if order.open.is_none() {
-        let history = &order.history;
-        let of_ca = || records.orders.iter().filter(|other| other.directory == order.directory);
-
         let failed_max = if order.is_requested { FAILED_MAX } else { FAILED_UNREQUESTED_MAX };
         ends.push((end_ms(history.failed_ms.iter().copied(), failed_max, HOUR_MS), Limit::FailedValidations));
+    }
 
-        let ordered = of_ca().flat_map(|other| other.history.ordered_ms.iter().copied());
+    if order.open.is_none() && server_of(&order.directory) == server_of(LETS_ENCRYPT) {
+        let ordered = of_ca.clone().flat_map(|other| other.history.ordered_ms.iter().copied());
         ends.push((end_ms(ordered, ORDERS_MAX, 3 * HOUR_MS), Limit::Orders));
 
         if current.is_none_or(|certificate| certificate.lifetime_ms() >= SHORT_LIFETIME_MS) {
@@ -67,7 +74,7 @@ pub(super) fn latest(
 
         if current.is_none() {
             let domain = registered_domain(&order.host);
-            let others = of_ca().filter(|other| other.host != order.host && registered_domain(&other.host) == domain);
+            let others = of_ca.filter(|other| other.host != order.host && registered_domain(&other.host) == domain);
             // A running attempt may be about to get a certificate.
             let firsts = others.filter_map(|other| {
                 other.history.first_issued_ms.or_else(|| other.is_running.then_some(other.write.at_ms))

@@ -1,3 +1,5 @@
+mod methods;
+
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -29,6 +31,10 @@ enum Outcome {
 /// The records, and the CA's own account of what happened.
 struct World {
     settings: AcmeSettings,
+    /// All records except orders and certificates.
+    records: Certificates,
+    https: Https,
+    rules: Rules,
     orders: BTreeMap<String, Order>,
     stored: BTreeMap<String, Certificate>,
     now_ms: u64,
@@ -42,6 +48,9 @@ impl World {
     fn new() -> Self {
         Self {
             settings: AcmeSettings::default(),
+            records: Certificates::default(),
+            https: Https::default(),
+            rules: Rules::V16,
             orders: BTreeMap::new(),
             stored: BTreeMap::new(),
             now_ms: START_MS,
@@ -56,9 +65,15 @@ impl World {
         let records = Certificates {
             orders: self.orders.values().cloned().collect(),
             stored: self.stored.values().cloned().collect(),
-            ..Certificates::default()
+            ..self.records.clone()
         };
-        read(Schedule { records: &records, settings: &self.settings, now_ms: self.now_ms })
+        read(Schedule {
+            records: &records,
+            settings: &self.settings,
+            https: &self.https,
+            rules: self.rules,
+            now_ms: self.now_ms,
+        })
     }
 
     fn next(&self, host: &str) -> Option<NextAttempt> {
@@ -118,7 +133,7 @@ impl World {
     }
 
     fn store(&mut self, host: &str, challenge: Challenge) {
-        let directory = self.settings.directory.clone();
+        let directory = self.with(|schedule| schedule.directory(host));
         let source = Source::Acme { host: host.into(), directory, challenge, received_ms: self.now_ms };
         self.stored.insert(host.into(), certificate(source, 0, host, self.now_ms, self.now_ms + self.lifetime_ms));
     }
@@ -232,7 +247,7 @@ fn another_directory_replaces_certificates_but_keeps_its_history() {
     for round in 0..6 {
         for directory in [LETS_ENCRYPT, "https://ca.example/dir"] {
             world.settings.directory = directory.into();
-            assert_eq!(world.attempt(HOST, Outcome::Issued), round < 4);
+            assert_eq!(world.attempt(HOST, Outcome::Issued), round < 4 || directory != LETS_ENCRYPT);
             world.stored.clear();
         }
     }

@@ -1,20 +1,28 @@
-//! Gets certificates from an ACME CA or from secrets, and provides them to this node's HTTPS proxy.
+//! Gets certificates from an ACME CA, the internal CA or secrets, and provides them to this node's HTTPS proxy.
 //!
 //! The rules are in [`shoal_cluster::plan::certificates`]. See `docs/internals/https.md#certificates`.
 
+pub mod account;
 mod attempt;
 pub mod bundle;
 mod client;
 mod controller;
 mod credentials;
+pub mod internal;
+mod maintenance;
 pub mod probe;
+pub mod provider;
+mod renewal;
 pub mod status;
+mod stop;
+mod txt;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::certificates::AcmeAccount;
+use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::intent::trust::keyring::Wrapped;
 use shoal_cluster::plan::certificates::Schedule;
 use shoal_cluster::rules::Rules;
@@ -23,8 +31,9 @@ use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{CertificateCommand, Command, NodeId, Views};
 use shoal_proxy::Credentials;
 use shoal_sys::supervisor;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Mutex, mpsc, watch};
 
+use self::stop::{Stop, temporary};
 use crate::driver::commands::{self, ApplyError, CommandRequest};
 
 /// Starts managing certificates. The first value of the channel already has the stored certificates.
@@ -34,7 +43,14 @@ pub fn start(
     views: watch::Receiver<Arc<Views>>,
     commands: mpsc::Sender<CommandRequest>,
 ) -> watch::Receiver<Arc<Credentials>> {
-    let node = LocalNode { own, vault, views, commands: commands.downgrade() };
+    let node = LocalNode {
+        own,
+        vault,
+        views,
+        commands: commands.downgrade(),
+        account_turn: Arc::default(),
+        dns_turn: Arc::default(),
+    };
     supervisor::spawn("certificates", controller::run(node.clone()));
     credentials::follow(node)
 }
@@ -47,6 +63,10 @@ struct LocalNode {
     views: watch::Receiver<Arc<Views>>,
     /// The sender is weak, because the driver runs until its command channel closes.
     commands: mpsc::WeakSender<CommandRequest>,
+    /// Held by the job that creates or changes an account.
+    account_turn: Arc<Mutex<()>>,
+    /// Held by the job that changes a DNS zone.
+    dns_turn: Arc<Mutex<()>>,
 }
 
 impl LocalNode {
@@ -56,6 +76,13 @@ impl LocalNode {
 
     fn unwrap(&self, views: &Views, wrapped: &Wrapped) -> Option<Plain> {
         views.encrypted.unwrap(wrapped, &self.own, &*self.vault)
+    }
+
+    fn secret(&self, name: &ObjectName) -> Result<Plain, Stop> {
+        let views = self.views();
+        let secret = views.secrets.get(name).ok_or_else(|| temporary(format!("secret {name} does not exist")))?;
+        let plain = views.encrypted.open(&secret.id, &self.own, &*self.vault);
+        plain.ok_or_else(|| temporary(format!("cannot decrypt secret {name}")))
     }
 
     /// Applies a command. When this returns, the change is durable and in the views.
@@ -68,7 +95,13 @@ impl LocalNode {
 /// Evaluates the rules for certificates at the current time.
 pub fn with_schedule<T>(views: &Views, evaluate: impl FnOnce(Schedule<'_>) -> T) -> T {
     let settings = views.certificates.acme();
-    evaluate(Schedule { records: &views.certificates, settings: &settings, now_ms: now_ms() })
+    evaluate(Schedule {
+        records: &views.certificates,
+        settings: &settings,
+        https: &views.https,
+        rules: views.upgrade.rules(),
+        now_ms: now_ms(),
+    })
 }
 
 /// Returns the managers that are up and can order certificates.
@@ -78,6 +111,6 @@ pub fn managers(views: &Views) -> BTreeSet<NodeId> {
     able.map(|member| member.id).filter(|id| views.is_manager(id)).collect()
 }
 
-fn account(views: &Views) -> Option<&AcmeAccount> {
+fn usable_account(views: &Views) -> Option<&AcmeAccount> {
     views.certificates.account(views.revoked.len())
 }

@@ -114,7 +114,9 @@ impl ApiError {
             Self::NoSuchPath => Some(ErrorCode::NoSuchEndpoint),
             Self::Immutable(_) => Some(ErrorCode::Immutable),
             Self::Apply(ApplyError::Refused(CommandError::OutOfSequence { .. })) => Some(ErrorCode::OutOfSequence),
-            Self::Apply(ApplyError::Refused(CommandError::ObjectInUse { .. })) => Some(ErrorCode::InUse),
+            Self::Apply(ApplyError::Refused(CommandError::ObjectInUse { .. } | CommandError::SecretOfZone { .. })) => {
+                Some(ErrorCode::InUse)
+            }
             _ => None,
         }
     }
@@ -186,6 +188,7 @@ fn apply_status(error: &ApplyError) -> StatusCode {
             | CommandError::NodeRemoved(_)
             | CommandError::RemovesItself
             | CommandError::ObjectInUse { .. }
+            | CommandError::SecretOfZone { .. }
             | CommandError::TooManyLabels { .. }
             | CommandError::TooManyBytes { .. }
             | CommandError::NotKept { .. }

@@ -1,14 +1,19 @@
 //! Handles `/shoal/certificates` and `/shoal/acme`.
 
+pub(crate) mod zones;
+
 use axum::Json;
 use axum::extract::State;
 use reqwest::Url;
 use shoal_api::certificates::{Acme, CertificateState, ShownCertificate, UpdateAcme};
 use shoal_api::status::Stored;
 use shoal_api::timestamp::{now_ms, rfc3339};
-use shoal_cluster::intent::model::certificates::{AcmeSettings, LETS_ENCRYPT, Order};
-use shoal_cluster::plan::certificates::Schedule;
+use shoal_cluster::intent::model::certificates::{AcmeSettings, ExternalAccount, LETS_ENCRYPT, Order};
+use shoal_cluster::intent::model::object::ObjectName;
+use shoal_cluster::plan::certificates::{Method, NoMethod, Schedule};
+use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{CertificateCommand, Command, Views};
+use shoal_engine::https::certificates::account::parse_mac_key;
 use shoal_engine::https::certificates::bundle::{chain_to_pem, parse_certificates};
 use shoal_engine::https::certificates::{managers, probe, status, with_schedule};
 use shoal_operations::cluster::ClusterAccess;
@@ -19,6 +24,7 @@ use crate::http::params::Segment;
 
 const URL_BYTES_MAX: usize = 1_024;
 const EMAIL_BYTES_MAX: usize = 254;
+const KEY_ID_BYTES_MAX: usize = 256;
 const TRUSTED_BYTES_MAX: usize = 32 * 1024;
 
 /// `GET /shoal/certificates`
@@ -35,7 +41,8 @@ pub(crate) async fn explain(
     let host = find(&views, &host)?;
     let mut shown = with_schedule(&views, |schedule| status::of_host(&views, schedule, host));
 
-    if shown.secret.is_none() && shown.state != CertificateState::Valid && views.certificates.acme().is_enabled {
+    let method = with_schedule(&views, |schedule| schedule.method(host));
+    if shown.secret.is_none() && shown.state != CertificateState::Valid && method == Ok(Method::Ports) {
         shown.diagnosis = probe::diagnose(&views, host).await;
     }
     Ok(Json(shown))
@@ -62,13 +69,16 @@ fn requested(views: &Views, schedule: Schedule<'_>, host: &str) -> Result<Order,
         ));
     }
 
-    let order = schedule.order(host);
+    let order = schedule.order(schedule.ordered_name(host));
     if schedule.is_running(&order, &managers(views)) {
         return Err(format!("a certificate for {host} is being ordered: run `shoal why {host}` to see the result"));
     }
 
     let order = Order { is_requested: true, is_running: false, ..order };
-    let next = schedule.next_attempt(&order).ok_or("ACME is turned off: run `shoal cert config --acme on` first")?;
+    let next = schedule.next_attempt(&order).ok_or_else(|| match schedule.method(host) {
+        Err(reason @ NoMethod::WildcardWithoutZone) => reason.to_string(),
+        _ => "ACME is turned off: run `shoal cert config --acme on` first".to_owned(),
+    })?;
     match next.limit {
         Some(limit) => Err(format!("cannot order a certificate for {host} before {}: {limit}", rfc3339(next.at_ms))),
         None => Ok(order),
@@ -76,7 +86,7 @@ fn requested(views: &Views, schedule: Schedule<'_>, host: &str) -> Result<Order,
 }
 
 fn find<'a>(views: &'a Views, host: &str) -> Result<&'a str, ApiError> {
-    views.https.hosts().find(|known| known.eq_ignore_ascii_case(host)).ok_or_else(|| {
+    views.https.matching_host(host).ok_or_else(|| {
         let host = abbreviate(host);
         ApiError::NotFound(format!("no service has the host name {host}: run `shoal cert ls` to list the names"))
     })
@@ -84,8 +94,21 @@ fn find<'a>(views: &'a Views, host: &str) -> Result<&'a str, ApiError> {
 
 /// `GET /shoal/acme`
 pub(crate) async fn settings(State(cluster): State<ClusterAccess>) -> Json<Acme> {
-    let AcmeSettings { is_enabled, directory, email, trusted_pem } = cluster.views().certificates.acme();
-    Json(Acme { enabled: is_enabled, directory, email, directory_ca: trusted_pem })
+    let views = cluster.views();
+    let AcmeSettings { is_enabled, directory, email, trusted_pem, external_account } = views.certificates.acme();
+    let registration = views.certificates.account_at(&directory).and_then(|account| account.registration.as_ref());
+    let (eab_key_id, eab_secret) = external_account.map(|it| (it.key_id, it.secret.to_string())).unzip();
+
+    Json(Acme {
+        enabled: is_enabled,
+        directory,
+        email,
+        directory_ca: trusted_pem,
+        eab_key_id,
+        eab_secret,
+        account: registration.map(|known| known.url.clone()),
+        exposed_at: status::exposed_accounts(&views),
+    })
 }
 
 /// `POST /shoal/acme`
@@ -94,8 +117,48 @@ pub(crate) async fn configure(
     Parsed(update): Parsed<UpdateAcme>,
 ) -> Result<Json<Stored>, ApiError> {
     cluster.check_manager()?;
-    let settings = updated(cluster.views().certificates.acme(), update).map_err(ApiError::BadRequest)?;
+    let current = cluster.views().certificates.acme();
+    let mut settings = updated(current.clone(), update.clone()).map_err(ApiError::BadRequest)?;
+
+    // A binding belongs to one CA.
+    if update.eab_key_id.is_some() || update.eab_secret.is_some() || settings.directory != current.directory {
+        let key_id = update.eab_key_id.unwrap_or_default();
+        settings.external_account = parse_binding(&cluster, key_id, &update.eab_secret.unwrap_or_default())?;
+    }
     Ok(Json(cluster.apply(Command::Certificate(CertificateCommand::Configure(settings))).await?.into()))
+}
+
+fn parse_binding(cluster: &ClusterAccess, key_id: String, secret: &str) -> Result<Option<ExternalAccount>, ApiError> {
+    if key_id.is_empty() && secret.is_empty() {
+        return Ok(None);
+    }
+    if key_id.is_empty() || secret.is_empty() {
+        return Err(ApiError::BadRequest("external account binding needs --eab-key-id and --eab-secret".to_owned()));
+    }
+    if key_id.len() > KEY_ID_BYTES_MAX || !key_id.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(ApiError::BadRequest(format!(
+            "invalid key id: use up to {KEY_ID_BYTES_MAX} ASCII characters without spaces"
+        )));
+    }
+
+    let (secret, plain) = read_secret(cluster, secret)?;
+    if parse_mac_key(&plain.0).is_none() {
+        return Err(ApiError::BadRequest(format!("secret {secret} must contain only the CA's MAC key, in base64")));
+    }
+    Ok(Some(ExternalAccount { key_id, secret }))
+}
+
+fn read_secret(cluster: &ClusterAccess, name: &str) -> Result<(ObjectName, Plain), ApiError> {
+    let views = cluster.views();
+    // The name is not repeated, because a user may have passed the credentials instead.
+    let secret = ObjectName::new(name).ok().and_then(|name| views.secrets.get(&name)).ok_or_else(|| {
+        ApiError::BadRequest("no secret has this name: store the credentials with `shoal secret create`".to_owned())
+    })?;
+
+    let plain = views.encrypted.open(&secret.id, &cluster.about.id, &*cluster.about.vault);
+    let plain =
+        plain.ok_or_else(|| ApiError::Conflict(format!("secret {name} has not reached this node: try again")))?;
+    Ok((secret.name.clone(), plain))
 }
 
 fn updated(mut settings: AcmeSettings, update: UpdateAcme) -> Result<AcmeSettings, String> {

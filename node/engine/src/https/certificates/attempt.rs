@@ -5,48 +5,43 @@
 
 use std::time::Duration;
 
-use instant_acme::{
-    Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, Key, NewOrder, OrderStatus, Problem,
-};
+use instant_acme::{Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, NewOrder, OrderStatus};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
-use rustls::pki_types::PrivatePkcs8KeyDer;
 use shoal_api::escape::short_line;
 use shoal_api::timestamp::{now_ms, rfc3339};
-use shoal_cluster::intent::model::certificates::{AcmeAccount, AcmeSettings, Challenge, OpenOrder, Order, Source};
+use shoal_cluster::intent::model::certificates::zones::INTERNAL_DIRECTORY;
+use shoal_cluster::intent::model::certificates::{AcmeSettings, Challenge, OpenOrder, Order, Source};
 use shoal_cluster::plan::certificates::{ATTEMPT_MS_MAX, Failure, FailureKind};
 use shoal_cluster::signer::vault::Plain;
-use shoal_cluster::{CertificateCommand, CommandError, ObjectId};
-use shoal_sys::error_chain::chain;
+use shoal_cluster::{CertificateCommand, ObjectId};
 use shoal_sys::random::random;
 use tokio::time::{sleep, timeout};
 
+use super::account::Accounts;
 use super::bundle::Bundle;
-use super::client::Client;
-use super::{LocalNode, probe, with_schedule};
+use super::client::{Client, URL_BYTES_MAX};
+use super::stop::{MESSAGE_BYTES_MAX, Stop, detail, has_type, is_temporary, refused, temporary};
+use super::{LocalNode, internal, probe, renewal, txt, usable_account, with_schedule};
 use crate::driver::commands::ApplyError;
 
 const POLL_FIRST: Duration = Duration::from_millis(500);
 const POLL_MAX: Duration = Duration::from_secs(5);
 /// A longer pause that the CA asks for ends the attempt. The order stays open.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
-const MESSAGE_BYTES_MAX: usize = 600;
-const URL_BYTES_MAX: usize = 2_048;
-
-/// The reason why an attempt ends without a certificate.
-enum Stop {
-    Failed(FailureKind, String),
-    /// Another manager has taken over, or this node cannot write. Nothing more is recorded.
-    Interrupted(ApplyError),
-}
 
 pub(super) struct Attempt {
-    pub(super) node: LocalNode,
-    pub(super) settings: AcmeSettings,
-    pub(super) account: AcmeAccount,
-    pub(super) record: Order,
+    node: LocalNode,
+    settings: AcmeSettings,
+    record: Order,
+    /// The last error of a validation that the CA is still retrying (RFC 8555, section 8.2).
+    validation_error: Option<String>,
 }
 
 impl Attempt {
+    pub(super) fn new(node: LocalNode, settings: AcmeSettings, record: Order) -> Self {
+        Self { node, settings, record, validation_error: None }
+    }
+
     pub(super) async fn run(mut self) {
         let host = self.record.host.clone();
         if let Err(error) = self.run_and_record().await {
@@ -55,31 +50,44 @@ impl Attempt {
     }
 
     async fn run_and_record(&mut self) -> Result<(), ApplyError> {
-        with_schedule(&self.node.views(), |schedule| schedule.begin(&mut self.record, &self.account.thumbprint));
+        let views = self.node.views();
+        let thumbprint = usable_account(&views).map_or("", |account| &account.thumbprint);
+        with_schedule(&views, |schedule| schedule.begin(&mut self.record, thumbprint));
         self.write(None).await?;
 
         let mut retry_after_ms = None;
-        let result = match Client::new(&self.settings).await {
-            Ok(client) => {
-                let result = timeout(Duration::from_millis(ATTEMPT_MS_MAX), self.order(&client)).await;
-                retry_after_ms = client.retry_after_ms();
-                result.unwrap_or_else(|_| Err(temporary("the CA did not finish the order in time")))
+        let result = if self.record.directory.starts_with(INTERNAL_DIRECTORY) {
+            self.issue_internally().await
+        } else {
+            match Client::new(&self.settings).await {
+                Ok(client) => {
+                    let result = timeout(Duration::from_millis(ATTEMPT_MS_MAX), self.order(&client)).await;
+                    retry_after_ms = client.retry_after_ms();
+                    result.unwrap_or_else(|_| Err(self.unfinished("the order was not finished in time")))
+                }
+                Err(stop) => Err(stop),
             }
-            Err(reason) => Err(temporary(format!("cannot create a client for the CA: {reason}"))),
         };
 
         match result {
             Ok(()) => self.record.succeeded(),
+            Err(Stop::Waiting) => with_schedule(&views, |schedule| schedule.wait(&mut self.record)),
             Err(Stop::Interrupted(error)) => return Err(error),
             Err(Stop::Failed(kind, message)) => {
                 let message = short_line(&message, MESSAGE_BYTES_MAX);
                 tracing::warn!(host = self.record.host, error = message, "cannot get a certificate");
 
-                let is_validation = kind == FailureKind::Validation;
-                let failure = Failure { kind, message, retry_after_ms: retry_after_ms.filter(|_| !is_validation) };
                 let views = self.node.views();
-                let diagnosis = if is_validation { probe::diagnose(&views, &self.record.host).await } else { None };
+                let mut diagnosis = None;
+                if kind == FailureKind::Validation {
+                    retry_after_ms = None;
+                    diagnosis = match self.record.challenge {
+                        Challenge::Dns => txt::diagnose(&views.certificates, &self.record).await,
+                        Challenge::Http | Challenge::TlsAlpn => probe::diagnose(&views, &self.record.host).await,
+                    };
+                }
 
+                let failure = Failure { kind, message, retry_after_ms };
                 with_schedule(&views, |schedule| schedule.fail(&mut self.record, failure));
                 self.record.diagnosis = diagnosis;
             }
@@ -94,8 +102,22 @@ impl Attempt {
         Ok(())
     }
 
+    async fn issue_internally(&self) -> Result<(), Stop> {
+        let views = self.node.views();
+        let root = views.certificates.root().filter(|root| root.directory() == self.record.directory);
+        let root = root.ok_or_else(|| temporary("the root of the internal CA has changed"))?;
+        let key =
+            self.node.unwrap(&views, &root.key).ok_or_else(|| temporary("cannot decrypt the internal CA's key"))?;
+
+        let pem = internal::issue(&root.certificate_pem, &key, &self.record.host);
+        self.store(pem.map_err(|error| refused(format!("the internal CA cannot sign: {error}")))?).await
+    }
+
     async fn order(&mut self, client: &Client) -> Result<(), Stop> {
-        let account = self.register(client).await.inspect_err(|_| self.record.not_ordered())?;
+        let account = Accounts { node: &self.node, client, settings: &self.settings }.open().await;
+        let account = account.inspect_err(|_| self.record.not_ordered())?;
+        self.record.open.take_if(|open| open.thumbprint != account.key_thumbprint());
+
         let mut order = match &self.record.open {
             Some(open) => {
                 tracing::info!(host = self.record.host, "resuming the order of a certificate");
@@ -111,13 +133,13 @@ impl Attempt {
                 OrderStatus::Pending => self.start_validation(&mut order).await?,
                 OrderStatus::Ready => self.finalize(&mut order, &key).await?,
                 OrderStatus::Processing => {}
-                OrderStatus::Valid => return self.store(&mut order, &key).await,
+                OrderStatus::Valid => return self.download(&mut order, &key).await,
                 OrderStatus::Invalid => return Err(self.invalid(&mut order).await),
             }
 
             let asked = Duration::from_millis(client.retry_after_ms().unwrap_or(0).saturating_sub(now_ms()));
             if asked > RETRY_AFTER_MAX {
-                return Err(temporary("the CA is still processing the order"));
+                return Err(self.unfinished("the CA is still processing the order"));
             }
             sleep(pause.max(asked)).await;
             pause = (pause + POLL_FIRST).min(POLL_MAX);
@@ -125,30 +147,43 @@ impl Attempt {
         }
     }
 
-    /// Registers the account's key. A CA that already knows the key returns the existing account.
-    async fn register(&self, client: &Client) -> Result<Account, Stop> {
-        let key = self.node.unwrap(&self.node.views(), &self.account.key);
-        let key = PrivatePkcs8KeyDer::from(key.ok_or_else(|| temporary("cannot decrypt the account key"))?.0);
-        let key = (Key::from_pkcs8_der(key.clone_key())?, key.into());
+    fn unfinished(&self, message: &str) -> Stop {
+        self.validation_error.as_ref().map_or_else(|| temporary(message), |reason| self.failed_validation(reason))
+    }
 
-        let builder = Account::builder_with_http(Box::new(client.clone()));
-        let (account, _) = builder.create_from_key(key, self.settings.directory.clone()).await?;
-        if let Some(email) = &self.settings.email {
-            account.update_contacts(&[&format!("mailto:{email}")]).await?;
+    fn failed_validation(&self, reason: &str) -> Stop {
+        Stop::Failed(
+            FailureKind::Validation,
+            format!("the {} challenge failed: {reason}", self.record.challenge.word()),
+        )
+    }
+
+    /// Names the certificate that the order replaces, which can exempt it from rate limits (RFC 9773, section 5).
+    async fn new_order(&self, account: &Account) -> Result<instant_acme::Order, Stop> {
+        let identifiers = [Identifier::Dns(self.record.host.clone())];
+        if let Some(replaced) = self.record.replaces.and_then(|contents| renewal::identifier(&self.node, &contents)) {
+            match account.new_order(&NewOrder::new(&identifiers).replaces(replaced)).await {
+                Ok(order) => return Ok(order),
+                Err(instant_acme::Error::Api(problem)) if has_type(&problem, "rateLimited") => {
+                    return Err(instant_acme::Error::Api(problem).into());
+                }
+                // The CA may lack the extension, or the certificate may belong to an earlier account or order.
+                Err(error) => tracing::debug!(host = self.record.host, ?error, "cannot order a replacement"),
+            }
         }
-        Ok(account)
+        Ok(account.new_order(&NewOrder::new(&identifiers)).await?)
     }
 
     async fn open(&mut self, account: &Account) -> Result<instant_acme::Order, Stop> {
         let host = self.record.host.clone();
-        let mut order = account.new_order(&NewOrder::new(&[Identifier::Dns(host.clone())])).await?;
+        let mut order = self.new_order(account).await?;
         if order.url().len() > URL_BYTES_MAX {
             return Err(refused("the URL of the CA's order is too long"));
         }
 
         let alpn_digest = self.choose_challenge(&mut order).await?;
         let key = KeyPair::generate().map_err(|error| temporary(format!("cannot generate a key: {error}")))?;
-        let thumbprint = self.account.thumbprint.clone();
+        let thumbprint = account.key_thumbprint().to_owned();
         let open = OpenOrder { url: order.url().to_owned(), thumbprint, alpn_digest, is_counted: false };
 
         self.record.opened(open, now_ms());
@@ -167,7 +202,10 @@ impl Attempt {
 
         let is_offered = |kind: &Challenge| authorization.challenges.iter().any(|it| it.r#type == acme_type(*kind));
         let offered = [self.record.challenge, self.record.challenge.other()].into_iter().find(is_offered);
-        self.record.challenge = offered.ok_or_else(|| refused("the CA offers neither HTTP-01 nor TLS-ALPN-01"))?;
+        self.record.challenge = offered.ok_or_else(|| match self.record.challenge {
+            Challenge::Dns => refused("the CA does not offer DNS-01"),
+            _ => refused("the CA offers neither HTTP-01 nor TLS-ALPN-01: set up DNS-01 with `shoal cert dns add`"),
+        })?;
 
         let alpn = authorization.challenge(ChallengeType::TlsAlpn01);
         let alpn = alpn.filter(|_| self.record.challenge == Challenge::TlsAlpn);
@@ -184,14 +222,27 @@ impl Attempt {
         KeyPair::from_pem(&String::from_utf8_lossy(&pem.0)).map_err(|_| refused("the order's key is damaged"))
     }
 
-    /// Asks the CA to validate the challenge, unless it is already doing so.
-    async fn start_validation(&self, order: &mut instant_acme::Order) -> Result<(), Stop> {
+    /// Asks the CA to validate each pending authorization, unless it is already doing so.
+    async fn start_validation(&mut self, order: &mut instant_acme::Order) -> Result<(), Stop> {
         let mut authorizations = order.authorizations();
-        let Some(mut authorization) = authorizations.next().await.transpose()? else { return Ok(()) };
-        let Some(mut challenge) = authorization.challenge(acme_type(self.record.challenge)) else { return Ok(()) };
+        while let Some(mut authorization) = authorizations.next().await.transpose()? {
+            if authorization.status != AuthorizationStatus::Pending {
+                continue;
+            }
 
-        if challenge.status == ChallengeStatus::Pending {
-            probe::wait_for_nodes(&self.node.views(), &self.record.host, self.record.challenge).await;
+            let Some(mut challenge) = authorization.challenge(acme_type(self.record.challenge)) else { continue };
+            self.validation_error = challenge.error.as_ref().map(detail);
+            if challenge.status != ChallengeStatus::Pending {
+                continue;
+            }
+
+            if self.record.challenge == Challenge::Dns {
+                let record = txt::publish(&self.node, &self.record, challenge.key_authorization().dns_value()).await?;
+                txt::wait_until_visible(&record).await?;
+            } else {
+                probe::wait_for_nodes(&self.node.views(), &self.record.host, self.record.challenge).await;
+            }
+
             match challenge.set_ready().await {
                 // The CA may already have the result, or a request from the previous manager. The order shows both.
                 Err(instant_acme::Error::Api(problem)) if !is_temporary(&problem) => {
@@ -210,6 +261,7 @@ impl Attempt {
         });
         let request = request.map_err(|error| refused(format!("cannot create a signing request: {error}")))?;
 
+        self.validation_error = None;
         with_schedule(&self.node.views(), |schedule| schedule.finalize(&mut self.record));
         self.write(None).await?;
         match order.finalize_csr(request.der()).await {
@@ -219,9 +271,14 @@ impl Attempt {
         }
     }
 
-    async fn store(&mut self, order: &mut instant_acme::Order, key: &KeyPair) -> Result<(), Stop> {
+    async fn download(&self, order: &mut instant_acme::Order, key: &KeyPair) -> Result<(), Stop> {
         let chain = order.certificate().await?.ok_or_else(|| temporary("the CA has not sent the certificate"))?;
-        let pem = format!("{}\n{chain}", key.serialize_pem()).into_bytes();
+        self.store(format!("{}\n{chain}", key.serialize_pem())).await
+    }
+
+    /// Stores a private key and its chain.
+    async fn store(&self, pem: String) -> Result<(), Stop> {
+        let pem = pem.into_bytes();
         let bundle = Bundle::parse(&pem).map_err(|reason| refused(format!("invalid chain from CA: {reason}")))?;
 
         let Order { host, directory, challenge, .. } = self.record.clone();
@@ -246,10 +303,7 @@ impl Attempt {
             authorization.and_then(|it| it.challenges.iter().find_map(|it| it.error.as_ref().map(detail)));
 
         match (of_challenge, of_order) {
-            (Some(reason), _) => {
-                let message = format!("the {} challenge failed: {reason}", self.record.challenge.word());
-                Stop::Failed(FailureKind::Validation, message)
-            }
+            (Some(reason), _) => self.failed_validation(&reason),
             (None, reason) => {
                 refused(format!("the CA refused the order: {}", reason.as_deref().unwrap_or("it expired")))
             }
@@ -257,57 +311,10 @@ impl Attempt {
     }
 }
 
-impl From<instant_acme::Error> for Stop {
-    fn from(error: instant_acme::Error) -> Self {
-        match error {
-            instant_acme::Error::Api(problem) if has_type(&problem, "rateLimited") => {
-                temporary(format!("the CA refused the request because of a rate limit: {}", detail(&problem)))
-            }
-            instant_acme::Error::Api(problem) if is_temporary(&problem) => {
-                temporary(format!("the CA has a temporary problem: {}", detail(&problem)))
-            }
-            instant_acme::Error::Api(problem) => refused(format!("the CA refused the request: {}", detail(&problem))),
-            instant_acme::Error::Json(error) => temporary(format!("the server's response is not valid ACME: {error}")),
-            other => temporary(format!("cannot reach the CA: {}", chain(&other))),
-        }
-    }
-}
-
-impl From<ApplyError> for Stop {
-    fn from(error: ApplyError) -> Self {
-        match error {
-            ApplyError::Refused(full @ CommandError::NoRoom { .. }) => temporary(full.to_string()),
-            other => Self::Interrupted(other),
-        }
-    }
-}
-
-fn temporary(message: impl Into<String>) -> Stop {
-    Stop::Failed(FailureKind::Temporary, message.into())
-}
-
-fn refused(message: impl Into<String>) -> Stop {
-    Stop::Failed(FailureKind::Refused, message.into())
-}
-
 fn acme_type(challenge: Challenge) -> ChallengeType {
     match challenge {
         Challenge::Http => ChallengeType::Http01,
         Challenge::TlsAlpn => ChallengeType::TlsAlpn01,
+        Challenge::Dns => ChallengeType::Dns01,
     }
-}
-
-fn has_type(problem: &Problem, name: &str) -> bool {
-    problem.r#type.as_deref().and_then(|urn| urn.strip_prefix("urn:ietf:params:acme:error:")) == Some(name)
-}
-
-fn is_temporary(problem: &Problem) -> bool {
-    ["badNonce", "rateLimited", "serverInternal"].iter().any(|name| has_type(problem, name))
-        || problem.status.is_some_and(|status| status == 429 || status >= 500)
-}
-
-fn detail(problem: &Problem) -> String {
-    let details = problem.detail.iter().chain(problem.subproblems.iter().filter_map(|it| it.detail.as_ref()));
-    let details: Vec<&str> = details.map(String::as_str).collect();
-    if details.is_empty() { problem.r#type.clone().unwrap_or_default() } else { details.join("; ") }
 }

@@ -2,24 +2,24 @@
 //! old records.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use rcgen::KeyPair;
-use sha2::{Digest, Sha256};
+use parking_lot::Mutex;
 use shoal_api::timestamp::now_ms;
+use shoal_cluster::intent::model::certificates::zones::INTERNAL_DIRECTORY;
 use shoal_cluster::intent::model::certificates::{Certificate, Certificates, Order, Source, is_certificate};
 use shoal_cluster::intent::model::object::Data;
 use shoal_cluster::plan::certificates::Unneeded;
 use shoal_cluster::rules::Rules;
-use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{CertificateCommand, Views};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::attempt::Attempt;
 use super::bundle::Bundle;
-use super::{LocalNode, account, managers, probe, with_schedule};
+use super::maintenance::Maintenance;
+use super::{LocalNode, internal, managers, with_schedule};
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// A longer gap between two checks means that this process was suspended, and that its views are out of date.
@@ -28,21 +28,19 @@ const GAP_MAX: Duration = Duration::from_secs(5);
 const CATCH_UP: Duration = Duration::from_secs(2);
 /// The number of hosts that one manager works on at a time.
 const JOBS_MAX: usize = 4;
-/// How often a problem with DNS or port 80 is checked again. The check does not contact the CA.
-const RECHECK: Duration = Duration::from_secs(15);
 /// How long orders wait for the contents of a new certificate secret to arrive.
 const SECRET_ARRIVAL_MS: u64 = 60_000;
 
 struct Controller {
     node: LocalNode,
-    /// The running attempt or check of each host.
+    /// The running attempt or maintenance of each host or directory.
     jobs: BTreeMap<String, JoinHandle<()>>,
-    /// The hosts that were checked recently, each with the time of its next check.
-    recheck_at: BTreeMap<String, Instant>,
+    /// The time before which each recent piece of maintenance is not repeated.
+    repeat_at: Arc<Mutex<BTreeMap<String, Instant>>>,
 }
 
 pub(super) async fn run(node: LocalNode) {
-    let mut controller = Controller { node, jobs: BTreeMap::new(), recheck_at: BTreeMap::new() };
+    let mut controller = Controller { node, jobs: BTreeMap::new(), repeat_at: Arc::default() };
     let mut known = managers(&controller.node.views());
 
     while controller.node.views.has_changed().is_ok() {
@@ -131,50 +129,57 @@ impl Controller {
     /// Starts at most one attempt, so that the next check counts it towards the limits that hosts share.
     async fn start_jobs(&mut self, views: &Views) {
         let now = Instant::now();
-        self.recheck_at.retain(|_, at| *at > now);
+        self.repeat_at.lock().retain(|_, at| *at > now);
         if self.jobs.len() >= JOBS_MAX {
             return;
         }
 
-        let own = Some(self.node.own);
+        let own = self.node.own;
         let managers = managers(views);
-        let (due, diagnosed) = with_schedule(views, |schedule| {
+        let (due, maintenance) = with_schedule(views, |schedule| {
             let idle = views.https.hosts().filter(|host| !self.jobs.contains_key(*host));
             let orders: Vec<Order> = idle.map(|host| schedule.order(host)).collect();
 
-            let due = orders.iter().find(|order| schedule.due_on(order, &managers) == own);
-            let diagnosed =
-                orders.iter().filter(|order| order.diagnosis.is_some() && !order.is_running).find(|order| {
-                    !self.recheck_at.contains_key(&order.host)
-                        && schedule.next_attempt(order).is_some()
-                        && schedule.manager(order, &managers) == own
-                });
-            (due.cloned(), diagnosed.cloned())
+            // Orders that keep waiting for DNS must not crowd out the hosts after them.
+            let due = orders.iter().filter(|order| schedule.due_on(order, &managers) == Some(own));
+            (due.min_by_key(|order| order.write.at_ms).cloned(), Maintenance::find(views, schedule, &orders, own))
         });
 
         if let Some(record) = due {
             self.start_attempt(views, record).await;
-        } else if let Some(record) = diagnosed {
-            self.recheck_at.insert(record.host.clone(), now + RECHECK);
-            self.jobs.insert(record.host.clone(), tokio::spawn(recheck(self.node.clone(), record)));
+        } else if let Some(work) = maintenance.into_iter().find(|work| self.may_start(work)) {
+            self.start_maintenance(work);
         }
     }
 
     async fn start_attempt(&mut self, views: &Views, record: Order) {
-        let Some(account) = account(views).cloned() else {
-            match KeyPair::generate() {
-                Ok(key) => {
-                    let thumbprint = thumbprint(&key);
-                    self.apply(CertificateCommand::CreateAccount { thumbprint, key: Plain(key.serialize_der()) }).await;
-                }
-                Err(error) => tracing::warn!(%error, "cannot generate the key of the ACME account"),
+        if record.directory == INTERNAL_DIRECTORY {
+            match internal::create_root(false) {
+                Ok(command) => self.apply(command).await,
+                Err(error) => tracing::warn!(%error, "cannot create the root of the internal CA"),
             }
             return;
-        };
+        }
 
         let host = record.host.clone();
-        let attempt = Attempt { node: self.node.clone(), settings: views.certificates.acme(), account, record };
+        let attempt = Attempt::new(self.node.clone(), views.certificates.acme(), record);
         self.jobs.insert(host, tokio::spawn(attempt.run()));
+    }
+
+    fn may_start(&self, work: &Maintenance) -> bool {
+        !self.jobs.contains_key(work.subject()) && !self.repeat_at.lock().contains_key(&work.id())
+    }
+
+    fn start_maintenance(&mut self, work: Maintenance) {
+        let subject = work.subject().to_owned();
+        let node = self.node.clone();
+        let repeat_at = Arc::clone(&self.repeat_at);
+
+        let job = tokio::spawn(async move {
+            let pause = work.run(&node).await;
+            repeat_at.lock().insert(work.id(), Instant::now() + pause);
+        });
+        self.jobs.insert(subject, job);
     }
 }
 
@@ -182,21 +187,4 @@ fn is_described(views: &Views, secret: &Data) -> bool {
     let current = views.encrypted.contents().get(&secret.id).map(|content| content.parts);
     let record = views.certificates.stored.get(&Certificate::name_of_secret(&secret.id));
     record.is_some_and(|record| matches!(record.source, Source::Secret { parts, .. } if Some(parts) == current))
-}
-
-/// Checks DNS and port 80 again. Only the end of the problem is written, because its description can vary.
-async fn recheck(node: LocalNode, mut record: Order) {
-    if probe::diagnose(&node.views(), &record.host).await.is_none() {
-        record.diagnosed(None);
-        if let Err(error) = node.apply(CertificateCommand::WriteOrder { order: Box::new(record), key: None }).await {
-            tracing::debug!(%error, "cannot update the records of certificates");
-        }
-    }
-}
-
-/// Returns the JWK thumbprint of a P-256 key, as defined in RFC 7638.
-fn thumbprint(key: &KeyPair) -> String {
-    let (x, y) = key.public_key_raw()[1..].split_at(32);
-    let [x, y] = [x, y].map(|coordinate| BASE64_URL_SAFE_NO_PAD.encode(coordinate));
-    BASE64_URL_SAFE_NO_PAD.encode(Sha256::digest(format!(r#"{{"crv":"P-256","kty":"EC","x":"{x}","y":"{y}"}}"#)))
 }

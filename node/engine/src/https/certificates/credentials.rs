@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::bundle::Bundle;
-use super::{LocalNode, account, with_schedule};
+use super::{LocalNode, usable_account, with_schedule};
 
 /// How often the choice among certificates is checked. It also depends on the time.
 const RECHECK: Duration = Duration::from_secs(10);
@@ -70,7 +70,7 @@ impl Served {
         });
         Credentials {
             certificates: self.certificates(),
-            account_thumbprints: account(views).iter().map(|account| account.thumbprint.clone()).collect(),
+            account_thumbprints: usable_account(views).iter().map(|account| account.thumbprint.clone()).collect(),
             alpn_challenges: alpn_challenges.collect(),
         }
     }

@@ -3,18 +3,19 @@
 use shoal_api::certificates::{CertificateState, ShownCertificate};
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::certificates::{Certificate, Source};
-use shoal_cluster::plan::certificates::Schedule;
+use shoal_cluster::plan::certificates::{Method, Schedule};
 
-use super::managers;
+use super::maintenance::outdated_accounts;
+use super::{managers, txt, with_schedule};
 
 /// A user's own certificate is expiring in the last third of its lifetime, but not earlier than this before its end.
 const EXPIRING_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
 /// Lists the hosts of all services, followed by the certificate secrets that no host uses.
 pub fn list(views: &Views, now_ms: u64) -> Vec<ShownCertificate> {
-    let settings = views.certificates.acme();
-    let schedule = Schedule { records: &views.certificates, settings: &settings, now_ms };
-    let mut shown: Vec<ShownCertificate> = views.https.hosts().map(|host| of_host(views, schedule, host)).collect();
+    let mut shown: Vec<ShownCertificate> = with_schedule(views, |schedule| {
+        views.https.hosts().map(|host| of_host(views, Schedule { now_ms, ..schedule }, host)).collect()
+    });
 
     for certificate in views.certificates.own() {
         let mut unused = of_certificate(Some(certificate), now_ms);
@@ -29,6 +30,14 @@ pub fn list(views: &Views, now_ms: u64) -> Vec<ShownCertificate> {
     shown
 }
 
+/// Returns the directories of the CAs that still accept the account key of a former manager.
+pub fn exposed_accounts(views: &Views) -> Vec<String> {
+    let records = &views.certificates;
+    let mut outdated = outdated_accounts(views, &records.acme());
+    outdated.retain(|it| records.account_at(&it.directory).is_some_and(|it| it.is_exposed(views.revoked.len())));
+    outdated.into_iter().map(|settings| settings.directory).collect()
+}
+
 pub fn of_host(views: &Views, schedule: Schedule<'_>, host: &str) -> ShownCertificate {
     let mut shown = of_certificate(schedule.serving(host), schedule.now_ms);
     shown.name = host.to_owned();
@@ -40,15 +49,24 @@ pub fn of_host(views: &Views, schedule: Schedule<'_>, host: &str) -> ShownCertif
         return shown;
     }
 
-    let order = schedule.order(host);
+    let method = schedule.method(host);
+    let order = schedule.order(schedule.ordered_name(host));
+    shown.internal = method == Ok(Method::InternalCa);
+
     let Some(next) = schedule.next_attempt(&order) else {
         if shown.state != CertificateState::Valid {
-            shown.error = Some("ACME is turned off, and no secret has a certificate for this name".to_owned());
+            shown.error = method.err().map(|reason| reason.to_string());
         }
         return shown;
     };
 
-    // With ACME, only a failed renewal makes a certificate's age a problem.
+    if order.host != host {
+        shown.covered_by = Some(order.host.clone());
+    }
+    let published = txt::of_order(&views.certificates, &order).find(|record| record.is_published);
+    shown.waiting_for = published.map(|record| record.name.clone());
+
+    // With a CA, only a failed renewal makes a certificate's age a problem.
     if shown.state == CertificateState::Expiring {
         shown.state = CertificateState::Valid;
     }
@@ -61,7 +79,7 @@ pub fn of_host(views: &Views, schedule: Schedule<'_>, host: &str) -> ShownCertif
     shown.diagnosis = order.diagnosis;
     shown.error = order.error;
 
-    let is_overdue = !is_running && schedule.is_overdue(host);
+    let is_overdue = !is_running && !order.is_waiting && schedule.is_overdue(&order.host);
     if shown.error.is_none() && (shown.state != CertificateState::Valid || is_overdue) {
         let overdue = || is_overdue.then(|| "the renewal is overdue, but no manager has started it".to_owned());
         let no_manager = managers.is_empty().then(|| "no manager is up".to_owned());
