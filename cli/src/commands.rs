@@ -55,6 +55,7 @@ mod problems;
 mod push;
 #[cfg(test)]
 mod reference;
+mod requests;
 mod service;
 mod session;
 #[cfg(feature = "node")]
@@ -235,6 +236,9 @@ pub enum ClientCommand {
     /// Manage the webhooks that receive alerts.
     #[command(subcommand)]
     Alert(alert::AlertCommand),
+    /// Show the access log and the errors of the HTTPS proxy, from all nodes.
+    #[command(after_help = examples::REQUESTS)]
+    Requests(requests::RequestsArgs),
     /// Show who changed the cluster, ran commands or read logs.
     #[command(after_help = examples::AUDIT)]
     Audit(audit::AuditArgs),
@@ -427,6 +431,7 @@ async fn execute(command: ClientCommand, selection: &TargetArgs) -> anyhow::Resu
         ClientCommand::Status(args) => status::run(args, &client, &mut output).await,
         ClientCommand::Dashboard(args) => dashboard::run(&args, &target, &client, &mut output).await,
         ClientCommand::Alert(command) => alert::run(command, &client, &mut output).await,
+        ClientCommand::Requests(args) => requests::run(&args, &client, &mut output).await,
         ClientCommand::Audit(args) => audit::run(&args, &client, &mut output).await,
         ClientCommand::Upgrade(args) => upgrade::run(&args, &target, &client, &mut output).await,
         ClientCommand::Login(args) => login::run(args, &client, &mut output).await,

@@ -9,13 +9,14 @@ use crate::assets;
 use crate::pages::{Content, Context};
 
 /// The name, the path and the keyboard shortcut of each section. The shortcut follows the key `g`.
-const SECTIONS: [(&str, &str, char); 16] = [
+const SECTIONS: [(&str, &str, char); 17] = [
     ("Overview", "/", 'o'),
     ("Search", "/search", 'f'),
     ("Nodes", "/nodes", 'n'),
     ("Services", "/services", 's'),
     ("What if", "/what-if", 'w'),
     ("Logs", "/logs", 'l'),
+    ("Requests", "/requests", 'r'),
     ("Jobs", "/jobs", 'j'),
     ("Containers", "/containers", 'd'),
     ("Images", "/images", 'i'),

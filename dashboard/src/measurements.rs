@@ -9,11 +9,12 @@ use std::time::Duration;
 use bollard::models::{ImageSummary, Task};
 use shoal_api::audit::AuditEntries;
 use shoal_api::canary::CanaryStatus;
+use shoal_api::requests::RequestEntries;
 use shoal_api::resources::{ClusterContainers, ClusterResources, NodeResources, TaskResources};
 use shoal_api::status::FailedProbe;
 use shoal_api::storage::ClusterVolumes;
 use shoal_client::Client;
-use shoal_client::options::{AuditOptions, Filters, UsageScope};
+use shoal_client::options::{AuditOptions, Filters, RequestLogOptions, UsageScope};
 use shoal_cluster::intent::model::monitoring::Login;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -34,6 +35,8 @@ const TASKS_INTERVAL: Duration = Duration::from_secs(2);
 const INTERVAL_PER_TASK: Duration = Duration::from_millis(40);
 /// Measuring volumes reads their directories.
 const VOLUMES_INTERVAL: Duration = Duration::from_secs(60);
+const REQUESTS_INTERVAL: Duration = Duration::from_secs(3);
+const REQUEST_ENTRIES: usize = 100;
 const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 const AUDIT_ENTRIES: usize = 100;
 
@@ -55,6 +58,7 @@ pub(crate) struct Measurements {
     /// The images of this node.
     pub(crate) images: Vec<ImageSummary>,
     pub(crate) volumes: Option<Result<ClusterVolumes, String>>,
+    pub(crate) requests: Option<Result<RequestEntries, String>>,
     pub(crate) audit: Option<Result<AuditEntries, String>>,
 }
 
@@ -211,6 +215,7 @@ async fn poll_figures(dashboard: &Dashboard, api: &Client, address: &Address, me
                 measured.send_modify(|measured| measured.volumes = Some(volumes));
                 VOLUMES_INTERVAL
             }
+            ["requests"] => read_requests(api, address, measured).await,
             ["audit"] => {
                 let text = Some(address.get("q").trim());
                 let options = AuditOptions { tail: AUDIT_ENTRIES, text, ..AuditOptions::default() };
@@ -222,6 +227,27 @@ async fn poll_figures(dashboard: &Dashboard, api: &Client, address: &Address, me
         };
         sleep(pause).await;
     }
+}
+
+/// Adds the new entries of the proxies' logs, and returns the time until the next reading.
+async fn read_requests(api: &Client, address: &Address, measured: &watch::Sender<Measurements>) -> Duration {
+    let earlier = measured.borrow().requests.clone().and_then(Result::ok);
+    let options = RequestLogOptions {
+        tail: REQUEST_ENTRIES,
+        service: address.given("of"),
+        only_errors: address.given("errors").is_some(),
+        text: address.given("q").map(str::trim),
+        after: earlier.as_ref().map(|earlier| earlier.cursor.as_str()),
+        ..RequestLogOptions::default()
+    };
+
+    let mut requests = api.request_log(options).await.map_err(|error| error.to_string());
+    if let (Ok(found), Some(mut earlier)) = (&mut requests, earlier) {
+        earlier.entries.append(&mut found.entries);
+        found.entries = earlier.entries.split_off(earlier.entries.len().saturating_sub(REQUEST_ENTRIES));
+    }
+    measured.send_modify(|measured| measured.requests = Some(requests));
+    REQUESTS_INTERVAL
 }
 
 /// Takes one reading, and returns the time until the next reading.

@@ -11,6 +11,7 @@ mod logs;
 mod networks;
 mod nodes;
 mod overview;
+mod requests;
 mod search;
 mod secrets;
 mod services;
@@ -109,6 +110,7 @@ pub(crate) async fn render(context: &Context<'_>) -> Content {
         ["search"] => Ok(search::render(context)),
         ["what-if"] => what_if::render(context).await,
         ["logs"] => Ok(logs::render(context)),
+        ["requests"] => Ok(requests::render(context)),
         ["jobs"] => Ok(jobs::render(context)),
         ["volumes"] => Ok(volumes::render(context)),
         ["networks"] => Ok(networks::render(context)),

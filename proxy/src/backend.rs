@@ -3,11 +3,13 @@
 //! Only routes and open requests keep a [`Backend`] alive. When a task leaves the table, its connections therefore
 //! close as soon as its last request ends. The task's node waits for that before it stops the task.
 
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::pin::Pin;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use hyper::body::Incoming;
@@ -49,9 +51,13 @@ struct Pool {
     http2: Vec<(Multiplexed, Instant)>,
 }
 
+type Http2Connection = http2::Connection<TokioIo<TcpStream>, RequestBody, AbortableExecutor>;
+
 #[derive(Clone)]
 struct Multiplexed {
     sender: http2::SendRequest<RequestBody>,
+    /// Knows how many streams the task allows at the moment.
+    driver: Weak<Mutex<Http2Connection>>,
     /// The pool and each open stream hold one reference.
     users: Arc<()>,
 }
@@ -67,6 +73,8 @@ pub(crate) struct Lease {
     sender: Option<Sender>,
     /// Whether the connection was taken from the pool.
     pub(crate) is_reused: bool,
+    /// Whether the connection may serve other requests.
+    keeps_alive: bool,
 }
 
 impl Backend {
@@ -135,6 +143,9 @@ impl Backend {
         if !h2c {
             let mut builder = http1::Builder::new();
             builder.max_buf_size(HEAD_BYTES_MAX);
+            // The client gets these headers in their standard form (RFC 9112, sections 5.1 and 5.2).
+            builder.allow_spaces_after_header_name_in_responses(true);
+            builder.allow_obsolete_multiline_headers_in_responses(true);
             let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
             tokio::spawn(self.until_aborted(connection.with_upgrades()));
             return Ok(Sender::Http1(sender));
@@ -144,12 +155,14 @@ impl Backend {
         let mut builder = http2::Builder::new(AbortableExecutor(self.aborted.clone()));
         builder.initial_stream_window_size(STREAM_WINDOW_BYTES).max_header_list_size(HEAD_BYTES_MAX as u32);
         builder.initial_connection_window_size(STREAM_WINDOW_BYTES * STREAMS_MAX);
+        // Until the task has announced its limit, it might refuse a second stream.
+        builder.initial_max_send_streams(1);
         let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
-        tokio::spawn(connection);
 
-        let connection = Multiplexed { sender, users: Arc::default() };
-        self.pool().http2.push((connection.clone(), Instant::now()));
-        Ok(Sender::Http2(connection))
+        let connection = Arc::new(Mutex::new(connection));
+        let driver = Arc::downgrade(&connection);
+        tokio::spawn(poll_fn(move |cx| Pin::new(&mut *connection.lock()).poll(cx)));
+        Ok(Sender::Http2(Multiplexed { sender, driver, users: Arc::default() }))
     }
 }
 
@@ -164,6 +177,11 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Abortab
 }
 
 impl Multiplexed {
+    fn has_room(&self) -> bool {
+        let allowed = self.driver.upgrade().map_or(0, |driver| driver.lock().current_max_send_streams());
+        self.streams() < allowed.min(STREAMS_MAX as usize)
+    }
+
     fn streams(&self) -> usize {
         Arc::strong_count(&self.users) - 1
     }
@@ -179,31 +197,41 @@ impl Pool {
 
     fn share_http2(&mut self, now: Instant) -> Option<Sender> {
         self.http2.retain(|(connection, _)| !connection.sender.is_closed());
-        let (connection, used) = self.http2.iter_mut().find(|(one, _)| one.streams() < STREAMS_MAX as usize)?;
+        let (connection, used) = self.http2.iter_mut().find(|(one, _)| one.has_room())?;
         *used = now;
         Some(Sender::Http2(connection.clone()))
     }
 }
 
 impl Lease {
-    pub(crate) fn new(backend: &Arc<Backend>) -> Self {
+    pub(crate) fn new(backend: &Arc<Backend>, keeps_alive: bool) -> Self {
         backend.open_requests.fetch_add(1, Relaxed);
-        Self { backend: Arc::clone(backend), sender: None, is_reused: false }
+        Self { backend: Arc::clone(backend), sender: None, is_reused: false, keeps_alive }
     }
 
     /// Takes an open connection from the pool. Returns `false` if there is none.
     pub(crate) fn reuse(&mut self, h2c: bool, is_repeatable: bool, now: Instant) -> bool {
+        if !self.keeps_alive {
+            return false;
+        }
+
         let mut pool = self.backend.pool();
         self.sender = if h2c { pool.share_http2(now) } else { pool.take_http1(is_repeatable, now) };
         self.is_reused = self.sender.is_some();
         self.is_reused
     }
 
-    /// Opens a new connection. Returns `false` if that fails.
-    pub(crate) async fn connect(&mut self, h2c: bool, limit: Duration) -> bool {
-        let connected = tokio::time::timeout(limit, self.backend.until_aborted(self.backend.connect(h2c))).await;
-        self.sender = connected.ok().flatten().and_then(Result::ok);
-        self.sender.is_some()
+    /// Opens a new connection.
+    pub(crate) async fn connect(&mut self, h2c: bool, limit: Duration) -> io::Result<()> {
+        let connected = tokio::time::timeout(limit, self.backend.until_aborted(self.backend.connect(h2c))).await?;
+        let sender = connected.ok_or_else(|| io::Error::other("its node is down"))??;
+        if self.keeps_alive
+            && let Sender::Http2(connection) = &sender
+        {
+            self.backend.pool().http2.push((connection.clone(), Instant::now()));
+        }
+        self.sender = Some(sender);
+        Ok(())
     }
 
     pub(crate) async fn send(
@@ -220,6 +248,9 @@ impl Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         self.backend.open_requests.fetch_sub(1, Relaxed);
+        if !self.keeps_alive {
+            return;
+        }
 
         let Some(Sender::Http1(mut sender)) = self.sender.take() else { return };
         if sender.is_ready() {

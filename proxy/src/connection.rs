@@ -1,6 +1,5 @@
 //! Serves one client connection, and closes it if the client is idle or does not accept its responses.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
 use std::pin::{Pin, pin};
@@ -9,21 +8,20 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
+use hyper::Request;
 use hyper::header::HeaderValue;
-use hyper::server::conn::{http1, http2};
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clients::Slot;
-use crate::framing::Inspected;
-use crate::limits::{HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX};
+use crate::interim::Responder;
+use crate::log::Record;
+use crate::policy::Policy;
 use crate::server::{Scheme, Shared};
-use crate::{backend, headers, pass_on, request, tls};
+use crate::{backend, headers, http1, http2, pass_on, proxy_protocol, tls};
 
 /// The number of times that a connection is checked during its shortest timeout.
 const CHECKS_PER_TIMEOUT: u32 = 4;
@@ -33,32 +31,61 @@ pub(crate) struct Connection {
     pub(crate) shared: Arc<Shared>,
     pub(crate) scheme: Scheme,
     /// The address of the client, or of a proxy in front of the cluster.
-    pub(crate) peer: IpAddr,
-    pub(crate) peer_value: HeaderValue,
+    pub(crate) peer: Peer,
+    /// The client that the peer has named with the PROXY protocol.
+    announced: Option<Peer>,
+    /// The node to which the client has connected, if that node has passed the connection on.
+    pub(crate) passing_node: Option<IpAddr>,
     /// The name that the client sent in the TLS handshake.
     pub(crate) server_name: Option<String>,
-    /// Whether the head of the current HTTP/1.1 request had a `Content-Length` header.
-    pub(crate) has_content_length: AtomicBool,
+    /// Whether the end of an HTTP/1.1 request was ambiguous.
+    pub(crate) is_ambiguous: AtomicBool,
     /// Whether the last request had a body, of which the client may still be sending the rest.
     pub(crate) has_body: AtomicBool,
     open_requests: AtomicU64,
-    /// The number of responses that wait for the client to accept more data.
+    /// The number of HTTP/1.1 responses that wait for the client to accept more data.
     waiting_responses: AtomicU64,
     /// Increases whenever a request starts or a response makes progress.
     progress: AtomicU64,
     pub(crate) slot: Slot,
 }
 
-/// Counts a request as open until its response has been sent.
+pub(crate) struct Peer {
+    pub(crate) address: IpAddr,
+    pub(crate) value: HeaderValue,
+}
+
+/// Counts a request as open until its response has been sent, and then logs it.
 pub(crate) struct OpenRequest {
-    connection: Arc<Connection>,
+    pub(crate) connection: Arc<Connection>,
+    pub(crate) record: Box<Record>,
+    /// Only an HTTP/2 request has a responder.
+    pub(crate) responder: Option<Responder>,
     waits_for_client: bool,
 }
 
-/// Serves a connection to its end. An error only means that the client has gone or has misbehaved.
+/// Serves a connection to its end.
 pub(crate) async fn serve(
     shared: Arc<Shared>,
     stream: std::net::TcpStream,
+    scheme: Scheme,
+    permit: OwnedSemaphorePermit,
+) {
+    let Ok(mut peer) = stream.peer_addr().map(|address| address.ip().to_canonical()) else { return };
+
+    // Other errors only mean that the client has gone, as a TCP health check does.
+    if let Err(error) = try_serve(&shared, stream, &mut peer, scheme, permit).await
+        && matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::QuotaExceeded)
+    {
+        shared.log.bad_connection(peer, "the connection was rejected", &error);
+    }
+}
+
+/// Changes `peer` to the client's address if another node has passed the connection on.
+async fn try_serve(
+    shared: &Arc<Shared>,
+    stream: std::net::TcpStream,
+    peer: &mut IpAddr,
     scheme: Scheme,
     permit: OwnedSemaphorePermit,
 ) -> io::Result<()> {
@@ -67,79 +94,79 @@ pub(crate) async fn serve(
     backend::tune(&stream)?;
     SockRef::from(&stream).set_tcp_user_timeout(Some(limits.stall))?;
 
-    let passed_on_for = timeout(limits.first_request, pass_on::accept(&shared, &mut stream)).await??;
-    let peer = passed_on_for.unwrap_or(stream.peer_addr()?.ip().to_canonical());
-    let slot = Slot::take(&shared, peer, permit).ok_or(io::ErrorKind::QuotaExceeded)?;
-
-    if passed_on_for.is_none() && shared.routing.read().pass_on_to.is_some() {
-        return Box::pin(pass_on::run(&shared, stream)).await;
+    let passed_on_for = timeout(limits.first_request, pass_on::accept(shared, &mut stream)).await??;
+    let passing_node = passed_on_for.map(|client| std::mem::replace(peer, client));
+    if passing_node.is_none() && shared.routing.read().pass_on_to.is_some() {
+        // The header of a load balancer stays in the stream, and the other node reads it.
+        let _slot = Slot::take(shared, *peer, permit)?;
+        return Box::pin(pass_on::run(shared, stream)).await;
     }
+
+    let mut announced = None;
+    if shared.routing.read().load_balancers.contains(*peer) {
+        announced = timeout(limits.first_request, proxy_protocol::read(&mut stream)).await??;
+    }
+    let slot = Slot::take(shared, announced.unwrap_or(*peer), permit)?;
+    let mut connection =
+        Connection { announced: announced.map(Peer::new), passing_node, ..Connection::new(slot, scheme, *peer) };
     if scheme == Scheme::Http {
-        Box::pin(serve_http1(Connection::new(slot, scheme, peer, None), stream)).await;
+        Box::pin(http1::serve(Arc::new(connection), stream)).await;
         return Ok(());
     }
 
     let mut stream = Box::pin(timeout(limits.first_request, shared.acceptor.accept(stream))).await??;
     let session = stream.get_ref().1;
-    let connection = Connection::new(slot, scheme, peer, session.server_name().map(str::to_owned));
+    connection.server_name = session.server_name().map(str::to_owned);
     match session.alpn_protocol() {
         Some(tls::ALPN_ACME) => timeout(limits.first_request, stream.shutdown()).await??,
-        Some(tls::ALPN_HTTP2) => Box::pin(serve_http2(connection, stream)).await,
-        _ => Box::pin(serve_http1(connection, stream)).await,
+        Some(tls::ALPN_HTTP2) => Box::pin(http2::serve(Arc::new(connection), stream)).await,
+        _ => Box::pin(http1::serve(Arc::new(connection), stream)).await,
     }
     Ok(())
 }
 
-async fn serve_http1(connection: Arc<Connection>, stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
-    let stream = TokioIo::new(Inspected::new(stream, Arc::clone(&connection)));
-    let service = service_fn(|request| respond(OpenRequest::new(&connection), request));
-
-    let mut builder = http1::Builder::new();
-    builder.max_buf_size(HEAD_BYTES_MAX).header_read_timeout(None);
-    let served = builder.serve_connection(stream, service).with_upgrades();
-    // A busy client is told to reconnect by `Connection: close`, which cannot lose a request.
-    connection.supervise(served, connection.shared.limits.retire_idle, |served| served.graceful_shutdown()).await;
-}
-
-async fn serve_http2(connection: Arc<Connection>, stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
-    let service = service_fn(|request| respond(OpenRequest::new(&connection), request));
-
-    let mut builder = http2::Builder::new(TokioExecutor::new());
-    builder.max_concurrent_streams(STREAMS_MAX).max_header_list_size(HEAD_BYTES_MAX as u32);
-    builder.initial_stream_window_size(STREAM_WINDOW_BYTES).initial_connection_window_size(2 * STREAM_WINDOW_BYTES);
-    builder.max_send_buf_size(HEAD_BYTES_MAX);
-    let served = builder.serve_connection(TokioIo::new(stream), service);
-    connection.supervise(served, Duration::ZERO, |served| served.graceful_shutdown()).await;
-}
-
-async fn respond(
-    open: OpenRequest,
-    request: hyper::Request<hyper::body::Incoming>,
-) -> Result<hyper::Response<crate::body::ResponseBody>, Infallible> {
-    Ok(request::handle(open, request).await)
+impl Peer {
+    fn new(address: IpAddr) -> Self {
+        Self { address, value: headers::address_value(address) }
+    }
 }
 
 impl Connection {
-    fn new(slot: Slot, scheme: Scheme, peer: IpAddr, server_name: Option<String>) -> Arc<Self> {
-        Arc::new(Self {
+    fn new(slot: Slot, scheme: Scheme, peer: IpAddr) -> Self {
+        Self {
             shared: Arc::clone(&slot.shared),
             scheme,
-            peer,
-            peer_value: headers::address_value(peer),
-            server_name,
-            has_content_length: AtomicBool::new(false),
+            peer: Peer::new(peer),
+            announced: None,
+            passing_node: None,
+            server_name: None,
+            is_ambiguous: AtomicBool::new(false),
             has_body: AtomicBool::new(false),
             open_requests: AtomicU64::new(0),
             waiting_responses: AtomicU64::new(0),
             progress: AtomicU64::new(0),
             slot,
-        })
+        }
+    }
+
+    /// Returns the peer as a service sees it. A service believes only the load balancers that it lists itself.
+    pub(crate) fn peer_for(&self, policy: &Policy) -> &Peer {
+        match &self.announced {
+            Some(announced) if policy.load_balancers.contains(self.peer.address) => announced,
+            _ => &self.peer,
+        }
     }
 
     /// Drives a connection until it ends or times out. Checking it now and then is cheaper than a timer per request.
     ///
     /// The connection is shut down gracefully `retire_delay` after the proxy has retired.
-    async fn supervise<F: Future>(&self, served: F, retire_delay: Duration, shut_down: impl Fn(Pin<&mut F>)) {
+    /// Returns `None` after a timeout.
+    pub(crate) async fn supervise<F: Future>(
+        &self,
+        served: F,
+        retire_delay: Duration,
+        shut_down: impl Fn(Pin<&mut F>),
+    ) -> Option<F::Output> {
         let limits = &self.shared.limits;
         let period = limits.first_request.min(limits.stall).min(limits.idle) / CHECKS_PER_TIMEOUT;
         let mut served = pin!(served);
@@ -155,7 +182,7 @@ impl Connection {
         loop {
             tokio::select! {
                 biased;
-                _ = &mut served => return,
+                ended = &mut served => return Some(ended),
                 () = &mut check => check.as_mut().reset(Instant::now() + period),
                 () = &mut retired, if !is_closing => {
                     shut_down(served.as_mut());
@@ -169,7 +196,7 @@ impl Connection {
             let is_idle = self.open_requests.load(Relaxed) == 0;
             let is_stalled = self.waiting_responses.load(Relaxed) > 0 || is_idle && is_closing;
             if progress == 0 && quiet >= limits.first_request || is_stalled && quiet >= limits.stall {
-                return;
+                return None;
             }
 
             if !is_closing && is_idle && quiet >= limits.idle {
@@ -181,18 +208,21 @@ impl Connection {
 }
 
 impl OpenRequest {
-    fn new(connection: &Arc<Connection>) -> Self {
+    pub(crate) fn new<B>(connection: &Arc<Connection>, request: &Request<B>, responder: Option<Responder>) -> Self {
         connection.open_requests.fetch_add(1, Relaxed);
         connection.slot.requests.fetch_add(1, Relaxed);
         connection.progress.fetch_add(1, Relaxed);
-        Self { connection: Arc::clone(connection), waits_for_client: false }
-    }
 
-    pub(crate) fn connection(&self) -> &Arc<Connection> {
-        &self.connection
+        let record = Box::new(Record::new(connection.announced.as_ref().unwrap_or(&connection.peer).address, request));
+        Self { connection: Arc::clone(connection), record, responder, waits_for_client: false }
     }
 
     pub(crate) fn set_waits_for_client(&mut self, waits: bool) {
+        // Each HTTP/2 stream has its own timeout, which spares the other streams.
+        if self.responder.is_some() {
+            return;
+        }
+
         if waits {
             self.connection.progress.fetch_add(1, Relaxed);
         }
@@ -206,6 +236,10 @@ impl OpenRequest {
 
 impl Drop for OpenRequest {
     fn drop(&mut self) {
+        if !self.record.is_health_check {
+            self.connection.shared.log.request(&self.record);
+        }
+
         self.set_waits_for_client(false);
         self.connection.progress.fetch_add(1, Relaxed);
         self.connection.open_requests.fetch_sub(1, Relaxed);

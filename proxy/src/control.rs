@@ -49,6 +49,8 @@ pub struct Status {
     pub connections: u64,
     pub services: BTreeMap<String, ServiceMetrics>,
     pub traffic: Vec<Series>,
+    /// The reason why the logs cannot be written.
+    pub log_failure: Option<String>,
     /// The problems with the command, such as certificates that cannot be used.
     pub errors: Vec<String>,
 }

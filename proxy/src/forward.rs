@@ -4,25 +4,24 @@
 //! received is sent once more only if it is idempotent and has no body.
 
 use std::error::Error;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hyper::body::{Body, Incoming};
 use hyper::header::{self, HeaderValue};
 use hyper::http::uri::{self, Authority, PathAndQuery};
-use hyper::upgrade::OnUpgrade;
 use hyper::{Request, Response, StatusCode, Uri, Version};
-use hyper_util::rt::TokioIo;
 
 use crate::backend::Lease;
 use crate::body::{ClientError, Content, RequestBody};
-use crate::connection::Connection;
-use crate::headers;
+use crate::connection::OpenRequest;
 use crate::metrics::Counters;
 use crate::request::{Rejection, bad_request};
 use crate::routing::Route;
 use crate::traffic::Attempt;
+use crate::upgrade::{self, Offer};
+use crate::{headers, interim, log};
 
 /// The pause before another attempt if no task is ready, or if all tasks have just failed.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -40,92 +39,86 @@ struct Choice {
 
 /// A request that is being forwarded.
 pub(crate) struct Forward<'a> {
-    connection: &'a Arc<Connection>,
+    open: &'a mut OpenRequest,
     /// The route for the first attempt. It is not kept, because it would keep other tasks' connections open.
     route: Option<Arc<Route>>,
     key: Arc<(String, String)>,
     counters: Arc<Counters>,
     attempt: &'a mut Option<Attempt>,
-    client: IpAddr,
     /// The task that has received the request without responding.
     failed: Option<SocketAddr>,
     authority: HeaderValue,
     deadline: Instant,
-    /// The client's side of a WebSocket.
-    upgrade: Option<OnUpgrade>,
+    upgrade: Option<Offer>,
 }
 
 impl<'a> Forward<'a> {
-    /// Forwards a request, and leaves the last attempt in `attempt`.
-    pub(crate) async fn run(
-        connection: &'a Arc<Connection>,
+    /// Rewrites a request for the tasks of a route. [`Self::send`] leaves its last attempt in `attempt`.
+    pub(crate) fn new(
+        open: &'a mut OpenRequest,
         route: Arc<Route>,
         authority: HeaderValue,
-        mut request: Request<Incoming>,
+        request: &mut Request<RequestBody>,
         attempt: &'a mut Option<Attempt>,
-        now: Instant,
-    ) -> Result<Response<Content>, Rejection> {
-        let client = headers::client_address(request.headers(), connection.peer, &route.trusted_proxies);
-        if route.allowed.as_ref().is_some_and(|allowed| !client.is_some_and(|client| allowed.contains(client))) {
-            return Err(Rejection(StatusCode::FORBIDDEN, "this address is not allowed"));
-        }
-
-        let is_websocket = request.version() == Version::HTTP_11
-            && headers::has_token(request.headers(), &header::UPGRADE, "websocket")
-            && headers::has_token(request.headers(), &header::CONNECTION, "upgrade");
-        let is_trusted = route.trusted_proxies.contains(connection.peer);
+    ) -> Result<Self, Rejection> {
         let mut forward = Self {
-            connection,
+            deadline: Instant::now() + open.connection.shared.limits.wait_for_task,
+            open,
             key: Arc::clone(&route.key),
             counters: Arc::clone(&route.counters),
-            route: Some(route),
+            route: None,
             attempt,
-            client: client.unwrap_or(connection.peer),
             failed: None,
             authority,
-            deadline: now + connection.shared.limits.wait_for_task,
-            upgrade: is_websocket.then(|| hyper::upgrade::on(&mut request)),
+            upgrade: Offer::take(request),
         };
 
-        let request = forward.prepare(request, is_trusted);
-        let (response, lease) = forward.send(request, now).await?;
-        forward.respond(response, lease)
+        forward.prepare(request, &route);
+        if route.policy.options.strips_prefix && !route.key.1.is_empty() {
+            strip_prefix(request, &route.key.1).ok_or(bad_request("the path does not start exactly like its route"))?;
+        }
+        forward.route = Some(route);
+        Ok(forward)
     }
 
-    fn prepare(&self, request: Request<Incoming>, is_trusted: bool) -> Request<RequestBody> {
-        let (mut head, body) = request.into_parts();
-        head.extensions.clear();
-        let fields = &mut head.headers;
+    fn prepare(&self, request: &mut Request<RequestBody>, route: &Route) {
+        request.extensions_mut().clear();
+        if request.version() == Version::HTTP_10 || request.body().is_end_stream() {
+            request.headers_mut().remove(header::EXPECT);
+        }
+
+        let fields = request.headers_mut();
         let wants_trailers = headers::has_token(fields, &header::TE, "trailers");
+        let peer = self.open.connection.peer_for(&route.policy);
+        let trusted_client = route.trusted_proxies.contains(peer.address).then_some(self.open.record.client);
 
         headers::remove_hop_by_hop(fields);
         headers::join_cookies(fields);
-        headers::set_forwarded(fields, &self.connection.peer_value, is_trusted.then_some(self.client), &self.authority);
-        // hyper answers `Expect: 100-continue` when the task's connection first asks for the body.
-        fields.remove(header::EXPECT);
+        headers::set_forwarded(fields, &peer.value, trusted_client, &self.authority);
+        if let Some(user) = &self.open.record.user {
+            headers::set_user(fields, user.clone());
+        }
         if wants_trailers {
             fields.insert(header::TE, HeaderValue::from_static("trailers"));
         }
-        if self.upgrade.is_some() {
-            set_upgrade(fields);
+        if let Some(offer) = &self.upgrade {
+            upgrade::set_headers(fields, offer.protocols.clone());
+        } else if route.policy.options.closes_connections {
+            fields.insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
-
-        Request::from_parts(head, RequestBody::new(body))
     }
 
-    async fn send(
-        &mut self,
-        mut request: Request<RequestBody>,
-        mut now: Instant,
-    ) -> Result<(Response<Incoming>, Lease), Rejection> {
+    pub(crate) async fn send(&mut self, mut request: Request<RequestBody>) -> Result<Response<Content>, Rejection> {
+        let mut now = Instant::now();
         let mut is_repeatable = request.method().is_idempotent() && request.body().is_end_stream();
         loop {
             let (mut lease, h2c) = self.connect(is_repeatable, now).await?;
             self.set_protocol(&mut request, h2c)?;
             let copy = is_repeatable.then(|| copy_of(&request));
+            interim::forward(&mut request, self.open.responder.clone(), self.open.connection.shared.limits.expect);
 
             let mut error = match lease.send(request).await {
-                Ok(response) => return Ok((response, lease)),
+                Ok(response) => return self.respond(response, lease),
                 Err(error) => error,
             };
             if lease.backend.is_aborted() {
@@ -134,6 +127,7 @@ impl<'a> Forward<'a> {
             if let Some(rejection) = fault_of_client(error.error()) {
                 return Err(rejection);
             }
+            self.open.record.set_failure(explain_failure(&lease, h2c, error.error()));
 
             now = Instant::now();
             request = match error.take_message() {
@@ -172,6 +166,7 @@ impl<'a> Forward<'a> {
             let rejection = if chosen.is_some() { NO_CONNECTION } else { NO_TASK };
 
             if let Some(Choice { mut lease, h2c, counters }) = chosen {
+                self.open.record.task = Some(lease.backend.address);
                 if has_failed && lease.backend.recent_failure(now).is_some() {
                     tokio::time::sleep(PAUSE).await;
                 } else if has_failed {
@@ -179,15 +174,15 @@ impl<'a> Forward<'a> {
                 }
 
                 // Connecting is rare, and its state would make the future of every request larger.
-                let limit = self.connection.shared.limits.connect;
-                if lease.reuse(h2c, is_repeatable, now) || Box::pin(lease.connect(h2c, limit)).await {
+                if lease.reuse(h2c, is_repeatable, now) || Box::pin(self.open_connection(&mut lease, h2c)).await {
                     // A failure to connect is not an attempt: the task may be starting, or its node may have died.
                     *self.attempt = Some(Attempt::new(counters));
+                    self.open.record.clear_failure();
                     return Ok((lease, h2c));
                 }
-                lease.backend.record_failure();
                 has_failed = true;
             } else {
+                self.open.record.set_failure(NO_TASK.1);
                 tokio::time::sleep(PAUSE).await;
             }
 
@@ -198,17 +193,25 @@ impl<'a> Forward<'a> {
         }
     }
 
+    /// Returns `false` if the task accepts no connection.
+    async fn open_connection(&mut self, lease: &mut Lease, h2c: bool) -> bool {
+        let Err(error) = lease.connect(h2c, self.open.connection.shared.limits.connect).await else { return true };
+        self.open.record.set_failure(log::explain("cannot connect to the task", &error));
+        lease.backend.record_failure();
+        false
+    }
+
     fn choose(&mut self, now: Instant) -> Option<Choice> {
         let current = || {
-            let routing = self.connection.shared.routing.read();
+            let routing = self.open.connection.shared.routing.read();
             let (host, path) = &*self.key;
             routing.find(host, path).filter(|route| Arc::ptr_eq(&route.counters, &self.counters)).cloned()
         };
 
         let route = self.route.take().or_else(current)?;
-        let target = route.choose(self.client, self.failed, now)?;
+        let target = route.choose(self.open.record.client, self.failed, now)?;
         Some(Choice {
-            lease: Lease::new(&target.backend),
+            lease: Lease::new(&target.backend, !route.policy.options.closes_connections),
             h2c: target.h2c && self.upgrade.is_none(),
             counters: Arc::clone(&target.counters),
         })
@@ -235,46 +238,83 @@ impl<'a> Forward<'a> {
         // A gRPC stream may be idle indefinitely.
         let is_grpc = |kind: &HeaderValue| kind.as_bytes().starts_with(b"application/grpc");
         let is_stream = h2c && request.headers().get(header::CONTENT_TYPE).is_some_and(is_grpc);
-        request.body_mut().stall_limit = (!is_stream).then_some(self.connection.shared.limits.stall);
+        request.body_mut().stall_limit = (!is_stream).then_some(self.open.connection.shared.limits.stall);
 
         *request.version_mut() = if h2c { Version::HTTP_2 } else { Version::HTTP_11 };
         *request.uri_mut() = Uri::from_parts(target).map_err(|_| bad_request("invalid request target"))?;
         Ok(())
     }
 
-    fn respond(self, mut response: Response<Incoming>, lease: Lease) -> Result<Response<Content>, Rejection> {
+    fn respond(&mut self, mut response: Response<Incoming>, lease: Lease) -> Result<Response<Content>, Rejection> {
         *response.version_mut() = Version::HTTP_11;
-        if response.headers().contains_key(header::TRANSFER_ENCODING) {
-            response.headers_mut().remove(header::CONTENT_LENGTH);
+        let status = response.status();
+        let fields = response.headers_mut();
+
+        let is_encoded = fields.contains_key(header::TRANSFER_ENCODING);
+        if is_encoded && !headers::is_only_chunked(fields) && !is_identity(fields) {
+            return Err(Rejection(StatusCode::BAD_GATEWAY, "the task used a Transfer-Encoding other than chunked"));
         }
-        headers::remove_hop_by_hop(response.headers_mut());
-        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        if is_encoded || status == StatusCode::NO_CONTENT || status.is_informational() {
+            fields.remove(header::CONTENT_LENGTH);
+        }
+        if !headers::merge_lengths(fields) {
+            return Err(Rejection(StatusCode::BAD_GATEWAY, "the task sent different values of Content-Length"));
+        }
+
+        let names_protocols = matches!(status, StatusCode::SWITCHING_PROTOCOLS | StatusCode::UPGRADE_REQUIRED);
+        let protocols =
+            if names_protocols && self.open.responder.is_none() { upgrade::protocols(fields) } else { None };
+        headers::remove_hop_by_hop(fields);
+        if let Some(protocols) = protocols {
+            upgrade::set_headers(fields, protocols);
+        }
+        if status != StatusCode::SWITCHING_PROTOCOLS {
             return Ok(response.map(|incoming| Content::Task { incoming, _lease: lease }));
         }
 
-        let client = self.upgrade.ok_or(NO_RESPONSE)?;
-        let task = hyper::upgrade::on(&mut response);
-        tokio::spawn(async move {
-            lease.backend.until_aborted(tunnel(client, task)).await;
-            drop(lease);
-        });
-
-        set_upgrade(response.headers_mut());
-        Ok(response.map(|_| Content::Text(None)))
+        match self.upgrade.take() {
+            Some(offer) if fields.contains_key(header::UPGRADE) => {
+                tokio::spawn(offer.tunnel(hyper::upgrade::on(&mut response), lease));
+                Ok(response.map(|_| Content::Text(None)))
+            }
+            _ => Err(Rejection(StatusCode::BAD_GATEWAY, "the task switched to a protocol that was not offered")),
+        }
     }
 }
 
-/// Copies the bytes of a WebSocket until both sides have closed it.
-async fn tunnel(client: OnUpgrade, task: OnUpgrade) {
-    if let Ok((client, task)) = tokio::try_join!(client, task) {
-        // An error only means that one side has gone.
-        let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(task)).await;
-    }
+/// Some servers use this obsolete coding for a stream that ends with the connection.
+fn is_identity(fields: &hyper::HeaderMap) -> bool {
+    headers::tokens(fields, &header::TRANSFER_ENCODING).all(|coding| coding.eq_ignore_ascii_case("identity"))
 }
 
-fn set_upgrade(fields: &mut hyper::HeaderMap) {
-    fields.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-    fields.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
+/// Removes a route's path from a request. Returns `None` if the request spells that path in another way.
+fn strip_prefix(request: &mut Request<RequestBody>, prefix: &str) -> Option<()> {
+    let rest = request.uri().path_and_query()?.as_str().strip_prefix(prefix)?;
+    let target = match rest.bytes().next() {
+        Some(b'/') => rest.to_owned(),
+        Some(b'?' | b';') | None => format!("/{rest}"),
+        Some(_) => return None,
+    };
+
+    *request.uri_mut() = PathAndQuery::try_from(target).ok()?.into();
+    request.headers_mut().insert(headers::FORWARDED_PREFIX, prefix.parse().ok()?);
+    Some(())
+}
+
+/// Explains for the log why a task did not respond.
+fn explain_failure(lease: &Lease, h2c: bool, error: &hyper::Error) -> String {
+    let summary = if lease.backend.is_aborted() {
+        "the task's node is down"
+    } else if h2c {
+        "the task sent no valid HTTP/2 response"
+    } else if error.is_parse() {
+        "the task sent no valid HTTP/1.1 response"
+    } else if lease.is_reused {
+        "the task closed a reused connection (unless it crashed, set shoal.https.keep-alive=off)"
+    } else {
+        "the task closed the connection without a response"
+    };
+    log::explain(summary, error)
 }
 
 /// Copies a request that has no body.

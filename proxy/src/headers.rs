@@ -11,10 +11,15 @@ const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+pub(crate) const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
+const FORWARDED_USER: HeaderName = HeaderName::from_static("x-forwarded-user");
 const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
 /// Returns the comma-separated values of a header. A value that is not text is empty.
-fn tokens<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl DoubleEndedIterator<Item = &'a str> + use<'a> {
+pub(crate) fn tokens<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> impl DoubleEndedIterator<Item = &'a str> + use<'a> {
     let values = headers.get_all(name).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
     values.map(|value| str::from_utf8(value).unwrap_or_default().trim())
 }
@@ -88,7 +93,7 @@ pub(crate) fn set_forwarded(
         headers.insert(FORWARDED_FOR, chain);
         headers.insert(REAL_IP, address_value(client));
     } else {
-        remove_matching(headers, is_forwarding);
+        remove_forwarded(headers);
         headers.insert(FORWARDED_FOR, peer.clone());
         headers.insert(REAL_IP, peer.clone());
     }
@@ -96,6 +101,39 @@ pub(crate) fn set_forwarded(
     headers.entry(FORWARDED_PROTO).or_insert(HeaderValue::from_static("https"));
     headers.entry(FORWARDED_HOST).or_insert_with(|| authority.clone());
     headers.entry(FORWARDED_PORT).or_insert_with(|| port_of(authority));
+}
+
+pub(crate) fn remove_forwarded(headers: &mut HeaderMap) {
+    remove_matching(headers, is_forwarding);
+}
+
+/// Replaces the password with the name of its user. Not even a trusted proxy may name another user.
+pub(crate) fn set_user(headers: &mut HeaderMap, user: HeaderValue) {
+    remove_matching(headers, |name| is_forwarding(name) && name.as_str().replace('_', "-") == FORWARDED_USER.as_str());
+    headers.remove(header::AUTHORIZATION);
+    headers.insert(FORWARDED_USER, user);
+}
+
+/// Returns the length of a body, unless it is missing, invalid or ambiguous.
+pub(crate) fn content_length(headers: &HeaderMap) -> Option<u64> {
+    let mut lengths = tokens(headers, &header::CONTENT_LENGTH);
+    let first = lengths.next()?;
+    if first.starts_with('+') || lengths.any(|other| other != first) { None } else { first.parse().ok() }
+}
+
+/// Reduces a repeated `Content-Length` to one value (RFC 9110, section 8.6). Returns `false` if the values differ.
+pub(crate) fn merge_lengths(headers: &mut HeaderMap) -> bool {
+    if tokens(headers, &header::CONTENT_LENGTH).nth(1).is_some() {
+        let Some(length) = content_length(headers) else { return false };
+        headers.insert(header::CONTENT_LENGTH, length.into());
+    }
+    true
+}
+
+/// Returns `true` if `chunked` is the only transfer coding. The proxy cannot decode any other.
+pub(crate) fn is_only_chunked(headers: &HeaderMap) -> bool {
+    let mut codings = tokens(headers, &header::TRANSFER_ENCODING);
+    codings.next().is_some_and(|coding| coding.eq_ignore_ascii_case("chunked")) && codings.next().is_none()
 }
 
 fn port_of(authority: &HeaderValue) -> HeaderValue {

@@ -6,7 +6,7 @@
 //! change.
 
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,11 +15,9 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::backend::{Backend, tune};
+use crate::proxy_protocol::{self, header};
 use crate::server::Shared;
 
-/// The signature, the command PROXY, the protocol TCP over IPv6, and the length of the addresses.
-const PREFIX: &[u8; 16] = b"\r\n\r\n\0\r\nQUIT\n\x21\x21\x00\x24";
-const HEADER_BYTES: usize = 52;
 /// The ASCII character ACK, with which neither a TLS record nor an HTTP response starts.
 const ACCEPTED: u8 = 0x06;
 const PAUSE: Duration = Duration::from_millis(20);
@@ -45,17 +43,21 @@ pub(crate) async fn run(shared: &Shared, mut client: TcpStream) -> io::Result<()
 
 async fn connect(shared: &Shared, port: u16, header: &[u8]) -> io::Result<(Arc<Backend>, TcpStream)> {
     let deadline = Instant::now() + shared.limits.wait_for_task;
+    let mut failure = "no node with private keys is up".to_owned();
     while Instant::now() < deadline {
         let nodes = shared.routing.read().pass_on_to.clone().unwrap_or_default();
         let now = Instant::now();
         if let Some(node) = shared.next_node.next(&nodes).min_by_key(|node| node.recent_failure(now)) {
-            match timeout(shared.limits.connect, offer(SocketAddr::new(node.address.ip(), port), header)).await {
-                Ok(Ok(stream)) => return Ok((Arc::clone(node), stream)),
-                Ok(Err(_)) | Err(_) => node.record_failure(),
+            let address = SocketAddr::new(node.address.ip(), port);
+            match timeout(shared.limits.connect, offer(address, header)).await.map_err(io::Error::from).flatten() {
+                Ok(stream) => return Ok((Arc::clone(node), stream)),
+                Err(error) => failure = format!("{address}: {error}"),
             }
+            node.record_failure();
         }
         sleep(PAUSE).await;
     }
+    shared.log.failure(&format!("cannot pass a connection on to another node: {failure}"));
     Err(io::ErrorKind::TimedOut.into())
 }
 
@@ -64,15 +66,6 @@ async fn offer(node: SocketAddr, header: &[u8]) -> io::Result<TcpStream> {
     tune(&stream)?;
     stream.write_all(header).await?;
     if stream.read_u8().await? == ACCEPTED { Ok(stream) } else { Err(io::ErrorKind::InvalidData.into()) }
-}
-
-fn header(source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
-    let octets = |address: SocketAddr| match address.ip() {
-        IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
-        IpAddr::V6(address) => address.octets(),
-    };
-    let ports = [source.port().to_be_bytes(), destination.port().to_be_bytes()];
-    [PREFIX, &octets(source), &octets(destination), ports.as_flattened()].concat()
 }
 
 /// Accepts a connection that another node passes on, and returns the client's address. Returns `None` for any other
@@ -84,18 +77,15 @@ pub(crate) async fn accept(shared: &Shared, stream: &mut TcpStream) -> io::Resul
         routing.passing_nodes.contains(&stream.peer_addr()?.ip().to_canonical())
             && routing.own_address == Some(stream.local_addr()?.ip().to_canonical())
     };
-    let mut first = [0];
-    if !is_from_node || stream.peek(&mut first).await? == 0 || first[0] != PREFIX[0] {
+    if !is_from_node {
         return Ok(None);
     }
 
-    let mut header = [0; HEADER_BYTES];
-    stream.read_exact(&mut header).await?;
-    let source = header.strip_prefix(PREFIX).and_then(<[u8]>::first_chunk::<16>).ok_or(io::ErrorKind::InvalidData)?;
+    let Some(source) = proxy_protocol::read(stream).await? else { return Ok(None) };
     if shared.routing.read().pass_on_to.is_some() {
         return Err(io::ErrorKind::ConnectionRefused.into());
     }
 
     stream.write_u8(ACCEPTED).await?;
-    Ok(Some(Ipv6Addr::from(*source).to_canonical()))
+    Ok(Some(source))
 }

@@ -1,12 +1,13 @@
 //! The proxy process. It gives up its privileges, and then follows the commands of any daemon that connects.
 //!
 //! Its standard input is the listening control socket, and its working directory becomes its root directory. It keeps
-//! serving with its last table while no daemon runs.
+//! serving with its last table while no daemon runs. Its logs are next to that directory, and are opened first.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::TcpListener;
 use std::os::fd::AsFd;
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 use crate::control::{self, Command, Status};
-use crate::{Limits, Proxy, Scheme};
+use crate::{Limits, Proxy, Scheme, log};
 
 /// The first argument of the process. The second argument is the value of [`Status::build`].
 pub const ARGUMENT: &str = "https-proxy";
@@ -52,14 +53,18 @@ fn run(build: String) -> io::Result<()> {
     control.set_nonblocking(true)?;
 
     let threads = std::thread::available_parallelism().map_or(1, |processors| processors.get().min(THREADS_MAX));
+    let logs = log::Files::open(&Path::new("..").join(log::DIRECTORY));
     drop_privileges().map_err(|error| io::Error::other(format!("cannot switch to the user {NOBODY}: {error}")))?;
 
     let (retire, retirements) = mpsc::unbounded_channel();
-    let proxy = Proxy::start(threads, Limits::default())?;
+    let proxy = Proxy::start(threads, Limits::default(), logs)?;
     let process = Arc::new(Process { proxy, build, listeners: Mutex::default(), retire });
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
-    runtime.block_on(async { process.serve(UnixListener::from_std(control)?, retirements).await })
+    let served =
+        runtime.block_on(async { Arc::clone(&process).serve(UnixListener::from_std(control)?, retirements).await });
+    process.proxy.log().flush();
+    served
 }
 
 fn drop_privileges() -> nix::Result<()> {
@@ -99,7 +104,18 @@ impl Process {
     }
 
     /// Carries out a daemon's commands until it disconnects.
-    async fn follow(self: Arc<Self>, mut daemon: UnixStream) -> io::Result<()> {
+    async fn follow(self: Arc<Self>, daemon: UnixStream) {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+
+        if let Err(error) = self.run_commands(daemon).await
+            && ![BrokenPipe, ConnectionReset, UnexpectedEof].contains(&error.kind())
+        {
+            self.proxy.log().failure(&format!("cannot carry out a command of the daemon: {error}"));
+            self.proxy.log().flush();
+        }
+    }
+
+    async fn run_commands(&self, mut daemon: UnixStream) -> io::Result<()> {
         loop {
             let (command, sockets) = control::receive(&mut daemon).await?;
             let mut status = Status {
@@ -116,6 +132,7 @@ impl Process {
                     status.connections = self.proxy.connections() as u64;
                     status.services = self.proxy.metrics();
                     status.traffic = self.proxy.traffic();
+                    status.log_failure = self.proxy.log().write_failure();
                 }
                 Command::Table(table) => self.proxy.set_table(table),
                 Command::Credentials(credentials) => status.errors = self.proxy.set_credentials(&credentials),

@@ -3,19 +3,22 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
 
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 use hyper::header::{self, HeaderValue};
-use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Version};
 
-use crate::body::{Content, ResponseBody};
+use crate::body::{Content, RequestBody, ResponseBody};
 use crate::connection::{Connection, OpenRequest};
 use crate::forward::Forward;
+use crate::log::Record;
 use crate::routing::{self, Route};
 use crate::server::Scheme;
-use crate::{challenge, headers};
+use crate::traffic::Attempt;
+use crate::{challenge, compress, headers, interim};
+
+/// The path at which a load balancer can check a node, with any host name.
+const HEALTH_PATH: &str = "/.well-known/shoal/health";
 
 /// An error response of the proxy itself.
 pub(crate) struct Rejection(pub(crate) StatusCode, pub(crate) &'static str);
@@ -25,80 +28,122 @@ enum Decision {
     Forward { route: Arc<Route>, authority: HeaderValue },
 }
 
-pub(crate) async fn handle(open: OpenRequest, request: Request<Incoming>) -> Response<ResponseBody> {
-    let connection = open.connection();
-    let (head, body) = request.into_parts();
-    let version = head.version;
+pub(crate) async fn handle(mut open: OpenRequest, mut request: Request<RequestBody>) -> Response<ResponseBody> {
+    let has_body = !request.body().is_end_stream();
+    open.connection.has_body.store(has_body, Relaxed);
+    let expects_continue = has_body && interim::expects_continue(request.headers());
+    // The scanner of an HTTP/1.1 connection stops at an offer to switch protocols, so no request may follow it.
+    let is_last = request.headers().contains_key(header::UPGRADE);
 
-    let has_body = !body.is_end_stream();
-    connection.has_body.store(has_body, Relaxed);
-
-    let mut response = match decide(connection, &head) {
+    let mut gzip = None;
+    let mut response = match decide(&open.connection, &mut open.record, &mut request) {
         Ok(Decision::Answer(response)) => response,
-        Err(rejection) => rejection.into_response(version),
+        Err(rejection) => rejection.into_response(&mut open.record),
         Ok(Decision::Forward { route, authority }) => {
-            let started = Instant::now();
             let counters = Arc::clone(&route.counters);
             let unrouted = Arc::clone(&route.unrouted);
+            let policy = Arc::clone(&route.policy);
+            let accepts_gzip = policy.options.compresses && compress::is_accepted(request.headers());
 
             let mut attempt = None;
-            let request = Request::from_parts(head, body);
-            let forwarded = Forward::run(connection, route, authority, request, &mut attempt, started).await;
+            let served = serve_route(&mut open, route, authority, request, &mut attempt).await;
+            let mut response = served.unwrap_or_else(|rejection| rejection.into_response(&mut open.record));
 
-            let response = forwarded.unwrap_or_else(|rejection| rejection.into_response(version));
-            let latency = started.elapsed();
+            let latency = open.record.started.elapsed();
             counters.count_response(response.status(), latency);
             match attempt {
                 Some(attempt) => attempt.finish(response.status(), latency),
                 None => unrouted.count_response(response.status(), latency),
             }
+
+            policy.set_headers(response.headers_mut());
+            if policy.options.compresses && matches!(response.body(), Content::Task { .. }) {
+                gzip = compress::negotiate(accepts_gzip, response.status(), response.headers_mut());
+            }
             response
         }
     };
 
-    let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-    let is_body_unread = has_body && matches!(response.body(), Content::Text(_));
-    if version != Version::HTTP_2 && !is_upgrade && (is_body_unread || connection.shared.retired.is_cancelled()) {
-        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    let status = response.status();
+    let is_own = matches!(response.body(), Content::Text(_));
+    // After these responses, the start of the next request on the connection is uncertain.
+    let is_uncertain =
+        is_own && (has_body || status == StatusCode::BAD_REQUEST) || expects_continue && !status.is_success();
+    if open.record.version != Version::HTTP_2
+        && status != StatusCode::SWITCHING_PROTOCOLS
+        && (is_last || is_uncertain || open.connection.shared.retired.is_cancelled())
+    {
+        response.headers_mut().append(header::CONNECTION, HeaderValue::from_static("close"));
     }
-    response.map(|content| ResponseBody { content, request: open })
+
+    if open.record.method == Method::HEAD {
+        *response.body_mut() = Content::Text(None);
+        gzip = None;
+    }
+    open.record.status = Some(status);
+    response.map(|content| ResponseBody { content, gzip, request: open })
 }
 
-fn decide(connection: &Connection, head: &Parts) -> Result<Decision, Rejection> {
-    check_framing(connection, head)?;
+fn decide(
+    connection: &Connection,
+    record: &mut Record,
+    request: &mut Request<RequestBody>,
+) -> Result<Decision, Rejection> {
+    check_framing(connection, request)?;
     if connection.slot.has_too_many_requests() {
         return Err(Rejection(StatusCode::TOO_MANY_REQUESTS, "this address has too many open requests"));
     }
-    if head.method == Method::CONNECT {
+    if request.method() == Method::CONNECT {
         return Err(Rejection(StatusCode::METHOD_NOT_ALLOWED, "the method CONNECT is not supported"));
     }
 
-    let authority = authority(head).ok_or(bad_request("the request needs exactly one valid Host header"))?;
+    let path = request.uri().path();
+    if path == HEALTH_PATH {
+        record.is_health_check = true;
+        return health(connection).map(Decision::Answer);
+    }
+    if !path.starts_with('/') && (path != "*" || request.method() != Method::OPTIONS) {
+        return Err(bad_request("invalid request target"));
+    }
+
+    let authority = authority(request).ok_or(bad_request("the request needs exactly one valid Host header"))?;
+    record.authority = Some(authority.clone());
     let host = host(&authority).ok_or(bad_request("invalid host name"))?;
-    let path = routing::normalize(head.uri.path()).ok_or(bad_request("the path contains a . or .. segment"))?;
+    let normal = routing::normalize(path).ok_or(bad_request("the path contains a . or .. segment"))?;
 
     let routing = connection.shared.routing.read();
-    let route = routing.find(&host, &path);
+    let route = routing.find(&host, &normal);
     if route.is_none() && !routing.has_host(&host) {
         return Err(Rejection(StatusCode::NOT_FOUND, "unknown host name"));
     }
 
-    if connection.scheme == Scheme::Http {
-        if let Some(token) = challenge::token(head.uri.path())
-            && let Some(thumbprint) = connection.shared.keys.thumbprint()
-        {
-            return Ok(Decision::Answer(text(StatusCode::OK, format!("{token}.{thumbprint}"))));
-        }
-
-        // A load balancer that has terminated TLS itself would follow a redirect for ever.
-        let is_trusted = route.is_some_and(|route| route.trusted_proxies.contains(connection.peer));
-        if !is_trusted || !headers::has_token(&head.headers, &headers::FORWARDED_PROTO, "https") {
-            return redirect(&host, head).map(Decision::Answer);
-        }
+    let mut is_trusted = false;
+    if let Some(route) = route {
+        record.policy = Some(Arc::clone(&route.policy));
+        record.client = connection.peer_for(&route.policy).address;
+        is_trusted = route.trusted_proxies.contains(record.client);
     }
 
-    let is_misdirected = |name: &String| *name != host && connection.shared.keys.is_misdirected(name, &host);
-    if connection.server_name.as_ref().is_some_and(is_misdirected) {
+    // The CA follows a CDN's redirect to HTTPS, so a challenge can arrive on either port.
+    if let Some(token) = challenge::token(path)
+        && routing.has_exact_host(&host)
+        && let Some(thumbprint) = connection.shared.keys.thumbprint()
+    {
+        return Ok(Decision::Answer(text(StatusCode::OK, format!("{token}.{thumbprint}"))));
+    }
+
+    // A load balancer that has terminated TLS itself would follow a redirect for ever.
+    let was_secure = is_trusted && headers::has_token(request.headers(), &headers::FORWARDED_PROTO, "https");
+    if connection.scheme == Scheme::Http && !was_secure {
+        return redirect(&host, request).map(Decision::Answer);
+    }
+
+    // A CDN may connect with the name of its origin, and would pass status 421 on instead of connecting again.
+    if let Some(name) = &connection.server_name
+        && *name != host
+        && !is_trusted
+        && connection.shared.keys.is_misdirected(name, &host)
+    {
         return Err(Rejection(StatusCode::MISDIRECTED_REQUEST, "this connection's certificate is for another host"));
     }
 
@@ -106,29 +151,91 @@ fn decide(connection: &Connection, head: &Parts) -> Result<Decision, Rejection> 
     Ok(Decision::Forward { route, authority })
 }
 
-/// Rejects the ambiguous lengths that hyper accepts. hyper rejects the others itself.
-fn check_framing(connection: &Connection, head: &Parts) -> Result<(), Rejection> {
-    let mut encodings = head.headers.get_all(header::TRANSFER_ENCODING).iter();
-    let Some(encoding) = encodings.next() else { return Ok(()) };
+/// Applies the rules of a route, and forwards the request if they allow it.
+async fn serve_route(
+    open: &mut OpenRequest,
+    route: Arc<Route>,
+    authority: HeaderValue,
+    mut request: Request<RequestBody>,
+    attempt: &mut Option<Attempt>,
+) -> Result<Response<Content>, Rejection> {
+    let client = headers::client_address(request.headers(), open.record.client, &route.trusted_proxies);
+    open.record.client = client.unwrap_or(open.record.client);
+    if route.allowed.as_ref().is_some_and(|allowed| !client.is_some_and(|client| allowed.contains(client))) {
+        return Err(Rejection(StatusCode::FORBIDDEN, "this address is not allowed"));
+    }
 
-    if encodings.next().is_some() || !encoding.as_bytes().eq_ignore_ascii_case(b"chunked") {
+    if let Some(main) = &route.policy.options.main_host
+        && host(&authority).is_some_and(|host| host != *main)
+    {
+        let port = authority.to_str().unwrap_or_default().trim_start_matches(|character| character != ':');
+        return redirect(&format!("{main}{port}"), &request);
+    }
+    if let Some(passwords) = &route.policy.passwords {
+        open.record.user = Some(Box::pin(passwords.check(&open.connection, request.headers())).await?);
+    }
+    if let Some(response) = count_hop(&mut request) {
+        return response;
+    }
+
+    Forward::new(open, route, authority, &mut request, attempt)?.send(request).await
+}
+
+/// Reports on the node to which the client has connected, which need not be this node.
+fn health(connection: &Connection) -> Result<Response<Content>, Rejection> {
+    let routing = connection.shared.routing.read();
+    if connection.passing_node.or(routing.own_address).is_some_and(|node| routing.draining.contains(&node)) {
+        return Err(Rejection(StatusCode::SERVICE_UNAVAILABLE, "this node is draining"));
+    }
+    Ok(text(StatusCode::OK, "ok\n".to_owned()))
+}
+
+/// Lowers `Max-Forwards`, and returns a response if the request must end here (RFC 9110, section 7.6.2).
+fn count_hop(request: &mut Request<RequestBody>) -> Option<Result<Response<Content>, Rejection>> {
+    let is_trace = request.method() == Method::TRACE;
+    if !is_trace && request.method() != Method::OPTIONS {
+        return None;
+    }
+
+    let hops = request.headers_mut().get_mut(header::MAX_FORWARDS)?;
+    match hops.to_str().ok()?.parse::<u64>().ok()? {
+        0 if is_trace => {
+            return Some(Err(Rejection(StatusCode::METHOD_NOT_ALLOWED, "the proxy does not answer TRACE")));
+        }
+        0 => return Some(Ok(text(StatusCode::OK, String::new()))),
+        count => *hops = (count - 1).into(),
+    }
+    None
+}
+
+/// Rejects the ambiguous lengths that the parsers accept. They reject the others themselves.
+fn check_framing(connection: &Connection, request: &mut Request<RequestBody>) -> Result<(), Rejection> {
+    let fields = request.headers_mut();
+    if !headers::merge_lengths(fields) {
+        return Err(bad_request("the request has different values of Content-Length"));
+    }
+    if !fields.contains_key(header::TRANSFER_ENCODING) {
+        return Ok(());
+    }
+
+    if !headers::is_only_chunked(fields) {
         return Err(bad_request("the only supported Transfer-Encoding is chunked"));
     }
-    if connection.has_content_length.load(Relaxed) {
-        return Err(bad_request("the request has both Content-Length and Transfer-Encoding"));
+    if connection.is_ambiguous.load(Relaxed) {
+        return Err(bad_request("the request has both Content-Length and Transfer-Encoding, or an invalid chunk"));
     }
     Ok(())
 }
 
 /// Returns the host and port that a request is for, unless they are missing or ambiguous.
-fn authority(head: &Parts) -> Option<HeaderValue> {
-    let mut hosts = head.headers.get_all(header::HOST).iter();
+fn authority(request: &Request<RequestBody>) -> Option<HeaderValue> {
+    let mut hosts = request.headers().get_all(header::HOST).iter();
     let first = hosts.next();
     if hosts.next().is_some() {
         return None;
     }
 
-    match (head.uri.authority(), first) {
+    match (request.uri().authority(), first) {
         (Some(target), None) => HeaderValue::from_str(target.as_str()).ok(),
         (Some(target), Some(host)) if !host.as_bytes().eq_ignore_ascii_case(target.as_str().as_bytes()) => None,
         (_, host) => host.cloned(),
@@ -143,13 +250,20 @@ fn host(authority: &HeaderValue) -> Option<Cow<'_, str>> {
         _ => authority,
     };
 
+    // A wildcard route would otherwise put any text into a redirect.
+    let is_name = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'));
+    let is_ipv6 = host.starts_with('[') && host.ends_with(']');
+    if !is_name && !is_ipv6 {
+        return None;
+    }
+
     let host = host.strip_suffix('.').unwrap_or(host);
     let has_capitals = host.bytes().any(|byte| byte.is_ascii_uppercase());
     Some(if has_capitals { Cow::Owned(host.to_ascii_lowercase()) } else { Cow::Borrowed(host) })
 }
 
-fn redirect(host: &str, head: &Parts) -> Result<Response<Content>, Rejection> {
-    let target = head.uri.path_and_query().map(|target| target.as_str()).filter(|target| target.starts_with('/'));
+fn redirect(host: &str, request: &Request<RequestBody>) -> Result<Response<Content>, Rejection> {
+    let target = request.uri().path_and_query().map(|target| target.as_str()).filter(|target| target.starts_with('/'));
     let location = format!("https://{host}{}", target.unwrap_or("/"));
     let location = HeaderValue::try_from(location).map_err(|_| bad_request("invalid path"))?;
 
@@ -160,8 +274,10 @@ fn redirect(host: &str, head: &Parts) -> Result<Response<Content>, Rejection> {
 }
 
 fn text(status: StatusCode, text: String) -> Response<Content> {
+    let length = text.len();
     let mut response = Response::new(Content::Text(Some(text.into())));
     *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_LENGTH, length.into());
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     response
 }
@@ -171,14 +287,18 @@ pub(crate) fn bad_request(reason: &'static str) -> Rejection {
 }
 
 impl Rejection {
-    fn into_response(self, version: Version) -> Response<Content> {
+    fn into_response(self, record: &mut Record) -> Response<Content> {
         let Self(status, reason) = self;
-        let mut response = text(status, format!("{status}: {reason}\n"));
+        // The log may have a more exact reason, which is not meant for clients.
+        record.error.get_or_insert(reason.into());
 
-        // After an invalid request, the start of the next request on the connection is uncertain.
-        if version != Version::HTTP_2 && [StatusCode::BAD_REQUEST, StatusCode::REQUEST_TIMEOUT].contains(&status) {
-            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-        }
+        let mut response = text(status, format!("{status}: {reason}\n"));
+        let (name, value) = match status {
+            StatusCode::UNAUTHORIZED => (header::WWW_AUTHENTICATE, r#"Basic realm="Restricted", charset="UTF-8""#),
+            StatusCode::METHOD_NOT_ALLOWED => (header::ALLOW, "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"),
+            _ => return response,
+        };
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
         response
     }
 }

@@ -12,7 +12,8 @@ use ipnet::IpNet;
 
 use crate::backend::Backend;
 use crate::metrics::Counters;
-use crate::table::{self, Table};
+use crate::policy::Policy;
+use crate::table::{self, Options, Table};
 use crate::traffic::{SeriesKey, Traffic};
 use crate::workers::Rotation;
 
@@ -21,8 +22,12 @@ use crate::workers::Rotation;
 pub(crate) struct Routing {
     /// The routes of each host, with the longest path first.
     hosts: HashMap<String, Vec<Arc<Route>>>,
+    policies: HashMap<String, Arc<Policy>>,
+    /// The networks from which any service accepts the PROXY protocol.
+    pub(crate) load_balancers: Networks,
+    pub(crate) draining: BTreeSet<IpAddr>,
     /// The trusted proxies of all routes.
-    pub(crate) trusted_proxies: Networks,
+    trusted_proxies: Networks,
     /// The nodes that terminate TLS, if this node does not. The ports of their addresses are not used.
     pub(crate) pass_on_to: Option<Vec<Arc<Backend>>>,
     pub(crate) own_address: Option<IpAddr>,
@@ -38,6 +43,7 @@ pub(crate) struct Route {
     pub(crate) counters: Arc<Counters>,
     /// Counts the requests that go to no task.
     pub(crate) unrouted: Arc<Counters>,
+    pub(crate) policy: Arc<Policy>,
     pub(crate) allowed: Option<Networks>,
     pub(crate) trusted_proxies: Networks,
     targets: Vec<Target>,
@@ -60,7 +66,7 @@ pub(crate) struct Target {
 pub(crate) struct Networks(Vec<IpNet>);
 
 impl Networks {
-    fn parse<'a>(networks: impl IntoIterator<Item = &'a String>) -> Self {
+    pub(crate) fn parse<'a>(networks: impl IntoIterator<Item = &'a String>) -> Self {
         Self(networks.into_iter().filter_map(|network| network.parse().ok()).collect())
     }
 
@@ -75,6 +81,8 @@ impl Routing {
         let trusted: BTreeSet<&String> = table.routes.iter().flat_map(|route| &route.trusted_proxies).collect();
         let mut next = Self {
             trusted_proxies: Networks::parse(trusted),
+            load_balancers: Networks::parse(table.options.values().flat_map(|options| &options.load_balancers)),
+            draining: table.draining,
             own_address: table.own_address,
             passing_nodes: table.passing_nodes,
             ..Self::default()
@@ -94,7 +102,11 @@ impl Routing {
         for route in table.routes {
             let counters = self.counters.get(&route.service).cloned().unwrap_or_default();
             let counters = Arc::clone(next.counters.entry(route.service.clone()).or_insert(counters));
-            next.add(route, counters, traffic, workers);
+            let policy = next.policies.entry(route.service.clone()).or_insert_with_key(|service| {
+                self.policy(service, table.options.get(service).unwrap_or(&Options::default()))
+            });
+            let policy = Arc::clone(policy);
+            next.add(route, policy, counters, traffic, workers);
         }
         for routes in next.hosts.values_mut() {
             routes.sort_by_key(|route| Reverse(route.key.1.len()));
@@ -102,7 +114,22 @@ impl Routing {
         next
     }
 
-    fn add(&mut self, route: table::Route, counters: Arc<Counters>, traffic: &mut Traffic, workers: usize) {
+    /// Reuses a policy whose options have not changed, because it remembers the correct passwords.
+    fn policy(&self, service: &str, options: &Options) -> Arc<Policy> {
+        match self.policies.get(service) {
+            Some(policy) if policy.options == *options => Arc::clone(policy),
+            _ => Arc::new(Policy::new(service, options)),
+        }
+    }
+
+    fn add(
+        &mut self,
+        route: table::Route,
+        policy: Arc<Policy>,
+        counters: Arc<Counters>,
+        traffic: &mut Traffic,
+        workers: usize,
+    ) {
         let key = SeriesKey {
             host: route.host.clone(),
             path: route.path.clone(),
@@ -122,6 +149,7 @@ impl Routing {
             key: Arc::new((route.host, route.path)),
             counters,
             unrouted: traffic.counters(key),
+            policy,
             allowed: route.allowed.as_ref().map(Networks::parse),
             trusted_proxies: Networks::parse(&route.trusted_proxies),
             targets,
@@ -143,12 +171,26 @@ impl Routing {
         self.backends.values().filter_map(Weak::upgrade)
     }
 
+    /// Returns `true` if any service expects the requests of many clients from this address.
+    pub(crate) fn is_proxy(&self, address: IpAddr) -> bool {
+        self.trusted_proxies.contains(address) || self.load_balancers.contains(address)
+    }
+
     pub(crate) fn has_host(&self, host: &str) -> bool {
+        self.has_exact_host(host) || wildcard(host).is_some_and(|wildcard| self.has_exact_host(&wildcard))
+    }
+
+    pub(crate) fn has_exact_host(&self, host: &str) -> bool {
         self.hosts.contains_key(host)
     }
 
-    /// Returns the route with the longest prefix of whole path segments.
+    /// Returns the route with the longest prefix of whole path segments. Any route of the exact host wins over a
+    /// wildcard.
     pub(crate) fn find(&self, host: &str, path: &str) -> Option<&Arc<Route>> {
+        self.find_exact(host, path).or_else(|| self.find_exact(&wildcard(host)?, path))
+    }
+
+    fn find_exact(&self, host: &str, path: &str) -> Option<&Arc<Route>> {
         let matches = |route: &&Arc<Route>| {
             let is_boundary = |rest: &str| rest.is_empty() || rest.starts_with('/');
             let (_, prefix) = &*route.key;
@@ -156,6 +198,11 @@ impl Routing {
         };
         self.hosts.get(host)?.iter().find(matches)
     }
+}
+
+fn wildcard(host: &str) -> Option<String> {
+    let (label, parent) = host.split_once('.')?;
+    (!label.is_empty()).then(|| ["*.", parent].concat())
 }
 
 impl Route {

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use crate::clients::Clients;
 use crate::credentials::Credentials;
 use crate::limits::Limits;
+use crate::log::{Files, Log};
 use crate::metrics::ServiceMetrics;
 use crate::routing::Routing;
 use crate::table::Table;
@@ -52,14 +53,17 @@ pub(crate) struct Shared {
     pub(crate) keys: Arc<Keys>,
     pub(crate) acceptor: TlsAcceptor,
     pub(crate) clients: Clients,
+    pub(crate) log: Arc<Log>,
+    /// Held while a password is hashed.
+    pub(crate) password_thread: Arc<tokio::sync::Mutex<()>>,
     pub(crate) next_node: Rotation,
     /// Cancelled when the proxy stops accepting clients for good.
     pub(crate) retired: CancellationToken,
 }
 
 impl Proxy {
-    /// Starts a proxy that has no routes and does not listen yet.
-    pub fn start(threads: usize, limits: Limits) -> io::Result<Self> {
+    /// Starts a proxy that has no routes and does not listen yet. It works even if its logs could not be opened.
+    pub fn start(threads: usize, limits: Limits, logs: io::Result<Files>) -> io::Result<Self> {
         let keys = Arc::new(Keys::new().map_err(io::Error::other)?);
         let config = tls::server_config(Arc::clone(&keys)).map_err(io::Error::other)?;
         let shared = Arc::new(Shared {
@@ -69,6 +73,8 @@ impl Proxy {
             keys,
             acceptor: Arc::new(config).into(),
             clients: Clients::default(),
+            log: Log::start(logs)?,
+            password_thread: Arc::default(),
             next_node: Rotation::default(),
             retired: CancellationToken::new(),
         });
@@ -81,6 +87,7 @@ impl Proxy {
 
     /// Replaces the routes. Open requests continue, unless their task is unreachable.
     pub fn set_table(&self, table: Table) {
+        self.shared.log.set_logs_unrouted(table.options.values().any(|options| options.logs_access));
         let next = self.shared.routing.read().next(table, &mut self.shared.traffic.lock(), self.workers.handles.len());
         let _previous = std::mem::replace(&mut *self.shared.routing.write(), next);
     }
@@ -121,6 +128,10 @@ impl Proxy {
             // The result only says that the task was cancelled.
             let _ = acceptor.await;
         }
+    }
+
+    pub(crate) fn log(&self) -> &Log {
+        &self.shared.log
     }
 
     pub fn is_retired(&self) -> bool {
@@ -165,7 +176,10 @@ impl Acceptor {
                 Ok(stream) => {
                     drop(worker.spawn(connection::serve(Arc::clone(&self.shared), stream, self.scheme, permit)))
                 }
-                Err(_) => sleep(ACCEPT_PAUSE).await,
+                Err(error) => {
+                    self.shared.log.failure(&format!("cannot accept a connection: {error}"));
+                    sleep(ACCEPT_PAUSE).await;
+                }
             }
         }
     }

@@ -1,6 +1,6 @@
 //! The routing table, as the daemon passes it to the proxy.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
@@ -11,6 +11,8 @@ use crate::traffic::CanaryPeriod;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Table {
     pub routes: Vec<Route>,
+    /// The options of each service.
+    pub options: BTreeMap<String, Options>,
     /// If this is set, the proxy does not terminate TLS but passes each connection on to one of these nodes.
     pub pass_on_to: Option<Vec<IpAddr>>,
     /// The address at which this node accepts connections that other nodes pass on.
@@ -19,12 +21,33 @@ pub struct Table {
     pub passing_nodes: BTreeSet<IpAddr>,
     /// The addresses of the nodes that are down, and of their tasks. Their connections are closed.
     pub unreachable: BTreeSet<IpAddr>,
+    /// The addresses of the nodes whose health path fails, because they are drained or stopping.
+    pub draining: BTreeSet<IpAddr>,
+}
+
+/// The options of all routes of one service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Options {
+    pub logs_access: bool,
+    pub compresses: bool,
+    pub strips_prefix: bool,
+    /// Whether each request gets a new connection to its task.
+    pub closes_connections: bool,
+    /// The networks that may name a client with the PROXY protocol.
+    pub load_balancers: Vec<String>,
+    /// The host to which requests for other hosts are redirected.
+    pub main_host: Option<String>,
+    /// The response headers. An empty value removes the header.
+    pub headers: BTreeMap<String, String>,
+    /// The bcrypt hash of each user, or `None` if no password is needed. An empty map admits nobody.
+    pub users: Option<BTreeMap<String, String>>,
 }
 
 /// A host name and path prefix, and the tasks that serve it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
-    /// The host name in lower case.
+    /// The host name in lower case. A wildcard such as `*.example.com` matches exactly one label.
     pub host: String,
     /// The path prefix without a trailing slash. It is empty for the whole host.
     pub path: String,

@@ -2,15 +2,22 @@
 //!
 //! The client is a trusted proxy that has terminated TLS itself, so most tests can use plain text.
 
+mod http2;
+mod messages;
+mod options;
+
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::ops::ControlFlow;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 use std::thread;
 use std::time::Duration;
 
-use crate::{CanaryPeriod, Counts, Limits, Proxy, Route, Scheme, Table, Task};
+use crate::log::{Files, Kind, Position, Ring};
+use crate::{CanaryPeriod, Counts, Limits, Options, Proxy, Route, Scheme, Table, Task};
 
 const HEADERS: &str = "Host: app.test\r\nX-Forwarded-Proto: https\r\n";
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
@@ -22,6 +29,22 @@ struct Running {
     proxy: Proxy,
     http: SocketAddr,
     https: SocketAddr,
+    logs: Directory,
+}
+
+/// A temporary directory.
+pub(crate) struct Directory(pub(crate) PathBuf);
+
+impl Directory {
+    pub(crate) fn new() -> Self {
+        Self(nix::unistd::mkdtemp(&std::env::temp_dir().join("shoal-proxy-XXXXXX")).unwrap())
+    }
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        std::fs::remove_dir_all(&self.0).unwrap();
+    }
 }
 
 /// A task that counts the requests whose head it has received.
@@ -85,13 +108,90 @@ fn table(tasks: &[SocketAddr]) -> Table {
 }
 
 fn start(tasks: &[SocketAddr], limits: Limits) -> Running {
-    let proxy = Proxy::start(1, limits).unwrap();
+    let logs = Directory::new();
+    let proxy = Proxy::start(1, limits, Files::open(&logs.0)).unwrap();
     proxy.set_table(table(tasks));
 
     let (plain, http) = listen();
     let (secure, https) = listen();
     proxy.listen([(Scheme::Http, plain), (Scheme::Https, secure)].into()).unwrap();
-    Running { proxy, http, https }
+    Running { proxy, http, https, logs }
+}
+
+fn with_options(table: Table, options: Options) -> Table {
+    Table { options: [("app".to_owned(), options)].into(), ..table }
+}
+
+/// A proxy whose task is played by the test itself.
+struct Manual {
+    running: Running,
+    task: TcpListener,
+    table: Table,
+}
+
+impl Manual {
+    fn start(options: Options) -> Self {
+        let (task, address) = listen();
+        socket2::SockRef::from(&task).set_read_timeout(Some(PATIENCE)).unwrap();
+        let running = start(&[], Limits { expect: 2 * PATIENCE, ..Limits::default() });
+        let table = with_options(table(&[address]), options);
+        running.proxy.set_table(table.clone());
+        Self { running, task, table }
+    }
+
+    fn change(&mut self, change: impl FnOnce(&mut Table)) {
+        change(&mut self.table);
+        self.running.proxy.set_table(self.table.clone());
+    }
+
+    /// Accepts a new connection from the proxy, and responds. Returns the head of the request, and the connection.
+    fn respond(&self, response: &str) -> (String, TcpStream) {
+        let (mut stream, _) = self.task.accept().unwrap();
+        let received = head(&mut stream);
+        stream.write_all(response.as_bytes()).unwrap();
+        (received, stream)
+    }
+
+    /// Returns what the task and the client receive.
+    fn exchange(&self, request: &str, response: &str) -> (String, String) {
+        let client = send(self.running.http, request);
+        let (received, _) = self.respond(&response.replacen("\r\n", "\r\nConnection: close\r\n", 1));
+        (received, rest(client))
+    }
+}
+
+fn head(stream: &mut TcpStream) -> String {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        let mut byte = [0];
+        stream.read_exact(&mut byte).unwrap();
+        head.push(byte[0].into());
+    }
+    head
+}
+
+fn get(target: &str, headers: &str) -> String {
+    format!("GET {target} HTTP/1.1\r\n{HEADERS}{headers}Connection: close\r\n\r\n")
+}
+
+#[track_caller]
+fn assert_has(text: &str, expected: &str) {
+    assert!(text.contains(expected), "expected {expected:?} in {text:?}");
+}
+
+/// Returns the lines of a log, oldest first.
+pub(crate) fn read_lines(ring: &Ring, after: Option<Position>) -> (Vec<String>, Position) {
+    let mut lines = Vec::new();
+    let end = ring.read(after, |line| {
+        lines.insert(0, String::from_utf8(line.to_vec()).unwrap());
+        ControlFlow::Continue(())
+    });
+    (lines, end.unwrap())
+}
+
+fn logged(running: &Running, kind: Kind) -> Vec<String> {
+    running.proxy.log().flush();
+    read_lines(&Ring::open(&running.logs.0, kind).unwrap(), None).0
 }
 
 fn send(address: SocketAddr, request: &str) -> TcpStream {

@@ -6,6 +6,7 @@
 mod canaries;
 mod changes;
 mod clients;
+mod options;
 mod routing;
 mod site;
 
@@ -19,6 +20,11 @@ const TESTS: &[(&str, Test<Site>)] = named_by_function![
     routing::bodies_are_streamed,
     routing::grpc_streams_and_errors_arrive,
     routing::requests_are_counted,
+    options::bad_options_are_rejected,
+    options::options_apply_on_every_node,
+    options::password_follows_its_secret,
+    options::load_balancer_names_the_client_and_sees_a_drain,
+    options::logs_of_all_nodes_explain_errors,
     changes::proxy_is_unprivileged_and_is_restarted,
     changes::slow_request_delays_the_stop_of_its_task,
     changes::slow_request_on_the_same_node_delays_the_stop,

@@ -34,7 +34,7 @@ pub struct AuditArgs {
     text: Option<String>,
 }
 
-fn count(text: &str) -> Result<usize, &'static str> {
+pub(super) fn count(text: &str) -> Result<usize, &'static str> {
     if text == "all" { Ok(ENTRIES_MAX) } else { text.parse().map_err(|_| "expected a number or `all`") }
 }
 

@@ -113,6 +113,18 @@ Examples:
   # Send alerts to Slack after two minutes, and keep the URL out of the shell's history
   shoal alert add --name team --delay 2m - < slack-url.txt";
 
+pub(super) const REQUESTS: &str = "\
+Examples:
+  # Find out why a site returns status 502
+  shoal requests --errors web
+
+  # Log every request of a service, and watch the log
+  shoal service update --label-add shoal.https.access-log=on web
+  shoal requests --follow web
+
+  # Export the requests of one client
+  shoal requests --grep 192.0.2.7 --tail all --format json";
+
 pub(super) const AUDIT: &str = "\
 Examples:
   # Show the last 100 entries of all nodes

@@ -4,6 +4,7 @@
 
 pub mod certificates;
 mod outages;
+mod passwords;
 mod process;
 mod supervisor;
 mod table;
@@ -12,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_cluster::signer::Signer;
 use shoal_cluster::{NodeId, Views};
 use shoal_overlay::SilentPeers;
 use shoal_proxy::Credentials;
@@ -31,6 +33,7 @@ const DIRECTORY: &str = "https";
 /// The sources from which the proxy is configured.
 pub struct Sources {
     pub own: NodeId,
+    pub vault: Arc<dyn Signer>,
     pub data_dir: PathBuf,
     pub views: watch::Receiver<Arc<Views>>,
     pub silent_peers: watch::Receiver<SilentPeers>,
@@ -73,6 +76,11 @@ impl Https {
         self.requests.as_ref()?.send(request(sender)).await.ok()?;
         answer.await.ok()
     }
+}
+
+/// Returns the directory of the proxy's access log and error log.
+pub(crate) fn log_directory(data_dir: &Path) -> PathBuf {
+    data_dir.join(DIRECTORY).join(shoal_proxy::log::DIRECTORY)
 }
 
 /// Ends the proxies of earlier daemons. A daemon that stops while it is locked has never adopted them.

@@ -5,6 +5,7 @@ pub mod audit;
 pub mod containers;
 pub mod paths;
 pub mod queries;
+pub mod requests;
 pub mod resources;
 pub mod task_counts;
 pub mod traffic;

@@ -6,6 +6,7 @@ pub(crate) mod canary;
 pub(crate) mod dashboard;
 pub(crate) mod metrics;
 pub(crate) mod problems;
+pub(crate) mod requests;
 pub(crate) mod resources;
 
 use shoal_engine::monitoring::MemberSources;

@@ -24,7 +24,7 @@ use crate::http::error::ApiError;
 use crate::http::version::{ApiVersion, split_version, version_text};
 use crate::http::{trace, unsupported};
 use crate::images::{self, distribution};
-use crate::monitoring::{alerts, audit, canary, dashboard, metrics, problems, resources};
+use crate::monitoring::{alerts, audit, canary, dashboard, metrics, problems, requests, resources};
 use crate::networks;
 use crate::shoal::{backup, ca, certificates, doctor, failover, plan, port_forward, status, tokens, validate};
 use crate::state::ApiState;
@@ -196,6 +196,7 @@ fn cluster_routes() -> Router<ApiState> {
         .route("/shoal/problems", get(problems::list))
         .route("/shoal/resources", get(resources::list))
         .route("/shoal/containers", get(resources::containers))
+        .route("/shoal/requests", get(requests::list))
         .route("/shoal/audit", get(audit::list))
         .route("/shoal/alerts", get(alerts::list).merge(post(alerts::add)))
         .route("/shoal/alerts/{name}", delete(alerts::remove))

@@ -340,7 +340,14 @@ fn start_https(
     let credentials = https::certificates::start(own, Arc::clone(vault), views.clone(), commands);
 
     let silent_peers = shared.overlay.silent_peers();
-    Https::start(https::Sources { own, data_dir: data.to_owned(), views, silent_peers, credentials })
+    Https::start(https::Sources {
+        own,
+        vault: Arc::clone(vault),
+        data_dir: data.to_owned(),
+        views,
+        silent_peers,
+        credentials,
+    })
 }
 
 /// Starts the tasks that derive events, symptoms and alerts from the views.

@@ -38,6 +38,14 @@ pub(crate) fn missing_certificate_is_explained(fixture: &mut Fixture) -> Result<
     browser.check_accessibility()?;
     browser.screenshot("certificates")?;
 
+    browser.open("/requests?of=site&errors=on")?;
+    let curl = "curl -sk --noproxy '*' --max-time 1 --connect-to ::127.0.0.1: 'https://site.test/cart'";
+    until("a request times out", || office.cluster.hosts[0].shell(&format!("{curl} || test $? = 28")))?;
+    browser.shows("table", "the service has no running task")?;
+    browser.check_accessibility()?;
+    browser.screenshot("requests")?;
+    browser.open("/certificates")?;
+
     office.ok(0, &["service", "rm", "site"])?;
     browser.has(".empty", 1)
 }

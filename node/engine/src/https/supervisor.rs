@@ -20,6 +20,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::outages::Outages;
+use super::passwords::Passwords;
 use super::process::ProxyProcess;
 use super::{DIRECTORY, Sources, table};
 use crate::network::names::are_all_reported;
@@ -59,6 +60,7 @@ pub(super) struct Supervisor {
     retired: Vec<ProxyProcess>,
     /// Whether the last table made this node terminate TLS.
     terminates_tls: bool,
+    passwords: Passwords,
     outages: Outages,
     /// Whether the table will change even if the views do not.
     has_recent_outage: bool,
@@ -85,6 +87,7 @@ impl Supervisor {
             outdated: Vec::new(),
             retired: Vec::new(),
             terminates_tls: false,
+            passwords: Passwords::default(),
             outages: Outages::default(),
             has_recent_outage: false,
         }
@@ -165,6 +168,7 @@ impl Supervisor {
         let mut table = table::of(&self.sources.own, views, awaits_keys);
         self.has_recent_outage = self.outages.keep_lasting(&mut table.unreachable, Instant::now());
         self.terminates_tls = table.pass_on_to.is_none();
+        warnings.extend(self.passwords.add_to(&mut table, views, &self.sources));
 
         match self.update(table, credentials).await {
             Ok(errors) => {

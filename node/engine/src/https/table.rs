@@ -5,13 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use shoal_cluster::address::Addresses;
+use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::https::{Route, Target};
 use shoal_cluster::intent::model::service::network::Protocol;
 use shoal_cluster::reports::listening::Families;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, Views};
-use shoal_proxy::{CanaryPeriod, Table, Task};
+use shoal_proxy::{CanaryPeriod, Options, Table, Task};
 
 use super::certificates::with_schedule;
 use crate::network::labels;
@@ -30,6 +31,7 @@ pub(super) fn of(own: &NodeId, views: &Views, awaits_keys: bool) -> Table {
         let Some(service) = services.get(&claim.service) else { continue };
         let labels = &service.spec.labels;
         let tasks = ready_tasks(own, views, service, route, claim.target);
+        table.options.entry(service.spec.name.to_string()).or_insert_with(|| options(service));
         table.routes.push(shoal_proxy::Route {
             host: route.host.clone(),
             path: route.path.clone(),
@@ -46,6 +48,13 @@ pub(super) fn of(own: &NodeId, views: &Views, awaits_keys: bool) -> Table {
         table.unreachable.extend(lost.flat_map(|task| task.report.addresses.iter()));
     }
 
+    for member in &views.members {
+        let is_drained = views.nodes.get(&member.id).is_some_and(|node| node.spec.availability == Availability::Drain);
+        if is_drained || member.meta.leaving {
+            table.draining.extend(node_address(views, &member.id));
+        }
+    }
+
     let (up, down): (Vec<_>, Vec<_>) = views.members.iter().partition(|member| member.state.is_up());
     table.unreachable.extend(down.iter().filter_map(|member| node_address(views, &member.id)));
 
@@ -55,6 +64,21 @@ pub(super) fn of(own: &NodeId, views: &Views, awaits_keys: bool) -> Table {
         table.pass_on_to = Some(with_keys);
     }
     table
+}
+
+/// Returns the options of a service. If it needs a password, it admits nobody until its users are added.
+fn options(service: &Service) -> Options {
+    let options = service.spec.https_options();
+    Options {
+        logs_access: options.logs_access,
+        compresses: options.compresses,
+        strips_prefix: options.strips_prefix,
+        closes_connections: options.closes_connections,
+        load_balancers: shown(labels::load_balancers(&service.spec.labels)),
+        main_host: options.main_host,
+        headers: options.headers,
+        users: options.needs_password.then(BTreeMap::new),
+    }
 }
 
 /// Returns the period under which requests are counted, if an undecided canary is among the tasks.

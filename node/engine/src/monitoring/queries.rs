@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::audit::{AuditLog, Filter, Line};
-use super::{containers, paths, resources, traffic};
+use super::{containers, paths, requests, resources, traffic};
 use crate::https::Https;
 use crate::log_archive::{LogArchive, Selection};
 use crate::standalone::Standalone;
@@ -43,6 +43,8 @@ pub enum Query {
     /// Appends the lines that follow the line `after` to the copy of the sender's audit log. Returns the sequence
     /// number of the copy's last line. Workers may send this query too.
     CopyAudit { after: u64, lines: Vec<Line> },
+    /// Returns entries of the logs of the node's HTTPS proxy. Since format 16.
+    Requests(requests::Filter),
     /// Returns the paths of the node's tunnels.
     Paths,
     /// Returns the request counts of the node's HTTPS proxy, for one service or for all.
@@ -144,6 +146,7 @@ impl QueryHandler {
                 series.retain(|series| service.as_ref().is_none_or(|name| *name == series.key.service));
                 serde_json::to_vec(&series)
             }
+            Query::Requests(filter) => serde_json::to_vec(&requests::local(&self.https, &self.data, filter).await?),
             Query::Archive(selection) => {
                 let archive = Arc::clone(&self.log_archive);
                 tokio::task::spawn_blocking(move || serde_json::to_vec(&archive.list(&selection))).await?

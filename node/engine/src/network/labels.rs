@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use shoal_cluster::intent::model::service::https::options::PROXY_PROTOCOL_LABEL;
 
 /// A comma-separated list of the networks from which clients may connect.
 pub const ALLOW: &str = "shoal.allow";
@@ -41,12 +42,17 @@ pub fn trusted_proxies(labels: &Labels) -> Vec<IpNet> {
     labels.get(TRUSTED_PROXIES).and_then(|list| networks(list).ok()).unwrap_or_default()
 }
 
+/// Returns the networks that may use the PROXY protocol. An invalid list trusts no load balancer.
+pub fn load_balancers(labels: &Labels) -> Vec<IpNet> {
+    labels.get(PROXY_PROTOCOL_LABEL).and_then(|list| networks(list).ok()).unwrap_or_default()
+}
+
 /// Validates the labels.
 ///
 /// # Errors
 /// Returns the name of the invalid label and the reason.
 pub fn check_labels(labels: &Labels) -> Result<(), (&'static str, String)> {
-    for label in [ALLOW, TRUSTED_PROXIES] {
+    for label in [ALLOW, TRUSTED_PROXIES, PROXY_PROTOCOL_LABEL] {
         labels.get(label).map(|list| networks(list)).transpose().map_err(|reason| (label, reason))?;
     }
 

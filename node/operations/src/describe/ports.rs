@@ -17,7 +17,8 @@ const NAMED_MAX: usize = 8;
 pub fn warnings(views: &Views, node: &MonitoringAccess) -> Vec<String> {
     let mut warnings = Vec::new();
     for service in views.services.iter() {
-        let reasons = conflicts(views, service).into_iter().chain(inactive_label(service));
+        let invalid = service.spec.https_options().errors.into_iter().map(|error| error.to_string());
+        let reasons = conflicts(views, service).into_iter().chain(inactive_label(service)).chain(invalid);
         warnings.extend(reasons.map(|reason| format!("service {}: {reason}", service.spec.name)));
     }
     [warnings, node.ports.warnings(), node.https.warnings()].concat()

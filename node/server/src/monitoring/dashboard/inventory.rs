@@ -33,8 +33,9 @@ fn data(views: &Views) -> Vec<Data> {
     let mut users: BTreeMap<ObjectId, Vec<String>> = BTreeMap::new();
     for service in views.services.iter() {
         let (_, task) = service.effective(views.verdict(&service.id));
-        for file in &task.container.files {
-            users.entry(file.id).or_default().push(service.spec.name.to_string());
+        let passwords = service.spec.password_secret(&views.secrets).map(|secret| secret.id);
+        for id in task.container.files.iter().map(|file| file.id).chain(passwords) {
+            users.entry(id).or_default().push(service.spec.name.to_string());
         }
     }
 

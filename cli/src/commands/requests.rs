@@ -1,0 +1,115 @@
+//! `shoal requests` shows the access log and the error log of the HTTPS proxies.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use shoal_api::requests::{ENTRIES_MAX, RequestEntries, RequestEntry};
+use shoal_api::timestamp::rfc3339;
+use shoal_api::units;
+use shoal_client::Client;
+use shoal_client::options::RequestLogOptions;
+
+use super::output::Output;
+
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Args)]
+pub struct RequestsArgs {
+    /// Only show errors, which are also kept for longer.
+    #[arg(long)]
+    errors: bool,
+    /// Keep showing new entries.
+    #[arg(short, long, conflicts_with = "until")]
+    follow: bool,
+    /// Number of entries to show from the end, or `all` for up to 10,000.
+    #[arg(short = 'n', long, value_name = "COUNT", default_value = "100", value_parser = super::audit::count)]
+    tail: usize,
+    /// Show entries since a time such as 2026-01-31T14:00, or a relative time such as 10m or 1d.
+    #[arg(long, value_name = "TIME", value_parser = super::logs::time)]
+    since: Option<String>,
+    /// Show entries before a timestamp or a relative time.
+    #[arg(long, value_name = "TIME", value_parser = super::logs::time)]
+    until: Option<String>,
+    /// Only show the requests that this node handled.
+    #[arg(long)]
+    node: Option<String>,
+    /// Only show entries with this status, or with this text in a field such as the path or the client.
+    #[arg(long, value_name = "TEXT")]
+    grep: Option<String>,
+    /// Print each entry as `json`, or with a Go template such as '{{.client}} {{.user_agent}}'.
+    #[arg(long)]
+    format: Option<String>,
+    /// Only show the requests for this service.
+    service: Option<String>,
+}
+
+pub(super) async fn run(args: &RequestsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let options = RequestLogOptions {
+        tail: args.tail,
+        service: args.service.as_deref(),
+        only_errors: args.errors,
+        since: args.since.as_deref(),
+        until: args.until.as_deref(),
+        node: args.node.as_deref(),
+        text: args.grep.as_deref(),
+        after: None,
+    };
+    output.end_with_reader();
+
+    let mut found = client.request_log(options).await?;
+    print(args, &found, output)?;
+    if found.has_more && (args.tail >= ENTRIES_MAX || found.entries.len() < args.tail) {
+        output.note("There are earlier entries. Use --until to see them.");
+    }
+    if !found.has_access_log && !args.errors {
+        let service = args.service.as_deref().unwrap_or("SERVICE");
+        output.note(&format!(
+            "Only errors are logged. To log every request, run `shoal service update --label-add \
+             shoal.https.access-log=on {service}`."
+        ));
+    }
+    if !args.follow {
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    loop {
+        tokio::time::sleep(FOLLOW_INTERVAL).await;
+        let next = RequestLogOptions { tail: ENTRIES_MAX, after: Some(&found.cursor), ..options };
+        found = client.request_log(next).await?;
+        if found.has_more {
+            output.warning("some entries were skipped, because they arrive too quickly: use --grep or --errors");
+        }
+        print(args, &found, output)?;
+    }
+}
+
+fn print(args: &RequestsArgs, found: &RequestEntries, output: &mut Output) -> anyhow::Result<()> {
+    match args.format.as_deref() {
+        Some("json") => super::format::each("{{json .}}", &found.entries, output)?,
+        Some(template) => super::format::each(template, &found.entries, output)?,
+        None => output.lines(&found.entries.iter().map(line).collect::<Vec<_>>())?,
+    }
+    for (node, reason) in &found.unanswered {
+        output.warning_once(&format!("entries of node {node} may be missing: {reason}"));
+    }
+    Ok(())
+}
+
+fn line(entry: &RequestEntry) -> String {
+    let RequestEntry { node, method, host, path, status, duration_ms, .. } = entry;
+    let mut line = format!("{} {node} {} {}", rfc3339(entry.time_ms), or_dash(&entry.service), or_dash(&entry.client));
+    if !method.is_empty() {
+        line += &format!(" {status} {method} {host}{path} {} {duration_ms}ms", units::size(entry.bytes));
+    }
+    for (name, value) in [("user", &entry.user), ("task", &entry.task), ("error", &entry.error)] {
+        if !value.is_empty() {
+            line += &format!(" {name}={value}");
+        }
+    }
+    line
+}
+
+fn or_dash(text: &str) -> &str {
+    if text.is_empty() { "-" } else { text }
+}
