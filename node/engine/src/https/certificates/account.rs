@@ -57,6 +57,11 @@ impl Accounts<'_> {
     /// Returns `None` if the cluster has no key that the CA accepts.
     async fn refresh(&self) -> Result<Option<Account>, Stop> {
         let views = self.node.views();
+        // A node that was demoted during an attempt would register a key that it cannot store.
+        if !views.is_manager(&self.node.own) {
+            return Err(temporary("this node is no longer a manager"));
+        }
+
         let revocations = views.revoked.len();
         let Some(stored) = self.stored() else { return Ok(None) };
         let mut key =
