@@ -6,6 +6,7 @@
 //! Doc comments on clap types are help text. After changing them, update `docs/reference/cli.md` by running this
 //! crate's unit tests with `SHOAL_UPDATE_DOCS=1`.
 
+mod access;
 mod alert;
 mod audit;
 mod backup;
@@ -233,6 +234,9 @@ pub enum ClientCommand {
     /// This command prints a link that signs in one browser. The link works once, within five minutes.
     #[command(after_help = examples::DASHBOARD)]
     Dashboard(dashboard::DashboardArgs),
+    /// Manage SSH keys and dashboard users, and their roles.
+    #[command(subcommand)]
+    Access(access::AccessCommand),
     /// Manage the webhooks that receive alerts.
     #[command(subcommand)]
     Alert(alert::AlertCommand),
@@ -430,6 +434,7 @@ async fn execute(command: ClientCommand, selection: &TargetArgs) -> anyhow::Resu
         ClientCommand::Why(args) => plan::why(args, &client, &mut output).await,
         ClientCommand::Status(args) => status::run(args, &client, &mut output).await,
         ClientCommand::Dashboard(args) => dashboard::run(&args, &target, &client, &mut output).await,
+        ClientCommand::Access(command) => access::run(command, &client, &mut output).await,
         ClientCommand::Alert(command) => alert::run(command, &client, &mut output).await,
         ClientCommand::Requests(args) => requests::run(&args, &client, &mut output).await,
         ClientCommand::Audit(args) => audit::run(&args, &client, &mut output).await,

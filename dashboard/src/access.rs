@@ -26,9 +26,11 @@ const REVOCATION_LIFETIME_MS: u64 = 24 * 3_600_000;
 
 /// The access that a link gives.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Grant {
-    /// The user who created the link.
+pub struct Invitation {
+    /// The name of the grant, or else the user who created the link.
     pub user: String,
+    /// The grant whose role the browser gets.
+    pub grant: Option<ObjectId>,
     pub is_read_only: bool,
     /// How long the browser stays signed in.
     pub valid: Duration,
@@ -44,37 +46,37 @@ struct Link {
     created: Instant,
     /// The last revocation before the link was created.
     revocation: Option<u64>,
-    grant: Grant,
+    invitation: Invitation,
 }
 
 impl Link {
-    fn valid_grant(&self, now: Instant, revocation: Option<u64>) -> Option<Grant> {
+    fn valid_invitation(&self, now: Instant, revocation: Option<u64>) -> Option<Invitation> {
         let is_revoked = revocation.is_some() && revocation != self.revocation;
-        (now.duration_since(self.created) < LINK_LIFETIME && !is_revoked).then(|| self.grant.clone())
+        (now.duration_since(self.created) < LINK_LIFETIME && !is_revoked).then(|| self.invitation.clone())
     }
 }
 
 impl Links {
     /// Returns the token of a new link.
-    pub(crate) fn create(&self, grant: Grant, now: Instant, revocation: Option<u64>) -> String {
+    pub(crate) fn create(&self, invitation: Invitation, now: Instant, revocation: Option<u64>) -> String {
         let token = random_token();
         let mut links = self.0.lock();
         if links.len() == LINKS_MAX {
             links.pop_front();
         }
-        links.push_back(Link { id: id_of(&token), created: now, revocation, grant });
+        links.push_back(Link { id: id_of(&token), created: now, revocation, invitation });
         token
     }
 
     /// Returns the access that a link would give, without using it up.
-    pub(crate) fn peek(&self, token: &str, now: Instant, revocation: Option<u64>) -> Option<Grant> {
-        self.0.lock().iter().find(|link| link.id == id_of(token))?.valid_grant(now, revocation)
+    pub(crate) fn peek(&self, token: &str, now: Instant, revocation: Option<u64>) -> Option<Invitation> {
+        self.0.lock().iter().find(|link| link.id == id_of(token))?.valid_invitation(now, revocation)
     }
 
-    fn redeem(&self, token: &str, now: Instant, revocation: Option<u64>) -> Option<Grant> {
+    fn redeem(&self, token: &str, now: Instant, revocation: Option<u64>) -> Option<Invitation> {
         let mut links = self.0.lock();
         let position = links.iter().position(|link| link.id == id_of(token))?;
-        links.remove(position)?.valid_grant(now, revocation)
+        links.remove(position)?.valid_invitation(now, revocation)
     }
 
     pub(crate) fn clear(&self) {
@@ -99,13 +101,23 @@ impl Dashboard {
     }
 
     /// Creates a login, and returns it with its `Set-Cookie` header.
-    pub(crate) async fn sign_in(&self, cluster: &str, token: String, grant: Grant) -> Result<(Login, String), String> {
-        let until_ms = now_ms().saturating_add(grant.valid.as_millis() as u64);
-        let login =
-            Login { id: id_of(&token), user: grant.user, is_read_only: grant.is_read_only, until_ms, grant: None };
+    pub(crate) async fn sign_in(
+        &self,
+        cluster: &str,
+        token: String,
+        invitation: Invitation,
+    ) -> Result<(Login, String), String> {
+        let until_ms = now_ms().saturating_add(invitation.valid.as_millis() as u64);
+        let login = Login {
+            id: id_of(&token),
+            user: invitation.user,
+            is_read_only: invitation.is_read_only,
+            until_ms,
+            grant: invitation.grant,
+        };
 
         self.backend.add_login(login.clone()).await?;
-        Ok((login, self.cookie(cluster, &token, grant.valid)))
+        Ok((login, self.cookie(cluster, &token, invitation.valid)))
     }
 
     /// Returns a `Set-Cookie` header. Browsers ignore the port of a cookie, so its name identifies the cluster.
@@ -131,12 +143,12 @@ impl Dashboard {
         self.cookie(&format!("{cluster}-link"), &value, valid.max(LINK_LIFETIME))
     }
 
-    /// Uses up the link in a request's cookie. Returns the cookie's value and the link's grant.
-    pub(crate) fn redeem_link(&self, cluster: &str, headers: &HeaderMap) -> Option<(String, Grant)> {
+    /// Uses up the link in a request's cookie. Returns the cookie's value and the link's invitation.
+    pub(crate) fn redeem_link(&self, cluster: &str, headers: &HeaderMap) -> Option<(String, Invitation)> {
         for value in cookies(&format!("{cluster}-link"), headers) {
             let Some((token, _)) = value.split_once('.') else { continue };
-            if let Some(grant) = self.links.redeem(token, Instant::now(), self.last_revocation()) {
-                return Some((value, grant));
+            if let Some(invitation) = self.links.redeem(token, Instant::now(), self.last_revocation()) {
+                return Some((value, invitation));
             }
         }
         None
@@ -235,15 +247,16 @@ mod tests {
     fn link_works_once_and_expires() {
         let links = Links::default();
         let now = Instant::now();
-        let grant = Grant { user: "ada".to_owned(), is_read_only: true, valid: Duration::from_secs(1) };
+        let invitation =
+            Invitation { user: "ada".to_owned(), grant: None, is_read_only: true, valid: Duration::from_secs(1) };
 
-        let token = links.create(grant.clone(), now, None);
-        assert_eq!(links.peek(&token, now, None), Some(grant.clone()));
+        let token = links.create(invitation.clone(), now, None);
+        assert_eq!(links.peek(&token, now, None), Some(invitation.clone()));
         assert_eq!(links.redeem("other", now, None), None);
-        assert_eq!(links.redeem(&token, now, None), Some(grant.clone()));
+        assert_eq!(links.redeem(&token, now, None), Some(invitation.clone()));
         assert_eq!(links.redeem(&token, now, None), None);
 
-        let token = links.create(grant, now, None);
+        let token = links.create(invitation, now, None);
         assert_eq!(links.redeem(&token, now + LINK_LIFETIME, None), None);
     }
 }

@@ -82,13 +82,19 @@ impl<'a> Request<'a> {
             _ => return Err(Content::not_found("This page")),
         };
 
+        let service = if action.applies_to_node() { None } else { snapshot.service(name) };
+        if !context.may_change(service.and_then(|service| service.stack.as_deref())) {
+            let text = "This login can only change the services of its own stacks.";
+            return Err(Content::message(StatusCode::FORBIDDEN, "Access denied", text));
+        }
+
         if action.applies_to_node() {
             let node = &snapshot.nodes[snapshot.node_position(name).ok_or_else(|| Content::not_found("This node"))?];
             let page = format!("/nodes/{}", node.name);
             return Ok(Self { action, name: &node.name, id: node.id.to_string(), page, section: "Nodes" });
         }
 
-        let service = snapshot.service(name).ok_or_else(|| Content::not_found("This service"))?;
+        let service = service.ok_or_else(|| Content::not_found("This service"))?;
         if !offered(service).iter().any(|(word, _)| *word == action.word()) {
             let text = "This action does not apply to this service.";
             return Err(Content::message(StatusCode::CONFLICT, "Not possible", text));

@@ -14,13 +14,13 @@ use crate::{Backend, Dashboard};
 
 impl Dashboard {
     pub(crate) fn api(&self, login: &Login) -> Client {
-        Client::new(Arc::new(UserTransport { backend: Arc::clone(&self.backend), user: login.user.clone() }))
+        Client::new(Arc::new(UserTransport { backend: Arc::clone(&self.backend), login: login.clone() }))
     }
 }
 
 struct UserTransport {
     backend: Arc<dyn Backend>,
-    user: String,
+    login: Login,
 }
 
 impl Transport for UserTransport {
@@ -29,6 +29,6 @@ impl Transport for UserTransport {
     }
 
     fn send(&self, request: Request) -> BoxFuture<'_, Result<Response, ClientError>> {
-        Box::pin(async move { Ok(self.backend.request(&self.user, request).await) })
+        Box::pin(async move { Ok(self.backend.request(&self.login, request).await) })
     }
 }

@@ -32,7 +32,7 @@ use shoal_cluster::ObjectId;
 use shoal_cluster::intent::model::monitoring::Login;
 use tokio::sync::Semaphore;
 
-pub use crate::access::Grant;
+pub use crate::access::Invitation;
 use crate::access::Links;
 use crate::history::History;
 use crate::snapshot::{Inventory, Snapshot};
@@ -53,10 +53,13 @@ pub trait Backend: Send + Sync {
     /// Returns the objects that only a few pages show. This sends no requests.
     fn inventory(&self) -> Inventory;
 
-    /// Sends a request to the node's API on behalf of a user.
-    fn request(&self, user: &str, request: Request) -> BoxFuture<'static, Response>;
+    /// Sends a request to the node's API with the name and the role of a login.
+    fn request(&self, login: &Login, request: Request) -> BoxFuture<'static, Response>;
 
     fn login(&self, id: &ObjectId) -> Option<Login>;
+
+    /// Returns `true` if a login may change the services of a stack, or with `None`, objects outside any stack.
+    fn may_change(&self, login: &Login, stack: Option<&str>) -> bool;
 
     fn add_login(&self, login: Login) -> BoxFuture<'static, Result<(), String>>;
 
@@ -91,8 +94,8 @@ impl Dashboard {
     }
 
     /// Returns the path of a link that signs in one browser.
-    pub fn create_link(&self, grant: Grant) -> String {
-        format!("/login?token={}", self.links.create(grant, std::time::Instant::now(), self.last_revocation()))
+    pub fn create_link(&self, invitation: Invitation) -> String {
+        format!("/login?token={}", self.links.create(invitation, std::time::Instant::now(), self.last_revocation()))
     }
 
     /// Revokes the links that have not been used yet. Storing the result revokes the links of all other managers.

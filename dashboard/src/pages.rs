@@ -72,6 +72,10 @@ impl<'a> Context<'a> {
         Self { login, address, snapshot, measurements, history: &dashboard.history, backend: &*dashboard.backend, api }
     }
 
+    pub(crate) fn may_change(&self, stack: Option<&str>) -> bool {
+        self.backend.may_change(self.login, stack)
+    }
+
     /// Returns the search term.
     pub(crate) fn term(&self) -> &'a str {
         self.address.get("q")

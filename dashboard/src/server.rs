@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::address::Address;
 use crate::layout::{self, Notice, Welcome};
 use crate::pages::Context;
-use crate::{Dashboard, Grant, access, actions, assets, live, logs, measurements, pages};
+use crate::{Dashboard, Invitation, access, actions, assets, live, logs, measurements, pages};
 
 /// Pages can load only this node's own files, and can contain no inline script or style.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
@@ -61,9 +61,9 @@ async fn route(
     // A preview also requests icons, possibly with its cookies. Only the request for a page uses up a link.
     if method == Method::GET
         && layout::is_in_section(&address)
-        && let Some((token, grant)) = dashboard.redeem_link(&cluster, headers)
+        && let Some((token, invitation)) = dashboard.redeem_link(&cluster, headers)
     {
-        return sign_in(&dashboard, &cluster, token, grant, &address).await;
+        return sign_in(&dashboard, &cluster, token, invitation, &address).await;
     }
 
     let login = dashboard.login_of(&cluster, headers);
@@ -85,17 +85,23 @@ async fn route(
 /// Shows a button that leads to the dashboard. A chat that fetches a preview stops here, so the link stays valid.
 fn welcome(dashboard: &Dashboard, cluster: &str, token: &str, is_signed_in: bool) -> Response {
     match dashboard.links.peek(token, Instant::now(), dashboard.last_revocation()) {
-        Some(grant) => {
-            let page = Welcome { is_read_only: grant.is_read_only };
-            ([(header::SET_COOKIE, dashboard.link_cookie(cluster, token, grant.valid))], page).into_response()
+        Some(invitation) => {
+            let page = Welcome { is_read_only: invitation.is_read_only };
+            ([(header::SET_COOKIE, dashboard.link_cookie(cluster, token, invitation.valid))], page).into_response()
         }
         None if is_signed_in => Redirect::to("/").into_response(),
         None => Notice::signed_out("This link has expired or was already used").into_response(),
     }
 }
 
-async fn sign_in(dashboard: &Dashboard, cluster: &str, token: String, grant: Grant, address: &Address) -> Response {
-    match dashboard.sign_in(cluster, token, grant).await {
+async fn sign_in(
+    dashboard: &Dashboard,
+    cluster: &str,
+    token: String,
+    invitation: Invitation,
+    address: &Address,
+) -> Response {
+    match dashboard.sign_in(cluster, token, invitation).await {
         Ok((login, cookie)) => {
             ([(header::SET_COOKIE, cookie)], show(dashboard, &login, address, None).await).into_response()
         }

@@ -118,6 +118,7 @@ async fn run_node(args: &mut UpArgs) -> anyhow::Result<()> {
         socket.share_with(group)?;
     }
     let server = Server::start(socket.clone(), args.dashboard());
+    server.open_restricted_sockets(&args.socket).await;
     server.open_ports(args.metrics_listen).await?;
 
     let audit = Arc::new(AuditLog::open(directory.path()));

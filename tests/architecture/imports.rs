@@ -139,6 +139,7 @@ const ENGINE_LAYERS: &[&str] = &[
 
 /// The modules of the operations, from the bottom up.
 const OPERATIONS_LAYERS: &[&str] = &[
+    "access",
     "membership",
     "cluster",
     "monitoring",
@@ -155,6 +156,7 @@ const OPERATIONS_LAYERS: &[&str] = &[
 /// The modules of the API server, from the bottom up. `state` is above all handlers, so none of them can use it.
 const SERVER_LAYERS: &[&str] = &[
     "http",
+    "access",
     "lookup",
     "archived_tasks",
     "images",

@@ -2,6 +2,7 @@
 //!
 //! These tests need root and share the machines. `SHOAL_TEST_CLIENT` names a client-only build to run on the laptop.
 
+mod access;
 mod adding;
 mod connecting;
 mod machines;
@@ -24,6 +25,7 @@ const TESTS: &[(&str, harness::Test<Machines>)] = named_by_function![
     transfers::push_sends_only_missing_layers,
     transfers::streams_arrive_complete,
     transfers::port_forward_outlives_its_manager,
+    access::roles_limit_keys_logins_and_tasks,
     adding::unreachable_cluster_is_not_replaced,
     adding::former_manager_returns_as_a_worker,
 ];

@@ -8,9 +8,10 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::Args;
 use nix::unistd::{User, geteuid};
+use shoal_api::access::ACCOUNT;
 use shoal_api::dashboard::NewLink;
 use shoal_api::units::parse_duration;
 use shoal_client::{Client, ClientError};
@@ -34,6 +35,9 @@ pub struct DashboardArgs {
     /// Do not let this browser change the cluster. It can still read logs.
     #[arg(long)]
     read_only: bool,
+    /// Sign in with a name and role from `shoal access ls` [default: your own access].
+    #[arg(long = "as", value_name = "NAME", conflicts_with = "revoke")]
+    grant: Option<String>,
     /// How long the browser stays signed in.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "12h")]
     ttl: Duration,
@@ -54,8 +58,11 @@ pub(super) async fn run(
         return Ok(ExitCode::SUCCESS);
     }
 
-    let request = NewLink { read_only: args.read_only, valid_ms: Some(args.ttl.as_millis() as u64), grant: None };
+    let request =
+        NewLink { read_only: args.read_only, valid_ms: Some(args.ttl.as_millis() as u64), grant: args.grant.clone() };
     let link = client.create_dashboard_link(&request).await?;
+    ensure!(args.grant.is_none() || link.grant == args.grant, "the node's release has no named logins: upgrade it");
+
     if !args.no_open
         && (args.tunnel || io::stdout().is_terminal())
         && ssh_host(client).is_some()
@@ -76,6 +83,11 @@ pub(super) async fn run(
 
     let is_loopback = link.url.starts_with(&format!("http://{}/", link.address)) && link.address.ip().is_loopback();
     if is_loopback && let Some(host) = ssh_host(client) {
+        if link.grant.is_some() && host.to_string().starts_with(&format!("ssh://{ACCOUNT}@")) {
+            output.note("To open the dashboard on this machine, run `shoal dashboard --tunnel` instead.");
+            return Ok(ExitCode::SUCCESS);
+        }
+
         let forward = format!("{}:{}", link.address.port(), link.address);
         output.note(&format!("To open it, run this first: ssh -N -L {forward} {}", host.arguments().join(" ")));
         return Ok(ExitCode::SUCCESS);

@@ -105,6 +105,15 @@ Examples:
   # Sign out all browsers
   shoal dashboard --revoke";
 
+pub(super) const ACCESS_ADD: &str = "\
+Examples:
+  # Let a CI job deploy one stack for 90 days
+  shoal access add ci --ssh-key ci.pub --role deploy --stack shop --expires 2160h
+
+  # Give a colleague a read-only login for the dashboard
+  shoal access add ada --role read
+  shoal dashboard --as ada --no-open";
+
 pub(super) const ALERT_ADD: &str = "\
 Examples:
   # Send alerts to a phone through ntfy

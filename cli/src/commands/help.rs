@@ -9,7 +9,10 @@ const GROUPS: &[(&str, &str)] = &[
     ("Getting started", "demo up doctor dashboard"),
     ("Applications", "stack service secret config volume network cert"),
     ("Troubleshooting", "status why logs requests exec debug stats events inspect port-forward alert audit"),
-    ("Cluster", "node join-token leave plan simulate failover conflicts upgrade update ca unlock unlock-key swarm"),
+    (
+        "Cluster",
+        "node access join-token leave plan simulate failover conflicts upgrade update ca unlock unlock-key swarm",
+    ),
     ("Containers", "container compose run ps start stop restart kill rm pause unpause wait rename cp top port"),
     ("Images", "image build images pull push tag rmi save load login logout"),
 ];

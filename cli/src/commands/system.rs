@@ -1,6 +1,8 @@
 //! `shoal system` contains Docker's commands for a whole node, and the commands that remote clients run through SSH.
 
-use std::path::Path;
+mod ssh_access;
+
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, ensure};
@@ -36,6 +38,9 @@ pub enum SystemCommand {
     /// Print the service's unit and helper files as shell variables, for the upgrade script.
     #[command(hide = true)]
     HostFiles,
+    /// Set up this machine's SSH server for the keys of `shoal access`.
+    #[command(subcommand)]
+    SshAccess(ssh_access::SshAccessCommand),
     #[command(flatten)]
     Host(HostCommand),
 }
@@ -71,16 +76,20 @@ pub fn run(command: SystemCommand, target: &TargetArgs) -> anyhow::Result<ExitCo
         }
         SystemCommand::Info(args) => super::run(ClientCommand::Info(args), target),
         SystemCommand::Events(args) => super::run(ClientCommand::Events(args), target),
-        SystemCommand::Host(command) => run_on_host(&command, &target.local_socket()?),
+        SystemCommand::SshAccess(command) => ssh_access::run(&command, &target.local_socket()?),
+        SystemCommand::Host(command) => run_on_host(&command, &service_socket(&target.local_socket()?)),
+    }
+}
+
+/// Finds the socket of the service. An SSH login does not have the service's `SHOAL_SOCKET` in its environment.
+fn service_socket(socket: &Path) -> PathBuf {
+    match std::fs::read_link(SERVICE_LINK) {
+        Ok(linked) if socket == Path::new(SOCKET) && !socket.exists() => linked,
+        _ => socket.to_owned(),
     }
 }
 
 fn run_on_host(command: &HostCommand, socket: &Path) -> anyhow::Result<ExitCode> {
-    // An SSH login does not have the service's SHOAL_SOCKET in its environment.
-    let is_elsewhere = socket == Path::new(SOCKET) && !socket.exists();
-    let linked = std::fs::read_link(SERVICE_LINK).ok().filter(|_| is_elsewhere);
-    let socket = linked.as_deref().unwrap_or(socket);
-
     super::wait_for(async {
         let client = match Client::connect(socket).await {
             Err(error @ ClientError::Permission(_)) if !nix::unistd::geteuid().is_root() => {
@@ -91,15 +100,7 @@ fn run_on_host(command: &HostCommand, socket: &Path) -> anyhow::Result<ExitCode>
 
         match command {
             HostCommand::State => Output::new().line(&Standing::of(&client).await?.state.to_string())?,
-            HostCommand::DialStdio { multiplex: false } => relay(socket).await?,
-            HostCommand::DialStdio { multiplex: true } => {
-                Output::new().line(&format!("{MESSAGE_PREFIX}{READY}"))?;
-                match multiplex::serve(io::join(io::stdin(), io::stdout()), socket).await {
-                    // An I/O error means that the client has disconnected.
-                    Err(error) if !error.is_io() => return Err(error.into()),
-                    _ => {}
-                }
-            }
+            HostCommand::DialStdio { multiplex } => dial_stdio(socket, b"", *multiplex).await?,
         }
         Ok(ExitCode::SUCCESS)
     })
@@ -118,9 +119,23 @@ fn run_with_sudo(command: &HostCommand, socket: &Path) -> anyhow::Result<ExitCod
     Ok(ExitCode::SUCCESS)
 }
 
+/// Connects standard input and output to a socket. Each connection starts with `greeting`.
+async fn dial_stdio(socket: &Path, greeting: &[u8], is_multiplexed: bool) -> anyhow::Result<()> {
+    if !is_multiplexed {
+        return Ok(relay(multiplex::connect(socket, greeting).await?).await?);
+    }
+
+    Output::new().line(&format!("{MESSAGE_PREFIX}{READY}"))?;
+    match multiplex::serve(io::join(io::stdin(), io::stdout()), socket, greeting).await {
+        // An I/O error means that the client has disconnected.
+        Err(error) if !error.is_io() => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
 /// Relays one connection until the node closes it. The end of the input closes only the sending direction.
-async fn relay(socket: &Path) -> io::Result<()> {
-    let (reader, mut writer) = UnixStream::connect(socket).await?.into_split();
+async fn relay(node: UnixStream) -> io::Result<()> {
+    let (reader, mut writer) = node.into_split();
     tokio::spawn(
         async move { io::copy_buf(&mut BufReader::with_capacity(BUFFER_BYTES, io::stdin()), &mut writer).await },
     );

@@ -63,8 +63,19 @@ impl Drop for Multiplexer {
     }
 }
 
+/// Opens a connection to a node, and sends `greeting` before any data of the client.
+pub async fn connect(socket: &Path, greeting: &[u8]) -> std::io::Result<UnixStream> {
+    let mut node = UnixStream::connect(socket).await?;
+    node.write_all(greeting).await?;
+    Ok(node)
+}
+
 /// Connects each of the client's streams to `socket`, until the client disconnects.
-pub async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, socket: &Path) -> Result<(), h2::Error> {
+pub async fn serve(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    socket: &Path,
+    greeting: &[u8],
+) -> Result<(), h2::Error> {
     let mut connection = h2::server::Builder::new()
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -75,7 +86,7 @@ pub async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, socket: &Path) -
         .await?;
 
     while let Some((request, mut respond)) = connection.accept().await.transpose()? {
-        let Ok(node) = UnixStream::connect(socket).await else {
+        let Ok(node) = connect(socket, greeting).await else {
             respond.send_reset(Reason::CONNECT_ERROR);
             continue;
         };

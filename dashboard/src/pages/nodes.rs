@@ -80,7 +80,7 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Content {
         containers: ContainerTable::new(context),
         node,
         badge: Badge::of_node(node),
-        may_change: !context.login.is_read_only,
+        may_change: context.may_change(None),
         is_active: node.availability == Availability::Active,
         problems: Problems::of_page(&snapshot.problems, &format!("/nodes/{}", node.name)),
         meters: Meter::of_nodes(&[node], context.measurements),

@@ -127,7 +127,7 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Content, C
     let page = Detail {
         service,
         badge: Badge::of_service(service),
-        actions: if context.login.is_read_only { Vec::new() } else { actions::offered(service) },
+        actions: if context.may_change(service.stack.as_deref()) { actions::offered(service) } else { Vec::new() },
         problems: Problems::new(snapshot.problems.iter().filter(|problem| service.is_affected_by(problem))),
         probe: context.measurements.probe.as_ref(),
         progress,

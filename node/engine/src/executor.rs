@@ -18,7 +18,7 @@ mod prepare;
 pub mod render;
 mod retry;
 pub mod settings;
-mod socket;
+pub mod socket;
 mod spec;
 pub mod stop_delay;
 pub mod template;

@@ -17,6 +17,7 @@ use shoal_engine::tasks::TaskRouter;
 use shoal_mesh::identity::{Secret, Token, fingerprint};
 use tokio::sync::{mpsc, watch};
 
+use crate::access::Permissions;
 use crate::membership::MembershipState;
 
 tokio::task_local! {
@@ -147,6 +148,8 @@ impl ClusterAccess {
             Ok(deployment) => Command::InDeployment { deployment, command: Box::new(command) },
             Err(_) => command,
         };
+        Permissions::current().check_command(&self.views(), &command)?;
+
         let command = match current_user() {
             Some(user) => Command::ByUser { user, command: Box::new(command) },
             None => command,
@@ -159,11 +162,11 @@ impl ClusterAccess {
         views.trust.root().map_or(&self.about.first_root, |root| &root.certificate)
     }
 
-    /// Returns the join tokens that this node has. A worker has none.
+    /// Returns the join tokens that this node has. A worker has none, and only administrators get them.
     pub fn tokens(&self) -> Tokens {
         let views = self.views();
         let token = |manager, first: &Option<String>| match views.trust.token(manager) {
-            _ if self.role() == Role::Worker => None,
+            _ if self.role() == Role::Worker || !Permissions::current().is_admin() => None,
             Some(token) => Some(self.token(self.unwrap(&views, token.secret.as_ref()?)?.0.try_into().ok()?)),
             None => first.clone(),
         };

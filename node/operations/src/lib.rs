@@ -3,6 +3,7 @@
 //! This crate lies between the engine and the API server, and serves no HTTP. A handler parses a request, calls a
 //! function of this crate, and formats the result. The modules form layers, which `tests/architecture` lists.
 
+pub mod access;
 pub mod alerts;
 pub mod canary;
 pub mod cluster;

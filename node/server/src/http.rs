@@ -3,6 +3,7 @@
 pub(crate) mod audit;
 pub(crate) mod body;
 pub(crate) mod connections;
+pub(crate) mod credential;
 pub(crate) mod current;
 pub(crate) mod error;
 pub(crate) mod filters;

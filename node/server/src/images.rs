@@ -3,6 +3,7 @@
 //! Image names can contain slashes, so a single route matches everything under `/images/` and dispatches on the last
 //! path segment.
 
+mod access;
 mod auth;
 mod build;
 mod build_cache;

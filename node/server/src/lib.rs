@@ -7,6 +7,7 @@
 
 #![allow(unreachable_pub, reason = "`pub` marks the items that a module offers to the other modules")]
 
+mod access;
 mod archived_tasks;
 mod engine;
 mod http;

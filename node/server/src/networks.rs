@@ -38,6 +38,7 @@ use shoal_engine::standalone::{Error, Standalone};
 use shoal_operations::cluster::ClusterAccess;
 use shoal_sys::random::random;
 
+use crate::access::require_admin;
 use crate::http::body::Parsed;
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::filters::{Filters, in_map};
@@ -180,6 +181,7 @@ pub(crate) async fn create(
     }
 
     let created = if wants_local {
+        require_admin("create a local network")?;
         let id = to_completion(async move { node.standalone.networks.create(request).await }).await?;
         NetworkCreateResponse { id, warning: String::new() }
     } else {
@@ -325,7 +327,10 @@ pub(crate) async fn remove(State(node): State<NetworkAccess>, Segment(text): Seg
         Some(stored) => {
             node.cluster.apply(Command::RemoveNetwork(stored.id)).await?;
         }
-        None => remove_local(&node, &network).await?,
+        None => {
+            require_admin("remove a local network")?;
+            remove_local(&node, &network).await?;
+        }
     }
     Ok(StatusCode::NO_CONTENT)
 }

@@ -11,9 +11,11 @@ use shoal_api::API_VERSION;
 use shoal_cluster::CommandError;
 use shoal_cluster::intent::model::object::DataKind;
 use shoal_engine::driver::commands::ApplyError;
+use shoal_operations::access::Permissions;
 use shoal_operations::cluster::ClusterAccess;
 use tower::ServiceExt;
 
+use crate::access::{Caller, check_route};
 use crate::engine::standalone::{control, create};
 use crate::engine::system;
 use crate::engine::{
@@ -26,7 +28,7 @@ use crate::http::{trace, unsupported};
 use crate::images::{self, distribution};
 use crate::monitoring::{alerts, audit, canary, dashboard, metrics, problems, requests, resources};
 use crate::networks;
-use crate::shoal::{backup, ca, certificates, doctor, failover, plan, port_forward, status, tokens, validate};
+use crate::shoal::{backup, ca, certificates, doctor, failover, grants, plan, port_forward, status, tokens, validate};
 use crate::state::ApiState;
 use crate::swarm::{
     conflicts, data, data_versions, lock, membership, nodes, ports, rollouts, schedules, services, settings, stacks,
@@ -45,9 +47,10 @@ pub(super) fn router(state: ApiState) -> Router {
 
 async fn dispatch(state: ApiState, paths: Router, mut request: Request) -> Response {
     state.view_refresh.catch_up().await;
-    let (version, uri) = match admit(&state.cluster, request.method(), request.uri()) {
-        Ok(admitted) => admitted,
-        Err(error) => {
+    let admitted = admit(&state.cluster, request.method(), request.uri());
+    let ((version, uri), caller) = match (admitted, Caller::of(&state.cluster, &request)) {
+        (Ok(admitted), Ok(caller)) => (admitted, caller),
+        (Err(error), _) | (_, Err(error)) => {
             drain(request.into_body()).await;
             return error.into_response();
         }
@@ -58,12 +61,21 @@ async fn dispatch(state: ApiState, paths: Router, mut request: Request) -> Respo
     *request.uri_mut() = with_name_encoded(request.method(), uri);
 
     let containers = ContainerAccess::from_ref(&state);
-    let handle = async |request| paths.oneshot(request).await.unwrap_or_else(|never| match never {});
-    let mut response = audit::record(&state.monitoring.audit, &containers, request, handle).await;
+    let handle = |request| handle_as(caller.permissions, paths, request);
+    let mut response = audit::record(&state.monitoring.audit, &containers, caller.name, request, handle).await;
     if let Some(warning) = warning {
         response.headers_mut().insert(shoal_api::status::WARNING_HEADER, warning);
     }
     response
+}
+
+/// Passes a request to its handler if the permissions include its route.
+async fn handle_as(permissions: Permissions, paths: Router, request: Request) -> Response {
+    if let Err(error) = check_route(permissions.role(), &request) {
+        drain(request.into_body()).await;
+        return error.into_response();
+    }
+    permissions.enforce(paths.oneshot(request)).await.unwrap_or_else(|never| match never {})
 }
 
 /// Checks that this node can handle a request in its membership state. Splits the version from the URI.
@@ -102,7 +114,7 @@ fn requires_membership(path: &str) -> bool {
     is_cluster_path(path) || matches!(path, "/shoal/status" | "/swarm/update" | "/swarm/unlockkey")
 }
 
-fn paths(state: ApiState) -> Router {
+pub(super) fn paths(state: ApiState) -> Router {
     cluster_routes()
         .merge(local_routes())
         .merge(archive::routes().with_state(FromRef::from_ref(&state)))
@@ -197,6 +209,8 @@ fn cluster_routes() -> Router<ApiState> {
         .route("/shoal/resources", get(resources::list))
         .route("/shoal/containers", get(resources::containers))
         .route("/shoal/requests", get(requests::list))
+        .route("/shoal/access", get(grants::list).post(grants::add))
+        .route("/shoal/access/{name}", delete(grants::remove))
         .route("/shoal/audit", get(audit::list))
         .route("/shoal/alerts", get(alerts::list).merge(post(alerts::add)))
         .route("/shoal/alerts/{name}", delete(alerts::remove))

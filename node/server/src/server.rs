@@ -1,19 +1,24 @@
 //! The API server. It keeps one socket open for the daemon's whole life, before and after the node joins a cluster.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context;
 use axum::Router;
 use axum::extract::{FromRef, Request};
 use axum::routing::get;
+use shoal_api::access::keys_socket;
+use shoal_engine::executor::socket::read_only_path;
 use shoal_operations::monitoring::MonitoringAccess;
+use shoal_sys::error_chain::chain;
 use shoal_sys::supervisor;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
+use crate::http::credential::Clients;
 use crate::http::current::CurrentNode;
 use crate::http::socket::ApiSocket;
 use crate::http::{connections, tcp};
@@ -25,7 +30,8 @@ pub struct Server {
     node: watch::Sender<Option<(MonitoringAccess, Router)>>,
     dashboard: Arc<DashboardServer>,
     stopping: CancellationToken,
-    serving: JoinHandle<()>,
+    router: Router,
+    serving: TaskTracker,
 }
 
 impl Server {
@@ -41,11 +47,30 @@ impl Server {
             current.clone().handle(request)
         };
 
-        let stopping = CancellationToken::new();
+        let router = Router::new().fallback(dispatch);
+        let server = Self { node, dashboard, stopping: CancellationToken::new(), router, serving: TaskTracker::new() };
+        server.serve("api", socket, Clients::Administrators);
+        server
+    }
+
+    /// Opens the sockets for SSH keys and for tasks beside the main socket. The node also works without them.
+    pub async fn open_restricted_sockets(&self, main: &Path) {
+        match ApiSocket::bind_open(&keys_socket(main)).await {
+            Ok(socket) => self.serve("api-keys", socket, Clients::Keys(CurrentNode(self.node.subscribe()))),
+            Err(error) => tracing::warn!(error = chain(&error), "SSH keys cannot use this node"),
+        }
+        match ApiSocket::bind_for_containers(&read_only_path(main)).await {
+            Ok(socket) => self.serve("api-tasks", socket, Clients::Tasks),
+            Err(error) => tracing::warn!(error = chain(&error), "tasks cannot get the read-only socket"),
+        }
+    }
+
+    /// Each socket has its own limits, so that restricted clients cannot use up the connections of administrators.
+    fn serve(&self, name: &'static str, socket: ApiSocket, clients: Clients) {
+        let stopped = self.stopping.clone().cancelled_owned();
         let limits = connections::Limits::default();
-        let serving =
-            connections::serve(socket, Router::new().fallback(dispatch), limits, stopping.clone().cancelled_owned());
-        Self { node, dashboard, stopping, serving: supervisor::spawn("api", serving) }
+        let serving = connections::serve_clients(socket, clients, self.router.clone(), limits, stopped);
+        self.serving.spawn(supervisor::supervised(name, serving));
     }
 
     /// Opens the TCP ports for the metrics and the dashboard, if they are configured.
@@ -82,7 +107,7 @@ impl Server {
     /// Stops the server and briefly waits for responses in progress.
     pub async fn finish(self) {
         self.stop();
-        // If the task panicked, the panic has already been logged.
-        let _ = self.serving.await;
+        self.serving.close();
+        self.serving.wait().await;
     }
 }

@@ -5,6 +5,7 @@ pub mod ca;
 pub mod certificates;
 pub mod doctor;
 pub(crate) mod failover;
+pub(crate) mod grants;
 mod health;
 pub mod plan;
 pub(crate) mod port_forward;

@@ -1,5 +1,6 @@
 //! Tests the API through the real router, on top of a fake cluster with three nodes.
 
+mod access;
 mod backup;
 mod cluster;
 mod connections;

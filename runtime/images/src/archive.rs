@@ -25,6 +25,7 @@ use super::{
     store::{
         StoreError,
         blob::Blobs,
+        contents::Contents,
         temp::{Temp, TempFile},
     },
     tar_stream::TarError,
@@ -123,9 +124,15 @@ pub enum LoadError {
     Store(#[from] StoreError),
 }
 
-/// Finds the images in a spooled archive and moves their blobs into the store.
-pub(super) fn import(spool: Spool, blobs: &Blobs, temp: &Temp, limits: &Limits) -> Result<Vec<LoadedImage>, LoadError> {
-    let mut plan = Plan { spool, blobs, limits, images: BTreeMap::new(), generated: BTreeMap::new() };
+/// Finds and verifies the images in a spooled archive.
+pub(super) fn plan<'a>(
+    spool: Spool,
+    stored: &'a Contents<'a>,
+    blobs: &'a Blobs,
+    temp: &Temp,
+    limits: &'a Limits,
+) -> Result<Plan<'a>, LoadError> {
+    let mut plan = Plan { spool, stored, blobs, limits, images: BTreeMap::new(), generated: BTreeMap::new() };
     if plan.spool.contains(oci::INDEX) {
         oci::plan(&mut plan)?;
     } else if plan.spool.contains(docker::MANIFEST) {
@@ -133,12 +140,13 @@ pub(super) fn import(spool: Spool, blobs: &Blobs, temp: &Temp, limits: &Limits) 
     } else {
         return Err(LoadError::NoImage);
     }
-    plan.commit()
+    Ok(plan)
 }
 
 /// The verified images of an archive, ready to be moved into the store.
-struct Plan<'a> {
+pub(super) struct Plan<'a> {
     spool: Spool,
+    stored: &'a Contents<'a>,
     blobs: &'a Blobs,
     limits: &'a Limits,
     /// The images, keyed by manifest digest.
@@ -185,8 +193,8 @@ impl Plan<'_> {
         let found = match self.spool.by_digest(&blob.digest) {
             Some(spooled) => spooled.bytes,
             None => match self.blobs.open_blob(&blob.digest).map_err(LoadError::Io)? {
-                Some((_, bytes)) => bytes,
-                None => return Err(LoadError::Missing(format!("blob {}", blob.digest))),
+                Some((_, bytes)) if self.stored.may_use(&blob.digest) => bytes,
+                _ => return Err(LoadError::Missing(format!("blob {}", blob.digest))),
             },
         };
 
@@ -203,13 +211,22 @@ impl Plan<'_> {
         }
 
         let missing = || LoadError::Missing(format!("{what} {digest}"));
+        if !self.stored.has_documents() {
+            return Err(missing());
+        }
         let (file, bytes) = self.blobs.open_blob(digest).map_err(LoadError::Io)?.ok_or_else(missing)?;
         super::store::blob::read_document(what, file, bytes, self.limits.document_bytes_max)
             .map_err(LoadError::Io)?
             .map_err(|source| LoadError::Document { path: format!("blob {digest}"), source })
     }
 
-    fn commit(mut self) -> Result<Vec<LoadedImage>, LoadError> {
+    pub(super) fn images(&self) -> Vec<Loaded> {
+        let images = self.images.iter();
+        images.map(|(digest, planned)| Loaded { references: planned.references.clone(), digest: *digest }).collect()
+    }
+
+    /// Moves the blobs into the store.
+    pub(super) fn commit(mut self) -> Result<Vec<LoadedImage>, LoadError> {
         let mut wanted: BTreeSet<Digest> = self.images.keys().copied().collect();
         wanted.extend(self.images.values().flat_map(|planned| planned.manifest.blobs().map(|blob| blob.digest)));
 

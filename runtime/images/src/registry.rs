@@ -168,6 +168,34 @@ impl Registries {
         self.try_endpoints(reference, login, RESOLVE_TIMEOUT, read).await
     }
 
+    /// Returns a client that does not use the logins in Docker's `config.json`.
+    #[must_use]
+    pub fn without_stored_logins(self) -> Self {
+        Self { config: Arc::new(RegistryConfig { logins: None, ..self.config().clone() }), ..self }
+    }
+
+    /// Checks that the repository of a reference sends the manifest of an image. Unlike the digest that
+    /// [`Self::resolve`] reads from a header, a manifest proves that the registry has the image.
+    ///
+    /// # Errors
+    /// See [`Registries::pull`].
+    pub async fn check_readable(
+        &self,
+        reference: &Reference,
+        digest: Digest,
+        login: Option<&Login>,
+    ) -> Result<(), RegistryError> {
+        let read = |session: Arc<Session>| async move {
+            let bytes_max = Limits::default().document_bytes_max;
+            let (_, document) = session.manifest(&digest.to_string(), bytes_max).await?;
+            if let Some(manifest) = platform_manifest(&document)? {
+                session.manifest(&manifest.to_string(), bytes_max).await?;
+            }
+            Ok(())
+        };
+        self.try_endpoints(reference, login, RESOLVE_TIMEOUT, read).await
+    }
+
     /// Returns all tags in the repository of a reference, or at least the first `wanted` tags. They are not validated.
     ///
     /// # Errors

@@ -249,15 +249,40 @@ impl ImageStore {
     /// # Errors
     /// Returns a [`LoadError`] if the archive is invalid. No image is registered in that case.
     pub fn load(&self, archive: impl Read) -> Result<Vec<Loaded>, LoadError> {
-        let spool = archive::Spool::read(archive, &contents::Contents::of(self), &self.temp, &self.limits)?;
+        self.load_with(archive, &contents::Contents::of(self), |_| Ok(()))
+    }
+
+    /// Like [`Self::load`], for a client that may not read all images. Anyone can learn the digest of an image, so the
+    /// archive must contain its own manifests and configurations.
+    ///
+    /// # Errors
+    /// Also fails if `check` rejects the archive's images.
+    pub fn load_restricted<E: From<LoadError>>(
+        &self,
+        archive: impl Read,
+        check: impl FnOnce(&[Loaded]) -> Result<(), E>,
+    ) -> Result<Vec<Loaded>, E> {
+        self.load_with(archive, &contents::Contents::layers_of(self), check)
+    }
+
+    fn load_with<E: From<LoadError>>(
+        &self,
+        archive: impl Read,
+        stored: &contents::Contents<'_>,
+        check: impl FnOnce(&[Loaded]) -> Result<(), E>,
+    ) -> Result<Vec<Loaded>, E> {
+        let spool = archive::Spool::read(archive, stored, &self.temp, &self.limits)?;
 
         let _activity = self.blobs.activity.read();
-        let images = archive::import(spool, &self.blobs, &self.temp, &self.limits)?;
+        let plan = archive::plan(spool, stored, &self.blobs, &self.temp, &self.limits)?;
+        check(&plan.images())?;
+        let images = plan.commit()?;
         self.change(|index| {
             for image in &images {
                 index.register(image.loaded.digest, image.config, image.loaded.references.iter().cloned().collect());
             }
-        })?;
+        })
+        .map_err(LoadError::from)?;
         Ok(images.into_iter().map(|image| image.loaded).collect())
     }
 

@@ -46,6 +46,22 @@ pub struct Description {
 }
 
 impl Description {
+    /// Removes the values that often contain passwords.
+    pub fn hide_confidential(&mut self) {
+        let Settings { config, host, .. } = &mut self.settings;
+        config.env = None;
+        config.entrypoint = None;
+        config.cmd = None;
+        config.healthcheck = None;
+        host.log_config = Default::default();
+        for mount in host.mounts.iter_mut().flatten() {
+            mount.volume_options = None;
+        }
+        if let Some(health) = &mut self.state.health {
+            health.probes.clear();
+        }
+    }
+
     /// Removes the short ID from the aliases. Since API 1.45, it is listed only among the DNS names.
     pub fn remove_id_alias(&mut self) {
         let short_id = format!("{:.12}", self.id);

@@ -34,6 +34,9 @@ pub enum ApplyError {
     /// The core rejected the command. Nothing was changed.
     #[error(transparent)]
     Refused(#[from] CommandError),
+    /// The caller's role does not allow the request. Nothing was changed.
+    #[error("access denied: {0}")]
+    Denied(String),
     /// The node is shutting down. Nothing was changed.
     #[error("this node is stopping: send the command to another node, or start this node again")]
     Stopping,

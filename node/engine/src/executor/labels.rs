@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use shoal_api::access::API_LABEL;
 pub(super) use shoal_api::services::{DEVICES, USERNS};
 use shoal_cluster::hash::digest;
 use shoal_cluster::intent::model::service::file::RELOAD_LABEL;
@@ -25,6 +26,10 @@ pub(super) fn apply(labels: &BTreeMap<String, String>, spec: &mut ContainerSpec)
         Some("private") => Some(first_id(&spec.id)),
         Some(other) => return Err(format!("invalid label {USERNS}={other}: the value is neither private nor host")),
     };
+
+    if let Some(value) = labels.get(API_LABEL).filter(|value| *value != "read") {
+        return Err(format!("invalid label {API_LABEL}={value}: the only value is read"));
+    }
 
     let is_signal = |name: &str| signal(name).is_some_and(|number| (0..=64).contains(&number));
     if let Some(name) = labels.get(RELOAD_LABEL)

@@ -14,7 +14,7 @@ use shoal_images::Image;
 
 use super::files::TaskFiles;
 use super::settings::{self, SwarmLabels};
-use super::{Executor, health, logs, options, template, volumes};
+use super::{Executor, health, logs, options, socket, template, volumes};
 use crate::container::config::default_hostname;
 use crate::container::signal::signal_or_default;
 use crate::container::spec::Defaults;
@@ -122,6 +122,7 @@ pub(super) fn container(
         Some(name) => executor.volumes.path(name),
         None => executor.volumes.path_of_task(&order.id, number),
     })?;
+    socket::mount_read_only(order, &mut spec, &executor.socket);
     docker_paths::substitute(&mut spec, &executor.socket, executor.volumes.directory());
     resolve_host_gateway(&mut spec.hosts, dns);
 

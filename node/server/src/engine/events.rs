@@ -16,6 +16,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use shoal_api::timestamp::since_epoch;
 use shoal_engine::events::{Event, Events, Kind};
+use shoal_operations::access::Permissions;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc};
 
@@ -132,11 +133,12 @@ pub(crate) async fn events(
     // The journal provides the events that precede those in memory.
     let stored_until = past.iter().map(|event| event.at).chain(until).fold(now, Duration::min);
     let filters = Arc::new(filters);
+    let shows_commands = Permissions::current().is_admin();
     trace::spawn(async move {
         if let Some(since) = since {
             send_stored(events, since..stored_until, Arc::clone(&filters), sender.clone()).await;
         }
-        send(past, live, until, filters, sender).await;
+        send(past, live, until, filters, shows_commands, sender).await;
     });
     let stream = futures::stream::unfold(lines, |mut lines| async move {
         let line: Bytes = lines.recv().await?;
@@ -183,9 +185,14 @@ async fn send(
     mut live: broadcast::Receiver<Arc<Event>>,
     until: Option<Duration>,
     filters: Arc<Filters>,
+    shows_commands: bool,
     lines: mpsc::Sender<Bytes>,
 ) {
-    let wanted = |event: &Event| matches(event, &filters) && until.is_none_or(|until| event.at < until);
+    let wanted = |event: &Event| {
+        (shows_commands || !event.action.starts_with("exec_"))
+            && matches(event, &filters)
+            && until.is_none_or(|until| event.at < until)
+    };
     for event in past.iter().filter(|event| wanted(event)) {
         if lines.send(line(event)).await.is_err() {
             return;

@@ -24,6 +24,7 @@ use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, TaskId};
 use shoal_engine::container::logs::LogOptions;
 use shoal_engine::log_archive::{Selection, TimeRange};
+use shoal_operations::access::Permissions;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::tasks::spec_of_task;
 use shoal_operations::monitoring::MonitoringAccess;
@@ -58,6 +59,7 @@ pub(crate) async fn service(
     let options = Options::read(&params)?;
     let views = node.cluster.views();
     let service = lookup::service(&views, &id)?;
+    Permissions::current().check_logs(&views, Some(&service.id))?;
     check_readable(&service.spec.task.container)?;
     let tty = service.spec.task.container.tty;
 
@@ -99,7 +101,10 @@ pub(crate) async fn task(
     }
 
     match archived_tasks::find(&node, &id).await {
-        Ok(task) => Ok(answer(node.cluster, Scope::Task(task.view.report.id), vec![task.view], options, task.tty)),
+        Ok(task) => {
+            Permissions::current().check_logs(&views, Some(&task.view.report.service))?;
+            Ok(answer(node.cluster, Scope::Task(task.view.report.id), vec![task.view], options, task.tty))
+        }
         Err(ApiError::NotFound(_)) => listed,
         Err(error) => Err(error),
     }
@@ -114,11 +119,15 @@ pub(crate) async fn container(
     let options = Options::read_for_container(&params)?;
     match containers::target(&node, &id)? {
         Target::Task(task) => of_task(node.cluster, &task, options).await,
-        Target::Standalone(container) => standalone::answer(&node, &container, options).await,
+        Target::Standalone(container) => {
+            Permissions::current().check_logs(&node.cluster.views(), None)?;
+            standalone::answer(&node, &container, options).await
+        }
     }
 }
 
 async fn of_task(cluster: ClusterAccess, task: &TaskView, options: Options) -> Result<Response, ApiError> {
+    Permissions::current().check_logs(&cluster.views(), Some(&task.report.service))?;
     if let Some(spec) = spec_of_task(&cluster.views(), task) {
         check_readable(&spec.container)?;
     }

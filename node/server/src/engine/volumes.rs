@@ -22,6 +22,7 @@ use shoal_containers::{Mount, MountSource};
 use shoal_engine::events::Kind;
 use shoal_engine::volumes::driver::BUILT_IN as DRIVER;
 use shoal_engine::volumes::{About, Volume, VolumeError, Volumes};
+use shoal_operations::access::Permissions;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::waits;
 use shoal_operations::volumes::VolumeAccess;
@@ -65,8 +66,16 @@ pub(crate) async fn list(State(node): State<VolumeAccess>, params: Params) -> Re
             && dangling.is_none_or(|dangling| dangling != used.contains(name))
     });
 
-    let volumes = chosen.map(|(_, volume)| volume).collect();
+    let volumes = chosen.map(|(_, volume)| for_caller(volume)).collect();
     Ok(Json(VolumeList { volumes, warnings: Vec::new() }))
+}
+
+/// Only administrators see the options of a volume, which can include a password.
+fn for_caller(mut volume: ShownVolume) -> ShownVolume {
+    if !Permissions::current().is_admin() {
+        volume.options.clear();
+    }
+    volume
 }
 
 /// `GET /volumes/{name}`
@@ -74,7 +83,11 @@ async fn inspect(State(node): State<VolumeAccess>, Segment(name): Segment) -> Re
     // `docker inspect` tries any argument as a volume name, and continues with other types only after a 404.
     let missing = |error: ApiError| ApiError::NotFound(error.to_string());
     let name = parse(&name).map_err(missing)?;
-    find(&node, &name).await?.map(Json).ok_or_else(|| missing(not_here(&node.cluster.views(), &node.cluster, &name)))
+    find(&node, &name)
+        .await?
+        .map(for_caller)
+        .map(Json)
+        .ok_or_else(|| missing(not_here(&node.cluster.views(), &node.cluster, &name)))
 }
 
 /// `PUT /volumes/{name}`. As in Docker, this applies only to CSI volumes, so it rejects every volume that shoal has.

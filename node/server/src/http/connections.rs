@@ -29,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
+use super::credential::{Clients, Session};
 use super::error::ApiError;
 use super::peer::Peer;
 use super::socket::ApiSocket;
@@ -62,6 +63,17 @@ type StreamPermit = Option<OwnedSemaphorePermit>;
 
 /// Serves requests until `stopped` completes, then briefly waits for responses in progress.
 pub(crate) async fn serve(socket: ApiSocket, router: Router, limits: Limits, stopped: impl Future<Output = ()>) {
+    serve_clients(socket, Clients::Administrators, router, limits, stopped).await;
+}
+
+/// Like [`serve`], for any kind of client.
+pub(crate) async fn serve_clients(
+    socket: ApiSocket,
+    clients: Clients,
+    router: Router,
+    limits: Limits,
+    stopped: impl Future<Output = ()>,
+) {
     let connections = Arc::new(Semaphore::new(limits.connections));
     let streams = Arc::new(Semaphore::new(limits.streams));
     let open = TaskTracker::new();
@@ -82,8 +94,17 @@ pub(crate) async fn serve(socket: ApiSocket, router: Router, limits: Limits, sto
                 let _ = timeout(PERMIT_WAIT, refuse(stream, limits)).await;
                 continue;
             };
-            let connection = Connection { stream, _permit: permit, stream_permit: Arc::default() };
-            open.spawn(serve_connection(connection, router.clone(), Arc::clone(&streams), limits, stopping.clone()));
+            let connection =
+                Connection { stream, session: Session::default(), _permit: permit, stream_permit: Arc::default() };
+            let streams = Arc::clone(&streams);
+            open.spawn(serve_connection(
+                connection,
+                clients.clone(),
+                router.clone(),
+                streams,
+                limits,
+                stopping.clone(),
+            ));
         }
     };
 
@@ -101,16 +122,24 @@ pub(crate) async fn serve(socket: ApiSocket, router: Router, limits: Limits, sto
 
 /// Serves the requests on one connection.
 async fn serve_connection(
-    connection: Connection,
+    mut connection: Connection,
+    clients: Clients,
     router: Router,
     streams: Arc<Semaphore>,
     limits: Limits,
     stopping: CancellationToken,
 ) {
+    let Some(session) = clients.identify(&mut connection.stream).await else { return };
+    connection.session = session;
+
+    let credential = connection.session.credential.clone();
     let stream_permit = Arc::clone(&connection.stream_permit);
     let peer = Peer::of(&connection.stream);
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(peer);
+        if let Some(credential) = &credential {
+            request.extensions_mut().insert(credential.clone());
+        }
         let permit = is_stream(request.uri()).then(|| Arc::clone(&streams).try_acquire_owned()).transpose();
         let router = router.clone();
         let stream_permit = Arc::clone(&stream_permit);
@@ -178,6 +207,7 @@ fn is_stream(uri: &Uri) -> bool {
 #[derive(Debug)]
 struct Connection {
     stream: UnixStream,
+    session: Session,
     _permit: OwnedSemaphorePermit,
     /// The stream permit, if the latest request was a stream.
     stream_permit: Arc<Mutex<StreamPermit>>,

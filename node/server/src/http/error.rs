@@ -199,6 +199,7 @@ fn apply_status(error: &ApplyError) -> StatusCode {
             | CommandError::Spec(_)
             | CommandError::NodeSpec(_) => StatusCode::BAD_REQUEST,
         },
+        ApplyError::Denied(_) => StatusCode::FORBIDDEN,
         ApplyError::Stopping => StatusCode::SERVICE_UNAVAILABLE,
         ApplyError::Store(_) => StatusCode::INTERNAL_SERVER_ERROR,
     }

@@ -1,8 +1,10 @@
 //! Identifies the process at the other end of an API connection.
 
 use std::fs;
+use std::path::Path;
 
 use nix::unistd::User;
+use shoal_api::access::{ACCOUNT, ACCOUNT_COMMENT, ACCOUNT_HOME};
 use tokio::net::UnixStream;
 
 /// The login ID of a process that does not descend from a login session.
@@ -24,6 +26,11 @@ impl Peer {
     /// Returns `true` if the client runs as root, and not in a container that has the socket mounted.
     pub(crate) fn is_host_root(self) -> bool {
         self.uid == Some(0) && self.is_on_host()
+    }
+
+    /// Returns `true` if the client runs under the account of the SSH keys. The call can block.
+    pub(super) fn is_access_account(self) -> bool {
+        self.is_on_host() && access_account().is_some_and(|uid| self.uid == Some(uid))
     }
 
     fn is_on_host(self) -> bool {
@@ -50,6 +57,13 @@ impl Peer {
     fn read(self, file: &str) -> Option<String> {
         fs::read_to_string(format!("/proc/{}/{file}", self.pid?)).ok()
     }
+}
+
+/// Returns the user ID of the account that `shoal system ssh-access enable` has created. The call can block.
+pub(crate) fn access_account() -> Option<u32> {
+    let user = User::from_name(ACCOUNT).ok()??;
+    let is_own = user.gecos.as_bytes() == ACCOUNT_COMMENT.as_bytes() && user.dir == Path::new(ACCOUNT_HOME);
+    is_own.then_some(user.uid.as_raw())
 }
 
 fn user_name(uid: u32) -> String {

@@ -65,6 +65,24 @@ impl ApiSocket {
         Ok(Self { listener: Arc::new(listener), file: Arc::new(file) })
     }
 
+    /// Binds a socket to which every user can connect. Its server or its directory must restrict the access.
+    pub(crate) async fn bind_open(path: &Path) -> Result<Self, SocketError> {
+        let socket = Self::bind(path).await?;
+        let opened = fs::set_permissions(path, fs::Permissions::from_mode(0o666));
+        opened.map_err(|source| SocketError::Io { path: path.to_owned(), source })?;
+        Ok(socket)
+    }
+
+    /// Binds a socket that every user of a container can use. A new directory hides it from the users of the host.
+    pub(crate) async fn bind_for_containers(path: &Path) -> Result<Self, SocketError> {
+        let failed = |source| SocketError::Io { path: path.to_owned(), source };
+        if let Some(directory) = path.parent() {
+            fs::create_dir_all(directory).map_err(failed)?;
+            fs::set_permissions(directory, fs::Permissions::from_mode(0o700)).map_err(failed)?;
+        }
+        Self::bind_open(path).await
+    }
+
     /// Returns the socket at `path` if it was passed as standard input. After a node leaves its cluster, the daemon
     /// restarts itself and passes the socket this way.
     pub fn inherited(path: &Path) -> Option<Self> {

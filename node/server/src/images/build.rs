@@ -13,10 +13,11 @@ use axum::response::Response;
 use shoal_builder::dockerfile::stages::Stages;
 use shoal_builder::{Build, Buildah, Cache, Network, Options, StepFailed, Workspace};
 use shoal_images::{Image, ImageHold, ImageStore};
+use shoal_operations::access::Permissions;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::progress::{self, BuiltImage, Line, Lines, ProgressMessage, ReportTimes, short_id};
-use super::{ImageAccess, find, tag, upload};
+use super::{ImageAccess, access, find, tag, upload};
 use crate::http::body::drain;
 use crate::http::error::ApiError;
 use crate::http::params::Params;
@@ -34,8 +35,11 @@ pub(super) async fn build(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
+    let permissions = Permissions::current();
     let accepted = async {
         let request = BuildRequest::read(&params, &headers)?;
+        access::check_build(&permissions, &request.network, params.text("remote").is_some())?;
+        access::check_tags(&node, &permissions, &request.tags)?;
         let options = request::options(&node.images, &params)?;
         let buildah = Buildah::find().await.map_err(|error| ApiError::Unavailable(format!("{error:#}")))?;
         Ok((request, options, buildah))
@@ -52,12 +56,13 @@ pub(super) async fn build(
         Some(url) => upload::download(&node, "remote", url).await?,
         None => body,
     };
-    progress::follow(move |lines| Job { node, request, lines }.run(buildah, options, context)).await
+    progress::follow(move |lines| Job { node, permissions, request, lines }.run(buildah, options, context)).await
 }
 
 /// A build and the client that follows it.
 struct Job {
     node: ImageAccess,
+    permissions: Permissions,
     request: BuildRequest,
     lines: Lines,
 }
@@ -116,6 +121,7 @@ impl Job {
         let mut holds = Vec::new();
         for name in &stages.images {
             let image = self.base_image(name).await?;
+            self.check_base(name, &image).await?;
             holds.push(ImageHold::new(&self.node.images, image.digest));
             bases.insert(name.clone(), image);
         }
@@ -127,6 +133,11 @@ impl Job {
             }
         };
         tokio::join!(build.run(stages, &bases, network, sender), forward).0
+    }
+
+    async fn check_base(&self, name: &str, image: &Image) -> Result<(), ApiError> {
+        let login = super::parse_name(name).ok().and_then(|reference| self.request.logins.get(reference.domain()));
+        access::check_use(&self.node, &self.permissions, name, image.digest, login).await
     }
 
     /// Returns a local image, or fetches it from its registry or from other nodes.

@@ -12,11 +12,12 @@ use shoal_engine::container::signed;
 use shoal_engine::images::sources::{Found, PullError};
 use shoal_images::registry::Login;
 use shoal_images::{Digest, Reference};
+use shoal_operations::access::Permissions;
 use shoal_operations::describe::names::image_text;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::{ImageAccess, login};
+use super::{ImageAccess, access, login};
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::Segment;
 use crate::http::trace;
@@ -68,14 +69,22 @@ pub(crate) async fn pin(
     login: Option<Login>,
 ) -> Result<(ImageRef, Option<String>), ApiError> {
     let unchanged = current.is_some_and(|current| image.digest.is_some() && current.digest == image.digest);
-    let is_here = |digest: &String| digest.parse().is_ok_and(|digest| is_known(node, digest));
-    if unchanged || image.digest.as_ref().is_some_and(is_here) {
+    if unchanged {
+        return Ok((image, None));
+    }
+
+    let permissions = Permissions::current();
+    if let Some(Ok(digest)) = image.digest.as_deref().map(str::parse::<Digest>)
+        && is_known(node, digest)
+    {
+        access::check_use(node, &permissions, &image.reference, digest, login.as_ref()).await?;
         return Ok((image, None));
     }
 
     let text = image_text(&image);
     let reference: Reference = text.parse().map_err(|error| invalid(&text, &error))?;
     let (digest, mut warning) = find(node, &text, reference.clone(), login.clone()).await?;
+    access::check_use(node, &permissions, &image.reference, digest, login.as_ref()).await?;
     if login.is_some()
         && !is_known(node, digest)
         && let Err(error) = begin_pull(node, reference, login).await

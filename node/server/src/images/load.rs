@@ -8,11 +8,12 @@ use axum::extract::{Request, State};
 use axum::http::header;
 use axum::response::Response;
 use shoal_images::{Digest, LoadError, Loaded};
+use shoal_operations::access::Permissions;
 use tokio::sync::mpsc;
 
-use super::ImageAccess;
 use super::progress::{Detail, LINE_INTERVAL, Line, ProgressMessage, answer};
 use super::upload::{self, ARCHIVE_BYTES_MAX};
+use super::{ImageAccess, access};
 use crate::http::body::Parsed;
 use crate::http::error::{ApiError, with_causes};
 use crate::http::params::Params;
@@ -32,10 +33,15 @@ pub(crate) async fn load(
     let (sender, lines) = mpsc::unbounded_channel();
     let archive = upload::reader(request.into_body());
     let watcher = (!params.flag("quiet")).then(|| sender.clone());
+    let permissions = Permissions::current();
     let runtime = tokio::runtime::Handle::current();
     trace::spawn_blocking(move || {
         let mut archive = ProgressReader { archive, read_bytes: 0, total_bytes: length, last: None, watcher };
-        let loaded = node.images.load(&mut archive);
+        let loaded = if permissions.is_admin() {
+            node.images.load(&mut archive).map_err(ApiError::from)
+        } else {
+            node.images.load_restricted(&mut archive, |images| access::check_loaded(&node, &permissions, images))
+        };
         let ProgressReader { archive: mut rest, watcher, .. } = archive;
         drop(watcher);
         node.images_changed.notify_one();
@@ -45,7 +51,7 @@ pub(crate) async fn load(
                 Ok(()) => loaded_messages(&node, &loaded),
                 Err(error) => vec![ProgressMessage::Failed(error)],
             },
-            Err(error) => vec![ProgressMessage::Failed(refused(&error))],
+            Err(error) => vec![ProgressMessage::Failed(error)],
         };
 
         for message in messages {
@@ -106,11 +112,13 @@ impl<R: Read> Read for ProgressReader<R> {
 }
 
 /// Maps an invalid archive to a client error and a disk failure to a server error.
-fn refused(error: &LoadError) -> ApiError {
-    let text = format!("cannot load the image: {}", with_causes(error));
-    match error {
-        LoadError::Store(_) | LoadError::Io(_) => ApiError::Internal(text),
-        _ => ApiError::BadRequest(text),
+impl From<LoadError> for ApiError {
+    fn from(error: LoadError) -> Self {
+        let text = format!("cannot load the image: {}", with_causes(&error));
+        match error {
+            LoadError::Store(_) | LoadError::Io(_) => Self::Internal(text),
+            _ => Self::BadRequest(text),
+        }
     }
 }
 

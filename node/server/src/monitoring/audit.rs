@@ -28,14 +28,11 @@ use crate::lookup;
 /// The number of entries in a response, unless the request asks for another number.
 const ENTRIES_DEFAULT: u64 = 100;
 
-/// Marks a request that the dashboard makes for the user of a login.
-#[derive(Clone, Debug)]
-pub(crate) struct DashboardUser(pub(crate) String);
-
 /// Passes a request to `handle`, and records it unless it only reads state that is not sensitive.
 pub(crate) async fn record<F>(
     log: &AuditLog,
     node: &ContainerAccess,
+    caller: Option<String>,
     mut request: Request,
     handle: impl FnOnce(Request) -> F,
 ) -> Response
@@ -47,10 +44,9 @@ where
     };
 
     let time_ms = now_ms();
-    let dashboard_user = request.extensions().get::<DashboardUser>().cloned();
     let peer = request.extensions().get::<Peer>().copied();
-    let user = match (dashboard_user, peer) {
-        (Some(DashboardUser(user)), _) => via_dashboard(&user),
+    let user = match (caller, peer) {
+        (Some(name), _) => name,
         (None, Some(peer)) => user_of(node, peer).await,
         (None, None) => "unknown".to_owned(),
     };
@@ -102,10 +98,6 @@ pub(super) fn new_entry(cluster: &ClusterAccess, user: &str, action: &str, targe
         target: target.to_owned(),
         ..AuditEntry::default()
     }
-}
-
-pub(super) fn via_dashboard(user: &str) -> String {
-    format!("{user} via dashboard")
 }
 
 /// Names the user of a client. The users of a container have no meaning on the host, so its task is named instead.

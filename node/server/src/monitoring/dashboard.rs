@@ -18,9 +18,11 @@ use axum::{Extension, Json};
 use reqwest::Url;
 use shoal_api::dashboard::{Link, NewLink};
 use shoal_api::status::Stored;
-use shoal_cluster::{Command, MonitoringCommand};
+use shoal_cluster::intent::model::access::{AccessRole, Grant};
+use shoal_cluster::{Command, MonitoringCommand, ObjectId, Views};
 use shoal_dashboard::history::History;
-use shoal_dashboard::{Dashboard, Grant, Settings};
+use shoal_dashboard::{Dashboard, Invitation, Settings};
+use shoal_operations::access::valid_grant;
 use shoal_operations::cluster::{ClusterAccess, current_user};
 use shoal_sys::supervisor;
 use tokio::net::TcpListener;
@@ -28,7 +30,9 @@ use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::access::{denied, require_admin};
 use crate::http::body::Parsed;
+use crate::http::credential::Credential;
 use crate::http::current::CurrentNode;
 use crate::http::error::ApiError;
 use crate::http::tcp;
@@ -141,9 +145,13 @@ impl DashboardServer {
 pub(crate) async fn create_link(
     State(cluster): State<ClusterAccess>,
     Extension(server): Extension<Arc<DashboardServer>>,
+    credential: Option<Extension<Credential>>,
     Parsed(request): Parsed<NewLink>,
 ) -> Result<Json<Link>, ApiError> {
     cluster.check_manager()?;
+    let own = credential.and_then(|Extension(credential)| credential.grant());
+    let grant = grant_of_link(&cluster.views(), own, request.grant.as_deref())?;
+
     let valid = request.valid_ms.map_or(VALID_DEFAULT, Duration::from_millis);
     if valid.is_zero() || valid > VALID_MAX {
         return Err(ApiError::BadRequest("the TTL must be greater than 0s and at most 2160h".to_owned()));
@@ -156,9 +164,32 @@ pub(crate) async fn create_link(
         format!("http://{}", SocketAddr::new(ip, address.port()))
     });
 
-    let is_read_only = request.read_only || server.config.is_read_only;
-    let path = server.dashboard.create_link(Grant { user: current_user().unwrap_or_default(), is_read_only, valid });
-    Ok(Json(Link { url: format!("{origin}{path}"), address, read_only: is_read_only, grant: None }))
+    let name = grant.as_ref().map(|grant| grant.name.to_string());
+    let has_read_role = grant.as_ref().is_some_and(|grant| grant.role == AccessRole::Read);
+    let is_read_only = request.read_only || server.config.is_read_only || has_read_role;
+    let user = name.clone().or_else(current_user).unwrap_or_default();
+
+    let invitation = Invitation { user, grant: grant.map(|grant| grant.id), is_read_only, valid };
+    let url = format!("{origin}{}", server.dashboard.create_link(invitation));
+    Ok(Json(Link { url, address, read_only: is_read_only, grant: name }))
+}
+
+/// Returns the requested grant, or else the caller's own grant. Users of the main socket have none.
+fn grant_of_link(views: &Views, own: Option<ObjectId>, requested: Option<&str>) -> Result<Option<Grant>, ApiError> {
+    let id = match requested {
+        Some(name) => {
+            let named = views.monitoring.grants.iter().filter(|grant| grant.name.as_str() == name);
+            Some(named.min_by_key(|grant| grant.role).ok_or_else(|| ApiError::not_found("access grant", name))?.id)
+        }
+        None => own,
+    };
+    if id.is_none() || id != own {
+        require_admin("create this sign-in link")?;
+    }
+
+    let Some(id) = id else { return Ok(None) };
+    let grant = valid_grant(views, &id).ok_or_else(|| denied("this access has expired: see `shoal access ls`"))?;
+    Ok(Some(grant.clone()))
 }
 
 /// `GET /shoal/dashboard/port-forward`: connects the client to the dashboard, which still requires a login.

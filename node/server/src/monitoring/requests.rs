@@ -14,6 +14,7 @@ use shoal_cluster::membership::member::Role;
 use shoal_cluster::rules::Rules;
 use shoal_engine::monitoring::queries::Query;
 use shoal_engine::monitoring::requests::{Filter, Found};
+use shoal_operations::access::Permissions;
 use shoal_operations::monitoring::MonitoringAccess;
 use shoal_proxy::log::Position;
 
@@ -43,6 +44,7 @@ pub(crate) async fn list(
 
     let views = node.cluster.views();
     let service = params.text("service").map(|name| lookup::service(&views, name)).transpose()?;
+    Permissions::current().check_logs(&views, service.map(|service| &service.id))?;
     let only_node = params.text("node").map(|name| lookup::node(&views, queries.own, name)).transpose()?;
     let filter = filter(&params, service.map(|service| &service.spec))?;
     let after = params.text("after").map(|text| Cursor::parse(text).ok_or_else(invalid_cursor)).transpose()?;

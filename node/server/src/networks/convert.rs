@@ -8,6 +8,7 @@ use shoal_cluster::membership::member::Role;
 use shoal_engine::standalone::Error;
 
 use super::{NetworkAccess, check_member, create_in_cluster, find, id, is_local, is_predefined, name, remove_local};
+use crate::access::require_admin;
 use crate::http::error::ApiError;
 
 /// Finds a cluster network or, on a manager, a user-defined local network with exactly this name or ID.
@@ -34,6 +35,7 @@ pub(crate) async fn for_service(node: &NetworkAccess, spec: &mut ServiceSpec) ->
     for target in listed.into_iter().flatten().filter_map(|attachment| attachment.target.as_mut()) {
         let Ok(network) = find_for_service(node, &node.cluster.views(), target) else { continue };
         if is_local(&network) && !is_predefined(&network) {
+            require_admin("attach a service to a local network")?;
             check_unused(node, name(&network))?;
             name(&network).clone_into(target);
             if !local.contains(&network) {

@@ -8,6 +8,7 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{ServiceId, Views};
 use shoal_engine::container::health::{Health, HealthStatus};
+use shoal_operations::access::Permissions;
 use shoal_operations::cluster::ClusterAccess;
 use tokio::time::timeout;
 
@@ -27,6 +28,8 @@ pub(super) async fn failed_probe(
     views: &Views,
     slot: (ServiceId, u32),
 ) -> Option<FailedProbe> {
+    Permissions::current().check_logs(views, Some(&slot.0)).ok()?;
+
     // The views list the live tasks of a slot first, and then the finished tasks. Each group starts with the newest.
     let in_slot = |task: &&TaskView| (task.report.service, task.report.slot) == slot && task.reachable;
     let tasks: Vec<&TaskView> = views.tasks.iter().filter(in_slot).collect();

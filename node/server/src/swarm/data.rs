@@ -21,9 +21,11 @@ use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Command, NewObject, ObjectId, Views};
 use shoal_engine::executor::render;
 use shoal_engine::https::certificates::bundle::Bundle;
+use shoal_operations::access::{Permissions, stack_of};
 use shoal_operations::cluster::ClusterAccess;
 use shoal_sys::random::random;
 
+use crate::access::denied;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 use crate::http::filters::{Filters, in_map};
@@ -62,7 +64,7 @@ struct ShownSpec {
     data: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     templating: Option<Driver>,
-    /// On a worker, names the field that was omitted.
+    /// Names the field that was omitted.
     #[serde(skip_serializing_if = "Option::is_none")]
     hidden: Option<&'static str>,
 }
@@ -182,6 +184,7 @@ async fn update(
     let id = {
         let views = cluster.views();
         let data = find(kind, &views, &id)?;
+        check_managed(kind, data)?;
         let other_name = spec.name.as_ref().is_some_and(|name| name != data.name.as_str());
         let other_bytes = match spec.data.as_deref() {
             None | Some("") => false,
@@ -241,11 +244,20 @@ pub(crate) async fn compare_secret(
 
     let views = cluster.views();
     let secret = find(DataKind::Secret, &views, &id)?;
+    check_managed(DataKind::Secret, secret)?;
     let sent = decode(DataKind::Secret, &spec.data.unwrap_or_default())?;
     let stored = opened(&cluster, &views, secret).ok_or_else(|| {
         ApiError::Unavailable(format!("this node has not received the secret {} yet: try again", secret.name))
     })?;
     Ok(Json(Compared { equal: stored == sent }))
+}
+
+/// Keeps a deploy key from testing guesses of another stack's contents.
+fn check_managed(kind: DataKind, data: &Data) -> Result<(), ApiError> {
+    if !Permissions::current().manages(stack_of(&data.labels)) {
+        return Err(denied(format!("{} {} is not in one of your stacks", kind.word(), data.name)));
+    }
+    Ok(())
 }
 
 async fn remove(
@@ -265,7 +277,9 @@ pub(super) fn find<'a>(kind: DataKind, views: &'a Views, text: &str) -> Result<&
 }
 
 fn show(kind: DataKind, cluster: &ClusterAccess, views: &Views, data: &Data) -> Shown {
-    let is_hidden = cluster.role() == Role::Worker;
+    let is_worker = cluster.role() == Role::Worker;
+    let is_hidden = is_worker || !Permissions::current().manages(stack_of(&data.labels));
+    let reason = if is_worker { "Data: this node is a worker, ask a manager" } else { "Data: your role cannot see it" };
     let bytes = (kind == DataKind::Config && !is_hidden).then(|| opened(cluster, views, data)).flatten();
     Shown {
         id: data.id.to_string(),
@@ -277,7 +291,7 @@ fn show(kind: DataKind, cluster: &ClusterAccess, views: &Views, data: &Data) -> 
             labels: data.labels.clone(),
             data: bytes.map(|bytes| BASE64_STANDARD.encode(bytes)),
             templating: data.spec.is_template.then(|| Driver { name: TEMPLATE_DRIVER.to_owned(), options: None }),
-            hidden: (kind == DataKind::Config && is_hidden).then_some("Data: this node is a worker, ask a manager"),
+            hidden: (kind == DataKind::Config && is_hidden).then_some(reason),
         },
     }
 }

@@ -10,6 +10,7 @@ use bollard::models::{
 use serde::Serialize;
 use serde_json::Value;
 use shoal_api::SOCKET;
+use shoal_api::access::{API_LABEL, DEPLOY_KEYS_LABEL};
 use shoal_api::schedules::ScheduleStatus;
 use shoal_api::status::{Conflict, Created, Stored};
 use shoal_api::timestamp::{now_ms, rfc3339};
@@ -18,11 +19,13 @@ use shoal_cluster::intent::model::history::{Ended, Kept};
 use shoal_cluster::intent::model::service::container::{Mount, MountSource};
 use shoal_cluster::intent::model::service::{Mode, Service, ServiceSpec};
 use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, Receipt, ServiceId, Views};
 use shoal_engine::container::docker_paths::is_docker_socket;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::rollouts::{canary_warning, still_paused, update_status};
 use shoal_operations::describe::{self, jobs, waits};
+use shoal_operations::volumes::VolumeAccess;
 use shoal_sys::random::random;
 
 use super::spec::{
@@ -30,7 +33,7 @@ use super::spec::{
     with_network_ids, without_effect,
 };
 use super::virtual_addresses::VirtualAddresses;
-use super::{conflicts, data_versions, ports, schedules};
+use super::{conflicts, data_versions, ports, schedules, volume_owners};
 use crate::http::audit;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
@@ -131,12 +134,13 @@ struct Inspected {
 
 /// `POST /services/create`
 pub(crate) async fn create(
-    State(cluster): State<ClusterAccess>,
+    State(volumes): State<VolumeAccess>,
     State(images): State<ImageAccess>,
     State(networks): State<NetworkAccess>,
     headers: HeaderMap,
     Parsed(mut spec): Parsed<DockerSpec>,
 ) -> Result<(StatusCode, Extension<audit::Created>, Json<Created>), ApiError> {
+    let cluster = &volumes.cluster;
     if spec.name.as_deref().unwrap_or_default().is_empty() {
         spec.name = Some(generate_name(&spec));
     }
@@ -146,6 +150,8 @@ pub(crate) async fn create(
     let labels = label_warnings(&spec).into_iter().map(Some);
     let mut spec = accept(&KnownObjects::of(&cluster.views()), spec)?;
     schedules::check(None, &spec)?;
+    check_access_labels(&cluster.views(), &spec)?;
+    volume_owners::check(&volumes, None, &spec).await?;
     let (image, image_warning) = pin(&images, spec.task.image, None, login(&headers)?).await?;
     spec.task.image = image;
     let foreign = super::architecture::record(&images, &mut spec, login(&headers)?).await;
@@ -168,6 +174,19 @@ pub(crate) async fn create(
     }
 }
 
+fn check_access_labels(views: &Views, spec: &ServiceSpec) -> Result<(), ApiError> {
+    if spec.labels.get(DEPLOY_KEYS_LABEL).is_some_and(|value| value != "trusted") {
+        return Err(ApiError::BadRequest(format!("invalid label {DEPLOY_KEYS_LABEL}: the only value is trusted")));
+    }
+    // An earlier release would ignore the label, and leave the full socket in place.
+    if spec.task.labels.contains_key(API_LABEL) && views.upgrade.rules() < Rules::V16 {
+        return Err(ApiError::Unavailable(format!(
+            "the label {API_LABEL} works once all nodes are upgraded: see `shoal upgrade`"
+        )));
+    }
+    Ok(())
+}
+
 fn mounts_docker_socket(spec: &ServiceSpec) -> bool {
     spec.task.container.mounts.iter().any(|Mount { source, .. }| {
         matches!(source, MountSource::Bind(path) | MountSource::BindSlave(path) if is_docker_socket(path.as_ref()))
@@ -176,7 +195,7 @@ fn mounts_docker_socket(spec: &ServiceSpec) -> bool {
 
 /// Returns a warning if the service mounts Docker's socket.
 fn docker_socket_warning(spec: &ServiceSpec) -> Option<String> {
-    mounts_docker_socket(spec).then(|| {
+    (mounts_docker_socket(spec) && !spec.task.labels.contains_key(API_LABEL)).then(|| {
         format!(
             "tasks get their node's shoal socket in place of docker.sock, unless the host has a Docker socket: \
              mount {SOCKET} to get shoal's socket on every host"
@@ -186,7 +205,7 @@ fn docker_socket_warning(spec: &ServiceSpec) -> Option<String> {
 
 /// `POST /services/{id or name}/update?version=N`
 pub(crate) async fn update(
-    State(cluster): State<ClusterAccess>,
+    State(volumes): State<VolumeAccess>,
     State(images): State<ImageAccess>,
     State(networks): State<NetworkAccess>,
     Segment(id): Segment,
@@ -194,6 +213,7 @@ pub(crate) async fn update(
     headers: HeaderMap,
     Parsed(mut spec): Parsed<DockerSpec>,
 ) -> Result<Json<Stored>, ApiError> {
+    let cluster = &volumes.cluster;
     let version = params.number("version")?;
     let views = cluster.views();
     let service = lookup::service(&views, &id)?;
@@ -219,6 +239,8 @@ pub(crate) async fn update(
     let labels = label_warnings(&spec).into_iter().map(Some);
     let mut spec = accept(&KnownObjects::of(&cluster.views()), spec)?;
     schedules::check(Some(&lookup::service(&cluster.views(), &id.to_string())?.spec), &spec)?;
+    check_access_labels(&cluster.views(), &spec)?;
+    volume_owners::check(&volumes, Some(&previous), &spec).await?;
     let (image, image_warning) = pin(&images, spec.task.image, Some(&current), login(&headers)?).await?;
     spec.task.image = image;
     let foreign = super::architecture::record(&images, &mut spec, login(&headers)?).await;

@@ -55,11 +55,16 @@ pub(crate) async fn inspect(
     version: ApiVersion,
     params: Params,
 ) -> Result<Json<Inspected>, ApiError> {
-    let (mut description, task) = match target(&node, &id)? {
+    let target = target(&node, &id)?;
+    let is_managed = list::is_managed_by_caller(&node, &target);
+    let (mut description, task) = match target {
         Target::Task(task) => (describe_task(&node, &task).await?, Some(task_fields(&node, &task)?)),
         Target::Standalone(container) => (node.standalone.describe(&container), None),
     };
 
+    if !is_managed {
+        description.hide_confidential();
+    }
     description.etc_directory = node.standalone.etc_directory(&description.id);
     if version >= ApiVersion(1, 45) {
         description.remove_id_alias();

@@ -8,6 +8,7 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_engine::container::description::{Description, Size, Summary};
 use shoal_engine::container::{Status, signed};
 use shoal_images::disk::tree_bytes;
+use shoal_operations::access::Permissions;
 use tokio::sync::Semaphore;
 
 use super::filter::{ContainerFilter, position};
@@ -29,7 +30,13 @@ pub(crate) async fn list(State(node): State<ContainerAccess>, params: Params) ->
 pub(crate) async fn summaries(node: &ContainerAccess, params: &Params, sized: bool) -> Result<Vec<Summary>, ApiError> {
     let limit = params.bound("limit")?.filter(|limit| *limit > 0);
     let _permit = LISTS.acquire().await;
-    let mut containers: Vec<Description> = all(node).await?.into_iter().map(|(_, description)| description).collect();
+    let mut containers = Vec::new();
+    for (target, mut description) in all(node).await? {
+        if !is_managed_by_caller(node, &target) {
+            description.hide_confidential();
+        }
+        containers.push(description);
+    }
     containers.sort_by_cached_key(position);
     containers.reverse();
 
@@ -45,6 +52,13 @@ pub(crate) async fn summaries(node: &ContainerAccess, params: &Params, sized: bo
     }
     replace_moved_tags(node, &mut containers).await;
     Ok(containers.into_iter().map(Description::into_summary).collect())
+}
+
+pub(super) fn is_managed_by_caller(node: &ContainerAccess, target: &Target) -> bool {
+    match target {
+        Target::Task(task) => Permissions::current().manages_service(&node.cluster.views(), &task.report.service),
+        Target::Standalone(_) => Permissions::current().is_admin(),
+    }
 }
 
 /// Shows the image's ID where the name no longer refers to that image. The image of a task is pinned to a digest.

@@ -70,7 +70,7 @@ pub(super) fn describe(node: &ContainerAccess, method: &Method, uri: &Uri) -> Op
         (_, "volumes", "relocation") => "move",
         (_, "volumes", "") => "place",
         (_, "secrets" | "configs", "") => "update",
-        (_, "alerts", "") => "add",
+        (_, "alerts" | "access", "") => "add",
         (_, "dashboard", "") => "link",
         (_, "acme", "") => "config",
         (_, "ca", "") => "rotate",

@@ -11,11 +11,14 @@ use shoal_cluster::membership::member::Role;
 use shoal_cluster::{Command, MonitoringCommand, ObjectId};
 use shoal_dashboard::Backend;
 use shoal_dashboard::snapshot::{Inventory, Snapshot};
+use shoal_operations::access::{Permissions, valid_grant};
 use shoal_operations::monitoring::MonitoringAccess;
 
 use super::{inventory, snapshot};
+use crate::access::via_dashboard;
+use crate::http::credential::Credential;
 use crate::http::current::CurrentNode;
-use crate::monitoring::audit::{self, DashboardUser};
+use crate::monitoring::audit;
 
 pub(super) struct NodeBackend(pub(super) CurrentNode);
 
@@ -35,6 +38,12 @@ impl NodeBackend {
         }
     }
 
+    /// Returns `None` if the login's grant has expired or was revoked.
+    fn permissions(&self, login: &Login) -> Option<Permissions> {
+        let Some(id) = &login.grant else { return Some(Permissions::Admin) };
+        valid_grant(&self.manager().ok()?.cluster.views(), id).map(Permissions::of)
+    }
+
     /// Applies a change to the logins, and records it in the audit log.
     fn change_logins(
         &self,
@@ -43,8 +52,7 @@ impl NodeBackend {
         command: MonitoringCommand,
     ) -> BoxFuture<'static, Result<(), String>> {
         let node = self.manager();
-        let entry =
-            node.as_ref().ok().map(|node| audit::new_entry(&node.cluster, &audit::via_dashboard(user), action, ""));
+        let entry = node.as_ref().ok().map(|node| audit::new_entry(&node.cluster, &via_dashboard(user), action, ""));
 
         Box::pin(async move {
             let node = node?;
@@ -79,16 +87,24 @@ impl Backend for NodeBackend {
         self.manager().map(|node| inventory::of(&node.cluster.views())).unwrap_or_default()
     }
 
-    fn request(&self, user: &str, mut request: Request) -> BoxFuture<'static, Response> {
-        request.extensions_mut().insert(DashboardUser(user.to_owned()));
+    fn request(&self, login: &Login, mut request: Request) -> BoxFuture<'static, Response> {
+        request.extensions_mut().insert(Credential::Login { user: login.user.clone(), grant: login.grant });
         self.0.clone().handle(request).boxed()
     }
 
     fn login(&self, id: &ObjectId) -> Option<Login> {
-        self.manager().ok()?.cluster.views().monitoring.logins.get(&id.to_string()).cloned()
+        let views = self.manager().ok()?.cluster.views();
+        views.monitoring.logins.get(&id.to_string()).filter(|login| self.permissions(login).is_some()).cloned()
+    }
+
+    fn may_change(&self, login: &Login, stack: Option<&str>) -> bool {
+        !login.is_read_only && self.permissions(login).is_some_and(|permissions| permissions.manages(stack))
     }
 
     fn add_login(&self, login: Login) -> BoxFuture<'static, Result<(), String>> {
+        if self.permissions(&login).is_none() {
+            return std::future::ready(Err("This access has expired or was revoked.".to_owned())).boxed();
+        }
         self.change_logins(&login.user.clone(), "dashboard sign-in", MonitoringCommand::AddLogin(login))
     }
 

@@ -1,4 +1,5 @@
-//! Serializes responses that contain specs, using Docker's field names. Workers redact fields that may hold secrets.
+//! Serializes responses that contain specs, using Docker's field names. Fields that may hold secrets are redacted
+//! on workers, and for callers that do not manage the service's stack.
 //!
 //! The field `Hidden` lists the redacted fields. A spec with that field cannot be written, so a client that sends a
 //! redacted spec to a manager gets an error instead of deleting the values it never saw.
@@ -11,7 +12,10 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use serde_json::Value;
 use shoal_api::spelling::{containers, of_docker};
+use shoal_cluster::intent::model::deployment::STACK_LABEL;
 use shoal_cluster::membership::member::Role;
+use shoal_cluster::{ObjectId, ServiceId};
+use shoal_operations::access::Permissions;
 use shoal_operations::cluster::ClusterAccess;
 
 use crate::http::body::HIDDEN;
@@ -52,10 +56,21 @@ pub(crate) fn answer_each<T: Serialize>(
 fn value_of<T: Serialize>(cluster: &ClusterAccess, specs: &T) -> serde_json::Result<Value> {
     let mut value = serde_json::to_value(specs)?;
     of_docker(&mut value);
-    if cluster.role() == Role::Worker {
+    if !is_managed_by_caller(cluster, &value) {
+        hide(&mut value, "your role cannot see these values");
+    } else if cluster.role() == Role::Worker {
         redact(&mut value, &cluster.about.id.to_string());
     }
     Ok(value)
+}
+
+/// Returns `true` if the caller manages the stack of a service, a task or a spec.
+fn is_managed_by_caller(cluster: &ClusterAccess, value: &Value) -> bool {
+    let permissions = Permissions::current();
+    match value["ServiceID"].as_str().and_then(ObjectId::parse) {
+        Some(ObjectId(id)) => permissions.manages_service(&cluster.views(), &ServiceId(id)),
+        None => permissions.manages(value.get("Spec").unwrap_or(value)["Labels"][STACK_LABEL].as_str()),
+    }
 }
 
 /// Redacts fields that may hold secrets, except in the tasks that run on node `own`.
@@ -67,10 +82,12 @@ fn redact(value: &mut Value, own: &str) {
         return;
     }
 
-    if value["NodeID"] == own {
-        return;
+    if value["NodeID"] != own {
+        hide(value, "this node is a worker, ask a manager");
     }
+}
 
+fn hide(value: &mut Value, reason: &str) {
     containers(value, &mut |container| {
         let mut hidden: BTreeSet<&str> =
             SECRET.into_iter().filter(|field| container.remove(*field).is_some()).collect();
@@ -83,7 +100,7 @@ fn redact(value: &mut Value, own: &str) {
 
         if !hidden.is_empty() {
             let fields = hidden.into_iter().collect::<Vec<_>>().join(", ");
-            container.insert(HIDDEN.to_owned(), format!("{fields}: this node is a worker, ask a manager").into());
+            container.insert(HIDDEN.to_owned(), format!("{fields}: {reason}").into());
         }
     });
 }

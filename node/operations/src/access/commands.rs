@@ -1,0 +1,315 @@
+//! Checks the objects that a command of a deploy key would write. A command that is not listed here is denied.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use shoal_api::access::DEPLOY_KEYS_LABEL;
+use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Reversal, STACK_LABEL};
+use shoal_cluster::intent::model::object::{Data, DataKind};
+use shoal_cluster::intent::model::service::{Service, ServiceSpec};
+use shoal_cluster::plan::ports::{CHOSEN_COUNT, CHOSEN_FIRST};
+use shoal_cluster::{Command, CommandError, ObjectId, ServiceId, Views};
+use shoal_engine::driver::commands::ApplyError;
+use shoal_engine::standalone::networks::cluster_bridges::needs_bridge;
+
+use super::ownership::{Ownership, has_prefix};
+use super::privileges::{self, Class};
+use super::{deny, stack_of};
+
+/// The range from which the core chooses published ports.
+const AUTOMATIC_PORTS: Range<u16> = CHOSEN_FIRST..CHOSEN_FIRST + CHOSEN_COUNT;
+
+type Checked<T = ()> = Result<T, ApplyError>;
+
+pub(super) fn check(ownership: &Ownership, command: &Command) -> Checked {
+    match command {
+        Command::InDeployment { deployment, command } => {
+            check_stack(ownership, deployment)?;
+            check(ownership, command)
+        }
+        Command::CreateService(spec) => check_spec(ownership, None, spec),
+        Command::UpdateService { id, version, spec } | Command::DeployService { id, version, spec } => {
+            check_spec(ownership, Some(service_at(ownership, id, *version)?), spec)
+        }
+        Command::RollbackService { id, version, to } => {
+            check_rollback(ownership, service_at(ownership, id, *version)?, *to)
+        }
+        Command::RollbackStack(deployment) => check_stack_rollback(ownership, deployment),
+        Command::PromoteCanary(id) | Command::RunJob(id) | Command::RemoveService(id) => {
+            own_service(ownership, id).map(drop)
+        }
+        Command::CreateNetwork { spec, .. } if needs_bridge(spec) => {
+            deny("the deploy role cannot create a bridge network: use the overlay driver")
+        }
+        Command::CreateNetwork { new, .. } => {
+            check_new(ownership, "network", new.name.as_str(), &new.labels)?;
+            check_plain_labels(&new.labels)
+        }
+        Command::RemoveNetwork(id) => match ownership.views.networks.values().find(|network| network.id == *id) {
+            Some(network) => check_own(ownership, "network", network.name.as_str(), &network.labels),
+            None => Err(CommandError::NoSuchObject { what: "network", name: id.to_string() }.into()),
+        },
+        Command::CreateData { kind, new, .. } => {
+            check_new(ownership, kind.word(), new.name.as_str(), &new.labels)?;
+            check_plain_labels(&new.labels)
+        }
+        Command::UpdateData { kind, id, .. } | Command::RemoveData { kind, id } => {
+            check_replaceable(ownership, *kind, find_data(ownership, *kind, id)?)
+        }
+        Command::LabelData { kind, id, labels, .. } => check_relabel(ownership, *kind, id, labels),
+        _ => deny("this change needs the admin role"),
+    }
+}
+
+fn check_stack(ownership: &Ownership, deployment: &Deployment) -> Checked {
+    if !ownership.scope.stacks.contains(&deployment.stack) {
+        return deny(format!("stack {} is not one of your stacks ({})", deployment.stack, stacks(ownership)));
+    }
+    Ok(())
+}
+
+fn stacks(ownership: &Ownership) -> String {
+    ownership.scope.stacks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+fn check_own(ownership: &Ownership, noun: &str, name: &str, labels: &BTreeMap<String, String>) -> Checked {
+    if !ownership.has_object(labels) {
+        let stacks = stacks(ownership);
+        return deny(format!("{noun} {name} is not in one of your stacks ({stacks}): see its label {STACK_LABEL}"));
+    }
+    Ok(())
+}
+
+fn check_new(ownership: &Ownership, noun: &str, name: &str, labels: &BTreeMap<String, String>) -> Checked {
+    check_own(ownership, noun, name, labels)?;
+    if ownership.has_name(name, &['_']) {
+        return Ok(());
+    }
+
+    match ownership.owners_of(name, &['_']).into_iter().find(|stack| !ownership.scope.has_stack(stack)) {
+        Some(other) => deny(format!("the {noun} name {name} belongs to stack {other}: choose another name")),
+        None => deny(format!("the name of {noun} {name} must start with {}_", stack_of(labels).unwrap_or_default())),
+    }
+}
+
+fn check_plain_labels(labels: &BTreeMap<String, String>) -> Checked {
+    match labels.keys().find(|key| key.starts_with("shoal.")) {
+        Some(key) => deny(format!("only an administrator can write an object with the label {key:.80}")),
+        None => Ok(()),
+    }
+}
+
+fn own_service<'a>(ownership: &Ownership<'a>, id: &ServiceId) -> Checked<&'a Service> {
+    let service = ownership.views.services.iter().find(|service| service.id == *id);
+    let service = service.ok_or(CommandError::NoSuchService(*id))?;
+    check_own(ownership, "service", service.spec.name.as_str(), &service.spec.labels)?;
+    Ok(service)
+}
+
+/// The core compares the index again, so a command applies only to the version that was checked.
+fn service_at<'a>(ownership: &Ownership<'a>, id: &ServiceId, index: u64) -> Checked<&'a Service> {
+    let service = own_service(ownership, id)?;
+    if service.index != index {
+        let name = service.spec.name.to_string();
+        return Err(CommandError::OutOfSequence { what: "service", name, named: index }.into());
+    }
+    Ok(service)
+}
+
+/// Checks that a service may get this spec.
+fn check_spec(ownership: &Ownership, current: Option<&Service>, spec: &ServiceSpec) -> Checked {
+    let name = spec.name.as_str();
+    let Some(service) = current else {
+        check_new(ownership, "service", name, &spec.labels)?;
+        return check_privileges(ownership, None, spec);
+    };
+    check_own(ownership, "service", name, &spec.labels)?;
+
+    let verdict = ownership.views.verdict(&service.id);
+    let before = service.in_force(verdict.is_back());
+    let after = with_assigned_ports(spec, &before);
+    check_privileges(ownership, Some(&before), &after)?;
+
+    if let Some(reason) = privileges::reason_for_lock(&before)
+        && !runs_the_same(&before, &after)
+    {
+        return deny(format!(
+            "service {name} reaches beyond its containers through {reason}, so the deploy role can only scale and \
+             restart it: an administrator can make this change, or set the label {DEPLOY_KEYS_LABEL}=trusted"
+        ));
+    }
+
+    // An update that fails on purpose returns to the last complete version, which an administrator may be replacing.
+    if service.in_use(verdict).count() > 1 {
+        let allowed = privileges::of(ownership, &before);
+        if let Some(lost) = privileges::of(ownership, &service.in_force(true)).difference(&allowed).next() {
+            return deny(format!(
+                "an unfinished update of service {name} changes {}: wait until it has completed",
+                lost.what
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn check_privileges(ownership: &Ownership, before: Option<&ServiceSpec>, spec: &ServiceSpec) -> Checked {
+    let old = before.map(|before| privileges::of(ownership, before)).unwrap_or_default();
+    let new = privileges::of(ownership, spec);
+
+    let added = new.difference(&old).map(|privilege| ("add or change", privilege));
+    let removed = old.difference(&new).filter(|privilege| privilege.class != Class::Shared);
+    match added.chain(removed.map(|privilege| ("remove", privilege))).next() {
+        Some((verb, privilege)) => deny(format!(
+            "the deploy role cannot {verb} {:.300} in service {}: ask an administrator to deploy this change",
+            privilege.what, spec.name
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Fills in the ports that were chosen automatically, and that an update therefore keeps.
+fn with_assigned_ports(spec: &ServiceSpec, before: &ServiceSpec) -> ServiceSpec {
+    let mut spec = spec.clone();
+    let mut unused = before.endpoint.ports.clone();
+    unused.retain(|old| AUTOMATIC_PORTS.contains(&old.published) && !spec.endpoint.ports.contains(old));
+
+    for port in spec.endpoint.ports.iter_mut().filter(|port| port.published == 0) {
+        if let Some(index) = unused.iter().position(|old| (old.target, old.protocol) == (port.target, port.protocol)) {
+            port.published = unused.remove(index).published;
+        }
+    }
+    spec
+}
+
+/// Returns `true` if two specs run the same code on the same nodes. Templates can read the labels.
+fn runs_the_same(before: &ServiceSpec, after: &ServiceSpec) -> bool {
+    let mut task = after.task.clone();
+    task.force_update = before.task.force_update;
+    task.container.architecture.clone_from(&before.task.container.architecture);
+    // A client's spec has no pins yet.
+    if task.container.pins.is_empty() {
+        task.container.pins.clone_from(&before.task.container.pins);
+    }
+
+    task == before.task
+        && after.labels == before.labels
+        && after.networks == before.networks
+        && after.endpoint == before.endpoint
+        && after.placement.constraints == before.placement.constraints
+}
+
+fn check_rollback(ownership: &Ownership, service: &Service, to: Option<u64>) -> Checked {
+    let mut targets = Vec::new();
+    if let Some(version) = to {
+        targets.extend(service.history.iter().filter(|kept| kept.version == version));
+    } else {
+        targets.extend(service.history.first());
+        // The rollback of a canary returns to the last complete version.
+        if service.in_use(ownership.views.verdict(&service.id)).count() > 1 {
+            targets.extend(service.base());
+        }
+    }
+    targets.into_iter().try_for_each(|kept| check_spec(ownership, Some(service), &kept.spec))
+}
+
+fn check_stack_rollback(ownership: &Ownership, deployment: &Deployment) -> Checked {
+    check_stack(ownership, deployment)?;
+    let changes = ownership.views.deployments.reversible(deployment, &ownership.views.encrypted);
+
+    // The services can refer to objects that the same rollback restores.
+    let mut views = ownership.views.clone();
+    for undo in &changes {
+        match &undo.change {
+            Deployed::Data { kind, data, .. } => {
+                check_replaceable(ownership, *kind, data)?;
+                let objects = if *kind == DataKind::Secret { &mut views.secrets } else { &mut views.configs };
+                let listed = Arc::make_mut(objects).entry(data.name.clone()).or_insert_with(|| data.clone());
+                check_replaceable(ownership, *kind, listed)?;
+            }
+            Deployed::RemovedNetwork(network) => {
+                check_own(ownership, "network", network.name.as_str(), &network.labels)?;
+                Arc::make_mut(&mut views.networks).entry(network.name.clone()).or_insert_with(|| network.clone());
+            }
+            Deployed::CreatedService(_) | Deployed::UpdatedService(_) | Deployed::RemovedService(_) => {}
+        }
+    }
+
+    let restored = Ownership::new(&views, ownership.scope);
+    for undo in changes {
+        let current = views.services.iter().find(|service| Some(&service.spec.name) == undo.change.service());
+        if let Some(service) = current {
+            own_service(&restored, &service.id)?;
+        }
+
+        let in_force = current.map(|service| service.in_force(views.verdict(&service.id).is_back()));
+        match undo.reversal(in_force.as_deref(), false) {
+            Reversal::Create(spec) | Reversal::Update(spec) => check_spec(&restored, current, &spec)?,
+            Reversal::Remove | Reversal::SkipJob | Reversal::Obsolete => {}
+        }
+    }
+    Ok(())
+}
+
+fn find_data<'a>(ownership: &Ownership<'a>, kind: DataKind, id: &ObjectId) -> Checked<&'a Data> {
+    let found = ownership.views.data(kind).values().find(|data| data.id == *id);
+    found.ok_or_else(|| CommandError::NoSuchObject { what: kind.word(), name: id.to_string() }.into())
+}
+
+fn check_relabel(ownership: &Ownership, kind: DataKind, id: &ObjectId, labels: &BTreeMap<String, String>) -> Checked {
+    let data = find_data(ownership, kind, id)?;
+    for labels_of_version in [&data.labels, labels] {
+        check_own(ownership, kind.word(), data.name.as_str(), labels_of_version)?;
+        // Docker's client writes the same labels again in every deployment.
+        if data.labels != *labels {
+            check_plain_labels(labels_of_version)?;
+        }
+    }
+    Ok(())
+}
+
+fn check_replaceable(ownership: &Ownership, kind: DataKind, data: &Data) -> Checked {
+    check_own(ownership, kind.word(), data.name.as_str(), &data.labels)?;
+    check_plain_labels(&data.labels)?;
+
+    match ownership.protected().find(|spec| spec.task.container.files.iter().any(|file| file.id == data.id)) {
+        Some(user) => deny(format!(
+            "{} {} is used by service {}, which you cannot change: ask an administrator",
+            kind.word(),
+            data.name,
+            user.name
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Keeps an administrator from putting the data of a new stack `shop_eu` into the volume `eu_db` of the stack `shop`,
+/// which a deploy key could have mounted in advance.
+pub(super) fn check_overlap(views: &Views, command: &Command) -> Checked {
+    let spec = match command {
+        Command::InDeployment { command, .. } => return check_overlap(views, command),
+        Command::CreateService(spec) | Command::UpdateService { spec, .. } | Command::DeployService { spec, .. } => {
+            spec
+        }
+        _ => return Ok(()),
+    };
+    let Some(stack) = stack_of(&spec.labels) else { return Ok(()) };
+    let current = views.services.iter().find(|service| service.spec.name == spec.name);
+
+    let scopes = views.monitoring.grants.iter().map(|grant| &grant.scope).filter(|scope| !scope.has_stack(stack));
+    for shorter in scopes.flat_map(|scope| &scope.stacks).filter(|other| has_prefix(stack, other.as_str(), &['_'])) {
+        for volume in spec.volumes() {
+            let mut users = views.services.iter().filter(|service| service.spec.may_mount_volume(&volume));
+            if has_prefix(volume.as_str(), stack, &['_'])
+                && !current.is_some_and(|service| service.spec.may_mount_volume(&volume))
+                && users.any(|service| service.spec.is_in_stack(shorter))
+            {
+                return deny(format!(
+                    "stack {shorter} has a deploy key and already mounts the volume {volume}: rename the volume or \
+                     the stack {stack}"
+                ));
+            }
+        }
+    }
+    Ok(())
+}

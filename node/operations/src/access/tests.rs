@@ -1,0 +1,176 @@
+//! Tests the limits of a deploy key for the stack `shop`, beside the stack `shop_eu`.
+
+use shoal_api::labels::{self, Place};
+use shoal_cluster::intent::model::history::{Ended, Kept};
+use shoal_cluster::intent::model::object::ObjectName;
+use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
+use shoal_cluster::intent::model::service::volume_template::VolumeTemplate;
+use shoal_cluster::intent::model::service::{ImageRef, ServiceSpec, TaskSpec};
+use shoal_cluster::name::Name;
+use shoal_engine::testing;
+
+use super::*;
+
+type Change = fn(&mut ServiceSpec);
+
+const HARMLESS: &[Change] = &[
+    |spec| spec.task.env.push("A=1".to_owned()),
+    |spec| spec.task.container.capabilities_added.push("CAP_CHOWN".to_owned()),
+    |spec| volume(spec, "shop_db_data"),
+    |spec| slot_volumes(spec, "shop_db-"),
+    |spec| label(spec, "shoal.https", "www.example.com:80"),
+];
+const FIXED: &[Change] = &[
+    |spec| spec.task.container.oom_score_adj = -1,
+    |spec| volume(spec, "shop_eu_db"),
+    |spec| volume(spec, "shopping_db"),
+    |spec| slot_volumes(spec, "shop_"),
+    |spec| label(spec, "shoal.https", "eu.example.com/api:80"),
+    |spec| label(spec, "shoal.https", "*.example.com:80"),
+    |spec| label(spec, "shoal.https", "badexample.com:80"),
+    |spec| label(spec, "shoal.deploy-keys", "trusted"),
+    |spec| label(spec, "Traefik.enable", "true"),
+];
+const HOST: &[Change] = &[
+    |spec| mount(spec, MountSource::Bind("/srv".to_owned())),
+    |spec| spec.task.container.host_network = true,
+    |spec| spec.task.container.unfiltered = true,
+    |spec| spec.task.container.capabilities_added.push("ALL".to_owned()),
+    |spec| spec.task.labels.extend([("shoal.api".to_owned(), "read".to_owned())]),
+    |spec| label(spec, "shoal.of-a-later-release", "on"),
+];
+
+fn label(spec: &mut ServiceSpec, key: &str, value: &str) {
+    spec.labels.insert(key.to_owned(), value.to_owned());
+}
+
+fn mount(spec: &mut ServiceSpec, source: MountSource) {
+    spec.task.container.mounts.push(Mount { target: "/data".to_owned(), read_only: false, source });
+}
+
+fn volume(spec: &mut ServiceSpec, name: &str) {
+    let name = Some(VolumeName::new(name).unwrap());
+    mount(spec, MountSource::Volume { name, no_copy: false, labels: BTreeMap::new() });
+}
+
+fn slot_volumes(spec: &mut ServiceSpec, prefix: &str) {
+    let template = VolumeTemplate::per_slot(prefix);
+    let name = template.stand_in().unwrap();
+    volume(spec, name.as_str());
+    spec.task.container.volume_templates.insert(name, template);
+}
+
+fn spec(stack: &str, changes: &[Change]) -> ServiceSpec {
+    let image = ImageRef { reference: format!("{stack}-web:1"), digest: Some(format!("digest of {stack}")) };
+    let mut spec = ServiceSpec::new(Name::new(&format!("{stack}_web")).unwrap(), 1, TaskSpec::new(image));
+    label(&mut spec, STACK_LABEL, stack);
+    for change in changes {
+        change(&mut spec);
+    }
+    spec
+}
+
+fn scope() -> Scope {
+    let stacks = [ObjectName::new("shop").unwrap()].into();
+    Scope { stacks, domains: ["*.example.com".to_owned()].into(), ..Scope::default() }
+}
+
+/// Returns the views after an administrator has made these changes to the key's service.
+fn cluster(changes: &[Change]) -> Views {
+    let mut views = testing::views();
+    views.services[0].spec = spec("shop", changes);
+    views.services[0].history.clear();
+    views.services[1].spec = spec("shop_eu", &[|spec| label(spec, "shoal.https", "eu.example.com:80")]);
+    views
+}
+
+fn allows(views: &Views, command: &Command) -> bool {
+    Permissions::Deploy(Arc::new(scope())).check_command(views, command).is_ok()
+}
+
+fn may_update(before: &[Change], after: &[Change]) -> bool {
+    let views = cluster(before);
+    let service = &views.services[0];
+    allows(&views, &Command::UpdateService { id: service.id, version: service.index, spec: spec("shop", after) })
+}
+
+fn may_roll_back_to(change: Change) -> bool {
+    let mut views = cluster(&[]);
+    let service = &mut views.services[0];
+    let spec = spec("shop", &[change]);
+    let author = service.author;
+    service.history.push(Kept { version: 0, revision: 0, author, written_ms: 0, ended: Ended::Replaced, spec });
+
+    let command = Command::RollbackService { id: service.id, version: service.index, to: None };
+    allows(&views, &command)
+}
+
+#[test]
+fn every_label_has_a_class() {
+    for key in labels::known(Place::Service).chain(labels::known(Place::Task)) {
+        assert!(privileges::class_of_label(key).is_some(), "add {key} to access/privileges.rs");
+    }
+}
+
+#[test]
+fn no_pattern_skips_the_fields_of_a_spec() {
+    for line in include_str!("privileges.rs").lines().filter(|line| !line.trim_start().starts_with("//")) {
+        assert!(!line.contains(".."), "classify each field instead: {line}");
+    }
+}
+
+#[test]
+fn updates_and_rollbacks_gain_no_privileges() {
+    for (index, &change) in HARMLESS.iter().enumerate() {
+        assert!(may_update(&[], &[change]) && may_roll_back_to(change), "harmless change {index}");
+    }
+    for (index, &change) in FIXED.iter().chain(HOST).enumerate() {
+        assert!(!may_update(&[], &[change]) && !may_roll_back_to(change), "privilege {index}");
+    }
+}
+
+#[test]
+fn only_access_to_the_host_locks_a_service() {
+    let new_code = HARMLESS[0];
+    let trust: Change = |spec| label(spec, "shoal.deploy-keys", "trusted");
+    for &change in FIXED {
+        assert!(may_update(&[change], &[change, new_code]));
+    }
+    for &change in HOST {
+        assert!(!may_update(&[change], &[change, new_code]));
+        assert!(may_update(&[change], &[change, |spec| spec.replicas = 2, |spec| spec.task.force_update = 1]));
+        assert!(may_update(&[change, trust], &[change, trust, new_code]));
+    }
+}
+
+#[test]
+fn protections_and_stacks_cannot_be_left() {
+    assert!(!may_update(&[|spec| label(spec, "shoal.allow", "192.0.2.0/24")], &[]));
+    assert!(!may_update(&[], &[|spec| label(spec, STACK_LABEL, "shop_eu")]));
+
+    let views = cluster(&[]);
+    assert!(allows(&views, &Command::RemoveService(views.services[0].id)));
+    assert!(!allows(&views, &Command::RemoveService(views.services[1].id)));
+    assert!(!allows(&views, &Command::TakeOver));
+}
+
+#[test]
+fn images_belong_to_the_longest_stack_name() {
+    let views = cluster(&[]);
+    let scope = scope();
+    let ownership = Ownership::new(&views, &scope);
+    for (name, is_own) in [("shop-api", true), ("shop_eu-api", false), ("shopping", false), ("shop-a.io/b", false)] {
+        assert_eq!(ownership.check_tag(&name.parse().unwrap()).is_ok(), is_own, "{name}");
+    }
+
+    for (digest, name, may_run) in [
+        ("digest of shop", None, true),
+        ("digest of shop_eu", Some("base"), false),
+        ("unused", Some("base"), true),
+        ("unused", Some("shop_eu-web:0"), false),
+        ("unused", None, false),
+    ] {
+        let names = name.iter().map(|name| name.parse().unwrap()).collect();
+        assert_eq!(ownership.may_run(&[digest.to_owned()].into(), names), may_run, "{digest} {name:?}");
+    }
+}
