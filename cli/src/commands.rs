@@ -10,6 +10,7 @@ mod access;
 mod alert;
 mod audit;
 mod backup;
+mod backups;
 mod build;
 mod ca;
 mod cert;
@@ -211,6 +212,9 @@ pub enum ClientCommand {
     /// Manage, back up and move volumes.
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
+    /// Manage scheduled backups of volumes and of the cluster state (requires restic).
+    #[command(subcommand)]
+    Backup(backups::BackupCommand),
     /// Manage networks.
     #[command(subcommand)]
     Network(network::NetworkCommand),
@@ -422,6 +426,7 @@ async fn execute(command: ClientCommand, selection: &TargetArgs) -> anyhow::Resu
         ClientCommand::Stats(args) => stats::run(&args, &client, &mut output).await,
         ClientCommand::Events(args) => events::run(&args, &client, &mut output).await,
         ClientCommand::Volume(command) => volume::run(command, &client, &mut output).await,
+        ClientCommand::Backup(command) => backups::run(command, &client, &mut output).await,
         ClientCommand::Network(command) => network::run(command, &client, &mut output).await,
         ClientCommand::Secret(command) => data::run(ObjectKind::Secret, command, &client, &mut output).await,
         ClientCommand::Config(command) => data::run(ObjectKind::Config, command, &client, &mut output).await,

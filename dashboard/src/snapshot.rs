@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use bollard::models::{self, TaskState};
+use shoal_api::backups::ShownSchedule;
 use shoal_api::problems::{Problem, ProblemKind, SubjectKind};
 use shoal_api::schedules::ScheduleStatus;
 use shoal_api::timestamp::parse_rfc3339;
@@ -33,6 +34,7 @@ pub struct Snapshot {
     pub services: Vec<Service>,
     /// The volumes that are tied to a node.
     pub volumes: Vec<Volume>,
+    pub backups: Vec<ShownSchedule>,
     pub networks: Vec<Network>,
 }
 
@@ -146,6 +148,8 @@ pub struct Volume {
     /// The position in [`Snapshot::nodes`], or `None` if the node was removed.
     pub node: Option<usize>,
     pub services: Vec<String>,
+    /// The age of the last complete backup, such as `3 hours ago`.
+    pub backed_up: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

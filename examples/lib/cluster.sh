@@ -86,19 +86,24 @@ clean_up() {
 }
 trap clean_up EXIT
 
+create_host() {
+    local node=$1
+    mkdir "$work/$node"
+    ip netns add "$prefix-$node"
+    ip -n "$prefix-switch" link add "$node" type veth peer name eth0 netns "$prefix-$node"
+    ip -n "$prefix-switch" link set "$node" master br0 up
+    ip -n "$prefix-$node" addr add "$subnet.${node#node}/24" dev eth0
+    ip -n "$prefix-$node" link set eth0 up
+    ip -n "$prefix-$node" link set lo up
+}
+
 create_hosts() {
     local node
     ip netns add "$prefix-switch"
     ip -n "$prefix-switch" link add br0 up type bridge
 
     for node in "${nodes[@]}"; do
-        mkdir "$work/$node"
-        ip netns add "$prefix-$node"
-        ip -n "$prefix-switch" link add "$node" type veth peer name eth0 netns "$prefix-$node"
-        ip -n "$prefix-switch" link set "$node" master br0 up
-        ip -n "$prefix-$node" addr add "$subnet.${node#node}/24" dev eth0
-        ip -n "$prefix-$node" link set eth0 up
-        ip -n "$prefix-$node" link set lo up
+        create_host "$node"
     done
 }
 

@@ -148,6 +148,7 @@ const OPERATIONS_LAYERS: &[&str] = &[
     "events",
     "drain",
     "volumes",
+    "backups",
     "symptoms",
     "problems",
     "alerts",

@@ -4,6 +4,7 @@
 
 mod addresses;
 mod admission;
+mod backups;
 mod certificates;
 mod chaos;
 mod clients;
@@ -77,6 +78,7 @@ fn main() -> Result<ExitCode> {
         Suite::new("operating/boot", operating::boot::tests()),
         Suite::new("operating/daemon", operating::daemon::tests()),
         Suite::new("cluster/one", cluster::tests_on_one_node()),
+        Suite::new("backups", backups::tests()),
         Suite::new("deployments", deployments::tests()),
         Suite::new("trust", trust::tests()),
         Suite::new("network", network::tests()),

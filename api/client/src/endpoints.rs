@@ -4,6 +4,7 @@
 //! fails with [`shoal_api::error::ErrorCode::OutOfSequence`].
 
 mod access;
+mod backups;
 mod cluster;
 mod containers;
 mod images;

@@ -142,6 +142,9 @@ async fn replace(file: &Path, archive: impl AsyncBufRead + Unpin) -> io::Result<
         let bytes = copy(archive, &mut out).await?;
         out.sync_all().await?;
         tokio::fs::rename(&partial, file).await?;
+        if let Some(folder) = std::path::absolute(file)?.parent() {
+            File::open(folder).await?.sync_all().await?;
+        }
         Ok(bytes)
     };
     let written = written.await;

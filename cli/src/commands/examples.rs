@@ -114,6 +114,33 @@ Examples:
   shoal access add ada --role read
   shoal dashboard --as ada --no-open";
 
+pub(super) const BACKUP_TARGET_ADD: &str = "\
+Examples:
+  # Use an S3 bucket. The file s3.env sets AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+  shoal backup target add --env-file s3.env offsite s3:s3.example.com/backups
+
+  # Use a server that root on every node can reach through SSH
+  shoal backup target add --password-file password.txt nas sftp:backup@nas:/srv/shop";
+
+pub(super) const BACKUP_SCHEDULE: &str = "\
+Examples:
+  # Back up the cluster state and one volume every night
+  shoal backup schedule --cluster --pause shop_data
+
+  # Back up a volume every hour
+  shoal backup schedule --cron @hourly --keep-hourly 48 --keep-daily 30 --pause uploads";
+
+pub(super) const BACKUP_RESTORE: &str = "\
+Examples:
+  # Replace a volume whose node is lost
+  shoal backup restore --force --node node2 shop_data
+
+  # Look at an earlier backup without changing the volume
+  shoal backup restore --snapshot 730a1d2a --name shop_data_old shop_data
+
+  # Bring back everything in a new cluster
+  shoal backup restore --cluster";
+
 pub(super) const ALERT_ADD: &str = "\
 Examples:
   # Send alerts to a phone through ntfy

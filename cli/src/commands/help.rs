@@ -7,7 +7,7 @@ use super::Cli;
 /// The headings, with their commands. All remaining commands follow under one more heading.
 const GROUPS: &[(&str, &str)] = &[
     ("Getting started", "demo up doctor dashboard"),
-    ("Applications", "stack service secret config volume network cert"),
+    ("Applications", "stack service secret config volume backup network cert"),
     ("Troubleshooting", "status why logs requests exec debug stats events inspect port-forward alert audit"),
     (
         "Cluster",

@@ -1,9 +1,11 @@
-//! The list of volumes. Locations come from the snapshot, and sizes and unassigned volumes from the nodes.
+//! The volumes and the backups. Locations come from the snapshot, and sizes and unassigned volumes from the nodes.
 
 use std::collections::BTreeMap;
 
 use askama::Template;
+use shoal_api::backups::{BackupState, ShownSchedule};
 use shoal_api::storage::ClusterVolume;
+use shoal_api::timestamp::rfc3339;
 
 use super::{Content, Context};
 use crate::address::matches;
@@ -15,6 +17,7 @@ use crate::widgets::{Badge, Empty, Pager, Search};
 struct Volumes<'a> {
     search: Search<'a>,
     rows: Vec<Row<'a>>,
+    backups: Vec<BackupRow<'a>>,
     is_loading: bool,
     notes: Vec<String>,
     pager: Pager,
@@ -28,6 +31,15 @@ struct Row<'a> {
     badge: Badge,
     size: String,
     services: &'a [String],
+    backed_up: Option<&'a str>,
+}
+
+struct BackupRow<'a> {
+    schedule: &'a ShownSchedule,
+    badge: Badge,
+    succeeded: Option<String>,
+    size: String,
+    error: Option<&'a String>,
 }
 
 pub(super) fn render(context: &Context<'_>) -> Content {
@@ -55,6 +67,7 @@ pub(super) fn render(context: &Context<'_>) -> Content {
             badge: badge(!node.is_some_and(|node| node.state.is_up()), &volume.services),
             size: sizes.get(volume.name.as_str()).copied().map(bytes).unwrap_or_default(),
             services: &volume.services,
+            backed_up: volume.backed_up.as_deref(),
         }
     });
     let others = measured.iter().filter(|volume| !volume.assigned).map(|volume| Row {
@@ -63,6 +76,7 @@ pub(super) fn render(context: &Context<'_>) -> Content {
         node: volume.node.as_deref(),
         badge: badge(volume.lost, &volume.services),
         size: volume.bytes.map(bytes).unwrap_or_default(),
+        backed_up: None,
         services: &volume.services,
     });
 
@@ -76,11 +90,16 @@ pub(super) fn render(context: &Context<'_>) -> Content {
     rows.sort_by_key(|row| (row.name, row.node));
     let pager = Pager::cut(&mut rows, context.address);
 
+    let backups = snapshot.backups.iter().filter(|schedule| {
+        matches(context.term(), [schedule.volume.as_deref().unwrap_or("cluster state"), schedule.target.as_str()])
+    });
+    let backups = backups.map(backup_row).collect();
+
     let is_loading = context.measurements.volumes.is_none();
     Content::new(
         "Volumes",
         "Volumes",
-        &Volumes { search: context.search("Search volumes"), rows, is_loading, notes, pager, empty },
+        &Volumes { search: context.search("Search volumes"), rows, backups, is_loading, notes, pager, empty },
     )
 }
 
@@ -89,5 +108,22 @@ fn badge(is_lost: bool, services: &[String]) -> Badge {
         _ if is_lost => Badge::new("bad", "Node is down"),
         [] => Badge::new("idle", "Unused"),
         _ => Badge::new("ok", "In use"),
+    }
+}
+
+fn backup_row(schedule: &ShownSchedule) -> BackupRow<'_> {
+    let success = schedule.last_success.as_ref();
+    BackupRow {
+        schedule,
+        badge: match schedule.state {
+            BackupState::Ok => Badge::new("ok", "Up to date"),
+            BackupState::Running => Badge::new("idle", "Running"),
+            BackupState::Pending => Badge::new("idle", "Pending"),
+            BackupState::Overdue => Badge::new("warn", "Overdue"),
+            BackupState::Failed => Badge::new("bad", "Failed"),
+        },
+        succeeded: success.map(|success| rfc3339(success.started_ms)),
+        size: success.map(|success| bytes(success.bytes)).unwrap_or_default(),
+        error: schedule.obstacle.as_ref().or(schedule.error.as_ref()).or(schedule.cleanup_error.as_ref()),
     }
 }

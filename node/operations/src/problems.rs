@@ -2,6 +2,7 @@
 //!
 //! All nodes find the same problems in the same views, which lets any manager send the alerts.
 
+mod backups;
 mod certificates;
 mod conflicts;
 mod endpoints;
@@ -62,6 +63,7 @@ fn of_cluster(views: &Views, now_ms: u64) -> Vec<Problem> {
     problems.extend(standing::failover_waiting(views));
     problems.extend(certificates::all(views, now_ms));
     problems.extend(conflicts::all(views));
+    problems.extend(backups::all(views, now_ms));
     problems.extend(failing_receivers(views));
 
     let mut reasons = PendingReasons::new(views);
@@ -99,6 +101,7 @@ pub fn is_hidden(views: &Views, problems: &[Problem], code: &str, subject: &str)
     let worse: &[ProblemKind] = match kind {
         ProblemKind::NodeDown => return false,
         ProblemKind::CertificateExpiring => return is_down(views, subject),
+        ProblemKind::BackupOverdue => &[ProblemKind::BackupFailed],
         CrashLoop => &[ServiceDegraded, OutOfMemory],
         RouteFailing => &[ServiceDegraded, PortNotListening],
         PortNotListening | PlacementBlocked => &[ServiceDegraded],

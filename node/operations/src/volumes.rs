@@ -1,6 +1,6 @@
 //! Inspects, transfers and moves the volumes of any node.
 
-mod hold;
+pub(crate) mod hold;
 pub mod import;
 pub mod inventories;
 pub mod move_check;

@@ -28,7 +28,9 @@ use crate::http::{trace, unsupported};
 use crate::images::{self, distribution};
 use crate::monitoring::{alerts, audit, canary, dashboard, metrics, problems, requests, resources};
 use crate::networks;
-use crate::shoal::{backup, ca, certificates, doctor, failover, grants, plan, port_forward, status, tokens, validate};
+use crate::shoal::{
+    backup, backups, ca, certificates, doctor, failover, grants, plan, port_forward, status, tokens, validate,
+};
 use crate::state::ApiState;
 use crate::swarm::{
     conflicts, data, data_versions, lock, membership, nodes, ports, rollouts, schedules, services, settings, stacks,
@@ -212,6 +214,13 @@ fn cluster_routes() -> Router<ApiState> {
         .route("/shoal/access", get(grants::list).post(grants::add))
         .route("/shoal/access/{name}", delete(grants::remove))
         .route("/shoal/audit", get(audit::list))
+        .route("/shoal/backups", get(backups::list))
+        .route("/shoal/backups/targets", post(backups::add_target))
+        .route("/shoal/backups/targets/{name}", delete(backups::remove_target))
+        .route("/shoal/backups/schedules", post(backups::add_schedule).merge(delete(backups::remove_schedules)))
+        .route("/shoal/backups/run", post(backups::run))
+        .route("/shoal/backups/snapshots", get(backups::snapshots))
+        .route("/shoal/backups/restore", post(backups::restore))
         .route("/shoal/alerts", get(alerts::list).merge(post(alerts::add)))
         .route("/shoal/alerts/{name}", delete(alerts::remove))
         .route("/shoal/alerts/{name}/test", post(alerts::test))

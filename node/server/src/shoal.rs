@@ -1,6 +1,7 @@
 //! The endpoints under `/shoal/`, which have no equivalent in Docker.
 
 pub(crate) mod backup;
+pub(crate) mod backups;
 pub mod ca;
 pub mod certificates;
 pub mod doctor;

@@ -16,6 +16,7 @@ use shoal_engine::standalone::Standalone;
 use shoal_engine::volumes::Volumes;
 use shoal_images::ImageStore;
 use shoal_mesh::transport::duplicates::DuplicateNodes;
+use shoal_operations::backups::BackupAccess;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::monitoring::MonitoringAccess;
 use shoal_operations::volumes::VolumeAccess;
@@ -106,7 +107,22 @@ impl FromRef<ApiState> for MonitoringAccess {
     }
 }
 
+impl FromRef<ApiState> for BackupAccess {
+    fn from_ref(state: &ApiState) -> Self {
+        state.backup_access()
+    }
+}
+
 impl ApiState {
+    pub fn backup_access(&self) -> BackupAccess {
+        BackupAccess {
+            volumes: VolumeAccess::from_ref(self),
+            images: Arc::clone(&self.images),
+            images_changed: Arc::clone(&self.images_changed),
+            sources: Arc::clone(&self.sources),
+        }
+    }
+
     pub fn monitoring_access(&self) -> MonitoringAccess {
         MonitoringAccess {
             cluster: self.cluster.clone(),

@@ -370,6 +370,7 @@ fn follow_views(handle: &ApiState, shared: &Shared, started_ms: u64, symptoms: w
     let observer =
         shoal_operations::symptoms::observe(handle.monitoring_access(), Arc::clone(&handle.standalone), symptoms);
     supervisor::spawn_permanent("symptoms", observer);
+    supervisor::spawn_permanent("backups", shoal_operations::backups::runner::run(handle.backup_access()));
     supervisor::spawn_permanent("alerts", shoal_operations::alerts::send(handle.cluster.clone()));
 }
 

@@ -31,7 +31,8 @@ pub(crate) fn each_slot_stays_with_its_volume(hosts: &mut Hosts) -> Result<()> {
     shell(first, write)?;
     let volumes = hosts.hosts[2].node.directory.join("data/volumes");
     let slot = (1..=3).find(|slot| volumes.join(format!("kv-{slot}")).exists()).context("node3 has no volume")?;
-    let forecast = format!("kv_db.{slot}: node3 → pending (waits for volume kv-{slot}, whose node is down)");
+    let reason = format!("waits for volume kv-{slot}, whose node is down; volume kv-{slot} has no backup");
+    let forecast = format!("kv_db.{slot}: node3 → pending ({reason})");
     wait_for_output(first, "shoal plan --fail node3", &["1 tasks would move", &forecast])?;
     ensure!(first.ok(&format!("volume rm kv-{slot}")).is_err(), "a volume that is in use was removed");
 

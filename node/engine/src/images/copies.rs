@@ -85,7 +85,7 @@ pub(super) fn turns(views: &Views, own: NodeId) -> BTreeMap<Digest, u32> {
 }
 
 /// Fetches an image from peers without unpacking it.
-async fn copy(images: &Arc<Images>, views: &Views, digest: Digest) -> Result<(), String> {
+pub(super) async fn copy(images: &Arc<Images>, views: &Views, digest: Digest) -> Result<(), String> {
     let _held = ImageHold::new(&images.store, digest);
     let fetch_lock = images.fetch_lock(digest);
     let _one_at_a_time = fetch_lock.lock().await;

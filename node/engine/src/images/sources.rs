@@ -45,6 +45,9 @@ pub trait Sources: Send + Sync {
         progress: Arc<Progress>,
     ) -> BoxFuture<'static, Result<Pulled, PullError>>;
 
+    /// Fetches an image from the other nodes, unless this node has it.
+    fn copy(&self, digest: Digest) -> BoxFuture<'static, Result<(), PullError>>;
+
     /// Lists the tags that the registry has in the repository of a name.
     fn tags(&self, reference: Reference, login: Option<Login>) -> BoxFuture<'static, Result<Vec<String>, PullError>>;
 
@@ -87,6 +90,12 @@ impl Sources for ImageSources {
     ) -> BoxFuture<'static, Result<Option<&'static str>, String>> {
         let images = Arc::clone(&self.0);
         Box::pin(async move { images.architecture(&reference, login.as_ref()).await })
+    }
+
+    fn copy(&self, digest: Digest) -> BoxFuture<'static, Result<(), PullError>> {
+        let images = Arc::clone(&self.0);
+        let views = images.views.borrow().clone();
+        Box::pin(async move { super::copies::copy(&images, &views, digest).await.map_err(PullError::Failed) })
     }
 
     fn find(&self, reference: Reference, login: Option<Login>) -> BoxFuture<'static, Result<Found, PullError>> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -39,6 +39,8 @@ pub struct Inventory {
     pub free_bytes: Option<u64>,
     /// The requested host paths that do not exist.
     pub missing_paths: Vec<String>,
+    /// Whether the node can run scheduled backups.
+    pub has_restic: bool,
 }
 
 /// The directory of a volume on one node.
@@ -99,8 +101,15 @@ impl Volumes {
                 .filter(|path| !host_path::exists_blocking(Path::new(path)).unwrap_or(false))
                 .cloned()
                 .collect(),
+            has_restic: find_restic().is_some(),
         }
     }
+}
+
+/// Looks for restic in the daemon's search path.
+pub fn find_restic() -> Option<PathBuf> {
+    let search_path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin".into());
+    std::env::split_paths(&search_path).map(|folder| folder.join("restic")).find(|path| path.is_file())
 }
 
 /// Returns the disk usage of a directory tree, or `None` if the deadline passes first. Symbolic links are not

@@ -1,6 +1,7 @@
 //! Finds the slots that no node can take, and the change that would let a node take them.
 
 use shoal_api::problems::{Problem, ProblemKind};
+use shoal_api::timestamp::now_ms;
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::{Mode, Service};
@@ -10,7 +11,7 @@ use shoal_cluster::reports::attempts::Attempts;
 use super::{Fix, problem, quoted};
 use crate::describe::names::node_name;
 use crate::describe::pending::{self, PendingReasons};
-use crate::describe::tasks;
+use crate::describe::{backups, tasks};
 
 /// Reports a slot without a node, in the cases in which no task of a service is missing.
 pub(super) fn blocked(views: &Views, reasons: &mut PendingReasons<'_>, service: &Service) -> Option<Problem> {
@@ -76,6 +77,15 @@ pub(super) fn fix(views: &Views, service: &Service, slot: u32) -> Option<Fix> {
 
 fn for_volume(views: &Views, service: &Service, slot: u32) -> Option<Fix> {
     let (_, task) = service.effective(views.verdict(&service.id));
+    for volume in backups::lost_volumes(views, service, slot) {
+        if let Some(command) = backups::restore_command(views, &volume, now_ms()) {
+            return Some(Fix::new(
+                "Start the node that has the volume. If its data is lost, restore the backup:",
+                command,
+            ));
+        }
+    }
+
     let holder = task.container.volumes_of_slot(slot).find_map(|volume| views.volumes.get(&volume))?;
     let node = node_name(views, holder);
 

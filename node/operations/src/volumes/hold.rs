@@ -1,4 +1,4 @@
-//! The manager's side of a hold, which keeps the tasks of another node away from volumes while they move.
+//! The manager's side of a hold, which keeps the tasks of another node away from volumes during a move or restore.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,7 +21,7 @@ const RESPONSE_MAX: Duration = Duration::from_secs(10);
 
 /// The reason why a hold did not begin, or ended early.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum HoldError {
+pub(crate) enum HoldError {
     #[error(transparent)]
     Refused(#[from] TaskError),
     #[error("the tasks did not stop in time")]
@@ -36,14 +36,14 @@ pub(super) enum HoldError {
 }
 
 /// A hold on one node. The node also ends the hold if this value is dropped, or if this daemon fails.
-pub(super) struct Hold {
+pub(crate) struct Hold {
     session: Session,
     renewing: AbortOnDropHandle<()>,
 }
 
 impl Hold {
     /// Asks a node to stop its tasks that mount these volumes.
-    pub(super) async fn begin(
+    pub(crate) async fn begin(
         cluster: &ClusterAccess,
         at: NodeId,
         names: BTreeSet<VolumeName>,
@@ -59,12 +59,12 @@ impl Hold {
     }
 
     /// Waits until the tasks have exited.
-    pub(super) async fn stopped(&mut self) -> Result<(), HoldError> {
+    pub(crate) async fn stopped(&mut self) -> Result<(), HoldError> {
         timeout(STOP_MAX, self.acknowledged()).await.map_err(|_| HoldError::StillRunning)?
     }
 
     /// Confirms that no task has run since [`Self::stopped`], and announces that the volumes get a new location.
-    pub(super) async fn commit(&mut self) -> Result<(), HoldError> {
+    pub(crate) async fn commit(&mut self) -> Result<(), HoldError> {
         let exchange = async {
             // If sending fails, the session's output contains the reason.
             let _ = self.session.input.send(SessionInput::Data(HoldMessage::Commit.bytes())).await;
@@ -74,14 +74,14 @@ impl Hold {
     }
 
     /// Ends a committed hold. Returns once the node has learned the new location.
-    pub(super) async fn complete(self) -> Result<(), TransferError> {
+    pub(crate) async fn complete(self) -> Result<(), TransferError> {
         drop(self.renewing);
         let _ = self.session.input.send(SessionInput::End).await;
         finish(self.session).await
     }
 
     /// Ends the hold, so that the tasks start again on the same node.
-    pub(super) async fn cancel(self) {
+    pub(crate) async fn cancel(self) {
         let exchange = async {
             let _ = self.session.input.send(SessionInput::Data(HoldMessage::Cancel.bytes())).await;
             finish(self.session).await

@@ -6,13 +6,14 @@ use axum::Json;
 use axum::extract::State;
 use shoal_api::status::{Assigned, Moved, NodePlan, PlanAnswer, Reserved, WhyAnswer};
 use shoal_api::timestamp::now_ms;
+use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::plan::forecast::{Change, Forecast, Move};
 use shoal_cluster::plan::placement::{Assignments, Inputs, Placement, Why};
 use shoal_cluster::plan::volumes::VolumeAffinity;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::names::{hex, service_name};
-use shoal_operations::describe::{attempts, conditions, pending, ports, waits};
+use shoal_operations::describe::{attempts, backups, conditions, pending, ports, waits};
 
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::Params;
@@ -70,7 +71,8 @@ pub(crate) async fn why(State(cluster): State<ClusterAccess>, params: Params) ->
         && service.spec.has_slot(slot)
         && let Some(waits) = waits
     {
-        let why = pending::PendingReasons::new(&views).of(service, slot).unwrap_or(waits);
+        let why = pending::PendingReasons::new(&views).of(service, slot).unwrap_or(waits)
+            + &recovery_note(&views, service, slot);
         return Ok(Json(WhyAnswer { service: name, slot, node: None, why, refused: Vec::new(), health: None }));
     }
 
@@ -121,6 +123,34 @@ pub(crate) async fn why(State(cluster): State<ClusterAccess>, params: Params) ->
     }))
 }
 
+/// Returns a suffix with the age of the backup of each volume whose node is not up, and the command to restore it.
+fn recovery_note(views: &Views, service: &Service, slot: u32) -> String {
+    let mut notes = vec![String::new()];
+    for volume in backups::lost_volumes(views, service, slot) {
+        notes.push(backups::age_of_volume(views, &volume, now_ms()));
+        let command = backups::restore_command(views, &volume, now_ms());
+        notes.extend(command.map(|command| format!("if the data is lost, run `{command}`")));
+    }
+    notes.join("; ")
+}
+
+/// Returns a suffix with the age of the backup of each volume that a slot would lose.
+fn loss_note(views: &Views, moved: &Move, changes: &[Change]) -> String {
+    let (id, slot) = moved.slot;
+    let mut notes = vec![String::new()];
+    if moved.to.is_none()
+        && let Some(service) = views.services.iter().find(|service| service.id == id)
+    {
+        for volume in service.effective(views.verdict(&id)).1.container.volumes_of_slot(slot) {
+            let holder = views.volumes.get(&volume);
+            if changes.iter().any(|change| matches!(change, Change::Fail(node) if Some(node) == holder)) {
+                notes.push(backups::age_of_volume(views, &volume, now_ms()));
+            }
+        }
+    }
+    notes.join("; ")
+}
+
 /// Parses one hypothetical change, such as `fail:NODE`.
 fn change(views: &Views, own: NodeId, text: &str) -> Result<Change, ApiError> {
     let wrong = || {
@@ -157,7 +187,8 @@ fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
         slot: format!("{}.{}", service_name(views, &one.slot.0), one.slot.1),
         from: one.from.map(|node| named(&node)),
         to: one.to.map(|node| named(&node)),
-        why: forecast.why(one).map(|why| explain(views, &one.slot, &why)).unwrap_or_default(),
+        why: forecast.why(one).map(|why| explain(views, &one.slot, &why)).unwrap_or_default()
+            + &loss_note(views, one, changes),
     });
 
     let inputs = [forecast.before.inputs(), forecast.after.inputs()];

@@ -119,6 +119,10 @@ impl Sources for FakeSources {
         Box::pin(async { Ok(None) })
     }
 
+    fn copy(&self, digest: shoal_images::Digest) -> BoxFuture<'static, Result<(), PullError>> {
+        Box::pin(async move { Err(PullError::NotFound(digest.to_string())) })
+    }
+
     fn registries(&self) -> Registries {
         Registries::new(Default::default()).unwrap()
     }

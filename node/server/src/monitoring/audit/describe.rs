@@ -49,6 +49,10 @@ pub(super) fn describe(node: &ContainerAccess, method: &Method, uri: &Uri) -> Op
     let query: Vec<(String, String)> = Query::try_from_uri(uri).map(|Query(pairs)| pairs).unwrap_or_default();
     let parameter =
         |name: &str| query.iter().rfind(|(key, value)| key == name && !value.is_empty()).map(|(_, value)| value);
+    if collection == "backups" {
+        return Some(describe_backup(method, rest, parameter("volume")));
+    }
+
     let noun = match collection {
         "join" => "join-token",
         "certificates" | "acme" => "cert",
@@ -87,6 +91,19 @@ pub(super) fn describe(node: &ContainerAccess, method: &Method, uri: &Uri) -> Op
         _ => name_of(node, collection, &percent_decode_str(id).decode_utf8_lossy()),
     };
     Some(Described { action: format!("{noun} {verb}").trim_end().to_owned(), target })
+}
+
+fn describe_backup(method: &Method, path: &str, volume: Option<&String>) -> Described {
+    let subject = volume.map_or("(cluster)", String::as_str);
+    let (verb, target) = match path.split_once('/').unwrap_or((path, "")) {
+        ("targets", "") => ("target add", ""),
+        // A user may give the location of a target instead of its name, and a location can contain a password.
+        ("targets", name) => ("target rm", if name.contains([':', '%']) { "(invalid name)" } else { name }),
+        ("schedules", _) if method == Method::DELETE => ("unschedule", subject),
+        ("schedules", _) => ("schedule", subject),
+        (verb, _) => (verb, subject),
+    };
+    Described { action: format!("backup {verb}"), target: target.to_owned() }
 }
 
 /// Returns `true` if the only segment after a collection is an operation instead of the name of an object.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_api::backups::ShownSchedule;
 use shoal_api::services::STACK_LABEL;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::node::Availability;
@@ -22,7 +23,7 @@ use shoal_engine::network::containers::built_in_id;
 use shoal_engine::network::ports;
 use shoal_operations::describe::names::image_text;
 use shoal_operations::describe::pending::PendingReasons;
-use shoal_operations::describe::{conditions, jobs, rollouts, schedules, tasks};
+use shoal_operations::describe::{backups, conditions, jobs, rollouts, schedules, tasks};
 use shoal_operations::monitoring::MonitoringAccess;
 use shoal_operations::problems;
 
@@ -59,6 +60,7 @@ pub(super) fn of(node: &MonitoringAccess, views: &Views) -> Snapshot {
         problems: problems::current(&node.cluster, views),
         services: views.services.iter().map(|service| show_service(views, &index, &mut reasons, service)).collect(),
         volumes: volumes(views, &index),
+        backups: backups::list(views, now_ms()).schedules.into_iter().map(without_next_run).collect(),
         networks: networks(views),
         nodes,
     };
@@ -230,12 +232,19 @@ fn show_port(port: &Port) -> Option<String> {
     Some(format!("{} → {}{on_hosts}", ports::shown(port.outside()?), port.target))
 }
 
+/// The time of a due run is the current time, which would make every snapshot differ from the previous one.
+fn without_next_run(schedule: ShownSchedule) -> ShownSchedule {
+    ShownSchedule { next_ms: None, ..schedule }
+}
+
 fn volumes(views: &Views, index: &NodeIndex) -> Vec<shown::Volume> {
     let mut services = services_by_volume(views);
     let show = |(name, node): (&VolumeName, &NodeId)| shown::Volume {
         name: name.to_string(),
         node: index.get(node).copied(),
         services: services.remove(name.as_str()).into_iter().flatten().collect(),
+        backed_up: backups::last_of_volume(views, name, now_ms())
+            .map(|(started_ms, _)| backups::ago(started_ms, now_ms())),
     };
     views.volumes.iter().map(show).collect()
 }

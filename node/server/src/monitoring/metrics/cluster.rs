@@ -10,7 +10,7 @@ use shoal_cluster::intent::model::runs::Outcome;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::membership::member::{Member, MemberState};
 use shoal_operations::cluster::ClusterAccess;
-use shoal_operations::describe::{ca, tasks};
+use shoal_operations::describe::{backups, ca, tasks};
 use shoal_operations::problems;
 
 use super::families::{Families, Value};
@@ -41,6 +41,12 @@ pub(super) fn add(families: &mut Families, cluster: &ClusterAccess, views: &View
     let family = families.gauge("problems", "Current problems by kind.");
     for kind in ProblemKind::ALL.into_iter().filter(|kind| *kind != ProblemKind::Warning) {
         family.with([("kind", kind.word())], problems.iter().filter(|problem| problem.kind == kind).count());
+    }
+
+    let family = families.gauge("backup_last_success_time_seconds", "Start time of the last complete backup, or 0.");
+    for schedule in backups::list(views, shoal_api::timestamp::now_ms()).schedules {
+        let labels = [("target", schedule.target.as_str()), ("volume", schedule.volume.as_deref().unwrap_or_default())];
+        family.with(labels, Value::from_ms(schedule.last_success.map_or(0, |success| success.started_ms)));
     }
 
     let family = families.gauge("alert_receiver_failures", "Consecutive failed requests to an alert receiver.");

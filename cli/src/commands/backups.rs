@@ -1,0 +1,132 @@
+//! `shoal backup` manages scheduled backups to restic repositories, and restores them.
+
+mod list;
+mod restore;
+mod schedule;
+mod target;
+mod wait;
+
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use shoal_api::backups::{Selection, subject};
+use shoal_client::{Client, ClientError};
+
+use super::examples;
+use super::format::FormatArgs;
+use super::output::Output;
+use super::upgrade::needs_newer_node;
+
+#[derive(Debug, Subcommand)]
+pub enum BackupCommand {
+    /// Manage the locations that store backups.
+    #[command(subcommand)]
+    Target(target::TargetCommand),
+    /// Back up volumes or the cluster state regularly, starting now.
+    ///
+    /// The node that has a volume runs its backups. For an existing schedule, this command changes only the options
+    /// that you give. A new schedule without --keep options keeps the last 3, 24 hourly, 7 daily, 4 weekly and 6
+    /// monthly backups.
+    #[command(after_help = examples::BACKUP_SCHEDULE)]
+    Schedule(schedule::ScheduleArgs),
+    /// Remove schedules. Their backups stay in the repository.
+    Unschedule(Subjects),
+    /// Run scheduled backups now.
+    Run {
+        /// Exit immediately instead of waiting for the backups.
+        #[arg(short, long)]
+        detach: bool,
+        #[command(flatten)]
+        subjects: Subjects,
+    },
+    /// List the schedules, with their last success and their last error.
+    #[command(visible_alias = "list")]
+    Ls(FormatArgs),
+    /// List the complete backups of a volume or of the cluster state.
+    Snapshots {
+        #[command(flatten)]
+        format: FormatArgs,
+        /// Only show IDs.
+        #[arg(short, long)]
+        quiet: bool,
+        #[command(flatten)]
+        source: Source,
+    },
+    /// Restore a volume, or the cluster state with its images and volumes.
+    ///
+    /// The tasks of a volume stop during its restore. An interrupted restore leaves the volume unchanged. With
+    /// --cluster, this command creates the objects that are missing, and keeps all existing objects.
+    #[command(after_help = examples::BACKUP_RESTORE)]
+    Restore(restore::RestoreArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct Subjects {
+    /// Name of the target, if there are several.
+    #[arg(long, visible_alias = "to", value_name = "NAME")]
+    target: Option<String>,
+    /// Select the cluster state: services, networks, secrets, configs, settings and images, but no volume's data.
+    #[arg(long)]
+    cluster: bool,
+    /// Names of the volumes.
+    #[arg(value_name = "VOLUME", required_unless_present = "cluster")]
+    volumes: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct Source {
+    /// Name of the target, if there are several.
+    #[arg(long, visible_alias = "from", value_name = "NAME")]
+    target: Option<String>,
+    /// Select the cluster state instead of a volume.
+    #[arg(long)]
+    cluster: bool,
+    /// Name of the volume.
+    #[arg(required_unless_present = "cluster", conflicts_with = "cluster")]
+    volume: Option<String>,
+}
+
+impl Subjects {
+    /// The cluster state comes last, so that its backup includes the schedules of the volumes.
+    fn selections(&self) -> Vec<Selection> {
+        let volumes = self.volumes.iter().cloned().map(Some).chain(self.cluster.then_some(None));
+        volumes.map(|volume| Selection { volume, target: self.target.clone() }).collect()
+    }
+}
+
+impl Source {
+    fn selection(self) -> Selection {
+        Selection { volume: if self.cluster { None } else { self.volume }, target: self.target }
+    }
+}
+
+pub(super) async fn run(command: BackupCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let result = match command {
+        BackupCommand::Target(command) => target::run(command, client, output).await,
+        BackupCommand::Schedule(args) => schedule::run(&args, client, output).await,
+        BackupCommand::Unschedule(subjects) => unschedule(&subjects, client, output).await,
+        BackupCommand::Run { detach, subjects } => run_now(&subjects, detach, client, output).await,
+        BackupCommand::Ls(format) => list::schedules(&format, client, output).await,
+        BackupCommand::Snapshots { format, quiet, source } => {
+            list::snapshots(&source.selection(), &format, quiet, client, output).await
+        }
+        BackupCommand::Restore(args) => restore::run(args, client, output).await,
+    };
+    result.map_err(|error| error.downcast::<ClientError>().map_or_else(|other| other, needs_newer_node))
+}
+
+async fn unschedule(subjects: &Subjects, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    for selection in subjects.selections() {
+        output.stored(&client.unschedule_backups(&selection).await?.stored);
+        output.line(&format!("Removed the schedule of {}", subject(selection.volume.as_deref())))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn run_now(subjects: &Subjects, detach: bool, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let mut requested = Vec::new();
+    for selection in subjects.selections() {
+        requested.extend(wait::requested(client.run_backups(&selection).await?, output));
+    }
+    if detach { Ok(ExitCode::SUCCESS) } else { wait::for_runs(requested, client, output).await }
+}

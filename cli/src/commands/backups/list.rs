@@ -1,0 +1,96 @@
+//! `shoal backup ls` and `shoal backup snapshots`.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use shoal_api::backups::{BackupList, Retention, Selection, ShownSchedule, ShownSnapshot, periods};
+use shoal_api::timestamp::rfc3339;
+use shoal_api::units::size;
+use shoal_client::Client;
+
+use crate::commands::format::FormatArgs;
+use crate::commands::output::Output;
+use crate::commands::words::{ago, short_error};
+
+/// The maximum number of volumes in a note.
+const NAMED_MAX: usize = 10;
+
+pub(super) async fn schedules(format: &FormatArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let list = client.backups().await?;
+    let columns = [
+        ("NAME", "Name"),
+        ("TARGET", "Target"),
+        ("NODE", "Node"),
+        ("SCHEDULE", "Schedule"),
+        ("STATE", "State"),
+        ("LAST SUCCESS", "LastSuccess"),
+        ("SIZE", "Size"),
+        ("PAUSE", "Pause"),
+        ("KEEP", "Keep"),
+        ("ERROR", "Error"),
+    ];
+    let rows: Vec<_> = list.schedules.iter().map(|schedule| schedule_row(schedule, format.is_plain())).collect();
+    format.table(columns, &rows, output)?;
+
+    if format.is_plain() {
+        note_unscheduled(&list, output);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) async fn snapshots(
+    selection: &Selection,
+    format: &FormatArgs,
+    quiet: bool,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<ExitCode> {
+    let snapshots = client.backup_snapshots(selection).await?.into_iter();
+    if quiet {
+        output.lines(&snapshots.map(|snapshot| snapshot.id).collect::<Vec<_>>())?;
+    } else {
+        let columns = [("ID", "ID"), ("TIME", "Time"), ("SIZE", "Size"), ("NODE", "Node"), ("CLUSTER", "Cluster")];
+        format.table(columns, &snapshots.map(snapshot_row).collect::<Vec<_>>(), output)?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) fn note_unscheduled(list: &BackupList, output: &mut Output) {
+    let (named, others) = list.unscheduled.split_at(list.unscheduled.len().min(NAMED_MAX));
+    let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+    if !named.is_empty() {
+        output.note(&format!("Volumes without a schedule: {}{more}", named.join(", ")));
+    }
+}
+
+pub(super) fn times(schedule: &ShownSchedule) -> String {
+    format!("{} {}", schedule.cron, schedule.timezone.as_deref().unwrap_or("UTC"))
+}
+
+pub(super) fn retention(keep: Retention) -> String {
+    let parts: Vec<String> = periods(keep).map(|(period, count)| format!("{period}={count}")).collect();
+    if parts.is_empty() { "all".to_owned() } else { parts.join(",") }
+}
+
+fn schedule_row(schedule: &ShownSchedule, shortens: bool) -> [String; 10] {
+    let success = schedule.last_success.as_ref();
+    let paused = success.filter(|success| success.paused_ms > 0);
+    let error = schedule.obstacle.as_ref().or(schedule.error.as_ref()).or(schedule.cleanup_error.as_ref());
+    [
+        schedule.volume.clone().unwrap_or_else(|| "(cluster)".to_owned()),
+        schedule.target.clone(),
+        schedule.node.clone().unwrap_or_default(),
+        times(schedule),
+        schedule.state.word().to_owned(),
+        success.map_or_else(|| "never".to_owned(), |success| ago(Some(&rfc3339(success.started_ms)))),
+        success.map(|success| size(success.bytes)).unwrap_or_default(),
+        paused.map(|success| format!("{:?}", Duration::from_millis(success.paused_ms))).unwrap_or_default(),
+        retention(schedule.keep),
+        error.map(|error| if shortens { short_error(error) } else { error.clone() }).unwrap_or_default(),
+    ]
+}
+
+fn snapshot_row(snapshot: ShownSnapshot) -> [String; 5] {
+    let cluster = if snapshot.is_own_cluster { "this cluster".to_owned() } else { snapshot.cluster };
+    [snapshot.id, rfc3339(snapshot.time_ms), size(snapshot.bytes), snapshot.node, cluster]
+}

@@ -1,0 +1,72 @@
+//! `shoal backup restore` follows a restore, and waits for the services to start.
+
+use std::process::ExitCode;
+use std::time::Instant;
+
+use anyhow::{Context, bail};
+use clap::Args;
+use futures::TryStreamExt;
+use shoal_api::backups::{Restore, RestoreEvent};
+use shoal_client::Client;
+
+use super::Source;
+use crate::commands::output::Output;
+use crate::commands::service::{INTERRUPTED, WaitArgs, converge};
+
+const DISCONNECTED: &str = "lost the connection to the node before the restore had ended: run the command again";
+
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    /// ID of the backup [default: the newest].
+    #[arg(long, value_name = "ID")]
+    snapshot: Option<String>,
+    /// Node that receives the volume [default: its node if that is up, or else a node that suits its services].
+    #[arg(long, conflicts_with = "cluster")]
+    node: Option<String>,
+    /// Restore the backup as another volume.
+    #[arg(long, conflicts_with = "cluster")]
+    name: Option<String>,
+    /// Replace the volume's data, even though it may be newer than the backup.
+    #[arg(short, long)]
+    force: bool,
+    /// With --cluster, also create the services whose volumes have no backup.
+    #[arg(long, conflicts_with = "volume")]
+    empty_volumes: bool,
+    /// With --cluster, leave out the backup schedules and alert receivers, to test a restore on spare machines.
+    #[arg(long, conflicts_with = "volume")]
+    drill: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+    #[command(flatten)]
+    source: Source,
+}
+
+pub(super) async fn run(args: RestoreArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let RestoreArgs { snapshot, node, name, force, empty_volumes, drill, wait, source } = args;
+    let request = Restore { selection: source.selection(), snapshot, node, name, force, empty_volumes, drill };
+
+    let mut events = client.restore_backup(&request).await?;
+    let services = loop {
+        match events.try_next().await.ok().flatten().context(DISCONNECTED)? {
+            RestoreEvent::Progress(_) if wait.quiet => {}
+            RestoreEvent::Progress(text) => output.line(&text)?,
+            RestoreEvent::Warning(text) => output.warning(text),
+            RestoreEvent::Failed(error) => bail!(error),
+            RestoreEvent::Done(services) => break services,
+        }
+    };
+
+    let started = Instant::now();
+    let mut result = ExitCode::SUCCESS;
+    for service in &services {
+        let timeout = wait.timeout.map(|total| total.saturating_sub(started.elapsed()));
+        let code = converge(WaitArgs { timeout, ..wait }, service, client, output).await?;
+        if code == ExitCode::from(INTERRUPTED) {
+            return Ok(code);
+        }
+        if code != ExitCode::SUCCESS {
+            result = code;
+        }
+    }
+    Ok(result)
+}

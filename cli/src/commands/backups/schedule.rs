@@ -1,0 +1,128 @@
+//! `shoal backup schedule` adds and changes schedules.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use shoal_api::backups::{AddSchedule, Retention, Selection, ShownSchedule, subject};
+use shoal_api::units::parse_duration;
+use shoal_client::Client;
+
+use super::{Subjects, list, wait};
+use crate::commands::output::Output;
+
+const DEFAULT_CRON: &str = "0 3 * * *";
+const DEFAULT_KEEP: Retention = Retention { last: 3, hourly: 24, daily: 7, weekly: 4, monthly: 6, yearly: 0 };
+const DEFAULT_PAUSE_MS: u64 = 5 * 60_000;
+
+#[derive(Debug, Args)]
+pub struct ScheduleArgs {
+    /// Cron expression, or a shortcut such as @hourly [default: 0 3 * * *].
+    #[arg(long, value_name = "EXPRESSION")]
+    cron: Option<String>,
+    /// Time zone of the expression, such as Europe/Berlin [default: UTC].
+    #[arg(long, value_name = "ZONE")]
+    timezone: Option<String>,
+    #[command(flatten)]
+    keep: KeepArgs,
+    /// Never remove backups, for example because the repository is append-only.
+    #[arg(long, conflicts_with = "KeepArgs")]
+    keep_all: bool,
+    /// Pause the tasks that write to a volume while it is copied on its node. Not needed on XFS and Btrfs.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(hide_possible_values = true)]
+    pause: Option<bool>,
+    /// Resume the tasks and fail if the pause takes longer than this [default: 5m].
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "pause")]
+    pause_timeout: Option<Duration>,
+    /// Exit immediately instead of waiting for the first backup.
+    #[arg(short, long)]
+    detach: bool,
+    #[command(flatten)]
+    subjects: Subjects,
+}
+
+#[derive(Debug, Default, PartialEq, Eq, Args)]
+struct KeepArgs {
+    /// Keep the last N backups.
+    #[arg(long = "keep-last", value_name = "N")]
+    last: Option<u32>,
+    /// Keep one backup for each of the last N hours that have a backup.
+    #[arg(long = "keep-hourly", value_name = "N")]
+    hourly: Option<u32>,
+    /// Keep one backup for each of the last N days.
+    #[arg(long = "keep-daily", value_name = "N")]
+    daily: Option<u32>,
+    /// Keep one backup for each of the last N weeks.
+    #[arg(long = "keep-weekly", value_name = "N")]
+    weekly: Option<u32>,
+    /// Keep one backup for each of the last N months.
+    #[arg(long = "keep-monthly", value_name = "N")]
+    monthly: Option<u32>,
+    /// Keep one backup for each of the last N years.
+    #[arg(long = "keep-yearly", value_name = "N")]
+    yearly: Option<u32>,
+}
+
+impl KeepArgs {
+    fn applied_to(&self, current: Option<Retention>) -> Retention {
+        if *self == Self::default() {
+            return current.unwrap_or(DEFAULT_KEEP);
+        }
+
+        let current = current.unwrap_or_default();
+        Retention {
+            last: self.last.unwrap_or(current.last),
+            hourly: self.hourly.unwrap_or(current.hourly),
+            daily: self.daily.unwrap_or(current.daily),
+            weekly: self.weekly.unwrap_or(current.weekly),
+            monthly: self.monthly.unwrap_or(current.monthly),
+            yearly: self.yearly.unwrap_or(current.yearly),
+        }
+    }
+}
+
+impl ScheduleArgs {
+    /// Builds a request that keeps the settings of an existing schedule, unless a flag changes them.
+    fn request(&self, selection: Selection, schedules: &[ShownSchedule]) -> AddSchedule {
+        let current = schedules.iter().find(|schedule| {
+            schedule.volume == selection.volume && selection.target.as_ref().is_none_or(|name| *name == schedule.target)
+        });
+
+        let current_pause_ms = current.and_then(|current| current.pause_ms);
+        let timeout_ms = self.pause_timeout.map(|timeout| timeout.as_millis() as u64);
+        let pause_ms = match self.pause {
+            Some(true) => timeout_ms.or(current_pause_ms).or(Some(DEFAULT_PAUSE_MS)),
+            Some(false) => None,
+            None => current_pause_ms,
+        };
+        let keep = self.keep.applied_to(current.map(|current| current.keep));
+
+        AddSchedule {
+            selection,
+            cron: self.cron.as_deref().or(current.map(|current| current.cron.as_str())).unwrap_or(DEFAULT_CRON).into(),
+            timezone: self.timezone.clone().or_else(|| current?.timezone.clone()),
+            keep: if self.keep_all { Retention::default() } else { keep },
+            pause_ms,
+        }
+    }
+}
+
+pub(super) async fn run(args: &ScheduleArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let existing = client.backups().await?.schedules;
+    let mut requested = Vec::new();
+    for selection in args.subjects.selections() {
+        let changed = client.schedule_backups(&args.request(selection, &existing)).await?;
+        for schedule in wait::requested(changed, output) {
+            let subject = subject(schedule.volume.as_deref());
+            let keep = list::retention(schedule.keep);
+            output.line(&format!("Scheduled {subject}: {}; keep {keep}", list::times(&schedule)))?;
+            requested.push(schedule);
+        }
+    }
+
+    if args.subjects.cluster {
+        list::note_unscheduled(&client.backups().await?, output);
+    }
+    if args.detach { Ok(ExitCode::SUCCESS) } else { wait::for_runs(requested, client, output).await }
+}

@@ -1,0 +1,238 @@
+//! Runs the host's restic. Secrets travel in the environment or in memory files, never in arguments.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Seek, Write};
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, ensure};
+use bytes::{Bytes, BytesMut};
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use rustix::fs::{MemfdFlags, memfd_create};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use shoal_api::escape::short_line;
+use shoal_engine::volumes::inventory::find_restic;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+
+/// The time limit of a command that reads or writes a few small files.
+pub(super) const QUICK: Duration = Duration::from_secs(2 * 60);
+/// A transfer fails if it makes no progress for this long.
+pub(super) const STALL_MAX: Duration = Duration::from_secs(20 * 60);
+/// The maximum size of the output of a command, except for archives.
+const OUTPUT_BYTES_MAX: u64 = 512 << 20;
+const STDERR_BYTES_MAX: u64 = 64 << 10;
+const MESSAGE_BYTES_MAX: usize = 700;
+const PIECE_BYTES: usize = 64 << 10;
+/// Shorter values of variables, such as `1` or `true`, are not removed from messages.
+const SECRET_BYTES_MIN: usize = 8;
+/// The variables of the daemon that restic inherits.
+const INHERITED: [&str; 11] = [
+    "PATH",
+    "HOME",
+    "TMPDIR",
+    "SSL_CERT_FILE",
+    "SSL_CERT_DIR",
+    "HTTP_PROXY",
+    "HTTPS_PROXY",
+    "NO_PROXY",
+    "http_proxy",
+    "https_proxy",
+    "no_proxy",
+];
+
+pub(super) const INSTALL: &str = "install it there, for example with `apt install restic` or `dnf install restic`";
+
+/// A tar archive. The stream ends with an error if the archive is incomplete.
+pub(super) type Archive = BoxStream<'static, io::Result<Bytes>>;
+
+/// Everything that restic needs to open one repository. It is stored as JSON, and does not implement `Debug`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Restic {
+    pub(super) location: String,
+    pub(super) password: String,
+    pub(super) env: BTreeMap<String, String>,
+    /// The ID of the key that the password opens. Trying each other key would take half a second.
+    pub(super) key: Option<String>,
+}
+
+/// A running restic, which is killed when this is dropped.
+struct Process {
+    child: Child,
+    stderr: AbortOnDropHandle<Vec<u8>>,
+    restic: Restic,
+}
+
+impl Restic {
+    /// Runs a command, and returns its output. The input is complete before restic starts.
+    pub(super) async fn run(&self, arguments: &[&str], input: &[u8], limit: Duration) -> anyhow::Result<Vec<u8>> {
+        let mut file = File::from(memfd_create("restic-input", MemfdFlags::CLOEXEC)?);
+        file.write_all(input)?;
+        file.rewind()?;
+
+        let mut process = self.spawn(arguments, file.into())?;
+        let output = read(process.child.stdout.take(), OUTPUT_BYTES_MAX);
+        process.finish(limit).await?;
+        Ok(output.await?)
+    }
+
+    /// Runs a command that only reads, and parses its output.
+    pub(super) async fn query<T: DeserializeOwned>(&self, arguments: &[&str]) -> anyhow::Result<T> {
+        let output = self.run(&[&["--no-lock", "--json"], arguments].concat(), &[], QUICK).await?;
+        serde_json::from_slice(&output).context("cannot parse the output of restic")
+    }
+
+    /// Sends an archive to a command. Returns the command's output and the size of the archive.
+    pub(super) async fn upload(&self, arguments: &[&str], mut archive: Archive) -> anyhow::Result<(Vec<u8>, u64)> {
+        let mut process = self.spawn(arguments, Stdio::piped())?;
+        let output = read(process.child.stdout.take(), OUTPUT_BYTES_MAX);
+
+        // The pipe stays in the child's handle, so that an error kills restic before it sees the end of its input.
+        let mut bytes = 0;
+        while let Some(piece) = archive.try_next().await? {
+            let input = process.child.stdin.as_mut().context("the stdin of restic is not piped")?;
+            if !matches!(timeout(STALL_MAX, input.write_all(&piece)).await, Ok(Ok(()))) {
+                process.finish(QUICK).await?;
+                anyhow::bail!("restic has stopped reading the archive");
+            }
+            bytes += piece.len() as u64;
+        }
+
+        process.finish(STALL_MAX).await?;
+        Ok((output.await?, bytes))
+    }
+
+    /// Returns the output of a command as a stream.
+    pub(super) fn download(&self, arguments: &[&str]) -> anyhow::Result<Archive> {
+        let pieces = futures::stream::try_unfold(self.spawn(arguments, Stdio::null())?, Process::next_piece);
+        Ok(pieces.map_err(|error| io::Error::other(format!("{error:#}"))).boxed())
+    }
+
+    fn spawn(&self, arguments: &[&str], stdin: Stdio) -> anyhow::Result<Process> {
+        let program = find_restic().with_context(|| format!("restic is not installed on the node: {INSTALL}"))?;
+        let mut command = Command::new(program);
+        // rclone and the SDKs of some storage services look for their files in the home directory.
+        command.env_clear().env("HOME", "/root");
+        for name in INHERITED {
+            if let Some(value) = std::env::var_os(name) {
+                command.env(name, value);
+            }
+        }
+        command.envs(&self.env).env("RESTIC_REPOSITORY", &self.location).env("RESTIC_PASSWORD", &self.password);
+        if let Some(key) = &self.key {
+            command.env("RESTIC_KEY_HINT", key);
+        }
+
+        tracing::debug!(?arguments, "running restic");
+        command.args(["--no-cache", "--quiet"]).args(arguments).kill_on_drop(true);
+        command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().context("cannot run restic")?;
+        if let Some(pid) = child.id() {
+            // restic must not inherit the daemon's protection from the OOM killer. This fails if it has exited.
+            let _ = std::fs::write(format!("/proc/{pid}/oom_score_adj"), "0");
+        }
+
+        let stderr = read(child.stderr.take(), STDERR_BYTES_MAX);
+        Ok(Process { child, stderr, restic: self.clone() })
+    }
+
+    /// Shortens error output to one line without credentials, because every node and every reader can see it.
+    fn message(&self, stderr: &[u8]) -> String {
+        let mut text = String::from_utf8_lossy(stderr).into_owned();
+        if let Some(password) = password_in(&self.location) {
+            text = text.replace(&format!(":{password}@"), ":***@");
+        }
+        for value in self.env.values().filter(|value| value.len() >= SECRET_BYTES_MIN) {
+            text = text.replace(value, "***");
+        }
+
+        // Retries repeat the cause many times, and the lines of a Go stack trace have no spaces.
+        let lines = text.lines().filter(|line| line.trim().contains(' '));
+        let mut lines: Vec<String> = lines.map(plain_line).collect();
+        if lines.len() > 3 {
+            lines.drain(2..lines.len() - 1);
+        }
+        short_line(&lines.join("; "), MESSAGE_BYTES_MAX)
+    }
+}
+
+impl Process {
+    /// Closes the input, and waits for a successful exit.
+    async fn finish(mut self, limit: Duration) -> anyhow::Result<()> {
+        let outcome = match timeout(limit, self.child.wait()).await {
+            Ok(Ok(status)) if status.success() => return Ok(()),
+            Ok(status) => format!("failed ({})", status?),
+            Err(_) => {
+                self.child.kill().await?;
+                format!("did not finish within {} s", limit.as_secs())
+            }
+        };
+
+        // A helper such as ssh can keep the pipe open.
+        match timeout(Duration::from_secs(5), self.stderr).await {
+            Ok(Ok(stderr)) if !stderr.is_empty() => Err(anyhow!("restic {outcome}: {}", self.restic.message(&stderr))),
+            _ => Err(anyhow!("restic {outcome}")),
+        }
+    }
+
+    async fn next_piece(mut self) -> anyhow::Result<Option<(Bytes, Self)>> {
+        let output = self.child.stdout.as_mut().context("the stdout of restic is not piped")?;
+        let mut piece = BytesMut::with_capacity(PIECE_BYTES);
+        let read = timeout(STALL_MAX, output.read_buf(&mut piece)).await;
+        if !piece.is_empty() {
+            return Ok(Some((piece.freeze(), self)));
+        }
+
+        self.finish(QUICK).await?;
+        ensure!(matches!(read, Ok(Ok(_))), "restic has stopped sending the archive");
+        Ok(None)
+    }
+}
+
+/// Reads a pipe to its end in the background, and returns its first bytes.
+fn read(pipe: Option<impl AsyncRead + Send + Unpin + 'static>, bytes_max: u64) -> AbortOnDropHandle<Vec<u8>> {
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        let mut bytes = Vec::new();
+        if let Some(mut pipe) = pipe {
+            // The caller notices incomplete output when it parses it.
+            let _ = (&mut pipe).take(bytes_max).read_to_end(&mut bytes).await;
+            let _ = tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await;
+        }
+        bytes
+    }))
+}
+
+/// With `--json`, newer versions of restic also print their errors as JSON.
+fn plain_line(line: &str) -> String {
+    #[derive(Deserialize)]
+    struct Error {
+        message: String,
+    }
+    serde_json::from_str::<Error>(line)
+        .map_or_else(|_| line.trim().to_owned(), |error| error.message.replace('\n', " "))
+}
+
+/// Returns the password in a location such as `rest:https://user:password@host/`.
+pub(super) fn password_in(location: &str) -> Option<&str> {
+    let (user_info, _) = location.split_once("://")?.1.rsplit_once('@')?;
+    Some(user_info.split_once(':')?.1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_contain_no_credentials() {
+        let env = [("KEY".to_owned(), "storage-key".to_owned()), ("COUNT".to_owned(), "1".to_owned())].into();
+        let restic = Restic { location: "rest:http://me:p@ss@host/a".to_owned(), env, ..Restic::default() };
+        let stderr = b"1 bad storage-key\nmain.run\n{\"message\":\"no http://me:p@ss@host/a\"}\n";
+        assert_eq!(restic.message(stderr), "1 bad ***; no http://me:***@host/a");
+    }
+}

@@ -1,0 +1,210 @@
+//! Adds targets and schedules, and lists the stored backups.
+
+use anyhow::{Context, bail, ensure};
+use shoal_api::backups::{AddSchedule, AddTarget, Changed, Selection, ShownSnapshot, subject};
+use shoal_api::snapshot::PAUSE_MAX;
+use shoal_api::timestamp::now_ms;
+use shoal_cluster::intent::model::backups::{BackupSchedule, BackupSpec};
+use shoal_cluster::intent::model::schedule::Schedule;
+use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::io::BackupCommand;
+use shoal_cluster::rules::Rules;
+use shoal_cluster::{Command, CommandError, NodeId, ObjectId, Views};
+use shoal_engine::driver::commands::{Applied, ApplyError};
+use shoal_engine::volumes::inventory::{InventoryRequest, find_restic};
+use shoal_engine::volumes::users;
+
+use super::BackupAccess;
+use super::restic::INSTALL;
+use super::target::Target;
+use crate::cluster::ClusterAccess;
+use crate::describe::backups;
+use crate::describe::names::node_name;
+use crate::volumes::inventories;
+
+/// Checks the credentials and stores a target. The schedules of a replaced target get its new credentials.
+pub async fn add_target(node: &BackupAccess, request: AddTarget) -> anyhow::Result<Changed> {
+    let cluster = node.cluster();
+    check_ready(cluster)?;
+
+    let force = request.force;
+    let mut target = Target::parse(request)?;
+    let name = target.name.clone();
+    ensure!(
+        force || cluster.views().backups.targets.get(name.as_str()).is_none(),
+        "backup target {name} already exists: use --force to replace its location and credentials"
+    );
+
+    let mut warnings = Vec::new();
+    if target.connect().await? {
+        warnings.push("created a new repository: keep its password outside the cluster, or you cannot restore".into());
+    }
+    if target.is_path() {
+        warnings.push("the repository is a path: mount the same remote storage there on every node".to_owned());
+    }
+
+    // Nothing is stored unless all repositories accept the credentials.
+    let mut updates = Vec::new();
+    let schedules: Vec<BackupSchedule> = cluster.views().backups.schedules.iter().cloned().collect();
+    for BackupSchedule { spec, .. } in schedules {
+        if spec.target == name {
+            let credentials = target.prepare(spec.volume.as_ref()).await?;
+            updates.push(Command::Backup(BackupCommand::WriteSchedule { spec, credentials }));
+        }
+    }
+
+    let mut applied = cluster.apply(target.write()?).await?;
+    for update in updates {
+        applied = cluster.apply(update).await?;
+    }
+    Ok(changed(cluster, applied, warnings, |spec| spec.target == name))
+}
+
+/// Adds or replaces a schedule, and requests a backup.
+pub async fn add_schedule(node: &BackupAccess, request: AddSchedule) -> anyhow::Result<Changed> {
+    let cluster = node.cluster();
+    check_ready(cluster)?;
+
+    let AddSchedule { selection, cron, timezone, keep, pause_ms } = request;
+    Schedule::parse(&cron, timezone.as_deref())?;
+    ensure!(
+        pause_ms.is_none_or(|ms| (1..=PAUSE_MAX.as_millis()).contains(&u128::from(ms))),
+        "the pause timeout must be between 1 ms and {} s",
+        PAUSE_MAX.as_secs()
+    );
+
+    let views = cluster.views();
+    let volume = volume_of(&selection)?;
+    let holder = volume.as_ref().map(|name| holder_of(&views, name)).transpose()?;
+    let target = Target::select(cluster, &views, selection.target.as_deref(), volume.as_ref())?;
+    let mut warnings = check_installed(node, holder).await?;
+    warnings.extend(shoal_api::cron::surprise(&cron, timezone.as_deref(), now_ms()));
+
+    let credentials = target.prepare(volume.as_ref()).await?;
+    let spec = BackupSpec { target: target.name, volume, cron, timezone, keep, pause_ms };
+    let name = spec.name();
+    let applied = cluster.apply(Command::Backup(BackupCommand::WriteSchedule { spec, credentials })).await?;
+    Ok(changed(cluster, applied, warnings, |spec| spec.name() == name))
+}
+
+/// Applies a command to each selected schedule.
+pub async fn apply_to_schedules(
+    cluster: &ClusterAccess,
+    selection: &Selection,
+    command: fn(ObjectId) -> BackupCommand,
+) -> anyhow::Result<Changed> {
+    let views = cluster.views();
+    let selected = views.backups.schedules.iter().filter(|schedule| selects(selection, &schedule.spec));
+    let ids: Vec<ObjectId> = selected.map(|schedule| schedule.id).collect();
+
+    let mut applied = None;
+    for id in ids {
+        applied = Some(cluster.apply(Command::Backup(command(id))).await?);
+    }
+    let subject = subject(selection.volume.as_deref());
+    let applied = applied.with_context(|| format!("{subject} has no such schedule: run `shoal backup ls`"))?;
+    Ok(changed(cluster, applied, Vec::new(), |spec| selects(selection, spec)))
+}
+
+/// Lists the complete backups in a repository, starting with the oldest.
+pub async fn snapshots(node: &BackupAccess, selection: &Selection) -> anyhow::Result<Vec<ShownSnapshot>> {
+    let cluster = node.cluster();
+    check_ready(cluster)?;
+
+    let volume = volume_of(selection)?;
+    let target = Target::select(cluster, &cluster.views(), selection.target.as_deref(), volume.as_ref())?;
+    let catalog = target.repository(volume.as_ref()).catalog().await;
+    let catalog =
+        catalog.with_context(|| format!("cannot list the backups of {}", subject(selection.volume.as_deref())))?;
+
+    let shown = catalog.backups.into_iter().map(|backup| ShownSnapshot {
+        id: backup.short_id(),
+        time_ms: backup.time_ms,
+        bytes: backup.bytes,
+        is_own_cluster: backup.origin.cluster == node.cluster_id(),
+        node: backup.origin.node,
+        cluster: backup.origin.cluster,
+    });
+    Ok(shown.collect())
+}
+
+/// Checks everything that a command needs before it touches a repository.
+pub(super) fn check_ready(cluster: &ClusterAccess) -> anyhow::Result<()> {
+    cluster.check_manager()?;
+
+    let views = cluster.views();
+    if views.upgrade.rules() < Rules::V16 {
+        let needs = 16;
+        let behind: Vec<String> = views.upgrade.behind(needs).iter().map(|id| node_name(&views, id)).collect();
+        let error = CommandError::FormatBehind { needs, in_force: views.upgrade.in_force, behind: behind.join(", ") };
+        return Err(ApplyError::from(error).into());
+    }
+
+    ensure!(find_restic().is_some(), "restic is not installed on node {}: {INSTALL}", cluster.about.name);
+    Ok(())
+}
+
+pub(super) fn volume_of(selection: &Selection) -> anyhow::Result<Option<VolumeName>> {
+    Ok(selection.volume.as_deref().map(VolumeName::new).transpose()?)
+}
+
+/// Rejects the volumes whose data is not one directory on one node.
+pub(super) fn check_supported(views: &Views, name: &VolumeName) -> anyhow::Result<()> {
+    ensure!(
+        !views.shares.contains_key(name) && !views.plugin_volumes.contains_key(name),
+        "volume {name} is a share or belongs to a plugin: use the snapshots of its storage system"
+    );
+    if let Some(service) = users::global_service(views, name)
+        && !views.volumes.contains_key(name)
+    {
+        bail!("each node has its own volume {name} for global service {}: use `shoal node backup`", service.spec.name);
+    }
+    Ok(())
+}
+
+fn holder_of(views: &Views, name: &VolumeName) -> anyhow::Result<NodeId> {
+    check_supported(views, name)?;
+    views.volumes.get(name).copied().with_context(|| {
+        format!(
+            "the cluster has no volume {name}: check the name with `shoal volume ls`, or add a local volume to the \
+             cluster with `shoal volume place {name} NODE`"
+        )
+    })
+}
+
+/// Fails if the volume's node lacks restic, and warns about the other nodes that could have to run the backup.
+async fn check_installed(node: &BackupAccess, holder: Option<NodeId>) -> anyhow::Result<Vec<String>> {
+    let inventories = inventories::of_all(&node.volumes, &InventoryRequest::default()).await;
+    let views = node.cluster().views();
+
+    let mut lacking = Vec::new();
+    for (id, inventory) in inventories {
+        if inventory.is_ok_and(|inventory| !inventory.has_restic) && (holder.is_some() || views.is_manager(&id)) {
+            let name = node_name(&views, &id);
+            ensure!(holder != Some(id), "restic is not installed on node {name}, which has the volume: {INSTALL}");
+            lacking.push(name);
+        }
+    }
+
+    if lacking.is_empty() {
+        return Ok(Vec::new());
+    }
+    Ok(vec![format!("restic is not installed on {}, where backups would fail: {INSTALL}", lacking.join(", "))])
+}
+
+fn selects(selection: &Selection, spec: &BackupSpec) -> bool {
+    selection.volume.as_deref() == spec.volume.as_ref().map(VolumeName::as_str)
+        && selection.target.as_deref().is_none_or(|target| target == spec.target.as_str())
+}
+
+fn changed(
+    cluster: &ClusterAccess,
+    applied: Applied,
+    warnings: Vec<String>,
+    is_changed: impl Fn(&BackupSpec) -> bool,
+) -> Changed {
+    let views = cluster.views();
+    let schedules = views.backups.schedules.iter().filter(|schedule| is_changed(&schedule.spec));
+    let schedules = schedules.map(|schedule| backups::Status::of(&views, schedule, now_ms()).show()).collect();
+    Changed { schedules, warnings, stored: applied.into() }
+}

@@ -1,0 +1,216 @@
+//! The credentials of a target, and the repositories below its location.
+//!
+//! The target's password opens every repository. The repository of a volume has a second password for the volume's
+//! node, so a worker can read neither other volumes nor the cluster's secrets.
+
+use anyhow::{Context, bail, ensure};
+use serde::{Deserialize, Serialize};
+use shoal_api::backups::{AddTarget, CREDENTIALS_BYTES_MAX};
+use shoal_cluster::intent::model::object::ObjectName;
+use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::io::BackupCommand;
+use shoal_cluster::signer::vault::Plain;
+use shoal_cluster::{Command, Views, hash};
+
+use super::restic::{QUICK, Restic, password_in};
+use crate::cluster::ClusterAccess;
+use crate::describe::names::hex;
+
+/// The variables that would override the location or the password.
+const RESERVED_PREFIXES: [&str; 3] = ["RESTIC_REPOSITORY", "RESTIC_PASSWORD", "RESTIC_KEY_HINT"];
+
+/// A decrypted target. It is stored as JSON.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Target {
+    pub(super) name: ObjectName,
+    root: Restic,
+    /// The ID of the cluster's repository. Workers do not know it, so they cannot test guesses of the password quickly.
+    salt: String,
+}
+
+/// The output of `restic cat config`.
+#[derive(Deserialize)]
+struct Config {
+    id: String,
+}
+
+/// An entry in the output of `restic key list --json`.
+#[derive(Deserialize)]
+struct Key {
+    id: String,
+    current: bool,
+}
+
+impl Target {
+    pub(super) fn parse(request: AddTarget) -> anyhow::Result<Self> {
+        let AddTarget { name, repository, password, env, .. } = request;
+        let texts = [&repository, &password].into_iter().chain(env.keys()).chain(env.values());
+        ensure!(
+            texts.map(String::len).sum::<usize>() <= CREDENTIALS_BYTES_MAX,
+            "the repository, the password and the variables must not exceed {CREDENTIALS_BYTES_MAX} bytes in total"
+        );
+        ensure!(!password.is_empty(), "the password is empty");
+
+        let is_remote = repository.split_once(':').is_some_and(|(kind, _)| kind != "local" && !kind.contains('/'));
+        ensure!(
+            is_remote || repository.trim_start_matches("local:").starts_with('/'),
+            "the repository must be an absolute path, or a location such as s3:HOST/BUCKET, sftp:USER@HOST:/PATH or \
+             rest:https://HOST/"
+        );
+        for name in env.keys() {
+            ensure!(
+                !name.contains('=') && !RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)),
+                "the variable {name:?} cannot be set: pass the repository as an argument, and use --password-file"
+            );
+        }
+
+        // A user may have swapped the arguments, so the error must not repeat the name.
+        let name = ObjectName::new(&name).ok().context("a target's name may contain letters, digits, _, . and -")?;
+        Ok(Self { name, root: Restic { location: repository, password, env, key: None }, salt: String::new() })
+    }
+
+    /// Opens or creates the repository of the cluster's state. Returns `true` if it is new.
+    pub(super) async fn connect(&mut self) -> anyhow::Result<bool> {
+        let opened = open_or_create(&self.repository(None)).await;
+        let (config, is_new) = opened.with_context(|| format!("cannot open {}", self.location()))?;
+        self.salt = config.id;
+        Ok(is_new)
+    }
+
+    /// Decrypts a target. Without a name, it selects the only target that can have backups of `volume`.
+    pub(super) fn select(
+        cluster: &ClusterAccess,
+        views: &Views,
+        name: Option<&str>,
+        volume: Option<&VolumeName>,
+    ) -> anyhow::Result<Self> {
+        let scheduled = views.backups.schedules.iter().filter(|schedule| schedule.spec.volume.as_ref() == volume);
+        let mut names: Vec<&str> = scheduled.map(|schedule| schedule.spec.target.as_str()).collect();
+        if names.is_empty() {
+            names = views.backups.targets.iter().map(|target| target.name.as_str()).collect();
+        }
+
+        let name = match (name, names.as_slice()) {
+            (Some(name), _) | (None, &[name]) => name,
+            (None, []) => bail!("there is no backup target: add one with `shoal backup target add NAME REPOSITORY`"),
+            (None, _) => bail!("there are several backup targets ({}): choose one with --target", names.join(", ")),
+        };
+        let stored = views.backups.targets.get(name);
+        let stored = stored.context("there is no such backup target: run `shoal backup target ls` to list them")?;
+        let plain = cluster.unwrap(views, &stored.credentials);
+        let plain = plain.with_context(|| format!("this manager has no key for target {name} yet: try again"))?;
+        Ok(serde_json::from_slice(&plain.0)?)
+    }
+
+    /// Returns the command that stores this target.
+    pub(super) fn write(&self) -> anyhow::Result<Command> {
+        let credentials = Plain(serde_json::to_vec(self)?);
+        let name = self.name.clone();
+        Ok(Command::Backup(BackupCommand::WriteTarget { name, location: self.location(), credentials }))
+    }
+
+    /// Returns `true` if both targets lead to the same repositories, perhaps through different addresses.
+    pub(super) fn is_same_storage(&self, other: &Self) -> bool {
+        self.salt == other.salt
+    }
+
+    /// Returns the location without its credentials.
+    pub(super) fn location(&self) -> String {
+        let location = &self.root.location;
+        if let Some((remote, _)) = location.strip_prefix("rclone:").and_then(|rest| rest.split_once(',')) {
+            return format!("rclone:{remote},***");
+        }
+        password_in(location).map_or_else(|| location.clone(), |word| location.replace(&format!(":{word}@"), ":***@"))
+    }
+
+    pub(super) fn is_path(&self) -> bool {
+        self.root.location.trim_start_matches("local:").starts_with('/')
+    }
+
+    /// Returns the repository of a volume or of the cluster's state, with the target's password.
+    pub(super) fn repository(&self, volume: Option<&VolumeName>) -> Restic {
+        let folder = volume.map_or_else(|| "cluster".to_owned(), |name| format!("volume-{name}"));
+        let root = &self.root.location;
+        let separator = match root.strip_prefix("b2:") {
+            Some(bucket) if !bucket.contains(':') => ":",
+            _ if root.ends_with(['/', ':']) => "",
+            _ => "/",
+        };
+        Restic { location: format!("{root}{separator}{folder}"), ..self.root.clone() }
+    }
+
+    /// Prepares a repository for scheduled backups, and returns the credentials for the node that runs them.
+    pub(super) async fn prepare(&self, volume: Option<&VolumeName>) -> anyhow::Result<Plain> {
+        let shared = self.repository(volume);
+        let Some(name) = volume else { return Ok(Plain(serde_json::to_vec(&shared)?)) };
+        let opened = open_or_create(&shared).await;
+        let (_, is_new) = opened.with_context(|| format!("cannot open the repository of volume {name}"))?;
+
+        // The password is derived, because a random one would add a key each time, and restic tries at most 20 keys.
+        let inputs = [self.salt.as_bytes(), shared.password.as_bytes(), name.as_str().as_bytes()];
+        let mut own = Restic { password: hex(&hash::digest("backup-password", &inputs)), ..shared.clone() };
+        if !is_new {
+            own.key = current_key(&own).await.ok();
+        }
+        if own.key.is_none() {
+            shared.run(&["key", "add", "--new-password-file", "/dev/stdin"], own.password.as_bytes(), QUICK).await?;
+            own.key = Some(current_key(&own).await?);
+        }
+        Ok(Plain(serde_json::to_vec(&own)?))
+    }
+}
+
+/// Also returns `true` if the repository is new. restic never initialises an existing repository again.
+async fn open_or_create(restic: &Restic) -> anyhow::Result<(Config, bool)> {
+    let not_opened = match restic.query(&["cat", "config"]).await {
+        Ok(config) => return Ok((config, false)),
+        Err(error) => error,
+    };
+
+    // Before version 0.17, restic has the same exit code for a missing repository and for a wrong password.
+    if let Err(not_created) = restic.run(&["init"], &[], QUICK).await {
+        bail!("{not_opened}\nA new repository cannot be created there either: {not_created}");
+    }
+    Ok((restic.query(&["cat", "config"]).await?, true))
+}
+
+async fn current_key(restic: &Restic) -> anyhow::Result<String> {
+    let keys: Vec<Key> = restic.query(&["key", "list"]).await?;
+    keys.into_iter().find(|key| key.current).map(|key| key.id).context("restic has not listed the key in use")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(repository: &str) -> AddTarget {
+        AddTarget { name: "a".into(), repository: repository.into(), password: "b".into(), ..AddTarget::default() }
+    }
+
+    #[test]
+    fn repositories_are_below_the_location() {
+        for (location, expected) in [
+            ("/mnt/backups", "/mnt/backups/cluster"),
+            ("rest:https://host/", "rest:https://host/cluster"),
+            ("b2:bucket", "b2:bucket:cluster"),
+            ("b2:bucket:shop", "b2:bucket:shop/cluster"),
+            ("sftp:me@host:", "sftp:me@host:cluster"),
+        ] {
+            assert_eq!(Target::parse(request(location)).unwrap().repository(None).location, expected);
+        }
+    }
+
+    #[test]
+    fn shown_location_has_no_password() {
+        assert_eq!(Target::parse(request("rest:http://me:pw@host/")).unwrap().location(), "rest:http://me:***@host/");
+        assert_eq!(Target::parse(request("rclone::ftp,pass=pw:a")).unwrap().location(), "rclone::ftp,***");
+    }
+
+    #[test]
+    fn ambiguous_targets_are_rejected() {
+        let env = [("RESTIC_PASSWORD_FILE".to_owned(), "/a".to_owned())].into();
+        for request in [request("backups"), request("local:backups"), request(""), AddTarget { env, ..request("/a") }] {
+            assert!(Target::parse(request).is_err());
+        }
+    }
+}

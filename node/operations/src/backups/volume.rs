@@ -1,0 +1,141 @@
+//! Captures a volume of this node for a backup, and restores a backup into a volume on any node.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, bail, ensure};
+use futures::{StreamExt, TryStreamExt};
+use serde::{Deserialize, Serialize};
+use shoal_api::snapshot::SnapshotReport;
+use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::{Command, NodeId, Views};
+use shoal_engine::tasks::{StorageRequest, VolumeRequest};
+use shoal_engine::volumes::inventory::{InventoryRequest, StoredCopy};
+use shoal_engine::volumes::users;
+
+use super::BackupAccess;
+use super::catalog::Backup;
+use super::repository::Contents;
+use super::restic::Restic;
+use crate::describe::names::{node_name, service_of};
+use crate::volumes::hold::Hold;
+use crate::volumes::inventories::{self, is_up};
+use crate::volumes::transfer::{self, TransferError};
+
+/// The manifest of a volume's backup.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Manifest {
+    labels: BTreeMap<String, String>,
+}
+
+/// Takes a consistent snapshot. The tasks have resumed when this returns.
+pub(super) async fn capture(node: &BackupAccess, name: &VolumeName, pause_ms: Option<u64>) -> anyhow::Result<Contents> {
+    let volume = node.volumes.volumes.find(name).context("the volume's directory is missing on its node")?;
+    let manifest = serde_json::to_vec(&Manifest { labels: volume.about.labels })?;
+
+    let request = VolumeRequest::Snapshot { name: name.clone(), pause_ms };
+    let mut archive = transfer::output(transfer::open(node.cluster(), node.cluster().about.id, request).await?).boxed();
+    let report: SnapshotReport = serde_json::from_slice(&archive.try_next().await?.unwrap_or_default())?;
+    ensure!(
+        report.consistent,
+        "tasks write to the volume, and its file system cannot clone it quickly: run `shoal backup schedule --pause \
+         {name}` to pause them while the volume is copied"
+    );
+    Ok(Contents { archive, manifest, paused_ms: report.paused_ms, omissions: Vec::new() })
+}
+
+/// A volume that may be replaced by a backup.
+pub(super) struct Destination {
+    pub(super) name: VolumeName,
+    pub(super) at: NodeId,
+    /// The volume's node at the time of the check.
+    holder: Option<NodeId>,
+    force: bool,
+}
+
+impl Destination {
+    /// Checks that the node `at` can take the volume, and that no data is replaced without `force`.
+    pub(super) async fn check(node: &BackupAccess, name: &VolumeName, at: NodeId, force: bool) -> anyhow::Result<Self> {
+        let views = node.cluster().views();
+        let holder = views.volumes.get(name).copied();
+        if !force && let Some(warning) = node.cluster().staleness() {
+            bail!("{warning}, and volume {name} may have newer data elsewhere: use --force to restore it anyway");
+        }
+
+        let copy = copy_on(node, name, at).await?;
+        ensure!(
+            !copy.is_local,
+            "node {} has a local volume {name}, which is not the cluster's volume: use --node or --name",
+            node_name(&views, &at)
+        );
+        if force {
+            return Ok(Self { name: name.clone(), at, holder, force });
+        }
+
+        let advice = "use --force to replace it, or --name to restore the backup as another volume";
+        if let Some(holder) = holder.filter(|holder| !views.removed.contains_key(holder)) {
+            let place = format!("volume {name} is on node {}", node_name(&views, &holder));
+            ensure!(is_up(&views, &holder), "{place}, which is not up and may have newer data: {advice}");
+            ensure!(!copy_on(node, name, holder).await?.has_contents, "{place} and may have newer data: {advice}");
+        }
+        ensure!(!copy.has_contents, "node {} has a copy of volume {name}: {advice}", node_name(&views, &at));
+        Ok(Self { name: name.clone(), at, holder, force })
+    }
+
+    /// Stops the volume's tasks, replaces its contents atomically, and then records its location.
+    pub(super) async fn restore(&self, node: &BackupAccess, restic: &Restic, backup: &Backup) -> anyhow::Result<()> {
+        let cluster = node.cluster();
+        let manifest: Manifest = restic.manifest(backup).await?;
+
+        // Dropping the hold starts the tasks again.
+        let mut hold = None;
+        if let Some(holder) = self.holder.filter(|holder| is_up(&cluster.views(), holder)) {
+            hold.insert(Hold::begin(cluster, holder, [self.name.clone()].into()).await?).stopped().await?;
+            // The tasks may have written their first data since the check.
+            Self::check(node, &self.name, self.at, self.force).await?;
+        }
+
+        let request = VolumeRequest::Import { name: self.name.clone(), replace: self.force };
+        let session = transfer::open(cluster, self.at, request).await?;
+        transfer::send(session, restic.archive(backup)?, || self.check_idle(&cluster.views())).await?;
+        let request = StorageRequest::Label { name: self.name.clone(), labels: manifest.labels };
+        transfer::finish((cluster.task_router)(self.at).storage(request).await?).await?;
+
+        if self.holder == Some(self.at) {
+            if let Some(hold) = hold {
+                hold.cancel().await;
+            }
+            return Ok(());
+        }
+
+        self.check_idle(&cluster.views())?;
+        if let Some(hold) = &mut hold {
+            hold.commit().await?;
+        }
+        cluster.apply(Command::PlaceVolume { name: self.name.clone(), node: self.at }).await?;
+        if let Some(hold) = hold {
+            hold.complete().await?;
+        }
+        Ok(())
+    }
+
+    /// The transfer can take long enough for a lost node to return, or for another operator to move the volume.
+    fn check_idle(&self, views: &Views) -> Result<(), TransferError> {
+        let tasks = users::live_tasks(views, &self.name);
+        if views.volumes.get(&self.name) != self.holder.as_ref()
+            || tasks.iter().any(|task| service_of(views, task).is_some())
+        {
+            let reason = "the volume was moved or a task has started to use it meanwhile: run the command again";
+            return Err(std::io::Error::other(reason).into());
+        }
+        Ok(())
+    }
+}
+
+async fn copy_on(node: &BackupAccess, name: &VolumeName, at: NodeId) -> anyhow::Result<StoredCopy> {
+    let request = InventoryRequest { names: [name.clone()].into(), ..InventoryRequest::default() };
+    let inventory = inventories::of(&node.volumes, at, request).await;
+    let inventory =
+        inventory.with_context(|| format!("cannot use node {}", node_name(&node.cluster().views(), &at)))?;
+    Ok(inventory.volumes.get(name).cloned().unwrap_or_default())
+}

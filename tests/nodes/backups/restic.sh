@@ -1,0 +1,16 @@
+#!/bin/sh
+# Runs restic. The file `fault` next to this script can make it stall or truncate the transfer of an archive.
+folder=$(dirname "$0")
+stall() {
+    head -c 1000000
+    : > "$folder/stalled"
+    while [ -s "$folder/fault" ]; do sleep 0.1; done
+    cat
+}
+
+case "$(cat "$folder/fault" 2> /dev/null) $*" in
+    truncate*' backup '*/archive.tar*) head -c 1000000 | real-restic "$@" ;;
+    stall*' backup '*/archive.tar*) stall | real-restic "$@" ;;
+    stall*' dump '*/archive.tar) real-restic "$@" | stall ;;
+    *) exec real-restic "$@" ;;
+esac
