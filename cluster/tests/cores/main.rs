@@ -4,6 +4,7 @@
 
 mod agreement;
 mod authority;
+mod backups;
 mod canaries;
 mod certificate_keys;
 mod cluster;

@@ -6,7 +6,9 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use shoal_api::escape::short_line;
 use shoal_api::timestamp::now_ms;
-use shoal_cluster::intent::model::backups::{BackupFailure, BackupResult, BackupSchedule, BackupSpec, BackupSuccess};
+use shoal_cluster::intent::model::backups::{
+    BackupFailure, BackupResult, BackupSchedule, BackupSpec, BackupSuccess, Retention,
+};
 use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::intent::model::volume::Identity;
 use shoal_cluster::io::BackupCommand;
@@ -165,8 +167,14 @@ impl Run {
         if let Some(newer) = catalog.successor_of(&self.origin) {
             bail!("this copy is outdated, because node {} has taken over the volume", newer.origin.node);
         }
+
+        // A failed run can have saved the cluster's state without an image. That must not displace complete backups.
+        let mut keep = self.spec.keep;
+        if self.spec.volume.is_none() && keep != Retention::default() {
+            keep.last = u32::MAX;
+        }
         if self.result.failure.is_some()
-            && let Err(error) = self.restic.make_room(&catalog, &self.origin, self.spec.keep).await
+            && let Err(error) = self.restic.make_room(&catalog, &self.origin, keep).await
         {
             tracing::info!(%error, "cannot clean up the repository after a failed backup");
         }

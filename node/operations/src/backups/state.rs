@@ -40,6 +40,8 @@ struct State {
     services: Vec<SavedService>,
     volumes: BTreeMap<VolumeName, SavedVolume>,
     images: Vec<SavedImage>,
+    /// Describes the images that could not be included.
+    omissions: Vec<String>,
     settings: Settings,
     targets: Vec<Target>,
     schedules: Vec<Encoded<BackupSchedule>>,
@@ -75,9 +77,10 @@ pub(super) async fn capture(node: &BackupAccess) -> anyhow::Result<Contents> {
     let used = state.services.iter().map(|service| service.spec.0.task.image.clone()).collect();
     let collected = images::collect(node, &views, used).await;
     state.images = collected.images;
+    state.omissions = collected.omissions;
 
     let manifest = serde_json::to_vec(&state)?;
-    Ok(Contents { archive: collected.archive, manifest, paused_ms: 0, omissions: collected.omissions })
+    Ok(Contents { archive: collected.archive, manifest, paused_ms: 0, omissions: state.omissions })
 }
 
 impl State {

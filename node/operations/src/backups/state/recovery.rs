@@ -62,6 +62,9 @@ pub(in crate::backups) async fn run(
     let state: State = restic.manifest(backup).await?;
     images::restore(node, &state.images, restic.archive(backup)?).await.context("cannot restore the images")?;
     progress.step(format!("Restored {} image(s)", state.images.len()));
+    for omission in &state.omissions {
+        progress.warn(format!("the backup lacks {omission}: load it with `shoal image load`"));
+    }
 
     let views = node.cluster().views();
     let usable = views.listed().filter(|member| waits::state_of(&views, &member.id).is_none());

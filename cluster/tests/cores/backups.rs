@@ -1,0 +1,99 @@
+//! Tests who gets the credentials of a backup schedule, and who can record its results.
+
+use std::time::Duration;
+
+use shoal_cluster::intent::model::backups::{BackupResult, BackupSpec, Retention};
+use shoal_cluster::intent::model::object::ObjectName;
+use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::io::BackupCommand;
+use shoal_cluster::signer::HashSigner;
+use shoal_cluster::signer::vault::Plain;
+use shoal_cluster::wire::extension::FORMAT;
+use shoal_cluster::{Command, CommandError, ObjectId, TrustCommand};
+
+use crate::support::{World, node_id};
+
+fn target() -> ObjectName {
+    ObjectName::new("offsite").unwrap()
+}
+
+fn add_target() -> Command {
+    Command::Backup(BackupCommand::WriteTarget { name: target(), location: "/a".into(), credentials: Plain(vec![1]) })
+}
+
+fn apply(world: &mut World, number: usize, command: Command) {
+    world.apply(number, command).unwrap();
+    world.run(Duration::from_secs(10));
+}
+
+fn place(world: &mut World, number: usize) {
+    apply(world, 0, Command::PlaceVolume { name: VolumeName::new("data").unwrap(), node: node_id(number) });
+}
+
+/// Returns a manager and two workers, and the schedule of a volume on the first worker.
+fn scheduled() -> (World, ObjectId) {
+    let mut world = World::tuned(3, |config| config.meta.wire_version = FORMAT);
+    world.run(Duration::from_secs(10));
+    for worker in [1, 2] {
+        apply(&mut world, 0, Command::Trust(TrustCommand::Demote(node_id(worker))));
+    }
+    place(&mut world, 1);
+    apply(&mut world, 0, add_target());
+
+    let spec = BackupSpec {
+        target: target(),
+        volume: VolumeName::new("data").ok(),
+        cron: "@daily".into(),
+        timezone: None,
+        keep: Retention::default(),
+        pause_ms: None,
+    };
+    apply(&mut world, 0, Command::Backup(BackupCommand::WriteSchedule { spec, credentials: Plain(vec![2]) }));
+    let id = world.views(0).backups.schedules.iter().next().unwrap().id;
+    (world, id)
+}
+
+fn readers(world: &mut World, id: ObjectId) -> [bool; 3] {
+    [0, 1, 2].map(|number| world.views(number).encrypted.open(&id, &node_id(number), &HashSigner::Manager).is_some())
+}
+
+#[test]
+fn credentials_follow_the_volume() {
+    let (mut world, id) = scheduled();
+    assert_eq!(readers(&mut world, id), [true, true, false]);
+
+    place(&mut world, 2);
+    assert_eq!(readers(&mut world, id), [true, false, true]);
+
+    apply(&mut world, 0, Command::Backup(BackupCommand::RemoveTarget(target())));
+    assert_eq!(readers(&mut world, id), [false; 3]);
+}
+
+#[test]
+fn worker_records_its_own_results_without_a_manager() {
+    let (mut world, id) = scheduled();
+    world.crash(0);
+    assert_eq!(world.apply(1, Command::Backup(BackupCommand::RemoveSchedule(id))), Err(CommandError::NotManager));
+
+    let result = BackupResult {
+        schedule: id,
+        node: node_id(2),
+        run: 1,
+        requests: 1,
+        started_ms: 0,
+        ended_ms: None,
+        success: None,
+        failure: None,
+        cleanup_failure: None,
+    };
+    apply(&mut world, 1, Command::Backup(BackupCommand::Record(result)));
+    world.run_until("the result arrives", |world| !world.views(2).backups.results.is_empty());
+    assert!(world.views(2).backups.results.iter().map(|result| result.node).eq([node_id(1)]));
+}
+
+#[test]
+fn backups_need_format_16() {
+    let mut world = World::tuned(2, |config| config.meta.wire_version = 15);
+    world.run(Duration::from_secs(10));
+    assert!(matches!(world.apply(0, add_target()), Err(CommandError::FormatBehind { .. })));
+}
