@@ -119,6 +119,13 @@ deploy_key_stays_in_its_stack() {
     fails 'only gives access to the API' ssh ci id
     prints 'key:ci.*failed (403)' admin audit
 
+    # The manager tries out the templates of a service that reloads its files, but only after the access check.
+    echo '{{secret "missing"}}' >template.txt
+    sed 's/^configs:.*/configs: {settings: {name: shop_template, file: template.txt, template_driver: golang}}/
+        s/^secrets:.*/secrets: {token: {external: true, name: shop_eu_token}}/
+        s/stop_signal:.*/labels: {shoal.reload-signal: "0"}/' shop.yaml >template.yaml
+    fails 'access denied.*shop_eu_token' ci stack deploy --detach -c template.yaml shop
+
     mkdir context
     echo 'FROM 127.0.0.1:9/shop_eu:1' >context/Dockerfile
     fails allow-build ci build -t shop-web context

@@ -22,7 +22,7 @@ const AUTOMATIC_PORTS: Range<u16> = CHOSEN_FIRST..CHOSEN_FIRST + CHOSEN_COUNT;
 
 type Checked<T = ()> = Result<T, ApplyError>;
 
-pub(super) fn check(ownership: &Ownership, command: &Command) -> Checked {
+pub(super) fn check(ownership: &Ownership<'_>, command: &Command) -> Checked {
     match command {
         Command::InDeployment { deployment, command } => {
             check_stack(ownership, deployment)?;
@@ -62,18 +62,18 @@ pub(super) fn check(ownership: &Ownership, command: &Command) -> Checked {
     }
 }
 
-fn check_stack(ownership: &Ownership, deployment: &Deployment) -> Checked {
+fn check_stack(ownership: &Ownership<'_>, deployment: &Deployment) -> Checked {
     if !ownership.scope.stacks.contains(&deployment.stack) {
         return deny(format!("stack {} is not one of your stacks ({})", deployment.stack, stacks(ownership)));
     }
     Ok(())
 }
 
-fn stacks(ownership: &Ownership) -> String {
+fn stacks(ownership: &Ownership<'_>) -> String {
     ownership.scope.stacks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-fn check_own(ownership: &Ownership, noun: &str, name: &str, labels: &BTreeMap<String, String>) -> Checked {
+fn check_own(ownership: &Ownership<'_>, noun: &str, name: &str, labels: &BTreeMap<String, String>) -> Checked {
     if !ownership.has_object(labels) {
         let stacks = stacks(ownership);
         return deny(format!("{noun} {name} is not in one of your stacks ({stacks}): see its label {STACK_LABEL}"));
@@ -81,7 +81,7 @@ fn check_own(ownership: &Ownership, noun: &str, name: &str, labels: &BTreeMap<St
     Ok(())
 }
 
-fn check_new(ownership: &Ownership, noun: &str, name: &str, labels: &BTreeMap<String, String>) -> Checked {
+fn check_new(ownership: &Ownership<'_>, noun: &str, name: &str, labels: &BTreeMap<String, String>) -> Checked {
     check_own(ownership, noun, name, labels)?;
     if ownership.has_name(name, &['_']) {
         return Ok(());
@@ -118,7 +118,7 @@ fn service_at<'a>(ownership: &Ownership<'a>, id: &ServiceId, index: u64) -> Chec
 }
 
 /// Checks that a service may get this spec.
-fn check_spec(ownership: &Ownership, current: Option<&Service>, spec: &ServiceSpec) -> Checked {
+fn check_spec(ownership: &Ownership<'_>, current: Option<&Service>, spec: &ServiceSpec) -> Checked {
     let name = spec.name.as_str();
     let Some(service) = current else {
         check_new(ownership, "service", name, &spec.labels)?;
@@ -153,7 +153,7 @@ fn check_spec(ownership: &Ownership, current: Option<&Service>, spec: &ServiceSp
     Ok(())
 }
 
-fn check_privileges(ownership: &Ownership, before: Option<&ServiceSpec>, spec: &ServiceSpec) -> Checked {
+fn check_privileges(ownership: &Ownership<'_>, before: Option<&ServiceSpec>, spec: &ServiceSpec) -> Checked {
     let old = before.map(|before| privileges::of(ownership, before)).unwrap_or_default();
     let new = privileges::of(ownership, spec);
 
@@ -199,7 +199,7 @@ fn runs_the_same(before: &ServiceSpec, after: &ServiceSpec) -> bool {
         && after.placement.constraints == before.placement.constraints
 }
 
-fn check_rollback(ownership: &Ownership, service: &Service, to: Option<u64>) -> Checked {
+fn check_rollback(ownership: &Ownership<'_>, service: &Service, to: Option<u64>) -> Checked {
     let mut targets = Vec::new();
     if let Some(version) = to {
         targets.extend(service.history.iter().filter(|kept| kept.version == version));
@@ -213,7 +213,7 @@ fn check_rollback(ownership: &Ownership, service: &Service, to: Option<u64>) -> 
     targets.into_iter().try_for_each(|kept| check_spec(ownership, Some(service), &kept.spec))
 }
 
-fn check_stack_rollback(ownership: &Ownership, deployment: &Deployment) -> Checked {
+fn check_stack_rollback(ownership: &Ownership<'_>, deployment: &Deployment) -> Checked {
     check_stack(ownership, deployment)?;
     let changes = ownership.views.deployments.reversible(deployment, &ownership.views.encrypted);
 
@@ -256,7 +256,12 @@ fn find_data<'a>(ownership: &Ownership<'a>, kind: DataKind, id: &ObjectId) -> Ch
     found.ok_or_else(|| CommandError::NoSuchObject { what: kind.word(), name: id.to_string() }.into())
 }
 
-fn check_relabel(ownership: &Ownership, kind: DataKind, id: &ObjectId, labels: &BTreeMap<String, String>) -> Checked {
+fn check_relabel(
+    ownership: &Ownership<'_>,
+    kind: DataKind,
+    id: &ObjectId,
+    labels: &BTreeMap<String, String>,
+) -> Checked {
     let data = find_data(ownership, kind, id)?;
     for labels_of_version in [&data.labels, labels] {
         check_own(ownership, kind.word(), data.name.as_str(), labels_of_version)?;
@@ -268,7 +273,7 @@ fn check_relabel(ownership: &Ownership, kind: DataKind, id: &ObjectId, labels: &
     Ok(())
 }
 
-fn check_replaceable(ownership: &Ownership, kind: DataKind, data: &Data) -> Checked {
+fn check_replaceable(ownership: &Ownership<'_>, kind: DataKind, data: &Data) -> Checked {
     check_own(ownership, kind.word(), data.name.as_str(), &data.labels)?;
     check_plain_labels(&data.labels)?;
 

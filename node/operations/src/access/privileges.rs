@@ -101,7 +101,7 @@ pub(super) fn reason_for_lock(spec: &ServiceSpec) -> Option<String> {
 }
 
 /// Returns all settings of a spec that the key cannot choose freely.
-pub(super) fn of(ownership: &Ownership, spec: &ServiceSpec) -> BTreeSet<Privilege> {
+pub(super) fn of(ownership: &Ownership<'_>, spec: &ServiceSpec) -> BTreeSet<Privilege> {
     let mut found = Privileges::of_settings(spec);
     if spec.https_routes().is_ok_and(|routes| routes.iter().all(|(route, _)| ownership.has_host(&route.host))) {
         found.0.retain(|privilege| privilege.class != Class::Route);
@@ -256,7 +256,7 @@ impl Privileges {
         }
     }
 
-    fn add_networks(&mut self, ownership: &Ownership, spec: &ServiceSpec) {
+    fn add_networks(&mut self, ownership: &Ownership<'_>, spec: &ServiceSpec) {
         if spec.networks.is_empty() {
             self.add(Class::Shared, format!("the shared network {BUILT_IN}"), &());
         }
@@ -275,7 +275,7 @@ impl Privileges {
         }
     }
 
-    fn add_ports(&mut self, ownership: &Ownership, endpoint: &Endpoint) {
+    fn add_ports(&mut self, ownership: &Ownership<'_>, endpoint: &Endpoint) {
         let Endpoint { ports, mode: _ } = endpoint;
         for Port { published, protocol, target, mode, name: _ } in ports {
             if !ownership.scope.ports.contains(published) {
@@ -284,7 +284,7 @@ impl Privileges {
         }
     }
 
-    fn add_files(&mut self, ownership: &Ownership, files: &[FileMount]) {
+    fn add_files(&mut self, ownership: &Ownership<'_>, files: &[FileMount]) {
         for FileMount { kind, id, name, target: _, uid: _, gid: _, mode: _ } in files {
             if !ownership.views.data(*kind).values().any(|data| data.id == *id && ownership.has_data(data)) {
                 self.add(Class::Shared, format!("the {} {name}", kind.word()), id);
@@ -292,7 +292,7 @@ impl Privileges {
         }
     }
 
-    fn add_volumes(&mut self, ownership: &Ownership, options: &ContainerOptions) {
+    fn add_volumes(&mut self, ownership: &Ownership<'_>, options: &ContainerOptions) {
         for mount in &options.mounts {
             if let MountSource::Volume { name: Some(name), no_copy: _, labels: _ } = &mount.source
                 && !has_volumes(ownership, options, name)
@@ -305,7 +305,7 @@ impl Privileges {
 }
 
 /// Returns `true` if all volumes that a name in a spec stands for belong to the key.
-fn has_volumes(ownership: &Ownership, options: &ContainerOptions, name: &VolumeName) -> bool {
+fn has_volumes(ownership: &Ownership<'_>, options: &ContainerOptions, name: &VolumeName) -> bool {
     let Some(template) = options.varying_template(name) else { return ownership.has_volume(name) };
 
     let mut prefix = String::new();

@@ -227,7 +227,7 @@ pub(crate) async fn replace(
     }
     // A deployment is checked when it updates each service, which may get more files.
     if !headers.contains_key(DEPLOYMENT_HEADER) {
-        super::reloads::check_contents(&cluster, id, &plain.0).await?;
+        super::reloads::check_contents(&cluster, kind, id, &plain.0).await?;
     }
 
     Ok(Json(cluster.apply(Command::UpdateData { kind, id, plain }).await?.into()))

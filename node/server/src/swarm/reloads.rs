@@ -1,17 +1,29 @@
 //! Rejects new contents that running tasks could not reload. Such a change has no rolling update that could fail.
+//!
+//! The error of a template can reveal the secrets that it reads, so the caller's permissions are checked first.
 
+use shoal_cluster::intent::model::object::DataKind;
 use shoal_cluster::intent::model::service::file::RELOAD_LABEL;
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
-use shoal_cluster::{ObjectId, ServiceId, Views};
+use shoal_cluster::signer::vault::Plain;
+use shoal_cluster::{Command, ObjectId, ServiceId, Views};
 use shoal_engine::executor::{render, template};
+use shoal_operations::access::Permissions;
 use shoal_operations::cluster::ClusterAccess;
 
 use crate::http::error::ApiError;
 use crate::http::trace;
 
 /// Checks all services that mount a secret or config which is about to get these bytes.
-pub(super) async fn check_contents(cluster: &ClusterAccess, id: ObjectId, bytes: &[u8]) -> Result<(), ApiError> {
+pub(super) async fn check_contents(
+    cluster: &ClusterAccess,
+    kind: DataKind,
+    id: ObjectId,
+    bytes: &[u8],
+) -> Result<(), ApiError> {
     let views = cluster.views();
+    Permissions::current().check_command(&views, &Command::UpdateData { kind, id, plain: Plain(Vec::new()) })?;
+
     let encrypted = &views.encrypted;
     for service in views.services.iter() {
         let task = &service.spec.task;
@@ -38,6 +50,9 @@ pub(super) async fn check_deployment(
 ) -> Result<(), ApiError> {
     let views = cluster.views();
     let Some(current) = views.services.iter().find(|service| service.id == id) else { return Ok(()) };
+    let command = Command::DeployService { id, version: current.index, spec: spec.clone() };
+    Permissions::current().check_command(&views, &command)?;
+
     let service = Service { spec: spec.clone(), ..Service::clone(current) };
     check(&views, &service, |file| Some(views.encrypted.open(file, &cluster.about.id, &*cluster.about.vault)?.0)).await
 }
