@@ -132,7 +132,7 @@ finish() {
         else
             echo "The node did not recover with its old binary either: see \`systemctl status shoal\` there." >&2
         fi
-        logger --tag shoal-upgrade --file "$work/log"
+        logger --tag shoal-upgrade --file "$work/log" 2>/dev/null
         cat "$work/log" >&3
     fi
     # If the old binary could not be put back, this directory has its only copy.
