@@ -35,6 +35,7 @@ pub(crate) fn tests() -> Vec<harness::Trial> {
 
 fn worker_backs_up_its_volume(site: &mut Site) -> Result<()> {
     site.shows("shoal plan --fail node2", "volume data has no backup")?;
+    site.dashboard_shows("what-if?fail=node2", "No backup")?;
     site.run(&format!("echo right | {ADD_TARGET}"))?;
     site.fails(MANAGER, "shoal backup schedule data", "restic is not installed on node node2")?;
     site.fails(MANAGER, "shoal backup schedule typo", "no volume typo")?;
@@ -44,6 +45,8 @@ fn worker_backs_up_its_volume(site: &mut Site) -> Result<()> {
     site.run("shoal backup schedule --cron @never --keep-last 1 --pause data")?;
     site.shows(LIST, "data node2 ok")?;
     site.shows("shoal plan --fail node2", "the last backup of volume data was")?;
+    site.dashboard_shows("volumes", "Up to date")?;
+    site.dashboard_shows("what-if?fail=node2", " ago</td>")?;
     site.fails(WORKER, "shoal backup snapshots data", "not a swarm manager")?;
     site.fails(MANAGER, "shoal backup restore data", "--force")
 }
@@ -112,7 +115,7 @@ fn lost_volume_is_restored_on_another_node(site: &mut Site) -> Result<()> {
 
 fn new_cluster_needs_only_the_password(site: &mut Site) -> Result<()> {
     site.run(
-        "shoal node update --label-add disk=fast node1
+        "shoal node update --label-add disk=fast --label-add shoal.ssh=root@127.0.0.1:9 node1
         shoal service create --detach --name migration --mode replicated-job 127.0.0.1:9/box:1 sh -c :
         shoal service create --name cache --update-monitor 100ms --constraint node.labels.disk==fast --secret key \
             --mount source=copy,target=/data 127.0.0.1:9/box:1
@@ -137,6 +140,7 @@ fn new_cluster_needs_only_the_password(site: &mut Site) -> Result<()> {
     let keys = site.on(SPARE, "shoal exec db cat /run/secrets/key; shoal exec cache cat /run/secrets/key")?;
     ensure!(keys == "good\nbad\n", "the services mount other versions of the secret: {keys}");
 
+    ensure!(!site.on(SPARE, "shoal node inspect node3")?.contains("shoal.ssh"), "it has the address of node1");
     let settings = site.on(SPARE, "shoal backup ls --format '{{.Name}}'; shoal alert ls --quiet")?;
     ensure!(settings == "(cluster)\ndata\n127.0.0.1\n", "{settings}");
     Ok(())

@@ -103,6 +103,14 @@ impl Site {
         })
     }
 
+    pub(super) fn dashboard_shows(&self, page: &str, text: &str) -> Result<()> {
+        let script = format!(
+            "link=$(shoal dashboard --no-open 2> /dev/null)
+            curl --silent --noproxy '*' --cookie '' $link ${{link%/login*}}/ ${{link%/login*}}/{page}"
+        );
+        self.shows(&script, text)
+    }
+
     pub(super) fn wait_for_worker(&self) -> Result<()> {
         self.shows("shoal node ls --format '{{.Hostname}} {{.Status}}'", "node2 Ready")?;
         until("the worker responds", || self.run("shoal status --json | grep '\"agreed\": *true'")).map(drop)

@@ -73,6 +73,10 @@ fn due(node: &BackupAccess, views: &Views) -> Vec<Run> {
     let now_ms = now_ms();
     let mut runs = Vec::new();
     for schedule in views.backups.schedules.iter() {
+        if !views.encrypted.opens(&schedule.id, &node.cluster().about.id) {
+            continue;
+        }
+
         let status = Status::of(views, schedule, now_ms);
         if status.runner() == Some(node.cluster().about.id)
             && !status.is_running()

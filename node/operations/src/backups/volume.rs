@@ -87,9 +87,14 @@ impl Destination {
         let cluster = node.cluster();
         let manifest: Manifest = restic.manifest(backup).await?;
 
-        // Dropping the hold starts the tasks again.
+        // Dropping the hold starts the tasks again. A hold rejects even stopped standalone containers, so it is taken
+        // only if it is needed.
         let mut hold = None;
-        if let Some(holder) = self.holder.filter(|holder| is_up(&cluster.views(), holder)) {
+        let has_services = !users::services(&cluster.views(), &self.name).is_empty();
+        if let Some(holder) = self.holder
+            && is_up(&cluster.views(), &holder)
+            && (has_services || holder != self.at)
+        {
             hold.insert(Hold::begin(cluster, holder, [self.name.clone()].into()).await?).stopped().await?;
             // The tasks may have written their first data since the check.
             Self::check(node, &self.name, self.at, self.force).await?;

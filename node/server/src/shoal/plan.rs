@@ -103,6 +103,9 @@ pub(crate) async fn why(State(cluster): State<ClusterAccess>, params: Params) ->
         explanation.push_str(&detail);
     }
 
+    if !runs {
+        explanation.push_str(&missing_data_note(&views, service, slot));
+    }
     if let Some(hint) = super::privileges::hint(&cluster, &views, service, slot).await {
         explanation.push_str("; ");
         explanation.push_str(&hint);
@@ -130,6 +133,19 @@ fn recovery_note(views: &Views, service: &Service, slot: u32) -> String {
         notes.push(backups::age_of_volume(views, &volume, now_ms()));
         let command = backups::restore_command(views, &volume, now_ms());
         notes.extend(command.map(|command| format!("if the data is lost, run `{command}`")));
+    }
+    notes.join("; ") + &missing_data_note(views, service, slot)
+}
+
+/// Returns a suffix with the age of the backup of each volume whose node cannot start the service, for example because
+/// the volume's directory is missing.
+fn missing_data_note(views: &Views, service: &Service, slot: u32) -> String {
+    let mut notes = vec![String::new()];
+    for volume in service.effective(views.verdict(&service.id)).1.container.volumes_of_slot(slot) {
+        let conditions = views.volumes.get(&volume).and_then(|holder| views.conditions.get(holder));
+        if conditions.into_iter().flatten().any(|condition| condition.blocks.contains(&service.id)) {
+            notes.push(backups::age_of_volume(views, &volume, now_ms()));
+        }
     }
     notes.join("; ")
 }

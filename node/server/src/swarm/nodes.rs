@@ -187,7 +187,7 @@ fn volumes_lost(views: &Views, node: &NodeId) -> Option<String> {
         format!(
             "these volumes are only on that node: {}.{wait} While the node is a member, `shoal volume move` moves a \
              volume elsewhere. After its machine has joined again, `shoal volume place` assigns a volume to it. \
-             `shoal volume import` restores a backup",
+             `shoal backup restore` or `shoal volume import` restores a backup",
             volumes.join(", ")
         )
     })

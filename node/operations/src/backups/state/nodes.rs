@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 use shoal_cluster::membership::member::Member;
 use shoal_cluster::{NodeId, Views};
 
+/// The label with a machine's SSH address, which must not pass to its replacement.
+const SSH_LABEL: &str = "shoal.ssh";
+
 #[derive(Serialize, Deserialize)]
 pub(super) struct SavedNode {
     pub(super) name: String,
@@ -15,11 +18,9 @@ pub(super) struct SavedNode {
 
 impl SavedNode {
     pub(super) fn of(views: &Views, member: &Member) -> Self {
-        Self {
-            name: member.meta.name.to_string(),
-            is_manager: views.is_manager(&member.id),
-            labels: views.nodes.get(&member.id).map(|node| node.spec.labels.clone()).unwrap_or_default(),
-        }
+        let mut labels = views.nodes.get(&member.id).map(|node| node.spec.labels.clone()).unwrap_or_default();
+        labels.remove(SSH_LABEL);
+        Self { name: member.meta.name.to_string(), is_manager: views.is_manager(&member.id), labels }
     }
 }
 

@@ -28,6 +28,7 @@ use crate::backups::volume::Destination;
 use crate::backups::{BackupAccess, images};
 use crate::describe::names::node_name;
 use crate::describe::waits;
+use crate::volumes::inventories::is_up;
 
 struct Recovery<'a> {
     node: &'a BackupAccess,
@@ -191,7 +192,12 @@ impl Recovery<'_> {
 
     async fn restore_volume(&self, name: &VolumeName, volume: &SavedVolume) -> anyhow::Result<()> {
         let views = self.node.cluster().views();
-        if views.volumes.contains_key(name) {
+        if let Some(holder) = views.volumes.get(name) {
+            ensure!(
+                is_up(&views, holder),
+                "its node {} is not up: start it, or run `shoal backup restore --force {name}`",
+                node_name(&views, holder)
+            );
             self.progress.step(format!("Kept the existing volume {name}"));
             return Ok(());
         }
