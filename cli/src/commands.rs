@@ -266,7 +266,7 @@ pub enum ClientCommand {
     /// Before `shoal up`, this command checks that the host has everything a node needs. In a cluster, it checks every
     /// node and the network between the nodes. It exits with status 1 if it finds a problem.
     #[command(after_help = examples::DOCTOR)]
-    Doctor,
+    Doctor(doctor::DoctorArgs),
     /// Show where tasks run, and which would move if nodes failed, joined or were drained.
     #[command(after_help = examples::PLAN)]
     Plan(plan::PlanArgs),
@@ -399,10 +399,12 @@ async fn execute(command: ClientCommand, selection: &TargetArgs) -> anyhow::Resu
         (ClientCommand::Version { format }, client) => {
             return version::run(format.as_deref(), client, &mut output).await;
         }
-        (ClientCommand::Doctor, Err(error)) if matches!(error.downcast_ref(), Some(ClientError::NotRunning(_))) => {
-            return host_check::run(&mut output);
+        (ClientCommand::Doctor(args), Err(error))
+            if matches!(error.downcast_ref(), Some(ClientError::NotRunning(_))) =>
+        {
+            return host_check::run(args.fix_firewall, &mut output);
         }
-        (ClientCommand::Doctor, Ok(client)) if ssh_host(&client).is_some() && client.info().await?.is_waiting() => {
+        (ClientCommand::Doctor(_), Ok(client)) if ssh_host(&client).is_some() && client.info().await?.is_waiting() => {
             anyhow::bail!("the node is not in a cluster: run `shoal doctor` on its host, or use `shoal node add`");
         }
         (_, client) => client?,
@@ -432,7 +434,7 @@ async fn execute(command: ClientCommand, selection: &TargetArgs) -> anyhow::Resu
         ClientCommand::Config(command) => data::run(ObjectKind::Config, command, &client, &mut output).await,
         ClientCommand::Cert(command) => cert::run(command, &client, &mut output).await,
         ClientCommand::Node(command) => node::run(command, &target, &client, &mut output).await,
-        ClientCommand::Doctor => doctor::run(&client, &mut output).await,
+        ClientCommand::Doctor(args) => doctor::run(&args, &client, &mut output).await,
         ClientCommand::Failover(command) => failover::run(command, &client, &mut output).await,
         ClientCommand::Conflicts(args) => conflicts::run(&args, &client, &mut output).await,
         ClientCommand::Plan(args) => plan::plan(args, &client, &mut output).await,

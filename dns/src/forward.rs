@@ -22,8 +22,12 @@ use tokio::time::timeout;
 
 use crate::Upstreams;
 
-/// The maximum number of resolvers used from a list, as in glibc.
-const UPSTREAMS_MAX: usize = 3;
+/// The maximum number of resolvers used from `resolv.conf`, as in glibc.
+const NAMESERVERS_MAX: usize = 3;
+/// The maximum number of resolvers for one query. Clients give up after 5 s, before the turn of any further resolver.
+const UPSTREAMS_MAX: usize = 16;
+/// The minimum time between two warnings about resolvers that do not respond.
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// If a resolver has not responded after this time, the next resolver is queried in parallel.
 const NEXT_AFTER: Duration = Duration::from_millis(300);
 /// How long the last responsive resolver is tried first. After that the configured order applies again, because the
@@ -87,6 +91,7 @@ pub(crate) struct Forwarder {
     preferred: Mutex<BTreeMap<List, (SocketAddr, Instant)>>,
     /// The resolvers of tasks whose service configures its own.
     clients: Mutex<BTreeMap<IpAddr, List>>,
+    last_warning: Mutex<Option<Instant>>,
 }
 
 impl Forwarder {
@@ -99,6 +104,7 @@ impl Forwarder {
             cached: Mutex::new(None),
             preferred: Mutex::default(),
             clients: Mutex::default(),
+            last_warning: Mutex::default(),
         }
     }
 
@@ -148,7 +154,12 @@ impl Forwarder {
             }
 
             match timeout(NEXT_AFTER, in_flight.next()).await {
-                Ok(None) => return error_response,
+                Ok(None) => {
+                    if error_response.is_none() {
+                        self.warn_about(&listed);
+                    }
+                    return error_response;
+                }
                 Ok(Some((_, Some(UpstreamReply { code: ResponseCode::ServFail | ResponseCode::Refused, bytes })))) => {
                     error_response = error_response.or(Some(bytes));
                 }
@@ -162,6 +173,18 @@ impl Forwarder {
                 }
                 Ok(Some((_, None))) | Err(_) => {}
             }
+        }
+    }
+
+    fn warn_about(&self, resolvers: &[SocketAddr]) {
+        let mut last_warning = self.last_warning.lock();
+        if last_warning.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
+            *last_warning = Some(Instant::now());
+            tracing::warn!(
+                ?resolvers,
+                "no upstream resolver answered a query for an external name: check /etc/resolv.conf, --upstream and \
+                 the container's --dns"
+            );
         }
     }
 
@@ -314,7 +337,7 @@ fn nameservers(text: &str) -> Vec<SocketAddr> {
         let link = link.parse().ok().or_else(|| nix::net::if_::if_nametoindex(link).ok())?;
         Some(SocketAddrV6::new(address.parse().ok()?, DNS_PORT, 0, link).into())
     };
-    text.lines().filter_map(address).take(UPSTREAMS_MAX).collect()
+    text.lines().filter_map(address).take(NAMESERVERS_MAX).collect()
 }
 
 #[cfg(test)]

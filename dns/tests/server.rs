@@ -358,6 +358,16 @@ async fn dead_upstream_is_skipped() {
 }
 
 #[tokio::test]
+async fn fourth_upstream_is_used() {
+    let (silent, _) = upstream(Duration::from_secs(600)).await;
+    let (working, _) = upstream(Duration::ZERO).await;
+    let (_server, address) = serve(vec![silent, silent, silent, working], Duration::from_secs(1)).await;
+
+    let answer = ask(address, &question("example.com.", RecordType::A)).await;
+    assert_eq!(answer.metadata.response_code, ResponseCode::NoError);
+}
+
+#[tokio::test]
 async fn server_never_forwards_to_itself() {
     let (address, _) = upstream(Duration::ZERO).await;
     let free = SocketAddr::new("127.0.0.2".parse().expect("address"), address.port());

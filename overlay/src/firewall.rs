@@ -4,12 +4,14 @@ mod batch;
 mod changes;
 mod cleanup;
 mod conntrack;
-mod foreign;
+pub(crate) mod foreign;
 pub(crate) mod load_balancer;
 pub(crate) mod local;
+pub mod managed;
 mod monitor;
 mod netlink;
 pub(crate) mod nft;
+pub(crate) mod probe;
 pub(crate) mod requirements;
 pub(crate) mod rules;
 #[cfg(test)]

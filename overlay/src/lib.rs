@@ -27,6 +27,7 @@ use shoal_cluster::plan::routes::Routes;
 use shoal_cluster::{NodeId, TaskId};
 use tokio::sync::watch;
 
+use crate::firewall::probe::Prober;
 use crate::firewall::worker::{Firewall, FirewallConfig};
 use crate::ingress::Ingress;
 use crate::link::tun::Tun;
@@ -44,11 +45,12 @@ pub use crate::error::OverlayError;
 pub use crate::firewall::load_balancer::{
     Backend, ForwardedPort, Phase, PublishedPort, SPARE_DNS_PORT, VirtualService, VirtualServices,
 };
+pub use crate::firewall::managed as host_firewall;
 pub use crate::firewall::requirements::{has_nft, outdated_software};
 pub use crate::firewall::rules::{Policy, ServicePolicy};
 pub use crate::ingress::{IngressState, session_rank};
-pub use crate::link::address_changes::AddressChanges;
 pub use crate::link::netlink::LinkError;
+pub use crate::link::notifications::AddressChanges;
 pub use crate::link::routing::HostNetworks;
 pub use crate::link::sysctl::has_ipv6;
 pub use crate::link::tun::TunError;
@@ -71,6 +73,7 @@ pub struct Overlay {
     relays: Arc<Relays>,
     links: Links,
     firewall: Firewall,
+    prober: Prober,
     ingress: Arc<Ingress>,
     data: DataThread,
     suspension: Arc<Suspension>,
@@ -91,9 +94,10 @@ impl Overlay {
             sockets[0].udp.local_addr().map_err(|source| TunnelError::Io { address: config.listen, source })?;
         let relays = Arc::clone(&sockets[0].relays);
 
-        let tun = Tun::inherit_or_open(config.inherited_interface, &config.interface)?;
-        let links = Links::start(config.interface.clone(), config.mtu, config.pool)?;
+        let tun = Arc::new(Tun::inherit_or_open(config.inherited_interface, &config.interface)?);
+        let links = Links::start(Arc::clone(&tun), config.interface.clone(), config.mtu, config.pool)?;
 
+        let prober = Prober::new(Arc::clone(&tun), config.pool, config.mtu);
         let counters = Arc::new(Counters::default());
         let monitor = Arc::new(HostMonitor::default());
         let identity = Identity {
@@ -124,7 +128,7 @@ impl Overlay {
             clients: Arc::clone(&ingress.clients),
         })?;
 
-        Ok(Self { listen, counters, monitor, relays, links, firewall, ingress, data, suspension })
+        Ok(Self { listen, counters, monitor, relays, links, firewall, prober, ingress, data, suspension })
     }
 
     /// Returns the tunnel's listen address, with the actual port if port 0 was configured.
@@ -215,7 +219,15 @@ impl Overlay {
 
     /// Returns the problems that block task traffic, each with advice on how to fix it.
     pub fn warnings(&self) -> Vec<String> {
-        [self.firewall.warnings(), self.links.warnings.get()].concat()
+        let mut warnings = [self.firewall.warnings(), self.links.warnings.get()].concat();
+        warnings.extend(self.ingress.clients.warning.clone());
+        warnings
+    }
+
+    /// Sends test packets through the host's firewalls, and returns a warning for each kind of traffic that they drop.
+    /// `containers` has the process of one container on each local network. This call blocks.
+    pub fn test_firewalls(&self, containers: Vec<i32>) -> Vec<String> {
+        self.firewall.own().map(|own| self.prober.run(own, containers)).unwrap_or_default()
     }
 
     /// Returns the peers whose tunnel and kernel have both stopped answering, or to which there is no path.

@@ -14,6 +14,7 @@ mod demo;
 mod deployments;
 mod disks;
 mod engine;
+mod host;
 mod https;
 mod logs;
 mod monitoring;
@@ -82,6 +83,7 @@ fn main() -> Result<ExitCode> {
         Suite::new("deployments", deployments::tests()),
         Suite::new("trust", trust::tests()),
         Suite::new("network", network::tests()),
+        Suite::new("host", host::tests()),
         Suite::new("clients", clients::tests()),
         Suite::new("dashboard", dashboard::tests()),
         Suite::new("monitoring", monitoring::tests()),

@@ -178,11 +178,13 @@ fn outsiders_cannot_route_to_tasks(network: &mut Network) -> Result<()> {
 
     outsider.shell(&format!("ip route replace 10.64.0.0/10 via {}", first.node.address))?;
     outsider.shell("ip -6 route replace fd00::/8 via 2001:db8::1")?;
+    // The node would restore a deleted table too quickly.
+    first.shell("nft 'add table inet shoal { flags dormant; }'")?;
     until("the routes reach the task without the rules", || {
-        first.shell("nft flush ruleset")?;
         fetches.iter().chain([&ask]).try_for_each(|line| outsider.shell(line).map(drop))
     })?;
 
+    first.shell("nft flush ruleset")?;
     until("the rules are back", || {
         ensure!(outsider.shell(&fetches[0]).is_err());
         Ok(())

@@ -569,7 +569,10 @@ Examples:
   shoal doctor && shoal up
 
   # Check all nodes of a running cluster and the network between them
-  shoal doctor";
+  shoal doctor
+
+  # Add the missing rules to ufw or firewalld on every node
+  shoal doctor --fix-firewall";
 
 pub(super) const PLAN: &str = "\
 Examples:

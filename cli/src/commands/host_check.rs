@@ -5,13 +5,13 @@ use std::process::ExitCode;
 use super::output::Output;
 
 #[cfg(not(feature = "node"))]
-pub(super) fn run(_: &mut Output) -> anyhow::Result<ExitCode> {
+pub(super) fn run(_: bool, _: &mut Output) -> anyhow::Result<ExitCode> {
     anyhow::bail!("this program contains only the client: select a cluster with -H or `shoal context use`")
 }
 
 /// Checks a host whose node is not running or is not in a cluster.
 #[cfg(feature = "node")]
-pub(super) fn run(output: &mut Output) -> anyhow::Result<ExitCode> {
+pub(super) fn run(fix_firewall: bool, output: &mut Output) -> anyhow::Result<ExitCode> {
     use std::path::Path;
     use std::process::Command;
 
@@ -43,6 +43,10 @@ pub(super) fn run(output: &mut Output) -> anyhow::Result<ExitCode> {
     if let Some(overlap) = HostNetworks::read(args.address_pool.unwrap_or_default(), &args.interface).overlap() {
         problems.push(format!("{overlap}: create the cluster with `shoal up --address-pool CIDR`"));
     }
+    // Only root can read the rules. Other users have already been told to use sudo.
+    if nix::unistd::geteuid().is_root() {
+        problems.extend(check_firewall(&args, fix_firewall, output)?);
+    }
 
     if problems.is_empty() {
         output.line("This host has everything that a node needs. Run `shoal up` to create a cluster.")?;
@@ -50,4 +54,28 @@ pub(super) fn run(output: &mut Output) -> anyhow::Result<ExitCode> {
     }
     output.lines(&problems)?;
     Ok(ExitCode::FAILURE)
+}
+
+/// Returns the problems with ufw and firewalld, after adding the missing rules if `fix` is set.
+#[cfg(feature = "node")]
+fn check_firewall(args: &shoal_node::UpArgs, fix: bool, output: &mut Output) -> anyhow::Result<Vec<String>> {
+    let needs = shoal_overlay::host_firewall::Needs {
+        cluster_port: args.listen.port(),
+        nodes: vec![args.listen.ip()],
+        interface: Some(args.interface.clone()),
+        ..Default::default()
+    };
+    if !fix {
+        return Ok(needs.findings());
+    }
+
+    let mut commands = Vec::new();
+    let applied = needs.apply(&mut commands);
+    for command in commands {
+        output.line(&format!("Ran {command}"))?;
+    }
+    Ok(match applied {
+        Ok(()) => Vec::new(),
+        Err(error) => vec![format!("cannot change the firewall: {:#}", anyhow::Error::new(error))],
+    })
 }

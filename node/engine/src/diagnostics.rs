@@ -2,3 +2,4 @@
 
 pub mod conditions;
 pub mod doctor;
+pub mod firewall;

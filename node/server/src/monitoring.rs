@@ -4,6 +4,7 @@ pub(crate) mod alerts;
 pub(crate) mod audit;
 pub(crate) mod canary;
 pub(crate) mod dashboard;
+pub(crate) mod firewall;
 pub(crate) mod metrics;
 pub(crate) mod problems;
 pub(crate) mod requests;

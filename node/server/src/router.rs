@@ -26,7 +26,7 @@ use crate::http::error::ApiError;
 use crate::http::version::{ApiVersion, split_version, version_text};
 use crate::http::{trace, unsupported};
 use crate::images::{self, distribution};
-use crate::monitoring::{alerts, audit, canary, dashboard, metrics, problems, requests, resources};
+use crate::monitoring::{alerts, audit, canary, dashboard, firewall, metrics, problems, requests, resources};
 use crate::networks;
 use crate::shoal::{
     backup, backups, ca, certificates, doctor, failover, grants, plan, port_forward, status, tokens, validate,
@@ -197,6 +197,7 @@ fn cluster_routes() -> Router<ApiState> {
         .route("/shoal/failover/delay", get(failover::delay).merge(post(failover::set_delay)))
         .route("/shoal/usage", get(status::usage))
         .route("/shoal/doctor", get(doctor::examine))
+        .route("/shoal/doctor/firewall", post(firewall::fix))
         .route("/shoal/conflicts", get(conflicts::list))
         .route("/shoal/plan", get(plan::plan))
         .route("/shoal/ports", get(ports::conditions))

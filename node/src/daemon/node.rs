@@ -95,6 +95,10 @@ pub(super) struct Shared {
 }
 
 impl Shared {
+    fn doctor(&self, transport: &Transport) -> Doctor {
+        Doctor::new(Arc::clone(&self.overlay), self.standalone.clone(), transport.clone(), self.views.clone())
+    }
+
     fn new(
         own: NodeId,
         views: watch::Receiver<Arc<Views>>,
@@ -195,7 +199,7 @@ impl Node {
         supervisor::spawn("seeds", Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
 
         // Start the driver.
-        let doctor = Doctor::new(Arc::clone(&shared.overlay), transport.clone(), views.clone());
+        let doctor = shared.doctor(&transport);
         let (symptom_sender, symptoms) = watch::channel(Symptoms::new());
         let inputs = Inputs {
             transport: listeners.events,
@@ -498,7 +502,7 @@ fn serve_tasks(
     let runtime = shared.runtime.clone();
     let health = Arc::clone(health);
     let volumes = Arc::clone(volumes);
-    let doctor = Doctor::new(Arc::clone(&shared.overlay), transport.clone(), shared.views.clone());
+    let doctor = shared.doctor(transport);
     let examine: tasks::Examine = Arc::new(move || doctor.examine());
     let local = tasks::LocalTasks::new(runtime, health, volumes, Arc::clone(&shared.log_archive), Some(examine));
     let local: Arc<dyn Tasks> = Arc::new(local.with_holds(holds).with_executor(executor));

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 
-use super::changes::{Changes, Element, Family, Field, RoundRobin, TABLE, Value, Verb};
+use super::changes::{Changes, Element, Family, Field, ROUND_ROBIN, RoundRobin, TABLE, Value, Verb};
 use super::netlink::{Netfilter, Request, attribute, find, nested, number, string};
 
 /// The table's name is attribute 1 of tables, chains, rules, element lists and objects.
@@ -80,8 +80,27 @@ pub(super) fn has_named_table(table: &str, family: Family) -> bool {
     Netfilter::open().and_then(|mut netfilter| netfilter.request(&request)).is_ok()
 }
 
-/// Returns the number of packets in each counter of the isolation table.
-pub(super) fn counters(netfilter: &mut Netfilter) -> io::Result<BTreeMap<String, u64>> {
+/// Counts the rules that `nft` has loaded into the tables with this name and these `NFPROTO_` families. If the number
+/// falls, another program has removed rules. Returns 0 if the kernel cannot list them.
+pub(super) fn count_rules(table: &str, families: &[libc::c_int]) -> usize {
+    let Ok(mut netfilter) = Netfilter::open() else { return 0 };
+
+    let mut count = 0;
+    for family in families {
+        let request = Request { family: *family as u8, ..request(table, libc::NFT_MSG_GETRULE, 0, Family::Inet, &[]) };
+        let listed = netfilter.dump(&request, |rule| {
+            let chain = find(rule, NFTA_RULE_CHAIN).unwrap_or_default();
+            count += usize::from(!chain.starts_with(ROUND_ROBIN.as_bytes()));
+        });
+        if listed.is_err() {
+            return 0;
+        }
+    }
+    count
+}
+
+/// Returns the number of packets in each counter of an `inet` table.
+pub(super) fn counters(table: &str, netfilter: &mut Netfilter) -> io::Result<BTreeMap<String, u64>> {
     let parse = |object: &[u8]| {
         let name = str::from_utf8(find(object, NFTA_OBJ_NAME)?).ok()?.trim_end_matches('\0');
         let packets = find(find(object, NFTA_OBJ_DATA)?, NFTA_COUNTER_PACKETS)?.try_into().ok()?;
@@ -90,7 +109,7 @@ pub(super) fn counters(netfilter: &mut Netfilter) -> io::Result<BTreeMap<String,
 
     let mut counters = BTreeMap::new();
     netfilter
-        .dump(&request(TABLE, libc::NFT_MSG_GETOBJ, 0, Family::Inet, &[]), |object| counters.extend(parse(object)))?;
+        .dump(&request(table, libc::NFT_MSG_GETOBJ, 0, Family::Inet, &[]), |object| counters.extend(parse(object)))?;
     Ok(counters)
 }
 

@@ -8,6 +8,8 @@ use std::net::IpAddr;
 
 /// The name of the tables for tasks.
 pub(super) const TABLE: &str = "shoal";
+/// The prefix of the names of [`RoundRobin`] chains.
+pub(super) const ROUND_ROBIN: &str = "round_robin_";
 
 /// The address family of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -197,6 +199,6 @@ impl fmt::Display for Chain {
 
 impl fmt::Display for RoundRobin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "round_robin_{}_{}", self.buckets, self.counter)
+        write!(f, "{ROUND_ROBIN}{}_{}", self.buckets, self.counter)
     }
 }

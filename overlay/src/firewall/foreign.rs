@@ -1,4 +1,4 @@
-//! Detects other firewalls on the host that drop task traffic, and suggests commands to allow it.
+//! Detects other firewalls on the host that drop our traffic, and suggests commands to allow it.
 //!
 //! An accept in our table is not final, because a packet still passes through the chains of all other tables. Our
 //! table therefore counts new connections before and after those chains. If many are lost, or no client reaches a
@@ -6,161 +6,263 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-const OURS: &str = "inet shoal";
-/// The hooks where task traffic can be dropped, each with a description of the affected traffic.
-const HOOKS: [(&str, &str); 2] = [("forward", "packets of tasks"), ("input", "DNS queries from tasks")];
-// Indexes into `HOOKS`.
-const FORWARD: usize = 0;
-const INPUT: usize = 1;
+use shoal_cluster::address::{Block, Pool, Protocol};
+
+use super::load_balancer::SPARE_DNS_PORT;
+use super::local::BRIDGE_GROUP;
+use super::managed::{FirewallError, Interfaces, Managed};
+use super::nft;
+use crate::link::netlink::{POOL_PREFIX_V6, pool_v6};
+
 /// The maximum number of published ports to warn about.
 const NAMED_MAX: usize = 8;
-/// For each hook, the counter of packets that arrived and the counter of packets that passed all chains.
-const COUNTERS: [[&str; 2]; 2] = [["forward_before", "forward_after"], ["names_before", "names_after"]];
 
-/// A summary of the host's nftables ruleset.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Listing {
-    /// For each hook, the chains that drop by default, each with a command that allows task traffic.
-    strict: [Vec<(String, String)>; 2],
-    /// The first such input chain, with a command that opens a port. `PORT` and `PROTOCOL` are placeholders.
-    input_filter: Option<(String, String)>,
+/// A kind of traffic that another firewall can drop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Traffic {
+    Tasks,
+    TaskDns,
+    Containers,
+    ContainerDns,
+}
+
+impl Traffic {
+    pub(super) const ALL: [Self; 4] = [Self::Tasks, Self::TaskDns, Self::Containers, Self::ContainerDns];
+
+    pub(super) fn hook(self) -> &'static str {
+        match self {
+            Self::Tasks | Self::Containers => "forward",
+            Self::TaskDns | Self::ContainerDns => "input",
+        }
+    }
+
+    /// Returns the names of the counters for the packets that arrived and for the packets that passed all chains.
+    pub(super) fn counters(self) -> [&'static str; 2] {
+        match self {
+            Self::Tasks => ["forward_before", "forward_after"],
+            Self::TaskDns => ["names_before", "names_after"],
+            Self::Containers => ["containers_before", "containers_after"],
+            Self::ContainerDns => ["container_names_before", "container_names_after"],
+        }
+    }
+
+    pub(super) fn counts(self, counters: &BTreeMap<String, u64>) -> [u64; 2] {
+        self.counters().map(|name| counters.get(name).copied().unwrap_or_default())
+    }
+
+    fn description(self) -> &'static str {
+        match self {
+            Self::Tasks => "packets of tasks",
+            Self::TaskDns => "DNS queries from tasks",
+            Self::Containers => "packets of standalone containers",
+            Self::ContainerDns => "DNS queries from standalone containers",
+        }
+    }
+}
+
+/// A base chain that drops packets by default.
+#[derive(Debug)]
+struct StrictChain {
+    /// The family and the name of the table.
+    table: String,
+    name: String,
+    hook: String,
+}
+
+impl StrictChain {
+    /// Returns the program that manages the chain, unless that is `nft`.
+    fn iptables(&self) -> Option<&'static str> {
+        match self.table.as_str() {
+            "ip filter" => Some("iptables"),
+            "ip6 filter" => Some("ip6tables"),
+            _ => None,
+        }
+    }
+
+    fn open_port_command(&self, protocol: &str, port: u16) -> String {
+        let Self { table, name, .. } = self;
+        match self.iptables() {
+            Some(program) => format!("{program} -I {name} -p {protocol} --dport {port} -j ACCEPT"),
+            None => format!("nft insert rule {table} {name} {protocol} dport {port} accept"),
+        }
+    }
+
+    fn description(&self) -> String {
+        format!("chain {} of table {}", self.name, self.table)
+    }
+}
+
+/// A summary of the host's other firewalls.
+#[derive(Debug, Default)]
+pub(super) struct Listing {
+    pub(super) managed: Vec<Managed>,
+    strict: Vec<StrictChain>,
+    /// The tables in which Docker Engine has a chain for the user's rules.
+    docker_tables: BTreeSet<String>,
+    /// The IPv4 and IPv6 networks of tasks.
+    pools: [String; 2],
+    interfaces: Interfaces,
 }
 
 impl Listing {
-    /// Parses a ruleset listing. `pools` are the IPv4 and IPv6 networks of tasks, in that order.
-    pub(crate) fn read(text: &str, pools: &[String; 2]) -> Self {
-        let mut listing = Self::default();
+    /// Lists the rules in the caller's network namespace. This call blocks.
+    pub(super) fn of_host(pool: Pool, own: &Block) -> Result<Self, FirewallError> {
+        let text = nft::ruleset()?;
+        let pools = [pool.to_string(), format!("{}/{POOL_PREFIX_V6}", pool_v6(own))];
+        Ok(Self {
+            managed: Managed::find(Some(&text))?,
+            interfaces: Interfaces::read(&[])?,
+            ..Self::read(&text, pools)
+        })
+    }
+
+    fn read(text: &str, pools: [String; 2]) -> Self {
+        let mut listing = Self { pools, ..Self::default() };
         let mut table = "";
-        let mut block = "";
+        let mut chain = "";
 
         for line in text.lines() {
             match line.split_whitespace().collect::<Vec<_>>()[..] {
                 ["table", ..] => table = line.trim_start_matches("table ").trim_end_matches(" {"),
-                ["chain", name, "{"] => block = name,
-                ["type", "filter", "hook", name, ..] if table != OURS => {
-                    let Some(hook) = HOOKS.iter().position(|(hook, _)| *hook == name) else { continue };
-                    // firewalld's chains end with a reject rule instead of having a drop policy.
-                    if line.ends_with("policy drop;") || table == "inet firewalld" {
-                        let command = allow_tasks_command(table, block, hook, pools, text);
-                        let chain = format!("chain {block} of table {table}");
-                        if hook == INPUT {
-                            listing
-                                .input_filter
-                                .get_or_insert_with(|| (chain.clone(), open_port_command(table, block, text)));
-                        }
-                        listing.strict[hook].push((chain, command));
-                    }
+                ["chain", "DOCKER-USER", "{"] => listing.docker_tables.extend([table.to_owned()]),
+                ["chain", name, "{"] => chain = name,
+                ["type", "filter", "hook", hook, .., "policy", "drop;"] => {
+                    listing.strict.push(StrictChain { table: table.into(), name: chain.into(), hook: hook.into() });
                 }
                 _ => {}
             }
         }
-
         listing
     }
 
-    /// Returns a warning for each blocked published port. `knocked` returns the listing of our `knocked` sets.
-    pub(crate) fn closed_ports(&self, knocked: impl FnOnce() -> String) -> Vec<String> {
-        let Some((chain, command)) = &self.input_filter else { return Vec::new() };
-        let knocked = knocked();
+    /// Returns a warning for each blocked published port. `knocked` is the listing of our `knocked` sets.
+    pub(super) fn closed_ports(&self, knocked: &str) -> Vec<String> {
         let words: Vec<&str> = knocked.split_whitespace().collect();
         let ports = words.windows(3).filter_map(|words| match *words {
             [protocol @ ("tcp" | "udp"), ".", port] => Some((port.parse::<u16>().ok()?, protocol)),
             _ => None,
         });
 
-        let warning = |(port, protocol): (u16, &str)| {
-            let command = command.replace("PORT", &port.to_string()).replace("PROTOCOL", protocol);
-            format!(
-                "another firewall of this host closes the published port {port}/{protocol} ({chain}): type `{command}`"
-            )
-        };
-
-        ports.collect::<BTreeSet<_>>().into_iter().take(NAMED_MAX).map(warning).collect()
+        let ports: BTreeSet<_> = ports.collect();
+        ports.into_iter().filter_map(|(port, protocol)| self.closed_port(protocol, port)).take(NAMED_MAX).collect()
     }
-}
 
-/// Tracks whether task traffic passes the other firewalls.
-#[derive(Debug, Default)]
-pub(crate) struct DropDetector {
-    /// The last values of [`COUNTERS`].
-    counts: [[u64; 2]; 2],
-    is_blocked: [bool; 2],
-}
-
-impl DropDetector {
-    /// Compares the counters with their previous values. Returns `true` if traffic is being dropped.
-    pub(crate) fn update(&mut self, counters: &BTreeMap<String, u64>) -> bool {
-        let counts = COUNTERS.map(|names| names.map(|name| counters.get(name).copied().unwrap_or_default()));
-        for (hook, [before, after]) in counts.into_iter().enumerate() {
-            let [last_before, last_after] = self.counts[hook];
-            let came = before.saturating_sub(last_before);
-            let passed = after.saturating_sub(last_after);
-            if came + passed > 0 {
-                // Allow for packets that are between the two counters when the counters are read.
-                self.is_blocked[hook] = passed == 0 || came > passed + passed / 8 + 2;
-            }
-        }
-
-        self.counts = counts;
-        self.is_blocked.contains(&true)
+    fn closed_port(&self, protocol: &str, port: u16) -> Option<String> {
+        let (cause, command) = if let Some(firewall) = self.managed.first() {
+            let protocol = if protocol == "tcp" { Protocol::Tcp } else { Protocol::Udp };
+            (firewall.name().to_owned(), firewall.open_port_command(protocol, port, &self.interfaces)?)
+        } else {
+            let chain = self.strict.iter().find(|chain| chain.hook == "input")?;
+            (chain.description(), chain.open_port_command(protocol, port))
+        };
+        Some(format!(
+            "another firewall of this host closes the published port {port}/{protocol} ({cause}): type `{command}`"
+        ))
     }
 
     /// Returns warnings about the dropped traffic, each with a command that fixes the problem.
-    pub(crate) fn warnings(&self, listing: &Listing) -> Vec<String> {
-        let mut warnings = Vec::new();
-        for (hook, (_, what)) in HOOKS.iter().enumerate() {
-            if !self.is_blocked[hook] {
-                continue;
-            }
+    pub(super) fn warnings(&self, blocked: &BTreeSet<Traffic>) -> Vec<String> {
+        let incomplete = self.managed.iter().find(|firewall| !firewall.allow_interfaces(&self.interfaces).is_empty());
 
-            let drops = format!("another firewall of this host drops {what}");
-            let strict = listing.strict[hook].iter();
-            warnings.extend(strict.clone().map(|(chain, command)| format!("{drops} ({chain}): type `{command}`")));
-            if strict.len() == 0 {
+        let mut warnings = Vec::new();
+        for traffic in blocked {
+            let drops = format!("another firewall of this host drops {}", traffic.description());
+            let strict: Vec<_> = self.strict.iter().filter(|chain| chain.hook == traffic.hook()).collect();
+
+            if let Some(firewall) = incomplete {
+                warnings.push(format!("{drops} ({}): type `shoal doctor --fix-firewall`", firewall.name()));
+            } else if strict.is_empty() {
                 warnings.push(format!("{drops}: `nft list ruleset` and `iptables-save` show which"));
+            } else {
+                for chain in strict {
+                    warnings.push(format!("{drops} ({}): type `{}`", chain.description(), self.allow(*traffic, chain)));
+                }
             }
         }
         warnings
     }
-}
 
-/// Returns the command that allows task traffic through a chain of another table.
-fn allow_tasks_command(table: &str, chain: &str, hook: usize, pools: &[String; 2], listing: &str) -> String {
-    let has = |chain: &str| listing.contains(&format!("\tchain {chain} {{"));
-    let family = table.split(' ').next().unwrap_or_default();
-    let [v4, v6] = pools;
-    let (program, word, pool) = if family == "ip6" { ("ip6tables", "ip6", v6) } else { ("iptables", "ip", v4) };
-    let is_forward = hook == FORWARD;
+    /// Returns the commands that allow traffic through a chain of another table.
+    fn allow(&self, traffic: Traffic, chain: &StrictChain) -> String {
+        let StrictChain { table, name, .. } = chain;
+        let is_dns = matches!(traffic, Traffic::TaskDns | Traffic::ContainerDns);
+        let name = if !is_dns && self.docker_tables.contains(table) { "DOCKER-USER" } else { name };
+        let port = if traffic == Traffic::TaskDns { 53 } else { SPARE_DNS_PORT };
 
-    if table == "inet firewalld" {
-        let trust = format!("firewall-cmd --permanent --zone=trusted --add-source={v4} --add-source={v6}");
-        return format!("{trust} && firewall-cmd --reload");
+        let mut rules = Vec::new();
+        for [from, to] in self.selectors(traffic, chain) {
+            rules.extend(match (is_dns, chain.iptables()) {
+                (false, _) => vec![from, to],
+                (true, Some(_)) => {
+                    vec![format!("{from} -p udp --dport {port}"), format!("{from} -p tcp --dport {port}")]
+                }
+                (true, None) => vec![format!("{from} th dport {port}")],
+            });
+        }
+
+        let commands = rules.iter().map(|rule| match chain.iptables() {
+            Some(program) => format!("{program} -I {name} {rule} -j ACCEPT"),
+            None => format!("nft insert rule {table} {name} {rule} accept"),
+        });
+        commands.collect::<Vec<_>>().join(" && ")
     }
 
-    let chain = if is_forward && has("DOCKER-USER") { "DOCKER-USER" } else { chain };
-    let rule = |option: &str, field: &str| match table.ends_with(" filter") && family != "inet" {
-        true if is_forward => format!("{program} -I {chain} {option} {pool} -j ACCEPT"),
-        true => format!("{program} -I {chain} {option} {pool} -p udp --dport 53 -j ACCEPT"),
-        false if is_forward => format!("nft insert rule {table} {chain} {word} {field} {pool} accept"),
-        false => format!("nft insert rule {table} {chain} {word} {field} {pool} udp dport 53 accept"),
-    };
+    /// Returns the matches for packets from and to tasks or containers, in the syntax of the chain's program.
+    fn selectors(&self, traffic: Traffic, chain: &StrictChain) -> Vec<[String; 2]> {
+        if matches!(traffic, Traffic::Containers | Traffic::ContainerDns) {
+            let words = if chain.iptables().is_some() {
+                ["-m devgroup --src-group", "-m devgroup --dst-group"]
+            } else {
+                ["iifgroup", "oifgroup"]
+            };
+            return vec![words.map(|word| format!("{word} {BRIDGE_GROUP}"))];
+        }
 
-    match is_forward {
-        true if has("ufw-before-forward") => format!("ufw route allow from {pool} && ufw route allow to {pool}"),
-        true => format!("{} && {}", rule("-s", "saddr"), rule("-d", "daddr")),
-        false if has("ufw-before-input") => format!("ufw allow proto udp from {pool} to any port 53"),
-        false => rule("-s", "saddr"),
+        let mut selectors = Vec::new();
+        let table_family = chain.table.split(' ').next().unwrap_or_default();
+        for (family, pool) in ["ip", "ip6"].into_iter().zip(&self.pools) {
+            if table_family == family && chain.iptables().is_some() {
+                selectors.push([format!("-s {pool}"), format!("-d {pool}")]);
+            } else if table_family == family || !matches!(table_family, "ip" | "ip6") {
+                selectors.push([format!("{family} saddr {pool}"), format!("{family} daddr {pool}")]);
+            }
+        }
+        selectors
     }
 }
 
-/// Returns the command that opens a port in a chain of another table, with `PORT` and `PROTOCOL` as placeholders.
-fn open_port_command(table: &str, chain: &str, listing: &str) -> String {
-    match table {
-        "inet firewalld" => "firewall-cmd --permanent --add-port=PORT/PROTOCOL && firewall-cmd --reload".to_owned(),
-        _ if listing.contains("\tchain ufw-before-input {") => "ufw allow PORT/PROTOCOL".to_owned(),
-        "ip filter" => format!("iptables -I {chain} -p PROTOCOL --dport PORT -j ACCEPT"),
-        "ip6 filter" => format!("ip6tables -I {chain} -p PROTOCOL --dport PORT -j ACCEPT"),
-        _ => format!("nft insert rule {table} {chain} PROTOCOL dport PORT accept"),
+/// Forgets on which published ports clients were blocked.
+pub(super) fn forget_closed_ports() {
+    // The sets do not exist outside a cluster, and their elements also expire.
+    let _ = nft::load("flush set ip shoal knocked\nflush set ip6 shoal knocked\n");
+}
+
+/// Tracks whether traffic passes the other firewalls.
+#[derive(Debug, Default)]
+pub(super) struct DropDetector {
+    counters: BTreeMap<String, u64>,
+    pub(super) blocked: BTreeSet<Traffic>,
+}
+
+impl DropDetector {
+    /// Compares the counters with their previous values. Returns `true` if traffic is being dropped.
+    pub(super) fn update(&mut self, counters: &BTreeMap<String, u64>) -> bool {
+        for traffic in Traffic::ALL {
+            let [before, after] = traffic.counts(counters);
+            let [last_before, last_after] = traffic.counts(&self.counters);
+            let came = before.saturating_sub(last_before);
+            let passed = after.saturating_sub(last_after);
+
+            // Allow for packets that are between the two counters when the counters are read.
+            if came > 0 && (passed == 0 || came > passed + passed / 8 + 2) {
+                self.blocked.insert(traffic);
+            } else if passed > 0 || before == 0 {
+                self.blocked.remove(&traffic);
+            }
+        }
+
+        self.counters.clone_from(counters);
+        !self.blocked.is_empty()
     }
 }
 
@@ -188,10 +290,10 @@ mod tests {
 
     impl DropDetector {
         /// Returns the warnings for the counts before and after a hook, and the tables of other firewalls.
-        fn check(&mut self, hook: usize, counts: [u64; 2], others: &str) -> Vec<String> {
+        fn check(&mut self, traffic: Traffic, counts: [u64; 2], others: &str) -> Vec<String> {
             let pools = ["10.64.0.0/10".to_owned(), "fd12:3456::/32".to_owned()];
-            let is_blocked = self.update(&COUNTERS[hook].map(str::to_owned).into_iter().zip(counts).collect());
-            let warnings = self.warnings(&Listing::read(&(TABLE.to_owned() + others), &pools));
+            let is_blocked = self.update(&traffic.counters().map(str::to_owned).into_iter().zip(counts).collect());
+            let warnings = Listing::read(&(TABLE.to_owned() + others), pools).warnings(&self.blocked);
             assert_eq!(is_blocked, !warnings.is_empty());
             warnings
         }
@@ -200,17 +302,17 @@ mod tests {
     #[test]
     fn warns_while_many_packets_are_dropped() {
         let mut drop_detector = DropDetector::default();
-        assert_eq!(drop_detector.check(FORWARD, [0, 0], DOCKER), [""; 0], "no traffic yet");
-        let warnings = drop_detector.check(FORWARD, [2, 0], DOCKER);
+        assert_eq!(drop_detector.check(Traffic::Tasks, [0, 0], DOCKER), [""; 0], "no traffic yet");
+        let warnings = drop_detector.check(Traffic::Tasks, [2, 0], DOCKER);
         assert_eq!(
             warnings,
             ["another firewall of this host drops packets of tasks (chain FORWARD of table ip filter): type \
               `iptables -I DOCKER-USER -s 10.64.0.0/10 -j ACCEPT && iptables -I DOCKER-USER -d 10.64.0.0/10 -j ACCEPT`"]
         );
-        assert_eq!(drop_detector.check(FORWARD, [2, 0], DOCKER), warnings, "no new traffic");
-        assert_eq!(drop_detector.check(FORWARD, [4, 1], DOCKER), [""; 0]);
-        assert_eq!(drop_detector.check(FORWARD, [1, 1], DOCKER), [""; 0], "the table was recreated");
-        assert_eq!(drop_detector.check(FORWARD, [11, 6], DOCKER), warnings, "only one IP version passes");
+        assert_eq!(drop_detector.check(Traffic::Tasks, [2, 0], DOCKER), warnings, "no new traffic");
+        assert_eq!(drop_detector.check(Traffic::Tasks, [4, 1], DOCKER), [""; 0]);
+        assert_eq!(drop_detector.check(Traffic::Tasks, [1, 1], DOCKER), [""; 0], "the table was recreated");
+        assert_eq!(drop_detector.check(Traffic::Tasks, [11, 6], DOCKER), warnings, "only one IP version passes");
     }
 
     #[test]
@@ -220,13 +322,8 @@ mod tests {
                 "table {table} {{\n\tchain {chain} {{\n\t\ttype filter hook {hook} priority 0; policy {policy};\n\t}}\n}}\n"
             )
         };
-        let ufw = chain("ip filter", "FORWARD", "forward", "drop") + "\tchain ufw-before-forward {\n";
         for (others, command) in [
-            (ufw, "`ufw route allow from 10.64.0.0/10 && ufw route allow to 10.64.0.0/10`"),
-            (
-                chain("inet firewalld", "filter_FORWARD", "forward", "accept"),
-                "--add-source=fd12:3456::/32 && firewall-cmd",
-            ),
+            (chain("inet mine", "strict", "forward", "drop"), "strict ip6 daddr fd12:3456::/32 accept`"),
             (chain("ip6 filter", "FORWARD", "forward", "drop"), "`ip6tables -I FORWARD -s fd12:3456::/32 -j ACCEPT &&"),
             (
                 chain("inet mine", "strict", "forward", "drop"),
@@ -234,7 +331,7 @@ mod tests {
             ),
             (String::new(), "`nft list ruleset` and `iptables-save` show which"),
         ] {
-            let warnings = DropDetector::default().check(FORWARD, [1, 0], &others);
+            let warnings = DropDetector::default().check(Traffic::Tasks, [1, 0], &others);
             assert!(warnings.len() == 1 && warnings[0].contains(command), "{warnings:?}");
         }
     }
@@ -243,16 +340,11 @@ mod tests {
     fn dns_queries_are_counted_separately() {
         let input =
             "table ip filter {\n\tchain INPUT {\n\t\ttype filter hook input priority filter; policy drop;\n\t}\n}\n";
-        for (others, command) in [
-            (input.to_owned(), "`iptables -I INPUT -s 10.64.0.0/10 -p udp --dport 53 -j ACCEPT`"),
-            (
-                input.to_owned() + "\tchain ufw-before-input {\n",
-                "`ufw allow proto udp from 10.64.0.0/10 to any port 53`",
-            ),
-        ] {
-            let warnings = DropDetector::default().check(INPUT, [3, 0], &others);
-            let begins = "another firewall of this host drops DNS queries from tasks (chain INPUT of table ip filter)";
-            assert!(warnings.len() == 1 && warnings[0].starts_with(begins) && warnings[0].ends_with(command));
-        }
+        assert_eq!(
+            DropDetector::default().check(Traffic::TaskDns, [3, 0], input),
+            ["another firewall of this host drops DNS queries from tasks (chain INPUT of table ip filter): type \
+              `iptables -I INPUT -s 10.64.0.0/10 -p udp --dport 53 -j ACCEPT && \
+              iptables -I INPUT -s 10.64.0.0/10 -p tcp --dport 53 -j ACCEPT`"]
+        );
     }
 }

@@ -28,6 +28,8 @@ use crate::packet::{TCP, UDP};
 pub(crate) const CLIENT_MARK: u32 = 0x0100_0000;
 /// The mark for packets that the daemon sends through its raw sockets.
 pub(crate) const REPLY_MARK: u32 = 0x0200_0000;
+/// Marks the IPv6 packets from the shortcut while other firewalls check their source address.
+pub(crate) const SHORTCUT_MARK: u32 = 0x0800_0000;
 /// The DNS port that a node falls back to if port 53 is in use. Queries from its tasks are redirected there.
 pub const SPARE_DNS_PORT: u16 = 7954;
 /// Deletes both tables, and succeeds even if they do not exist.

@@ -10,6 +10,7 @@ use super::load_balancer::SPARE_DNS_PORT;
 use super::netlink::Netfilter;
 use super::rules::{TASK_GROUP, link_groups};
 use super::{batch, conntrack, nft};
+use crate::link::notifications::Changed;
 use crate::link::sysctl;
 use crate::link::veth::RESOLVER;
 use crate::packet::{TCP, UDP};
@@ -21,7 +22,8 @@ pub(crate) const PORT_GROUP: u32 = TASK_GROUP + 4;
 /// The conntrack mark of connections to the published ports of containers.
 pub(super) const PUBLISHED_MARK: u32 = 0x0400_0000;
 
-const NAME: &str = "shoal_local";
+pub(super) const NAME: &str = "shoal_local";
+const FAMILIES: &[libc::c_int] = &[libc::NFPROTO_INET, libc::NFPROTO_BRIDGE];
 const TABLES: &str = include_str!("local.nft");
 /// Deletes the tables, and succeeds even if they do not exist.
 const REMOVE: &str = "add table inet shoal_local\ndelete table inet shoal_local\n\
@@ -65,6 +67,8 @@ pub struct LocalFirewall {
     /// The socket stays open, because closing it waits for the kernel to free the deleted elements.
     netfilter: Option<Netfilter>,
     loaded: Option<LocalPolicy>,
+    /// The number of rules that the tables had when they were created.
+    rules: usize,
 }
 
 impl LocalFirewall {
@@ -78,6 +82,7 @@ impl LocalFirewall {
         let current = self.loaded.take().filter(|current| self.change(&current.changes(&next)));
         if current.is_none() {
             nft::load(&next.script()).map_err(|error| RulesError(error.to_string()))?;
+            self.rules = batch::count_rules(NAME, FAMILIES).max(1);
         }
 
         // A UDP client that keeps sending would otherwise stay with its previous destination.
@@ -94,16 +99,18 @@ impl LocalFirewall {
         Ok(())
     }
 
-    /// Restores IP forwarding, and makes the next call of [`Self::apply`] restore the tables if they are missing.
-    pub fn check(&mut self) {
+    /// Restores IP forwarding, and makes the next call of [`Self::apply`] restore the tables if they lack rules.
+    /// `changed` is empty for a periodic check.
+    pub fn check(&mut self, changed: &Changed) {
         if self.loaded.is_some()
-            && !sysctl::forwards()
             && let Err(error) = sysctl::enable_forwarding()
         {
             tracing::warn!(%error, "containers have no outbound access");
         }
 
-        if self.loaded.take_if(|_| !batch::has_named_table(NAME, Family::Inet)).is_some() {
+        let is_incomplete = changed.has_packet_rules() && batch::count_rules(NAME, FAMILIES) < self.rules;
+        let is_missing = changed.is_empty() && !batch::has_named_table(NAME, Family::Inet);
+        if (is_incomplete || is_missing) && self.loaded.take().is_some() {
             tracing::warn!("another program removed the firewall rules for containers: restoring them");
         }
     }

@@ -7,16 +7,16 @@ use std::io;
 use std::time::Duration;
 
 use shoal_cluster::address::{Block, Pool};
+use shoal_sys::error_chain::chain;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::changes::Family;
-use super::foreign::{DropDetector, Listing};
+use super::changes::{Family, TABLE};
+use super::foreign::{self, DropDetector, Listing};
 use super::netlink::Netfilter;
 use super::worker::Applied;
-use super::{batch, nft};
-use crate::link::netlink::{POOL_PREFIX_V6, pool_v6};
+use super::{batch, local, nft};
 use crate::warnings::Warnings;
 
 /// How often the counters and sets are checked.
@@ -24,7 +24,7 @@ const INTERVAL: Duration = Duration::from_secs(3);
 
 /// Keeps `warnings` up to date until the future is dropped.
 pub(super) async fn run(pool: Pool, applied: watch::Receiver<Applied>, warnings: Warnings) {
-    let mut monitor = Monitor { pool, drop_detector: DropDetector::default(), warnings };
+    let mut monitor = Monitor { pool, drop_detector: DropDetector::default(), listing: None, warnings };
     loop {
         sleep(INTERVAL).await;
         let Some(own) = applied.borrow().policy.as_ref().map(|policy| policy.own) else { continue };
@@ -41,6 +41,8 @@ pub(super) async fn run(pool: Pool, applied: watch::Receiver<Applied>, warnings:
 struct Monitor {
     pool: Pool,
     drop_detector: DropDetector,
+    /// The other firewalls at the last check, if they blocked traffic.
+    listing: Option<Listing>,
     warnings: Warnings,
 }
 
@@ -48,25 +50,38 @@ impl Monitor {
     fn check(&mut self, own: &Block) {
         // If netlink does not work, the rules thread reports it.
         let Ok(is_blocked) = self.is_blocked() else { return };
+        let previous = self.listing.take();
         if !is_blocked {
             return self.warnings.set(Vec::new());
         }
 
-        // The rules thread reports it if nft does not work.
-        let Ok(text) = nft::run(&["--terse", "list", "ruleset"], "") else { return };
-        let pools = [self.pool.to_string(), format!("{}/{POOL_PREFIX_V6}", pool_v6(own))];
-        let listing = Listing::read(&text, &pools);
+        let listing = match Listing::of_host(self.pool, own) {
+            Ok(listing) => listing,
+            Err(error) => {
+                return self
+                    .warnings
+                    .set(vec![format!("another firewall of this host drops packets: {}", chain(&error))]);
+            }
+        };
+        if previous.is_some_and(|previous| previous.managed != listing.managed) {
+            // The packets were dropped by rules that have changed since.
+            self.drop_detector.blocked.clear();
+            foreign::forget_closed_ports();
+        }
 
         // Use one call per family, because nft 1.0.6 finds only the last table that a call lists from.
         let knocked = |family| nft::run(&["list", "set", family, "shoal", "knocked"], "").unwrap_or_default();
-        let closed = listing.closed_ports(|| ["ip", "ip6"].map(knocked).concat());
-        self.warnings.set([self.drop_detector.warnings(&listing), closed].concat());
+        let closed = listing.closed_ports(&["ip", "ip6"].map(knocked).concat());
+        self.warnings.set([listing.warnings(&self.drop_detector.blocked), closed].concat());
+        self.listing = Some(listing);
     }
 
     /// Returns `true` if task traffic is being dropped, or if no client gets through to some published port.
     fn is_blocked(&mut self) -> io::Result<bool> {
         let mut netfilter = Netfilter::open()?;
-        let drops = self.drop_detector.update(&batch::counters(&mut netfilter)?);
+        let mut counters = batch::counters(TABLE, &mut netfilter)?;
+        counters.extend(batch::counters(local::NAME, &mut netfilter)?);
+        let drops = self.drop_detector.update(&counters);
         let mut has_closed_port = |family| batch::has_elements(&mut netfilter, family, "knocked");
         Ok(drops || has_closed_port(Family::V4)? || has_closed_port(Family::V6)?)
     }
@@ -86,6 +101,7 @@ mod tests {
             let mut monitor = Monitor {
                 pool: Pool::default(),
                 drop_detector: DropDetector::default(),
+                listing: None,
                 warnings: Warnings::default(),
             };
             let mut is_blocked_after = |script: &str| {

@@ -3,12 +3,9 @@
 use std::io::{self, Write};
 use std::process::{Child, Command, Stdio};
 
-/// The program in `PATH`, and its usual location. Debian leaves `/usr/sbin` out of `PATH` after `su` and in cron jobs.
-const PROGRAMS: [&str; 2] = ["nft", "/usr/sbin/nft"];
-
 /// `nft` failed. The tables are unchanged.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum NftError {
+pub enum NftError {
     #[error("the program nft is missing: install the package nftables")]
     Missing,
     #[error("nft rejected the rules: {0}")]
@@ -22,9 +19,17 @@ pub(super) fn load(script: &str) -> Result<(), NftError> {
     run(&["--file", "-"], script).map(drop)
 }
 
+/// Lists the rules of all tables, without the elements of sets.
+pub(super) fn ruleset() -> Result<String, NftError> {
+    run(&["--terse", "list", "ruleset"], "")
+}
+
 /// Runs `nft` and returns its standard output.
 pub(super) fn run(arguments: &[&str], input: &str) -> Result<String, NftError> {
-    let mut child = spawn(arguments)?;
+    let mut child = spawn("nft", arguments).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => NftError::Missing,
+        _ => NftError::Io(error.to_string()),
+    })?;
 
     // nft reads all input before it prints, so this cannot deadlock. If it exits early, its stderr explains why.
     if let Some(mut stdin) = child.stdin.take() {
@@ -39,14 +44,15 @@ pub(super) fn run(arguments: &[&str], input: &str) -> Result<String, NftError> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn spawn(arguments: &[&str]) -> Result<Child, NftError> {
-    for program in PROGRAMS {
-        let mut command = Command::new(program);
+/// Starts a program from `PATH` or from `/usr/sbin`, which Debian leaves out of `PATH` after `su` and in cron jobs.
+pub(super) fn spawn(program: &str, arguments: &[&str]) -> io::Result<Child> {
+    for path in [program, &format!("/usr/sbin/{program}")] {
+        let mut command = Command::new(path);
         command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         match command.spawn() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            spawned => return spawned.map_err(|error| NftError::Io(error.to_string())),
+            spawned => return spawned,
         }
     }
-    Err(NftError::Missing)
+    Err(io::Error::from_raw_os_error(libc::ENOENT))
 }

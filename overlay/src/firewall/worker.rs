@@ -2,20 +2,20 @@
 //!
 //! `nft` creates a table, and all later changes are sent over netlink. Isolation and load balancing are separate
 //! transactions, so a kernel that rejects one still gets the other. Other programs can remove the tables (`nft flush
-//! ruleset`, a restart of `nftables.service`), so the thread checks them periodically. The tables remain after the
-//! thread exits, because the tasks keep running.
+//! ruleset`, a restart of `nftables.service`), so the thread checks them after each deletion. The tables remain
+//! after the thread exits, because the tasks keep running.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use shoal_cluster::TaskId;
-use shoal_cluster::address::{Addresses, Pool};
+use shoal_cluster::address::{Addresses, Block, Pool};
 use shoal_sys::supervisor;
 use tokio::sync::{mpsc, watch};
-use tokio::time::timeout;
+use tokio::time::sleep;
 
-use super::changes::{Changes, Family};
+use super::changes::{Changes, Family, TABLE};
 use super::cleanup::{self, Cleaner, Cleanup};
 use super::load_balancer::{self, Elements, Layout};
 use super::netlink::Netfilter;
@@ -24,11 +24,14 @@ use super::rules::{self, Policy, Rules};
 use super::{batch, monitor};
 use crate::OverlayError;
 use crate::ingress::raw_sockets::Clients;
+use crate::link::notifications::HostWatcher;
 use crate::thread::{self, JoinOnDrop, Ready};
 use crate::warnings::Warnings;
 
 /// How often the thread checks that the tables exist, and tries again to create tables that were rejected.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+const ISOLATION_FAMILIES: &[libc::c_int] = &[libc::NFPROTO_INET];
+const BALANCING_FAMILIES: &[libc::c_int] = &[libc::NFPROTO_IPV4, libc::NFPROTO_IPV6];
 
 /// The desired state of the tables.
 #[derive(Clone, Debug)]
@@ -90,6 +93,8 @@ impl Firewall {
             netfilter: None,
             rules: None,
             balancing: None,
+            isolation_rules: 0,
+            balancing_rules: 0,
             last_check: Instant::now(),
             applied: publish_applied,
             in_force,
@@ -153,6 +158,11 @@ impl Firewall {
         wanted.closed().await;
     }
 
+    /// Returns the node's block, or `None` until a policy has been applied.
+    pub(crate) fn own(&self) -> Option<Block> {
+        self.applied.borrow().policy.as_ref().map(|policy| policy.own)
+    }
+
     pub(crate) fn warnings(&self) -> Vec<String> {
         self.warnings.iter().flat_map(Warnings::get).collect()
     }
@@ -177,6 +187,10 @@ struct Worker {
     rules: Option<Rules>,
     /// The contents of the load balancing tables, if known.
     balancing: Option<cleanup::Loaded>,
+    /// The number of rules that the isolation table had when it was created.
+    isolation_rules: usize,
+    /// The same for the load balancing tables.
+    balancing_rules: usize,
     last_check: Instant,
     applied: watch::Sender<Applied>,
     /// The virtual addresses that are currently loaded.
@@ -192,6 +206,7 @@ struct Worker {
 
 impl Worker {
     async fn run(mut self, mut wanted: watch::Receiver<Wanted>) {
+        let mut watcher = HostWatcher::start();
         loop {
             let current = wanted.borrow_and_update().clone();
             match current {
@@ -207,10 +222,32 @@ impl Worker {
 
             // Let the other tasks of this thread run even if the policy changes continuously.
             tokio::task::yield_now().await;
-            if let Ok(Err(_)) = timeout(CHECK_INTERVAL, wanted.changed()).await {
+            tokio::select! {
+                result = wanted.changed() => if result.is_err() { return },
+                () = self.wait_for_damage(&mut watcher) => {}
+                () = sleep(CHECK_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// Waits until a table has lost rules or refers to an interface that was replaced, and forgets its contents.
+    async fn wait_for_damage(&mut self, watcher: &mut HostWatcher) {
+        loop {
+            if watcher.changed().await.has_packet_rules() && self.forget_incomplete_tables() {
+                return log_removal();
+            }
+            if self.balancing.take_if(|loaded| loaded.layout.has_replaced_interface()).is_some() {
                 return;
             }
         }
+    }
+
+    /// Returns `true` if any table has lost rules.
+    fn forget_incomplete_tables(&mut self) -> bool {
+        let rules = self.rules.take_if(|_| batch::count_rules(TABLE, ISOLATION_FAMILIES) < self.isolation_rules);
+        let balancing =
+            self.balancing.take_if(|_| batch::count_rules(TABLE, BALANCING_FAMILIES) < self.balancing_rules);
+        rules.is_some() || balancing.is_some()
     }
 
     /// Loads the fixed rules if the table is missing. An existing table is kept, because tasks from the previous
@@ -266,6 +303,7 @@ impl Worker {
         let is_changed = self.rules.take().is_some_and(|current| self.change(&current.changes(&next)));
         if !is_changed {
             nft::load(&next.script())?;
+            self.isolation_rules = batch::count_rules(TABLE, ISOLATION_FAMILIES).max(1);
         }
         self.rules = Some(next);
         Ok(())
@@ -284,10 +322,15 @@ impl Worker {
         let is_changed = current.as_ref().is_some_and(|current| self.change(&current.elements.changes(&next.elements)));
         if !is_changed && let Err(error) = nft::load(&next.elements.script(&next.layout)) {
             // Outdated rules would send clients to stopped tasks. Without rules, the daemon proxies them.
-            if batch::has_table(Family::V4) {
-                let _ = nft::load(load_balancer::REMOVE);
+            if batch::has_table(Family::V4)
+                && let Err(error) = nft::load(load_balancer::REMOVE)
+            {
+                tracing::warn!(%error, "cannot remove outdated rules, so clients may be sent to stopped tasks");
             }
             return Err(error);
+        }
+        if !is_changed {
+            self.balancing_rules = batch::count_rules(TABLE, BALANCING_FAMILIES).max(1);
         }
 
         // The daemon opens its socket as soon as this policy is applied. A client that was already sending would reach
@@ -342,7 +385,6 @@ mod tests {
     use std::net::UdpSocket;
 
     use futures::FutureExt;
-    use shoal_cluster::address::Block;
 
     use super::*;
     use crate::firewall::conntrack::{self, Selection};
@@ -382,6 +424,8 @@ mod tests {
             netfilter: None,
             rules: None,
             balancing: None,
+            isolation_rules: 0,
+            balancing_rules: 0,
             last_check: Instant::now(),
             applied: watch::Sender::default(),
             in_force: watch::Sender::default(),

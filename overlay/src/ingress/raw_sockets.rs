@@ -25,19 +25,22 @@ const READ_AGAIN_AFTER: Duration = Duration::from_millis(10);
 pub(crate) struct Clients {
     v4: Option<Socket>,
     v6: Option<Socket>,
+    pub(crate) warning: Option<String>,
     own: Mutex<(Option<Instant>, HashSet<IpAddr>)>,
 }
 
 impl Clients {
     /// Opens the sockets in the caller's network namespace. Without permission to open them, every send fails.
     pub(crate) fn open() -> Self {
-        let open = |domain| {
-            let socket = raw(domain);
-            let failed =
-                |error| tracing::debug!(%error, "cannot open a raw socket: only the daemon serves published ports");
-            socket.map_err(failed).ok()
-        };
-        Self { v4: open(Domain::IPV4), v6: open(Domain::IPV6), own: Mutex::default() }
+        let v4 = raw(Domain::IPV4);
+        let warning = v4.as_ref().err().map(|error| {
+            format!(
+                "cannot open a raw socket, so external clients get no replies from tasks on other nodes: {error}; \
+                 grant the daemon CAP_NET_RAW"
+            )
+        });
+        // The second socket needs the same permission, but the host may have no IPv6.
+        Self { v4: v4.ok(), v6: raw(Domain::IPV6).ok(), warning, own: Mutex::default() }
     }
 
     /// Sends a complete IP packet, including its source address, without blocking.

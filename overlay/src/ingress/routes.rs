@@ -3,16 +3,20 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use rtnetlink::RouteMessageBuilder;
-use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteScope};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteProtocol, RouteScope};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use shoal_cluster::address::Pool;
 
-use crate::firewall::load_balancer::CLIENT_MARK;
+use crate::firewall::load_balancer::{CLIENT_MARK, SHORTCUT_MARK};
 use crate::link::netlink::{LinkError, Netlink, errno, netlink_error};
 use crate::link::sysctl;
 
 /// The routing table for the route to the TUN. The number is random, because tables have no registry.
 const TABLE: u32 = 0x5ea1_9d3e;
+/// The routing table for the route to the shortcut.
+const SHORTCUT_TABLE: u32 = TABLE + 1;
+/// systemd-networkd deletes all rules that it does not know, unless they have this protocol.
+const PROTOCOL: RuleAttribute = RuleAttribute::Protocol(RouteProtocol::Kernel);
 /// Takes precedence over the rule for the main table, which has priority 32766.
 const REPLY_PRIORITY: u32 = 7946;
 /// Follows the rules for the main table and the default table.
@@ -30,14 +34,15 @@ pub(crate) async fn set(netlink: &Netlink, tun: u32, pool: Pool) -> Result<(), L
     let v4 = || RouteMessageBuilder::<Ipv4Addr>::new().output_interface(tun).scope(RouteScope::Link);
     netlink.set_route("external clients", v4().table_id(TABLE).build()).await?;
     netlink.set_route("long datagrams", jumbo(v4().destination_prefix(JUMBO_V4, 32).build())).await?;
-    set_reply_rule(netlink, Ipv4Addr::UNSPECIFIED.into()).await?;
+    // The replies that the firewall has marked go back into the tunnel that their requests came through.
+    set_mark_rule(netlink, Ipv4Addr::UNSPECIFIED.into(), CLIENT_MARK, TABLE).await?;
     set_fallback_rule(netlink, pool).await?;
 
     if sysctl::has_ipv6() {
         let v6 = || RouteMessageBuilder::<Ipv6Addr>::new().output_interface(tun);
         netlink.set_route("external clients", v6().table_id(TABLE).build()).await?;
         netlink.set_route("long datagrams", jumbo(v6().destination_prefix(JUMBO_V6, 128).build())).await?;
-        set_reply_rule(netlink, Ipv6Addr::UNSPECIFIED.into()).await?;
+        set_mark_rule(netlink, Ipv6Addr::UNSPECIFIED.into(), CLIENT_MARK, TABLE).await?;
     }
     Ok(())
 }
@@ -47,10 +52,17 @@ fn jumbo(mut route: RouteMessage) -> RouteMessage {
     route
 }
 
-/// Sends the replies that the firewall has marked back into the tunnel that their requests came through.
-async fn set_reply_rule(netlink: &Netlink, family: IpAddr) -> Result<(), LinkError> {
-    let mut request = netlink.handle.rule().add().table_id(TABLE).action(RuleAction::ToTable).priority(REPLY_PRIORITY);
-    request.message_mut().attributes.extend([RuleAttribute::FwMark(CLIENT_MARK), RuleAttribute::FwMask(CLIENT_MARK)]);
+/// Gives IPv6 clients a route through the shortcut. Only the reverse path filters of other firewalls look it up.
+pub(crate) async fn set_for_shortcut(netlink: &Netlink, receiver: u32) -> Result<(), LinkError> {
+    let route = RouteMessageBuilder::<Ipv6Addr>::new().output_interface(receiver).table_id(SHORTCUT_TABLE);
+    netlink.set_route("external clients", route.build()).await?;
+    set_mark_rule(netlink, Ipv6Addr::UNSPECIFIED.into(), SHORTCUT_MARK, SHORTCUT_TABLE).await
+}
+
+/// Selects a routing table for the packets that have a mark.
+async fn set_mark_rule(netlink: &Netlink, family: IpAddr, mark: u32, table: u32) -> Result<(), LinkError> {
+    let mut request = netlink.handle.rule().add().table_id(table).action(RuleAction::ToTable).priority(REPLY_PRIORITY);
+    request.message_mut().attributes.extend([RuleAttribute::FwMark(mark), RuleAttribute::FwMask(mark), PROTOCOL]);
 
     ignore_existing(match family {
         IpAddr::V4(_) => request.v4().execute().await,
@@ -61,7 +73,9 @@ async fn set_reply_rule(netlink: &Netlink, family: IpAddr) -> Result<(), LinkErr
 /// Gives tasks a route to every address. On a host without a default route, the kernel's reverse path filter would
 /// otherwise drop the packets of clients that another node forwards.
 async fn set_fallback_rule(netlink: &Netlink, pool: Pool) -> Result<(), LinkError> {
-    let request = netlink.handle.rule().add().table_id(TABLE).action(RuleAction::ToTable).priority(FALLBACK_PRIORITY);
+    let mut request =
+        netlink.handle.rule().add().table_id(TABLE).action(RuleAction::ToTable).priority(FALLBACK_PRIORITY);
+    request.message_mut().attributes.push(PROTOCOL);
     ignore_existing(request.v4().source_prefix(pool.network(), pool.prefix()).execute().await)
 }
 

@@ -10,6 +10,7 @@ use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use shoal_cluster::address::{Addresses, Block};
 
 use crate::firewall::rules::SHORTCUT_GROUP;
+use crate::ingress::routes;
 use crate::link::netlink::{LinkError, Netlink, netlink_error};
 use crate::link::sysctl;
 
@@ -21,8 +22,8 @@ pub(crate) const PEER_V6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0x79
 /// Without ARP, an interface sends frames to its own address, so both ends need the same one.
 const MAC: [u8; 6] = [0x02, 0x5e, 0xa1, 0x9d, 0x3f, 0x01];
 
-/// Creates or repairs the pair.
-pub(crate) async fn set(netlink: &Netlink, own: &Block) -> Result<(), LinkError> {
+/// Creates or repairs the pair, and returns the indexes of its ends.
+pub(crate) async fn set(netlink: &Netlink, own: &Block) -> Result<[u32; 2], LinkError> {
     if netlink.find(SENDER).await?.is_none() {
         create(netlink).await?;
     }
@@ -36,8 +37,9 @@ pub(crate) async fn set(netlink: &Netlink, own: &Block) -> Result<(), LinkError>
     if sysctl::has_ipv6() {
         let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(PEER_V6, 128).output_interface(sender);
         netlink.set_route(SENDER, route.build()).await?;
+        routes::set_for_shortcut(netlink, receiver).await?;
     }
-    Ok(())
+    Ok([sender, receiver])
 }
 
 /// Removes the pair if it exists.

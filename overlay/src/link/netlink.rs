@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use futures::TryStreamExt;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
-use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
+use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use rtnetlink::packet_route::route::RouteMessage;
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 use shoal_cluster::address::Block;
@@ -17,6 +17,7 @@ use tokio::task::JoinHandle;
 
 use crate::firewall::rules::TUN_GROUP;
 use crate::link::sysctl;
+use crate::link::tun::TunError;
 
 /// The prefix length of the cluster's IPv6 pool, in which every node owns a block.
 pub(crate) const POOL_PREFIX_V6: u8 = 32;
@@ -64,6 +65,9 @@ pub enum LinkError {
         /// The interface index, as shown by `ip link`.
         interface: u32,
     },
+    /// The TUN was deleted, and cannot be created again.
+    #[error(transparent)]
+    Tun(#[from] TunError),
     /// The overlay is shutting down.
     #[error("the overlay has stopped: restart the node")]
     Stopped,
@@ -102,6 +106,26 @@ impl Netlink {
     /// Returns the index of an interface that must exist.
     pub(crate) async fn index(&self, name: &str) -> Result<u32, LinkError> {
         Ok(self.find(name).await?.ok_or_else(|| interface_missing(name))?.header.index)
+    }
+
+    pub(crate) async fn links(&self) -> Result<Vec<LinkMessage>, LinkError> {
+        let links = self.handle.link().get().execute().try_collect().await;
+        links.map_err(|error| netlink_error("list the network interfaces".to_owned(), error))
+    }
+
+    /// Brings an interface up with this group and MTU, and returns its index. An intact interface is not changed.
+    pub(crate) async fn restore(&self, name: &str, group: u32, mtu: u16) -> Result<u32, LinkError> {
+        let link = self.find(name).await?.ok_or_else(|| interface_missing(name))?;
+        let is_intact = link.header.flags.contains(LinkFlags::Up)
+            && link.attributes.contains(&LinkAttribute::Group(group))
+            && link.attributes.contains(&LinkAttribute::Mtu(mtu.into()));
+
+        if !is_intact {
+            tracing::warn!(interface = name, "another program changed a network interface: restoring it");
+            let message = LinkUnspec::new_with_index(link.header.index).mtu(mtu.into()).up();
+            self.change(name, message.append_extra_attribute(LinkAttribute::Group(group)).build()).await?;
+        }
+        Ok(link.header.index)
     }
 
     /// Applies a change to an existing interface.
@@ -178,9 +202,7 @@ impl Netlink {
 
     /// Returns an error if another running node has an older TUN in this network namespace.
     pub(crate) async fn check_first(&self, tun: u32) -> Result<(), LinkError> {
-        let links = self.handle.link().get().execute().try_collect::<Vec<_>>().await;
-        let links = links.map_err(|error| netlink_error("list the network interfaces".to_owned(), error))?;
-
+        let links = self.links().await?;
         let marks = [LinkAttribute::Group(TUN_GROUP), LinkAttribute::Carrier(1)];
         let older = links
             .iter()
@@ -211,6 +233,14 @@ const TUN_QUEUE_PACKETS: u32 = 1000;
 /// Returns the first address of the cluster's IPv6 pool.
 pub(crate) fn pool_v6(own: &Block) -> Ipv6Addr {
     Ipv6Addr::from(u128::from(own.v6) & !(u128::MAX >> POOL_PREFIX_V6))
+}
+
+pub(crate) fn name_of(link: &LinkMessage) -> &str {
+    let name = link.attributes.iter().find_map(|attribute| match attribute {
+        LinkAttribute::IfName(name) => Some(name.as_str()),
+        _ => None,
+    });
+    name.unwrap_or_default()
 }
 
 fn address_of(message: &AddressMessage) -> Option<IpAddr> {

@@ -9,7 +9,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::thread;
 
-use nix::sched::{CloneFlags, setns};
+use nix::sched::{CloneFlags, setns, unshare};
 use tokio::runtime;
 use tokio::sync::oneshot;
 
@@ -19,7 +19,7 @@ use crate::link::netlink::LinkError;
 #[derive(Debug)]
 pub(crate) struct Namespace {
     file: File,
-    pid: i32,
+    pub(crate) pid: i32,
 }
 
 impl Namespace {
@@ -40,6 +40,23 @@ impl Namespace {
         let pid = std::process::id() as i32;
         let file = File::open("/proc/thread-self/ns/net").map_err(|source| LinkError::Namespace { pid, source })?;
         Ok(Self { file, pid })
+    }
+
+    /// Creates an empty network namespace, which exists until it is dropped.
+    pub(crate) async fn create() -> Result<Self, LinkError> {
+        let own = Self::own()?;
+        let pid = own.pid;
+        own.run(move || async move {
+            unshare(CloneFlags::CLONE_NEWNET).map_err(|error| LinkError::Namespace { pid, source: error.into() })?;
+            Self::own()
+        })
+        .await
+    }
+
+    /// Returns a number that no other existing namespace has.
+    pub(crate) fn inode(&self) -> Result<u64, LinkError> {
+        let metadata = self.file.metadata().map_err(|source| LinkError::Namespace { pid: self.pid, source })?;
+        Ok(metadata.ino())
     }
 
     pub(crate) fn file(&self) -> &File {

@@ -4,9 +4,9 @@
 //! `docs/guides/networking.md#addresses`.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::route::RouteScope;
 use shoal_cluster::address::{BLOCK_COUNT, BLOCK_PREFIX_V4, Pool};
@@ -110,6 +110,21 @@ struct HostRoute {
 
 /// Reads the main IPv4 table. Default routes and other routes larger than a /8 are left out.
 fn host_routes() -> Vec<HostRoute> {
+    main_table().into_iter().filter(|route| route.network.prefix_len() >= 8).collect()
+}
+
+/// Returns the interfaces that have an IPv4 default route or a route to one of these addresses.
+pub(crate) fn uplinks(addresses: &[IpAddr]) -> BTreeSet<String> {
+    let mut interfaces = BTreeSet::new();
+    for HostRoute { network, interface, .. } in main_table() {
+        if network.prefix_len() == 0 || addresses.iter().any(|address| IpNet::V4(network).contains(address)) {
+            interfaces.insert(interface);
+        }
+    }
+    interfaces
+}
+
+fn main_table() -> Vec<HostRoute> {
     let address = |hex: &str| u32::from_str_radix(hex, 16).ok().map(|bits| Ipv4Addr::from(bits.to_ne_bytes()));
     let route = |line: &str| {
         let [interface, to, gateway, _, _, _, _, mask, ..] = line.split('\t').collect::<Vec<_>>()[..] else {
@@ -120,7 +135,7 @@ fn host_routes() -> Vec<HostRoute> {
     };
 
     let table = std::fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
-    table.lines().filter_map(route).filter(|route| route.network.prefix_len() >= 8).collect()
+    table.lines().filter_map(route).collect()
 }
 
 /// Returns the IPv4 networks that the host uses. Gateway routes larger than a /16 are left out, because VPNs often

@@ -47,10 +47,22 @@ pub(crate) fn enable_forwarding() -> Result<(), LinkError> {
 
 /// Configures the host side of a task link: no automatic addresses, and no spoofed IPv4 sources.
 pub(crate) fn prepare_task_link(interface: &str) -> Result<(), LinkError> {
+    prepare_task_ipv4(interface)?;
+    prepare_ipv6(interface)
+}
+
+/// Like [`prepare_task_link`], for an interface that is up. See [`repair_tun`].
+pub(crate) fn repair_task_link(interface: &str) -> Result<(), LinkError> {
+    if has_ipv6() {
+        enable_ipv6(interface)?;
+    }
+    prepare_task_ipv4(interface)
+}
+
+fn prepare_task_ipv4(interface: &str) -> Result<(), LinkError> {
     let ipv4 = Settings::open(&format!("ipv4/conf/{interface}"))?;
     ipv4.set("rp_filter", "1")?;
-    ipv4.set("send_redirects", "0")?;
-    prepare_ipv6(interface)
+    ipv4.set("send_redirects", "0")
 }
 
 /// Configures the node's TUN or its shortcut, which get no automatic addresses.

@@ -60,9 +60,16 @@ impl Tun {
 
         let file = OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(DEVICE);
         let file = file.map_err(|error| open_error(name, error))?;
-        set_interface(&file, name).map_err(|error| attach_error(name, error))?;
-        enable_offloads(&file);
-        Ok(Self(file))
+        let tun = Self(file);
+        tun.create_interface(name)?;
+        Ok(tun)
+    }
+
+    /// Creates the interface for this handle. This also works after the handle's previous interface was deleted.
+    pub(crate) fn create_interface(&self, name: &str) -> Result<(), TunError> {
+        set_interface(&self.0, name).map_err(|error| attach_error(name, error))?;
+        enable_offloads(&self.0);
+        Ok(())
     }
 
     /// Reads one packet, or fails with `WouldBlock`.

@@ -8,21 +8,20 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
 
-use futures::TryStreamExt;
 use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use shoal_cluster::address::Addresses;
 
 use crate::firewall::rules::TASK_GROUP;
-use crate::link::netlink::{LinkError, Netlink, errno, netlink_error};
+use crate::link::netlink::{LinkError, Netlink, errno, name_of, netlink_error};
 use crate::link::netns::Namespace;
 use crate::link::sysctl;
 
 /// The name of the task's interface inside its network namespace.
 const INSIDE: &str = "eth0";
 /// The prefix of host-side names. A 13-character hash follows, for the kernel's maximum of 15 characters.
-const PREFIX: &str = "sh";
+pub(crate) const PREFIX: &str = "sh";
 /// The alias prefix of host-side interfaces, followed by the task's key. Cleanup removes only interfaces with it.
 const ALIAS: &str = "shoal task ";
 /// The interface group for links that are being removed. The number is random, because groups have no registry.
@@ -36,28 +35,41 @@ pub const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 type Mac = [u8; 6];
 
-/// Creates or repairs the link of task `key`, whose process is `pid`.
+/// Creates or repairs the link of task `key`, and returns the index of the host's end.
 pub(crate) async fn attach(
     netlink: &Netlink,
     key: &str,
-    pid: i32,
+    namespace: &Namespace,
     addresses: Addresses,
     mtu: u16,
-) -> Result<(), LinkError> {
-    let namespace = Namespace::of_process(pid)?;
+) -> Result<u32, LinkError> {
     let name = host_name(key);
     let host = match netlink.find(&name).await? {
-        Some(link) if is_connected_to(&link, &namespace).await? => link.header.index,
+        Some(link) if is_connected_to(&link, namespace).await? => link.header.index,
         Some(stale) => {
             remove(netlink, &name, stale.header.index).await?;
-            create(netlink, &name, key, &namespace, pid, mtu).await?
+            create(netlink, &name, key, namespace, mtu).await?
         }
-        None => create(netlink, &name, key, &namespace, pid, mtu).await?,
+        None => create(netlink, &name, key, namespace, mtu).await?,
     };
 
     let (outer, inner) = macs(key);
     namespace.run(move || async move { set_inside(addresses, outer).await }).await?;
-    set_outside(netlink, &name, host, key, addresses, inner).await
+    set_outside(netlink, &name, host, key, addresses, inner).await?;
+    Ok(host)
+}
+
+/// Restores the settings and routes of the host's end of a routed link.
+pub(crate) async fn repair_outside(
+    netlink: &Netlink,
+    name: &str,
+    addresses: Addresses,
+    task_mac: Mac,
+    mtu: u16,
+) -> Result<(), LinkError> {
+    let index = netlink.restore(name, TASK_GROUP, mtu).await?;
+    sysctl::repair_task_link(name)?;
+    route_to(netlink, index, addresses, task_mac).await
 }
 
 /// Removes the links of the tasks `keys`, if they exist. Returns one result per key.
@@ -110,29 +122,16 @@ async fn remove_group(netlink: &Netlink, links: &[(usize, String, u32)]) -> Resu
 /// Removes the links of all tasks except `keep`. Interfaces without our alias are ignored.
 pub(crate) async fn retain(netlink: &Netlink, keep: &BTreeSet<String>) -> Result<(), LinkError> {
     let keep: BTreeSet<String> = keep.iter().map(|key| host_name(key)).collect();
-    let links: Vec<LinkMessage> = netlink
-        .handle
-        .link()
-        .get()
-        .execute()
-        .try_collect()
-        .await
-        .map_err(|error| netlink_error("list the network interfaces".to_owned(), error))?;
 
-    for link in links {
-        let Some(name) = link.attributes.iter().find_map(|attribute| match attribute {
-            LinkAttribute::IfName(name) => Some(name.clone()),
-            _ => None,
-        }) else {
-            continue;
-        };
+    for link in netlink.links().await? {
+        let name = name_of(&link);
         let ours = link.attributes.iter().any(|attribute| match attribute {
             LinkAttribute::IfAlias(alias) => alias.starts_with(ALIAS),
             _ => false,
         });
 
-        if ours && name.starts_with(PREFIX) && !keep.contains(&name) {
-            remove(netlink, &name, link.header.index).await?;
+        if ours && name.starts_with(PREFIX) && !keep.contains(name) {
+            remove(netlink, name, link.header.index).await?;
         }
     }
     Ok(())
@@ -157,14 +156,8 @@ fn peer_index(link: &LinkMessage) -> Option<u32> {
     })
 }
 
-async fn create(
-    netlink: &Netlink,
-    name: &str,
-    key: &str,
-    namespace: &Namespace,
-    pid: i32,
-    mtu: u16,
-) -> Result<u32, LinkError> {
+async fn create(netlink: &Netlink, name: &str, key: &str, namespace: &Namespace, mtu: u16) -> Result<u32, LinkError> {
+    let pid = namespace.pid;
     let (outer, inner) = macs(key);
     let inside = LinkMessageBuilder::<LinkUnspec>::new()
         .name(INSIDE.to_owned())
@@ -209,7 +202,7 @@ async fn set_inside(addresses: Addresses, gateway_mac: Mac) -> Result<(), LinkEr
     }
 
     sysctl::prepare_inside(INSIDE)?;
-    let index = netlink.find(INSIDE).await?.map(|link| link.header.index).unwrap_or_default();
+    let index = netlink.index(INSIDE).await?;
     netlink.change(INSIDE, LinkUnspec::new_with_index(index).up().build()).await?;
     netlink.set_addresses(index, addresses.iter()).await?;
 

@@ -1,19 +1,25 @@
 //! The links thread, which applies interface changes one at a time in the node's network namespace.
 //!
 //! Netlink sockets and `/proc/sys` depend on the calling thread's namespace, so other threads send their requests
-//! here.
+//! here. The thread also repairs the settings that other programs change.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use shoal_cluster::address::{Addresses, Block, Pool};
+use shoal_sys::error_chain::chain;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::OverlayError;
+use crate::firewall::rules::TUN_GROUP;
 use crate::ingress::{routes, shortcut};
 use crate::link::netlink::{LinkError, Netlink};
+use crate::link::notifications::{Changed, HostWatcher};
 use crate::link::routing::HostNetworks;
+use crate::link::tasks::TaskLinks;
+use crate::link::tun::Tun;
 use crate::link::{sysctl, veth};
 use crate::thread::{self, JoinOnDrop, Ready};
 use crate::warnings::Warnings;
@@ -53,8 +59,15 @@ struct Worker {
     netlink: Netlink,
     interface: u32,
     mtu: u16,
-    /// The addresses and routes that were last applied to the TUN, and the time of the last complete check.
-    own: Option<(Own, Instant)>,
+    tun: Arc<Tun>,
+    /// The addresses and routes that the TUN should have.
+    own: Option<Own>,
+    /// The time of the last complete check of `own`, unless a step has failed since.
+    checked: Option<Instant>,
+    own_warnings: Vec<String>,
+    /// The indexes of the shortcut's interfaces.
+    shortcut: Option<[u32; 2]>,
+    tasks: TaskLinks,
     name: String,
     pool: Pool,
     has_shortcut: bool,
@@ -63,12 +76,12 @@ struct Worker {
 
 impl Links {
     /// Starts the thread, in the namespace of the calling thread, and sets up the TUN `interface`.
-    pub(crate) fn start(interface: String, mtu: u16, pool: Pool) -> Result<Self, OverlayError> {
+    pub(crate) fn start(tun: Arc<Tun>, interface: String, mtu: u16, pool: Pool) -> Result<Self, OverlayError> {
         let (requests, receive) = mpsc::channel(QUEUE);
         let warnings = Warnings::default();
         let thread_warnings = warnings.clone();
         let thread = thread::start("shoal-links", async move |ready| {
-            work(Worker::start(interface, mtu, pool, thread_warnings).await, receive, ready).await
+            work(Worker::start(tun, interface, mtu, pool, thread_warnings).await, receive, ready).await
         })?;
         Ok(Self { requests: Some(requests), warnings, _thread: thread })
     }
@@ -117,13 +130,20 @@ async fn work(started: Result<Worker, LinkError>, mut requests: mpsc::Receiver<(
         Ok(worker) => worker,
         Err(error) => return ready.report(Err(error.into())),
     };
+    let mut watcher = HostWatcher::without_packet_rules();
     ready.report(Ok(()));
 
     let mut next = None;
     loop {
         let Some((request, reply)) = (match next.take() {
             Some(next) => Some(next),
-            None => requests.recv().await,
+            None => tokio::select! {
+                request = requests.recv() => request,
+                changed = watcher.changed() => {
+                    worker.repair(&changed).await;
+                    continue;
+                }
+            },
         }) else {
             return;
         };
@@ -150,7 +170,7 @@ async fn work(started: Result<Worker, LinkError>, mut requests: mpsc::Receiver<(
             }
         }
 
-        let results = veth::detach(&worker.netlink, &keys).await;
+        let results = worker.detach(&keys).await;
         for (reply, result) in replies.into_iter().zip(results) {
             let _ = reply.send(result);
         }
@@ -158,55 +178,116 @@ async fn work(started: Result<Worker, LinkError>, mut requests: mpsc::Receiver<(
 }
 
 impl Worker {
-    async fn start(name: String, mtu: u16, pool: Pool, warnings: Warnings) -> Result<Self, LinkError> {
+    async fn start(tun: Arc<Tun>, name: String, mtu: u16, pool: Pool, warnings: Warnings) -> Result<Self, LinkError> {
         let netlink = Netlink::open()?;
         let interface = netlink.prepare_tun(&name, mtu).await?;
-        Ok(Self { netlink, interface, mtu, own: None, name, pool, has_shortcut: true, warnings })
+        Ok(Self {
+            netlink,
+            interface,
+            mtu,
+            tun,
+            own: None,
+            checked: None,
+            own_warnings: Vec::new(),
+            shortcut: None,
+            tasks: TaskLinks::default(),
+            name,
+            pool,
+            has_shortcut: true,
+            warnings,
+        })
     }
 
     async fn set_own(&mut self, own: Own) -> Result<(), LinkError> {
-        let recent = self.own.take_if(|((block, _), since)| *block == own.0 && since.elapsed() < OWN_CHECK_INTERVAL);
-        if let Some(((_, networks), checked)) = recent {
+        let is_recent = self.checked.is_some_and(|checked| checked.elapsed() < OWN_CHECK_INTERVAL);
+        let result = match self.own.replace(own.clone()) {
+            Some(previous) if is_recent && previous == own => Ok(()),
             // A new node or service needs only its route.
-            if networks != own.1 {
-                self.route(&own.1).await?;
-            }
-            self.own = Some((own, checked));
-            return Ok(());
+            Some((block, _)) if is_recent && block == own.0 => self.route(&own.1).await,
+            _ => self.check_own(&own).await,
+        };
+        if let Err(error) = &result {
+            self.record_failure(error);
         }
 
-        // Clear the cached state first, so that the next call starts over if a step fails.
-        if self.own.take().is_none() {
+        self.repair_tasks(&Changed::default()).await;
+        result
+    }
+
+    async fn repair(&mut self, changed: &Changed) {
+        let mut interfaces = self.shortcut.into_iter().flatten().chain([self.interface]);
+        if (changed.has_routing() || interfaces.any(|index| changed.has_interface(index)))
+            && let Some(own) = self.own.clone()
+            && let Err(error) = self.check_own(&own).await
+        {
+            self.record_failure(&error);
+        }
+        self.repair_tasks(changed).await;
+    }
+
+    async fn repair_tasks(&mut self, changed: &Changed) {
+        self.tasks.repair(&self.netlink, changed).await;
+        self.warnings.set(self.own_warnings.iter().cloned().chain(self.tasks.warning()).collect());
+    }
+
+    /// Makes the next request start over.
+    fn record_failure(&mut self, error: &LinkError) {
+        self.checked = None;
+        self.own_warnings = vec![chain(error)];
+    }
+
+    /// Sets up or repairs everything except the links of tasks.
+    async fn check_own(&mut self, (block, networks): &Own) -> Result<(), LinkError> {
+        if self.checked.is_none() {
             self.netlink.check_first(self.interface).await?;
         } else if !sysctl::forwards() {
             tracing::warn!("another program disabled net.ipv4.ip_forward, but tasks need it: enabling it again");
         }
 
         sysctl::enable_forwarding()?;
-        self.netlink.set_own(self.interface, &own.0).await?;
-        self.route(&own.1).await?;
+        self.restore_tun().await?;
+        self.netlink.set_own(self.interface, block).await?;
+        self.route(networks).await?;
         routes::set(&self.netlink, self.interface, self.pool).await?;
         if self.has_shortcut {
-            shortcut::set(&self.netlink, &own.0).await?;
+            self.shortcut = Some(shortcut::set(&self.netlink, block).await?);
         }
-        self.own = Some((own, Instant::now()));
+        self.checked = Some(Instant::now());
         Ok(())
     }
 
-    async fn route(&self, networks: &BTreeSet<Ipv4Net>) -> Result<(), LinkError> {
+    async fn restore_tun(&mut self) -> Result<(), LinkError> {
+        if self.netlink.find(&self.name).await?.is_none() {
+            self.tun.create_interface(&self.name)?;
+            self.netlink.prepare_tun(&self.name, self.mtu).await?;
+            tracing::warn!(interface = self.name, "another program removed a network interface: restored it");
+        }
+        self.interface = self.netlink.restore(&self.name, TUN_GROUP, self.mtu).await?;
+        sysctl::repair_tun(&self.name)
+    }
+
+    async fn route(&mut self, networks: &BTreeSet<Ipv4Net>) -> Result<(), LinkError> {
         let host_networks = HostNetworks::read(self.pool, &self.name);
-        self.warnings.set(host_networks.route(&self.netlink, self.interface, networks).await?);
+        self.own_warnings = host_networks.route(&self.netlink, self.interface, networks).await?;
         Ok(())
+    }
+
+    async fn detach(&mut self, keys: &[String]) -> Vec<Result<(), LinkError>> {
+        self.tasks.retain(|key| !keys.contains(key));
+        veth::detach(&self.netlink, keys).await
     }
 
     async fn handle(&mut self, request: Request) -> Result<(), LinkError> {
         match request {
-            Request::SetOwn(own) => self.set_own(own).await.inspect_err(|why| self.warnings.set(vec![why.to_string()])),
+            Request::SetOwn(own) => self.set_own(own).await,
             Request::Attach { key, pid, addresses } => {
-                veth::attach(&self.netlink, &key, pid, addresses, self.mtu).await
+                self.tasks.attach(&self.netlink, key, pid, addresses, self.mtu).await
             }
-            Request::Detach { key } => veth::detach(&self.netlink, &[key]).await.pop().unwrap_or(Ok(())),
-            Request::Retain { keys } => veth::retain(&self.netlink, &keys).await,
+            Request::Detach { key } => self.detach(&[key]).await.pop().unwrap_or(Ok(())),
+            Request::Retain { keys } => {
+                self.tasks.retain(|key| keys.contains(key));
+                veth::retain(&self.netlink, &keys).await
+            }
             Request::RemoveShortcut => {
                 self.has_shortcut = false;
                 shortcut::remove(&self.netlink).await

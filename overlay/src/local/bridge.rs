@@ -50,7 +50,9 @@ impl Bridge {
         let doing = format!("create the bridge {}", self.name);
 
         match netlink.find(&self.name).await? {
-            Some(link) if is_ours(&link) => {}
+            Some(link) if is_ours(&link) => {
+                netlink.restore(&self.name, BRIDGE_GROUP, self.mtu).await?;
+            }
             Some(_) => return Err(LinkError::Netlink { doing, source: io::ErrorKind::AlreadyExists.into() }),
             None => {
                 // Without a fixed MAC address, the bridge would change its address as containers come and go.

@@ -16,6 +16,7 @@ use crate::firewall::local::PORT_GROUP;
 use crate::firewall::rules::TASK_GROUP;
 use crate::link::netlink::{LinkError, Netlink, netlink_error};
 use crate::link::netns::Namespace;
+use crate::link::notifications::Changed;
 use crate::link::sysctl;
 use crate::link::veth::{self, GATEWAY_V4, GATEWAY_V6, RESOLVER};
 
@@ -79,6 +80,33 @@ pub async fn update_links(pid: i32, before: Vec<Link>, after: Vec<Link>) -> Resu
     Namespace::own()?.run(update).await
 }
 
+/// Restores the links of the container with process `pid`, unless it has ended. Returns `true` if a link had to be
+/// created again.
+pub async fn repair_links(pid: i32, links: Vec<Link>) -> Result<bool, LinkError> {
+    match restore_links(pid, links).await {
+        Err(_) if Namespace::of_process(pid).is_err() => Ok(false),
+        result => result,
+    }
+}
+
+async fn restore_links(pid: i32, links: Vec<Link>) -> Result<bool, LinkError> {
+    let existing: Vec<Link> = links.iter().filter(|link| link.exists()).cloned().collect();
+    let is_incomplete = existing.len() < links.len();
+    if is_incomplete {
+        update_links(pid, existing.clone(), links).await?;
+        tracing::warn!(pid, "another program removed the network interface of a container: restored it");
+    }
+
+    let repair = move || async move {
+        let netlink = Netlink::open()?;
+        for link in &existing {
+            link.repair_outside(&netlink).await?;
+        }
+        Ok(is_incomplete)
+    };
+    Namespace::own()?.run(repair).await
+}
+
 /// Sets up the container's side, on a thread inside its network namespace.
 async fn set_inside(before: Vec<Link>, after: Vec<Link>) -> Result<(), LinkError> {
     let netlink = Netlink::open()?;
@@ -123,6 +151,11 @@ impl Link {
         if_nametoindex(veth::host_name(&self.id).as_str()).is_ok()
     }
 
+    /// Returns `true` if the host's end has changed or is missing.
+    pub fn needs_check(&self, changed: &Changed) -> bool {
+        if_nametoindex(veth::host_name(&self.id).as_str()).ok().is_none_or(|index| changed.has_interface(index))
+    }
+
     /// Removes the link if it still exists. The kernel needs tens of milliseconds for this.
     pub async fn remove(self) -> Result<(), LinkError> {
         Namespace::own()?.run(move || async move { self.delete(&Netlink::open()?).await }).await
@@ -158,6 +191,26 @@ impl Link {
 
         let created = netlink.handle.link().add(pair).execute().await;
         created.map_err(|error| netlink_error(format!("create the container's interface {}", self.interface), error))
+    }
+
+    async fn repair_outside(&self, netlink: &Netlink) -> Result<(), LinkError> {
+        let name = veth::host_name(&self.id);
+        let bridge = match &self.uplink {
+            Uplink::Overlay(addresses) => {
+                return veth::repair_outside(netlink, &name, *addresses, self.mac, self.mtu).await;
+            }
+            Uplink::Bridge { name, .. } => LinkAttribute::Controller(netlink.index(name).await?),
+        };
+
+        if let Some(link) = netlink.find(&name).await?
+            && !link.attributes.contains(&bridge)
+        {
+            tracing::warn!(interface = name, "another program disconnected a container from its bridge: restoring it");
+            // A port must carry no packets before it is isolated.
+            netlink.change(&name, LinkUnspec::new_with_index(link.header.index).down().build()).await?;
+            self.set_outside(netlink).await?;
+        }
+        netlink.restore(&name, PORT_GROUP, self.mtu).await.map(drop)
     }
 
     async fn set_outside(&self, netlink: &Netlink) -> Result<(), LinkError> {

@@ -43,7 +43,7 @@ pub(crate) struct Resources {
     pub(crate) configs: Configs,
     /// One socket per shard.
     pub(crate) sockets: Vec<Socket>,
-    pub(crate) tun: Tun,
+    pub(crate) tun: Arc<Tun>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) monitor: Arc<HostMonitor>,
     pub(crate) suspension: Arc<Suspension>,
@@ -145,7 +145,6 @@ fn start(
     let sockets: Vec<_> = sockets.into_iter().map(Arc::new).collect();
     let senders = Senders::start(&sockets, &counters)?;
     let socket = Arc::clone(&sockets[0]);
-    let tun = Arc::new(tun);
     let (shared, quic) = QuicSocket::new(&socket, &counters);
     let endpoint = endpoint::endpoint(&configs, shared).map_err(OverlayError::Thread)?;
 

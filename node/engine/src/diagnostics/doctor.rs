@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use shoal_cluster::{NodeId, Views};
@@ -13,6 +13,9 @@ use shoal_overlay::tunnel::ping;
 use shoal_overlay::{MTU, Overlay};
 use shoal_sys::host;
 use tokio::sync::watch;
+
+use super::firewall;
+use crate::standalone::Standalone;
 
 /// The prefix of the finding that lists the nodes without a tunnel.
 pub const NO_TUNNEL: &str = "no tunnel to";
@@ -27,13 +30,19 @@ const SHORT_BYTES: u16 = 64;
 #[derive(Clone, Debug)]
 pub struct Doctor {
     overlay: Arc<Overlay>,
+    standalone: Weak<Standalone>,
     transport: Transport,
     views: watch::Receiver<Arc<Views>>,
 }
 
 impl Doctor {
-    pub fn new(overlay: Arc<Overlay>, transport: Transport, views: watch::Receiver<Arc<Views>>) -> Self {
-        Self { overlay, transport, views }
+    pub fn new(
+        overlay: Arc<Overlay>,
+        standalone: Weak<Standalone>,
+        transport: Transport,
+        views: watch::Receiver<Arc<Views>>,
+    ) -> Self {
+        Self { overlay, standalone, transport, views }
     }
 
     /// Returns the problems that are known without sending any packets.
@@ -42,7 +51,7 @@ impl Doctor {
         self.findings(missed.map(|(node, _)| node))
     }
 
-    /// Pings every live node with long and short packets and returns all problems. Blocks for several seconds.
+    /// Tests the tunnels and the host's firewalls, and returns all problems. Blocks for several seconds.
     pub fn examine(&self) -> io::Result<Vec<String>> {
         let peers = self.views.borrow().routes.peers.clone();
         let nodes = peers.iter().filter_map(|(node, route)| Some((route.block.node().v4?.into(), *node)));
@@ -67,6 +76,11 @@ impl Doctor {
                 "only short packets get to {nodes} and back: the network path must carry UDP payloads of 1200 bytes"
             ));
         }
+        for finding in self.test_firewalls() {
+            if !findings.contains(&finding) {
+                findings.push(finding);
+            }
+        }
         findings.extend(shoal_overlay::outdated_software());
         for advice in [host::selinux_advice, host::apparmor_advice] {
             if let Some(finding) = advice(Path::new("/")) {
@@ -74,6 +88,12 @@ impl Doctor {
             }
         }
         Ok(findings)
+    }
+
+    fn test_firewalls(&self) -> Vec<String> {
+        let containers = self.standalone.upgrade().map(|standalone| standalone.networks.one_process_per_network());
+        let needs = firewall::needs(&self.views.borrow(), &self.overlay);
+        [self.overlay.test_firewalls(containers.unwrap_or_default()), needs.findings()].concat()
     }
 
     fn findings(&self, without_tunnel: impl IntoIterator<Item = NodeId>) -> Vec<String> {
@@ -86,6 +106,7 @@ impl Doctor {
             without_tunnel.into_iter().partition(|node| connections.contains_key(node));
 
         let mut findings = self.overlay.warnings();
+        findings.extend(self.standalone.upgrade().and_then(|standalone| standalone.networks.warning()));
         if let Some(nodes) = self.node_list(with_tcp) {
             findings.push(format!(
                 "{NO_TUNNEL} {nodes}, so tasks there are unreachable: TCP works, but UDP is blocked, and task traffic \

@@ -18,12 +18,15 @@ use tokio::time::timeout;
 
 use super::audit::{AuditLog, Filter, Line};
 use super::{containers, paths, requests, resources, traffic};
+use crate::diagnostics::firewall;
 use crate::https::Https;
 use crate::log_archive::{LogArchive, Selection};
 use crate::standalone::Standalone;
 use crate::tasks::{QueryFn, TaskError};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// Each command of a firewall takes seconds on a small machine.
+const FIREWALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// The maximum number of nodes that are asked at the same time.
 const ASKED_MAX: usize = 64;
 
@@ -45,6 +48,8 @@ pub enum Query {
     CopyAudit { after: u64, lines: Vec<Line> },
     /// Returns entries of the logs of the node's HTTPS proxy. Since format 16.
     Requests(requests::Filter),
+    /// Adds the missing rules to ufw or firewalld. Since format 16.
+    FixFirewall,
     /// Returns the paths of the node's tunnels.
     Paths,
     /// Returns the request counts of the node's HTTPS proxy, for one service or for all.
@@ -66,8 +71,9 @@ impl Queries {
             check_reachable(&self.views.borrow(), &node)?;
         }
 
+        let limit = if matches!(query, Query::FixFirewall) { FIREWALL_TIMEOUT } else { TIMEOUT };
         let query = serde_json::to_vec(query).map_err(|error| error.to_string())?;
-        let response = match timeout(TIMEOUT, (self.send)(node, query)).await {
+        let response = match timeout(limit, (self.send)(node, query)).await {
             Ok(Ok(response)) => response,
             Ok(Err(TaskError::Unreachable(reason))) => return Err(reason),
             Ok(Err(error)) => return Err(error.to_string()),
@@ -135,6 +141,11 @@ impl QueryHandler {
             Query::Containers => {
                 let standalone = self.standalone.upgrade().ok_or_else(|| anyhow::anyhow!("the node is stopping"))?;
                 serde_json::to_vec(&containers::read(&standalone).await)
+            }
+            Query::FixFirewall => {
+                let needs = self.overlay.upgrade().map(|overlay| firewall::needs(&self.views.borrow(), &overlay));
+                let needs = needs.ok_or_else(|| anyhow::anyhow!("the node is stopping"))?;
+                serde_json::to_vec(&tokio::task::spawn_blocking(move || firewall::fix(&needs)).await?)
             }
             Query::Paths => {
                 let overlay = self.overlay.upgrade().ok_or_else(|| anyhow::anyhow!("the node is stopping"))?;

@@ -77,6 +77,8 @@ struct State {
     /// The containers, by ID.
     entries: BTreeMap<String, Entry>,
     removals: Vec<Removal>,
+    /// The reason why repairs of the host keep failing.
+    warning: Option<String>,
 }
 
 /// The networking of one container.

@@ -101,7 +101,10 @@ impl Follower {
 
         let path = self.folder.join("roots");
         let pem = authority::pem(&root);
-        let known = fs::read_to_string(&path).unwrap_or_default();
+        let known = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+            known => known?,
+        };
         if root != self.identity.ca && !known.contains(&pem) {
             file::replace(&path, (known + &pem).as_bytes(), file::PUBLIC_MODE)?;
         }

@@ -75,7 +75,10 @@ impl Locked {
         let leaf = files::read_certificate(&path)?;
         let node = node_id_of(&[leaf]).ok_or(IdentityError::Damaged { path, what: "is not a node certificate" })?;
 
-        let managers = files::read_contacts(&folder.join(MANAGERS)).unwrap_or_default();
+        let managers = files::read_contacts(&folder.join(MANAGERS)).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot ask other managers to unlock this node: run `shoal unlock`");
+            Default::default()
+        });
         Ok(Self { node, managers, encrypted: files::read(&folder.join(FILE))? })
     }
 

@@ -7,7 +7,7 @@ use nix::net::if_::if_nametoindex;
 use shoal_cluster::address::{BLOCK_PREFIX_V4, BLOCK_PREFIX_V6, Block, Pool};
 use shoal_cluster::plan::virtual_addresses;
 
-use super::{CLIENT_MARK, REPLY_MARK, SPARE_DNS_PORT};
+use super::{CLIENT_MARK, REPLY_MARK, SHORTCUT_MARK, SPARE_DNS_PORT};
 use crate::firewall::local::BRIDGE_GROUP;
 use crate::firewall::rules::{SHORTCUT_GROUP, TASK_GROUP, TUN_GROUP, link_groups};
 use crate::firewall::worker::FirewallConfig;
@@ -33,13 +33,22 @@ pub(in crate::firewall) struct Layout {
     pub(super) tun: String,
     /// The index of the shortcut's interface, if it exists. The kernel stores the index instead of the name.
     pub(super) shortcut: Option<u32>,
+    /// The index of the TUN, which changes if the TUN is created again.
+    pub(super) tun_index: Option<u32>,
 }
 
 impl Layout {
     /// Looks up the interfaces in the caller's network namespace.
     pub(in crate::firewall) fn read(own: &Block, config: &FirewallConfig) -> Self {
         let shortcut = if_nametoindex(shortcut::SENDER).ok();
-        Self { own: *own, pool: config.pool, mtu: config.mtu, tun: config.tun.clone(), shortcut }
+        let tun_index = if_nametoindex(config.tun.as_str()).ok();
+        Self { own: *own, pool: config.pool, mtu: config.mtu, tun: config.tun.clone(), shortcut, tun_index }
+    }
+
+    /// Returns `true` if an interface in the rules has been created again.
+    pub(in crate::firewall) fn has_replaced_interface(&self) -> bool {
+        let interfaces = [(self.tun.as_str(), self.tun_index), (shortcut::SENDER, self.shortcut)];
+        interfaces.into_iter().any(|(name, known)| if_nametoindex(name).is_ok_and(|index| Some(index) != known))
     }
 
     /// Returns `true` if a task on any node can have this address.
@@ -92,7 +101,7 @@ impl Layout {
         let table = |words: &[(&str, String)]| {
             words.iter().chain(&both).fold(template.clone(), |text, (word, value)| text.replace(word, value))
         };
-        table(&v4) + &table(&v6) + &self.dns_rules()
+        table(&v4) + &table(&v6) + &self.dns_rules() + &reverse_path_rules()
     }
 
     /// Returns the rules that send the tasks' DNS queries to the node's server.
@@ -104,4 +113,21 @@ impl Layout {
              {rule} {RESOLVER} th dport 53 dnat to {node}\n"
         )
     }
+}
+
+/// Returns the rules that let IPv6 clients pass firewalld's reverse path filter, which has the priority `filter + 10`.
+/// It drops a packet unless the route to its source, looked up with its mark, uses the interface on which it arrived.
+fn reverse_path_rules() -> String {
+    let hook = "type filter hook prerouting priority filter";
+    let mut rules = format!(
+        "add chain ip6 shoal before_source_check {{ {hook} + 5; }}\n\
+         add chain ip6 shoal after_source_check {{ {hook} + 15; }}\n"
+    );
+
+    for (group, mark) in [(TUN_GROUP, CLIENT_MARK), (SHORTCUT_GROUP, SHORTCUT_MARK)] {
+        let client = format!("iifgroup {group} ct status dnat ct direction original");
+        rules += &format!("add rule ip6 shoal before_source_check {client} meta mark set meta mark or {mark}\n");
+        rules += &format!("add rule ip6 shoal after_source_check {client} meta mark set meta mark and {}\n", !mark);
+    }
+    rules
 }

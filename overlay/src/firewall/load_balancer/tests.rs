@@ -14,7 +14,7 @@ pub(in crate::firewall) fn block(number: u8) -> Block {
 }
 
 pub(in crate::firewall) fn layout() -> Layout {
-    Layout { own: block(0), pool: Pool::default(), mtu: 1350, tun: "lo".to_owned(), shortcut: None }
+    Layout { own: block(0), pool: Pool::default(), mtu: 1350, tun: "lo".to_owned(), shortcut: None, tun_index: None }
 }
 
 /// Returns a service with these local tasks, a virtual address, and port 8080 for TCP and UDP. Block 9 is down.

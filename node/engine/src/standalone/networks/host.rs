@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use shoal_overlay::SPARE_DNS_PORT;
-use shoal_overlay::local::{BridgePolicy, LocalFirewall, LocalPolicy, RulesError};
+use shoal_overlay::local::{BridgePolicy, Changed, LocalFirewall, LocalPolicy, RulesError};
 
 use super::local::LocalNetwork;
 use super::{BRIDGE, Networks, not_found};
@@ -76,12 +76,33 @@ impl Networks {
         Ok(())
     }
 
+    /// Restores the bridges that another program has changed or removed.
+    pub(super) async fn repair_bridges(&self, changed: &Changed) -> Result<(), Error> {
+        let mut host = self.host.lock().await;
+        let networks: Vec<_> = self.state.lock().networks.values().cloned().collect();
+
+        let mut result = Ok(());
+        for network in networks {
+            if let Some((index, _)) = host.bridges.get_mut(&network.id)
+                && changed.has_interface(*index)
+            {
+                match network.bridge.create().await {
+                    Ok(current) => *index = current,
+                    Err(error) => result = Err(Error::failed(&error)),
+                }
+            }
+        }
+        result
+    }
+
     /// Restores the rules if another program has removed them.
-    pub(super) async fn repair_rules(&self) -> Result<(), Error> {
+    pub(super) async fn repair_rules(&self, changed: Changed) -> Result<(), Error> {
         let mut host = self.host.lock().await;
         let Some(firewall) = host.firewall.clone() else { return Ok(()) };
 
-        tokio::task::spawn_blocking(move || firewall.lock().check()).await.map_err(|error| Error::failed(&error))?;
+        tokio::task::spawn_blocking(move || firewall.lock().check(&changed))
+            .await
+            .map_err(|error| Error::failed(&error))?;
         self.apply_rules(&mut host).await
     }
 

@@ -76,6 +76,7 @@ pub(super) fn describe(node: &ContainerAccess, method: &Method, uri: &Uri) -> Op
         (_, "secrets" | "configs", "") => "update",
         (_, "alerts" | "access", "") => "add",
         (_, "dashboard", "") => "link",
+        (_, "doctor", "") => "fix",
         (_, "acme", "") => "config",
         (_, "ca", "") => "rotate",
         ("GET", "join", _) => "show",

@@ -1,0 +1,223 @@
+//! Notifications from the kernel about interfaces, addresses, routes and packet rules.
+//!
+//! A notification only says what to check. Our own changes are reported too, so a repair of something that is intact
+//! must not cause another notification that counts here.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::time::Duration;
+
+use nix::errno::Errno;
+use nix::sys::socket::{AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, socket};
+use rtnetlink::packet_core::{NetlinkBuffer, NlasIterator};
+use tokio::io::unix::AsyncFd;
+use tokio::time::{Instant, sleep_until};
+
+use crate::thread;
+
+/// Changes are collected for this long. This also limits the cost of a program that keeps undoing our repairs.
+const COLLECT_FOR: Duration = Duration::from_millis(100);
+/// The kernel puts at most this many bytes of notifications into one datagram.
+const DATAGRAM_BYTES: usize = 8192;
+/// If more interfaces than this have changed, everything is checked.
+const INTERFACES_MAX: usize = 1024;
+/// The attribute that contains the interface of a changed kernel setting. See `linux/netconf.h`.
+const NETCONFA_IFINDEX: u16 = 1;
+
+const ADDRESS_GROUPS: [u32; 2] = [libc::RTNLGRP_IPV4_IFADDR, libc::RTNLGRP_IPV6_IFADDR];
+const ROUTING_GROUPS: [u32; 10] = [
+    libc::RTNLGRP_LINK,
+    libc::RTNLGRP_NEIGH,
+    libc::RTNLGRP_IPV4_IFADDR,
+    libc::RTNLGRP_IPV6_IFADDR,
+    libc::RTNLGRP_IPV4_ROUTE,
+    libc::RTNLGRP_IPV6_ROUTE,
+    libc::RTNLGRP_IPV4_RULE,
+    libc::RTNLGRP_IPV6_RULE,
+    libc::RTNLGRP_IPV4_NETCONF,
+    libc::RTNLGRP_IPV6_NETCONF,
+];
+
+/// A subscription to the address changes in the network namespace in which it was created.
+#[derive(Debug)]
+pub struct AddressChanges(Subscription);
+
+impl AddressChanges {
+    pub fn subscribe() -> io::Result<Self> {
+        Subscription::open(SockProtocol::NetlinkRoute, &ADDRESS_GROUPS).map(Self)
+    }
+
+    /// Waits until an address has been added or removed since the last call. It may also return without a change.
+    pub async fn changed(&self) {
+        self.0.receive().await;
+    }
+}
+
+/// The parts of the host's network that may need a repair.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Changed {
+    is_everything: bool,
+    /// The interfaces that have changed, or have lost an address, a route or a neighbour.
+    interfaces: BTreeSet<u32>,
+    /// Whether a routing rule was deleted, or a setting for all interfaces has changed.
+    routing: bool,
+    /// Whether an nftables table, chain or rule was deleted.
+    packet_rules: bool,
+}
+
+impl Changed {
+    pub fn everything() -> Self {
+        Self { is_everything: true, interfaces: BTreeSet::new(), routing: true, packet_rules: true }
+    }
+
+    pub fn has_interface(&self, index: u32) -> bool {
+        self.is_everything || self.interfaces.contains(&index)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    pub fn has_packet_rules(&self) -> bool {
+        self.packet_rules
+    }
+
+    pub(crate) fn has_routing(&self) -> bool {
+        self.routing
+    }
+
+    fn merge(&mut self, other: Self) {
+        self.interfaces.extend(other.interfaces);
+        self.routing |= other.routing;
+        self.packet_rules |= other.packet_rules;
+        if other.is_everything || self.interfaces.len() > INTERFACES_MAX {
+            *self = Self::everything();
+        }
+    }
+
+    fn add_datagram(&mut self, mut rest: &[u8]) {
+        while let Ok(message) = NetlinkBuffer::new_checked(rest) {
+            self.add_message(message.message_type(), message.payload());
+            rest = rest.get((message.length() as usize).next_multiple_of(4)..).unwrap_or_default();
+        }
+    }
+
+    /// Reads one notification. The offsets come from the headers in rtnetlink(7).
+    fn add_message(&mut self, kind: u16, payload: &[u8]) {
+        match kind {
+            // Bridges forget idle MAC addresses all the time.
+            libc::RTM_DELNEIGH if payload.first() == Some(&(libc::AF_BRIDGE as u8)) => {}
+            libc::RTM_NEWLINK | libc::RTM_DELLINK | libc::RTM_DELADDR | libc::RTM_DELNEIGH => {
+                self.interfaces.extend(payload.get(4..).and_then(number));
+            }
+            libc::RTM_DELROUTE => self.interfaces.extend(attribute(payload, 12, libc::RTA_OIF)),
+            libc::RTM_DELRULE => self.routing = true,
+            libc::RTM_NEWNETCONF => match attribute(payload, 4, NETCONFA_IFINDEX) {
+                Some(index) if index.cast_signed() > 0 => self.interfaces.extend([index]),
+                _ => self.routing = true,
+            },
+            _ => {
+                let [subsystem, message] = kind.to_be_bytes().map(i32::from);
+                let deletions = [libc::NFT_MSG_DELTABLE, libc::NFT_MSG_DELCHAIN, libc::NFT_MSG_DELRULE];
+                self.packet_rules |= subsystem == libc::NFNL_SUBSYS_NFTABLES && deletions.contains(&message);
+            }
+        }
+    }
+}
+
+fn number(bytes: &[u8]) -> Option<u32> {
+    bytes.first_chunk().copied().map(u32::from_ne_bytes)
+}
+
+fn attribute(payload: &[u8], header_bytes: usize, kind: u16) -> Option<u32> {
+    let mut attributes = NlasIterator::new(payload.get(header_bytes..)?).map_while(Result::ok);
+    number(attributes.find(|attribute| attribute.kind() == kind)?.value())
+}
+
+/// Watches the network namespace in which it was created for changes that can undo our settings.
+#[derive(Debug)]
+pub struct HostWatcher {
+    routing: Option<Subscription>,
+    packet_rules: Option<Subscription>,
+    collected: Changed,
+    due: Option<Instant>,
+}
+
+impl HostWatcher {
+    /// Watches interfaces, routing and packet rules. Must be called inside a Tokio runtime.
+    pub fn start() -> Self {
+        let packet_rules = subscribe_or_warn(SockProtocol::NetlinkNetFilter, &[libc::NFNLGRP_NFTABLES as u32]);
+        Self { packet_rules, ..Self::without_packet_rules() }
+    }
+
+    pub(crate) fn without_packet_rules() -> Self {
+        let routing = subscribe_or_warn(SockProtocol::NetlinkRoute, &ROUTING_GROUPS);
+        Self { routing, packet_rules: None, collected: Changed::default(), due: None }
+    }
+
+    /// Waits for changes. No change is lost if the call is cancelled.
+    pub async fn changed(&mut self) -> Changed {
+        loop {
+            let changed = tokio::select! {
+                () = sleep_until(self.due.unwrap_or_else(Instant::now)), if self.due.is_some() => break,
+                changed = receive(self.routing.as_ref()) => changed,
+                changed = receive(self.packet_rules.as_ref()) => changed,
+            };
+            if !changed.is_empty() {
+                self.collected.merge(changed);
+                self.due.get_or_insert(Instant::now() + COLLECT_FOR);
+            }
+        }
+
+        self.due = None;
+        std::mem::take(&mut self.collected)
+    }
+}
+
+fn subscribe_or_warn(protocol: SockProtocol, groups: &[u32]) -> Option<Subscription> {
+    let subscription = Subscription::open(protocol, groups);
+    if let Err(error) = &subscription {
+        tracing::warn!(%error, "cannot watch the host's network, so changes by other programs may not be repaired");
+    }
+    subscription.ok()
+}
+
+async fn receive(subscription: Option<&Subscription>) -> Changed {
+    match subscription {
+        Some(subscription) => subscription.receive().await,
+        None => std::future::pending().await,
+    }
+}
+
+#[derive(Debug)]
+struct Subscription(AsyncFd<OwnedFd>);
+
+impl Subscription {
+    fn open(protocol: SockProtocol, groups: &[u32]) -> io::Result<Self> {
+        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+        let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
+        let mask = groups.iter().fold(0, |mask, group| mask | (1 << (group - 1)));
+        bind(socket.as_raw_fd(), &NetlinkAddr::new(0, mask))?;
+        thread::watch(socket).map(Self)
+    }
+
+    /// Waits for notifications, and reads all that have arrived.
+    async fn receive(&self) -> Changed {
+        // This fails only while the runtime shuts down.
+        let Ok(mut ready) = self.0.readable().await else { return std::future::pending().await };
+
+        let mut changed = Changed::default();
+        let mut buffer = vec![0; DATAGRAM_BYTES];
+        loop {
+            match recv(self.0.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
+                Ok(length) => changed.add_datagram(&buffer[..length]),
+                // The kernel has dropped some notifications.
+                Err(Errno::ENOBUFS) => changed = Changed::everything(),
+                Err(_) => break,
+            }
+        }
+        ready.clear_ready();
+        changed
+    }
+}

@@ -1,0 +1,99 @@
+//! Runs `shoal doctor` with the real ufw and firewalld, and with custom rules.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+
+use super::{FETCH, Site, in_parallel, write_script};
+use crate::support::harness::{Test, named_by_function};
+use crate::support::hosts::Host;
+use crate::support::{PROGRAM, require_tool, text, tool, until};
+
+pub(super) const TESTS: &[(&str, Test<Site>)] =
+    named_by_function![doctor_tests_each_path_without_traffic, doctor_fixes_ufw_and_firewalld];
+
+const WITH_FIREWALL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/support/with-firewall");
+
+/// Gives a host its own copies of the firewalls' programs. No firewall is active yet.
+pub(super) fn install(host: &mut Host) -> Result<()> {
+    let programs = host.node.directory.join("bin");
+    let state = host.node.directory.join("firewall");
+    fs::create_dir(&programs)?;
+
+    let wrapper = format!("unshare --mount {WITH_FIREWALL} {} {}", tool("firewalls").display(), state.display());
+    for name in ["ufw", "firewalld", "firewall-cmd", "dbus-daemon"] {
+        write_script(&programs.join(name), &format!(r#"exec {wrapper} {name} "$@""#))?;
+    }
+    host.program = programs.join("shoal");
+    write_script(&host.program, &format!(r#"PATH={}:$PATH exec {PROGRAM} "$@""#, programs.display()))
+}
+
+fn shell(host: &Host, line: &str) -> Result<String> {
+    host.shell(&format!("PATH={}/bin:$PATH; {line}", host.node.directory.display()))
+}
+
+/// Returns the output of a `shoal doctor` that must fail.
+fn findings(host: &Host) -> Result<String> {
+    let output = host.node.command("doctor")?;
+    ensure!(output.status.code() == Some(1), "{}", text(&output));
+    Ok(text(&output))
+}
+
+fn doctor_tests_each_path_without_traffic(site: &mut Site) -> Result<()> {
+    let host = &site.nodes.hosts[0];
+    for (hook, dropped, finding) in [
+        ("forward", "meta nfproto ipv6 iifname shoal0", "node1: another firewall of this host drops packets of tasks"),
+        ("input", "udp dport 53", "drops DNS queries from tasks"),
+        ("forward", "iifname br-solo oifname eth0", "drops packets of standalone containers"),
+        ("input", "udp dport 7954", "drops DNS queries from standalone containers"),
+    ] {
+        host.shell(&format!(
+            "nft 'table inet mine {{ chain one {{ type filter hook {hook} priority 0; {dropped} drop; }}; }}'"
+        ))?;
+        let printed = findings(host)?;
+        ensure!(printed.contains(finding), "{dropped}: {printed}");
+        host.shell("nft delete table inet mine")?;
+    }
+    until("no problem is reported", || host.ok("doctor"))?;
+
+    // Docker Engine sets this policy.
+    host.shell("iptables -P FORWARD DROP && ip6tables -P FORWARD DROP")?;
+    for line in findings(host)?.lines().filter(|line| line.starts_with("node1: ")) {
+        host.shell(line.split('`').nth(1).with_context(|| format!("expected a command: {line}"))?)?;
+    }
+    site.all_traffic_works()?;
+    host.shell("for program in iptables ip6tables; do $program -P FORWARD ACCEPT; $program -F; done").map(drop)
+}
+
+fn doctor_fixes_ufw_and_firewalld(site: &mut Site) -> Result<()> {
+    require_tool("firewalls/usr/sbin/firewalld")?;
+    let [first, second] = &site.nodes.hosts[..] else { unreachable!("the cluster has two hosts") };
+    first.ok("service create --detach --no-resolve-image --name private -p 8083:80 web:1 busybox httpd -f -h /www")?;
+    site.nodes.settle("private", 1)?;
+    shell(second, "dbus-daemon --system >/dev/null 2>&1; firewalld --nofork >/dev/null 2>&1 &")?;
+    shell(first, "ufw deny 8083/tcp && ufw --force enable")?;
+    until("firewalld runs", || shell(second, "firewall-cmd --state"))?;
+
+    let printed = findings(first)?;
+    for expected in ["drops packets of standalone containers (ufw)", "ufw allow 8081:8082/tcp", "--add-port=7946/udp"] {
+        ensure!(printed.contains(expected), "{expected}: {printed}");
+    }
+
+    // Without a node, the command checks the host.
+    let printed = shell(first, &format!("shoal --socket {} doctor || true", site.nodes.path("none").display()))?;
+    ensure!(printed.contains("ufw route allow in on sh+") && printed.contains("ufw allow 7946/udp"), "{printed}");
+
+    first.ok("doctor --fix-firewall")?;
+    site.all_traffic_works()?;
+
+    // The rules are permanent, and are not added twice.
+    in_parallel(&site.nodes.hosts, |number, host| {
+        shell(host, if number == 1 { "ufw reload" } else { "firewall-cmd --reload" }).map(drop)
+    })?;
+    until("no problem is reported", || first.ok("doctor"))?;
+    ensure!(!first.ok("doctor --fix-firewall")?.contains(": ran "));
+
+    site.router.shell(&format!("{FETCH} {}:8083", second.node.address))?;
+    ensure!(site.router.shell(&format!("{FETCH} {}:8083", first.node.address)).is_err(), "a denied port was opened");
+    Ok(())
+}
