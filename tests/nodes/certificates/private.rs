@@ -1,7 +1,7 @@
 //! Tests a cluster that the CA cannot reach: no name points at a node. Knot serves the zones, and Pebble requires
 //! external account binding.
 //!
-//! The tests share one cluster. The last test demotes two managers.
+//! The tests share one cluster. The last test leaves only one manager.
 
 use std::fs;
 
@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::ca::{BINDING, Ca, LONG};
 use super::cluster::{ALL, Cluster, WORKER};
 use crate::support::harness::{self, Test, named_by_function};
-use crate::support::until;
+use crate::support::{text, until};
 
 const TESTS: &[(&str, Test<Cluster>)] = named_by_function![
     renews_when_the_ca_suggests_it,
@@ -199,7 +199,9 @@ fn former_managers_lose_the_account(cluster: &mut Cluster) -> Result<()> {
     ensure!(order_and_get_account(cluster, "changed")? == account);
 
     fs::write(cluster.ca.path("no-key-change"), "")?;
-    cluster.ok("node demote node2")?;
+    cluster.ok("cert ca export")?;
+    let warnings = text(&cluster.host(0).node.command("node rm --force node2")?);
+    ensure!(warnings.contains("shoal cert renew") && warnings.contains("shoal cert ca rotate"), "{warnings}");
     received(cluster, &["my-account 200", "deactivated"])?;
     ensure!(order_and_get_account(cluster, "deactivated")? != account);
     Ok(())

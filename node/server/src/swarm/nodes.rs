@@ -133,8 +133,24 @@ pub(crate) async fn remove(
     let stored: Stored = cluster.apply(Command::RemoveNode { node: id, force: params.flag("force") }).await?.into();
     let knew_keys = views.is_manager(&id).then(|| FORMER_MANAGER_WARNING.to_owned());
     let may_discard = params.flag("force") && views.is_manager(&id) && views.standing.is_isolated();
-    let stored = stored.and(may_discard.then(|| DISCARDED_WARNING.to_owned()));
+    let stored = stored.and(may_discard.then(|| DISCARDED_WARNING.to_owned())).and(https_keys_known(&views, &id));
     Ok(Json(stored.and(volumes_lost(&views, &id)).and(secrets_known(&views, &id)).and(knew_keys)))
+}
+
+/// Returns a warning if a node had the keys of HTTPS certificates or of the internal CA.
+fn https_keys_known(views: &Views, node: &NodeId) -> Option<String> {
+    let mut commands = Vec::new();
+    if views.terminates_tls(node) && views.certificates.stored.iter().any(|certificate| !certificate.is_own()) {
+        commands.push("`shoal cert renew` for each host name");
+    }
+    if views.is_manager(node) && views.certificates.root().is_some() {
+        commands.push("`shoal cert ca rotate`");
+    }
+
+    if commands.is_empty() {
+        return None;
+    }
+    Some(format!("that node had private keys for HTTPS: if you do not trust it, run {}", commands.join(", and ")))
 }
 
 /// Returns a warning that lists the secrets a node could read.
