@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::body::RequestBody;
 use crate::limits::{HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX};
@@ -147,7 +148,9 @@ impl Backend {
             builder.allow_spaces_after_header_name_in_responses(true);
             builder.allow_obsolete_multiline_headers_in_responses(true);
             let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
-            tokio::spawn(self.until_aborted(connection.with_upgrades()));
+            // A second task waits for the abort, because polling the token would take two locks at every wake-up.
+            let driver = AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades()));
+            tokio::spawn(self.until_aborted(driver));
             return Ok(Sender::Http1(sender));
         }
 

@@ -13,8 +13,9 @@ use hyper::header::HeaderValue;
 use socket2::SockRef;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::clients::Slot;
 use crate::interim::Responder;
@@ -157,19 +158,37 @@ impl Connection {
         }
     }
 
-    /// Drives a connection until it ends or times out. Checking it now and then is cheaper than a timer per request.
+    /// Drives a connection until it ends. Returns `None` if it times out.
     ///
     /// The connection is shut down gracefully `retire_delay` after the proxy has retired.
-    /// Returns `None` after a timeout.
     pub(crate) async fn supervise<F: Future>(
-        &self,
+        self: &Arc<Self>,
         served: F,
         retire_delay: Duration,
         shut_down: impl Fn(Pin<&mut F>),
     ) -> Option<F::Output> {
+        // The timers have their own task, so they are not polled whenever data arrives.
+        let (closing, must_close) = oneshot::channel();
+        let timed_out = AbortOnDropHandle::new(tokio::spawn(Arc::clone(self).watch(retire_delay, closing)));
+        let mut served = pin!(served);
+
+        tokio::select! {
+            biased;
+            ended = &mut served => return Some(ended),
+            closing = must_close => closing.ok()?,
+        }
+        shut_down(served.as_mut());
+        tokio::select! {
+            ended = served => Some(ended),
+            _ = timed_out => None,
+        }
+    }
+
+    /// Signals when the connection should close gracefully, and returns when it has timed out. Checking it now and then
+    /// is cheaper than a timer per request.
+    async fn watch(self: Arc<Self>, retire_delay: Duration, closing: oneshot::Sender<()>) {
         let limits = &self.shared.limits;
         let period = limits.first_request.min(limits.stall).min(limits.idle) / CHECKS_PER_TIMEOUT;
-        let mut served = pin!(served);
         let mut check = pin!(sleep(period));
         let mut retired = pin!(async {
             self.shared.retired.cancelled().await;
@@ -178,15 +197,13 @@ impl Connection {
 
         let mut progress = 0;
         let mut quiet = Duration::ZERO;
-        let mut is_closing = false;
+        let mut closing = Some(closing);
         loop {
+            let is_closing = closing.is_none();
             tokio::select! {
-                biased;
-                ended = &mut served => return Some(ended),
                 () = &mut check => check.as_mut().reset(Instant::now() + period),
                 () = &mut retired, if !is_closing => {
-                    shut_down(served.as_mut());
-                    is_closing = true;
+                    signal(&mut closing);
                     continue;
                 }
             }
@@ -196,14 +213,20 @@ impl Connection {
             let is_idle = self.open_requests.load(Relaxed) == 0;
             let is_stalled = self.waiting_responses.load(Relaxed) > 0 || is_idle && is_closing;
             if progress == 0 && quiet >= limits.first_request || is_stalled && quiet >= limits.stall {
-                return None;
+                return;
             }
 
-            if !is_closing && is_idle && quiet >= limits.idle {
-                shut_down(served.as_mut());
-                is_closing = true;
+            if is_idle && quiet >= limits.idle {
+                signal(&mut closing);
             }
         }
+    }
+}
+
+fn signal(sender: &mut Option<oneshot::Sender<()>>) {
+    if let Some(sender) = sender.take() {
+        // The connection may have just ended.
+        let _ = sender.send(());
     }
 }
 

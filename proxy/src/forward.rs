@@ -25,6 +25,8 @@ use crate::{headers, interim, log};
 
 /// The pause before another attempt if no task is ready, or if all tasks have just failed.
 const PAUSE: Duration = Duration::from_millis(50);
+/// The usual number of headers that the proxy adds to a request.
+const ADDED_HEADERS: usize = 6;
 
 const NO_TASK: Rejection = Rejection(StatusCode::SERVICE_UNAVAILABLE, "the service has no running task");
 const NO_CONNECTION: Rejection = Rejection(StatusCode::BAD_GATEWAY, "no task of the service accepts connections");
@@ -94,6 +96,7 @@ impl<'a> Forward<'a> {
 
         headers::remove_hop_by_hop(fields);
         headers::join_cookies(fields);
+        fields.reserve(ADDED_HEADERS);
         headers::set_forwarded(fields, &peer.value, trusted_client, &self.authority);
         if let Some(user) = &self.open.record.user {
             headers::set_user(fields, user.clone());

@@ -29,8 +29,13 @@ pub(crate) fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> 
 }
 
 fn remove_matching(headers: &mut HeaderMap, matches: impl Fn(&HeaderName) -> bool) {
-    let names: Vec<HeaderName> = headers.keys().filter(|name| matches(name)).cloned().collect();
-    for name in names {
+    // There is rarely more than one, and an empty vector allocates nothing.
+    let mut names = headers.keys().filter(|name| matches(name)).cloned();
+    let Some(first) = names.next() else { return };
+    let others: Vec<HeaderName> = names.collect();
+
+    headers.remove(first);
+    for name in others {
         headers.remove(name);
     }
 }

@@ -66,6 +66,9 @@ impl AsyncWrite for Socket {
             ready!(inner.poll_send(cx))?;
         }
 
+        if inner.batch.is_empty() {
+            inner.batch.reserve(BATCH_BYTES / 4);
+        }
         let count = bytes.len().min(BATCH_BYTES - inner.batch.len());
         inner.batch.extend(&bytes[..count]);
         Poll::Ready(Ok(count))
