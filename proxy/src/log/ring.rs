@@ -7,7 +7,7 @@
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
 use std::ops::{ControlFlow, Range};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -76,6 +76,9 @@ impl Ring {
         let index = self.current(&sizes);
         let mut file = &self.files[index];
         let mut size = sizes[index];
+        if file.metadata()?.nlink() == 0 {
+            return Err(io::Error::other("its file was deleted: end the process shoal-https, which is then restarted"));
+        }
 
         // A crash or a full disk can leave half a line.
         let mut last = *b"\n";
