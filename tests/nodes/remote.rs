@@ -28,6 +28,7 @@ const TESTS: &[(&str, harness::Test<Machines>)] = named_by_function![
     access::roles_limit_keys_logins_and_tasks,
     adding::unreachable_cluster_is_not_replaced,
     adding::former_manager_returns_as_a_worker,
+    adding::firewall_is_changed_only_on_request,
 ];
 
 pub(crate) fn tests() -> Vec<harness::Trial> {

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 
 use crate::remote::machines::{Machines, contains};
-use crate::support::until;
+use crate::support::{require_tool, until};
 
 /// Lists everything that an installation can leave behind.
 const INVENTORY: &str = "find /usr/local /etc/systemd /var/lib /run -not -path '*/sudo*' | sort
@@ -112,4 +112,21 @@ pub(crate) fn former_manager_returns_as_a_worker(machines: &mut Machines) -> Res
     until("the node waits", || machines.fails("shoal -c old node ls", "not in a cluster"))?;
     machines.prints("shoal node add --role worker --name helper two", "helper is now a worker")?;
     machines.fails("shoal -c old node ls", "is a worker").map(drop)
+}
+
+pub(crate) fn firewall_is_changed_only_on_request(machines: &mut Machines) -> Result<()> {
+    machines.grow(2)?;
+    machines.ok("shoal -H two leave --force")?;
+    until("the node waits", || contains(&machines.on(1, "shoal system state")?, "inactive"))?;
+
+    let wrapper = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/support/with-firewall");
+    let ufw = format!("unshare --mount {wrapper} {} /run/firewall ufw", require_tool("firewalls")?.display());
+    machines.on(1, &format!(r#"printf '#!/bin/sh\nexec {ufw} "$@"\n' | install /dev/stdin /usr/local/bin/ufw"#))?;
+    machines.on(1, "ufw allow 22/tcp; ufw --force enable")?;
+
+    machines.fails("shoal node add two", "ufw allow 7946/udp")?;
+    ensure!(!machines.on(1, "ufw status")?.contains("7946"));
+
+    machines.prints("shoal node add --fix-firewall two", "two is now a manager")?;
+    contains(&machines.on(1, "ufw status")?, "7946/udp")
 }
