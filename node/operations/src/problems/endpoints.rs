@@ -199,8 +199,11 @@ fn failing_route(views: &Views, service: &Service) -> Option<Problem> {
     let name = service.spec.name.as_str();
 
     let summary = format!("Most HTTPS requests to service {name} fail");
-    let cause =
-        format!("More than half of the last requests for {routes} on {} got status 5xx.", node_name(views, node));
+    let cause = format!(
+        "More than half of the last requests for {routes} on {} got status 5xx. `shoal requests --errors \
+         {name}` shows the reasons.",
+        node_name(views, node)
+    );
     Some(problem(ProblemKind::RouteFailing, name, &summary, &cause, Fix::read_logs(service)))
 }
 
