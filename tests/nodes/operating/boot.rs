@@ -100,7 +100,7 @@ fn node_is_ready_once_it_has_joined(hosts: &mut Hosts) -> Result<()> {
     let _manager = ServiceManager::start(hosts)?;
 
     ensure!(!hosts.path("join").exists(), "the file with the token was not deleted");
-    ensure!(hosts.hosts[1].get("/info")?["Swarm"]["LocalNodeState"] == "active");
+    ensure!(hosts.hosts[1].get("/info")?["Swarm"]["NodeID"] == hosts.hosts[1].id()?);
     stop(&mut hosts.hosts[1])
 }
 
