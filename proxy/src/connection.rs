@@ -184,7 +184,7 @@ impl Connection {
         }
     }
 
-    /// Signals when the connection should close gracefully, and returns when it has timed out. Checking it now and then
+    /// Signals when the connection should close, and returns when it has timed out. Checking it now and then
     /// is cheaper than a timer per request.
     async fn watch(self: Arc<Self>, retire_delay: Duration, closing: oneshot::Sender<()>) {
         let limits = &self.shared.limits;

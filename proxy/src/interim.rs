@@ -1,4 +1,4 @@
-//! Forwards interim responses, and lets the task decide on `Expect: 100-continue` (RFC 9110, sections 10.1.1 and 15.2).
+//! Forwards interim responses, and lets the task decide on `Expect: 100-continue` (RFC 9110, section 10.1.1).
 //!
 //! hyper's HTTP/1.1 server sends status 100 when the request body is first read, and can send no other interim
 //! response. The body is therefore left unread until the task asks for it.

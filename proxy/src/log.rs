@@ -1,6 +1,6 @@
 //! The access log and the error log, with one JSON object on each line. Every error is in both logs.
 //!
-//! Requests only append to a buffer, which a thread of its own writes. A slow or full disk loses entries, but delays no
+//! Requests only append to a buffer, which another thread writes. A slow or full disk loses entries, but delays no
 //! request.
 
 mod record;
