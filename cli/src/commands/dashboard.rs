@@ -11,7 +11,6 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::Args;
 use nix::unistd::{User, geteuid};
-use shoal_api::access::ACCOUNT;
 use shoal_api::dashboard::NewLink;
 use shoal_api::units::parse_duration;
 use shoal_client::{Client, ClientError};
@@ -83,7 +82,8 @@ pub(super) async fn run(
 
     let is_loopback = link.url.starts_with(&format!("http://{}/", link.address)) && link.address.ip().is_loopback();
     if is_loopback && let Some(host) = ssh_host(client) {
-        if link.grant.is_some() && host.to_string().starts_with(&format!("ssh://{ACCOUNT}@")) {
+        // The link has a grant without `--as` if the client uses a key, and sshd forwards no ports for keys.
+        if link.grant.is_some() && args.grant.is_none() {
             output.note("To open the dashboard on this machine, run `shoal dashboard --tunnel` instead.");
             return Ok(ExitCode::SUCCESS);
         }

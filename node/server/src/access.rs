@@ -3,8 +3,11 @@
 pub(crate) mod routes;
 
 use axum::extract::Request;
+use axum::http::Method;
+use percent_encoding::percent_decode_str;
 use shoal_api::access::AccessRole;
 use shoal_engine::driver::commands::ApplyError;
+use shoal_images::ImageStore;
 use shoal_operations::access::{Permissions, valid_grant};
 use shoal_operations::cluster::ClusterAccess;
 
@@ -60,6 +63,23 @@ pub(crate) fn check_route(role: AccessRole, request: &Request) -> Result<(), Api
         )));
     }
     Ok(())
+}
+
+/// Returns "not found" for a request that inspects a missing image or a plugin.
+///
+/// `docker inspect NAME` tries these kinds before services and secrets, and stops at any other error.
+pub(crate) fn missing_object(images: &ImageStore, request: &Request) -> Option<ApiError> {
+    if request.method() != Method::GET {
+        return None;
+    }
+
+    match request.uri().path().strip_prefix('/')?.strip_suffix("/json")?.split_once('/')? {
+        ("images", name) if images.resolve(&percent_decode_str(name).decode_utf8_lossy()).is_none() => {
+            Some(ApiError::NotFound(format!("No such image: {}", abbreviate(name))))
+        }
+        ("plugins", name) => Some(ApiError::not_found("plugin", name)),
+        _ => None,
+    }
 }
 
 /// Rejects a part of a route that only administrators may use. `action` is a phrase such as `create a local network`.

@@ -11,11 +11,12 @@ use shoal_api::API_VERSION;
 use shoal_cluster::CommandError;
 use shoal_cluster::intent::model::object::DataKind;
 use shoal_engine::driver::commands::ApplyError;
+use shoal_images::ImageStore;
 use shoal_operations::access::Permissions;
 use shoal_operations::cluster::ClusterAccess;
 use tower::ServiceExt;
 
-use crate::access::{Caller, check_route};
+use crate::access::{Caller, check_route, missing_object};
 use crate::engine::standalone::{control, create};
 use crate::engine::system;
 use crate::engine::{
@@ -63,7 +64,7 @@ async fn dispatch(state: ApiState, paths: Router, mut request: Request) -> Respo
     *request.uri_mut() = with_name_encoded(request.method(), uri);
 
     let containers = ContainerAccess::from_ref(&state);
-    let handle = |request| handle_as(caller.permissions, paths, request);
+    let handle = |request| handle_as(caller.permissions, &containers.images, paths, request);
     let mut response = audit::record(&state.monitoring.audit, &containers, caller.name, request, handle).await;
     if let Some(warning) = warning {
         response.headers_mut().insert(shoal_api::status::WARNING_HEADER, warning);
@@ -72,8 +73,9 @@ async fn dispatch(state: ApiState, paths: Router, mut request: Request) -> Respo
 }
 
 /// Passes a request to its handler if the permissions include its route.
-async fn handle_as(permissions: Permissions, paths: Router, request: Request) -> Response {
+async fn handle_as(permissions: Permissions, images: &ImageStore, paths: Router, request: Request) -> Response {
     if let Err(error) = check_route(permissions.role(), &request) {
+        let error = missing_object(images, &request).unwrap_or(error);
         drain(request.into_body()).await;
         return error.into_response();
     }

@@ -145,9 +145,9 @@ rollbacks_restore_no_privileges() {
 confidential_values_are_hidden() {
     local key container
     container=$(admin ps -q --filter name=shop_eu_web)
-    prints shop_eu-password docker -H ssh://one inspect shop_eu_web "$container"
+    prints shop_eu-password docker -H ssh://one inspect shop_eu_web shop_eu_token "$container"
     for key in ci viewer; do
-        hides 'shop_eu-password\|shop_eu-log' docker -H "ssh://$key" inspect shop_eu_web "$container"
+        hides 'shop_eu-password\|shop_eu-log' docker -H "ssh://$key" inspect shop_eu_web shop_eu_token "$container"
         hides shop_eu-log shoal -H "$key" ps --no-trunc
         hides "$(base64 shop_eu.txt)" shoal -H "$key" config inspect shop_eu_settings
     done

@@ -52,6 +52,9 @@ pub(super) fn describe(node: &ContainerAccess, method: &Method, uri: &Uri) -> Op
     if collection == "backups" {
         return Some(describe_backup(method, rest, parameter("volume")));
     }
+    if collection == "acme" && !rest.is_empty() {
+        return Some(describe_zone(rest));
+    }
 
     let noun = match collection {
         "join" => "join-token",
@@ -92,6 +95,15 @@ pub(super) fn describe(node: &ContainerAccess, method: &Method, uri: &Uri) -> Op
         _ => name_of(node, collection, &percent_decode_str(id).decode_utf8_lossy()),
     };
     Some(Described { action: format!("{noun} {verb}").trim_end().to_owned(), target })
+}
+
+fn describe_zone(path: &str) -> Described {
+    let (verb, target) = match path.split_once('/').unwrap_or((path, "")) {
+        ("zones", "") => ("zone add", ""),
+        ("zones", name) => ("zone rm", name),
+        (other, _) => (other, ""),
+    };
+    Described { action: format!("cert {verb}"), target: target.to_owned() }
 }
 
 fn describe_backup(method: &Method, path: &str, volume: Option<&String>) -> Described {
