@@ -1,14 +1,16 @@
 //! Creates and removes the Linux bridge of a local network.
 
 use std::io;
+use std::net::Ipv4Addr;
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use nix::net::if_::if_nametoindex;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
-use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec};
+use rtnetlink::packet_route::route::{RouteProtocol, RouteScope};
+use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 
 use crate::firewall::local::BRIDGE_GROUP;
-use crate::link::netlink::{LinkError, Netlink, netlink_error};
+use crate::link::netlink::{LinkError, Netlink, errno, netlink_error};
 use crate::link::netns::Namespace;
 use crate::link::{sysctl, veth};
 
@@ -73,8 +75,28 @@ impl Bridge {
         netlink.change(&self.name, LinkUnspec::new_with_index(index).up().build()).await?;
         for gateway in &self.gateways {
             netlink.add_address(index, gateway.addr(), gateway.prefix_len()).await?;
+            if let IpNet::V4(gateway) = gateway {
+                restore_route(&netlink, index, *gateway).await?;
+            }
         }
         Ok(index)
+    }
+}
+
+/// Adds the route to a subnet if it is missing. For IPv4, the kernel does that only when the address is new.
+async fn restore_route(netlink: &Netlink, index: u32, gateway: Ipv4Net) -> Result<(), LinkError> {
+    let route = RouteMessageBuilder::<Ipv4Addr>::new()
+        .destination_prefix(gateway.network(), gateway.prefix_len())
+        .output_interface(index)
+        .pref_source(gateway.addr())
+        .protocol(RouteProtocol::Kernel)
+        .scope(RouteScope::Link);
+
+    match netlink.handle.route().add(route.build()).execute().await {
+        Err(error) if errno(&error) != Some(libc::EEXIST) => {
+            Err(netlink_error(format!("set the route to {}", gateway.trunc()), error))
+        }
+        _ => Ok(()),
     }
 }
 

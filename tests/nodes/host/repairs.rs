@@ -57,7 +57,7 @@ fn changes_by_other_programs_are_repaired(site: &mut Site) -> Result<()> {
             ensure!(missing.is_empty(), "missing: {missing:#?}");
             Ok(time)
         })?;
-        println!("     {:.2} s after {damage}", time.as_secs_f64());
+        println!("     at most {:.2} s after {damage}", started.elapsed().as_secs_f64());
         times.push(time);
         site.all_traffic_works()?;
     }

@@ -129,5 +129,10 @@ fn reverse_path_rules() -> String {
         rules += &format!("add rule ip6 shoal before_source_check {client} meta mark set meta mark or {mark}\n");
         rules += &format!("add rule ip6 shoal after_source_check {client} meta mark set meta mark and {}\n", !mark);
     }
+
+    // With its mark, a task's reply would seem to belong on the TUN.
+    let reply = format!("iifgroup {TASK_GROUP} ct mark and {CLIENT_MARK} != 0");
+    rules += &format!("add rule ip6 shoal before_source_check {reply} meta mark set meta mark and {}\n", !CLIENT_MARK);
+    rules += &format!("add rule ip6 shoal after_source_check {reply} meta mark set meta mark or {CLIENT_MARK}\n");
     rules
 }
