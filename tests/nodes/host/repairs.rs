@@ -19,7 +19,7 @@ const SETTINGS: &str = r"{
     ip neighbour show nud permanent; ip -4 rule; ip -6 rule
     nft --stateless --terse list ruleset | grep -vE 'round_robin|numgen|^\s*}?$'
     cat /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding
-} | sort";
+} 2>/dev/null | sort";
 
 /// Defines `each PATTERN COMMAND`, which runs an `ip` command for the matching interfaces, with `&` for the name.
 const EACH: &str = r#"each() { ls /sys/class/net | grep -E "$1" | sed "s/.*/$2/" | ip -batch -; }"#;
@@ -66,7 +66,7 @@ fn changes_by_other_programs_are_repaired(site: &mut Site) -> Result<()> {
     times.sort_unstable();
     ensure!(times[times.len() / 2] < Duration::from_secs(1), "{times:?}");
     until("the repairs do not cause further repairs", || {
-        let events = host.shell("timeout 1 ip monitor link address route rule || true")?;
+        let events = host.shell("timeout 1 ip monitor link address route rule 2>/dev/null || true")?;
         ensure!(events.is_empty(), "{events}");
         Ok(())
     })
