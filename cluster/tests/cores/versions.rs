@@ -233,3 +233,26 @@ fn stack_rollback_keeps_a_later_rotation() {
     assert_eq!(secrets(&world, "web")[0], 2);
     assert!(world.core(0).intent().encrypted().outdated(&service(&world, "web").spec.task).is_empty());
 }
+
+#[test]
+fn placement_follows_the_architecture_of_each_version() {
+    let mut world = world(1);
+    let for_architecture = |architecture: &str| {
+        let mut spec = with_secret("web");
+        spec.task.image.reference = format!("web:{architecture}");
+        spec.task.container.architecture = Some(architecture.into());
+        spec
+    };
+    let is_eligible = |world: &mut World| {
+        world.run(Duration::from_secs(10));
+        let inputs = world.core(0).plan().inputs();
+        inputs.services[0].may_run_on(&inputs.nodes[0])
+    };
+
+    world.apply(0, Command::CreateService(for_architecture("amd64"))).unwrap();
+    assert!(is_eligible(&mut world));
+    deploy(&mut world, 1, for_architecture("arm64")).unwrap();
+    assert!(!is_eligible(&mut world));
+    world.apply(0, Command::RollbackStack(deployment(1))).unwrap();
+    assert!(is_eligible(&mut world));
+}
