@@ -31,7 +31,7 @@ pub(crate) fn check_complete(cluster: &ClusterAccess, method: &Method, path: &st
 fn needs_state(method: &Method, path: &str) -> bool {
     let mut segments = path.split('/').skip(1);
     match (segments.next().unwrap_or_default(), segments.next().unwrap_or_default()) {
-        ("shoal", "status" | "problems" | "audit" | "state") | ("swarm", "leave") => false,
+        ("shoal", "status" | "problems" | "doctor" | "audit" | "state") | ("swarm", "leave") => false,
         ("shoal" | "swarm" | "nodes" | "services" | "tasks" | "secrets" | "configs", _) => true,
         ("volumes" | "images" | "networks", _) | ("containers", "create") => !method.is_safe(),
         _ => false,
