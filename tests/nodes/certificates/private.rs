@@ -61,7 +61,6 @@ fn has_no_txt_record(cluster: &Cluster, name: &str) -> Result<()> {
 
 /// The first order also shows how a missing binding and wrong credentials are reported.
 fn renews_when_the_ca_suggests_it(cluster: &mut Cluster) -> Result<()> {
-    fs::write(cluster.ca.path("revoke-next"), "")?;
     cluster.ok("cert config --eab-key-id=")?;
     add_zone(cluster, "wrong")?;
     let name = cluster.claim("first")?;
@@ -74,8 +73,15 @@ fn renews_when_the_ca_suggests_it(cluster: &mut Cluster) -> Result<()> {
 
     add_zone(cluster, "rfc2136")?;
     until("the order is requested", || cluster.ok(&format!("cert renew {name}")))?;
+
+    // The certificate lasts an hour. The CA suggests the distant future, which moves the renewal from minute 40 to 54.
+    cluster.prints(&format!("why {name}"), &["renewal: in 5", "minutes"])?;
+
+    let issued = cluster.ca.issued(BINDING);
+    fs::write(cluster.ca.path("revoke-next"), "")?;
+    let name = cluster.claim("revoked")?;
     until("the certificate is replaced early", || {
-        ensure!(cluster.ca.issued(BINDING) == 2);
+        ensure!(cluster.ca.issued(BINDING) == issued + 2);
         Ok(())
     })?;
     received(cluster, &["order-plz 201", "replaces", &fs::read_to_string(cluster.ca.path("revoked"))?])?;
@@ -178,7 +184,7 @@ fn dns_01_survives_a_kill_after_each_step(cluster: &mut Cluster) -> Result<()> {
     cluster.served(&ALL, "any.killed.shoal.test")?;
 
     // The first order is lost, because its URL never reached a manager.
-    ensure!(cluster.ca.orders(BINDING) == orders + 2);
+    ensure!(cluster.ca.orders(BINDING) == orders + 2, "{}", ALL.map(|index| cluster.host(index).log()).join("\n"));
     ensure!(cluster.ca.issued(BINDING) == issued + 1);
     has_no_txt_record(cluster, "_acme-challenge.killed.shoal.test")
 }
