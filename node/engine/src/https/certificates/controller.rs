@@ -26,6 +26,9 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const GAP_MAX: Duration = Duration::from_secs(5);
 /// The pause in which the views catch up after such a gap, or after a manager has returned with records of its own.
 const CATCH_UP: Duration = Duration::from_secs(2);
+/// How long a restarted manager leaves an interrupted attempt alone, instead of opening an order for it. A successor
+/// has probably opened one, and a busy node can settle before that write arrives.
+const RESTART_PAUSE: Duration = Duration::from_secs(20);
 /// The number of hosts that one manager works on at a time.
 const JOBS_MAX: usize = 4;
 /// How long orders wait for the contents of a new certificate secret to arrive.
@@ -33,6 +36,7 @@ const SECRET_ARRIVAL_MS: u64 = 60_000;
 
 struct Controller {
     node: LocalNode,
+    started: Instant,
     /// The running attempt or maintenance of each host or directory.
     jobs: BTreeMap<String, JoinHandle<()>>,
     /// The time before which each recent piece of maintenance is not repeated.
@@ -40,7 +44,7 @@ struct Controller {
 }
 
 pub(super) async fn run(node: LocalNode) {
-    let mut controller = Controller { node, jobs: BTreeMap::new(), repeat_at: Arc::default() };
+    let mut controller = Controller { node, started: Instant::now(), jobs: BTreeMap::new(), repeat_at: Arc::default() };
     let mut known = managers(&controller.node.views());
 
     while controller.node.views.has_changed().is_ok() {
@@ -141,7 +145,9 @@ impl Controller {
             let orders: Vec<Order> = idle.map(|host| schedule.order(host)).collect();
 
             // Orders that keep waiting for DNS must not crowd out the hosts after them.
-            let due = orders.iter().filter(|order| schedule.due_on(order, &managers) == Some(own));
+            let due = orders
+                .iter()
+                .filter(|order| schedule.due_on(order, &managers) == Some(own) && !self.may_be_stale(order));
             (due.min_by_key(|order| order.write.at_ms).cloned(), Maintenance::find(views, schedule, &orders, own))
         });
 
@@ -164,6 +170,11 @@ impl Controller {
         let host = record.host.clone();
         let attempt = Attempt::new(self.node.clone(), views.certificates.acme(), record);
         self.jobs.insert(host, tokio::spawn(attempt.run()));
+    }
+
+    fn may_be_stale(&self, order: &Order) -> bool {
+        let was_interrupted = order.is_running && order.write.author == self.node.own;
+        was_interrupted && order.open.is_none() && self.started.elapsed() < RESTART_PAUSE
     }
 
     fn may_start(&self, work: &Maintenance) -> bool {
