@@ -3,6 +3,8 @@
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
@@ -19,6 +21,8 @@ pub(crate) struct Machines {
     pub(crate) hosts: Hosts,
     /// Number of servers that have been added to the cluster.
     members: usize,
+    /// The time limit for one command.
+    pub(crate) timeout: Duration,
 }
 
 /// A process that is killed when it is dropped.
@@ -59,7 +63,7 @@ impl Machines {
         let client = std::env::var_os("SHOAL_TEST_CLIENT").map_or(binary, Into::into);
         std::os::unix::fs::symlink(client, hosts.hosts[LAPTOP].node.directory.join("local/bin/shoal"))?;
 
-        let machines = Self { servers, hosts, members: 0 };
+        let machines = Self { servers, hosts, members: 0, timeout: TIMEOUT };
         machines.on(2, r#"printf 'SHOAL_SOCKET="%s"\n' "$ODD_SOCKET" >/etc/default/shoal"#)?;
         machines.on(1, "echo 'printf Welcome' >/srv/root/.bashrc")?;
         Ok(machines)
@@ -90,7 +94,7 @@ impl Machines {
 
     /// Runs a script that must succeed on a machine, without a terminal, and returns all its output.
     pub(crate) fn on(&self, machine: usize, script: &str) -> Result<String> {
-        let limit = TIMEOUT.as_secs().to_string();
+        let limit = self.timeout.as_secs().to_string();
         let output = self.shell(machine, &["setsid", "--wait", "timeout", &limit], script).output()?;
         ensure!(output.status.success(), "{script}: {}: {}", output.status, text(&output));
         Ok(text(&output))
@@ -115,10 +119,18 @@ impl Machines {
     pub(crate) fn start(&self, line: &str, expected: &str) -> Result<Running> {
         let path = self.hosts.path("started.log");
         let log = File::create(&path)?;
-        let running =
+        let mut running =
             Running(self.shell(LAPTOP, &[], &format!("exec {line}")).stdout(log.try_clone()?).stderr(log).spawn()?);
-        until(line, || contains(&fs::read_to_string(&path)?, expected))?;
-        Ok(running)
+
+        let started = Instant::now();
+        loop {
+            let is_over = running.0.try_wait()?.is_some() || started.elapsed() > self.timeout;
+            let printed = contains(&fs::read_to_string(&path)?, expected);
+            if printed.is_ok() || is_over {
+                return printed.map(|()| running);
+            }
+            thread::sleep(Duration::from_millis(20));
+        }
     }
 }
 

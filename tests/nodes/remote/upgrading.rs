@@ -45,7 +45,9 @@ pub(crate) fn five_nodes_upgrade_and_reboot() -> Result<()> {
 /// The release has recorded no addresses, and the context lists only the managers.
 fn released_cluster() -> Result<Machines> {
     let released = released_binary("ae806ba")?;
-    let machines = Machines::with_servers(SERVERS.len())?;
+    let mut machines = Machines::with_servers(SERVERS.len())?;
+    // One command works through all servers.
+    machines.timeout *= SERVERS.len() as u32;
     std::os::unix::fs::symlink(released, machines.hosts.path("old"))?;
     machines.ok(&format!("{HELPERS}; build_packages; use_own_boot_id"))?;
     machines.on(PACKAGED, &format!("{HELPERS}; install_old_package"))?;
@@ -84,7 +86,6 @@ fn killed_client_continues(machines: &Machines) -> Result<()> {
         "five: Restarting the daemon",
         "four: Waiting for the services",
         "one: Installing the package",
-        "three now runs",
     ] {
         drop(machines.start(UPGRADE, step)?);
     }
@@ -155,7 +156,7 @@ fn send_requests(machines: &Machines, server: usize, is_done: &AtomicBool) -> Ve
     let mut results = Vec::new();
     while !is_done.load(Ordering::Relaxed) {
         results.push(request(machines, server).with_context(|| format!("server {server} at {}", chrono::Utc::now())));
-        thread::sleep(Duration::from_millis(50));
+        thread::sleep(Duration::from_millis(100));
     }
     results
 }

@@ -1,10 +1,11 @@
 //! Reads the files of a release, and chooses the file for a machine's architecture.
 
+use std::cell::OnceCell;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use shoal_images::decompress;
+use shoal_images::{Digest, decompress};
 
 use crate::commands::input;
 
@@ -23,6 +24,7 @@ pub struct Package {
     pub debian: Option<Vec<u8>>,
     /// The output of `uname -m` on a machine that runs the binary.
     architecture: &'static str,
+    digest: OnceCell<Digest>,
 }
 
 impl Package {
@@ -38,7 +40,11 @@ impl Package {
         };
 
         let architecture = architecture(&binary).context("it is not a Linux executable for x86_64 or aarch64")?;
-        Ok(Self { path: path.to_owned(), binary, debian, architecture })
+        Ok(Self { path: path.to_owned(), binary, debian, architecture, digest: OnceCell::new() })
+    }
+
+    pub fn binary_digest(&self) -> &Digest {
+        self.digest.get_or_init(|| Digest::of(&self.binary))
     }
 }
 

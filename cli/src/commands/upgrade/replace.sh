@@ -10,8 +10,9 @@ first_unit_digest=8482837ad3185fee06f39c1af25ef4c0e0f3132f03d39a735ea4e0aa3ce4ca
 # How long the new daemon must keep running after it has caught up.
 trial_seconds=2
 
+# OpenSSL uses the processor's SHA instructions, and sha256sum often does not.
 sum() {
-    sha256sum | cut -d ' ' -f 1
+    if command -v openssl >/dev/null; then openssl dgst -sha256 -r; else sha256sum; fi | cut -d ' ' -f 1
 }
 
 main_pid() {

@@ -3,7 +3,6 @@
 use std::time::Instant;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use shoal_images::Digest;
 
 use super::UpgradeArgs;
 use crate::commands::machines::discovery::{self, Machine};
@@ -100,7 +99,7 @@ async fn conclude(
 impl Upgrade<'_> {
     async fn run(&self, cluster: &mut Cluster<'_>, output: &mut Output) -> anyhow::Result<()> {
         let variables: [(&str, &str); 4] = [
-            ("digest", &Digest::of(&self.package.binary).hex()),
+            ("digest", &self.package.binary_digest().hex()),
             ("is_packaged", &self.machine.facts.is_packaged.to_string()),
             ("has_peers", &(self.total > 1).to_string()),
             ("seconds", &self.args.timeout.as_secs().to_string()),
