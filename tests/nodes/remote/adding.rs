@@ -39,7 +39,7 @@ pub(crate) fn failed_steps_leave_the_host_clean(machines: &mut Machines) -> Resu
 
 /// The machine has another architecture and no nftables. Scripts stand in for `uname` and `apt-get`.
 pub(crate) fn machine_gets_what_it_lacks(machines: &mut Machines) -> Result<()> {
-    let prepare = r#"mv /usr/sbin/nft /usr/sbin/nft.packaged; cd /usr/local/bin
+    let prepare = r#"mv /usr/sbin/nft /usr/sbin/nft.packaged; mkdir -p /usr/local/bin; cd /usr/local/bin
         printf '#!/bin/sh\nif [ "$1" = -m ]; then echo riscv64; else echo Linux; fi\n' >uname
         printf '#!/bin/sh\n[ -e /run/online ] && mv /usr/sbin/nft.packaged /usr/sbin/nft\n' >apt-get
         chmod +x uname apt-get"#;
@@ -60,7 +60,7 @@ pub(crate) fn killed_client_leaves_the_host_clean(machines: &mut Machines) -> Re
 
     // Nothing listens at this seed, so the command is still waiting when it is killed.
     let adding = machines.start("shoal node add --seed 198.18.106.1:9 ada@two", "Joining the cluster")?;
-    machines.fails("shoal node add two", "Another `shoal node add` is running")?;
+    machines.fails("shoal node add two", "Another `shoal node add` or `shoal upgrade` is running")?;
     drop(adding);
 
     until("the host is clean", || {
