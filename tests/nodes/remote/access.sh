@@ -170,7 +170,7 @@ task_gets_a_read_only_socket() {
     prints 'access denied' task_asks DELETE /services/shop_web
     prints 'task:watcher.1.*failed (403)' admin audit
 
-    ssh one systemctl restart shoal
+    ssh one systemctl restart shoal.service
     eventually prints 'access denied' task_asks DELETE /services/shop_web
     admin service rm watcher
 }
