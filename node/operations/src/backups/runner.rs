@@ -59,13 +59,16 @@ pub async fn run(node: BackupAccess) {
 
 /// Returns the record of a run that a previous daemon has started.
 fn interrupted(node: &BackupAccess, views: &Views, jobs: &BTreeMap<ObjectName, Job>) -> Option<BackupResult> {
-    let mut own = views.backups.results.iter().filter(|result| result.node == node.cluster().about.id);
-    let found = own.find(|result| {
-        result.ended_ms.is_none()
+    for result in views.backups.results.iter() {
+        if result.node == node.cluster().about.id
+            && result.ended_ms.is_none()
             && jobs.values().all(|job| job.schedule != result.schedule)
-            && views.backups.schedules.iter().any(|schedule| schedule.id == result.schedule)
-    });
-    found.cloned()
+            && let Some(schedule) = views.backups.schedules.iter().find(|schedule| schedule.id == result.schedule)
+        {
+            return Some(BackupResult { requests: schedule.requests, ..result.clone() });
+        }
+    }
+    None
 }
 
 /// Returns the runs that are due on this node, starting with the schedule that has not run for the longest time.
@@ -96,6 +99,8 @@ struct Run {
     spec: BackupSpec,
     restic: Restic,
     origin: Origin,
+    /// The request that this run answers. It is recorded at the end, which is what clients wait for.
+    requests: u64,
     result: BackupResult,
 }
 
@@ -115,7 +120,7 @@ impl Run {
             schedule: schedule.id,
             node: about.id,
             run: last.map_or(0, |last| last.run).saturating_add(1),
-            requests: schedule.requests,
+            requests: last.map_or(0, |last| last.requests),
             started_ms: now_ms(),
             ended_ms: None,
             success: status.last_success().cloned(),
@@ -125,6 +130,7 @@ impl Run {
 
         Some(Self {
             node: node.clone(),
+            requests: schedule.requests,
             spec: schedule.spec.clone(),
             restic: serde_json::from_slice(&credentials.0).ok()?,
             origin: Origin { cluster: node.cluster_id(), node: about.name.to_string(), volume },
@@ -162,6 +168,7 @@ impl Run {
         }
 
         self.result.ended_ms = Some(now_ms());
+        self.result.requests = self.requests;
         record(&self.node, &self.result).await;
     }
 

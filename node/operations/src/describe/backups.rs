@@ -114,7 +114,6 @@ impl<'a> Status<'a> {
     pub fn show(&self) -> ShownSchedule {
         let spec = &self.schedule.spec;
         let last = self.last();
-        let ended = self.results.iter().filter(|result| result.ended_ms.is_some());
 
         ShownSchedule {
             id: self.schedule.id.to_string(),
@@ -132,7 +131,7 @@ impl<'a> Status<'a> {
             cleanup_error: last.and_then(|last| last.cleanup_failure.as_ref()).map(error_text),
             obstacle: self.obstacle(),
             requests: self.schedule.requests,
-            finished_requests: ended.map(|result| result.requests).max().unwrap_or(0),
+            finished_requests: last.map_or(0, |last| last.requests),
         }
     }
 
@@ -237,8 +236,14 @@ mod tests {
 
     const DAY_MS: u64 = 24 * HOUR_MS;
 
-    /// Returns the state and the next run of a daily schedule. Node 3 is down.
+    /// Returns the state and the time of the next run.
     fn status(holder: u8, results: &[BackupResult], now_ms: u64) -> (BackupState, u64) {
+        let shown = show(holder, results, now_ms);
+        (shown.state, shown.next_ms.unwrap())
+    }
+
+    /// Shows a daily schedule. Node 3 is down.
+    fn show(holder: u8, results: &[BackupResult], now_ms: u64) -> ShownSchedule {
         let volume = VolumeName::new("data").unwrap();
         let mut views = views();
         views.volumes.insert(volume.clone(), node(holder));
@@ -253,8 +258,7 @@ mod tests {
             pause_ms: None,
         };
         let schedule = BackupSchedule { id: ObjectId([1; 16]), spec, since_ms: 0, requests: 1 };
-        let status = Status::of(&views, &schedule, now_ms);
-        (status.state(), status.next_ms().unwrap())
+        Status::of(&views, &schedule, now_ms).show()
     }
 
     fn success(on: u8, started_ms: u64) -> BackupResult {
@@ -285,6 +289,11 @@ mod tests {
         assert_eq!(status(1, &up, now_ms), (BackupState::Running, 2 * DAY_MS));
         assert_eq!(status(1, &up, 3 * DAY_MS).0, BackupState::Overdue);
         assert_eq!(status(3, &down, now_ms), (BackupState::Overdue, now_ms));
+    }
+
+    #[test]
+    fn request_stays_finished_during_the_next_run() {
+        assert_eq!(show(1, &[BackupResult { ended_ms: None, ..success(1, 5) }], 6).finished_requests, 1);
     }
 
     #[test]
