@@ -1,11 +1,13 @@
 //! Damages each kind of interface, address, route and rule, and waits for the node to repair it.
 
-use std::time::{Duration, Instant};
+use std::thread::sleep;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
 use super::Site;
 use crate::support::harness::{Test, named_by_function};
+use crate::support::hosts::Host;
 use crate::support::until;
 
 pub(super) const TESTS: &[(&str, Test<Site>)] =
@@ -46,30 +48,32 @@ fn changes_by_other_programs_are_repaired(site: &mut Site) -> Result<()> {
     // systemd-networkd deletes all other rules.
     host.shell("! { ip -4 -details rule; ip -6 -details rule; } | grep -v 'proto kernel'")?;
 
-    let mut times = Vec::new();
+    let mut late = Vec::new();
     for damage in DAMAGE {
         host.shell(&format!("{EACH}; {damage}"))?;
-        let started = Instant::now();
-        let time = until(damage, || {
-            let time = started.elapsed();
-            let current = host.shell(SETTINGS)?;
-            let missing: Vec<_> = intact.lines().filter(|line| !current.lines().any(|other| other == *line)).collect();
-            ensure!(missing.is_empty(), "missing: {missing:#?}");
-            Ok(time)
-        })?;
-        println!("     at most {:.2} s after {damage}", started.elapsed().as_secs_f64());
-        times.push(time);
+        sleep(Duration::from_secs(1));
+        if check_settings(host, &intact).is_err() {
+            late.push(damage);
+            until(damage, || check_settings(host, &intact))?;
+        }
         site.all_traffic_works()?;
     }
 
     // A busy machine can delay single repairs.
-    times.sort_unstable();
-    ensure!(times[times.len() / 2] < Duration::from_secs(1), "{times:?}");
+    println!("     {} of {} repairs took more than a second", late.len(), DAMAGE.len());
+    ensure!(late.len() <= DAMAGE.len() / 4, "repaired too late: {late:#?}");
     until("the repairs do not cause further repairs", || {
         let events = host.shell("timeout 1 ip monitor link address route rule 2>/dev/null || true")?;
         ensure!(events.is_empty(), "{events}");
         Ok(())
     })
+}
+
+fn check_settings(host: &Host, intact: &str) -> Result<()> {
+    let current = host.shell(SETTINGS)?;
+    let missing: Vec<_> = intact.lines().filter(|line| !current.lines().any(|other| other == *line)).collect();
+    ensure!(missing.is_empty(), "missing: {missing:#?}");
+    Ok(())
 }
 
 fn changes_without_a_daemon_are_repaired(site: &mut Site) -> Result<()> {
