@@ -1,6 +1,6 @@
 //! Recognises ufw and firewalld, and finds and runs the commands that allow our traffic.
 //!
-//! Both firewalls are recognised from the rules in the kernel, so an installed but inactive firewall is left alone. The
+//! Both firewalls are recognised from the rules in the kernel, so an inactive firewall is left alone. The
 //! commands match interfaces instead of addresses. They cover both IP versions, and work before a cluster exists.
 
 mod firewalld;
