@@ -145,9 +145,7 @@ impl Node {
         let config = Config { damaged_log: store.damaged_log()?, ..configure(args, &identity, epoch, advertised)? };
         let vault = Arc::clone(&config.signer);
         let mut core = Cluster::restore(own, config, random(), clock.now(), records.into_iter())?;
-        identity.follow(core.views());
-        transport.set_listed([(own, advertised)].into());
-        RunsElsewhere::check(data, &core, &transport).await?;
+        claim_identity(data, &identity, advertised, &mut core, &transport).await?;
 
         // Create the driver and its channels. It starts last, but the other components need its views.
         let (task_command_sender, task_commands) = mpsc::unbounded_channel();
@@ -388,6 +386,20 @@ fn open_store(directory: &DataDirectory, identity: &Identity) -> anyhow::Result<
         record::check_format(&found.bytes)?;
     }
     Ok((store, records))
+}
+
+/// Prepares the connections to peers, and fails if another machine is running with this identity.
+async fn claim_identity(
+    data: &Path,
+    identity: &Identity,
+    advertised: SocketAddr,
+    core: &mut Cluster,
+    transport: &Transport,
+) -> anyhow::Result<()> {
+    identity.follow(core.views());
+    transport.set_listed([(identity.node_id(), advertised)].into());
+    RunsElsewhere::check(data, core, transport).await?;
+    Ok(())
 }
 
 fn configure(args: &UpArgs, identity: &Identity, epoch: u64, address: SocketAddr) -> anyhow::Result<Config> {

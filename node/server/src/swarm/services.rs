@@ -252,7 +252,7 @@ pub(crate) async fn update(
     let room = waits::fits_nowhere(&cluster.views(), &spec);
     let replaced = conflicts::replaced(&cluster.views(), &name);
     let command = if params.flag("currentContents") {
-        super::reloads::check_deployment(&cluster, id, &spec).await?;
+        super::reloads::check_deployment(cluster, id, &spec).await?;
         Command::DeployService { id, version, spec }
     } else {
         Command::UpdateService { id, version, spec }
