@@ -108,6 +108,12 @@ impl Forwarder {
         }
     }
 
+    /// Suppresses the warning about unresponsive resolvers for one interval, for a short-lived forwarder.
+    pub(crate) fn quiet(self) -> Self {
+        *self.last_warning.lock() = Some(Instant::now());
+        self
+    }
+
     /// Sets the resolvers for one client. An empty list selects the default resolvers.
     pub(crate) fn set_client(&self, client: IpAddr, upstreams: &[IpAddr]) {
         let mut clients = self.clients.lock();

@@ -21,7 +21,7 @@ impl Resolver {
             Some(address) => Upstreams::List(vec![SocketAddr::new(address, DNS_PORT)]),
             None => Upstreams::System,
         };
-        Self(Forwarder::new(upstreams, config.resolv_conf, config.forward_timeout))
+        Self(Forwarder::new(upstreams, config.resolv_conf, config.forward_timeout).quiet())
     }
 
     /// Returns the target of a CNAME record.

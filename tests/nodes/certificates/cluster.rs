@@ -109,8 +109,8 @@ impl Cluster {
 
     /// Creates a service without tasks for these names.
     pub(crate) fn route(&self, service: &str, names: &[&str]) -> Result<()> {
-        let label = format!("shoal.https={}:80", names.join(":80,"));
-        self.ok(&format!("service create -d --name {service} --replicas 0 --label {label} page:1 sh")).map(drop)
+        let flags = format!("--no-resolve-image --label shoal.https={}:80", names.join(":80,"));
+        self.ok(&format!("service create -d --name {service} --replicas 0 {flags} page:1 sh")).map(drop)
     }
 
     /// Waits until these hosts serve the same valid certificate for a name, and returns its serial number.
