@@ -308,13 +308,7 @@ impl PeerListeners {
 }
 
 /// Starts applying the views to the overlay, the DNS server and the published ports.
-fn start_network(
-    shared: &Shared,
-    data: &std::path::Path,
-    transport: &Transport,
-    ports: &Arc<Ports>,
-    last_names: LastNames,
-) {
+fn start_network(shared: &Shared, data: &Path, transport: &Transport, ports: &Arc<Ports>, last_names: LastNames) {
     NatTraversal::start(shared.own, data, transport.clone(), Arc::clone(&shared.overlay), shared.views.clone());
 
     let targets = Targets {
@@ -332,12 +326,7 @@ fn start_network(
 }
 
 /// Starts managing certificates and the HTTPS proxy.
-fn start_https(
-    shared: &Shared,
-    vault: &Arc<dyn Signer>,
-    data: &std::path::Path,
-    commands: mpsc::Sender<CommandRequest>,
-) -> Https {
+fn start_https(shared: &Shared, vault: &Arc<dyn Signer>, data: &Path, commands: mpsc::Sender<CommandRequest>) -> Https {
     let own = shared.own;
     let views = shared.views.clone();
     let credentials = https::certificates::start(own, Arc::clone(vault), views.clone(), commands);
@@ -459,7 +448,7 @@ async fn listen_for_dns(dns: &DnsServer, wanted: &[SocketAddr]) -> anyhow::Resul
 
 /// Starts the tasks that keep the identity up to date and admit joining nodes.
 fn serve_identity(
-    data: &std::path::Path,
+    data: &Path,
     identity: &Arc<Identity>,
     vault: &Arc<dyn Signer>,
     shared: &Shared,
