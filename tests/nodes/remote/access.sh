@@ -217,6 +217,15 @@ volume_of_a_removed_stack_stays_foreign() {
     admin stack rm shop_eu
     fails 'not created by one of your stacks' ci service update -d --mount-add src=shop_eu_db,dst=/x shop_web
 
+    # The cluster has no record of the volumes of a global service.
+    local global=(service create -d --mode global --constraint node.hostname==one
+        --stop-signal KILL --mount 'src=shop_eu_logs-{{.Node.Hostname}},dst=/x')
+    admin "${global[@]}" --name agent 127.0.0.1:9/shop:1 busybox sleep 9999
+    eventually admin exec agent busybox touch /x/file
+    admin service rm agent
+    fails 'not created by one of your stacks' ci "${global[@]}" --name shop_agent --network shop_default \
+        --label com.docker.stack.namespace=shop 127.0.0.1:9/shop:1 busybox true
+
     ci stack rm shop
     ci stack deploy --detach -c shop.yaml shop
     docker_ci stack rm shop

@@ -13,7 +13,7 @@ use shoal_cluster::intent::model::service::container::{ContainerOptions, Mount, 
 use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::intent::model::service::network::{Endpoint, Port};
 use shoal_cluster::intent::model::service::runtime::AppArmor;
-use shoal_cluster::intent::model::service::volume_template::Part;
+use shoal_cluster::intent::model::service::volume_template::{Part, VolumeTemplate};
 use shoal_cluster::intent::model::service::{ServiceSpec, TaskSpec};
 
 use super::ownership::{Ownership, aliases};
@@ -308,12 +308,29 @@ impl Privileges {
 fn has_volumes(ownership: &Ownership<'_>, options: &ContainerOptions, name: &VolumeName) -> bool {
     let Some(template) = options.varying_template(name) else { return ownership.has_volume(name) };
 
+    let mut existing = ownership.views.volumes.keys().filter(|volume| template.matches(volume));
+    ownership.has_all_names(&prefix_of(template))
+        && existing.all(|volume| ownership.has_volume(volume))
+        && !ownership.protected().any(|spec| may_overlap(template, &spec.task.container))
+}
+
+/// Returns `true` if a template could name a volume of another service. The cluster has no record of the volumes of
+/// global services, or of slots that have never run.
+fn may_overlap(template: &VolumeTemplate, other: &ContainerOptions) -> bool {
+    let own = prefix_of(template);
+    let varying = other.volume_templates.values().filter(|theirs| theirs.varies());
+    // A prefix without an underscore is outside the names of every stack.
+    let mut prefixes = varying.map(prefix_of).filter(|prefix| prefix.contains('_'));
+    prefixes.any(|prefix| prefix.starts_with(own.as_str()) || own.starts_with(prefix.as_str()))
+        || other.volumes().any(|name| template.matches(name))
+}
+
+/// Returns the text before the first placeholder.
+fn prefix_of(template: &VolumeTemplate) -> String {
     let mut prefix = String::new();
     for part in &template.parts {
         let Part::Text(text) = part else { break };
         prefix.push_str(text);
     }
-
-    let mut existing = ownership.views.volumes.keys().filter(|volume| template.matches(volume));
-    ownership.has_all_names(&prefix) && existing.all(|volume| ownership.has_volume(volume))
+    prefix
 }

@@ -144,6 +144,24 @@ fn only_access_to_the_host_locks_a_service() {
 }
 
 #[test]
+fn templates_do_not_reach_the_volumes_of_a_locked_service() {
+    let mut views = cluster(&[]);
+    let locked = &mut views.services[1].spec;
+    label(locked, STACK_LABEL, "shop");
+    locked.task.container.host_network = true;
+    slot_volumes(locked, "shop_db-");
+    volume(locked, "shop_code1");
+
+    let service = &views.services[0];
+    for (prefix, is_allowed) in [("shop_db-", false), ("shop_db-1", false), ("shop_code", false), ("shop_log-", true)] {
+        let mut spec = spec("shop", &[]);
+        slot_volumes(&mut spec, prefix);
+        let command = Command::UpdateService { id: service.id, version: service.index, spec };
+        assert_eq!(allows(&views, &command), is_allowed, "{prefix}");
+    }
+}
+
+#[test]
 fn protections_and_stacks_cannot_be_left() {
     assert!(!may_update(&[|spec| label(spec, "shoal.allow", "192.0.2.0/24")], &[]));
     assert!(!may_update(&[], &[|spec| label(spec, STACK_LABEL, "shop_eu")]));

@@ -4,6 +4,7 @@
 //! The labels are on the volume's node.
 
 use shoal_cluster::intent::model::service::ServiceSpec;
+use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_engine::volumes::inventory::InventoryRequest;
 use shoal_operations::access::{Permissions, stack_of};
 use shoal_operations::volumes::{VolumeAccess, inventories};
@@ -26,14 +27,23 @@ pub(super) async fn check(
     let views = node.cluster.views();
     let mut names = spec.volumes();
     names.extend(views.volumes.keys().filter(|name| spec.may_mount_volume(name)).cloned());
-    names.retain(|name| !previous.is_some_and(|previous| previous.may_mount_volume(name)));
-    if names.is_empty() {
-        return Ok(());
+    names.retain(|name| is_added(previous, spec, name));
+
+    // Only the nodes know the volumes of global services, so a template needs their whole lists.
+    let mut request = InventoryRequest::default();
+    if spec.task.container.volume_templates.is_empty() {
+        if names.is_empty() {
+            return Ok(());
+        }
+        request.names.clone_from(&names);
     }
 
-    let request = InventoryRequest { names: names.iter().cloned().collect(), ..InventoryRequest::default() };
     for (id, inventory) in inventories::of_all(node, &request).await {
         let node_name = lookup::node_name(&views, &id);
+        if let Ok(inventory) = &inventory {
+            names.extend(inventory.volumes.keys().filter(|name| is_added(previous, spec, name)).cloned());
+        }
+
         for name in &names {
             match inventory.as_ref().map(|inventory| inventory.volumes.get(name)) {
                 Ok(Some(copy)) if !permissions.manages(stack_of(&copy.labels)) => {
@@ -52,4 +62,8 @@ pub(super) async fn check(
         }
     }
     Ok(())
+}
+
+fn is_added(previous: Option<&ServiceSpec>, spec: &ServiceSpec, name: &VolumeName) -> bool {
+    spec.may_mount_volume(name) && !previous.is_some_and(|previous| previous.may_mount_volume(name))
 }
