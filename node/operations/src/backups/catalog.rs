@@ -108,6 +108,13 @@ impl Catalog {
         self.backups.iter().rfind(|backup| backup.origin.cluster == cluster).or(self.backups.last())
     }
 
+    /// Returns the newest backup of another cluster, or of another volume with the same name.
+    pub(super) fn newest_unrelated(&self, own: &Origin) -> Option<&Backup> {
+        self.backups.iter().rfind(|Backup { origin, .. }| {
+            origin.cluster != own.cluster || origin.volume.since_ms != own.volume.since_ms
+        })
+    }
+
     pub(super) fn find(&self, prefix: &str) -> anyhow::Result<&Backup> {
         let mut matches = self.backups.iter().filter(|backup| backup.archive.starts_with(prefix));
         let found = matches.next().with_context(|| {
@@ -175,6 +182,19 @@ mod tests {
         assert_eq!(catalog.newest("own").unwrap().archive, "archive1");
         assert_eq!(catalog.newest("new").unwrap().archive, "archive2");
         assert!(catalog.find("archive").is_err());
+    }
+
+    #[test]
+    fn backups_of_a_replacement_do_not_hide_the_original() {
+        let first = backup(1, &origin("own", 5, 0));
+        for (later, expected) in [
+            (origin("new", 5, 0), Some("archive1")),
+            (origin("own", 6, 0), Some("archive1")),
+            (origin("own", 5, 1), None),
+        ] {
+            let catalog = Catalog::new([first.clone(), backup(2, &later)].concat());
+            assert_eq!(catalog.newest_unrelated(&later).map(|found| found.archive.as_str()), expected);
+        }
     }
 
     #[test]

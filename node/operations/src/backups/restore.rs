@@ -26,6 +26,8 @@ struct Checked {
     request: Restore,
     target: Target,
     backup: Backup,
+    /// A backup that the operator may have meant, because the newest one can be of an empty replacement.
+    alternative: Option<Backup>,
     /// The name under which the volume was backed up, and its destination.
     volume: Option<(VolumeName, Destination)>,
 }
@@ -79,11 +81,22 @@ impl Checked {
                 .newest(&node.cluster_id())
                 .with_context(|| format!("{} has no complete backup of {subject}", target.location()))?,
         };
-        Ok(Self { backup: backup.clone(), volume: source.zip(destination), node, request, target })
+        let alternative =
+            if request.snapshot.is_some() { None } else { catalog.newest_unrelated(&backup.origin).cloned() };
+        Ok(Self { backup: backup.clone(), alternative, volume: source.zip(destination), node, request, target })
     }
 
     /// Returns the services that should start.
     async fn run(&self, progress: &Progress) -> anyhow::Result<Vec<String>> {
+        if let Some(other) = &self.alternative {
+            let is_same_cluster = other.origin.cluster == self.backup.origin.cluster;
+            let source = if is_same_cluster { "an earlier volume with this name" } else { "another cluster" };
+            progress.warn(format!(
+                "the repository also has backups from {source}: to restore the last of them, use --snapshot {}",
+                other.short_id()
+            ));
+        }
+
         let Some((source, destination)) = &self.volume else {
             progress.begin(&subject(None), &self.backup);
             return recovery::run(&self.node, &self.target, &self.backup, &self.request, progress).await;
