@@ -114,6 +114,8 @@ fn lost_volume_is_restored_on_another_node(site: &mut Site) -> Result<()> {
 }
 
 fn new_cluster_needs_only_the_password(site: &mut Site) -> Result<()> {
+    // Without a pause, the new schedule has no success that the saved state could record.
+    site.run("shoal backup unschedule data; shoal backup schedule --detach --cron @never --keep-all data")?;
     site.run(
         "shoal node update --label-add disk=fast --label-add shoal.ssh=root@127.0.0.1:9 node1
         shoal service create --detach --name migration --mode replicated-job 127.0.0.1:9/box:1 sh -c :
@@ -128,13 +130,18 @@ fn new_cluster_needs_only_the_password(site: &mut Site) -> Result<()> {
     until("the new cluster is ready", || site.fails(SPARE, &format!("echo wrong | {ADD_TARGET}"), "wrong password"))?;
 
     site.on(SPARE, &format!("echo right | {ADD_TARGET}"))?;
+    site.on(SPARE, "mv $STORAGE/volume-data $STORAGE/away")?;
+    site.fails(SPARE, "shoal backup restore --cluster --drill", "cannot restore volume data: restic failed")?;
+    site.on(SPARE, "mv $STORAGE/away $STORAGE/volume-data")?;
+
     site.fails(SPARE, "shoal backup restore --cluster", "--empty-volumes")?;
     let services = "shoal service ls --format '{{.Name}}'";
     ensure!(site.on(SPARE, services)? == "db\n", "a service was created without its data");
     site.has(SPARE, "data", "fourth")?;
 
     site.write(SPARE, "fifth")?;
-    site.on(SPARE, "shoal backup restore --cluster --empty-volumes --timeout 90s")?;
+    let printed = site.on(SPARE, "shoal backup restore --cluster --empty-volumes --timeout 90s")?;
+    ensure!(printed.contains("--snapshot ID data"), "no warning about the kept volume: {printed}");
     site.has(SPARE, "data", "fifth")?;
     ensure!(site.on(SPARE, services)? == "cache\ndb\n", "the job would run again");
     let keys = site.on(SPARE, "shoal exec db cat /run/secrets/key; shoal exec cache cat /run/secrets/key")?;

@@ -118,6 +118,11 @@ impl State {
         Ok(state)
     }
 
+    /// A volume with a schedule has a repository, even if its first backup ended after this state was saved.
+    fn has_schedule(&self, volume: &VolumeName) -> bool {
+        self.schedules.iter().any(|schedule| schedule.0.spec.volume.as_ref() == Some(volume))
+    }
+
     fn add_service(&mut self, cluster: &ClusterAccess, views: &Views, service: &Service) -> anyhow::Result<()> {
         // A restore must neither repeat an update that was rolled back nor promote a canary.
         let is_back = views.verdict(&service.id).is_back() || views.undecided_canary(&service.id).is_some();

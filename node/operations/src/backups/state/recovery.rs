@@ -198,7 +198,14 @@ impl Recovery<'_> {
                 "its node {} is not up: start it, or run `shoal backup restore --force {name}`",
                 node_name(&views, holder)
             );
-            self.progress.step(format!("Kept the existing volume {name}"));
+            if self.origin != self.node.cluster_id() && self.state.has_schedule(name) {
+                self.progress.warn(format!(
+                    "kept the existing volume {name}: if it lacks your data, find the ID in `shoal backup snapshots \
+                     {name}`, and run `shoal backup restore --force --snapshot ID {name}`"
+                ));
+            } else {
+                self.progress.step(format!("Kept the existing volume {name}"));
+            }
             return Ok(());
         }
 
@@ -237,11 +244,16 @@ impl Recovery<'_> {
             }
         }
 
-        match failure {
-            // A volume that has never had a schedule has no repository.
-            Some(error) if found.is_empty() && volume.has_backup => Err(error),
-            _ => Ok(found.into_iter().max_by_key(|(_, backup)| backup.time_ms)),
+        // A volume that has never had a schedule has no repository.
+        if let Some(error) = failure
+            && self.state.has_schedule(name)
+        {
+            if found.is_empty() && (volume.has_backup || !self.request.empty_volumes) {
+                return Err(error);
+            }
+            self.progress.warn(format!("skipped a target that may have a newer backup of volume {name}: {error:#}"));
         }
+        Ok(found.into_iter().max_by_key(|(_, backup)| backup.time_ms))
     }
 
     async fn restore_service(&self, service: &SavedService) -> anyhow::Result<()> {
