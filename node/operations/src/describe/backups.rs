@@ -171,8 +171,11 @@ pub fn list(views: &Views, now_ms: u64) -> BackupList {
 
 /// Returns the start time of the last complete backup of a volume, and its schedule.
 pub fn last_of_volume<'a>(views: &'a Views, volume: &VolumeName, now_ms: u64) -> Option<(u64, &'a BackupSchedule)> {
+    // A schedule outlives its volume, so an older backup belongs to an earlier volume with this name.
+    let created_ms = views.backed_up_volumes.get(volume).map_or(0, |identity| identity.since_ms);
     schedules_of(views, volume)
         .filter_map(|schedule| Some((Status::of(views, schedule, now_ms).last_success()?.started_ms, schedule)))
+        .filter(|(started_ms, _)| *started_ms >= created_ms)
         .max_by_key(|(started_ms, _)| *started_ms)
 }
 
@@ -187,7 +190,8 @@ pub fn lost_volumes(views: &Views, service: &Service, slot: u32) -> Vec<VolumeNa
 pub fn age_of_volume(views: &Views, volume: &VolumeName, now_ms: u64) -> String {
     match last_of_volume(views, volume, now_ms) {
         Some((started_ms, _)) => format!("the last backup of volume {volume} was {}", ago(started_ms, now_ms)),
-        None => format!("volume {volume} has no backup"),
+        None if views.backups.targets.is_empty() => format!("volume {volume} has no backup"),
+        None => format!("volume {volume} has no current backup (`shoal backup snapshots {volume}` lists any old ones)"),
     }
 }
 
@@ -230,6 +234,7 @@ mod tests {
     use shoal_cluster::ObjectId;
     use shoal_cluster::intent::model::backups::{BackupSpec, Retention};
     use shoal_cluster::intent::model::object::ObjectName;
+    use shoal_cluster::intent::model::volume::Identity;
     use shoal_engine::testing::cluster::{node, views};
 
     use super::*;
@@ -242,8 +247,12 @@ mod tests {
         (shown.state, shown.next_ms.unwrap())
     }
 
-    /// Shows a daily schedule. Node 3 is down.
     fn show(holder: u8, results: &[BackupResult], now_ms: u64) -> ShownSchedule {
+        list(&scheduled(holder, results), now_ms).schedules.remove(0)
+    }
+
+    /// Returns a cluster with a daily schedule. Node 3 is down.
+    fn scheduled(holder: u8, results: &[BackupResult]) -> Views {
         let volume = VolumeName::new("data").unwrap();
         let mut views = views();
         views.volumes.insert(volume.clone(), node(holder));
@@ -258,7 +267,8 @@ mod tests {
             pause_ms: None,
         };
         let schedule = BackupSchedule { id: ObjectId([1; 16]), spec, since_ms: 0, requests: 1 };
-        Status::of(&views, &schedule, now_ms).show()
+        views.backups.schedules = [schedule].into_iter().collect();
+        views
     }
 
     fn success(on: u8, started_ms: u64) -> BackupResult {
@@ -301,6 +311,16 @@ mod tests {
         for (in_a_row, delay_ms) in [(1, 10_000), (2, MINUTE_MS), (u32::MAX, 2 * HOUR_MS)] {
             let failure = Some(BackupFailure { error: String::new(), in_a_row });
             assert_eq!(status(1, &[BackupResult { failure, ..success(1, 5) }], 6), (BackupState::Failed, 5 + delay_ms));
+        }
+    }
+
+    #[test]
+    fn backup_of_an_earlier_volume_does_not_count() {
+        let volume = VolumeName::new("data").unwrap();
+        let mut views = scheduled(1, &[success(1, 5)]);
+        for (since_ms, counts) in [(4, true), (6, false)] {
+            views.backed_up_volumes.insert(volume.clone(), Identity { since_ms, moves: 0 });
+            assert_eq!(last_of_volume(&views, &volume, 9).is_some(), counts);
         }
     }
 
