@@ -45,7 +45,10 @@ pub async fn start(
         let progress = Progress(events);
         tokio::select! {
             result = checked.run(&progress) => {
-                progress.send(result.map_or_else(|error| RestoreEvent::Failed(format!("{error:#}")), RestoreEvent::Done));
+                progress.send(match result {
+                    Ok(services) => RestoreEvent::Done(services),
+                    Err(error) => RestoreEvent::Failed(format!("{error:#}")),
+                });
             }
             () = progress.0.closed() => tracing::info!("cancelled a restore, because its client has disconnected"),
         }

@@ -24,7 +24,7 @@ const RESERVED_PREFIXES: [&str; 3] = ["RESTIC_REPOSITORY", "RESTIC_PASSWORD", "R
 pub(super) struct Target {
     pub(super) name: ObjectName,
     root: Restic,
-    /// The ID of the cluster's repository. Workers do not know it, so they cannot test guesses of the password quickly.
+    /// The ID of the cluster's repository. Workers do not know it, so they cannot guess the password quickly.
     salt: String,
 }
 
