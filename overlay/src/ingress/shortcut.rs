@@ -21,6 +21,8 @@ pub(crate) const RECEIVER: &str = shoal_sys::host::SHORTCUT_INTERFACE;
 pub(crate) const PEER_V6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0x7947);
 /// Without ARP, an interface sends frames to its own address, so both ends need the same one.
 const MAC: [u8; 6] = [0x02, 0x5e, 0xa1, 0x9d, 0x3f, 0x01];
+/// The kernel's default for a veth pair.
+const MTU: u32 = 1500;
 
 /// Creates or repairs the pair, and returns the indexes of its ends.
 pub(crate) async fn set(netlink: &Netlink, own: &Block) -> Result<[u32; 2], LinkError> {
@@ -63,16 +65,20 @@ async fn create(netlink: &Netlink) -> Result<(), LinkError> {
 
 /// Configures one end and returns its index.
 async fn bring_up(netlink: &Netlink, name: &str) -> Result<u32, LinkError> {
+    netlink.restore_mac(name, MAC).await?;
     if let Some(link) = netlink.find(name).await?
         && link.header.flags.contains(LinkFlags::Up | LinkFlags::Noarp)
         && link.attributes.contains(&LinkAttribute::Group(SHORTCUT_GROUP))
+        && link.attributes.contains(&LinkAttribute::Mtu(MTU))
     {
         sysctl::repair_tun(name)?;
         return Ok(link.header.index);
     }
 
-    sysctl::prepare_tun(name)?;
     let index = netlink.index(name).await?;
+    // An interface has no IPv6 settings while its MTU is too small for IPv6.
+    netlink.change(name, LinkUnspec::new_with_index(index).mtu(MTU).build()).await?;
+    sysctl::prepare_tun(name)?;
     let link = LinkUnspec::new_with_index(index).append_extra_attribute(LinkAttribute::Group(SHORTCUT_GROUP));
     netlink.change(name, link.arp(false).up().build()).await?;
     Ok(index)

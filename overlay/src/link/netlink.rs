@@ -128,6 +128,17 @@ impl Netlink {
         Ok(link.header.index)
     }
 
+    /// Restores the MAC address of an interface. The kernel deletes its neighbours if the address changes.
+    pub(crate) async fn restore_mac(&self, name: &str, mac: [u8; 6]) -> Result<(), LinkError> {
+        let link = self.find(name).await?.ok_or_else(|| interface_missing(name))?;
+        if link.attributes.contains(&LinkAttribute::Address(mac.to_vec())) {
+            return Ok(());
+        }
+
+        tracing::warn!(interface = name, "another program changed a MAC address: restoring it");
+        self.change(name, LinkUnspec::new_with_index(link.header.index).address(mac.to_vec()).build()).await
+    }
+
     /// Applies a change to an existing interface.
     pub(crate) async fn change(&self, name: &str, message: LinkMessage) -> Result<(), LinkError> {
         let request = self.handle.link().change(message).execute();

@@ -77,7 +77,7 @@ impl TaskLink {
     async fn repair(&mut self, netlink: &Netlink, key: &str) -> Result<(), LinkError> {
         let name = veth::host_name(key);
         if netlink.find(&name).await?.is_some_and(|link| link.header.index == self.index) {
-            return veth::repair_outside(netlink, &name, self.addresses, veth::macs(key).1, self.mtu).await;
+            return veth::repair_outside(netlink, key, self.addresses, veth::macs(key).1, self.mtu).await;
         }
 
         if let Some(namespace) = self.open_namespace() {

@@ -62,13 +62,15 @@ pub(crate) async fn attach(
 /// Restores the settings and routes of the host's end of a routed link.
 pub(crate) async fn repair_outside(
     netlink: &Netlink,
-    name: &str,
+    key: &str,
     addresses: Addresses,
     task_mac: Mac,
     mtu: u16,
 ) -> Result<(), LinkError> {
-    let index = netlink.restore(name, TASK_GROUP, mtu).await?;
-    sysctl::repair_task_link(name)?;
+    let name = host_name(key);
+    let index = netlink.restore(&name, TASK_GROUP, mtu).await?;
+    netlink.restore_mac(&name, macs(key).0).await?;
+    sysctl::repair_task_link(&name)?;
     route_to(netlink, index, addresses, task_mac).await
 }
 

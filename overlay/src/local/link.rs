@@ -197,7 +197,7 @@ impl Link {
         let name = veth::host_name(&self.id);
         let bridge = match &self.uplink {
             Uplink::Overlay(addresses) => {
-                return veth::repair_outside(netlink, &name, *addresses, self.mac, self.mtu).await;
+                return veth::repair_outside(netlink, &self.id, *addresses, self.mac, self.mtu).await;
             }
             Uplink::Bridge { name, .. } => LinkAttribute::Controller(netlink.index(name).await?),
         };
