@@ -2,6 +2,7 @@
 
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::ServiceSpec;
+use shoal_cluster::plan::placement::NodeInput;
 use shoal_cluster::rules::Rules;
 use shoal_images::registry::Login;
 use shoal_operations::describe::names::image_text;
@@ -43,14 +44,48 @@ fn inherit(views: &Views, spec: &mut ServiceSpec) -> bool {
     earlier.container.architecture.is_some() || spec.task.force_update <= earlier.force_update
 }
 
-/// Returns `true` if a node of this architecture meets the constraints, or might once it is up.
+/// Returns `true` if a node of this architecture meets the constraints, or might later: once it is up, or once it gets
+/// a label that no node has yet.
 fn has_node(views: &Views, spec: &ServiceSpec, architecture: &str) -> bool {
+    let nodes = &views.inputs.nodes;
+    let is_waiting = !nodes.iter().any(|node| meets_constraints(node, spec));
     views.listed().filter(|member| member.meta.architecture == architecture).any(|member| {
-        let node = views.inputs.nodes.iter().find(|node| node.id == member.id);
-        node.is_none_or(|node| spec.placement.constraints.iter().all(|constraint| node.meets(constraint)))
+        let node = nodes.iter().find(|node| node.id == member.id);
+        is_waiting || node.is_none_or(|node| meets_constraints(node, spec))
     })
+}
+
+fn meets_constraints(node: &NodeInput, spec: &ServiceSpec) -> bool {
+    spec.placement.constraints.iter().all(|constraint| node.meets(constraint))
 }
 
 fn is_mixed(views: &Views) -> bool {
     views.listed().any(|member| member.meta.architecture != shoal_sys::host::architecture())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use shoal_cluster::intent::model::constraint::Constraint;
+    use shoal_cluster::plan::placement::Inputs;
+    use shoal_engine::testing::cluster::{node_input, views};
+
+    use super::*;
+
+    #[test]
+    fn only_constraints_that_select_other_nodes_lift_the_limit() {
+        let mut views = views();
+        Arc::make_mut(&mut views.members[1].meta).architecture = "arm64".to_owned();
+        views.inputs = Arc::new(Inputs::new(Vec::new(), vec![node_input(1, "node-a"), node_input(2, "node-b")]));
+        let mut spec = views.services[0].spec.clone();
+
+        for (constraint, expected) in
+            [("node.hostname==node-a", false), ("node.hostname==node-b", true), ("node.labels.disk==ssd", true)]
+        {
+            spec.placement.constraints = [Constraint::parse(constraint).unwrap()].into();
+            assert_eq!(has_node(&views, &spec, "arm64"), expected, "{constraint}");
+            assert!(!has_node(&views, &spec, "riscv64"), "{constraint}");
+        }
+    }
 }
