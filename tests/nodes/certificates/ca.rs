@@ -23,12 +23,14 @@ const MAC_KEY: &str = "YSB0ZXN0IGtleSB3aXRoIHRoaXJ0eS10d28gYnl0ZXM";
 pub(crate) struct Ca {
     pub(crate) host: Host,
     servers: Vec<Child>,
+    /// The timeout of [`Self::served_by`]. It is short for the tests that expect some handshakes to hang.
+    handshake_seconds: u64,
 }
 
 impl Ca {
     /// Starts both CAs and the DNS server. The host also answers on port 80, as a server outside the cluster.
     pub(crate) fn start(host: Host) -> Result<Self> {
-        let mut ca = Self { host, servers: Vec::new() };
+        let mut ca = Self { host, servers: Vec::new(), handshake_seconds: 2 };
         let address = ca.host.node.address.clone();
         ca.create_certificate("server", &format!("IP:{address}"))?;
 
@@ -44,7 +46,7 @@ impl Ca {
 
     /// Starts Knot, one CA, and the servers of `front.py`, whose CDN forwards to `node`.
     pub(crate) fn start_with_knot(host: Host, node: &str) -> Result<Self> {
-        let mut ca = Self { host, servers: Vec::new() };
+        let mut ca = Self { host, servers: Vec::new(), handshake_seconds: 30 };
         let address = ca.host.node.address.clone();
         ca.create_certificate("server", &format!("IP:{address}"))?;
         fs::write(ca.path("mac.env"), MAC_KEY)?;
@@ -145,8 +147,9 @@ impl Ca {
     pub(crate) fn served_by(&self, host: &Host, name: &str) -> Result<String> {
         let address = &host.node.address;
         let roots = self.path("roots.pem");
+        let timeout = format!("timeout {}", self.handshake_seconds);
         let printed = host.shell(&format!(
-            "handshake=$(timeout 2 openssl s_client -connect {address}:443 -servername {name} -verify_hostname {name} \
+            "handshake=$({timeout} openssl s_client -connect {address}:443 -servername {name} -verify_hostname {name} \
              -CAfile {roots} -verify_return_error </dev/null 2>&1) && echo \"$handshake\" | openssl x509 -noout -serial"
         ))?;
         ensure!(printed.starts_with("serial="), "{printed}");
