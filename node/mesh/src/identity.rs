@@ -63,7 +63,7 @@ pub enum IdentityError {
     #[error("{} is accessible to other users (mode {mode:o}), so its secret may have leaked; if you trust everyone who had access, run: chmod 600 {}", path.display(), path.display())]
     Exposed { path: PathBuf, mode: u32 },
     /// A file is invalid or does not match the other files.
-    #[error("{} {what}; restore the directory from a backup, or move the data directory away and join again", path.display())]
+    #[error("{} {what}; restore it from a backup, or move only `identity` and `state` out of the data directory, which keeps the volumes, and join as a new node", path.display())]
     Damaged { path: PathBuf, what: &'static str },
     /// The node's keys are encrypted with the unlock key.
     #[error("the keys of this manager are locked")]

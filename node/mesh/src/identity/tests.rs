@@ -183,6 +183,7 @@ fn damaged_and_foreign_files_are_rejected() {
         let error = Identity::load(data.path()).expect_err(file);
         assert!(matches!(error, IdentityError::Damaged { .. }), "{file}: {error}");
         assert!(error.to_string().contains("backup"), "{error}");
+        assert!(error.to_string().contains("`state`"), "the volumes must stay in place: {error}");
     }
 }
 
