@@ -129,8 +129,8 @@ pub struct Cluster {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
     #[error(
-        "cannot read record {index} of the store ({reason}): restore the data directory from a backup, \
-         or remove it and join again"
+        "cannot read record {index} of the store ({reason}): move only the file state/log out of the data \
+         directory, and start again to recover from the other nodes"
     )]
     Record {
         /// The position of the record, starting at 0.

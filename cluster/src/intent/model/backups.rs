@@ -81,7 +81,7 @@ pub struct BackupResult {
     pub node: NodeId,
     /// Orders the runs of all nodes without their clocks. A run gets a greater number than all runs that it knows.
     pub run: u64,
-    /// The value of [`BackupSchedule::requests`] at the start of the last run.
+    /// The value of [`BackupSchedule::requests`] at the start of the last run that has ended.
     pub requests: u64,
     pub started_ms: u64,
     /// `None` while the last run is in progress.
