@@ -18,9 +18,10 @@ pub(super) async fn record(images: &ImageAccess, spec: &mut ServiceSpec, login: 
 
     let image = &spec.task.image.reference;
     match images.sources.architecture(image_text(&spec.task.image).parse().ok()?, login).await {
-        Ok(Some(architecture)) if !has_node(&views, spec, architecture) => Some(format!(
-            "image {image} is for {architecture}, but no eligible node is: its tasks fail unless the nodes emulate it"
-        )),
+        Ok(Some(architecture)) if !has_node(&views, spec, architecture) => {
+            spec.task.container.architecture = None;
+            Some(format!("image {image} is for {architecture}, but no eligible node is: its tasks need emulation"))
+        }
         Ok(architecture) => {
             spec.task.container.architecture = architecture.map(str::to_owned);
             None
@@ -34,14 +35,15 @@ pub(super) async fn record(images: &ImageAccess, spec: &mut ServiceSpec, login: 
 }
 
 /// Copies the architecture from the last version with this image, because a change would replace the tasks. Returns
-/// `false` if there is no such version, or if the architecture is unknown and the update is forced.
+/// `false` if there is no such version, if no eligible node has it, or if it is unknown and the update is forced.
 fn inherit(views: &Views, spec: &mut ServiceSpec) -> bool {
     let Some(service) = views.services.iter().find(|service| service.spec.name == spec.name) else { return false };
     let mut tasks = service.versions().map(|(_, earlier)| &earlier.task);
     let Some(earlier) = tasks.find(|task| task.image.digest == spec.task.image.digest) else { return false };
 
     spec.task.container.architecture.clone_from(&earlier.container.architecture);
-    earlier.container.architecture.is_some() || spec.task.force_update <= earlier.force_update
+    let is_excluded = earlier.container.architecture.as_ref().is_some_and(|only| !has_node(views, spec, only));
+    !is_excluded && (earlier.container.architecture.is_some() || spec.task.force_update <= earlier.force_update)
 }
 
 /// Returns `true` if a node of this architecture meets the constraints, or might later: once it is up, or once it gets
