@@ -100,7 +100,9 @@ fn line(entry: &RequestEntry) -> String {
     let RequestEntry { node, method, host, path, status, duration_ms, .. } = entry;
     let mut line = format!("{} {node} {} {}", rfc3339(entry.time_ms), or_dash(&entry.service), or_dash(&entry.client));
     if !method.is_empty() {
-        line += &format!(" {status} {method} {host}{path} {} {duration_ms}ms", units::size(entry.bytes));
+        // A client could otherwise imitate the fields that follow.
+        let target = format!("{host}{path}").replace(' ', "%20");
+        line += &format!(" {status} {method} {target} {} {duration_ms}ms", units::size(entry.bytes));
     }
     for (name, value) in [("user", &entry.user), ("task", &entry.task), ("error", &entry.error)] {
         if !value.is_empty() {
@@ -112,4 +114,15 @@ fn line(entry: &RequestEntry) -> String {
 
 fn or_dash(text: &str) -> &str {
     if text.is_empty() { "-" } else { text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_cannot_add_a_field() {
+        let entry = RequestEntry { method: "GET".into(), host: "a user=ada".into(), ..RequestEntry::default() };
+        assert!(line(&entry).contains(" GET a%20user=ada "));
+    }
 }
