@@ -158,6 +158,12 @@ impl Connection {
         }
     }
 
+    /// Returns the client that a load balancer has named, if the service does not list that load balancer.
+    pub(crate) fn ignored_client(&self, policy: &Policy) -> Option<IpAddr> {
+        let announced = self.announced.as_ref()?;
+        if policy.load_balancers.contains(self.peer.address) { None } else { Some(announced.address) }
+    }
+
     /// Drives a connection until it ends. Returns `None` if it times out.
     ///
     /// The connection is shut down gracefully `retire_delay` after the proxy has retired.

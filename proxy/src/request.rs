@@ -165,6 +165,14 @@ async fn serve_route(
         return Err(Rejection(StatusCode::FORBIDDEN, "this address is not allowed"));
     }
 
+    // A list of private networks often contains the load balancer of another service, but not its clients.
+    if let Some(allowed) = &route.allowed
+        && let Some(ignored) = open.connection.ignored_client(&route.policy)
+        && !allowed.contains(ignored)
+    {
+        return Err(Rejection(StatusCode::FORBIDDEN, "the address that the load balancer reports is not allowed"));
+    }
+
     if let Some(main) = &route.policy.options.main_host
         && host(&authority).is_some_and(|host| host != *main)
     {

@@ -105,6 +105,18 @@ fn service_believes_only_its_own_load_balancers() {
 }
 
 #[test]
+fn load_balancer_of_another_service_does_not_open_an_allow_list() {
+    let options = Options { load_balancers: vec!["127.0.0.0/8".into()], ..Options::default() };
+    let mut manual = Manual::start(Options::default());
+    manual.change(|table| table.options = [("other".into(), options)].into());
+    manual.change(|table| table.routes[0].allowed = Some(vec!["127.0.0.0/8".into()]));
+
+    let outside = format!("PROXY TCP4 192.0.2.1 10.0.0.2 1 2\r\n{}", get("/", ""));
+    assert_eq!(status(&manual.running, &outside), "403");
+    assert_has(&manual.exchange(&outside.replace("192.0.2.1", "127.0.0.2"), OK).0, "GET / ");
+}
+
+#[test]
 fn compression_does_not_hold_back_a_stream() {
     let manual = Manual::start(Options { compresses: true, ..Options::default() });
     let mut client = send(manual.running.http, &get("/", "Accept-Encoding: gzip\r\n").replace("1.1", "1.0"));
