@@ -21,6 +21,7 @@ use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Command, NewObject, ObjectId, Views};
 use shoal_engine::executor::render;
 use shoal_engine::https::certificates::bundle::Bundle;
+use shoal_engine::https::certificates::provider::Provider;
 use shoal_operations::access::{Permissions, stack_of};
 use shoal_operations::cluster::ClusterAccess;
 use shoal_sys::random::random;
@@ -224,6 +225,11 @@ pub(crate) async fn replace(
     }
     if kind == DataKind::Secret && is_certificate(data) {
         check_certificate(&data.labels, &plain.0)?;
+    }
+    if kind == DataKind::Secret {
+        for provider in views.certificates.zones.iter().filter_map(|zone| zone.provider_with(&data.name)) {
+            Provider::parse(&provider.name, &plain.0).map_err(|error| ApiError::BadRequest(error.to_string()))?;
+        }
     }
     // A deployment is checked when it updates each service, which may get more files.
     if !headers.contains_key(DEPLOYMENT_HEADER) {

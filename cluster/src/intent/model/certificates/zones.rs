@@ -133,3 +133,13 @@ impl Row for InternalRoot {
         oldest_of_generation(self.generation, self.created_ms)
     }
 }
+
+impl Zone {
+    /// Returns the zone's provider if it takes its credentials from this secret.
+    pub fn provider_with(&self, secret: &ObjectName) -> Option<&DnsProvider> {
+        match &self.method {
+            ZoneMethod::Dns(provider) if provider.secret == *secret => Some(provider),
+            _ => None,
+        }
+    }
+}

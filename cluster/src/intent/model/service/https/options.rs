@@ -115,6 +115,9 @@ impl Options {
                 if !routes.iter().any(|(route, _)| route.host == host && !route.is_wildcard()) {
                     return Err("expected one of the host names in the label shoal.https, and not a wildcard");
                 }
+                if !routes.iter().all(|(route, _)| serves(routes, &host, &route.path)) {
+                    return Err("this host needs a route for every path that the service's other hosts serve");
+                }
                 self.main_host = Some(host);
             }
             _ => {}
@@ -149,6 +152,13 @@ impl Options {
     }
 }
 
+/// Returns `true` if a host has a route that covers this path prefix.
+fn serves(routes: &[(Route, Target)], host: &str, path: &str) -> bool {
+    let of_host = routes.iter().filter(|(route, _)| route.host == host);
+    let mut rests = of_host.filter_map(|(route, _)| path.strip_prefix(route.path.as_str()));
+    rests.any(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
 fn switch(value: &str) -> Result<bool, &'static str> {
     match value {
         "on" | "true" => Ok(true),
@@ -164,6 +174,14 @@ mod tests {
     fn parse(labels: &[(&str, &str)]) -> Options {
         let labels = labels.iter().map(|(name, value)| (format!("shoal.https.{name}"), (*value).into())).collect();
         Options::parse(&labels, &super::super::parse("a.test:80,*.a.test:80").unwrap())
+    }
+
+    #[test]
+    fn main_host_must_serve_all_paths() {
+        let routes = super::super::parse("a.test/api:80,b.test:80").unwrap();
+        for (host, is_valid) in [("a.test", false), ("b.test", true)] {
+            assert_eq!(Options::default().set("shoal.https.redirect", host, &routes).is_ok(), is_valid);
+        }
     }
 
     #[test]
