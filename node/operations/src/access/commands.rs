@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use shoal_api::access::DEPLOY_KEYS_LABEL;
 use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Reversal, STACK_LABEL};
-use shoal_cluster::intent::model::object::{Data, DataKind};
+use shoal_cluster::intent::model::object::{Data, DataKind, ObjectName};
+use shoal_cluster::intent::model::service::https::options::BASIC_AUTH_LABEL;
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::plan::ports::{CHOSEN_COUNT, CHOSEN_FIRST};
 use shoal_cluster::{Command, CommandError, ObjectId, ServiceId, Views};
@@ -52,6 +53,7 @@ pub(super) fn check(ownership: &Ownership<'_>, command: &Command) -> Checked {
         },
         Command::CreateData { kind, new, .. } => {
             check_new(ownership, kind.word(), new.name.as_str(), &new.labels)?;
+            check_named_users(ownership, *kind, &new.name)?;
             check_plain_labels(&new.labels)
         }
         Command::UpdateData { kind, id, .. } | Command::RemoveData { kind, id } => {
@@ -276,6 +278,7 @@ fn check_relabel(
 fn check_replaceable(ownership: &Ownership<'_>, kind: DataKind, data: &Data) -> Checked {
     check_own(ownership, kind.word(), data.name.as_str(), &data.labels)?;
     check_plain_labels(&data.labels)?;
+    check_named_users(ownership, kind, &data.name)?;
 
     match ownership.protected().find(|spec| spec.task.container.files.iter().any(|file| file.id == data.id)) {
         Some(user) => deny(format!(
@@ -286,6 +289,32 @@ fn check_replaceable(ownership: &Ownership<'_>, kind: DataKind, data: &Data) -> 
         )),
         None => Ok(()),
     }
+}
+
+/// Protects the settings that refer to a secret by its name. A new secret would also change them.
+fn check_named_users(ownership: &Ownership<'_>, kind: DataKind, name: &ObjectName) -> Checked {
+    if kind != DataKind::Secret {
+        return Ok(());
+    }
+
+    let views = ownership.views;
+    let mut accounts = views.certificates.settings.iter().filter_map(|settings| settings.external_account.as_ref());
+    if accounts.any(|account| account.secret == *name)
+        || views.certificates.zones.iter().any(|zone| zone.provider_with(name).is_some())
+    {
+        return deny(format!("secret {name} is used to order certificates: ask an administrator"));
+    }
+
+    for spec in views.services.iter().map(|service| &service.spec) {
+        let Some(label) = spec.labels.get(BASIC_AUTH_LABEL) else { continue };
+        let in_stack = stack_of(&spec.labels).map(|stack| format!("{stack}_{label}"));
+        let is_named = label == name.as_str() || in_stack.as_deref() == Some(name.as_str());
+        let has_other = spec.password_secret(&views.secrets).is_some_and(|secret| secret.name != *name);
+        if is_named && (has_other || ownership.protected().any(|protected| protected.name == spec.name)) {
+            return deny(format!("secret {name} sets the passwords of service {}: ask an administrator", spec.name));
+        }
+    }
+    Ok(())
 }
 
 /// Keeps an administrator from putting the data of a new stack `shop_eu` into the volume `eu_db` of the stack `shop`,

@@ -2,11 +2,13 @@
 
 use shoal_api::labels::{self, Place};
 use shoal_cluster::intent::model::history::{Ended, Kept};
-use shoal_cluster::intent::model::object::ObjectName;
+use shoal_cluster::intent::model::object::{DataKind, ObjectName};
 use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
 use shoal_cluster::intent::model::service::volume_template::VolumeTemplate;
 use shoal_cluster::intent::model::service::{ImageRef, ServiceSpec, TaskSpec};
 use shoal_cluster::name::Name;
+use shoal_cluster::signer::vault::Plain;
+use shoal_cluster::{NewObject, ObjectId};
 use shoal_engine::testing;
 
 use super::*;
@@ -191,4 +193,16 @@ fn images_belong_to_the_longest_stack_name() {
         let names = name.iter().map(|name| name.parse().unwrap()).collect();
         assert_eq!(ownership.may_run(&[digest.to_owned()].into(), names), may_run, "{digest} {name:?}");
     }
+}
+
+#[test]
+fn key_cannot_set_the_passwords_of_another_stack() {
+    let name = ObjectName::new("shop_users").unwrap();
+    let new = NewObject { id: ObjectId([9; 16]), name, labels: spec("shop", &[]).labels };
+    let create = Command::CreateData { kind: DataKind::Secret, new, plain: Plain(vec![1]), is_template: false };
+
+    let mut views = cluster(&[]);
+    assert!(allows(&views, &create));
+    label(&mut views.services[1].spec, "shoal.https.basic-auth", "shop_users");
+    assert!(!allows(&views, &create));
 }
