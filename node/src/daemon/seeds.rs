@@ -1,4 +1,4 @@
-//! Remembers the node's seeds in `identity/seeds`, and dials them while any member is down.
+//! Remembers the node's seeds in `identity/seeds`, and dials them while the node is alone or any member is down.
 //!
 //! Seed names are resolved again for every attempt. The nodes can therefore find each other even if all machines come
 //! back with new addresses.
@@ -44,9 +44,9 @@ impl Seeds {
         Self { given: true, seeds: given.to_vec() }
     }
 
-    /// Dials the seeds whenever a member is down. Runs until the node stops.
+    /// Dials the seeds whenever a member is missing. Runs until the node stops.
     pub(super) async fn dial(self, own: NodeId, transport: Transport, views: watch::Receiver<Arc<Views>>) {
-        let mut due = self.given;
+        let mut due = self.given || is_alone(&views.borrow(), own);
         let mut wait = RETRY;
 
         while !self.seeds.is_empty() {
@@ -57,7 +57,8 @@ impl Seeds {
             }
 
             tokio::time::sleep(wait).await;
-            due = any_member_down(&views.borrow(), own);
+            let current = Arc::clone(&views.borrow());
+            due = is_alone(&current, own) || any_member_down(&current, own);
             wait = if due { RETRY_MAX.min(wait * 2) } else { RETRY };
         }
     }
@@ -76,6 +77,11 @@ async fn dial(seed: &str, transport: &Transport) {
         }
         Err(error) => tracing::warn!(seed, %error, "cannot resolve a seed"),
     }
+}
+
+/// Returns `true` if this node knows no other member, for example because its first connection has failed.
+fn is_alone(views: &Views, own: NodeId) -> bool {
+    views.members.iter().all(|member| member.id == own)
 }
 
 /// Returns `true` if another member is down and has not been removed.

@@ -17,6 +17,7 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     node_is_ready_once_it_has_joined,
     containers_keep_the_overlay_for_their_whole_grace_period,
     address_follows_a_late_network,
+    new_node_retries_its_first_connection,
 ];
 
 /// After its stop signal, this script waits for the test, and then needs another node. Its argument names its files.
@@ -160,6 +161,23 @@ fn address_follows_a_late_network(hosts: &mut Hosts) -> Result<()> {
         wait_for_output(second, &format!("curl -sm 3 --noproxy '*' http://{address}:8080/edition"), &["first"])?;
     }
     Ok(())
+}
+
+fn new_node_retries_its_first_connection(hosts: &mut Hosts) -> Result<()> {
+    hosts.add(Path::new(PROGRAM))?;
+    let [first, _, third] = &mut hosts.hosts[..] else { anyhow::bail!("expected three hosts") };
+    // Only the connection for the admission succeeds.
+    third.shell(
+        "nft 'add table ip test; add chain ip test out { type filter hook output priority 0; }
+         add rule ip test out tcp dport 7946 tcp flags syn limit rate over 1/hour burst 1 packets reject'",
+    )?;
+
+    let token = first.ok("join-token worker --quiet")?;
+    third.up(&["--seed", &format!("{}:7946", first.node.address), "--token", token.trim()])?;
+    wait_for_output(third, "cat log", &["cannot reach a seed"])?;
+
+    third.shell("nft delete table ip test")?;
+    wait_for_output(first, "shoal node inspect --format {{.Status.State}} node3", &["ready"]).map(drop)
 }
 
 fn advertises(host: &Host, address: &str) -> Result<()> {
