@@ -91,7 +91,6 @@ fn main() -> Result<ExitCode> {
         Suite::new("disks", disks::tests()),
         Suite::new("logs", logs::tests()),
         Suite::new("remote", remote::tests()),
-        Suite::new("upgrade/ssh", remote::tests_of_upgrades()),
         Suite::new("admission", admission::tests()),
         Suite::new("addresses", addresses::tests()),
         Suite::new("security", security::tests()),
@@ -102,6 +101,7 @@ fn main() -> Result<ExitCode> {
         Suite::new("https", https::tests()).alone(),
         Suite::new("ports", ports::tests()).alone(),
         Suite::new("nat", nat::tests()).alone(),
+        Suite::new("upgrade/ssh", remote::tests_of_upgrades()).alone(),
         Suite::new("chaos", chaos::tests()).alone(),
     ]);
     // Choosing the sample takes a second.
