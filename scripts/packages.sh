@@ -108,19 +108,19 @@ install_from_conda() {
 # Unpacks packages of any architecture, without their dependencies: unpack_packages DIRECTORY ARCHITECTURE PACKAGE...
 # It uses package lists of its own, so the machine needs no second architecture.
 unpack_packages() (
-    directory=$(realpath -m "$1")
-    work=$(mktemp -d)
-    trap 'rm -r "$work"' EXIT
+    destination=$(realpath -m "$1")
+    apt_state=$(mktemp -d)
+    trap 'rm -r "$apt_state"' EXIT
     apt=(apt-get -qq -o "APT::Architecture=$2" -o "APT::Architectures=$2" -o "APT::Sandbox::User=$(id -un)"
-        -o "Dir::State::Lists=$work/lists" -o Dir::State::Status=/dev/null -o "Dir::Cache=$work")
+        -o "Dir::State::Lists=$apt_state/lists" -o Dir::State::Status=/dev/null -o "Dir::Cache=$apt_state")
     shift 2
 
-    mkdir -p "$directory" "$work/lists/partial"
-    cd "$work" || exit
+    mkdir -p "$destination" "$apt_state/lists/partial"
+    cd "$apt_state" || exit
     "${apt[@]}" update
     "${apt[@]}" download "$@"
-    for package in *.deb; do
-        dpkg-deb --extract "$package" "$directory"
+    for deb in *.deb; do
+        dpkg-deb --extract "$deb" "$destination"
     done
 )
 

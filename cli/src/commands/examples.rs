@@ -627,7 +627,7 @@ Examples:
 
   # Use a CA that requires external account binding
   shoal secret create eab mac-key.txt
-  shoal cert config --directory https://acme.zerossl.com/v2/DV90 --eab-key-id KEY_ID --eab-secret eab
+  shoal cert config --directory https://acme.zerossl.com/v2/DV90 --eab-key-id ID --eab-secret eab
 
   # Serve only the certificates in secrets
   shoal cert config --acme off";
