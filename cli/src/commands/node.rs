@@ -45,8 +45,8 @@ pub enum NodeCommand {
     Drain(drain::DrainArgs),
     /// Reboot machines through SSH, one at a time.
     ///
-    /// Tasks move to other nodes while a machine shuts down. The command waits for the node and all services to recover
-    /// before it continues, and asks before it stops a service that cannot move.
+    /// Tasks move to other nodes while a machine shuts down. The command waits for the node and all services to
+    /// recover before it continues, and asks before it stops a service that cannot move.
     #[command(after_help = examples::NODE_REBOOT)]
     Reboot(reboot::RebootArgs),
     /// Promote nodes to managers.

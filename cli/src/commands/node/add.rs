@@ -149,7 +149,7 @@ async fn record_address(manager: &Client, standing: &Standing, host: &SshHost) -
     Ok(())
 }
 
-/// Opens the ports that the cluster publishes, which the node did not know before it joined. Returns `true` on success.
+/// Opens the cluster's published ports, which the node did not know before it joined. Returns `true` on success.
 async fn open_published_ports(client: &Client, standing: &Standing, output: &mut Output) -> bool {
     let started = Instant::now();
     while started.elapsed() < LISTED_TIMEOUT && !client.status().await.is_ok_and(|status| status.node.settled) {

@@ -234,8 +234,8 @@ impl Certificates {
         self.settings.get(ONLY).cloned().unwrap_or_default()
     }
 
-    /// Returns the account at the configured CA, unless a revoked manager knows its key. `revocations` is the number of
-    /// revoked terms.
+    /// Returns the account at the configured CA, unless a revoked manager knows its key. `revocations` is the number
+    /// of revoked terms.
     pub fn account(&self, revocations: usize) -> Option<&AcmeAccount> {
         self.account_at(&self.acme().directory).filter(|account| !account.is_exposed(revocations))
     }

@@ -1,7 +1,7 @@
 //! Lists the settings of a service that reach beyond its stack.
 //!
-//! The patterns in this file name every field, and must not use `..`. A new field of a spec then fails to compile until
-//! it is classified here. A field that is bound to `_` is harmless.
+//! The patterns in this file name every field, and must not use `..`. A new field of a spec then fails to compile
+//! until it is classified here. A field that is bound to `_` is harmless.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;

@@ -119,7 +119,7 @@ impl Accounts<'_> {
         }
     }
 
-    /// Changes the key (RFC 8555, section 7.3.5). If the CA cannot do that, deactivates the account and returns `None`.
+    /// Changes the key (RFC 8555, section 7.3.5). If the CA cannot, deactivates the account and returns `None`.
     async fn replace_key(
         &self,
         account: &mut Account,
