@@ -28,7 +28,10 @@ while (1) {
     if (has("quit")) { print "nothing to do\n"; exit 0 }
     if (has("deaf")) { print "the listener has died\n"; close $listener; sleep }
     use_memory() if has("memory");
-    if (has("child-memory") && !fork) { use_memory(); exit 0 }
+    if (has("child-memory")) {
+        if (!fork) { use_memory(); exit 0 }
+        wait;
+    }
 
     my $client = $listener->accept or next;
     while (my $line = <$client>) { last unless $line =~ /\S/ }
