@@ -551,7 +551,7 @@ fn monitoring_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value sent alert", extension::encode(&alert)),
         ("value login", extension::encode(&login)),
         ("value login of a grant", extension::encode(&Login { grant: Some(id), ..login })),
-        ("value grant", extension::encode(&grant)),
+        ("value access grant", extension::encode(&grant)),
         ("value users of a service", extension::encode(&with_users).split_off(wire::encode(&with_users).len())),
     ]
 }

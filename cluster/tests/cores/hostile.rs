@@ -106,7 +106,7 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
         (Key::of(Kind::Delivery, receiver), value("value delivery")),
         (Key::of(Kind::SentAlert, SentAlert::name_of(&receiver, "a", "b")), value("value sent alert")),
         (Key::of(Kind::Login, receiver), value("value login")),
-        (Key::of(Kind::Grant, receiver), value("value grant")),
+        (Key::of(Kind::Grant, receiver), value("value access grant")),
         (Key::of(Kind::AcmeSettings, "acme"), value("value acme settings")),
         (Key::of(Kind::AcmeAccount, "acme"), value("value acme account")),
         (Key::of(Kind::AcmeOrder, "8wpusfegimbd1i23wc54lwu5a"), value("value acme order")),
