@@ -794,7 +794,7 @@ fn zone_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value txt record", extension::encode(&record)),
         ("value internal root", extension::encode(&root)),
         ("value suggested renewal", extension::encode(&renewal)),
-        ("keys of zones", wire::encode(&[account.key(), zone.key(), record.key(), root.key(), renewal.key()])),
+        ("value zone keys", wire::encode(&[account.key(), zone.key(), record.key(), root.key(), renewal.key()])),
     ]
 }
 
