@@ -28,8 +28,8 @@ pub fn main() -> ExitCode {
         return status;
     }
 
-    let mut definition = commands::help::grouped();
-    let matches = definition.try_get_matches_from_mut(std::env::args_os());
+    // The definition of all commands is large, so the daemon must not keep it.
+    let matches = commands::help::grouped().try_get_matches_from(std::env::args_os());
     let cli = match matches.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => cli,
         Err(error) => commands::pointers::explain(error, std::env::args_os()).exit(),
