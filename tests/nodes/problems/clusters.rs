@@ -20,7 +20,8 @@ const CASES: &[Case] = &[
     Case {
         name: "full",
         node: 3,
-        setup: "",
+        // Otherwise the node could free enough space by removing its spare images.
+        setup: "on 3 image prune --all --force",
         breakage: "cat /dev/zero >$HOSTS/3/data/filler || truncate --size -5M $HOSTS/3/data/filler",
         code: "disk-full",
         subject: Some("node3"),
