@@ -32,6 +32,8 @@ const INTERVAL: Duration = Duration::from_millis(250);
 pub struct Files {
     access: Ring,
     errors: Ring,
+    /// The entries of the last write. This buffer takes turns with the one that requests fill, so neither grows again.
+    batch: Buffer,
 }
 
 pub(crate) struct Log {
@@ -52,7 +54,11 @@ struct Buffer {
 
 impl Files {
     pub fn open(directory: &Path) -> io::Result<Self> {
-        Ok(Self { access: Ring::create(directory, Kind::Access)?, errors: Ring::create(directory, Kind::Errors)? })
+        Ok(Self {
+            access: Ring::create(directory, Kind::Access)?,
+            errors: Ring::create(directory, Kind::Errors)?,
+            batch: Buffer::default(),
+        })
     }
 }
 
@@ -125,8 +131,9 @@ impl Log {
     }
 
     pub(crate) fn flush(&self) {
-        let Ok(files) = &*self.files.lock() else { return };
-        let mut batch = std::mem::take(&mut *self.buffer.lock());
+        let Ok(Files { access, errors, batch }) = &mut *self.files.lock() else { return };
+        batch.clear();
+        std::mem::swap(batch, &mut *self.buffer.lock());
         if batch.lost > 0 {
             let message = format!("up to {} log entries were lost, because the disk was full or too slow", batch.lost);
             batch.push(&Line::without_request(None, &message), Kind::Errors);
@@ -135,7 +142,7 @@ impl Log {
             return;
         }
 
-        let written = files.access.append(&batch.access).and_then(|()| files.errors.append(&batch.errors));
+        let written = access.append(&batch.access).and_then(|()| errors.append(&batch.errors));
         if written.is_err() {
             self.buffer.lock().lost += batch.entries + batch.lost;
         }
@@ -144,6 +151,13 @@ impl Log {
 }
 
 impl Buffer {
+    fn clear(&mut self) {
+        self.access.clear();
+        self.errors.clear();
+        self.entries = 0;
+        self.lost = 0;
+    }
+
     fn push(&mut self, line: &Line<'_>, kind: Kind) {
         let start = self.access.len();
         serde_json::to_writer(&mut self.access, line).expect("a line has only text and numbers");
@@ -161,4 +175,31 @@ pub(crate) fn explain(summary: &str, error: &dyn Error) -> String {
         text += &format!(": {cause}");
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::Directory;
+
+    #[test]
+    fn buffers_are_reused_without_repeating_entries() {
+        let directory = Directory::new();
+        let log = Log {
+            files: Mutex::new(Files::open(&directory.0)),
+            buffer: Mutex::default(),
+            has_batch: Condvar::new(),
+            write_failure: Mutex::default(),
+            logs_unrouted: AtomicBool::new(false),
+        };
+        for message in ["one", "two", "three"] {
+            log.failure(message);
+            log.flush();
+        }
+
+        assert!(log.buffer.lock().access.capacity() > 0);
+        for name in ["access-0.log", "error-0.log"] {
+            assert_eq!(std::fs::read_to_string(directory.0.join(name)).unwrap().lines().count(), 3, "{name}");
+        }
+    }
 }
