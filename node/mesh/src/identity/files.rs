@@ -176,7 +176,7 @@ pub(super) fn load(data: &Path, secret: &SecretFiles) -> Result<Identity, Identi
         roots: CertificateDer::pem_slice_iter(&roots).map_while(Result::ok).collect(),
         authority,
         data_key: data_key.map_err(|_| damaged("data.key", "is not a key of 32 bytes"))?,
-        members: read_contacts(&folder.join("contacts"))?,
+        members: salvage_contacts(&folder.join("contacts")),
     };
 
     let name = read(&folder.join("name"))?;
@@ -245,6 +245,18 @@ pub(super) fn read_contacts(path: &Path) -> Result<Contacts, IdentityError> {
     let contacts: Option<Contacts> = String::from_utf8_lossy(&read(path)?).lines().map(parse_contact).collect();
     contacts
         .ok_or(IdentityError::Damaged { path: path.to_path_buf(), what: "does not contain node keys and addresses" })
+}
+
+/// Returns the contacts that can still be read. A node rarely needs them, because its state also lists the members.
+fn salvage_contacts(path: &Path) -> Contacts {
+    read_contacts(path).unwrap_or_else(|_| {
+        tracing::warn!(
+            "{} is damaged or missing: if this node does not find its cluster, start it with --seed ADDRESS; \
+             otherwise replace the file with an empty one",
+            path.display()
+        );
+        String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).lines().filter_map(parse_contact).collect()
+    })
 }
 
 fn parse_contact(line: &str) -> Option<(NodeId, Vec<SocketAddr>)> {

@@ -188,6 +188,19 @@ fn damaged_and_foreign_files_are_rejected() {
 }
 
 #[test]
+fn damaged_contacts_are_skipped() {
+    let (_first, founder) = new_cluster();
+    let (data, adopted) = admitted(&founder, "two");
+    let path = data.path().join("identity/contacts");
+
+    fs::write(&path, [b"\xff\0\n".to_vec(), fs::read(&path).expect("reads")].concat()).expect("writes");
+    assert_eq!(Identity::load(data.path()).expect("loads").contacts(), adopted.contacts());
+
+    fs::remove_file(&path).expect("removes");
+    assert!(Identity::load(data.path()).expect("loads").contacts().is_empty());
+}
+
+#[test]
 fn missing_file_differs_from_no_identity() {
     let (data, _) = new_cluster();
     fs::remove_file(data.path().join("identity/node.crt")).expect("removes");
