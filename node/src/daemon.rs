@@ -236,7 +236,7 @@ async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, serve
             return Ok(true);
         }
         Ok(End::Stop) => {
-            server.stop();
+            server.reject_requests();
             stop::shut_down(&node.handle, &node.executor).await;
             return Ok(false);
         }

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use anyhow::Context;
 use axum::Router;
 use axum::extract::{FromRef, Request};
+use axum::response::IntoResponse;
 use axum::routing::get;
 use shoal_api::access::keys_socket;
+use shoal_engine::driver::commands::ApplyError;
 use shoal_engine::executor::socket::read_only_path;
 use shoal_operations::monitoring::MonitoringAccess;
 use shoal_sys::error_chain::chain;
@@ -20,6 +22,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::http::credential::Clients;
 use crate::http::current::CurrentNode;
+use crate::http::error::ApiError;
 use crate::http::socket::ApiSocket;
 use crate::http::{connections, tcp};
 use crate::monitoring::dashboard::{DashboardConfig, DashboardServer};
@@ -29,6 +32,7 @@ use crate::state::ApiState;
 pub struct Server {
     node: watch::Sender<Option<(MonitoringAccess, Router)>>,
     dashboard: Arc<DashboardServer>,
+    rejecting: CancellationToken,
     stopping: CancellationToken,
     router: Router,
     serving: TaskTracker,
@@ -42,13 +46,25 @@ impl Server {
         let dashboard = DashboardServer::new(dashboard, current.clone());
 
         let for_requests = Arc::clone(&dashboard);
-        let dispatch = move |mut request: Request| {
-            request.extensions_mut().insert(Arc::clone(&for_requests));
-            current.clone().handle(request)
+        let rejecting = CancellationToken::new();
+        let rejected = rejecting.clone();
+        let dispatch = move |mut request: Request| async move {
+            if rejected.is_cancelled() {
+                return ApiError::from(ApplyError::Stopping).into_response();
+            }
+            request.extensions_mut().insert(for_requests);
+            current.handle(request).await
         };
 
         let router = Router::new().fallback(dispatch);
-        let server = Self { node, dashboard, stopping: CancellationToken::new(), router, serving: TaskTracker::new() };
+        let server = Self {
+            node,
+            dashboard,
+            rejecting,
+            stopping: CancellationToken::new(),
+            router,
+            serving: TaskTracker::new(),
+        };
         server.serve("api", socket, Clients::Administrators);
         server
     }
@@ -99,7 +115,12 @@ impl Server {
         self.node.send_replace(Some((MonitoringAccess::from_ref(&node), router(node))));
     }
 
-    /// Stops accepting requests.
+    /// Responds to all further requests on the sockets with an error that says that the node is stopping.
+    pub fn reject_requests(&self) {
+        self.rejecting.cancel();
+    }
+
+    /// Stops accepting requests. New clients of the main socket wait until the daemon exits or restarts.
     pub fn stop(&self) {
         self.stopping.cancel();
     }

@@ -123,6 +123,8 @@ fn containers_keep_the_overlay_for_their_whole_grace_period(hosts: &mut Hosts) -
     ensure!(manager.extension()? > Duration::from_secs(3600));
     wait_for_file(&notes.join("task.signalled"))?;
     wait_for_file(&notes.join("container.signalled"))?;
+    let printed = shell(second, "! timeout 60 shoal ps")?;
+    ensure!(printed.contains("this node is stopping"), "{printed}");
     // The second signal has the same effect as the handover's timeout.
     second.signal(Signal::SIGTERM)?;
 
