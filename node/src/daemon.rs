@@ -81,6 +81,12 @@ async fn run_daemon(mut args: UpArgs) -> anyhow::Result<()> {
         "`shoal up` must run as root, because it creates network interfaces and containers: try `sudo shoal up`"
     );
     variables::log_unknown();
+    if !host::can_lower_oom_score() {
+        tracing::warn!(
+            "cannot protect the daemon and the shims from the OOM killer: give the daemon CAP_SYS_RESOURCE, or set \
+             memory limits for all containers"
+        );
+    }
     systemd::start().context("cannot use NOTIFY_SOCKET")?;
     if let Some(elsewhere) = RunsElsewhere::load(&args.data_dir) {
         return elsewhere.stay_inactive(&args).await;

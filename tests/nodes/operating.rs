@@ -481,6 +481,9 @@ fn rejoined_machine_reuses_volumes(hosts: &mut Hosts) -> Result<()> {
     first.ok("volume place diary node2")?;
     wait_for_output(first, "shoal exec db.1 cat /diary/page", &["kept"])?;
     let printed = hosts.hosts[1].log().split_off(logged);
-    ensure!(!printed.contains("WARN"), "a normal join logged a warning: {printed}");
+    let is_unprotected = hosts.hosts[1].shell("echo -998 > /proc/self/oom_score_adj").is_err();
+    ensure!(printed.contains("CAP_SYS_RESOURCE") == is_unprotected, "{printed}");
+    let warnings = printed.matches("WARN").count();
+    ensure!(warnings == usize::from(is_unprotected), "a normal join logged a warning: {printed}");
     Ok(())
 }

@@ -219,6 +219,16 @@ pub fn keep_out_of_core_files() -> std::io::Result<()> {
     }
 }
 
+/// Returns whether this process and its children may lower their OOM scores as far as a shim does.
+///
+/// Only an attempt can tell, because `CAP_SYS_RESOURCE` has no effect in a user namespace.
+pub fn can_lower_oom_score() -> bool {
+    const PATH: &str = "/proc/self/oom_score_adj";
+
+    let Ok(current) = std::fs::read(PATH) else { return false };
+    std::fs::write(PATH, "-998").and_then(|()| std::fs::write(PATH, current)).is_ok()
+}
+
 /// Returns advice for the operator if SELinux confines this process, which would deny tasks access to their files.
 pub fn selinux_advice(root: &std::path::Path) -> Option<String> {
     let read = |path| std::fs::read_to_string(root.join(path)).unwrap_or_default();
