@@ -33,7 +33,7 @@ use super::spec::{
     with_network_ids, without_effect,
 };
 use super::virtual_addresses::VirtualAddresses;
-use super::{conflicts, data_versions, ports, schedules, volume_owners};
+use super::{conflicts, data_versions, ports, protection, schedules, volume_owners};
 use crate::http::audit;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
@@ -230,8 +230,11 @@ pub(crate) async fn update(
         let to = rolled_back_to(rollback)?.or(working_version);
         let replaced = conflicts::replaced(&cluster.views(), &name);
         let overwritten = data_versions::overwritten_warning(&cluster.views(), &id, to);
+        let before = spec_in_force(&cluster.views(), &id);
         let applied = cluster.apply(Command::RollbackService { id, version, to }).await?;
-        return Ok(Json(Stored::from(applied).and(replaced).and(overwritten)));
+        let after = spec_in_force(&cluster.views(), &id);
+        let opened = before.zip(after).and_then(|(before, after)| protection::rollback_warning(&before, &after));
+        return Ok(Json(Stored::from(applied).and(replaced).and(overwritten).and(opened)));
     }
 
     let converted = convert::for_service(&networks, &mut spec).await?;
@@ -278,6 +281,11 @@ pub(crate) async fn update(
         outdated,
     ];
     Ok(Json(warnings.into_iter().chain(labels).fold(Stored::from(applied), Stored::and)))
+}
+
+fn spec_in_force(views: &Views, id: &ServiceId) -> Option<ServiceSpec> {
+    let service = views.services.iter().find(|service| service.id == *id)?;
+    Some(service.in_force(views.verdict(id).is_back()).into_owned())
 }
 
 /// Parses the `rollback` parameter. Docker defines `previous`, and shoal also accepts a version number.

@@ -17,7 +17,7 @@ use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, Views};
 use shoal_operations::cluster::{ClusterAccess, in_deployment};
 
-use super::changes;
+use super::{changes, protection};
 use crate::http::body::drain;
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
@@ -91,7 +91,10 @@ fn plan(views: &Views, stack: &ObjectName) -> Result<RollbackPlan, ApiError> {
     let changes = views.deployments.changes(&deployment);
     let reversible = views.deployments.reversible(&deployment, &views.encrypted);
 
-    let mut steps: Vec<RollbackStep> = reversible.iter().map(|undo| step(views, undo)).collect();
+    let mut warnings = Vec::from_iter(changed_since(views, stack, &changes));
+    warnings.extend(replaced_since(views, &changes));
+
+    let mut steps: Vec<RollbackStep> = reversible.iter().map(|undo| step(views, undo, &mut warnings)).collect();
     steps.sort_unstable();
 
     let removed = steps.iter().filter(|step| step.action == RollbackAction::Remove).count();
@@ -101,12 +104,7 @@ fn plan(views: &Views, stack: &ObjectName) -> Result<RollbackPlan, ApiError> {
         )));
     }
 
-    Ok(RollbackPlan {
-        deployment: position.id.to_string(),
-        deployed_at: rfc3339(position.started_ms),
-        steps,
-        warnings: changed_since(views, stack, &changes).into_iter().chain(replaced_since(views, &changes)).collect(),
-    })
+    Ok(RollbackPlan { deployment: position.id.to_string(), deployed_at: rfc3339(position.started_ms), steps, warnings })
 }
 
 fn unrecorded(views: &Views, stack: &ObjectName, services: usize) -> ApiError {
@@ -170,11 +168,11 @@ fn replaced_since(views: &Views, changes: &[&Undo]) -> Vec<String> {
     warnings
 }
 
-fn step(views: &Views, undo: &Undo) -> RollbackStep {
+fn step(views: &Views, undo: &Undo, warnings: &mut Vec<String>) -> RollbackStep {
     match &undo.change {
-        Deployed::CreatedService(name) => service_step(views, undo, name),
+        Deployed::CreatedService(name) => service_step(views, undo, name, warnings),
         Deployed::UpdatedService(before) | Deployed::RemovedService(before) => {
-            service_step(views, undo, &before.spec.name)
+            service_step(views, undo, &before.spec.name, warnings)
         }
         Deployed::Data { kind, data, content } => data_step(views, *kind, data, content),
         Deployed::RemovedNetwork(network) => {
@@ -186,7 +184,7 @@ fn step(views: &Views, undo: &Undo) -> RollbackStep {
     }
 }
 
-fn service_step(views: &Views, undo: &Undo, name: &Name) -> RollbackStep {
+fn service_step(views: &Views, undo: &Undo, name: &Name, warnings: &mut Vec<String>) -> RollbackStep {
     let service = views.services.iter().find(|service| service.spec.name == *name);
     let current = service.map(|service| service.in_force(views.verdict(&service.id).is_back()));
     let tasks = service.map(|service| views.tasks_of(&service.id)).unwrap_or_default();
@@ -198,6 +196,7 @@ fn service_step(views: &Views, undo: &Undo, name: &Name) -> RollbackStep {
         Reversal::Remove => (RollbackAction::Remove, Vec::new()),
         Reversal::Create(_) => (RollbackAction::Create, Vec::new()),
         Reversal::Update(spec) => {
+            warnings.extend(current.as_ref().and_then(|current| protection::rollback_warning(current, &spec)));
             let changes = current.map(|current| changes::between(&current, &spec, &views.encrypted, true));
             (RollbackAction::Update, changes.unwrap_or_default())
         }

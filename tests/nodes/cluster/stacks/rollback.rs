@@ -89,5 +89,17 @@ pub(crate) fn rollback_undoes_whole_deployments() -> Result<()> {
     ensure!(node.ok("service ps -q shop_db")? == database, "an unchanged service was restarted");
 
     ensure_contains(&node.fails("stack rollback shop")?, &["no earlier deployment"])?;
-    wait_for_events(&node, &["migrate 1", "setup 1", "migrate 2", "setup 2"])
+    wait_for_events(&node, &["migrate 1", "setup 1", "migrate 2", "setup 2"])?;
+    lost_allow_list_is_reported(&node)
+}
+
+fn lost_allow_list_is_reported(node: &Lone) -> Result<()> {
+    let file = "\nservices: { web: { <<: *box, ports: ['8080:80'], deploy: { replicas: 0, labels: [LABEL] } } }";
+    for label in ["tier=front", "shoal.allow=192.0.2.0/24"] {
+        node.ok(&format!("{} --detach", deploy(node, &file.replace("LABEL", label))?.replace("--timeout 120s", "")))?;
+    }
+    for command in ["stack rollback --dry-run shop", "service rollback --detach shop_web"] {
+        ensure_contains(&node.run(command, "")?.1, &["--label-add 'shoal.allow=192.0.2.0/24' shop_web"])?;
+    }
+    Ok(())
 }
