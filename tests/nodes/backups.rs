@@ -6,6 +6,7 @@
 mod site;
 
 use anyhow::{Context, Result, ensure};
+use shoal_api::backups::BackupList;
 
 use self::site::{MANAGER, SPARE, Site, WORKER};
 use crate::support::harness::{self, named_by_function};
@@ -21,6 +22,7 @@ const STEPS: &[(&str, harness::Test<Site>)] = named_by_function![
     interrupted_restore_changes_nothing,
     lost_volume_is_restored_on_another_node,
     new_cluster_needs_only_the_password,
+    new_volume_schedule_requests_a_backup_of_the_state,
 ];
 
 pub(crate) fn tests() -> Vec<harness::Trial> {
@@ -123,15 +125,20 @@ fn new_cluster_needs_only_the_password(site: &mut Site) -> Result<()> {
             --mount source=copy,target=/data 127.0.0.1:9/box:1
         echo bad | shoal secret update key -
         shoal service rollback db
+        shoal access add former --role read
         shoal backup schedule --cron @never --cluster",
     )?;
+    site.run("shoal access rm former 2>&1 | grep 'shoal backup run --cluster'")?;
     site.hosts.hosts[MANAGER].die();
     site.hosts.hosts[SPARE].up(&[])?;
     until("the new cluster is ready", || site.fails(SPARE, &format!("echo wrong | {ADD_TARGET}"), "wrong password"))?;
 
     site.on(SPARE, &format!("echo right | {ADD_TARGET}"))?;
     site.on(SPARE, "mv $STORAGE/volume-data $STORAGE/away")?;
-    site.fails(SPARE, "shoal backup restore --cluster --drill", "cannot restore volume data: restic failed")?;
+    let printed = site.on(SPARE, "! shoal backup restore --cluster --drill")?;
+    for part in ["cannot restore volume data: restic failed", "logins former (read)", "created later are left out"] {
+        ensure!(printed.contains(part), "expected {part:?} in: {printed}");
+    }
     site.on(SPARE, "mv $STORAGE/away $STORAGE/volume-data")?;
 
     site.fails(SPARE, "shoal backup restore --cluster", "--empty-volumes")?;
@@ -151,4 +158,17 @@ fn new_cluster_needs_only_the_password(site: &mut Site) -> Result<()> {
     let settings = site.on(SPARE, "shoal backup ls --format '{{.Name}}'; shoal alert ls --quiet")?;
     ensure!(settings == "(cluster)\ndata\n127.0.0.1\n", "{settings}");
     Ok(())
+}
+
+fn new_volume_schedule_requests_a_backup_of_the_state(site: &mut Site) -> Result<()> {
+    site.on(SPARE, "shoal backup schedule --detach --cron @yearly --cluster")?;
+    let before = requested_state_backups(site)?;
+    site.on(SPARE, "shoal backup schedule --detach --cron @never copy")?;
+    ensure!(requested_state_backups(site)? == before + 1);
+    Ok(())
+}
+
+fn requested_state_backups(site: &Site) -> Result<u64> {
+    let list: BackupList = serde_json::from_value(site.hosts.hosts[SPARE].get("/shoal/backups")?)?;
+    Ok(list.schedules.iter().find(|schedule| schedule.volume.is_none()).context("expected a schedule")?.requests)
 }

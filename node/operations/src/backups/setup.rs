@@ -83,8 +83,28 @@ pub async fn add_schedule(node: &BackupAccess, request: AddSchedule) -> anyhow::
     let credentials = target.prepare(volume.as_ref()).await?;
     let spec = BackupSpec { target: target.name, volume, cron, timezone, keep, pause_ms };
     let name = spec.name();
+    let adds_volume = spec.volume.is_some() && views.backups.schedules.get(&name).is_none();
     let applied = cluster.apply(Command::Backup(BackupCommand::WriteSchedule { spec, credentials })).await?;
+    if adds_volume {
+        warnings.extend(request_state_backups(cluster).await);
+    }
     Ok(changed(cluster, applied, warnings, |spec| spec.name() == name))
+}
+
+/// Requests backups of the cluster's state, because a restore finds only the volumes that it lists. Returns a warning
+/// if a schedule was not started. A schedule without times runs only when the operator asks for it.
+async fn request_state_backups(cluster: &ClusterAccess) -> Option<String> {
+    let schedules: Vec<BackupSchedule> = cluster.views().backups.schedules.iter().cloned().collect();
+    let mut is_outdated = false;
+    for BackupSchedule { id, spec, .. } in schedules {
+        if spec.volume.is_none() {
+            let ticks = Schedule::parse(&spec.cron, spec.timezone.as_deref());
+            let has_times = ticks.is_ok_and(|ticks| ticks.next_after(now_ms()).is_some());
+            is_outdated |= !has_times || cluster.apply(Command::Backup(BackupCommand::Run(id))).await.is_err();
+        }
+    }
+    is_outdated
+        .then(|| "a restore of the cluster can miss this volume until you run `shoal backup run --cluster`".into())
 }
 
 /// Applies a command to each selected schedule.

@@ -105,7 +105,12 @@ pub(crate) async fn remove(
     let absent = absent.map(|member| member.meta.name.as_str()).collect::<Vec<_>>().join(", ");
     let warning =
         (!absent.is_empty()).then(|| format!("these managers allow the access until they reconnect: {absent}"));
-    Ok(Json(Stored::from(applied).and(warning)))
+
+    // An automatic backup could displace the last good one, if the key is revoked because it has done damage.
+    let has_backups = views.backups.schedules.iter().any(|schedule| schedule.spec.volume.is_none());
+    let restorable = has_backups
+        .then(|| "restoring the last backup can bring this access back: run `shoal backup run --cluster`".to_owned());
+    Ok(Json(Stored::from(applied).and(warning).and(restorable)))
 }
 
 fn invalid(message: impl Into<String>) -> ApiError {

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, bail, ensure};
 use shoal_api::backups::{Restore, subject};
+use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::backups::BackupSpec;
 use shoal_cluster::intent::model::contents::ContentRef;
 use shoal_cluster::intent::model::schedule::Schedule;
@@ -26,6 +27,7 @@ use crate::backups::restic::Restic;
 use crate::backups::target::Target;
 use crate::backups::volume::Destination;
 use crate::backups::{BackupAccess, images};
+use crate::describe::backups::ago;
 use crate::describe::names::node_name;
 use crate::describe::waits;
 use crate::volumes::inventories::is_up;
@@ -66,6 +68,12 @@ pub(in crate::backups) async fn run(
     for omission in &state.omissions {
         progress.warn(format!("the backup lacks {omission}: load it with `shoal image load`"));
     }
+    // Each volume has its own repository, and restic cannot list repositories.
+    progress.warn(format!(
+        "the cluster state was saved {}, and volumes that were created later are left out: restore each of them with \
+         `shoal backup restore VOLUME`",
+        ago(backup.time_ms, now_ms())
+    ));
 
     let views = node.cluster().views();
     let usable = views.listed().filter(|member| waits::state_of(&views, &member.id).is_none());
@@ -94,6 +102,9 @@ impl Recovery<'_> {
         self.restore_objects().await;
         if is_new_cluster {
             self.restore_labels().await;
+            if let Some(warning) = state.settings.access_warning(&cluster.views()) {
+                self.progress.warn(warning);
+            }
             for step in state.settings.general(&cluster.views()) {
                 self.apply(step).await;
             }

@@ -134,13 +134,29 @@ impl Settings {
             }
         }
 
-        for Encoded(grant) in &self.grants {
-            if views.monitoring.grants.iter().all(|known| known.name != grant.name) {
-                let command = Command::Monitoring(MonitoringCommand::AddGrant(grant.clone()));
-                steps.push(Step::new(format!("{} access for {}", grant.role.word(), grant.name), command));
-            }
+        for grant in self.missing_grants(views) {
+            let command = Command::Monitoring(MonitoringCommand::AddGrant(grant.clone()));
+            steps.push(Step::new(format!("{} access for {}", grant.role.word(), grant.name), command));
         }
         steps
+    }
+
+    /// Names the keys and logins that [`Self::general`] restores. The backup cannot know about later revocations.
+    pub(super) fn access_warning(&self, views: &Views) -> Option<String> {
+        let grants = self.missing_grants(views);
+        let names: Vec<String> = grants.map(|grant| format!("{} ({})", grant.name, grant.role.word())).collect();
+        (!names.is_empty()).then(|| {
+            format!(
+                "restoring the keys and logins {}: run `shoal access rm NAME` for any that you have revoked since the \
+                 backup",
+                names.join(", ")
+            )
+        })
+    }
+
+    fn missing_grants<'a>(&'a self, views: &'a Views) -> impl Iterator<Item = &'a Grant> {
+        let saved = self.grants.iter().map(|grant| &grant.0);
+        saved.filter(move |grant| views.monitoring.grants.iter().all(|known| known.name != grant.name))
     }
 
     pub(super) fn alerts(&self, views: &Views) -> Vec<Step> {
