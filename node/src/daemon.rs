@@ -253,7 +253,7 @@ async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, serve
             let dns = &node.dns;
             let socket_holder = restart::hand_over(dns, &node.handle.ports).await;
             LastNames::write(directory.path(), &node.handle.cluster, dns, socket_holder);
-            LastTunnels::write(directory.path(), &node.handle.cluster, socket_holder);
+            LastTunnels::write(directory.path(), &node.handle.cluster, &node.overlay, socket_holder);
             node.overlay.suspend().await;
             ingress_cache::write(directory.path(), &node.overlay);
             // Exit without running destructors, so that neither peers nor containers notice a shutdown.

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
 use shoal_cluster::address::Pool;
@@ -18,6 +19,22 @@ pub const INTERFACE: &str = "shoal0";
 /// The default inner MTU in bytes. With the data channel, UDP and IPv6 headers added, a packet fits a path MTU of
 /// 1426 bytes, which clouds and PPPoE provide. On paths with a smaller MTU, packets are fragmented.
 pub const MTU: u16 = 1350;
+
+/// Decides which tunnels stay open without traffic. Nodes do not need the same values.
+#[derive(Clone, Copy, Debug)]
+pub struct MeshConfig {
+    /// With up to this many nodes, including this node, all tunnels stay open. Otherwise they are opened on demand.
+    pub full_mesh_limit: usize,
+    /// The time without traffic after which a tunnel on demand is closed.
+    pub idle_timeout: Duration,
+}
+
+impl Default for MeshConfig {
+    fn default() -> Self {
+        // The timeout is not a common polling interval, so that tunnels do not close just as the next packet is sent.
+        Self { full_mesh_limit: 64, idle_timeout: Duration::from_secs(140) }
+    }
+}
 
 pub struct OverlayConfig {
     pub node: NodeId,
@@ -35,6 +52,7 @@ pub struct OverlayConfig {
     pub mtu: u16,
     /// The number of forwarding threads per direction, clamped to between one and four.
     pub threads: usize,
+    pub mesh: MeshConfig,
     /// TLS for incoming connections. It must require a certificate from the cluster's CA. The caller sets ALPN.
     pub server: Arc<rustls::ServerConfig>,
     /// TLS for outgoing connections. It must present this node's certificate and require a certificate from the

@@ -40,7 +40,7 @@ use crate::tunnel::peers::silence::HostMonitor;
 use crate::tunnel::relay::Relays;
 use crate::tunnel::stats::Counters;
 
-pub use crate::config::{INTERFACE, Identify, MTU, OverlayConfig, PORT};
+pub use crate::config::{INTERFACE, Identify, MTU, MeshConfig, OverlayConfig, PORT};
 pub use crate::error::OverlayError;
 pub use crate::firewall::load_balancer::{
     Backend, ForwardedPort, Phase, PublishedPort, SPARE_DNS_PORT, VirtualService, VirtualServices,
@@ -103,6 +103,7 @@ impl Overlay {
         let identity = Identity {
             node: config.node,
             epoch: random_epoch(),
+            mesh: config.mesh,
             server_name: config.server_name,
             identify: config.identify,
             mtu: config.mtu,
@@ -150,7 +151,9 @@ impl Overlay {
     }
 
     /// Connects to the peers that the previous daemon had, without changing the addresses and routes that it left.
-    pub fn resume(&self, routes: Routes) {
+    /// It had no tunnels to the `idle` peers.
+    pub fn resume(&self, routes: Routes, idle: &BTreeSet<NodeId>) {
+        *self.monitor.resumed.lock() = routes.peers.keys().filter(|peer| !idle.contains(peer)).copied().collect();
         self.data.set_routes(routes);
     }
 
@@ -235,7 +238,7 @@ impl Overlay {
         self.monitor.silent.subscribe()
     }
 
-    /// Checks whether a peer's host is silent, even if its tunnel is idle.
+    /// Checks whether a peer's host is silent, even if its tunnel carries no packets. This needs an open tunnel.
     pub fn check_host(&self, peer: NodeId) {
         self.monitor.request(peer);
     }

@@ -6,6 +6,8 @@
 mod balancing;
 #[path = "overlay/channel.rs"]
 mod channel;
+#[path = "overlay/demand.rs"]
+mod demand;
 #[path = "overlay/silence.rs"]
 mod silence;
 mod support;
@@ -59,6 +61,7 @@ fn config(number: u8, tls: &Tls) -> OverlayConfig {
         mtu: MTU,
         pool: Default::default(),
         threads: 2 + usize::from(number),
+        mesh: Default::default(),
         server: tls.server.clone(),
         client: tls.client.clone(),
         server_name: SERVER_NAME.to_owned(),

@@ -16,6 +16,7 @@ const SEPARATE: &[(&str, Test<Internet>)] = named_by_function![
     topologies::holes_are_punched_and_the_lan_is_preferred,
     topologies::clouds_need_no_flags,
     topologies::broken_link_is_relayed_within_the_limit,
+    topologies::tunnels_open_on_demand_except_across_nat,
     topologies::node_without_udp_is_reported_and_avoided,
     topologies::blocking_udp_declares_nobody_down,
     topologies::reconnecting_router_declares_nobody_down,

@@ -7,6 +7,9 @@
 
 use core::time::Duration;
 
+/// The number of nodes that check the host of a suspect. The other nodes follow the first that declares it down.
+/// Checks from all nodes would add to the load of a suspect that is only busy.
+pub const CHECKERS: usize = 8;
 /// The interval between calls to [`HostCheck::tick`], and the time between two probes on a LAN.
 pub const TICK: Duration = Duration::from_millis(100);
 /// The time between two probes is at least this many round trips.

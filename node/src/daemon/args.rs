@@ -111,6 +111,11 @@ pub struct UpArgs {
     /// nothing.
     #[arg(long, env = "SHOAL_RELAY_LIMIT", value_name = "MBIT", default_value_t = 10_000)]
     pub relay_limit: u32,
+    /// Largest number of nodes at which this node keeps a tunnel to every other node. In a larger cluster, it opens
+    /// most tunnels on demand.
+    #[arg(long, env = "SHOAL_FULL_MESH_LIMIT", value_name = "NODES")]
+    #[arg(default_value_t = shoal_overlay::MeshConfig::default().full_mesh_limit)]
+    pub full_mesh_limit: usize,
     /// Path of an external OCI runtime: `runc` or a compatible program [default: the built-in runtime].
     #[arg(long, env = "SHOAL_RUNTIME", value_name = "PATH")]
     pub runtime: Option<PathBuf>,

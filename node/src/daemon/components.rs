@@ -20,7 +20,7 @@ use shoal_engine::volumes::plugins::PluginConfig;
 use shoal_images::ImageStore;
 use shoal_mesh::identity::authority::{node_id_of, pool_of};
 use shoal_mesh::identity::{self, Identity};
-use shoal_overlay::{Overlay, OverlayConfig};
+use shoal_overlay::{MeshConfig, Overlay, OverlayConfig};
 
 use super::dns_cache::LastNames;
 use super::{UpArgs, ingress_cache, restart};
@@ -133,6 +133,7 @@ pub(super) fn start_overlay(
         mtu: shoal_overlay::MTU,
         // Leave half of the CPUs for the tasks that send and receive the traffic.
         threads: std::thread::available_parallelism().map_or(1, |processors| processors.get() / 2),
+        mesh: MeshConfig { full_mesh_limit: args.full_mesh_limit, ..MeshConfig::default() },
         server: identity.tunnel_server()?,
         client: identity.tunnel_client()?,
         server_name: identity::SERVER_NAME.to_owned(),

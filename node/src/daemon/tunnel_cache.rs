@@ -3,6 +3,7 @@
 //! With them, the new daemon connects to its peers before it reads its state and adopts its containers, which takes
 //! longer the more there are. No keys are passed on: every tunnel starts with a new handshake.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -30,12 +31,15 @@ struct Saved {
     socket_holder: i32,
     own: Block,
     peers: Vec<(NodeId, SocketAddr, Block)>,
+    /// The peers that needed no tunnel.
+    #[serde(default)]
+    idle: BTreeSet<NodeId>,
 }
 
 impl Saved {
-    fn new(socket_holder: i32, routes: &Routes) -> Self {
+    fn new(socket_holder: i32, routes: &Routes, idle: BTreeSet<NodeId>) -> Self {
         let peers = routes.peers.iter().map(|(id, route)| (*id, route.endpoint, route.block)).collect();
-        Self { socket_holder, own: routes.own, peers }
+        Self { socket_holder, own: routes.own, peers, idle }
     }
 
     fn routes(&self) -> Routes {
@@ -63,13 +67,14 @@ impl Saved {
 pub(super) struct LastTunnels {
     interface: OwnedFd,
     routes: Routes,
+    idle: BTreeSet<NodeId>,
 }
 
 impl LastTunnels {
     /// Writes the cache file for the next daemon.
-    pub(super) fn write(data: &Path, node: &ClusterAccess, socket_holder: Option<i32>) {
+    pub(super) fn write(data: &Path, node: &ClusterAccess, overlay: &Overlay, socket_holder: Option<i32>) {
         let Some(socket_holder) = socket_holder else { return };
-        let saved = Saved::new(socket_holder, &node.views.borrow().routes);
+        let saved = Saved::new(socket_holder, &node.views.borrow().routes, overlay.stats().idle);
         if let Err(error) = saved.write(data) {
             tracing::warn!(%error, "cannot save the overlay's routes; task traffic pauses until the next daemon is ready");
         }
@@ -78,7 +83,11 @@ impl LastTunnels {
     /// Takes the interface from the socket holder. Call this before opening the data directory.
     pub(super) fn take(data: &Path) -> Option<Self> {
         let saved = Saved::take(data)?;
-        Some(Self { interface: restart::held_interface(saved.socket_holder)?, routes: saved.routes() })
+        Some(Self {
+            interface: restart::held_interface(saved.socket_holder)?,
+            routes: saved.routes(),
+            idle: saved.idle,
+        })
     }
 
     /// Starts the overlay. Returns it with the identity that it uses, which the node must keep up to date.
@@ -92,7 +101,7 @@ impl LastTunnels {
 
         let listen = address::choose(&args, &identity).listen;
         let overlay = components::start_overlay(&args, &identity, listen, Some(self.interface)).ok()?;
-        overlay.resume(self.routes);
+        overlay.resume(self.routes, &self.idle);
         Some((identity, overlay))
     }
 }
@@ -110,11 +119,11 @@ mod tests {
         let route = PeerRoute { endpoint: "192.0.2.2:7946".parse().unwrap(), block: block(2) };
         let routes = Routes { own: block(1), peers: [(NodeId([2; 32]), route)].into() };
 
-        Saved::new(42, &routes).write(data.path()).unwrap();
+        Saved::new(42, &routes, BTreeSet::new()).write(data.path()).unwrap();
         assert_eq!(Saved::take(data.path()).unwrap().routes(), routes);
         assert_eq!(Saved::take(data.path()), None);
 
-        Saved::new(42, &routes).write(data.path()).unwrap();
+        Saved::new(42, &routes, BTreeSet::new()).write(data.path()).unwrap();
         fs::File::open(data.path().join(FILE)).unwrap().set_modified(SystemTime::now() - AGE_MAX).unwrap();
         assert_eq!(Saved::take(data.path()), None);
     }

@@ -74,6 +74,8 @@ pub(crate) enum Close {
     Replaced = 4,
     /// The hello was missing or invalid.
     Hello = 5,
+    /// Neither node needs the connection.
+    Idle = 6,
 }
 
 impl Close {
@@ -94,6 +96,7 @@ impl Close {
             Self::Duplicate => "another connection between these nodes stays",
             Self::Replaced => "a newer connection replaced it",
             Self::Hello => "no hello that this node understands",
+            Self::Idle => "neither node needs the tunnel",
         }
     }
 }

@@ -16,6 +16,7 @@ const HAS_AES: u8 = 1;
 const REASSEMBLES: u8 = 2;
 const TRAVERSES_NAT: u8 = 4;
 const IS_FROM_SEARCH: u8 = 8;
+const CLOSES_WHEN_IDLE: u8 = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
@@ -27,6 +28,8 @@ pub(crate) struct Hello {
     pub(crate) traverses_nat: bool,
     /// Whether the sender dialled this connection to replace a missing, broken or indirect path.
     pub(crate) is_from_search: bool,
+    /// Whether the sender understands idle notices.
+    pub(crate) closes_when_idle: bool,
     /// `None` if the sender uses only QUIC, or if its release has no data channels.
     pub(crate) channel: Option<Offer>,
 }
@@ -71,6 +74,9 @@ fn encode(hello: Hello) -> Vec<u8> {
     if hello.traverses_nat {
         flags |= TRAVERSES_NAT;
     }
+    if hello.closes_when_idle {
+        flags |= CLOSES_WHEN_IDLE;
+    }
     if hello.is_from_search {
         flags |= IS_FROM_SEARCH;
     }
@@ -88,6 +94,7 @@ fn decode(bytes: &[u8]) -> Result<Hello, HelloError> {
         reassembles: flags & REASSEMBLES != 0,
         traverses_nat: flags & TRAVERSES_NAT != 0,
         is_from_search: flags & IS_FROM_SEARCH != 0,
+        closes_when_idle: flags & CLOSES_WHEN_IDLE != 0,
         channel,
     })
 }
@@ -103,7 +110,14 @@ mod tests {
     /// Release 0.2.0 reads any hello of 13 or more bytes as an offer.
     #[test]
     fn hello_without_an_offer_has_ten_bytes() {
-        let hello = Hello { epoch: 5, reassembles: true, traverses_nat: false, is_from_search: false, channel: None };
+        let hello = Hello {
+            epoch: 5,
+            reassembles: true,
+            traverses_nat: false,
+            is_from_search: false,
+            closes_when_idle: false,
+            channel: None,
+        };
         assert_eq!(encode(hello), [1, 0, 0, 0, 0, 0, 0, 0, 5, 2]);
         assert_eq!(decode(&encode(hello)).unwrap(), hello);
         assert!(!decode(&encode(hello)[..9]).unwrap().reassembles);
@@ -119,7 +133,7 @@ mod tests {
             prop_assert_eq!(&hello.epoch.to_be_bytes(), &bytes[1..9]);
             prop_assert_eq!(hello.channel.is_some(), bytes.len() >= 13);
             if hello.channel.is_some() {
-                let known = [&[VERSION], &bytes[1..9], &[bytes[9] & 15], &bytes[10..13]].concat();
+                let known = [&[VERSION], &bytes[1..9], &[bytes[9] & 31], &bytes[10..13]].concat();
                 prop_assert_eq!(encode(hello), known);
             }
             Ok(())

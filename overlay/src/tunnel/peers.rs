@@ -4,6 +4,7 @@
 //! started. If two connections have the same peer epoch, the connection dialled by the lower ID wins. A connection
 //! with a new epoch always replaces the old connection. See `docs/internals/protocol.md#tunnel`.
 
+pub(crate) mod demand;
 mod dial;
 pub(crate) mod paths;
 mod relay_handshakes;
@@ -25,10 +26,10 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
+use self::demand::Demand;
 use self::paths::PathState;
 use self::relay_handshakes::RelayHandshakes;
 use self::silence::{HostMonitor, Received};
-use crate::Identify;
 use crate::packet::forward::{DropReason, Table};
 use crate::tunnel::channel::{self, ChannelId, DataChannel};
 use crate::tunnel::datagrams::DatagramSender;
@@ -36,6 +37,7 @@ use crate::tunnel::endpoint::{Close, Config, Configs};
 use crate::tunnel::relay::{Relays, Token};
 use crate::tunnel::socket::{Batch, Socket};
 use crate::tunnel::stats::Counters;
+use crate::{Identify, MeshConfig};
 
 /// Two connections count as dialled at the same time if they are established within this time.
 const SIMULTANEOUS: Duration = Duration::from_millis(900);
@@ -53,6 +55,7 @@ pub(crate) struct Identity {
     pub(crate) node: NodeId,
     /// A random number that identifies this run of the node. It is only compared for equality.
     pub(crate) epoch: u64,
+    pub(crate) mesh: MeshConfig,
     /// The DNS name in every leaf certificate.
     pub(crate) server_name: String,
     pub(crate) identify: Arc<Identify>,
@@ -93,11 +96,12 @@ struct State {
 /// A node in the routes.
 struct Peer {
     endpoint: SocketAddr,
-    /// Wakes the dialler when the endpoint changes or a connection is established.
+    /// Wakes the dialler when the endpoint changes, or a connection is needed or established.
     changed: Arc<Notify>,
     dialler: JoinHandle<()>,
     up: Option<Arc<Tunnel>>,
     path: PathState,
+    demand: Demand,
 }
 
 /// A connection that has completed the hello exchange.
@@ -119,6 +123,8 @@ pub(crate) struct Tunnel {
     relay_token: Option<Token>,
     /// Whether the peer supports lookups and relays.
     traverses_nat: bool,
+    /// Whether the peer supports tunnels on [`demand`]. Older releases would redial.
+    closes_when_idle: bool,
     /// Whether either side dialled this connection in a [`search`].
     is_from_search: bool,
 }
@@ -250,6 +256,7 @@ impl Peers {
             }
             let open = channels.iter().filter(|channel| channel.is_open());
             self.counters.set_channels(open.map(|channel| channel.peer).collect());
+            self.update_demand(&mut self.state());
             let has_stable_paths = self.maintain_paths(tick);
             is_idle = has_stable_paths && channels.iter().all(|channel| channel.is_idle());
 
@@ -293,13 +300,26 @@ impl Peers {
                         "tunnel-dial",
                         Arc::clone(self).keep_connected(id, Arc::clone(&changed), is_starting),
                     );
-                    let path = PathState::default();
-                    state.peers.insert(id, Peer { endpoint: route.endpoint, changed, dialler, up: None, path });
+                    let peer = Peer {
+                        endpoint: route.endpoint,
+                        changed,
+                        dialler,
+                        up: None,
+                        path: PathState::default(),
+                        demand: Demand::default(),
+                    };
+                    state.peers.insert(id, peer);
                     self.relays.add_peer(id);
-                    self.counters.set_connected(id, false);
+                    self.counters.set_idle(id);
                 }
             }
         }
+
+        let resumed = std::mem::take(&mut *self.monitor.resumed.lock());
+        for (id, peer) in state.peers.iter_mut().filter(|(id, _)| resumed.contains(id)) {
+            self.require(*id, peer);
+        }
+        self.update_demand(&mut state);
     }
 
     /// Stops dialling permanently.
@@ -334,6 +354,7 @@ impl Peers {
         if let Some(old) = peer.up.as_ref().filter(|old| old.relay.is_none()) {
             peer.path.is_flapping = old.is_from_search && old.since.elapsed() < FLAPPING;
         }
+        self.require(id, peer);
         peer.path.relay = new.relay;
         self.relays.set_hop(&id, new.hop());
         peer.up = Some(Arc::new(new));
@@ -358,7 +379,12 @@ impl Peers {
         if current {
             peer.up = None;
             self.needs_tick.notify_one();
-            self.counters.set_connected(*id, false);
+            if peer.demand.has_expired(self.identity.mesh.idle_timeout) {
+                peer.demand = Demand::default();
+                self.counters.set_idle(*id);
+            } else {
+                self.counters.set_connected(*id, false);
+            }
         }
         current
     }

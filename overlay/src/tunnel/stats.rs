@@ -26,6 +26,8 @@ pub struct Stats {
     pub connected: BTreeSet<NodeId>,
     /// The peers with an open data channel. Packets to the other connected peers travel in QUIC datagrams.
     pub channels: BTreeSet<NodeId>,
+    /// The peers that have no tunnel because none is needed.
+    pub idle: BTreeSet<NodeId>,
     /// The other peers, and how long each has been disconnected.
     pub unconnected: BTreeMap<NodeId, Duration>,
 }
@@ -37,6 +39,13 @@ impl Stats {
     }
 }
 
+#[derive(Clone, Copy, Debug)]
+enum PeerState {
+    Idle,
+    Connected,
+    Unconnected { since: Instant },
+}
+
 /// The live counters.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
@@ -45,8 +54,7 @@ pub(crate) struct Counters {
     packets_in: AtomicU64,
     bytes_in: AtomicU64,
     drops: [AtomicU64; DropReason::ALL.len()],
-    /// The time at which each peer became disconnected, or `None` while it is connected.
-    peers: Mutex<BTreeMap<NodeId, Option<Instant>>>,
+    peers: Mutex<BTreeMap<NodeId, PeerState>>,
     channels: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -66,7 +74,12 @@ impl Counters {
     }
 
     pub(crate) fn set_connected(&self, peer: NodeId, connected: bool) {
-        self.peers.lock().insert(peer, (!connected).then(Instant::now));
+        let state = if connected { PeerState::Connected } else { PeerState::Unconnected { since: Instant::now() } };
+        self.peers.lock().insert(peer, state);
+    }
+
+    pub(crate) fn set_idle(&self, peer: NodeId) {
+        self.peers.lock().insert(peer, PeerState::Idle);
     }
 
     pub(crate) fn forget(&self, peer: &NodeId) {
@@ -78,16 +91,33 @@ impl Counters {
     }
 
     pub(crate) fn read(&self) -> Stats {
-        let peers = self.peers.lock();
+        let mut idle = BTreeSet::new();
+        let mut connected = BTreeSet::new();
+        let mut unconnected = BTreeMap::new();
+        for (&peer, state) in self.peers.lock().iter() {
+            match state {
+                PeerState::Idle => {
+                    idle.insert(peer);
+                }
+                PeerState::Connected => {
+                    connected.insert(peer);
+                }
+                PeerState::Unconnected { since } => {
+                    unconnected.insert(peer, since.elapsed());
+                }
+            }
+        }
+
         Stats {
             packets_out: self.packets_out.load(Ordering::Relaxed),
             bytes_out: self.bytes_out.load(Ordering::Relaxed),
             packets_in: self.packets_in.load(Ordering::Relaxed),
             bytes_in: self.bytes_in.load(Ordering::Relaxed),
             drops: DropReason::ALL.map(|reason| (reason, self.drops[reason as usize].load(Ordering::Relaxed))),
-            connected: peers.iter().filter(|(_, since)| since.is_none()).map(|(peer, _)| *peer).collect(),
+            connected,
             channels: self.channels.lock().clone(),
-            unconnected: peers.iter().filter_map(|(peer, since)| Some((*peer, (*since)?.elapsed()))).collect(),
+            idle,
+            unconnected,
         }
     }
 }

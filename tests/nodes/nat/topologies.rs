@@ -102,6 +102,28 @@ pub(crate) fn broken_link_is_relayed_within_the_limit(internet: &mut Internet) -
     connection.exchange(100_000)
 }
 
+pub(crate) fn tunnels_open_on_demand_except_across_nat(internet: &mut Internet) -> Result<()> {
+    internet.add_router(2, Nat::Randomising, 1)?;
+    for host in &mut internet.cluster.hosts {
+        // With this limit, not even ring neighbours keep their tunnels.
+        host.environment.push(("SHOAL_FULL_MESH_LIMIT", "0"));
+    }
+    internet.start()?;
+    for public in [0, 1] {
+        wait_for_path(internet.host(public), internet.host(2), "direct")?;
+    }
+
+    until("the doctor finds no problem", || internet.host(0).ok("doctor"))?;
+    let status = internet.host(0).get("/shoal/status")?;
+    let paths = status["paths"].as_array().context("the status has no paths")?;
+    ensure!(paths.iter().all(|path| path["to"] != "node2"), "{paths:?}");
+
+    let connection = Connection::open(internet.host(0), internet.host(1))?;
+    wait_for_path(internet.host(0), internet.host(1), "direct")?;
+    internet.cluster.hosts[1].restart(Path::new(PROGRAM))?;
+    connection.exchange(100_000)
+}
+
 pub(crate) fn node_without_udp_is_reported_and_avoided(internet: &mut Internet) -> Result<()> {
     internet.add_router(2, Nat::Preserving, 1)?;
     drop_incoming(internet.host(2), "iifname eth0 meta l4proto udp")?;

@@ -53,7 +53,11 @@ impl Doctor {
 
     /// Tests the tunnels and the host's firewalls, and returns all problems. Blocks for several seconds.
     pub fn examine(&self) -> io::Result<Vec<String>> {
-        let peers = self.views.borrow().routes.peers.clone();
+        // Pings to idle peers would make a large cluster open all of its tunnels at once.
+        let idle = self.overlay.stats().idle;
+        let mut peers = self.views.borrow().routes.peers.clone();
+        peers.retain(|node, _| !idle.contains(node));
+
         let nodes = peers.iter().filter_map(|(node, route)| Some((route.block.node().v4?.into(), *node)));
         let nodes: BTreeMap<IpAddr, NodeId> = nodes.collect();
 

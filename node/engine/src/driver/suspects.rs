@@ -4,11 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use shoal_cluster::NodeId;
+use shoal_cluster::membership::host_check::CHECKERS;
 use shoal_cluster::membership::member::{Member, MemberState};
-
-/// The number of nodes that check the host of a suspect. The other nodes follow the first that declares it down.
-/// Checks from all nodes would add to the load of a suspect that is only busy.
-const CHECKERS: usize = 8;
 
 /// Returns the suspects of which this node is one of the first [`CHECKERS`] alive successors on the ring of ids.
 pub(crate) fn to_check<'a>(members: impl Iterator<Item = &'a Member>, own: NodeId) -> BTreeSet<(NodeId, u64)> {

@@ -9,12 +9,13 @@ use shoal_overlay::{Overlay, RelayLoad, Via};
 
 use super::queries::{Queries, Query};
 
-/// Returns the paths from this node to all members that are up, sorted by name.
+/// Returns the paths from this node to all members that are up and need a tunnel, sorted by name.
 pub fn local(own: &NodeId, overlay: &Overlay, views: &Views) -> Vec<PathStatus> {
     let working = overlay.paths().borrow().clone();
+    let idle = overlay.stats().idle;
     let mut paths = Vec::new();
 
-    for peer in views.routes.peers.keys() {
+    for peer in views.routes.peers.keys().filter(|peer| !idle.contains(peer)) {
         let mut status = PathStatus { from: name(views, own), to: name(views, peer), ..PathStatus::default() };
         if let Some(path) = working.get(peer) {
             status.round_trip_us = u64::try_from(path.round_trip.as_micros()).ok();

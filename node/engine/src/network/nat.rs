@@ -188,7 +188,13 @@ impl PeerFacts<'_> {
         let interfaces = interfaces.iter().filter(|ip| !is_advertised(ip) && !own_interfaces.contains(ip));
         let interfaces = interfaces.take(INTERFACES_MAX).map(|ip| SocketAddr::new(*ip, meta.tunnel.port())).collect();
 
-        PathHints { interfaces, observed, is_behind_nat, crosses_nat: is_behind_nat || self.sees_us_translated }
+        PathHints {
+            interfaces,
+            observed,
+            is_behind_nat,
+            crosses_nat: is_behind_nat || self.sees_us_translated,
+            sees_us_translated: self.sees_us_translated,
+        }
     }
 
     /// Returns `true` if gossip should go through the tunnel, which survives changes of the path while TCP does not.

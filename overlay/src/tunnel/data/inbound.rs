@@ -21,6 +21,7 @@ use crate::tunnel::datagrams;
 use crate::tunnel::endpoint::{MTU_MAX, OVERHEAD};
 use crate::tunnel::fragments::Reassembler;
 use crate::tunnel::lookup::Lookup;
+use crate::tunnel::peers::demand::IDLE_NOTICE;
 use crate::tunnel::relay::{self, Route};
 use crate::tunnel::socket::{Batch, drop_reason};
 
@@ -164,6 +165,10 @@ impl Inbound {
         datagram: &[u8],
         reassembler: &mut Reassembler,
     ) -> Result<(), DropReason> {
+        if datagram == IDLE_NOTICE {
+            self.shard.peers.handle_idle_notice(peer);
+            return Ok(());
+        }
         if let Some(lookup) = Lookup::decode(datagram) {
             self.shard.peers.handle_lookup(peer, lookup);
             return Ok(());

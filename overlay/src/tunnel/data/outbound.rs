@@ -161,7 +161,10 @@ impl Outbound {
         let Next::Peer(peer) = next else { return self.shard.tun.write(offload, packet) };
         match self.shard.peers.open_tunnel(&peer) {
             Some(tunnel) => self.send(&tunnel, offload, packet, addresses),
-            None => self.backlog.push(peer, offload, packet, Instant::now()),
+            None => {
+                self.shard.peers.record_traffic(peer);
+                self.backlog.push(peer, offload, packet, Instant::now())
+            }
         }
     }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quinn::Connection;
+use quinn::{Connection, ConnectionError};
 use rustls::pki_types::CertificateDer;
 use shoal_cluster::id::NodeId;
 use tokio::sync::Notify;
@@ -108,7 +108,7 @@ impl Peers {
         self.establish(peer, connection, false).await
     }
 
-    /// Dials `peer` whenever there is no connection to it. Runs until the peer is removed from the routes.
+    /// Dials `peer` whenever a needed connection is missing. Runs until the peer is removed from the routes.
     ///
     /// A node that `is_starting` dials without a grace period, because the peer cannot know when it is back.
     #[tracing::instrument(level = "debug", name = "peer", skip_all, fields(node = %peer))]
@@ -119,6 +119,14 @@ impl Peers {
         let grace = if self.identity.node > peer { GRACE } else { Duration::ZERO };
 
         while let Some(endpoint) = self.endpoint_of(&peer) {
+            if self.is_idle(&peer) {
+                changed.notified().await;
+                // The peer cannot know when this node needs a tunnel.
+                skips_grace = true;
+                pause = REDIAL_MIN;
+                continue;
+            }
+
             if let Some(tunnel) = self.tunnel(&peer) {
                 let reason = tokio::select! {
                     reason = tunnel.connection.closed() => reason,
@@ -127,11 +135,16 @@ impl Peers {
                         continue;
                     }
                 };
+                warned = false;
                 if self.remove_connection(&peer, &tunnel.connection) {
+                    if self.is_idle(&peer) || is_idle_close(&reason) {
+                        tracing::debug!(%peer, %reason, "an idle tunnel has ended");
+                        skips_grace = true;
+                        continue;
+                    }
                     tracing::info!(%peer, %reason, "lost the tunnel to a peer");
                 }
                 skips_grace = false;
-                warned = false;
                 pause = if tunnel.since.elapsed() >= STABLE_AFTER { REDIAL_MIN } else { (pause * 2).min(REDIAL_MAX) };
                 self.wait(&peer, endpoint, pause + grace, &changed).await;
                 continue;
@@ -220,6 +233,7 @@ impl Peers {
             epoch: self.identity.epoch,
             reassembles: true,
             traverses_nat: true,
+            closes_when_idle: true,
             is_from_search,
             channel: offer,
         };
@@ -241,6 +255,7 @@ impl Peers {
             stalled_at: Mutex::default(),
             relay,
             traverses_nat: other.traverses_nat,
+            closes_when_idle: other.closes_when_idle,
             is_from_search: other.traverses_nat && (is_from_search || other.is_from_search),
         };
         self.install(peer, tunnel);
@@ -251,6 +266,14 @@ impl Peers {
     fn node_of(&self, connection: &Connection) -> Option<NodeId> {
         let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
         (self.identity.identify)(&chain)
+    }
+}
+
+/// Returns `true` if a peer's current connection was closed for being idle. This node closes it for no other reason.
+fn is_idle_close(reason: &ConnectionError) -> bool {
+    match reason {
+        ConnectionError::ApplicationClosed(close) => close.error_code == Close::Idle.code(),
+        other => *other == ConnectionError::LocallyClosed,
     }
 }
 

@@ -31,6 +31,8 @@ pub struct PathHints {
     pub is_behind_nat: bool,
     /// Whether the peer or this node is behind NAT.
     pub crosses_nat: bool,
+    /// Whether the peer reports that this node is behind NAT.
+    pub sees_us_translated: bool,
 }
 
 /// The route that a tunnel's datagrams take.
@@ -104,7 +106,7 @@ impl Peer {
     /// Returns the reason to search for another path, if there is one.
     pub(super) fn need(&self) -> Option<Need> {
         let Some(tunnel) = self.up.as_ref().filter(|tunnel| tunnel.connection.close_reason().is_none()) else {
-            return Some(Need::Missing);
+            return (!self.demand.is_idle()).then_some(Need::Missing);
         };
 
         if tunnel.is_stalled() {
@@ -127,7 +129,7 @@ impl Peers {
         let mut paths = PeerPaths::new();
         let mut unreachable = BTreeSet::new();
 
-        let count = self.state().peers.len();
+        let count = self.state().peers.values().filter(|peer| !peer.demand.is_idle()).count();
         for (id, peer) in &mut self.state().peers {
             let need = peer.need();
             is_stable &= need.is_none();
@@ -136,6 +138,10 @@ impl Peers {
             }
             self.relays.set_hop(id, peer.up.as_ref().and_then(|tunnel| tunnel.hop()));
 
+            if peer.demand.is_idle() {
+                peer.path.ticks_without_tunnel = 0;
+                continue;
+            }
             let Some(tunnel) = peer.up.as_ref().filter(|_| !need.is_some_and(Need::is_outage)) else {
                 peer.path.ticks_without_tunnel = peer.path.ticks_without_tunnel.saturating_add(1);
                 if TICK * peer.path.ticks_without_tunnel >= UNREACHABLE_AFTER {

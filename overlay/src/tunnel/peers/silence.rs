@@ -37,6 +37,8 @@ pub(crate) struct HostMonitor {
     pub(crate) silent: watch::Sender<SilentPeers>,
     pub(crate) hints: Mutex<BTreeMap<NodeId, PathHints>>,
     pub(crate) paths: watch::Sender<PeerPaths>,
+    /// The peers that may hold packets for this node after a restart. They are dialled with the next routes.
+    pub(crate) resumed: Mutex<BTreeSet<NodeId>>,
     /// The peers to which there is no path. They are avoided like silent hosts, but that is no evidence of a failure.
     unreachable: Mutex<BTreeSet<NodeId>>,
     requested: Mutex<BTreeSet<NodeId>>,
@@ -141,10 +143,11 @@ impl Tunnel {
 }
 
 impl Peers {
-    /// Records that a packet was sent, so that the peer is watched. This takes a lock only once per tick.
+    /// Records that a packet was sent, so that the peer is watched. This takes locks only once per tick.
     pub(crate) fn expect_answer(&self, tunnel: &Tunnel) {
         if !tunnel.is_watched.load(Ordering::Relaxed) {
             tunnel.is_watched.store(true, Ordering::Relaxed);
+            self.record_traffic(tunnel.peer);
             self.monitor.request(tunnel.peer);
         }
     }
@@ -196,7 +199,7 @@ impl Peers {
                 peer.crosses_nat = hints.crosses_nat;
             }
             // A restarting daemon closes its tunnels. A silent host stays silent after its tunnel has timed out.
-            None if peer.silence().is_none() => return false,
+            None if peer.silence().is_none() || self.is_idle(id) => return false,
             Some(_) | None => {}
         }
 

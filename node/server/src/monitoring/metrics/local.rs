@@ -88,6 +88,7 @@ pub(super) fn network(families: &mut Families, cluster: &ClusterAccess, sources:
     families
         .gauge("tunnel_peers", "Other nodes by the state of their tunnel.")
         .with([("state", "connected")], tunnel.connected.len())
+        .with([("state", "idle")], tunnel.idle.len())
         .with([("state", "disconnected")], tunnel.unconnected.len());
 
     let dropped = families.counter("tunnel_dropped_packets", "Packets that the tunnel has dropped, by reason.");
