@@ -275,6 +275,12 @@ impl DnsServer {
         self.shared.handler.table.details.read().services.get(service).cloned()
     }
 
+    /// Returns `true` if a client has resolved tasks of the service with this lowercase name within the last `period`.
+    /// Answers with the virtual address do not count.
+    pub fn has_revealed_tasks(&self, service: &str, period: Duration) -> bool {
+        self.shared.handler.table.has_revealed_tasks(service, period)
+    }
+
     /// Replaces the filters. The change applies to the next query.
     pub fn set_filters(&self, filters: Filters) {
         self.shared.handler.table.scopes.set_filters(filters);

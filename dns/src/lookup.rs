@@ -115,6 +115,10 @@ impl Lookup<'_> {
         let visible = hosts.iter().filter(|host| services.contains(&host.service.as_str()));
         let any_healthy = visible.clone().any(|host| host.is_healthy);
         let selected = visible.filter(|host| host.is_healthy == any_healthy);
+        // Many programs look up their own host name, which gives the task no client.
+        for host in selected.clone().filter(|host| host.addresses.iter().all(|address| address != self.scope.client)) {
+            self.table.record_revealed(&host.service);
+        }
         Some(self.address_records(selected.map(|host| &host.addresses)))
     }
 

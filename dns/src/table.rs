@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use itertools::{EitherOrBoth, Itertools};
 use parking_lot::{Mutex, RwLock};
@@ -27,6 +28,33 @@ pub(crate) struct Service {
     pub(crate) addresses: Vec<Addresses>,
     /// The round-robin counters. Each family has its own, because programs query both families at once.
     turns: [AtomicUsize; 2],
+    /// An update passes this on to the next value.
+    revealed: Arc<Revealed>,
+}
+
+/// The last time at which a client got the addresses of a service's tasks instead of its virtual address.
+#[derive(Debug)]
+struct Revealed {
+    created: Instant,
+    /// The seconds since `created`, rounded up. Zero means never.
+    seconds: AtomicU64,
+}
+
+impl Default for Revealed {
+    fn default() -> Self {
+        Self { created: Instant::now(), seconds: AtomicU64::new(0) }
+    }
+}
+
+impl Revealed {
+    fn record(&self) {
+        self.seconds.store(self.created.elapsed().as_secs() + 1, Ordering::Relaxed);
+    }
+
+    fn is_within(&self, period: Duration) -> bool {
+        let seconds = self.seconds.load(Ordering::Relaxed);
+        seconds > 0 && self.created.elapsed() < Duration::from_secs(seconds) + period
+    }
 }
 
 /// The address family that a query asks for.
@@ -64,7 +92,7 @@ pub(crate) struct Table {
 
 impl Service {
     pub(crate) fn new(addresses: Vec<Addresses>) -> Self {
-        Self { addresses, turns: Default::default() }
+        Self { addresses, ..Self::default() }
     }
 }
 
@@ -147,6 +175,12 @@ impl Table {
             };
 
             let virtual_address = details.filter(|_| !tasks).and_then(|details| details.virtual_address);
+            if virtual_address.is_none_or(|addresses| addresses.v4.is_none()) {
+                for (_, service) in &found {
+                    service.revealed.record();
+                }
+            }
+
             let without_address = details.filter(|_| virtual_address.is_none());
             Some(MatchedServices {
                 services: found.iter().map(|(_, service)| Arc::clone(service)).collect(),
@@ -155,6 +189,17 @@ impl Table {
                 filters: self.scopes.filters(),
             })
         })
+    }
+
+    /// Records that a client gets the address of a task by another way than [`Self::find`].
+    pub(crate) fn record_revealed(&self, service: &str) {
+        if let Some(service) = self.services.read().get(service) {
+            service.revealed.record();
+        }
+    }
+
+    pub(crate) fn has_revealed_tasks(&self, service: &str, period: Duration) -> bool {
+        self.services.read().get(service).is_some_and(|service| service.revealed.is_within(period))
     }
 
     /// Returns `true` if the address belongs to a local task or to the address block of a node.
@@ -175,7 +220,11 @@ fn changed(known: &BTreeMap<String, Arc<Service>>, names: &Names) -> Vec<(String
     for pair in known.iter().merge_join_by(&names.services, |(known, _), (name, _)| known.cmp(name)) {
         match pair {
             EitherOrBoth::Both((_, service), (_, addresses)) if service.addresses == *addresses => {}
-            EitherOrBoth::Both(_, (name, addresses)) | EitherOrBoth::Right((name, addresses)) => {
+            EitherOrBoth::Both((_, old), (name, addresses)) => {
+                let service = Service { revealed: Arc::clone(&old.revealed), ..Service::new(addresses.clone()) };
+                new.push((name.clone(), Some(Arc::new(service))));
+            }
+            EitherOrBoth::Right((name, addresses)) => {
                 new.push((name.clone(), Some(Arc::new(Service::new(addresses.clone())))));
             }
             EitherOrBoth::Left((name, _)) => gone.push((name.clone(), None)),

@@ -2,6 +2,7 @@
 //!
 //! These tests need root and share one cluster.
 
+mod early_stop;
 mod options;
 mod silence;
 
@@ -20,6 +21,7 @@ use anyhow::{Context, Result, ensure};
 use crate::support::harness::{self, named_by_function};
 use crate::support::hosts::{Host, Hosts, ip};
 use crate::support::{Node, PROGRAM, docker, inside, text, tools, until};
+use early_stop::only_unused_tasks_stop_early;
 use options::{
     generic_resources_reach_the_environment, host_network_uses_the_ports_of_the_node, port_range_survives_a_restart,
     services_share_a_host_port,
@@ -39,6 +41,7 @@ struct Lab {
 type Test = harness::Test<Lab>;
 
 const TESTS: &[(&str, Test)] = named_by_function![
+    only_unused_tasks_stop_early,
     published_port_opens_on_every_node,
     prefer_local_overrides_balancing,
     host_port_opens_only_with_task,

@@ -1,6 +1,7 @@
 //! Tests host names, network suffixes and starting tasks.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
 
 use shoal_cluster::plan::names::Names;
 
@@ -71,6 +72,29 @@ fn records(host: u8, name: &str, kind: RecordType) -> Option<Vec<RData>> {
 fn check(host: u8, name: &str, expected: Option<&[u8]>) {
     let expected = expected.map(|hosts| hosts.iter().map(|host| client(*host).into()).collect());
     assert_eq!(records(host, name, RecordType::A), expected, "{name}");
+}
+
+#[test]
+fn answers_with_task_addresses_are_remembered() {
+    let cases = [
+        (APP, "db", false),
+        (STARTING, "db-2", false),
+        (APP, "tasks.db", true),
+        (APP, "1.db", true),
+        (APP, "db-1", true),
+    ];
+    for (host, name, expected) in cases {
+        let table = table();
+        table.details.write().services.get_mut("db").unwrap().virtual_address = Some(addresses(200));
+        let labels: Vec<&str> = name.split('.').collect();
+        let lookup = Lookup { table: &table, scope: client(host).into(), kind: RecordType::A };
+        assert_eq!(lookup.records(&Name::from_ascii(name).unwrap(), &labels).unwrap().len(), 1, "{name}");
+
+        let mut names = Names::default();
+        names.services.insert("db".to_owned(), vec![addresses(9)]);
+        table.replace(&names);
+        assert_eq!(table.has_revealed_tasks("db", Duration::from_secs(3_600)), expected, "{name}");
+    }
 }
 
 #[test]

@@ -4,6 +4,7 @@
 
 pub(crate) mod debug;
 pub mod drain;
+pub mod early_stop;
 mod end;
 mod files;
 pub mod health;
@@ -48,6 +49,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{Instrument, Span, debug};
 
+use self::early_stop::ConfirmFn;
 pub use self::end::UNHEALTHY;
 use self::end::{is_exit_known, supervise};
 use self::files::TaskFiles;
@@ -222,7 +224,7 @@ pub(crate) fn stop_settings(container: &ContainerStatus) -> (i32, Duration) {
 }
 
 /// Executes commands until the channel is closed.
-pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<TaskCommand>) {
+pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<TaskCommand>, confirm: ConfirmFn) {
     let mut stops: HashMap<TaskId, CancellationToken> = recover(&executor).await;
     executor.recovered.cancel();
 
@@ -246,7 +248,7 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
             }
             TaskCommand::Drain(id) => {
                 debug!(parent: &span(id), "draining the task before it stops");
-                let delay = stop_delay::wait(executor.views.clone(), id);
+                let delay = wait_for_clients(Arc::clone(&executor), id, Arc::clone(&confirm));
                 stop_after(&executor, id, stops[&id].clone(), delay, drain::LIMIT_MAX);
             }
             TaskCommand::Stop(id) => {
@@ -268,6 +270,14 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
                 });
             }
         }
+    }
+}
+
+/// Waits for a task's stop delay, or until nothing uses the task.
+async fn wait_for_clients(executor: Arc<Executor>, id: TaskId, confirm: ConfirmFn) {
+    tokio::select! {
+        () = stop_delay::wait(executor.views.clone(), id) => {}
+        true = early_stop::becomes_unused(&executor, id, confirm) => {}
     }
 }
 

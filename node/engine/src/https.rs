@@ -23,6 +23,7 @@ use tokio::time::timeout;
 
 use self::process::ProxyProcess;
 use self::supervisor::{Request, Supervisor};
+use crate::network::reconcile::AppliedViews;
 
 /// How long a scrape of the metrics waits for the proxy.
 const METRICS_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -38,6 +39,8 @@ pub struct Sources {
     pub views: watch::Receiver<Arc<Views>>,
     pub silent_peers: watch::Receiver<SilentPeers>,
     pub credentials: watch::Receiver<Arc<Credentials>>,
+    /// Receives the views by which the proxy routes.
+    pub applied: AppliedViews,
 }
 
 /// A handle to this node's HTTPS proxy. The default value belongs to a node that cannot run a proxy.

@@ -5,6 +5,7 @@ pub mod audit;
 pub mod containers;
 pub mod paths;
 pub mod queries;
+pub mod release;
 pub mod requests;
 pub mod resources;
 pub mod task_counts;
@@ -19,6 +20,7 @@ use shoal_overlay::Overlay;
 
 use audit::AuditLog;
 use queries::Queries;
+use release::TaskUsers;
 use task_counts::TaskCounts;
 
 /// The parts of this module that the API uses.
@@ -36,4 +38,5 @@ pub struct MemberSources {
     pub transport: Transport,
     pub dns: Arc<DnsServer>,
     pub task_counts: Arc<TaskCounts>,
+    pub task_users: Arc<TaskUsers>,
 }

@@ -5,6 +5,7 @@ pub(crate) mod body;
 pub(crate) mod connections;
 pub(crate) mod credential;
 pub(crate) mod current;
+pub(crate) mod discovery;
 pub(crate) mod error;
 pub(crate) mod filters;
 pub(crate) mod json;

@@ -23,6 +23,7 @@ use crate::engine::{
     ContainerAccess, archive, attach, commit, containers, disk, endpoints, events, exec, logs, volumes,
 };
 use crate::http::body::drain;
+use crate::http::discovery::is_discovery;
 use crate::http::error::ApiError;
 use crate::http::version::{ApiVersion, split_version, version_text};
 use crate::http::{trace, unsupported};
@@ -58,6 +59,12 @@ async fn dispatch(state: ApiState, paths: Router, mut request: Request) -> Respo
             return error.into_response();
         }
     };
+
+    if let Some(member) = &state.monitoring.member
+        && is_discovery(request.method(), uri.path(), request.headers())
+    {
+        member.task_users.record_api_read();
+    }
 
     let warning = staleness(&state.cluster, uri.path());
     request.extensions_mut().insert(version);

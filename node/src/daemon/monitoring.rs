@@ -15,14 +15,14 @@ use shoal_sys::supervisor;
 
 use super::node::Shared;
 
-/// Starts copying the audit log and counting tasks. Also returns the handler for queries from other nodes.
+/// Starts copying the audit log and counting tasks. Also returns the handler and the sender of queries.
 pub(super) fn start(
     shared: &Shared,
     transport: &Transport,
     https: &Https,
     data: &Path,
     audit: Arc<AuditLog>,
-) -> (Monitoring, QueryFn) {
+) -> (Monitoring, QueryFn, Queries) {
     let own = shared.own;
     let views = &shared.views;
     let runtime = shared.runtime.clone();
@@ -36,6 +36,7 @@ pub(super) fn start(
         usage: shared.usage.clone(),
         overlay: Arc::downgrade(&shared.overlay),
         https: https.clone(),
+        task_users: Arc::clone(&shared.task_users),
         audit: Arc::clone(&audit),
         views: views.clone(),
     };
@@ -49,12 +50,13 @@ pub(super) fn start(
 
     let overlay = Arc::downgrade(&shared.overlay);
     let member = MemberSources {
-        queries,
+        queries: queries.clone(),
         runtime,
         overlay,
         transport: transport.clone(),
         dns: Arc::clone(&shared.dns),
         task_counts,
+        task_users: Arc::clone(&shared.task_users),
     };
-    (Monitoring { audit, member: Some(member) }, handler)
+    (Monitoring { audit, member: Some(member) }, handler, queries)
 }

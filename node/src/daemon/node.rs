@@ -28,6 +28,7 @@ use shoal_engine::https::{self, Https};
 use shoal_engine::images::{self, ImageSources, Images};
 use shoal_engine::log_archive::LogArchive;
 use shoal_engine::monitoring::Monitoring;
+use shoal_engine::monitoring::release::TaskUsers;
 use shoal_engine::network::nat::NatTraversal;
 use shoal_engine::network::ports::Ports;
 use shoal_engine::network::reconcile::{self, Targets};
@@ -91,6 +92,7 @@ pub(super) struct Shared {
     pub(super) standalone: Weak<Standalone>,
     pub(super) usage: watch::Receiver<BTreeMap<TaskId, Usage>>,
     pub(super) log_archive: Arc<LogArchive>,
+    pub(super) task_users: Arc<TaskUsers>,
     pub(super) overlay: Arc<Overlay>,
     pub(super) dns: Arc<DnsServer>,
 }
@@ -115,6 +117,7 @@ impl Shared {
             standalone: Arc::downgrade(&stores.standalone),
             usage: usage::watch(executor),
             log_archive: Arc::clone(&stores.log_archive),
+            task_users: Arc::new(TaskUsers::new(Arc::clone(&dns))),
             overlay,
             dns,
         }
@@ -186,14 +189,15 @@ impl Node {
         let shared = Shared::new(own, views.clone(), &stores, &executor, overlay, dns);
         transport.serve_blobs(images.blob_source());
         let https = start_https(&shared, &vault, data, commands.clone());
-        let (monitoring, query_handler) = monitoring::start(&shared, &transport, &https, data, stores.audit);
+        let (monitoring, query_handler, queries) = monitoring::start(&shared, &transport, &https, data, stores.audit);
         let task_router =
             serve_tasks(&shared, &executor, &stores.volumes, &health, &transport, commands.clone(), query_handler);
         serve_identity(data, &identity, &vault, &shared, commands.clone(), listeners.joiners)?;
 
         // Start the background tasks.
         stores.standalone.join_cluster(own, views.clone(), &executor);
-        supervisor::spawn_permanent("executor", executor::run(Arc::clone(&executor), task_commands));
+        let confirm = queries.into_confirm_fn();
+        supervisor::spawn_permanent("executor", executor::run(Arc::clone(&executor), task_commands, confirm));
         start_network(&shared, data, &transport, &ports, last_names);
         supervisor::spawn("seeds", Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
 
@@ -318,6 +322,7 @@ fn start_network(shared: &Shared, data: &Path, transport: &Transport, ports: &Ar
         dns: Arc::clone(&shared.dns),
         ports: Arc::clone(ports),
         has_cached_names: !last_names.is_empty(),
+        applied: shared.task_users.network.clone(),
     };
     supervisor::spawn_permanent(
         "network",
@@ -339,6 +344,7 @@ fn start_https(shared: &Shared, vault: &Arc<dyn Signer>, data: &Path, commands: 
         views,
         silent_peers,
         credentials,
+        applied: shared.task_users.https.clone(),
     })
 }
 

@@ -15,10 +15,14 @@ use tokio::sync::oneshot;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_SKV6ONLY: u16 = 11;
-const TCP_ESTABLISHED: u32 = 1;
+/// Socket states, as the bits with which a request selects them.
+const TCP_ESTABLISHED: u32 = 1 << 1;
+const TCP_TIME_WAIT: u32 = 1 << 6;
 /// The state of a UDP socket that is not connected.
-const TCP_CLOSE: u32 = 7;
-const TCP_LISTEN: u32 = 10;
+const TCP_CLOSE: u32 = 1 << 7;
+const TCP_LISTEN: u32 = 1 << 10;
+/// The states of a connection from its first segment until both ends have closed it.
+const TCP_OPEN: u32 = 0xffe & !(TCP_TIME_WAIT | TCP_CLOSE | TCP_LISTEN);
 /// The sizes of `nlmsghdr`, `inet_diag_req_v2` and `inet_diag_msg`.
 const HEADER_BYTES: usize = 16;
 const REQUEST_BYTES: usize = 56;
@@ -108,10 +112,24 @@ impl SocketTable {
 
     /// Returns `true` if the local port and the remote address of an established TCP connection match.
     pub fn has_connection(&self, matches: impl Fn(u16, IpAddr) -> bool) -> io::Result<bool> {
+        self.has_tcp_socket(TCP_ESTABLISHED, matches)
+    }
+
+    /// Returns `true` if a listening TCP port has a connection, even one that is half open or half closed, or if a UDP
+    /// port is open, whose clients cannot be seen.
+    pub fn may_have_clients(&self) -> io::Result<bool> {
+        let bound = self.bound()?;
+        if bound.iter().any(|socket| socket.protocol == Protocol::Udp) {
+            return Ok(true);
+        }
+        self.has_tcp_socket(TCP_OPEN, |port, _| bound.iter().any(|socket| socket.port == port))
+    }
+
+    fn has_tcp_socket(&self, states: u32, matches: impl Fn(u16, IpAddr) -> bool) -> io::Result<bool> {
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         let mut is_found = false;
         for family in [libc::AF_INET, libc::AF_INET6] {
-            self.dump(&request(Protocol::Tcp, TCP_ESTABLISHED, family), &mut buffer, |body| {
+            self.dump(&request(Protocol::Tcp, states, family), &mut buffer, |body| {
                 let ends = parse_socket(Protocol::Tcp, body).zip(parse_address(body, REMOTE_ADDRESS_OFFSET));
                 is_found |= ends.is_some_and(|(local, remote)| matches(local.port, remote.to_canonical()));
             })?;
@@ -150,7 +168,7 @@ fn is_unused(statistics: &str, protocol: Protocol, family: i32) -> bool {
     statistics.lines().any(|line| line.split(' ').take(3).eq([label, "inuse", "0"]))
 }
 
-fn request(protocol: Protocol, state: u32, family: i32) -> Vec<u8> {
+fn request(protocol: Protocol, states: u32, family: i32) -> Vec<u8> {
     let number = if protocol == Protocol::Tcp { libc::IPPROTO_TCP } else { libc::IPPROTO_UDP };
     let length = HEADER_BYTES + REQUEST_BYTES;
 
@@ -161,7 +179,7 @@ fn request(protocol: Protocol, state: u32, family: i32) -> Vec<u8> {
     bytes.resize(HEADER_BYTES, 0);
 
     bytes.extend([family as u8, number as u8, 0, 0]);
-    bytes.extend((1_u32 << state).to_ne_bytes());
+    bytes.extend(states.to_ne_bytes());
     bytes.resize(length, 0);
     bytes
 }

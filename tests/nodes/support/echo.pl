@@ -9,7 +9,7 @@ $SIG{TERM} = sub { exit 0 };
 $SIG{PIPE} = "IGNORE";
 my $slot = $ENV{SLOT};
 sleep $ENV{START_SECONDS} if $ENV{START_SECONDS};
-if (!fork) {
+if (!$ENV{TCP_ONLY} && !fork) {
     my $socket = IO::Socket::INET->new(LocalPort => 81, Proto => "udp") or die "port 81: $!";
     while (1) {
         defined $socket->recv(my $datagram, 65535) or next;

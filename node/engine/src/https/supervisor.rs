@@ -112,9 +112,11 @@ impl Supervisor {
             let is_wanted = !views.https.is_empty() && !views.removed.contains_key(&self.sources.own);
             if is_informed && is_wanted {
                 self.serve(&without_silent_nodes(&views, &silent), credentials).await;
+                self.report_applied(&views);
                 sleep(PAUSE).await;
             } else if is_informed {
                 self.close(UNUSED_LIMIT).await;
+                self.report_applied(&views);
             }
             drop(views);
 
@@ -139,6 +141,12 @@ impl Supervisor {
                 },
             }
         }
+    }
+
+    /// Publishes the views that were just applied, unless an earlier process still runs with its old table.
+    fn report_applied(&self, views: &Arc<Views>) {
+        let is_complete = self.outdated.is_empty() && self.retired.is_empty();
+        self.sources.applied.send_replace(is_complete.then(|| Arc::clone(views)));
     }
 
     /// Takes over the processes and the listening sockets that earlier daemons have left.

@@ -13,12 +13,14 @@ use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, TaskId, Views};
 use shoal_containers::Runtime;
 use shoal_overlay::Overlay;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use super::audit::{AuditLog, Filter, Line};
+use super::release::{self, Release, TaskUsers};
 use super::{containers, paths, requests, resources, traffic};
 use crate::diagnostics::firewall;
+use crate::executor::early_stop::ConfirmFn;
 use crate::https::Https;
 use crate::log_archive::{LogArchive, Selection};
 use crate::standalone::Standalone;
@@ -29,6 +31,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const FIREWALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// The maximum number of nodes that are asked at the same time.
 const ASKED_MAX: usize = 64;
+/// The maximum number of tasks whose release is awaited at the same time. It leaves streams for logs and commands.
+const RELEASES_MAX: usize = 16;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -54,6 +58,8 @@ pub enum Query {
     Paths,
     /// Returns the request counts of the node's HTTPS proxy, for one service or for all.
     Traffic { service: Option<String> },
+    /// Returns whether the node sends no new clients to a stopping task. Workers may ask too. Since format 16.
+    Release(TaskId),
 }
 
 /// Sends queries to any node, including this node.
@@ -90,6 +96,34 @@ impl Queries {
         let ask = move |(node, query): (NodeId, Query)| async move { (node, self.ask(node, &query).await) };
         futures::stream::iter(queries).map(ask).buffer_unordered(ASKED_MAX)
     }
+
+    /// Returns the function with which the executor asks all nodes about a stopping task.
+    pub fn into_confirm_fn(self) -> ConfirmFn {
+        let permits = Arc::new(Semaphore::new(RELEASES_MAX));
+        Arc::new(move |task| {
+            let queries = self.clone();
+            let permits = Arc::clone(&permits);
+            async move {
+                let _permit = permits.acquire().await;
+                queries.is_released(task).await
+            }
+            .boxed()
+        })
+    }
+
+    async fn is_released(&self, task: TaskId) -> bool {
+        let Some(nodes) = release::nodes_to_ask(&self.views.borrow()) else { return false };
+        let queries = nodes.into_iter().map(|node| (node, Query::Release(task))).collect();
+
+        let mut answers = std::pin::pin!(self.ask_each::<Release>(queries));
+        while let Some((node, answer)) = answers.next().await {
+            if answer != Ok(Release::Released) {
+                tracing::debug!(%node, ?answer, "a node has not released the task, so the full stop delay applies");
+                return false;
+            }
+        }
+        true
+    }
 }
 
 /// Returns an error unless a node is up and its release supports queries.
@@ -111,6 +145,7 @@ pub struct QueryHandler {
     pub usage: watch::Receiver<BTreeMap<TaskId, Usage>>,
     pub overlay: Weak<Overlay>,
     pub https: Https,
+    pub task_users: Arc<TaskUsers>,
     pub audit: Arc<AuditLog>,
     pub views: watch::Receiver<Arc<Views>>,
 }
@@ -128,7 +163,8 @@ impl QueryHandler {
     async fn handle(&self, asker: NodeId, query: &[u8]) -> anyhow::Result<Vec<u8>> {
         let query: Query = serde_json::from_slice(query)?;
         let is_trusted = asker == self.own || self.views.borrow().is_manager(&asker);
-        anyhow::ensure!(is_trusted || matches!(query, Query::CopyAudit { .. }), "only a manager can ask other nodes");
+        let is_for_workers = matches!(query, Query::CopyAudit { .. } | Query::Release(_));
+        anyhow::ensure!(is_trusted || is_for_workers, "only a manager can ask other nodes");
 
         let audit = Arc::clone(&self.audit);
         let own = self.own;
@@ -157,6 +193,7 @@ impl QueryHandler {
                 series.retain(|series| service.as_ref().is_none_or(|name| *name == series.key.service));
                 serde_json::to_vec(&series)
             }
+            Query::Release(task) => serde_json::to_vec(&self.task_users.release(task).await),
             Query::Requests(filter) => serde_json::to_vec(&requests::local(&self.https, &self.data, filter).await?),
             Query::Archive(selection) => {
                 let archive = Arc::clone(&self.log_archive);

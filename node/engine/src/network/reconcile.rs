@@ -35,6 +35,9 @@ const RULES_WAIT_MAX: Duration = Duration::from_millis(200);
 /// How long a new daemon waits for the reports of the tasks that its predecessor knew.
 pub const REPORTS_WAIT_MAX: Duration = Duration::from_secs(5);
 
+/// The last views that a component has put into effect completely.
+pub type AppliedViews = watch::Sender<Option<Arc<Views>>>;
+
 /// The components that are configured from the views.
 pub struct Targets {
     pub own: NodeId,
@@ -48,6 +51,7 @@ pub struct Targets {
     pub ports: Arc<Ports>,
     /// Whether the DNS server has the previous daemon's records.
     pub has_cached_names: bool,
+    pub applied: AppliedViews,
 }
 
 /// Applies each new view until the views channel is closed.
@@ -120,6 +124,7 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>, hostn
             names::apply(&targets.dns, &current, &reachable.names, &known, hostname_of);
             targets.dns.set_remote_containers(containers::remote_endpoints(&targets.own, &current));
         }
+        targets.applied.send_replace((has_rules && !rules_are_late).then(|| Arc::clone(&current)));
 
         let periodic = Instant::now() + if done { REAPPLY } else { RETRY };
         // The load balancer follows only complete views.
