@@ -19,7 +19,7 @@ pub(crate) fn only_unused_tasks_stop_early(lab: &mut Lab) -> Result<()> {
         lab.serve(name, 2, &format!("{HEALTH} --constraint node.hostname==node1 {options}"))?;
     }
 
-    // The node uses its two tasks in turn.
+    // With this many connections, both tasks get one.
     reaches(lab, first, 8091, 2)?;
     let to: SocketAddr = format!("{}:8091", first.node.address).parse()?;
     let connect = move || (0..32).map(|_| TcpStream::connect(to)).collect::<std::io::Result<Vec<_>>>();
