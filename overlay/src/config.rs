@@ -16,8 +16,8 @@ pub type Identify = dyn Fn(&[CertificateDer<'_>]) -> Option<NodeId> + Send + Syn
 pub const PORT: u16 = 7946;
 /// The default name of the TUN interface.
 pub const INTERFACE: &str = "shoal0";
-/// The default inner MTU in bytes. With the data channel, UDP and IPv6 headers added, a packet fits a path MTU of
-/// 1426 bytes, which clouds and PPPoE provide. On paths with a smaller MTU, packets are fragmented.
+/// The default inner MTU in bytes. With the QUIC, UDP and IPv6 headers added, a packet fits a path MTU of
+/// 1436 bytes, which clouds and PPPoE provide. On paths with a smaller MTU, packets are fragmented.
 pub const MTU: u16 = 1350;
 
 /// Decides which tunnels stay open without traffic. Nodes do not need the same values.
@@ -36,6 +36,17 @@ impl Default for MeshConfig {
     }
 }
 
+/// How this node wants packets to travel. A tunnel has a data channel if one node asks for it and the other allows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Framing {
+    /// QUIC datagrams, unless the peer asks for the data channel. Release 0.2.0 does, and cannot relay without it.
+    Quic,
+    /// QUIC datagrams with every peer. Relays are not used either, because their header is not part of QUIC.
+    QuicOnly,
+    /// The data channel, with every peer that allows it.
+    DataChannel,
+}
+
 pub struct OverlayConfig {
     pub node: NodeId,
     /// The tunnel's listen address. Port 0 selects a free port. The default is 0.0.0.0, port [`PORT`].
@@ -46,8 +57,7 @@ pub struct OverlayConfig {
     pub interface: String,
     /// The previous daemon's open TUN, with the packets that are queued in it. It is ignored if it has another name.
     pub inherited_interface: Option<OwnedFd>,
-    /// Whether all packets to and from this node travel in QUIC datagrams instead of the data channel.
-    pub quic_only: bool,
+    pub framing: Framing,
     /// The inner MTU, from [`crate::MTU_MIN`] to [`crate::MTU_MAX`], equal on all nodes. The default is [`MTU`].
     pub mtu: u16,
     /// The number of forwarding threads per direction, clamped to between one and four.

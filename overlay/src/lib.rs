@@ -1,8 +1,8 @@
 //! The overlay network, which carries packets between tasks on different nodes.
 //!
 //! Given the [`Routes`], the local tasks and a [`Policy`], it maintains one TUN interface, one routed veth pair per
-//! task, the nftables rules, and a tunnel to each peer. A tunnel is a QUIC connection with mutual TLS plus a data
-//! channel for packets. This crate knows nothing about replicated state or images. See
+//! task, the nftables rules, and a tunnel to each peer. A tunnel is a QUIC connection with mutual TLS and an
+//! optional data channel. This crate knows nothing about replicated state or images. See
 //! `docs/internals/network.md#overlay` and `docs/internals/protocol.md#tunnel`.
 
 mod config;
@@ -40,7 +40,7 @@ use crate::tunnel::peers::silence::HostMonitor;
 use crate::tunnel::relay::Relays;
 use crate::tunnel::stats::Counters;
 
-pub use crate::config::{INTERFACE, Identify, MTU, MeshConfig, OverlayConfig, PORT};
+pub use crate::config::{Framing, INTERFACE, Identify, MTU, MeshConfig, OverlayConfig, PORT};
 pub use crate::error::OverlayError;
 pub use crate::firewall::load_balancer::{
     Backend, ForwardedPort, Phase, PublishedPort, SPARE_DNS_PORT, VirtualService, VirtualServices,
@@ -107,7 +107,7 @@ impl Overlay {
             server_name: config.server_name,
             identify: config.identify,
             mtu: config.mtu,
-            quic_only: config.quic_only,
+            framing: config.framing,
         };
         let suspension = Arc::new(Suspension::default());
         let ingress = Arc::new(Ingress::new(config.node, config.mtu));

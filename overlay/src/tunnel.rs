@@ -1,4 +1,4 @@
-//! Encrypted tunnels between nodes: QUIC connections, and the data channels that carry packets.
+//! Encrypted tunnels between nodes: QUIC connections, and their optional data channels.
 
 pub(crate) mod budget;
 pub(crate) mod channel;

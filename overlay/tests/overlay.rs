@@ -22,7 +22,7 @@ use shoal_cluster::address::{Addresses, Block};
 use shoal_cluster::id::NodeId;
 use shoal_cluster::plan::routes::{PeerRoute, Routes};
 use shoal_overlay::{
-    DropReason, INTERFACE, LinkError, MTU, Overlay, OverlayConfig, OverlayError, TunError, TunnelError,
+    DropReason, Framing, INTERFACE, LinkError, MTU, Overlay, OverlayConfig, OverlayError, TunError, TunnelError,
 };
 
 use support::host::Host;
@@ -57,7 +57,7 @@ fn config(number: u8, tls: &Tls) -> OverlayConfig {
         listen: SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), PORT),
         interface: INTERFACE.to_owned(),
         inherited_interface: None,
-        quic_only: false,
+        framing: Framing::Quic,
         mtu: MTU,
         pool: Default::default(),
         threads: 2 + usize::from(number),
@@ -83,12 +83,17 @@ impl Pair {
     }
 
     fn with(tls: [Tls; 2], mtu: u32) -> Self {
+        Self::with_framing(tls, mtu, [Framing::Quic; 2])
+    }
+
+    fn with_framing(tls: [Tls; 2], mtu: u32, framing: [Framing; 2]) -> Self {
         let _ = tracing_subscriber::fmt().with_env_filter("shoal_overlay=debug").with_test_writer().try_init();
         let hosts = [Host::new(), Host::new()];
         hosts[0].join(UNDERLAY[0], &hosts[1], UNDERLAY[1], mtu);
         let mut pair = Self { hosts, tls, nodes: [None, None] };
-        pair.start(0);
-        pair.start(1);
+        for (number, framing) in (0..2).zip(framing) {
+            pair.start_with(number, OverlayConfig { framing, ..config(number, &pair.tls[usize::from(number)]) });
+        }
         pair
     }
 
@@ -357,6 +362,35 @@ fn busy_peer_may_send_its_hello_late() {
         })
     });
     wait_until("the late hello opens the tunnel", || pair.connected(0));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn close_request_is_obeyed_and_sent_before_a_restart() {
+    let mut pair = Pair::new();
+    pair.stop(1);
+    wait_until("the tunnel is closed", || !pair.connected(0));
+
+    let tls = pair.tls[1].clone();
+    let overlay = pair.nodes[0].take().unwrap();
+    pair.hosts[0].run(move || {
+        block_on(async move {
+            let connection = dial_own_host(tls.clone()).await;
+            exchange_hellos(&connection).await;
+            connection.send_datagram(vec![4].into()).unwrap();
+            let reason = tokio::time::timeout(support::DEADLINE, connection.closed()).await.unwrap();
+            assert!(matches!(reason, quinn::ConnectionError::ApplicationClosed(_)), "{reason}");
+            wait_until("the tunnel is closed", || overlay.stats().connected.is_empty());
+
+            let connection = dial_own_host(tls).await;
+            exchange_hellos(&connection).await;
+            while overlay.stats().connected.is_empty() && connection.close_reason().is_none() {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            overlay.suspend().await;
+            while connection.read_datagram().await.expect("the request precedes the close") != [4][..] {}
+        });
+    });
 }
 
 #[test]

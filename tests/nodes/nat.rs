@@ -17,6 +17,7 @@ const SEPARATE: &[(&str, Test<Internet>)] = named_by_function![
     topologies::clouds_need_no_flags,
     topologies::broken_link_is_relayed_within_the_limit,
     topologies::tunnels_open_on_demand_except_across_nat,
+    topologies::data_channel_crosses_a_relay,
     topologies::node_without_udp_is_reported_and_avoided,
     topologies::blocking_udp_declares_nobody_down,
     topologies::reconnecting_router_declares_nobody_down,

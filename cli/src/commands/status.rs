@@ -85,7 +85,7 @@ fn lines(status: &Status, now_ms: u64) -> Vec<String> {
         format!("Members:   {up} up of {}", status.members.len()),
         format!("Services:  {}, {} of {} tasks running", status.services, status.tasks_running, status.tasks_wanted),
     ];
-    lines.extend(quic_line(&status.members));
+    lines.extend(channel_line(&status.members));
     lines.extend(relay_line(status.relay));
     if let Some(line) = upgrade_line(&status.upgrade) {
         lines.push(line);
@@ -132,11 +132,11 @@ fn relay_line(RelayStatus { forwarded_bytes, dropped_bytes, limit_mbit }: RelayS
         .then(|| format!("Relayed:   {forwarded}, {dropped} dropped at the limit of {limit_mbit} Mbit/s"))
 }
 
-/// Returns a line that lists the peers whose task traffic travels in QUIC datagrams, if there are any.
-fn quic_line(members: &[MemberStatus]) -> Option<String> {
-    let peers = members.iter().filter(|member| member.tunnel.as_deref() == Some("quic"));
+/// Returns a line that lists the peers whose task traffic travels in the data channel, if there are any.
+fn channel_line(members: &[MemberStatus]) -> Option<String> {
+    let peers = members.iter().filter(|member| member.tunnel.as_deref() == Some("channel"));
     let names: Vec<&str> = peers.map(|member| member.name.as_str()).collect();
-    (!names.is_empty()).then(|| format!("QUIC only: {}", names.join(", ")))
+    (!names.is_empty()).then(|| format!("Channel:   {}", names.join(", ")))
 }
 
 /// Returns a line about the upgrade, if an upgrade is in progress.
@@ -201,16 +201,16 @@ mod tests {
             block_v4: Some("10.64.3.0/24".to_owned()),
             block_v6: None,
             said,
-            tunnel: Some("channel".to_owned()),
+            tunnel: Some("quic".to_owned()),
         }
     }
 
     #[test]
-    fn peers_without_a_data_channel_are_listed() {
+    fn peers_with_a_data_channel_are_listed() {
         let mut members = [member("a", "alive", None), member("b", "alive", None)];
-        assert_eq!(quic_line(&members), None);
-        members[1].tunnel = Some("quic".to_owned());
-        assert_eq!(quic_line(&members).as_deref(), Some("QUIC only: b"));
+        assert_eq!(channel_line(&members), None);
+        members[1].tunnel = Some("channel".to_owned());
+        assert_eq!(channel_line(&members).as_deref(), Some("Channel:   b"));
     }
 
     #[test]

@@ -103,8 +103,12 @@ pub struct UpArgs {
     /// Name of the overlay's network interface.
     #[arg(long, env = "SHOAL_INTERFACE", value_name = "NAME", default_value = "shoal0", value_parser = interface)]
     pub interface: String,
-    /// Carry all task traffic to and from this node in standard QUIC datagrams. Other nodes do not need the flag
-    /// [default: the faster data channel, with keys from QUIC].
+    /// Carry task traffic to and from this node in shoal's own encrypted datagrams, for links above a few Gbit/s.
+    /// Other nodes do not need the flag [default: standard QUIC datagrams].
+    #[arg(long, env = "SHOAL_DATA_CHANNEL")]
+    pub data_channel: bool,
+    /// Use only QUIC for task traffic, even if this node or a peer asks for the data channel. The node then neither
+    /// relays nor uses a relay.
     #[arg(long, env = "SHOAL_QUIC_ONLY")]
     pub quic_only: bool,
     /// Maximum traffic in Mbit/s that this node relays between nodes that cannot reach each other. Use 0 to relay

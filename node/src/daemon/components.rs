@@ -20,7 +20,7 @@ use shoal_engine::volumes::plugins::PluginConfig;
 use shoal_images::ImageStore;
 use shoal_mesh::identity::authority::{node_id_of, pool_of};
 use shoal_mesh::identity::{self, Identity};
-use shoal_overlay::{MeshConfig, Overlay, OverlayConfig};
+use shoal_overlay::{Framing, MeshConfig, Overlay, OverlayConfig};
 
 use super::dns_cache::LastNames;
 use super::{UpArgs, ingress_cache, restart};
@@ -129,7 +129,11 @@ pub(super) fn start_overlay(
         pool: pool_of(identity.ca()),
         interface: args.interface.clone(),
         inherited_interface,
-        quic_only: args.quic_only,
+        framing: match (args.quic_only, args.data_channel) {
+            (true, _) => Framing::QuicOnly,
+            (false, true) => Framing::DataChannel,
+            (false, false) => Framing::Quic,
+        },
         mtu: shoal_overlay::MTU,
         // Leave half of the CPUs for the tasks that send and receive the traffic.
         threads: std::thread::available_parallelism().map_or(1, |processors| processors.get() / 2),

@@ -96,7 +96,7 @@ impl DataChannel {
         let [client, server] = [0, 32].map(|at| Secret::new(&exported[at..at + 32], own.has_aes && other.has_aes));
         let (sending, receiving) = if connection.side().is_client() { (client, server) } else { (server, client) };
 
-        let target = Target { address: connection.remote_address(), source: connection.local_ip() };
+        let target = Target::of(connection);
         Some(Self {
             peer,
             id: own.id,

@@ -23,6 +23,7 @@ use self::outbound::Outbound;
 use self::senders::Senders;
 use crate::OverlayError;
 use crate::ingress::Ingress;
+use crate::link::notifications::AddressChanges;
 use crate::link::tun::Tun;
 use crate::thread::{self, JoinOnDrop, Ready};
 use crate::tunnel::endpoint::{self, Close, Configs};
@@ -99,7 +100,7 @@ pub(crate) async fn run(parts: Resources, mut routes: watch::Receiver<Option<Arc
     ready.report(Ok(()));
 
     let mut outbound = Some(outbound);
-    let mut sending = None;
+    let mut loops = Vec::new();
     let is_suspended = loop {
         tokio::select! {
             changed = routes.changed() => if changed.is_err() { break false },
@@ -110,24 +111,31 @@ pub(crate) async fn run(parts: Resources, mut routes: watch::Receiver<Option<Arc
         if let Some(routes) = wanted {
             peers.set_routes(&routes);
             if let Some(outbound) = outbound.take() {
-                sending = Some(supervisor::spawn("tunnel-outbound", outbound));
-                supervisor::spawn("tunnel-accept", Arc::clone(&peers).accept());
+                loops.push(supervisor::spawn("tunnel-outbound", outbound));
+                loops.push(supervisor::spawn("tunnel-accept", Arc::clone(&peers).accept()));
             }
         }
     };
 
     // From now on, outgoing packets stay in the TUN's queue. QUIC sends its queued datagrams before it closes.
-    if let Some(sending) = sending {
-        sending.abort();
-        let _ = sending.await;
-        tokio::task::yield_now().await;
+    for task in loops {
+        task.abort();
+        let _ = task.await;
     }
+    tokio::task::yield_now().await;
 
     peers.stop();
-    let linger = (peers.longest_round_trip() * 2).clamp(LINGER_MIN, LINGER_MAX);
+    if is_suspended {
+        let linger = (peers.longest_round_trip() * 2).clamp(LINGER_MIN, LINGER_MAX);
+        peers.announce_restart();
+        tokio::task::yield_now().await;
+        sleep(linger).await;
+    }
+
     endpoint.close(Close::Shutdown.code(), Close::Shutdown.text().as_bytes());
     if is_suspended {
-        sleep(linger).await;
+        // The remaining connections must send their close before the process exits.
+        sleep(LINGER_MIN).await;
         suspension.done.notify_one();
     }
 
@@ -165,6 +173,8 @@ fn start(
     let readable = thread::watch(&first.tun.0).map_err(OverlayError::Thread)?;
     let outbound = Outbound::new(first.clone(), senders).read_tun(readable);
     supervisor::spawn("tunnel-channels", Arc::clone(&peers).maintain_channels());
+    let changes = AddressChanges::subscribe().map_err(OverlayError::Thread)?;
+    supervisor::spawn("tunnel-roaming", Arc::clone(&peers).follow_own_address(changes));
     supervisor::spawn("tunnel-hosts", Arc::clone(&peers).watch_hosts());
     supervisor::spawn("tunnel-connections", async move {
         while let Some((peer, connection)) = connections.recv().await {

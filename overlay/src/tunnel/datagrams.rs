@@ -1,4 +1,4 @@
-//! Carries packets in QUIC datagrams (RFC 9221), for peers without an open data channel.
+//! Carries packets in QUIC datagrams (RFC 9221), unless the tunnel has an open data channel.
 //!
 //! A datagram contains one complete IP packet. A packet that exceeds the path MTU and cannot be segmented like TCP is
 //! split over several datagrams. See `docs/internals/protocol.md#quic-datagrams`.
@@ -17,6 +17,8 @@ use crate::tunnel::fragments::{self, Reassembler};
 
 /// The first byte of a fragment. An IP packet starts with its version, so it never starts with this byte.
 const FRAGMENT: u8 = 0;
+/// Asks the receiver to close the connection. The side that closes discards the datagrams that are still in flight.
+pub(crate) const CLOSE_REQUEST: &[u8] = &[4];
 /// The size of the marker and the fragment number.
 const FRAGMENT_HEADER_BYTES: usize = 9;
 /// Buffers of at least this size are reused.
@@ -91,6 +93,11 @@ impl DatagramSender {
             }
         }
         Ok(())
+    }
+
+    pub(crate) fn request_close(&self) {
+        // This fails only if the connection is already closed.
+        let _ = self.queue(Bytes::from_static(CLOSE_REQUEST));
     }
 
     fn queue(&self, datagram: Bytes) -> Result<(), DropReason> {

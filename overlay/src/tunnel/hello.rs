@@ -17,6 +17,7 @@ const REASSEMBLES: u8 = 2;
 const TRAVERSES_NAT: u8 = 4;
 const IS_FROM_SEARCH: u8 = 8;
 const CLOSES_WHEN_IDLE: u8 = 16;
+const PREFERS_QUIC: u8 = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
@@ -30,6 +31,8 @@ pub(crate) struct Hello {
     pub(crate) is_from_search: bool,
     /// Whether the sender understands idle notices.
     pub(crate) closes_when_idle: bool,
+    /// Whether the sender's offer applies only if the receiver prefers the data channel.
+    pub(crate) prefers_quic: bool,
     /// `None` if the sender uses only QUIC, or if its release has no data channels.
     pub(crate) channel: Option<Offer>,
 }
@@ -80,6 +83,9 @@ fn encode(hello: Hello) -> Vec<u8> {
     if hello.is_from_search {
         flags |= IS_FROM_SEARCH;
     }
+    if hello.prefers_quic {
+        flags |= PREFERS_QUIC;
+    }
 
     let id = hello.channel.as_ref().map_or(&[][..], |channel| &channel.id);
     [&[VERSION][..], &hello.epoch.to_be_bytes(), &[flags], id].concat()
@@ -95,6 +101,7 @@ fn decode(bytes: &[u8]) -> Result<Hello, HelloError> {
         traverses_nat: flags & TRAVERSES_NAT != 0,
         is_from_search: flags & IS_FROM_SEARCH != 0,
         closes_when_idle: flags & CLOSES_WHEN_IDLE != 0,
+        prefers_quic: flags & PREFERS_QUIC != 0,
         channel,
     })
 }
@@ -116,6 +123,7 @@ mod tests {
             traverses_nat: false,
             is_from_search: false,
             closes_when_idle: false,
+            prefers_quic: false,
             channel: None,
         };
         assert_eq!(encode(hello), [1, 0, 0, 0, 0, 0, 0, 0, 5, 2]);
@@ -133,7 +141,7 @@ mod tests {
             prop_assert_eq!(&hello.epoch.to_be_bytes(), &bytes[1..9]);
             prop_assert_eq!(hello.channel.is_some(), bytes.len() >= 13);
             if hello.channel.is_some() {
-                let known = [&[VERSION], &bytes[1..9], &[bytes[9] & 31], &bytes[10..13]].concat();
+                let known = [&[VERSION], &bytes[1..9], &[bytes[9] & 63], &bytes[10..13]].concat();
                 prop_assert_eq!(encode(hello), known);
             }
             Ok(())

@@ -8,6 +8,7 @@ pub(crate) mod demand;
 mod dial;
 pub(crate) mod paths;
 mod relay_handshakes;
+mod roaming;
 mod search;
 pub(crate) mod silence;
 
@@ -37,7 +38,7 @@ use crate::tunnel::endpoint::{Close, Config, Configs};
 use crate::tunnel::relay::{Relays, Token};
 use crate::tunnel::socket::{Batch, Socket};
 use crate::tunnel::stats::Counters;
-use crate::{Identify, MeshConfig};
+use crate::{Framing, Identify, MeshConfig};
 
 /// Two connections count as dialled at the same time if they are established within this time.
 const SIMULTANEOUS: Duration = Duration::from_millis(900);
@@ -61,8 +62,7 @@ pub(crate) struct Identity {
     pub(crate) identify: Arc<Identify>,
     /// The inner MTU in bytes.
     pub(crate) mtu: u16,
-    /// Whether this node offers no data channels.
-    pub(crate) quic_only: bool,
+    pub(crate) framing: Framing,
 }
 
 /// All connections of this node.
@@ -109,8 +109,10 @@ pub(crate) struct Tunnel {
     peer: NodeId,
     pub(crate) connection: Connection,
     pub(crate) datagrams: DatagramSender,
-    /// `None` unless both nodes offered a data channel.
+    /// `None` unless both nodes offered a data channel, and one of them prefers it.
     pub(crate) channel: Option<Arc<DataChannel>>,
+    /// This host's address when the tunnel was established, if the tunnel depends on [`roaming`].
+    source: Option<IpAddr>,
     origin: ConnectionOrigin,
     since: Instant,
     /// Whether an outgoing packet has already requested the next tick of [`silence`].
@@ -326,6 +328,16 @@ impl Peers {
     pub(crate) fn stop(&self) {
         for peer in self.state().peers.values() {
             peer.dialler.abort();
+        }
+    }
+
+    /// Makes the peers hold their packets. The packets that they have already sent can still be received.
+    pub(crate) fn announce_restart(&self) {
+        for tunnel in self.state().peers.values().filter_map(|peer| peer.up.as_ref()) {
+            match tunnel.channel {
+                Some(_) => Close::Shutdown.close(&tunnel.connection),
+                None => tunnel.datagrams.request_close(),
+            }
         }
     }
 

@@ -40,6 +40,12 @@ pub(crate) struct Target {
     pub(crate) source: Option<IpAddr>,
 }
 
+impl Target {
+    pub(crate) fn of(connection: &quinn::Connection) -> Self {
+        Self { address: connection.remote_address(), source: connection.local_ip() }
+    }
+}
+
 /// The socket of one shard.
 #[derive(Debug)]
 pub(crate) struct Socket {

@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, sockopt};
-use shoal_overlay::Stats;
+use shoal_overlay::{PeerPath, Stats, Via};
 
 use super::*;
 
@@ -18,31 +18,35 @@ pub(super) struct Open {
     pub(super) ways: [(IpAddr, IpAddr); 2],
 }
 
+fn has_channel(framing: [Framing; 2]) -> bool {
+    framing.contains(&Framing::DataChannel) && !framing.contains(&Framing::QuicOnly)
+}
+
 impl Open {
-    fn new(mtu: u32) -> Self {
-        Self::with(mtu, [false; 2])
+    pub(super) fn quic(mtu: u32) -> Self {
+        Self::with(mtu, [Framing::Quic; 2])
     }
 
-    pub(super) fn with(mtu: u32, quic_only: [bool; 2]) -> Self {
-        let ca = Ca::new();
-        let mut pair = Pair::with([ca.issue(node(0)), ca.issue(node(1))], mtu);
-        for number in (0..2).filter(|number| quic_only[usize::from(*number)]) {
-            pair.stop(number);
-            pair.start_with(
-                number,
-                OverlayConfig { quic_only: true, ..config(number, &pair.tls[usize::from(number)]) },
-            );
-        }
+    fn channel(mtu: u32) -> Self {
+        Self::with(mtu, [Framing::DataChannel; 2])
+    }
 
+    pub(super) fn with(mtu: u32, framing: [Framing; 2]) -> Self {
+        let ca = Ca::new();
+        let pair = Pair::with_framing([ca.issue(node(0)), ca.issue(node(1))], mtu, framing);
         let (near, from) = pair.task(0, 2);
         let (far, to) = pair.task(1, 2);
         pair.wait_connected();
 
-        let channels = usize::from(quic_only == [false; 2]);
+        let channels = usize::from(has_channel(framing));
         wait_until("the channels are open", || {
             (0..2).all(|number| pair.node(number).stats().channels.len() == channels)
         });
         Self { pair, near, far, ways: pairs(from, to) }
+    }
+
+    fn path(&self, from: u8) -> Option<PeerPath> {
+        self.pair.node(from).paths().borrow().get(&node(1 - from)).copied()
     }
 
     pub(super) fn sh(&self, host: usize, line: &str) {
@@ -123,7 +127,7 @@ impl Open {
 #[test]
 #[ignore = "needs root"]
 fn works_with_1200_byte_datagrams() {
-    Open::new(1228).carries();
+    Open::channel(1228).carries();
 }
 
 /// Checks the header of a QUIC version 1 packet (RFC 9000 §17).
@@ -137,10 +141,10 @@ fn is_quic(datagram: &[u8]) -> bool {
 
 #[test]
 #[ignore = "needs root"]
-fn only_quic_travels_if_either_node_requires_it() {
-    for quic_only in [[false, false], [true, false], [false, true], [true, true]] {
-        let mut open = Open::with(1500, quic_only);
-        let has_channel = quic_only == [false; 2];
+fn only_quic_travels_unless_the_channel_is_requested_and_allowed() {
+    let all = [Framing::Quic, Framing::QuicOnly, Framing::DataChannel];
+    for framing in all.into_iter().flat_map(|first| all.map(|second| [first, second])) {
+        let mut open = Open::with(1500, framing);
 
         let mut others = BTreeSet::new();
         let watch = |to, datagram: Vec<u8>| {
@@ -151,20 +155,20 @@ fn only_quic_travels_if_either_node_requires_it() {
         };
         open.relay_all(watch, Open::carries);
 
-        assert_eq!(others.len(), if has_channel { 2 } else { 0 }, "{quic_only:?}");
+        assert_eq!(others.len(), if has_channel(framing) { 2 } else { 0 }, "{framing:?}");
     }
 }
 
 #[test]
 #[ignore = "needs root"]
 fn quic_datagrams_work_with_1200_bytes() {
-    Open::with(1228, [true, false]).carries();
+    Open::quic(1228).carries();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn packets_wait_for_a_missing_tunnel() {
-    let open = Open::new(1500);
+    let open = Open::quic(1500);
     let (from, to) = open.ways[0];
     let sender = open.near.run(move || UdpSocket::bind((from, 0))).unwrap();
     let receiver = open.far.run(move || UdpSocket::bind((to, 7))).unwrap();
@@ -189,7 +193,7 @@ fn packets_wait_for_a_missing_tunnel() {
 #[test]
 #[ignore = "needs root"]
 fn survives_a_silent_mtu_reduction() {
-    let mut open = Open::new(1500);
+    let mut open = Open::channel(1500);
     let mut long = 0;
     let shrinks = |datagram: Vec<u8>| {
         long += usize::from(datagram.len() > 1200);
@@ -205,8 +209,41 @@ fn survives_a_silent_mtu_reduction() {
 
 #[test]
 #[ignore = "needs root"]
+fn quic_survives_a_silent_mtu_reduction() {
+    let is_reduced = AtomicBool::new(false);
+    let shrinks = |_, datagram: Vec<u8>| {
+        if is_reduced.load(Ordering::Relaxed) && datagram.len() > 1200 { Vec::new() } else { vec![datagram] }
+    };
+    Open::quic(1500).relay_all(shrinks, |open| {
+        open.carries();
+        wait_until("the full MTU is in use", || (0..2).all(|own| open.path(own).is_some_and(|path| path.mtu == MTU)));
+        is_reduced.store(true, Ordering::Relaxed);
+        open.carries();
+    });
+}
+
+/// The node that moves has a wrong endpoint for its peer, so neither node could reconnect after a timeout.
+#[test]
+#[ignore = "needs root"]
+fn idle_quic_tunnel_follows_the_accepting_side() {
+    let open = Open::quic(1500);
+    block_on(open.pair.node(1).set_routes(routes(1, &[]), &[])).unwrap();
+    wait_until("the first tunnel is gone", || !open.pair.connected(0) && !open.pair.connected(1));
+
+    let peers = [(node(0), PeerRoute { endpoint: (UNDERLAY[0], 9).into(), ..peer(0) })].into();
+    block_on(open.pair.node(1).set_routes(Routes { peers, ..routes(1, &[]) }, &[])).unwrap();
+    open.pair.wait_connected();
+
+    open.sh(1, "ip -4 address flush dev cable0; ip address add 192.0.2.33/24 dev cable0");
+    let expected = Via::Direct(([192, 0, 2, 33], PORT).into());
+    wait_until("the peer uses the new address", || open.path(0).is_some_and(|path| path.via == expected));
+    open.carries();
+}
+
+#[test]
+#[ignore = "needs root"]
 fn survives_loss_replay_and_forgery() {
-    let mut open = Open::new(1500);
+    let mut open = Open::channel(1500);
     let mut count = 0;
     let mut held = Vec::new();
     let meddles = |datagram: Vec<u8>| {
@@ -230,7 +267,7 @@ fn survives_loss_replay_and_forgery() {
 #[test]
 #[ignore = "needs root"]
 fn falls_back_to_quic_datagrams() {
-    let mut open = Open::new(1500);
+    let mut open = Open::channel(1500);
     open.relayed(|_| Vec::new(), Open::carries);
     assert_eq!(open.pair.node(0).stats().channels.len(), 0);
 }
@@ -239,7 +276,7 @@ fn falls_back_to_quic_datagrams() {
 #[ignore = "needs root"]
 fn follows_an_address_change_of_either_side() {
     for host in 0..2 {
-        let open = Open::new(1500);
+        let open = Open::channel(1500);
         let (from, to) = open.ways[0];
         let echo = (to, open.far.echo_udp(to)).into();
         let ping = || wait_until("a ping is answered", || open.near.ping_udp(from, echo, bytes(10)));
@@ -262,7 +299,7 @@ fn follows_an_address_change_of_either_side() {
 #[test]
 #[ignore = "needs root"]
 fn idle_channel_follows_the_dialling_side() {
-    let open = Open::new(1500);
+    let open = Open::channel(1500);
     let (from, to) = open.ways[0];
     let echo = (from, open.near.echo_udp(from)).into();
     // Wait until the channel stops sending probes.
@@ -274,7 +311,11 @@ fn idle_channel_follows_the_dialling_side() {
 #[test]
 #[ignore = "needs root"]
 fn preserves_ecn_and_decrements_the_ttl() {
-    let open = Open::new(1500);
+    check_ecn_and_ttl(&Open::quic(1500));
+    check_ecn_and_ttl(&Open::channel(1500));
+}
+
+fn check_ecn_and_ttl(open: &Open) {
     let (from, to) = open.ways[0];
     let sender = open.near.run(move || UdpSocket::bind((from, 0))).unwrap();
     let receiver = open.far.run(move || UdpSocket::bind((to, 7))).unwrap();

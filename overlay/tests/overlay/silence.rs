@@ -23,8 +23,8 @@ fn drop_incoming(open: &Open, matches: &str) {
 #[test]
 #[ignore = "needs root"]
 fn traffic_reveals_a_silent_host_and_its_return() {
-    for quic_only in [false, true] {
-        let open = Open::with(1500, [quic_only; 2]);
+    for framing in [Framing::Quic, Framing::DataChannel] {
+        let open = Open::with(1500, [framing; 2]);
         let (from, to) = open.ways[0];
         let sender = open.near.run(move || UdpSocket::bind((from, 0))).unwrap();
 
@@ -43,7 +43,7 @@ fn traffic_reveals_a_silent_host_and_its_return() {
 #[ignore = "needs root"]
 fn host_whose_kernel_answers_is_not_silent() {
     for is_listening in [false, true] {
-        let open = Open::with(1500, [false; 2]);
+        let open = Open::quic(1500);
         let mut silent = open.pair.node(0).silent_peers();
         silent.mark_unchanged();
 
@@ -62,7 +62,7 @@ fn host_whose_kernel_answers_is_not_silent() {
 #[test]
 #[ignore = "needs root"]
 fn busy_peer_keeps_its_path_until_a_packet_needs_it() {
-    let open = Open::with(1500, [false; 2]);
+    let open = Open::quic(1500);
     let paths = open.pair.node(0).paths();
     let has_path = || paths.borrow().contains_key(&node(1));
     wait_until("the path is known", has_path);

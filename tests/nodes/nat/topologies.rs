@@ -124,6 +124,26 @@ pub(crate) fn tunnels_open_on_demand_except_across_nat(internet: &mut Internet) 
     connection.exchange(100_000)
 }
 
+/// Only one end asks for the data channel, so the relay forwards it between a tunnel with and a tunnel without one.
+pub(crate) fn data_channel_crosses_a_relay(internet: &mut Internet) -> Result<()> {
+    internet.cluster.hosts[0].up(&["--data-channel"])?;
+    internet.join(1, "manager")?;
+    internet.join(2, "worker")?;
+    let [one, _, other] = &internet.cluster.hosts[..] else { unreachable!("the cluster has three hosts") };
+    wait_for_path(one, other, "direct")?;
+    let connection = Connection::open(one, other)?;
+
+    drop_incoming(one, &format!("ip saddr {PUBLIC}.3 meta l4proto udp"))?;
+    drop_incoming(other, &format!("ip saddr {PUBLIC}.1 meta l4proto udp"))?;
+    connection.exchange(1)?;
+    wait_for_path(one, other, "through node2")?;
+    until("the relayed tunnel has a data channel", || {
+        let printed = other.ok("status")?;
+        printed.contains("Channel:   node1\n").then_some(()).context(printed)
+    })?;
+    connection.exchange(1_000_000)
+}
+
 pub(crate) fn node_without_udp_is_reported_and_avoided(internet: &mut Internet) -> Result<()> {
     internet.add_router(2, Nat::Preserving, 1)?;
     drop_incoming(internet.host(2), "iifname eth0 meta l4proto udp")?;

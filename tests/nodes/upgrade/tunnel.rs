@@ -1,4 +1,4 @@
-//! The tunnel between releases, with `--quic-only`, and across a restart.
+//! The tunnel between releases, with each setting, and across a restart.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
@@ -33,7 +33,7 @@ pub(crate) fn quic_only_node_works_with_every_release(release: &Release) -> Resu
     let sockets = hosts.hosts.iter().map(|host| until("the node has its address", || overlay_socket(host)));
     let sockets = sockets.collect::<Result<Vec<_>>>()?;
     let exchange_all = || {
-        for (from, to) in [(0, 1), (1, 0), (1, 2), (2, 1)] {
+        for (from, to) in [(0, 1), (1, 0), (1, 2), (2, 1), (0, 2), (2, 0)] {
             until("a full-size packet arrives", || {
                 sockets[from].send_to(&[1; FULL_PAYLOAD], sockets[to].local_addr()?)?;
                 let (length, sender) = sockets[to].recv_from(&mut [0; 2000])?;
@@ -60,6 +60,16 @@ pub(crate) fn quic_only_node_works_with_every_release(release: &Release) -> Resu
     exchange_all()?;
     let others = hosts.hosts[1].shell("nft list counter ip wire others")?;
     ensure!(others.contains("packets 0 "), "{others}");
+
+    for (flags, expected) in [(&["--data-channel"][..], "channel"), (&[], "quic")] {
+        hosts.hosts[1].end()?;
+        hosts.hosts[1].up(flags)?;
+        exchange_all()?;
+        until("the third node follows the second node's setting", || {
+            ensure!(member(&hosts.hosts[2], &hosts.hosts[1])?["tunnel"] == expected);
+            Ok(())
+        })?;
+    }
     Ok(())
 }
 

@@ -18,7 +18,7 @@ use crate::packet::offload::{Checksum, Joiner, Offload};
 use crate::packet::{self, AddressPair};
 use crate::tunnel::channel::{self, DataChannel};
 use crate::tunnel::datagrams;
-use crate::tunnel::endpoint::{MTU_MAX, OVERHEAD};
+use crate::tunnel::endpoint::{Close, MTU_MAX, OVERHEAD};
 use crate::tunnel::fragments::Reassembler;
 use crate::tunnel::lookup::Lookup;
 use crate::tunnel::peers::demand::IDLE_NOTICE;
@@ -71,7 +71,11 @@ impl Inbound {
         while let Ok(first) = connection.read_datagram().await {
             let waiting = std::iter::from_fn(|| connection.read_datagram().now_or_never()?.ok());
             for datagram in [first].into_iter().chain(waiting) {
-                if let Err(why) = self.quic_datagram(peer, &datagram, &mut reassembler) {
+                if datagram == datagrams::CLOSE_REQUEST {
+                    // QUIC gets a turn to send the datagrams that are queued.
+                    tokio::task::yield_now().await;
+                    Close::Shutdown.close(&connection);
+                } else if let Err(why) = self.quic_datagram(peer, &datagram, &mut reassembler) {
                     self.shard.counters.dropped(why);
                 }
             }

@@ -14,7 +14,8 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
-use super::{ConnectionOrigin, Peers, Tunnel};
+use super::{ConnectionOrigin, Peers, Tunnel, roaming};
+use crate::Framing;
 use crate::tunnel::channel::{DataChannel, Offer};
 use crate::tunnel::datagrams::DatagramSender;
 use crate::tunnel::endpoint::{Close, HANDSHAKES_MAX};
@@ -227,26 +228,33 @@ impl Peers {
         }
 
         let dialled_by_lower = connection.side().is_client() == (self.identity.node < peer);
-        let offer =
-            (!self.identity.quic_only).then(|| Offer::new(self.channels_created.fetch_add(1, Ordering::Relaxed)));
+        let offer = (self.identity.framing != Framing::QuicOnly)
+            .then(|| Offer::new(self.channels_created.fetch_add(1, Ordering::Relaxed)));
         let own = Hello {
             epoch: self.identity.epoch,
             reassembles: true,
             traverses_nat: true,
             closes_when_idle: true,
             is_from_search,
+            prefers_quic: self.identity.framing == Framing::Quic,
             channel: offer,
         };
         let hellos = timeout(HELLO_TIMEOUT, hello::exchange(&connection, own));
         let other = hellos.await.map_err(|_| DialError::NoHello)?.inspect_err(|_| Close::Hello.close(&connection))?;
 
         let offers = own.channel.zip(other.channel);
-        let channel =
-            offers.and_then(|(own, other)| DataChannel::new(peer, &connection, own, other, self.identity.mtu));
+        let channel = match offers {
+            Some((ours, theirs)) if !(own.prefers_quic && other.prefers_quic) => {
+                DataChannel::new(peer, &connection, ours, theirs, self.identity.mtu)
+            }
+            Some(_) | None => None,
+        };
+        let can_relay = offers.is_some() && other.traverses_nat && relay.is_none();
         let tunnel = Tunnel {
             peer,
             datagrams: DatagramSender::new(connection.clone(), other.reassembles),
-            relay_token: relay_token(&connection).filter(|_| other.traverses_nat && relay.is_none()),
+            relay_token: if can_relay { relay_token(&connection) } else { None },
+            source: if channel.is_none() && relay.is_none() { roaming::source_for(address) } else { None },
             connection,
             channel: channel.map(Arc::new),
             origin: ConnectionOrigin { epoch: other.epoch, dialled_by_lower },
@@ -269,12 +277,9 @@ impl Peers {
     }
 }
 
-/// Returns `true` if a peer's current connection was closed for being idle. This node closes it for no other reason.
+/// Returns `true` if the peer closed a connection for being idle.
 fn is_idle_close(reason: &ConnectionError) -> bool {
-    match reason {
-        ConnectionError::ApplicationClosed(close) => close.error_code == Close::Idle.code(),
-        other => *other == ConnectionError::LocallyClosed,
-    }
+    matches!(reason, ConnectionError::ApplicationClosed(close) if close.error_code == Close::Idle.code())
 }
 
 fn relay_token(connection: &Connection) -> Option<Token> {

@@ -14,6 +14,7 @@ use super::{Peer, Peers, Tunnel};
 use crate::tunnel::budget::Budget;
 use crate::tunnel::channel::TICK;
 use crate::tunnel::relay::Hop;
+use crate::tunnel::socket::Target;
 
 /// A peer counts as unreachable after this time without a working tunnel. A daemon restarts faster than that.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
@@ -85,7 +86,11 @@ impl Tunnel {
     }
 
     pub(super) fn hop(&self) -> Option<Hop> {
-        Some(Hop { token: self.relay_token?, target: self.channel.as_ref()?.target() })
+        let target = match &self.channel {
+            Some(channel) => channel.target(),
+            None => Target::of(&self.connection),
+        };
+        Some(Hop { token: self.relay_token?, target })
     }
 
     fn path(&self, mtu: u16) -> PeerPath {
