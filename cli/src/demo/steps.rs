@@ -405,21 +405,20 @@ fn print(printer: &Printer, figures: &Figures) {
     let rate = traffic.iter().max().copied().unwrap_or(0);
 
     printer.step("figures");
-    for (name, value, target) in [
-        ("service create → 3 tasks running", seconds(*created), "< 2 s"),
-        ("SIGKILL → replacement answers", seconds(*answering), "< 5 s"),
-        ("SIGKILL → dead task removed from DNS", seconds(*names_fresh), ""),
-        ("removed from DNS → replacement answers", seconds(answering.saturating_sub(*names_fresh)), "< 2 s"),
-        ("restart → node ready again", seconds(*rejoined), ""),
-        ("memory of an idle node (highest RSS)", mebibytes(rss), "< 64 MiB"),
-        ("memory of an idle node (highest PSS)", mebibytes(pss), ""),
-        ("traffic of an idle node (highest)", format!("{:.2} KB/s", rate as f64 / 1e3), "< 5 KB/s"),
+    for (name, value) in [
+        ("service create → 3 tasks running", seconds(*created)),
+        ("SIGKILL → replacement answers", seconds(*answering)),
+        ("SIGKILL → dead task removed from DNS", seconds(*names_fresh)),
+        ("removed from DNS → replacement answers", seconds(answering.saturating_sub(*names_fresh))),
+        ("restart → node ready again", seconds(*rejoined)),
+        ("memory of an idle node (highest RSS)", mebibytes(rss)),
+        ("memory of an idle node (highest PSS)", mebibytes(pss)),
+        ("traffic of an idle node (highest)", format!("{:.2} KB/s", rate as f64 / 1e3)),
     ] {
-        printer.detail(format!("{name:<44}{value:>12}   {target}"));
+        printer.detail(format!("{name:<44}{value:>12}"));
     }
     if cfg!(debug_assertions) {
         printer.detail("This is not an optimised build, so it is slower and larger than a release.");
-        printer.detail("The targets apply to `cargo build --release`.");
     }
 }
 
