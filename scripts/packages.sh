@@ -106,7 +106,8 @@ install_from_conda() {
 }
 
 # Unpacks packages of any architecture, without their dependencies: unpack_packages DIRECTORY ARCHITECTURE PACKAGE...
-# It uses package lists of its own, so the machine needs no second architecture.
+# It uses package lists of its own, so the machine needs no second architecture. With DEBIAN_SUITE, the packages come
+# from that release of Debian instead of the machine's sources.
 unpack_packages() (
     destination=$(realpath -m "$1")
     apt_state=$(mktemp -d)
@@ -114,6 +115,12 @@ unpack_packages() (
     apt=(apt-get -qq -o "APT::Architecture=$2" -o "APT::Architectures=$2" -o "APT::Sandbox::User=$(id -un)"
         -o "Dir::State::Lists=$apt_state/lists" -o Dir::State::Status=/dev/null -o "Dir::Cache=$apt_state")
     shift 2
+
+    if [ -n "${DEBIAN_SUITE:-}" ]; then
+        keyring=/usr/share/keyrings/debian-archive-keyring.gpg
+        echo "deb [signed-by=$keyring] http://deb.debian.org/debian $DEBIAN_SUITE main" >"$apt_state/sources.list"
+        apt+=(-o "Dir::Etc::SourceList=$apt_state/sources.list" -o Dir::Etc::SourceParts=-)
+    fi
 
     mkdir -p "$destination" "$apt_state/lists/partial"
     cd "$apt_state" || exit

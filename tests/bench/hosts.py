@@ -1,4 +1,5 @@
 """Hosts for benchmarks: network namespaces, programs in them, and a cluster of their nodes. Needs root."""
+import itertools
 import json
 import os
 import shutil
@@ -12,6 +13,8 @@ from typing import Any, Self, TypeVar
 
 ROOT = Path(__file__).resolve().parents[2]
 ROUNDS = int(os.environ.get("ROUNDS", "3"))
+# Distinguishes the namespaces of several `Hosts` in one process.
+GROUPS = itertools.count()
 
 Process = subprocess.Popen[bytes]
 Result = TypeVar("Result")
@@ -20,10 +23,16 @@ Result = TypeVar("Result")
 def built(variable: str, path: str) -> str:
     """Returns the program that a variable names, or else builds it."""
     if variable not in os.environ:
-        build = ["cargo", "build", "--release", "--locked", "--workspace", "--bins", "--examples"]
+        build = ["cargo", "build", "--release", "--locked"]
         subprocess.run(build, cwd=ROOT, check=True)
         os.environ[variable] = str(ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "release" / path)
     return os.environ[variable]
+
+
+def record(measure: str, program: str, value: float, unit: str) -> None:
+    """Saves a figure for `tests/bench/chart`, if RESULTS names a file."""
+    with open(os.environ.get("RESULTS", os.devnull), "a") as file:
+        print(measure, program, value, unit, sep="\t", file=file)
 
 
 def sh(line: str, inside: str | None = None, input: str | None = None) -> str:
@@ -61,9 +70,11 @@ class Hosts(list[str]):
     """The paths of so many namespaces. Host N is 192.0.2.(N+1); two share a cable, more a switch."""
 
     def __init__(self, count: int) -> None:
-        self.names = [f"shoal-bench-{os.getpid()}-{number}" for number in range(count + 1)]
+        prefix = f"shoal-bench-{os.getpid()}-{next(GROUPS)}"
+        self.names = [f"{prefix}-{number}" for number in range(count + 1)]
         self.directory = Path(tempfile.mkdtemp())
         self.started: list[Process] = []
+        self.node_ids: list[str] = []
         sh(";".join(f"ip netns add {name}; ip -n {name} link set lo up" for name in self.names))
         *hosts, self.switch = (f"/run/netns/{name}" for name in self.names)
         super().__init__(hosts)
@@ -90,6 +101,8 @@ class Hosts(list[str]):
                 self.kill(number)
             sh(f"ip netns del {name}")
         shutil.rmtree(self.directory, ignore_errors=True)
+        for node in self.node_ids:
+            sh(f"find /sys/fs/cgroup/shoal/{node} /sys/fs/cgroup/*/shoal/{node} -depth -type d -delete || true")
 
     def kill(self, number: int) -> None:
         """Ends all that runs on a host; containers end with their shims."""
@@ -109,6 +122,7 @@ class Hosts(list[str]):
             token = until(partial(self.shoal, "join-token manager -q", number))
             join = f"--seed 192.0.2.1:7946 --token {token.strip()}"
         until(lambda: all(self.address(number) for number in range(len(daemons))))
+        self.node_ids += self.shoal("node ls --quiet").split()
         return daemons
 
     def shoal(self, line: str, number: int = 0) -> str:

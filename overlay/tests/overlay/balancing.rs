@@ -1,4 +1,4 @@
-//! Measures the cost of thousands of services for a node and its connections. `tests/bench/ports` runs it.
+//! Measures the cost of thousands of services for a node and its connections.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
