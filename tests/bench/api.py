@@ -64,7 +64,6 @@ def measure(name, client, count):
 tasks = json.load(ask("GET", "/containers/json"))
 print("idle with %d tasks: %d MiB, %d files" % (len(tasks), *usage()))
 print(f"{'':22} at once answered median ms longest ms   MiB  files")
-for name, client, count in ("list of 100", listed, 200), ("logs -f of 100 tasks", followed, 1), ("exec", executed, 50):
-    for factor in 1, 10:
-        measure(name, client, count * factor)
-        time.sleep(1)
+measure("list of 100", listed, 200)
+measure("logs -f of 100 tasks", followed, 10)
+measure("exec", executed, 50)
