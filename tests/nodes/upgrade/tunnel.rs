@@ -13,6 +13,8 @@ use crate::upgrade::Release;
 
 /// The UDP payload of an IPv4 packet that fills the overlay's MTU.
 const FULL_PAYLOAD: usize = 1350 - 28;
+/// The format of the first release that has relays.
+const FIRST_RELAYING_FORMAT: u64 = 15;
 
 /// The first node runs the release, the second runs with `--quic-only`, and the third has the default settings.
 pub(crate) fn quic_only_node_works_with_every_release(release: &Release) -> Result<()> {
@@ -70,7 +72,30 @@ pub(crate) fn quic_only_node_works_with_every_release(release: &Release) -> Resu
             Ok(())
         })?;
     }
+
+    if release.format >= FIRST_RELAYING_FORMAT {
+        force_relay_by_release(&hosts)?;
+        exchange_all()?;
+    }
     Ok(())
+}
+
+/// Blocks the direct tunnel between the two upgraded nodes, and waits until the first node relays it.
+fn force_relay_by_release(hosts: &Hosts) -> Result<()> {
+    for (own, other) in [(1, 2), (2, 1)] {
+        let rule = format!("ip saddr {} udp dport 7946 drop", hosts.hosts[other].node.address);
+        let chain = format!("chain in {{ type filter hook input priority 0; {rule}; }}");
+        hosts.hosts[own].shell(&format!("nft 'table ip cut {{ {chain}; }}'"))?;
+    }
+
+    // Traffic reveals the broken path before the idle timeout does.
+    let sender = overlay_socket(&hosts.hosts[1])?;
+    let receiver = overlay_socket(&hosts.hosts[2])?;
+    until("a packet crosses the relay", || {
+        sender.send_to(b"relayed", receiver.local_addr()?)?;
+        receiver.recv(&mut [0; 7])?;
+        Ok(())
+    })
 }
 
 /// Makes the second node count the datagrams on its tunnel port that lack both of QUIC's leading bits.
