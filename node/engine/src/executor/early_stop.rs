@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Returns `true` if all nodes confirm that they send no new clients to a task.
 pub type ConfirmFn = Arc<dyn Fn(TaskId) -> BoxFuture<'static, bool> + Send + Sync>;
 
-/// Returns `true` as soon as a stopping task is unused, or `false` if that cannot be known. The caller limits the wait.
+/// Returns `true` once a stopping task is unused, or `false` if that cannot be known. The caller limits the wait.
 pub(super) async fn becomes_unused(executor: &Executor, id: TaskId, confirm: ConfirmFn) -> bool {
     let Some(container) = executor.runtime.status(&id.to_string()) else { return false };
     let ContainerState::Running { pid } = container.state else { return false };
