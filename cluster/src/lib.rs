@@ -22,6 +22,7 @@ pub mod id;
 pub mod intent;
 pub mod io;
 pub mod limits;
+pub mod maps;
 pub mod membership;
 pub mod mutation;
 pub mod name;
@@ -123,6 +124,7 @@ pub struct Cluster {
     /// The cached views, or `None` if they are out of date.
     views: Option<Arc<Views>>,
     views_computed_at: Instant,
+    reported: view::Reported,
 }
 
 /// The stored records cannot be read. The node must not start, because it would lose writes that it has acknowledged.
@@ -245,6 +247,7 @@ impl Cluster {
             salvage,
             views: None,
             views_computed_at: now.mono,
+            reported: view::Reported::default(),
             ctx,
         };
         cluster.turn();
@@ -543,7 +546,9 @@ impl Cluster {
     fn current_views(&mut self) -> &Arc<Views> {
         let views = self.views.take().unwrap_or_else(|| {
             self.views_computed_at = self.ctx.now.mono;
-            Arc::new(view::compute::views(self.state(), self.ctx.gossip.rounds(), self.ctx.now, self.conflicts()))
+            self.reported.update(self.ctx.state());
+            let rounds = self.ctx.gossip.rounds();
+            Arc::new(view::compute::views(self.state(), &self.reported, rounds, self.ctx.now, self.conflicts()))
         });
         self.views.insert(views)
     }

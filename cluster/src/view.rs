@@ -1,8 +1,11 @@
 //! Views are a snapshot of the replicated state and the plan, for the rest of the daemon to read.
 
+mod changes;
 pub(crate) mod compute;
 mod jobs;
+mod reported;
 mod services;
+mod tasks;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -10,7 +13,9 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
+pub use self::reported::Reported;
 pub use self::services::Services;
+pub use self::tasks::Tasks;
 use crate::address::Block;
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::intent::conflict::Conflict;
@@ -118,11 +123,11 @@ pub struct Views {
     /// The inputs of placement, from which forecasts are computed.
     pub inputs: Arc<Inputs>,
     /// All tasks that a node reports or the plan wants, in order of service and slot, with the newest first.
-    pub tasks: Vec<TaskView>,
+    pub tasks: Tasks,
     /// The restart history of each slot, for the revision that the slot should run.
     pub attempts: BTreeMap<(ServiceId, u32), Attempts>,
     /// The nodes that are up and have each image, in the notation of [`crate::Input::Images`].
-    pub images: BTreeMap<String, BTreeSet<NodeId>>,
+    pub images: Arc<BTreeMap<String, BTreeSet<NodeId>>>,
     /// Like `images`, but for nodes that are down and may return, according to their last reports.
     pub images_away: BTreeMap<String, BTreeSet<NodeId>>,
     /// The image that a manager last loaded, pulled or tagged under each name.
@@ -134,7 +139,7 @@ pub struct Views {
     /// The certificates of the HTTPS proxy, and the state of ACME.
     pub certificates: Certificates,
     /// The last reported resource usage of each task, even if its node is down.
-    pub usage: BTreeMap<TaskId, Usage>,
+    pub usage: Arc<BTreeMap<TaskId, Usage>>,
     /// The conditions of the nodes that are up. Nodes without conditions are omitted.
     pub conditions: BTreeMap<NodeId, Vec<NodeCondition>>,
     /// The symptoms of the nodes that are up. Nodes without symptoms are omitted.
@@ -142,7 +147,7 @@ pub struct Views {
     /// The revisions whose tasks fail on some node before their process starts.
     pub start_failures: BTreeSet<StartFailureKey>,
     /// The ports on which each live task listens. Nothing is known about a task without an entry.
-    pub listening: BTreeMap<TaskId, Listeners>,
+    pub listening: Arc<BTreeMap<TaskId, Listeners>>,
     /// The last reported global addresses of each node's host. Nodes with older releases have no entry.
     pub host_addresses: BTreeMap<NodeId, Vec<IpAddr>>,
     /// The standalone containers on cluster networks, even if their node is down.
@@ -320,9 +325,7 @@ impl Views {
 
     /// Returns the tasks of one service, including its finished tasks.
     pub fn tasks_of(&self, service: &ServiceId) -> &[TaskView] {
-        let start = self.tasks.partition_point(|task| task.report.service < *service);
-        let end = self.tasks.partition_point(|task| task.report.service <= *service);
-        &self.tasks[start..end]
+        self.tasks.of(service)
     }
 
     pub fn task(&self, id: &TaskId) -> Option<&TaskView> {

@@ -87,7 +87,8 @@ impl World {
     fn run(&mut self, seconds: usize, load: Load) -> Cost {
         for tick in 0..seconds * TICKS_PER_SECOND {
             let step_ms = 1_000 / TICKS_PER_SECOND as u64;
-            self.now = Now { mono: self.now.mono + Duration::from_millis(step_ms), wall_ms: self.now.wall_ms + step_ms };
+            self.now =
+                Now { mono: self.now.mono + Duration::from_millis(step_ms), wall_ms: self.now.wall_ms + step_ms };
             if self.core.poll_timeout() <= self.now.mono {
                 self.handle(vec![Input::Timeout]);
             }

@@ -69,7 +69,8 @@ impl Peers {
 
         let mut replica = start(now, REPLICA, records.clone());
         for number in 0..SERVICES {
-            let image = ImageRef { reference: format!("app-{number}:1"), digest: Some(format!("sha256:{number:064x}")) };
+            let image =
+                ImageRef { reference: format!("app-{number}:1"), digest: Some(format!("sha256:{number:064x}")) };
             let name = Name::new(&format!("service-{number}")).unwrap();
             replica.apply(now, Command::CreateService(ServiceSpec::new(name, REPLICAS, TaskSpec::new(image)))).unwrap();
         }
@@ -84,9 +85,8 @@ impl Peers {
         let message = Message::decode(&bytes).unwrap().unwrap();
         let mut responses = Vec::new();
         let is_request = if let Message::Membership(MembershipMessage { body, .. }) = message {
-            if let Body::Ping { number } = body {
-                let ack = MembershipMessage { body: Body::Ack { number }, updates: Vec::new() };
-                responses.push(Message::Membership(ack).encode());
+            if let Some(body) = membership_response(&body) {
+                responses.push(Message::Membership(MembershipMessage { body, updates: Vec::new() }).encode());
             }
             matches!(body, Body::Ping { .. } | Body::Digest { .. })
         } else {
@@ -235,10 +235,20 @@ impl Peers {
     }
 }
 
+/// Returns the response of a healthy peer that has the same member list.
+fn membership_response(request: &Body) -> Option<Body> {
+    if let Body::Ping { number } = *request {
+        return Some(Body::Ack { number });
+    }
+    let Body::List { after, until, answer: true, .. } = *request else { return None };
+    Some(Body::List { after, until, members: Vec::new(), answer: false })
+}
+
 /// Starts a core. Only the measured core computes a plan.
 pub(crate) fn start(now: Now, number: usize, records: Vec<Vec<u8>>) -> Cluster {
     let meta = Arc::unwrap_or_clone(member(number).meta);
-    let config = Config { plans: number == MEASURED, ..Config::new([3; 32], 2, meta, Vec::new(), HashSigner::manager()) };
+    let config =
+        Config { plans: number == MEASURED, ..Config::new([3; 32], 2, meta, Vec::new(), HashSigner::manager()) };
     Cluster::restore(id(number), config, id(number).0, now, records.into_iter()).unwrap()
 }
 

@@ -206,6 +206,12 @@ impl NodeReport {
         Some(range)
     }
 
+    /// Returns the items that were changed or withdrawn after this sequence number of the current edition.
+    pub(crate) fn changed_after(&self, seq: u64) -> impl Iterator<Item = &ItemKey> {
+        let newest_first = self.order.as_slice().iter().rev();
+        newest_first.take_while(move |(changed, _)| *changed > seq).map(|(_, key)| key)
+    }
+
     /// Applies a range of this edition.
     pub(super) fn follow(&mut self, range: &ReportRange) -> (Followed, Effect) {
         let none = Effect::default();

@@ -1,18 +1,17 @@
 //! Computes the views from the replicated state and the plan.
 
 use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use core::cmp::Reverse;
 use core::net::IpAddr;
 
-use super::{Agreement, ContainerView, PeerAgreement, RolloutView, TaskView, Views};
+use super::reported::{Reported, images};
+use super::{Agreement, ContainerView, PeerAgreement, RolloutView, Views};
 use crate::clock::{Instant, Now, Stamp};
 use crate::control::upgrade;
 use crate::crdt::Dot;
 use crate::gossip::rounds::{Rounds, Settling};
-use crate::id::{NodeId, RolloutId, ServiceId, TaskId};
+use crate::id::{NodeId, RolloutId, ServiceId};
 use crate::intent::conflict::Conflict;
 use crate::intent::key::Key;
 use crate::intent::model::object::{BUILT_IN, DataKind, ObjectName};
@@ -23,13 +22,17 @@ use crate::plan::rollout::{Goal, Progress};
 use crate::plan::{self, StateRef};
 use crate::reports::attempts::{Attempts, AttemptsKey};
 use crate::reports::condition::NodeCondition;
-use crate::reports::listening::Listeners;
 use crate::reports::plugins::PluginStates;
 use crate::reports::standing::Failover;
 use crate::reports::symptoms::Symptoms;
-use crate::reports::usage::Usage;
 
-pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts: Vec<Conflict>) -> Views {
+pub(crate) fn views(
+    cluster: StateRef<'_>,
+    reported: &Reported,
+    rounds: &Rounds,
+    now: Now,
+    conflicts: Vec<Conflict>,
+) -> Views {
     let scopes = plan::plugins::Plugins::new(cluster.membership, cluster.reports);
     let affinities = plan::volumes::Affinities::with_plugins(cluster.intent, scopes);
 
@@ -64,19 +67,19 @@ pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts:
         configs: Arc::clone(cluster.intent.data(DataKind::Config)),
         encrypted: cluster.intent.encrypted().clone(),
         inputs: Arc::clone(cluster.plan.inputs()),
-        tasks: tasks(cluster),
+        tasks: reported.tasks.clone(),
         attempts: attempts(cluster),
-        images: images(cluster, true),
+        images: Arc::clone(&reported.images),
         images_away: images(cluster, false),
         deployments: cluster.intent.deployments().clone(),
         image_tags: cluster.intent.image_tags().clone(),
         monitoring: cluster.intent.monitoring().clone(),
         certificates: cluster.intent.certificates().clone(),
-        usage: usage(cluster),
+        usage: Arc::clone(&reported.usage),
         conditions: conditions(cluster),
         symptoms: symptoms(cluster),
         start_failures: cluster.reports.iter().flat_map(|(_, report)| report.start_failures.keys()).copied().collect(),
-        listening: listening(cluster),
+        listening: Arc::clone(&reported.listening),
         host_addresses: host_addresses(cluster),
         containers: containers(cluster),
         names: cluster.plan.names.clone(),
@@ -100,24 +103,6 @@ fn with_current_role(cluster: StateRef<'_>, member: &Member) -> Member {
         Arc::make_mut(&mut member.meta).role = if manages { Role::Manager } else { Role::Worker };
     }
     member
-}
-
-fn tasks(cluster: StateRef<'_>) -> Vec<TaskView> {
-    let mut tasks = Vec::new();
-    for (node, reported) in cluster.reports.iter().filter(|(node, _)| !cluster.membership.is_outsider(node)) {
-        let reachable = cluster.membership.is_up(node);
-        tasks.extend(reported.tasks.values().map(|report| {
-            let assigned = cluster.plan.assignments.get(&(report.service, report.slot)) == Some(node)
-                || super::jobs::keeps_running(cluster, node, report);
-            TaskView { node: *node, report: report.clone(), reachable, desired: assigned && !report.state.is_final() }
-        }));
-    }
-
-    tasks.sort_by_cached_key(|task| {
-        let report = &task.report;
-        (report.service, report.slot, report.state.is_final(), Reverse(report.since_ms), task.node, report.id)
-    });
-    tasks
 }
 
 fn attempts(cluster: StateRef<'_>) -> BTreeMap<(ServiceId, u32), Attempts> {
@@ -178,27 +163,6 @@ fn updated_since(cluster: StateRef<'_>, service: &Service, verdict: Stamp) -> bo
     written.stamp.wall_ms >= verdict.wall_ms && !started_rollout
 }
 
-fn images(cluster: StateRef<'_>, up: bool) -> BTreeMap<String, BTreeSet<NodeId>> {
-    let mut images: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
-    let is_included = |node: &NodeId| cluster.membership.is_up(node) == up && !cluster.intent.out().contains_key(node);
-
-    for (node, report) in cluster.reports.iter().filter(|(node, _)| is_included(node)) {
-        for image in &report.images {
-            if let Some(nodes) = images.get_mut(image) {
-                nodes.insert(*node);
-            } else {
-                images.insert(image.clone(), BTreeSet::from([*node]));
-            }
-        }
-    }
-    images
-}
-
-fn usage(cluster: StateRef<'_>) -> BTreeMap<TaskId, Usage> {
-    let reported = cluster.reports.iter().flat_map(|(_, report)| &report.usage);
-    reported.map(|(task, usage)| (*task, *usage)).collect()
-}
-
 fn conditions(cluster: StateRef<'_>) -> BTreeMap<NodeId, Vec<NodeCondition>> {
     let all = cluster.reports.iter().map(|(node, report)| (*node, report.all_conditions()));
     all.filter(|(node, conditions)| !conditions.is_empty() && cluster.membership.is_up(node)).collect()
@@ -219,15 +183,6 @@ fn plugins(cluster: StateRef<'_>) -> BTreeMap<NodeId, PluginStates> {
     let reports =
         cluster.reports.iter().filter(|(node, report)| !report.plugins.is_empty() && cluster.membership.is_up(node));
     reports.map(|(node, report)| (*node, report.plugins.clone())).collect()
-}
-
-/// Returns the listeners of live tasks. A node can only describe the tasks that it reports itself.
-fn listening(cluster: StateRef<'_>) -> BTreeMap<TaskId, Listeners> {
-    let reported = cluster.reports.iter().flat_map(|(_, report)| {
-        let is_live = |task: &TaskId| report.tasks.get(task).is_some_and(|task| !task.state.is_final());
-        report.listening.iter().filter(move |(task, _)| is_live(task))
-    });
-    reported.map(|(task, listeners)| (*task, listeners.clone())).collect()
 }
 
 fn host_addresses(cluster: StateRef<'_>) -> BTreeMap<NodeId, Vec<IpAddr>> {

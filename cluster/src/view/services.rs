@@ -1,9 +1,14 @@
 //! The list of services in the views. It is cheap to clone because the services are shared.
 
+use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::cmp::Ordering;
 use core::ops::{Index, IndexMut};
 
+use itertools::{EitherOrBoth, Itertools};
+
+use crate::id::ServiceId;
 use crate::intent::model::service::Service;
 
 /// A copy-on-write list of services. Changing a service affects only this list.
@@ -21,6 +26,20 @@ impl Services {
 
     pub fn iter(&self) -> impl Iterator<Item = &Service> + Clone {
         self.0.iter().map(AsRef::as_ref)
+    }
+
+    /// Returns the services that were created, updated or removed since the `earlier` list.
+    pub fn changed(&self, earlier: &Self) -> BTreeSet<ServiceId> {
+        let pairs = self.0.iter().merge_join_by(&earlier.0, |one, other| {
+            if Arc::ptr_eq(one, other) { Ordering::Equal } else { one.spec.name.folded().cmp(other.spec.name.folded()) }
+        });
+
+        let mut changed = BTreeSet::new();
+        for pair in pairs.filter(|pair| !matches!(pair, EitherOrBoth::Both(one, other) if one == other)) {
+            let (one, other) = pair.left_and_right();
+            changed.extend(one.into_iter().chain(other).map(|service| service.id));
+        }
+        changed
     }
 
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Service> {

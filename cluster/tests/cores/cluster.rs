@@ -49,7 +49,7 @@ fn task_usage_reaches_all_nodes() {
     let mut world = joined();
     let usage = BTreeMap::from([(TaskId([7; 16]), Usage { millicpus: 250, memory_mib: 64 })]);
     world.input(1, Input::Usage(usage.clone()));
-    world.run_until("all know it", |world| (0..3).all(|number| world.views(number).usage == usage));
+    world.run_until("all know it", |world| (0..3).all(|number| *world.views(number).usage == usage));
 }
 
 #[test]

@@ -35,4 +35,5 @@ mod stranded;
 mod support;
 mod trust;
 mod versions;
+mod views;
 mod volumes;

@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use super::{NOWHERE, Placement};
 use crate::hash;
 use crate::id::{NodeId, ServiceId};
+use crate::maps::changed_keys;
 
 /// The node that runs each slot of each service. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -21,7 +22,7 @@ struct Inner {
 }
 
 /// The node index of each slot of one service.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 enum AssignedSlots {
     /// The slots from 1 upwards. A pending slot holds [`NOWHERE`].
     Replicated(Vec<u16>),
@@ -65,6 +66,19 @@ impl Assignments {
     pub fn slots(&self, service: &ServiceId) -> impl Iterator<Item = (u32, NodeId)> + '_ {
         let slots = self.0.services.get_key_value(service).into_iter().flat_map(|(_, slots)| slots.numbered());
         slots.filter_map(|(number, node)| Some((number, *self.0.nodes.get(usize::from(node))?)))
+    }
+
+    /// Returns the services of which a slot may have another node than in the `earlier` assignments.
+    pub(crate) fn changed_services(&self, earlier: &Self) -> Vec<ServiceId> {
+        if Arc::ptr_eq(&self.0, &earlier.0) {
+            return Vec::new();
+        }
+        if self.0.nodes == earlier.0.nodes {
+            return changed_keys(&self.0.services, &earlier.0.services).copied().collect();
+        }
+
+        let services = self.0.services.keys().chain(earlier.0.services.keys());
+        services.filter(|service| self.slots(service).ne(earlier.slots(service))).copied().collect()
     }
 
     /// Returns the nodes that have reached their task limit. Empty unless placement had leftover slots.
@@ -116,7 +130,7 @@ impl Assignments {
 
 impl PartialEq for Assignments {
     fn eq(&self, other: &Self) -> bool {
-        self.iter().eq(other.iter())
+        self.changed_services(other).iter().all(|service| self.slots(service).eq(other.slots(service)))
     }
 }
 

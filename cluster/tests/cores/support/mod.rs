@@ -17,6 +17,7 @@ use shoal_cluster::name::Name;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::seed::Stream;
 use shoal_cluster::signer::HashSigner;
+use shoal_cluster::view::Reported;
 use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{
     Action, Cluster, Command, CommandError, Config, Event, Input, Instant, NodeId, Now, Receipt, TaskCommand,
@@ -62,6 +63,8 @@ pub struct Node {
     pub refused: usize,
     /// The node crashes as soon as this many more records are durable.
     pub crash_after_persists: Option<usize>,
+    /// Follows the core in the way that its views do.
+    reported: Reported,
     epoch: u64,
     contacts: Vec<(NodeId, SocketAddr)>,
 }
@@ -138,6 +141,7 @@ impl World {
                 refuses: |_| false,
                 refused: 0,
                 crash_after_persists: None,
+                reported: Reported::default(),
                 epoch: 0,
                 contacts,
             });
@@ -160,6 +164,7 @@ impl World {
         let now = self.now();
         let node = &mut self.nodes[number];
         node.epoch += 1;
+        node.reported = Reported::default();
 
         let mut config = Config::new([3; 32], node.epoch, meta(number), node.contacts.clone(), HashSigner::manager());
         (self.tune)(&mut config);
@@ -301,6 +306,18 @@ impl World {
         let end = self.now + time;
         while self.step(end) {}
         self.now = end;
+        self.check_views();
+    }
+
+    /// Fails if views that were updated incrementally differ from views that are built from scratch.
+    fn check_views(&mut self) {
+        for node in &mut self.nodes {
+            let Some(core) = &node.core else { continue };
+            let mut rebuilt = Reported::default();
+            rebuilt.update(core.state());
+            node.reported.update(core.state());
+            assert_eq!(node.reported, rebuilt);
+        }
     }
 
     /// Advances the clock until `done` returns `true`, and returns the elapsed time. Panics after a simulated minute.
@@ -311,6 +328,7 @@ impl World {
             let end = self.now + Duration::from_millis(20);
             while self.step(end) {}
             self.now = end;
+            self.check_views();
         }
         self.now.since(start)
     }
