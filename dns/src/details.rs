@@ -32,7 +32,7 @@ pub(crate) struct Host {
 }
 
 /// The DNS details of one service.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceDetails {
     /// The address that tasks receive instead of the addresses of this service's tasks.
     pub virtual_address: Option<Addresses>,
@@ -59,6 +59,15 @@ impl Details {
     /// Creates the details from services, keyed by lowercase name, and from the address blocks of all nodes.
     pub fn new(services: HashMap<String, ServiceDetails>, blocks: Vec<Block>) -> Self {
         Self { services, blocks, owners: OnceLock::new(), hosts: OnceLock::new() }
+    }
+
+    /// Removes the `outdated` services and adds the `current` ones. Returns the indexes, which are now obsolete.
+    pub(crate) fn update(&mut self, outdated: &[&str], current: HashMap<String, ServiceDetails>) -> impl Sized + use<> {
+        for name in outdated {
+            self.services.remove(*name);
+        }
+        self.services.extend(current);
+        (self.owners.take(), self.hosts.take())
     }
 
     /// Returns `true` if the address is in the block of a node.

@@ -270,6 +270,12 @@ impl DnsServer {
         let _old = std::mem::replace(&mut *self.shared.handler.table.details.write(), details);
     }
 
+    /// Removes the details of the `outdated` services and adds the `current` details, in one step.
+    pub fn update_details(&self, outdated: &[&str], current: HashMap<String, ServiceDetails>) {
+        // Free the old indexes after the lock is released, so that queries do not wait for that.
+        let _old = self.shared.handler.table.details.write().update(outdated, current);
+    }
+
     /// Returns the details that are in effect for the service with this lowercase name.
     pub fn details_of(&self, service: &str) -> Option<ServiceDetails> {
         self.shared.handler.table.details.read().services.get(service).cloned()

@@ -47,9 +47,13 @@ pub async fn judge(mut cluster: ClusterAccess, queries: Queries) {
 }
 
 fn has_work(views: &Views, own: NodeId) -> bool {
+    if undecided(views).next().is_none() {
+        return false;
+    }
+
     let managers = views.listed().filter(|member| member.state.is_up() && views.is_manager(&member.id));
     let first = managers.min_by_key(|member| member.meta.name.as_str());
-    first.is_some_and(|first| first.id == own) && undecided(views).next().is_some()
+    first.is_some_and(|first| first.id == own)
 }
 
 fn undecided(views: &Views) -> impl Iterator<Item = (&Service, Canary)> {

@@ -241,7 +241,7 @@ mod tests {
         let mut report = views.tasks[0].clone();
         report.reachable = true;
         report.report.addresses = remote;
-        views.tasks.clear();
+        views.tasks.to_mut().clear();
         views.settled = false;
 
         let names =
@@ -255,9 +255,9 @@ mod tests {
         };
 
         assert_eq!(fill(&views, &[]), last);
-        views.tasks.push(report);
+        views.tasks.to_mut().push(report);
         assert_eq!(fill(&views, &[remote]), names(&[remote, local]));
-        views.tasks.clear();
+        views.tasks.to_mut().clear();
         assert_eq!(fill(&views, &[]), names(&[local]), "the remote task has ended since its node reported");
     }
 

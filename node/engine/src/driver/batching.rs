@@ -167,7 +167,8 @@ mod tests {
     }
 
     fn add_task(reports: &mut Reports) {
-        let mut tasks = crate::testing::views().tasks.into_iter().map(|task| task.report);
+        let views = crate::testing::views();
+        let mut tasks = views.tasks.iter().map(|task| task.report.clone());
         reports.report_task(tasks.find(|task| !task.state.is_final()).unwrap());
     }
 

@@ -18,7 +18,6 @@ use tracing::{debug, info};
 
 use super::{Executor, order_of};
 use crate::network::names::EPHEMERAL_PORTS;
-use crate::network::ports::tasks_of;
 
 /// The shortest time that packets get to arrive if a node has sent them just before its confirmation.
 const TRANSIT_MIN: Duration = Duration::from_millis(100);
@@ -84,7 +83,7 @@ fn others_listen(views: &Views, id: &TaskId) -> bool {
     let needed: Vec<Listener> =
         listeners.iter().filter(|own| own.families != Families::NONE && !EPHEMERAL_PORTS.contains(&own.port)).collect();
 
-    let tasks = tasks_of(views, task.report.service).iter();
+    let tasks = views.tasks_of(&task.report.service).iter();
     tasks.filter(|other| other.reachable && other.report.state == TaskState::Running).all(|other| {
         let Some(theirs) = views.listening.get(&other.report.id) else { return false };
         // Ephemeral ports may differ from task to task, so only their number is compared.
@@ -138,7 +137,7 @@ mod tests {
         for (id, ports) in [(OLD, old), (NEW, new)] {
             let listeners =
                 ports.iter().map(|&port| Listener { protocol: Protocol::Tcp, port, families: Families::V4 });
-            views.listening.insert(id, listeners.collect());
+            Arc::make_mut(&mut views.listening).insert(id, listeners.collect());
         }
         others_listen(&views, &OLD)
     }

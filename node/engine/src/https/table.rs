@@ -16,7 +16,6 @@ use shoal_proxy::{CanaryPeriod, Options, Table, Task};
 
 use super::certificates::with_schedule;
 use crate::network::labels;
-use crate::network::ports::tasks_of;
 
 /// If `awaits_keys` is set, the node passes its connections on as long as other nodes have certificates to serve.
 pub(super) fn of(own: &NodeId, views: &Views, awaits_keys: bool) -> Table {
@@ -44,7 +43,7 @@ pub(super) fn of(own: &NodeId, views: &Views, awaits_keys: bool) -> Table {
             is_sticky: labels::has_sessions(labels),
         });
 
-        let lost = tasks_of(views, service.id).iter().filter(|task| !task.reachable);
+        let lost = views.tasks_of(&service.id).iter().filter(|task| !task.reachable);
         table.unreachable.extend(lost.flat_map(|task| task.report.addresses.iter()));
     }
 
@@ -94,7 +93,7 @@ fn has_certificates(views: &Views) -> bool {
 }
 
 fn ready_tasks(own: &NodeId, views: &Views, service: &Service, route: &Route, target: Target) -> Vec<Task> {
-    let live = tasks_of(views, service.id).iter().filter(|task| !task.report.state.is_final());
+    let live = views.tasks_of(&service.id).iter().filter(|task| !task.report.state.is_final());
     let live: BTreeMap<Addresses, &TaskView> = live.map(|task| (task.report.addresses, task)).collect();
     let is_local = |addresses: &Addresses| views.blocks.get(own).is_some_and(|own| own.contains(addresses.v6.into()));
 

@@ -59,7 +59,7 @@ pub async fn run(images: Arc<Images>) {
 /// Returns the images that only one other node has, each with the number of candidates that rank before node `own`.
 pub(super) fn turns(views: &Views, own: NodeId) -> BTreeMap<Digest, u32> {
     let mut holders: BTreeMap<Digest, BTreeSet<NodeId>> = BTreeMap::new();
-    for (image, nodes) in &views.images {
+    for (image, nodes) in views.images.iter() {
         if let Some(digest) = image.rsplit('@').next().and_then(|digest| digest.parse().ok()) {
             holders.entry(digest).or_default().extend(nodes);
         }

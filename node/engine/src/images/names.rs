@@ -330,11 +330,11 @@ mod tests {
             Arc::make_mut(&mut member.meta).role = Role::Worker;
         }
 
-        views.images = images_held.into();
+        views.images = Arc::new(images_held.into());
         images.views = watch::channel(Arc::new(views.clone())).1;
         assert_eq!(images.resolve(name), Some(right));
 
-        views.images.retain(|image, _| image.ends_with(&wrong.to_string()));
+        Arc::make_mut(&mut views.images).retain(|image, _| image.ends_with(&wrong.to_string()));
         images.views = watch::channel(Arc::new(views)).1;
         assert_eq!(images.resolve(name), None);
         let error = images.find(&name.parse().unwrap(), None).await.unwrap_err().to_string();
@@ -389,7 +389,7 @@ mod tests {
         let newest = Digest::of(b"newest");
         let mut views = views(0, &[]);
         let author = views.members[2].id;
-        views.images = [(format!("{name}@{newest}"), [author].into())].into();
+        views.images = Arc::new([(format!("{name}@{newest}"), [author].into())].into());
 
         images.views = watch::channel(Arc::new(views.clone())).1;
         let (found, warning) = find(&images, name).await;
@@ -400,7 +400,7 @@ mod tests {
         images.views = watch::channel(Arc::new(views.clone())).1;
         assert_eq!(find(&images, name).await.0, newest);
 
-        views.images.clear();
+        Arc::make_mut(&mut views.images).clear();
         views.members[2].state = MemberState::Down;
         images.views = watch::channel(Arc::new(views.clone())).1;
         let error = images.find(&name.parse().unwrap(), None).await.unwrap_err().to_string();

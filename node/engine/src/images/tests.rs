@@ -131,7 +131,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         inputs: Arc::new(inputs),
         attempts: BTreeMap::new(),
         tasks: placed.iter().map(|((_, slot), on)| accepted(id, slot, on)).collect(),
-        images,
+        images: Arc::new(images),
         images_away: Default::default(),
         deployments: Default::default(),
         image_tags: Default::default(),
@@ -151,7 +151,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         created_volumes: Default::default(),
         conditions: BTreeMap::new(),
         shares: BTreeMap::new(),
-        usage: BTreeMap::new(),
+        usage: Arc::default(),
         names: Names::default(),
         ports: BTreeMap::new(),
         https: Default::default(),
@@ -198,12 +198,12 @@ fn only_the_first_node_asks_the_holder() {
 fn chain_follows_plan_and_rollout() {
     let reported = views(10, &[1]);
     let mut planned = views(10, &[1]);
-    planned.tasks.clear();
+    planned.tasks.to_mut().clear();
     let chain = |views: &Views, own| source_order::source_order(views, node(own), &image(), &image());
     assert!((2..=10).all(|own| chain(&planned, own) == chain(&reported, own)));
 
     let mut updating = views(10, &[1]);
-    updating.tasks.truncate(2);
+    updating.tasks.to_mut().truncate(2);
     let updated: BTreeSet<NodeId> = updating.tasks.iter().map(|task| task.node).collect();
     let rollout = RolloutView {
         verdict: Verdict::Progressing,
@@ -314,15 +314,15 @@ fn pruning_keeps_needed_and_last_copies() {
     let mut views = views(1, &[]);
     views.services[0].spec.task.image.digest = Some(wanted.to_string());
     let both = BTreeSet::from([node(1), node(2)]);
-    views.images = [shared, wanted, runs].map(|image| (image.to_string(), both.clone())).into();
+    views.images = Arc::new([shared, wanted, runs].map(|image| (image.to_string(), both.clone())).into());
 
     let retaining_node = source_order::retaining_nodes(&views, &shared).pop_first().unwrap();
-    views.images.insert(alone.to_string(), BTreeSet::from([retaining_node]));
+    Arc::make_mut(&mut views.images).insert(alone.to_string(), BTreeSet::from([retaining_node]));
     space::prune_unneeded(&store, &views, retaining_node, FULL).unwrap();
     assert!([alone, shared, wanted, runs].iter().all(|image| store.image(image).is_ok()));
 
     let other = if retaining_node == node(1) { node(2) } else { node(1) };
-    views.images.insert(alone.to_string(), BTreeSet::from([other]));
+    Arc::make_mut(&mut views.images).insert(alone.to_string(), BTreeSet::from([other]));
     let pruned = space::prune_unneeded(&store, &views, other, FULL).unwrap();
     assert!([alone, wanted, runs].iter().all(|image| store.image(image).is_ok()));
     assert!(store.image(&shared).is_err() && pruned.bytes > 0);

@@ -99,7 +99,7 @@ mod tests {
         next.report.since_ms = NOW_MS + 20;
         views.tasks[1].report.state = TaskState::Failed;
         views.tasks[1].report.since_ms = NOW_MS + 10;
-        views.tasks.push(next);
+        views.tasks.to_mut().push(next);
 
         for _ in 0..2 {
             state.observe(&views, node(1), NOW_MS);

@@ -52,11 +52,13 @@ impl Default for PortTracker {
 impl PortTracker {
     /// Returns the ports that node `own` must open.
     pub(super) fn follow(&mut self, own: &NodeId, views: &Views, now: Instant) -> BTreeMap<Outside, ServedPort> {
-        let services: HashMap<ServiceId, &Service> = views.services.iter().map(|one| (one.id, one)).collect();
+        let claimants: BTreeSet<ServiceId> = views.ports.values().flatten().map(|claim| claim.service).collect();
+        let services = views.services.iter().filter(|service| claimants.contains(&service.id));
+        let services: HashMap<ServiceId, &Service> = services.map(|service| (service.id, service)).collect();
         let owners = views.blocks.iter().map(|(node, block)| (network(block.v6), *node)).collect();
 
         let targets: HashMap<ServiceId, Targets> =
-            views.services.iter().filter_map(|service| Some((service.id, targets(views, service)?))).collect();
+            services.values().filter_map(|service| Some((service.id, targets(views, service)?))).collect();
 
         let mut ports = Vec::new();
         for (outside, claims) in &views.ports {
@@ -107,7 +109,7 @@ fn local_holder<'a>(own: &NodeId, views: &Views, claims: &'a [Claim]) -> Option<
     }
 
     holders(claims, views.upgrade.rules()).min_by_key(|claim| {
-        let here = tasks_of(views, claim.service).iter().filter(|task| task.node == *own);
+        let here = views.tasks_of(&claim.service).iter().filter(|task| task.node == *own);
         Reverse(here.filter(|task| !task.report.state.is_final()).map(|task| task.desired).max())
     })
 }
@@ -126,7 +128,7 @@ fn targets(views: &Views, service: &Service) -> Option<Targets> {
     let mut targets = Targets::new();
     for (revision, spec) in specs {
         let has_revision = |task: &TaskView| task.report.revision == revision && !task.report.state.is_final();
-        if tasks_of(views, service.id).iter().any(has_revision) {
+        if views.tasks_of(&service.id).iter().any(has_revision) {
             let ports = spec.endpoint.ports.iter().filter_map(|port| Some((port.outside()?, port.target)));
             targets.entry(revision).or_insert_with(|| ports.collect());
         }
@@ -150,7 +152,7 @@ impl Port<'_> {
     /// Returns the ready tasks, followed by the local tasks that are starting or stopping. Their address families are
     /// empty if they are not known.
     fn backends(&self, own: &NodeId, views: &Views, owners: &BTreeMap<u128, NodeId>) -> Vec<Backend> {
-        let running = tasks_of(views, self.service.id).iter().filter(|task| !task.report.state.is_final());
+        let running = views.tasks_of(&self.service.id).iter().filter(|task| !task.report.state.is_final());
         let running = running.filter(|task| !self.service.is_on_host_network(task.report.revision));
         let mut reports: BTreeMap<Addresses, &TaskView> = running.map(|task| (task.report.addresses, task)).collect();
 
@@ -223,7 +225,7 @@ impl Port<'_> {
         let open = ready.reduce(Families::union).unwrap_or(if waits { usual } else { Families::NONE });
 
         let live =
-            tasks_of(views, self.service.id).iter().filter(|task| task.reachable && !task.report.state.is_final());
+            views.tasks_of(&self.service.id).iter().filter(|task| task.reachable && !task.report.state.is_final());
         let labels = &self.service.spec.labels;
         ServedPort {
             service: self.service.spec.name.to_string(),
@@ -248,13 +250,6 @@ impl Port<'_> {
 fn common_families(backends: &[Backend]) -> Option<Families> {
     let known = backends.iter().filter(|backend| backend.is_ready() && backend.families != Families::NONE);
     known.map(|backend| backend.families).reduce(Families::intersection).filter(|common| *common != Families::NONE)
-}
-
-/// Returns the tasks of a service. The views keep tasks sorted by service.
-pub fn tasks_of(views: &Views, service: ServiceId) -> &[TaskView] {
-    let first = views.tasks.partition_point(|task| task.report.service < service);
-    let count = views.tasks[first..].partition_point(|task| task.report.service == service);
-    &views.tasks[first..first + count]
 }
 
 /// Returns the prefix that all addresses in a node's block share.

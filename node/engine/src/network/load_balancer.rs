@@ -3,6 +3,7 @@
 //! The overlay turns the resulting [`VirtualServices`] into kernel rules. See `docs/guides/networking.md`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use shoal_cluster::address::{Addresses, Block};
@@ -13,7 +14,7 @@ use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_overlay::{ForwardedPort, PublishedPort, VirtualService, VirtualServices, packet};
 
-use super::backends::{ServedPort, WAIT_FOR_TASK, tasks_of};
+use super::backends::{ServedPort, WAIT_FOR_TASK};
 use super::labels;
 use super::linger::Linger;
 
@@ -26,6 +27,9 @@ const TRUST_FAILURES_AFTER: Duration = Duration::from_secs(10);
 /// Computes the load balancer's configuration, and remembers the recent past that it depends on.
 #[derive(Debug)]
 pub(super) struct LoadBalancer {
+    /// The last views, and the result of [`with_families`] for each of their services that has a ready task.
+    followed: Option<Arc<Views>>,
+    ready: BTreeMap<ServiceId, Vec<(Addresses, Families)>>,
     /// The services that have a ready task or have just lost their last one.
     with_tasks: Linger<ServiceId>,
     /// The ports that this node serves, and the ones among them that it could open.
@@ -40,6 +44,8 @@ pub(super) struct LoadBalancer {
 impl LoadBalancer {
     pub(super) fn new(now: Instant) -> Self {
         Self {
+            followed: None,
+            ready: BTreeMap::new(),
             with_tasks: Linger::new(WAIT_FOR_TASK),
             published: Linger::new(FINISH_CONNECTIONS),
             held: Linger::new(FINISH_CONNECTIONS),
@@ -51,14 +57,17 @@ impl LoadBalancer {
     /// Returns the configuration. `open` lists the ports in `served` whose sockets this node has.
     pub(super) fn follow(
         &mut self,
-        views: &Views,
+        views: &Arc<Views>,
+        virtual_addresses: &BTreeMap<ServiceId, Addresses>,
         served: &BTreeMap<Outside, ServedPort>,
         open: &BTreeSet<Outside>,
         now: Instant,
     ) -> VirtualServices {
+        self.follow_tasks(views, now);
+
         let endpoints = views.members.iter().flat_map(|member| [member.meta.gossip.ip(), member.meta.tunnel.ip()]);
         VirtualServices {
-            services: self.services(views, now),
+            services: self.services(views, virtual_addresses),
             ports: self.ports(views, served, open, now),
             nodes: endpoints.chain(views.host_addresses.values().flatten().copied()).collect(),
             down: self.down(views, now),
@@ -74,15 +83,26 @@ impl LoadBalancer {
             .min()
     }
 
-    fn services(&mut self, views: &Views, now: Instant) -> Vec<VirtualService> {
-        let with_tasks = views.services.iter().filter(|service| !ready_tasks(views, service).is_empty());
-        self.with_tasks.update(with_tasks.map(|service| service.id), now);
+    fn follow_tasks(&mut self, views: &Arc<Views>, now: Instant) {
+        let changed = match self.followed.replace(Arc::clone(views)) {
+            Some(earlier) => views.changed_services(&earlier),
+            None => views.services.iter().map(|service| service.id).collect(),
+        };
 
-        let addresses = views.virtual_addresses();
+        self.ready.retain(|service, _| !changed.contains(service));
+        for service in views.services.iter() {
+            if changed.contains(&service.id) && !ready_tasks(views, service).is_empty() {
+                self.ready.insert(service.id, with_families(views, service));
+            }
+        }
+        self.with_tasks.update(self.ready.keys().copied(), now);
+    }
+
+    fn services(&self, views: &Views, addresses: &BTreeMap<ServiceId, Addresses>) -> Vec<VirtualService> {
         let virtual_service = |service: &Service| {
             Some(VirtualService {
                 address: *addresses.get(&service.id)?,
-                tasks: with_families(views, service),
+                tasks: self.ready.get(&service.id).cloned().unwrap_or_default(),
                 has_sessions: labels::has_sessions(&service.spec.labels),
                 waits: self.with_tasks.contains(&service.id),
             })
@@ -130,11 +150,12 @@ impl LoadBalancer {
             self.seen_up.extend(views.routes.peers.keys());
         }
 
-        let live: Vec<Block> = views.routes.peers.values().map(|route| route.block).chain([views.routes.own]).collect();
+        let live = views.routes.peers.values().map(|route| route.block).chain([views.routes.own]);
+        let (live_v4, live_v6): (BTreeSet<_>, BTreeSet<_>) = live.map(|block| (block.v4, block.v6)).unzip();
         let mut down = BTreeMap::new();
         for (node, block) in &views.blocks {
-            if live.iter().all(|live| live.v6 != block.v6) && (!is_early || self.seen_up.contains(node)) {
-                let v4 = block.v4.filter(|_| live.iter().all(|live| live.v4 != block.v4));
+            if !live_v6.contains(&block.v6) && (!is_early || self.seen_up.contains(node)) {
+                let v4 = if live_v4.contains(&block.v4) { None } else { block.v4 };
                 down.insert(*node, Block { v4, v6: block.v6 });
             }
         }
@@ -159,7 +180,7 @@ fn ready_tasks<'a>(views: &'a Views, service: &Service) -> &'a [Addresses] {
 /// During an update, only some tasks may listen in a family. The others then get no connections in that family.
 fn with_families(views: &Views, service: &Service) -> Vec<(Addresses, Families)> {
     let mut listening = HashMap::new();
-    for task in tasks_of(views, service.id).iter().filter(|task| !task.report.state.is_final()) {
+    for task in views.tasks_of(&service.id).iter().filter(|task| !task.report.state.is_final()) {
         let listeners = views.listening.get(&task.report.id).into_iter().flat_map(|listeners| listeners.iter());
         if let Some(families) = listeners.map(|listener| listener.families).reduce(Families::union) {
             listening.insert(task.report.addresses, families);
@@ -185,8 +206,6 @@ fn port_numbers((protocol, port): &Outside) -> Option<PublishedPort> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use shoal_cluster::plan::routes::PeerRoute;
 
     use super::*;
@@ -197,7 +216,8 @@ mod tests {
 
     fn follow(balancer: &mut LoadBalancer, views: &Views, now: Instant) -> VirtualServices {
         let served = PortTracker::default().follow(&views.members[0].id, views, now);
-        balancer.follow(views, &served, &served.keys().copied().collect(), now)
+        let open = served.keys().copied().collect();
+        balancer.follow(&Arc::new(views.clone()), &views.virtual_addresses(), &served, &open, now)
     }
 
     #[test]
@@ -227,6 +247,32 @@ mod tests {
 
         let later = follow(&mut balancer, &views, now + FINISH_CONNECTIONS);
         assert!(!later.services[0].waits && later.ports.is_empty());
+    }
+
+    #[test]
+    fn followed_backends_equal_rebuilt_backends() {
+        let changes: [fn(&mut Views); 5] = [
+            |views| {
+                add_task(views, NEW_REVISION, 8000, Families::V4);
+            },
+            |views| {
+                add_task(views, NEW_REVISION, 8000, Families::BOTH);
+            },
+            |views| views.listening = Arc::default(),
+            |views| views.names.services.get_mut(views.services[0].spec.name.folded()).unwrap().truncate(1),
+            |views| views.services.retain(|_| false),
+        ];
+
+        let now = Instant::now();
+        let mut balancer = LoadBalancer::new(now);
+        let mut views = views();
+        for change in changes {
+            let before = follow(&mut balancer, &views, now).services;
+            change(&mut views);
+            let rebuilt = follow(&mut LoadBalancer::new(now), &views, now).services;
+            assert_ne!(rebuilt, before);
+            assert_eq!(follow(&mut balancer, &views, now).services, rebuilt);
+        }
     }
 
     #[test]

@@ -3,22 +3,22 @@
 //! The plan provides the names and their tasks. This module adds the details of each service, its stack, its starting
 //! tasks, their host names, and the addresses that answers must leave out. See `docs/internals/network.md#dns`.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use shoal_api::services::STACK_LABEL;
-use shoal_cluster::Views;
 use shoal_cluster::address::{Addresses, Block};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::network::Port;
+use shoal_cluster::maps::changed_keys;
 use shoal_cluster::plan::names::Names;
 use shoal_cluster::reports::listening::{Families, Listener, Listeners};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
+use shoal_cluster::{ServiceId, Views};
 use shoal_dns::{Details, DnsServer, Filters, ServiceDetails};
-
-use crate::network::ports;
 
 /// The ports that the kernel assigns to sockets that ask for none, by default.
 pub const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
@@ -26,21 +26,104 @@ pub const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 /// Returns the host name of a task, or `None` if it has the default host name.
 pub type HostnameOf = fn(&Views, &Service, &TaskView) -> Option<String>;
 
-/// Updates the DNS server. Virtual addresses are served only if they are in `in_force`.
-///
-/// The names of services lead to the tasks in `reachable`. The name of a single task has no alternative, so it keeps
-/// resolving while its node is silent.
-pub fn apply(
-    dns: &DnsServer,
-    views: &Views,
-    reachable: &Names,
-    in_force: &BTreeSet<Addresses>,
-    hostname_of: HostnameOf,
-) {
-    // The filters come first, so that no answer contains a new address that they exclude.
-    dns.set_filters(filters(views, &dns.filters()));
-    dns.set_names(reachable);
-    dns.set_details(details(views, in_force, hostname_of, |service| dns.details_of(service)));
+/// The state from which the DNS data is derived.
+pub(super) struct Sources {
+    pub(super) views: Arc<Views>,
+    pub(super) virtual_addresses: Arc<BTreeMap<ServiceId, Addresses>>,
+    /// The virtual addresses that have rules. The others are not served.
+    pub(super) in_force: BTreeSet<Addresses>,
+}
+
+impl Sources {
+    /// Returns `true` if the parts that all services depend on are equal. A host name can contain its node's name.
+    fn has_same_cluster(&self, earlier: &Self) -> bool {
+        let [members, earlier_members] =
+            [self, earlier].map(|sources| sources.views.members.iter().map(|member| (member.id, &member.meta)));
+        self.views.settled == earlier.views.settled
+            && self.views.blocks == earlier.views.blocks
+            && members.eq(earlier_members)
+    }
+
+    fn changed_services(&self, earlier: &Self) -> BTreeSet<ServiceId> {
+        let mut changed = self.views.changed_services(&earlier.views);
+        changed.extend(changed_keys(&self.virtual_addresses, &earlier.virtual_addresses));
+
+        let switched = &self.in_force ^ &earlier.in_force;
+        let addresses = self.virtual_addresses.iter();
+        changed.extend(addresses.filter(|(_, address)| switched.contains(*address)).map(|(service, _)| *service));
+        changed
+    }
+}
+
+/// Keeps the DNS server up to date. It derives the data of a service again only if its sources have changed.
+#[derive(Default)]
+pub(super) struct Records {
+    applied: Option<Sources>,
+    /// The part of the filters that each service contributes, by lowercase name.
+    filters: HashMap<String, ServiceFilters>,
+}
+
+#[derive(PartialEq)]
+struct ServiceFilters {
+    stack: Option<String>,
+    withheld: Vec<IpAddr>,
+}
+
+impl Records {
+    /// Updates the DNS server.
+    ///
+    /// The names of services lead to the tasks in `reachable`. The name of a single task has no alternative, so it
+    /// keeps resolving while its node is silent.
+    pub(super) fn apply(&mut self, dns: &DnsServer, sources: Sources, reachable: &Names, hostname_of: HostnameOf) {
+        let Sources { views, virtual_addresses, in_force } = &sources;
+        let earlier = self.applied.take().filter(|earlier| sources.has_same_cluster(earlier));
+        let changed = earlier.as_ref().map(|earlier| sources.changed_services(earlier));
+        let is_changed = |service: &&Service| changed.as_ref().is_none_or(|changed| changed.contains(&service.id));
+
+        let previous = dns.filters();
+        let mut filters = HashMap::new();
+        let mut details = HashMap::new();
+        for service in views.services.iter().filter(is_changed) {
+            let name = service.spec.name.folded();
+            let address = virtual_addresses.get(&service.id).copied();
+            let stack = service.spec.labels.get(STACK_LABEL).cloned();
+            let withheld = withheld(views, service, address, &previous.withheld);
+            filters.insert(name.to_owned(), ServiceFilters { stack, withheld });
+
+            let derived = service_details(views, service, address, in_force, hostname_of, || dns.details_of(name));
+            details.insert(name.to_owned(), derived);
+        }
+
+        // The filters come first, so that no answer contains a new address that they exclude.
+        if let Some(earlier) = earlier {
+            let outdated = earlier.views.services.iter().filter(is_changed);
+            let outdated: Vec<&str> = outdated.map(|service| service.spec.name.folded()).collect();
+            self.update_filters(dns, &outdated, filters);
+            dns.set_names(reachable);
+            dns.update_details(&outdated, details);
+        } else {
+            self.filters = filters;
+            dns.set_filters(self.combined_filters());
+            dns.set_names(reachable);
+            dns.set_details(Details::new(details, views.blocks.values().copied().collect()));
+        }
+        self.applied = Some(sources);
+    }
+
+    fn update_filters(&mut self, dns: &DnsServer, outdated: &[&str], current: HashMap<String, ServiceFilters>) {
+        let removed: HashMap<_, _> = outdated.iter().filter_map(|name| self.filters.remove_entry(*name)).collect();
+        let differ = removed != current;
+        self.filters.extend(current);
+        if differ {
+            dns.set_filters(self.combined_filters());
+        }
+    }
+
+    fn combined_filters(&self) -> Filters {
+        let stacks = self.filters.iter().filter_map(|(name, one)| one.stack.clone().map(|stack| (name.clone(), stack)));
+        let withheld = self.filters.values().flat_map(|one| &one.withheld);
+        Filters { stacks: stacks.collect(), withheld: withheld.copied().collect() }
+    }
 }
 
 /// Returns `false` if the names still contain a task that only the previous daemon has had a report of.
@@ -48,24 +131,6 @@ pub fn are_all_reported(views: &Views) -> bool {
     let running = views.tasks.iter().filter(|task| !task.report.state.is_final());
     let reported: BTreeSet<Addresses> = running.map(|task| task.report.addresses).collect();
     views.names.services.values().flatten().all(|addresses| reported.contains(addresses))
-}
-
-/// Returns the DNS data that is not part of the plan. `previous` returns the details that a service has had so far.
-fn details(
-    views: &Views,
-    in_force: &BTreeSet<Addresses>,
-    hostname_of: HostnameOf,
-    previous: impl Fn(&str) -> Option<ServiceDetails>,
-) -> Details {
-    let virtual_addresses = views.virtual_addresses();
-    let services = views.services.iter().map(|service| {
-        let virtual_address = virtual_addresses.get(&service.id).copied();
-        let name = service.spec.name.folded();
-        let details = service_details(views, service, virtual_address, in_force, hostname_of, || previous(name));
-        (name.to_owned(), details)
-    });
-
-    Details::new(services.collect(), views.blocks.values().copied().collect())
 }
 
 fn service_details(
@@ -79,7 +144,7 @@ fn service_details(
     let named = views.names.services.get(service.spec.name.folded());
     let mut unreported: BTreeSet<Addresses> = named.into_iter().flatten().copied().collect();
 
-    let live = ports::tasks_of(views, service.id).iter().filter(|task| !task.report.state.is_final());
+    let live = views.tasks_of(&service.id).iter().filter(|task| !task.report.state.is_final());
     let (healthy, others): (Vec<_>, Vec<_>) = live.partition(|task| unreported.remove(&task.report.addresses));
     let mut starting: Vec<_> = others.into_iter().filter(|task| is_starting(views, task)).collect();
     // The newest task of a slot comes first.
@@ -118,21 +183,6 @@ fn is_starting(views: &Views, task: &TaskView) -> bool {
         && views.blocks.get(&task.node).is_some_and(is_in_block)
 }
 
-fn filters(views: &Views, previous: &Filters) -> Filters {
-    let virtual_addresses = views.virtual_addresses();
-    let mut filters = Filters::default();
-
-    for service in views.services.iter() {
-        if let Some(stack) = service.spec.labels.get(STACK_LABEL) {
-            filters.stacks.insert(service.spec.name.folded().to_owned(), stack.clone());
-        }
-
-        let virtual_address = virtual_addresses.get(&service.id).copied();
-        filters.withheld.extend(withheld(views, service, virtual_address, &previous.withheld));
-    }
-    filters
-}
-
 /// Returns the addresses of a service and its tasks on which clients would be refused.
 fn withheld(
     views: &Views,
@@ -145,7 +195,7 @@ fn withheld(
 
     let mut tasks = Vec::new();
     let mut serving = Vec::new();
-    for task in ports::tasks_of(views, service.id).iter().filter(|task| !task.report.state.is_final()) {
+    for task in views.tasks_of(&service.id).iter().filter(|task| !task.report.state.is_final()) {
         let listeners = views.listening.get(&task.report.id);
         let accepted = listeners.map(|listeners| accepted_families(listeners, &service.spec.endpoint.ports));
         // A starting task has names before its ports are first reported.
@@ -296,7 +346,7 @@ mod tests {
         let mut task = TaskView { reachable: true, desired: true, ..views.tasks[1].clone() };
         task.report.state = TaskState::Starting;
         task.report.addresses = views.blocks[&task.node].host(7);
-        views.tasks = vec![task.clone()];
+        views.tasks = vec![task.clone()].into();
         assert_eq!(withheld(&views, &service, None, &HashSet::new()), [IpAddr::V6(task.report.addresses.v6)]);
 
         let mut foreign = task.clone();
@@ -311,10 +361,53 @@ mod tests {
             (foreign, 0),
             (stopping, 0),
         ] {
-            views.tasks = vec![task];
+            views.tasks = vec![task].into();
             let details = service_details(&views, &service, None, &BTreeSet::new(), HOSTNAME, || None);
             assert_eq!((details.tasks.len(), details.starting.len(), details.hostnames.len()), (0, count, count));
             assert!(details.hostnames.iter().all(|(_, name)| name.starts_with("db-")));
+        }
+    }
+
+    fn apply(
+        records: &mut Records,
+        dns: &DnsServer,
+        views: &Views,
+        has_rules: bool,
+    ) -> (Arc<Filters>, [Option<ServiceDetails>; 2]) {
+        let virtual_addresses = Arc::new(views.virtual_addresses());
+        let in_force = if has_rules { virtual_addresses.values().copied().collect() } else { BTreeSet::new() };
+        let sources = Sources { views: Arc::new(views.clone()), virtual_addresses, in_force };
+        records.apply(dns, sources, &views.names, HOSTNAME);
+        (dns.filters(), ["db", "web"].map(|name| dns.details_of(name)))
+    }
+
+    #[tokio::test]
+    async fn followed_records_equal_rebuilt_records() {
+        let changes: [fn(&mut Views); 8] = [
+            |views| views.names.services.extend([("web".to_owned(), vec![views.tasks[1].report.addresses])]),
+            |views| views.listening = Arc::new([(views.tasks[1].report.id, listeners(&[(80, V4)]))].into()),
+            |views| views.tasks[1].report.slot = 9,
+            |views| views.services[0].spec.labels.extend([(STACK_LABEL.to_owned(), "other".to_owned())]),
+            |views| views.services[0].id = ServiceId([19; 16]),
+            |views| views.names.services.clear(),
+            |views| views.services.retain(|service| service.spec.name.folded() == "web"),
+            |views| views.services = crate::testing::views().services,
+        ];
+
+        let [followed, rebuilt] = [(); 2].map(|()| DnsServer::new(Default::default()));
+        let mut records = Records::default();
+        let mut views = crate::testing::views();
+        let mut compare = |views: &Views, has_rules| {
+            let expected = apply(&mut Records::default(), &rebuilt, views, has_rules);
+            assert_eq!(apply(&mut records, &followed, views, has_rules), expected);
+            expected
+        };
+
+        assert_ne!(compare(&views, false), compare(&views, true));
+        for change in changes {
+            let before = compare(&views, true);
+            change(&mut views);
+            assert_ne!(compare(&views, true), before);
         }
     }
 
@@ -324,12 +417,12 @@ mod tests {
         let service = views.services[0].clone();
         let addresses = views.blocks[&views.members[0].id].host(7);
         let virtual_address = views.blocks[&views.members[0].id].host(200);
-        views.tasks.retain(|task| task.report.state == TaskState::Running && task.reachable);
-        views.tasks.truncate(1);
+        views.tasks.to_mut().retain(|task| task.report.state == TaskState::Running && task.reachable);
+        views.tasks.to_mut().truncate(1);
         views.tasks[0].report.service = service.id;
         views.tasks[0].report.addresses = addresses;
         views.names.services.insert(service.spec.name.folded().to_owned(), vec![addresses]);
-        views.listening.insert(views.tasks[0].report.id, listeners(&[(80, V4)]));
+        Arc::make_mut(&mut views.listening).insert(views.tasks[0].report.id, listeners(&[(80, V4)]));
 
         let before = withheld(&views, &service, Some(virtual_address), &HashSet::new());
         assert_eq!(before, [addresses.v6, virtual_address.v6].map(IpAddr::V6));
@@ -338,7 +431,7 @@ mod tests {
         let served = service_details(&views, &service, Some(virtual_address), &in_force, HOSTNAME, || None);
         assert_eq!(served.tasks.len(), 1);
 
-        views.tasks.clear();
+        views.tasks.to_mut().clear();
         views.settled = false;
         let kept = service_details(&views, &service, Some(virtual_address), &BTreeSet::new(), HOSTNAME, || {
             Some(served.clone())

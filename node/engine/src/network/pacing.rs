@@ -117,7 +117,7 @@ mod tests {
         let mut task = views.tasks[2].clone();
         task.report.id = TaskId([9; 16]);
         task.report.addresses = address(views, 9);
-        views.tasks.push(task);
+        views.tasks.to_mut().push(task);
     }
 
     fn views() -> Views {
@@ -143,7 +143,11 @@ mod tests {
             ("a lost backend", |views| names(views, "web", &[4]), Urgency::Now),
             ("a replaced backend", |views| names(views, "web", &[2, 3, 5]), Urgency::Now),
             ("a local task", |views| views.tasks[1].report.state = TaskState::Stopping, Urgency::Now),
-            ("local ports", |views| views.listening.extend([(TaskId([2; 16]), Default::default())]), Urgency::Now),
+            (
+                "local ports",
+                |views| Arc::make_mut(&mut views.listening).extend([(TaskId([2; 16]), Default::default())]),
+                Urgency::Now,
+            ),
             ("a command", |views| views.agreement.intent = [2; 32], Urgency::Now),
             ("a suspicion", |views| views.members[0].state = MemberState::Suspect, Urgency::None),
             ("a refutation", |views| views.members[0].incarnation += 1, Urgency::None),

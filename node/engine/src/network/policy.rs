@@ -2,7 +2,7 @@
 //!
 //! See `docs/guides/networking.md`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use shoal_cluster::address::Block;
 use shoal_cluster::intent::model::object::{BUILT_IN, ObjectName};
@@ -35,7 +35,9 @@ pub struct Policies {
 impl Policies {
     /// Returns the policy for node `own`. The caller fills in the virtual services.
     pub fn follow(&mut self, own: &NodeId, views: &Views) -> Policy {
-        self.known.extend(views.services.iter().map(|service| (service.id, policy(views, &service.spec))));
+        let with_tasks: BTreeSet<ServiceId> = views.tasks.iter().map(|task| task.report.service).collect();
+        let with_tasks = views.services.iter().filter(|service| with_tasks.contains(&service.id));
+        self.known.extend(with_tasks.map(|service| (service.id, policy(views, &service.spec))));
 
         let mut services: BTreeMap<ServiceId, ServicePolicy> = BTreeMap::new();
         for TaskView { node, report, .. } in views.tasks.iter().filter(|task| !task.report.state.is_final()) {
@@ -107,7 +109,7 @@ mod tests {
         let own = views.members[0].id;
         let web = views.services[1].clone();
         let addresses = views.blocks[&own].host(7);
-        views.tasks.retain(|task| task.node == own && task.report.state == TaskState::Running);
+        views.tasks.to_mut().retain(|task| task.node == own && task.report.state == TaskState::Running);
         views.tasks[0].report.service = web.id;
         views.tasks[0].report.addresses = addresses;
         let vault = BTreeMap::from([("vault".to_owned(), Default::default())]);
@@ -133,7 +135,7 @@ mod tests {
         let mut views = crate::testing::views();
         let own = views.members[0].id;
         let theirs = views.blocks[&views.members[1].id].host(7);
-        for task in views.tasks.iter_mut().filter(|task| task.node == own) {
+        for task in views.tasks.to_mut().iter_mut().filter(|task| task.node == own) {
             task.report.addresses = theirs;
         }
 

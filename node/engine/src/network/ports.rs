@@ -39,7 +39,6 @@ use self::tcp::Connections;
 use super::backends::ServedPort;
 
 pub use self::finisher::{FINISHER, finisher_main};
-pub use super::backends::tasks_of;
 pub use super::labels::{check_labels, check_sessions};
 
 /// The listen backlog. This is the kernel's default limit (`somaxconn`).

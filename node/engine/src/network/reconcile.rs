@@ -2,14 +2,15 @@
 //!
 //! Each component compares the views with its own state, so it is safe to skip a view or to apply it twice.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
-use shoal_cluster::address::BLOCK_PREFIX_V4;
+use shoal_cluster::address::{Addresses, BLOCK_PREFIX_V4};
 use shoal_cluster::plan::routes::Routes;
-use shoal_cluster::{NodeId, Views};
+use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_dns::DnsServer;
 use shoal_mesh::transport::Transport;
 use shoal_overlay::{Overlay, Policy, SPARE_DNS_PORT, has_ipv6};
@@ -62,7 +63,9 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>, hostn
     let started = Instant::now();
     let mut load_balancer = LoadBalancer::new(started);
     let mut is_informed = false;
-    let mut trusted = Arc::clone(&views.borrow());
+    let mut previous = Arc::clone(&views.borrow());
+    let mut virtual_addresses = Arc::new(previous.virtual_addresses());
+    let mut records = names::Records::default();
     let mut applied: Option<(Routing, Instant)> = None;
     let mut in_force = targets.overlay.virtual_addresses();
     let mut silent = targets.overlay.silent_peers();
@@ -73,8 +76,11 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>, hostn
         let now = Instant::now();
 
         follow_members(&targets.transport, &targets.own, &current);
-        for node in distrusted(&trusted, &current, &targets) {
+        for node in distrusted(&previous, &current, &targets) {
             targets.transport.close(node);
+        }
+        if current.services != previous.services || current.blocks != previous.blocks {
+            virtual_addresses = Arc::new(current.virtual_addresses());
         }
         trusted = Arc::clone(&current);
         let addresses = current.members.iter().filter(|member| member.id != targets.own);
@@ -97,7 +103,7 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>, hostn
         let open = targets.ports.follow(&targets.own, &served, !has_rules);
 
         // Setting routes queues behind the links of starting and stopping tasks, so wait for it only if they differ.
-        let wanted = routing(&current);
+        let wanted = routing(&current, &virtual_addresses);
         if applied.as_ref().is_none_or(|(last, _)| *last != wanted) {
             let succeeded = apply(&targets, &wanted, &mut listening).await;
             applied = succeeded.then(|| (wanted, Instant::now()));
@@ -107,7 +113,7 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>, hostn
         // Until the views are complete, the rules left by the previous daemon are better than ours would be.
         let mut rules_are_late = false;
         if has_rules {
-            let mut virtual_services = load_balancer.follow(&reachable, &served, &open, now);
+            let mut virtual_services = load_balancer.follow(&reachable, &virtual_addresses, &served, &open, now);
             virtual_services.uses_spare_dns_port =
                 listening.iter().any(|at| at.is_ipv4() && at.port() == SPARE_DNS_PORT);
             targets.overlay.set_policy(Policy { virtual_services, ..policies.follow(&targets.own, &current) });
@@ -121,7 +127,9 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>, hostn
         let known = in_force.borrow_and_update().clone();
         // Like its rules, the previous daemon's records are better than those from incomplete views.
         if is_informed || !targets.has_cached_names || now >= started + REPORTS_WAIT_MAX {
-            names::apply(&targets.dns, &current, &reachable.names, &known, hostname_of);
+            let virtual_addresses = Arc::clone(&virtual_addresses);
+            let sources = names::Sources { views: Arc::clone(&current), virtual_addresses, in_force: known };
+            records.apply(&targets.dns, sources, &reachable.names, hostname_of);
             targets.dns.set_remote_containers(containers::remote_endpoints(&targets.own, &current));
         }
         targets.applied.send_replace((has_rules && !rules_are_late).then(|| Arc::clone(&current)));
@@ -198,10 +206,10 @@ struct Routing {
     in_use: Vec<Ipv4Net>,
 }
 
-fn routing(views: &Views) -> Routing {
+fn routing(views: &Views, virtual_addresses: &BTreeMap<ServiceId, Addresses>) -> Routing {
     // Include the blocks of nodes that are down, so that packets for their tasks are rejected on this host.
     let blocks = views.blocks.values().filter_map(|block| Ipv4Net::new(block.v4?, BLOCK_PREFIX_V4).ok());
-    let in_use = blocks.chain(views.virtual_addresses().into_values().filter_map(|one| Some(one.v4?.into())));
+    let in_use = blocks.chain(virtual_addresses.values().filter_map(|one| Some(one.v4?.into())));
     Routing { routes: views.routes.clone(), in_use: in_use.collect() }
 }
 

@@ -190,7 +190,8 @@ mod tests {
         assert_eq!(state(&views), Some(None), "all slots are running");
 
         let web = views.services[1].id;
-        let second = views.tasks.iter_mut().find(|task| task.report.service == web && task.report.slot == 2).unwrap();
+        let second =
+            views.tasks.to_mut().iter_mut().find(|task| task.report.service == web && task.report.slot == 2).unwrap();
         second.report.state = TaskState::Failed;
         assert_eq!(state(&views), Some(Some(DockerState::PAUSED)));
 

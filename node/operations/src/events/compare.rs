@@ -7,6 +7,7 @@ use std::sync::Arc;
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::object::Objects;
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
+use shoal_cluster::maps::changed_keys;
 use shoal_cluster::membership::member::{Member, MemberState};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
@@ -120,8 +121,13 @@ fn objects<T>(kind: Kind, before: &Objects<T>, after: &Objects<T>, events: &mut 
 }
 
 fn services(before: &Views, after: &Views, events: &mut Vec<Event>) {
-    let old: BTreeMap<_, _> = before.services.iter().map(|service| (service.id, service)).collect();
-    let new: BTreeMap<_, _> = after.services.iter().map(|service| (service.id, service)).collect();
+    let mut changed = after.services.changed(&before.services);
+    changed.extend(changed_keys(&before.rollouts, &after.rollouts));
+    let [old, new] = [before, after].map(|views| {
+        let services = views.services.iter().filter(|service| changed.contains(&service.id));
+        services.map(|service| (service.id, service)).collect::<BTreeMap<_, _>>()
+    });
+
     for (id, service) in &new {
         let mut attributes = named(&service.spec.name);
         let action = match old.get(id) {
@@ -358,7 +364,7 @@ mod tests {
     fn short_lived_container_gets_all_events() {
         let full = views();
         let mut none = full.clone();
-        none.tasks.clear();
+        none.tasks.to_mut().clear();
 
         // This node has one running and one failed task. Tasks on other nodes produce no events.
         let begun = actions(&none, &full);

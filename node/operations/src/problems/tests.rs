@@ -136,7 +136,7 @@ fn skipped_run_does_not_suggest_another_run() {
 #[test]
 fn update_whose_task_does_not_start_becomes_a_problem() {
     let mut views = with_verdict(Verdict::Progressing);
-    let task = views.tasks.last_mut().unwrap();
+    let task = views.tasks.to_mut().last_mut().unwrap();
     (task.reachable, task.desired) = (true, true);
     (task.report.state, task.report.since_ms) = (TaskState::Starting, NOW_MS);
 
@@ -147,7 +147,7 @@ fn update_whose_task_does_not_start_becomes_a_problem() {
 #[test]
 fn crash_loop_is_a_problem_until_a_task_is_stable() {
     let mut views = views();
-    let task = views.tasks.last_mut().unwrap();
+    let task = views.tasks.to_mut().last_mut().unwrap();
     (task.reachable, task.report.since_ms) = (true, NOW_MS);
     assert_eq!(kinds(&views, "web", NOW_MS), [""; 0]);
 
@@ -192,7 +192,7 @@ fn failing_rollback_does_not_suggest_another_rollback() {
     for (backward, is_suggested) in [(false, true), (true, false)] {
         let mut views = with_verdict(Verdict::Paused);
         views.services[1].rollout.as_mut().unwrap().backward = backward;
-        for task in &mut views.tasks {
+        for task in views.tasks.to_mut() {
             task.report.state = TaskState::Failed;
         }
 

@@ -383,7 +383,7 @@ fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
         .collect();
 
     let mut latest_ms: HashMap<(ServiceId, u32), u64> = HashMap::new();
-    for TaskView { report, .. } in &views.tasks {
+    for TaskView { report, .. } in views.tasks.iter() {
         let latest = latest_ms.entry((report.service, report.slot)).or_default();
         *latest = report.since_ms.max(*latest);
     }

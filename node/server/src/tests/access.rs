@@ -41,7 +41,7 @@ fn cluster(until_ms: Option<u64>) -> TestCluster {
         service.spec.task.command = vec![PASSWORD.to_owned()];
         service.spec.task.args.push(PASSWORD.to_owned());
     }
-    for task in &mut views.tasks {
+    for task in views.tasks.to_mut() {
         task.report.error = "cannot run <program>".to_owned();
     }
     TestCluster::with(views)

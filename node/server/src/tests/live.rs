@@ -49,7 +49,7 @@ async fn starting_task_allows_logs_exec_and_attach() {
 #[tokio::test]
 async fn followed_logs_wait_for_the_container() {
     let mut views = starting();
-    views.tasks.retain(|task| task.report.id == TASK);
+    views.tasks.to_mut().retain(|task| task.report.id == TASK);
     let mut cluster = TestCluster::with(views);
     let is_made = AtomicBool::new(false);
     cluster.handle.cluster.task_router = Arc::new(move |_: NodeId| -> Arc<dyn Tasks> {
@@ -85,7 +85,7 @@ async fn container_shows_the_revision_it_runs() {
 #[tokio::test]
 async fn running_task_protects_its_volume() {
     let mut without = views();
-    without.tasks.clear();
+    without.tasks.to_mut().clear();
     for (views, is_kept) in [(views(), true), (without, false)] {
         let cluster = TestCluster::with(views);
         let volume = json!({ "Name": VOLUME }).to_string();

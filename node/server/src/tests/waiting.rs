@@ -61,7 +61,7 @@ async fn pending_slot_explains_why_it_waits() {
     let mut task = full.tasks[1].clone();
     task.report.service = ServiceId([20; 16]);
     task.desired = false;
-    full.tasks.extend(std::iter::repeat_n(task, 252));
+    full.tasks.to_mut().extend(std::iter::repeat_n(task, 252));
 
     let why = "waits for an address: node node-a runs 253 tasks, which is the limit for one node";
     assert_eq!(pending_error(full).await, why);
@@ -89,7 +89,7 @@ async fn isolated_node_suggests_a_new_seed() {
 #[tokio::test]
 async fn task_errors_are_escaped() {
     let mut views = views();
-    for task in &mut views.tasks {
+    for task in views.tasks.to_mut() {
         task.report.error = "no user \x1b[2J\nFAKE".to_owned();
     }
 

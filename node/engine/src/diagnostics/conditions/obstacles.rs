@@ -123,7 +123,8 @@ impl Obstacles {
 
 /// Returns the newest task of a slot if it failed on this node. The views list each slot's tasks newest first.
 fn last_failure(views: &Views, own: NodeId, slot: (ServiceId, u32)) -> Option<&TaskReport> {
-    let first = views.tasks.partition_point(|task| (task.report.service, task.report.slot) < slot);
-    let task = views.tasks.get(first).filter(|task| (task.report.service, task.report.slot) == slot)?;
+    let tasks = views.tasks_of(&slot.0);
+    let first = tasks.partition_point(|task| task.report.slot < slot.1);
+    let task = tasks.get(first).filter(|task| task.report.slot == slot.1)?;
     (task.node == own && task.report.state == TaskState::Failed).then_some(&task.report)
 }

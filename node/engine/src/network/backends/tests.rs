@@ -1,5 +1,7 @@
 //! Checks the tasks and address families behind a published port.
 
+use std::sync::Arc;
+
 use shoal_cluster::TaskId;
 use shoal_cluster::intent::model::history::{Ended, Kept};
 use shoal_cluster::intent::model::service::network::Port as PortSpec;
@@ -41,7 +43,7 @@ pub(in crate::network) fn views() -> Views {
 }
 
 pub(in crate::network) fn remove_tasks(views: &mut Views) {
-    views.tasks.clear();
+    views.tasks.to_mut().clear();
     views.names.services.clear();
 }
 
@@ -52,12 +54,13 @@ pub(in crate::network) fn add_task(views: &mut Views, revision: u64, port: u16, 
     let addresses = views.blocks[&node].host(host);
     let service = &views.services[0];
 
-    let example = crate::testing::views().tasks.remove(0).report;
+    let example = crate::testing::views().tasks.to_mut().remove(0).report;
     let id = TaskId([host; 16]);
     let report = TaskReport { id, service: service.id, revision, addresses, state: TaskState::Running, ..example };
     views.names.services.entry(service.spec.name.folded().to_owned()).or_default().push(addresses);
-    views.listening.insert(id, [Listener { protocol: Protocol::Tcp, port, families }].into_iter().collect());
-    views.tasks.push(TaskView { node, report, reachable: true, desired: true });
+    Arc::make_mut(&mut views.listening)
+        .insert(id, [Listener { protocol: Protocol::Tcp, port, families }].into_iter().collect());
+    views.tasks.to_mut().push(TaskView { node, report, reachable: true, desired: true });
 }
 
 fn follow(tracker: &mut PortTracker, views: &Views, now: Instant) -> Option<ForwardedPort> {

@@ -189,7 +189,7 @@ mod tests {
             run_other_tasks().await;
             assert!(session.output.is_empty(), "the hold was acknowledged while a task was running");
 
-            self.views.send_modify(|views| Arc::make_mut(views).tasks.clear());
+            self.views.send_modify(|views| Arc::make_mut(views).tasks.to_mut().clear());
             assert!(matches!(session.output.recv().await, Some(SessionOutput::Stdout(_))));
             session
         }

@@ -83,7 +83,7 @@ async fn replace_moved_tags(node: &ContainerAccess, containers: &mut [Descriptio
 pub(super) async fn all(node: &ContainerAccess) -> Result<Vec<(Target, Description)>, ApiError> {
     let views = node.cluster.views();
     let mut containers = Vec::new();
-    for task in &views.tasks {
+    for task in views.tasks.iter() {
         if task.node != node.cluster.about.id || !was_started(node, task) {
             continue;
         }

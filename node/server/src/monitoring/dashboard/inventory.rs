@@ -13,7 +13,7 @@ pub(super) fn of(views: &Views) -> Inventory {
 
 fn images(views: &Views) -> Vec<Image> {
     let mut images: BTreeMap<&str, Image> = BTreeMap::new();
-    for (entry, nodes) in &views.images {
+    for (entry, nodes) in views.images.iter() {
         let name = entry.split('@').next().unwrap_or_default();
         images.entry(name).or_default().nodes.extend(nodes.iter().map(|node| node_name(views, node)));
     }
