@@ -21,6 +21,8 @@ const FRAGMENT: u8 = 0;
 pub(crate) const CLOSE_REQUEST: &[u8] = &[4];
 /// The size of the marker and the fragment number.
 const FRAGMENT_HEADER_BYTES: usize = 9;
+/// The loops let QUIC run once this many bytes wait for it, so that it copies them while they are in the CPU cache.
+pub(crate) const QUIC_TURN_BYTES: usize = 96 << 10;
 /// Buffers of at least this size are reused.
 const REUSED_BYTES_MIN: usize = 16 << 10;
 /// The number of buffers that are kept, which is about as many as a connection can queue.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use quinn::congestion::{Controller, ControllerFactory};
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
-use quinn::{Connection, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
+use quinn::{AckFrequencyConfig, Connection, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 
 use crate::tunnel::socket::{QuicSocket, Socket};
 
@@ -37,7 +37,10 @@ const SEND_BUFFER_BYTES: usize = 1 << 20;
 /// The datagram receive buffer per connection.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 /// The bytes in flight per connection. It is fixed because the inner connections do their own congestion control.
-const WINDOW_BYTES: u64 = 4 << 20;
+/// It allows 3 Gbit/s at a round trip of 80 ms. QUIC keeps no copy of a datagram that it has sent.
+const WINDOW_BYTES: u64 = 32 << 20;
+/// The peer may receive this many packets before it sends an acknowledgement. It still sends one after 25 ms.
+const UNACKNOWLEDGED_MAX: u32 = 256;
 /// The limit on concurrent handshakes. Beyond it, the oldest handshake is aborted.
 pub(crate) const HANDSHAKES_MAX: usize = 256;
 
@@ -178,11 +181,15 @@ fn transport(mtu: u16, probing: Probing) -> TransportConfig {
     discovery.upper_bound(mtu + OVERHEAD).minimum_change(probing.mtu_step).black_hole_cooldown(BLACK_HOLE_COOLDOWN);
     let idle = IdleTimeout::from(VarInt::from_u32(2 * probing.keep_alive.as_millis() as u32));
 
+    let mut acknowledgements = AckFrequencyConfig::default();
+    acknowledgements.ack_eliciting_threshold(VarInt::from_u32(UNACKNOWLEDGED_MAX));
+
     let mut config = TransportConfig::default();
     config
         .initial_mtu(DATAGRAM_BYTES_MIN)
         .min_mtu(DATAGRAM_BYTES_MIN)
         .mtu_discovery_config(Some(discovery))
+        .ack_frequency_config(Some(acknowledgements))
         .max_idle_timeout(Some(idle))
         .keep_alive_interval(Some(probing.keep_alive))
         .max_concurrent_bidi_streams(VarInt::from_u32(0))

@@ -99,6 +99,9 @@ impl Inbound {
             if count < asked {
                 return true;
             }
+            if self.shard.quic.waiting_bytes() >= datagrams::QUIC_TURN_BYTES {
+                break;
+            }
             asked = if meta[0].len + meta[1].len > MESSAGE_BYTES / 4 { LONG_MESSAGES } else { MESSAGES };
         }
         false

@@ -15,7 +15,7 @@ use crate::packet::forward::DropReason;
 use crate::packet::icmp::{self, IcmpError};
 use crate::packet::offload::{self, Offload};
 use crate::packet::{self, AddressPair};
-use crate::tunnel::datagrams::SendBuffers;
+use crate::tunnel::datagrams::{QUIC_TURN_BYTES, SendBuffers};
 use crate::tunnel::endpoint::MTU_MIN;
 use crate::tunnel::peers::Tunnel;
 
@@ -36,6 +36,8 @@ pub(super) struct Outbound {
     senders: Senders,
     backlog: Backlog,
     buffers: SendBuffers,
+    /// The bytes that this turn has passed to QUIC.
+    quic_bytes: usize,
     /// The start of the current rate limit interval, and the number of ICMP errors in it.
     errors: (Instant, u32),
 }
@@ -47,6 +49,7 @@ impl Outbound {
             senders,
             backlog: Backlog::default(),
             buffers: SendBuffers::default(),
+            quic_bytes: 0,
             errors: (Instant::now(), 0),
         }
     }
@@ -114,8 +117,9 @@ impl Outbound {
     fn turn(&mut self, buffer: &mut [u8]) -> io::Result<()> {
         let mut packets = 0;
         let mut bytes = 0;
+        self.quic_bytes = 0;
 
-        while packets < TURN_PACKETS && bytes < TURN_BYTES {
+        while packets < TURN_PACKETS && bytes < TURN_BYTES && self.quic_bytes < QUIC_TURN_BYTES {
             let (offload, packet) = self.shard.tun.read(buffer)?;
             if let Err(why) = self.packet(offload, packet) {
                 self.shard.counters.dropped(why);
@@ -183,6 +187,8 @@ impl Outbound {
                 self.refuse(packet, addresses, IcmpError::PacketTooBig { mtu: MTU_MIN.max(fits as u16) });
             }
             return Err(why);
+        } else {
+            self.quic_bytes += packet.len();
         }
 
         self.shard.peers.expect_answer(tunnel);

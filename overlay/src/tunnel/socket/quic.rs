@@ -28,8 +28,6 @@ const WAITING_BYTES_MAX: usize = 4 << 20;
 const TRANSMIT_SEGMENTS: usize = 10;
 /// Makes each of quinn's receive buffers large enough for a message of 64 KiB.
 const RECEIVE_SEGMENTS: usize = (1usize << 16).div_ceil((MTU_MAX + OVERHEAD) as usize);
-/// The number of buffers that one call fills. quinn's other buffers are never touched, so they use no memory.
-const RECEIVE_BUFFERS: usize = 4;
 
 /// Passes received datagrams to QUIC.
 #[derive(Clone, Default)]
@@ -43,6 +41,10 @@ struct Received {
 }
 
 impl ForQuic {
+    pub(crate) fn waiting_bytes(&self) -> usize {
+        self.0.lock().bytes
+    }
+
     /// Queues one or more datagrams of `meta.stride` bytes each. The last may be shorter.
     pub(crate) fn push(&self, meta: &RecvMeta, datagrams: &[u8]) -> Result<(), DropReason> {
         let mut received = self.0.lock();
@@ -134,23 +136,17 @@ impl AsyncUdpSocket for QuicSocket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let mut received = self.received.0.lock();
-        let mut count = 0;
-
-        for (buffer, meta) in buffers.iter_mut().zip(meta).take(RECEIVE_BUFFERS) {
-            let Some((from, datagrams)) = received.messages.pop_front() else { break };
-            received.bytes -= datagrams.len();
-
-            let len = datagrams.len().min(buffer.len());
-            buffer[..len].copy_from_slice(&datagrams[..len]);
-            *meta = RecvMeta { len, stride: from.stride.max(1), ..from };
-            count += 1;
-        }
-
-        if count == 0 {
+        let Some((from, datagrams)) = received.messages.pop_front() else {
             received.reader = Some(context.waker().clone());
             return Poll::Pending;
-        }
-        Poll::Ready(Ok(count))
+        };
+        received.bytes -= datagrams.len();
+
+        // The first buffer stays in the CPU cache, and the others use no memory because they are never touched.
+        let len = datagrams.len().min(buffers[0].len());
+        buffers[0][..len].copy_from_slice(&datagrams[..len]);
+        meta[0] = RecvMeta { len, stride: from.stride.max(1), ..from };
+        Poll::Ready(Ok(1))
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
