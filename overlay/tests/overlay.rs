@@ -395,6 +395,35 @@ fn close_request_is_obeyed_and_sent_before_a_restart() {
 
 #[test]
 #[ignore = "needs root"]
+fn replaced_connection_delivers_its_last_packets() {
+    let mut pair = Pair::new();
+    pair.stop(1);
+    let from = block(1).host(2).v4.unwrap();
+    let to = block(0).node().v4.unwrap();
+    let server = pair.hosts[0].run(move || UdpSocket::bind((to, 7)).unwrap());
+    server.set_nonblocking(true).unwrap();
+
+    // On a busy machine, the old connection can be closed before the packet is sent.
+    wait_until("a packet arrives through the replaced connection", || {
+        let tls = pair.tls[1].clone();
+        pair.hosts[0].run(move || {
+            block_on(async move {
+                let old = dial_own_host(tls.clone()).await;
+                exchange_hellos(&old).await;
+                let new = dial_own_host(tls).await;
+                exchange_hellos(&new).await;
+
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                let _ = old.send_datagram(udp(from, to, 7, b"late").into());
+                tokio::time::timeout(support::DEADLINE, old.closed()).await.unwrap();
+            });
+        });
+        server.recv(&mut [0; 4]).is_ok()
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn drops_spoofed_packets_from_a_peer() {
     let ca = Ca::new();
     let liar = ca.issue(node(1));

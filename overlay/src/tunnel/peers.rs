@@ -42,6 +42,8 @@ use crate::{Framing, Identify, MeshConfig};
 
 /// Two connections count as dialled at the same time if they are established within this time.
 const SIMULTANEOUS: Duration = Duration::from_millis(900);
+/// A replaced connection stays open for this time plus a round trip.
+const RETIRE_AFTER: Duration = Duration::from_millis(250);
 /// A direct path is flapping if it is replaced within this time after a search has found it.
 const FLAPPING: Duration = Duration::from_secs(5);
 /// The longest additional pause between two ticks while no tunnel needs them.
@@ -141,6 +143,19 @@ impl Tunnel {
             return self.relay.is_none();
         }
         replaces(self.origin, old.origin)
+    }
+
+    /// Closes a replaced tunnel once its QUIC datagrams have arrived, because a closed connection discards them.
+    fn retire(&self) {
+        if self.channel.is_some() {
+            return Close::Replaced.close(&self.connection);
+        }
+
+        let connection = self.connection.clone();
+        tokio::spawn(async move {
+            sleep(RETIRE_AFTER + connection.rtt()).await;
+            Close::Replaced.close(&connection);
+        });
     }
 
     fn tick(&self, probes: &mut Batch) {
@@ -353,7 +368,7 @@ impl Peers {
                 Close::Duplicate.close(&new.connection);
                 return;
             }
-            Close::Replaced.close(&old.connection);
+            old.retire();
         }
 
         let connection = new.connection.clone();
