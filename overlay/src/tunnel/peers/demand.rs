@@ -11,6 +11,7 @@ use bytes::Bytes;
 use shoal_cluster::id::NodeId;
 use shoal_cluster::membership::host_check::CHECKERS;
 
+use super::search::Need;
 use super::{Peer, Peers, State};
 use crate::tunnel::budget::Budget;
 use crate::tunnel::endpoint::Close;
@@ -32,6 +33,8 @@ pub(super) struct Demand {
     is_kept: bool,
     /// Whether there was a packet for the peer since it was last idle.
     has_traffic: bool,
+    /// The nodes that the search for a missing or broken path asks to relay.
+    relays: BTreeSet<NodeId>,
     notices: Budget,
 }
 
@@ -72,7 +75,13 @@ impl Peers {
     pub(super) fn update_demand(&self, state: &mut State) {
         let mesh = self.identity.mesh;
         let mut kept = neighbours(&state.peers, &self.identity.node, CHECKERS.min(mesh.full_mesh_limit / 2));
-        kept.extend(state.peers.values().filter_map(|peer| peer.path.relay));
+        for peer in state.peers.values_mut() {
+            if !peer.need().is_some_and(Need::is_outage) {
+                peer.demand.relays.clear();
+            }
+            kept.extend(&peer.demand.relays);
+            kept.extend(peer.path.relay);
+        }
 
         let mut keeps_all = self.is_small_cluster(state);
         for (id, hints) in self.monitor.hints.lock().iter() {
@@ -114,7 +123,7 @@ impl Peers {
         }
     }
 
-    /// Opens tunnels to some ring neighbours of an unreachable peer, and returns them. In a large cluster, they may be
+    /// Requests tunnels to some ring neighbours of an unreachable peer, and returns them. In a large cluster, they may be
     /// the only nodes that have a tunnel to it.
     pub(super) fn require_relays(&self, id: &NodeId) -> BTreeSet<NodeId> {
         let mut state = self.state();
@@ -125,10 +134,8 @@ impl Peers {
         }
 
         let relays = neighbours(&state.peers, id, RELAYS_PER_SIDE);
-        for relay in &relays {
-            if let Some(peer) = state.peers.get_mut(relay) {
-                self.require(*relay, peer);
-            }
+        if let Some(peer) = state.peers.get_mut(id) {
+            peer.demand.relays.clone_from(&relays);
         }
         relays
     }
