@@ -106,6 +106,7 @@ const CORE_LAYERS: [(&str, &[&str]); 5] = [
             "id",
             "intent",
             "limits",
+            "maps",
             "membership",
             "mutation",
             "name",
