@@ -82,7 +82,7 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>, hostn
         if current.services != previous.services || current.blocks != previous.blocks {
             virtual_addresses = Arc::new(current.virtual_addresses());
         }
-        trusted = Arc::clone(&current);
+        previous = Arc::clone(&current);
         let addresses = current.members.iter().filter(|member| member.id != targets.own);
         targets.transport.set_addresses(addresses.map(|member| (member.id, vec![member.meta.gossip])).collect());
 
