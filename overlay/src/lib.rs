@@ -230,7 +230,10 @@ impl Overlay {
     /// Sends test packets through the host's firewalls, and returns a warning for each kind of traffic that they drop.
     /// `containers` has the process of one container on each local network. This call blocks.
     pub fn test_firewalls(&self, containers: Vec<i32>) -> Vec<String> {
-        self.firewall.own().map(|own| self.prober.run(own, containers)).unwrap_or_default()
+        match self.firewall.wait_for_own() {
+            Some(own) => self.prober.run(own, containers),
+            None => vec!["cannot test the firewall of this host while the node is starting: try again".to_owned()],
+        }
     }
 
     /// Returns the peers whose tunnel and kernel have both stopped answering, or to which there is no path.

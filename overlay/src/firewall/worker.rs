@@ -30,6 +30,8 @@ use crate::warnings::Warnings;
 
 /// How often the thread checks that the tables exist, and tries again to create tables that were rejected.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// How long a test of the firewall waits for a starting node.
+const FIRST_POLICY_WAIT: Duration = Duration::from_secs(8);
 const ISOLATION_FAMILIES: &[libc::c_int] = &[libc::NFPROTO_INET];
 const BALANCING_FAMILIES: &[libc::c_int] = &[libc::NFPROTO_IPV4, libc::NFPROTO_IPV6];
 
@@ -158,8 +160,13 @@ impl Firewall {
         wanted.closed().await;
     }
 
-    /// Returns the node's block, or `None` until a policy has been applied.
-    pub(crate) fn own(&self) -> Option<Block> {
+    /// Returns the node's block, or `None` if no policy is applied soon. This call blocks.
+    pub(crate) fn wait_for_own(&self) -> Option<Block> {
+        // A restarted daemon keeps the old rules until it has the reports of its peers.
+        let deadline = Instant::now() + FIRST_POLICY_WAIT;
+        while self.applied.borrow().policy.is_none() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(100));
+        }
         self.applied.borrow().policy.as_ref().map(|policy| policy.own)
     }
 

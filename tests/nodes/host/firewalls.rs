@@ -9,8 +9,11 @@ use crate::support::harness::{Test, named_by_function};
 use crate::support::hosts::Host;
 use crate::support::{PROGRAM, require_tool, text, tool, until};
 
-pub(super) const TESTS: &[(&str, Test<Site>)] =
-    named_by_function![doctor_tests_each_path_without_traffic, doctor_fixes_ufw_and_firewalld];
+pub(super) const TESTS: &[(&str, Test<Site>)] = named_by_function![
+    doctor_tests_a_starting_node,
+    doctor_tests_each_path_without_traffic,
+    doctor_fixes_ufw_and_firewalld
+];
 
 const WITH_FIREWALL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/support/with-firewall");
 
@@ -37,6 +40,20 @@ fn findings(host: &Host) -> Result<String> {
     let output = host.node.command("doctor")?;
     ensure!(output.status.code() == Some(1), "{}", text(&output));
     Ok(text(&output))
+}
+
+fn doctor_tests_a_starting_node(site: &mut Site) -> Result<()> {
+    let host = &mut site.nodes.hosts[0];
+    host.end()?;
+    host.shell("nft 'table inet mine { chain one { type filter hook input priority 0; udp dport 53 drop; }; }'")?;
+    host.up(&[])?;
+    let printed = findings(host);
+
+    host.shell("nft delete table inet mine")?;
+    until("no problem is reported", || host.ok("doctor"))?;
+    let printed = printed?;
+    ensure!(printed.contains("drops DNS queries from tasks") || printed.contains("the node is starting"), "{printed}");
+    Ok(())
 }
 
 fn doctor_tests_each_path_without_traffic(site: &mut Site) -> Result<()> {
