@@ -123,8 +123,8 @@ impl Peers {
         }
     }
 
-    /// Requests tunnels to some ring neighbours of an unreachable peer, and returns them. In a large cluster, they may be
-    /// the only nodes that have a tunnel to it.
+    /// Requests tunnels to some ring neighbours of an unreachable peer, and returns them. In a large cluster, they
+    /// may be the only nodes that have a tunnel to it.
     pub(super) fn require_relays(&self, id: &NodeId) -> BTreeSet<NodeId> {
         let mut state = self.state();
         // If relays got relays too, a node without UDP would dial its way around the whole ring.
