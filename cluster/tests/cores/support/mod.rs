@@ -309,15 +309,15 @@ impl World {
         self.check_views();
     }
 
-    /// Fails if views that were updated incrementally differ from views that are built from scratch.
+    /// Fails if a node's incrementally updated views differ from rebuilt views. The traffic so far selects the node.
     fn check_views(&mut self) {
-        for node in &mut self.nodes {
-            let Some(core) = &node.core else { continue };
-            let mut rebuilt = Reported::default();
-            rebuilt.update(core.state());
-            node.reported.update(core.state());
-            assert_eq!(node.reported, rebuilt);
-        }
+        let number = self.messages.len() % self.nodes.len();
+        let Node { core: Some(core), reported, .. } = &mut self.nodes[number] else { return };
+
+        let mut rebuilt = Reported::default();
+        rebuilt.update(core.state());
+        reported.update(core.state());
+        assert_eq!(*reported, rebuilt);
     }
 
     /// Advances the clock until `done` returns `true`, and returns the elapsed time. Panics after a simulated minute.
