@@ -225,7 +225,7 @@ impl Placement {
         Self::default().recompute(inputs)
     }
 
-    /// Like [`Placement::of`], but reuses the node hashes of this placement.
+    /// Like [`Placement::of`], but reuses the hashes and the ring of this placement.
     fn recompute(&self, mut inputs: Inputs) -> Self {
         inputs.sort();
         inputs.nodes.truncate(NODES_MAX);
@@ -233,9 +233,9 @@ impl Placement {
             Arc::make_mut(&mut inputs.services).truncate(SERVICES_MAX);
         }
 
-        let (topology, branches) = Topology::new(&inputs.nodes, &inputs.services, &self.topology.nodes);
+        let (topology, branches) = Topology::new(&inputs.nodes, &inputs.services, &self.topology);
         let mut placement = Self { inputs: Arc::new(inputs), topology, ..Self::default() };
-        placement.index_services(&branches);
+        placement.index_services(&branches, self);
         placement.rooms = placement.topology.nodes.iter().map(|node| placement.inputs.room(node.capacity)).collect();
         placement.hold_bound();
         placement.hold_pinned();
@@ -267,7 +267,7 @@ impl Placement {
     }
 
     /// Gives each service its range of slot indices and its tier. `branches` holds the root branch of each service.
-    fn index_services(&mut self, branches: &[usize]) {
+    fn index_services(&mut self, branches: &[usize], before: &Self) {
         self.limits.small = limits::small(&self.topology);
         let class_of = |service: &ServiceInput| limits::class(service.reserved.size(), self.limits.small);
         let service_classes: Vec<u8> = self.inputs.services.iter().map(class_of).collect();
@@ -283,9 +283,10 @@ impl Placement {
             let slots_max = (self.inputs.nodes.len() * TASKS_PER_NODE_MAX).min(SLOTS_MAX - slot_count);
             let replicas = if input.global { 0 } else { (input.replicas as usize).min(slots_max) as u32 };
 
+            let known_seed = before.service_index(&input.id).map(|index| before.services[index].seed);
             let mut service = Service {
                 id: input.id,
-                seed: hash::rank64("placement-service", &[&input.id.0]),
+                seed: known_seed.unwrap_or_else(|| hash::rank64("placement-service", &[&input.id.0])),
                 first: slot_count as u32,
                 replicas,
                 global: input.global,

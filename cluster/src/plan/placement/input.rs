@@ -301,7 +301,7 @@ impl Inputs {
     pub(crate) fn sort(&mut self) {
         self.nodes.sort_by_key(|node| node.id);
         if !self.services.is_sorted_by_key(|service| service.id) {
-            Arc::make_mut(&mut self.services).sort_by_key(|service| service.id);
+            Arc::make_mut(&mut self.services).sort_by_cached_key(|service| service.id);
         }
     }
 }

@@ -109,23 +109,32 @@ struct PoolKey {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Topology {
     pub(super) nodes: Vec<Node>,
-    ring: Ring,
+    ring: Arc<Ring>,
+    /// The argument of [`Ring::new`] for `ring`.
+    on_ring: Vec<(u16, u64, u32)>,
     pub(super) pools: Vec<Pool>,
     pub(super) branches: Vec<Branch>,
     pub(super) total: Total,
 }
 
 impl Topology {
-    /// Builds the topology and returns it with the root branch of each service. Node hashes are reused from `before`.
-    pub(super) fn new(inputs: &[Arc<NodeInput>], services: &[ServiceInput], before: &[Node]) -> (Self, Vec<usize>) {
-        let nodes: Vec<Node> = inputs.iter().map(|node| Node::new(node, before)).collect();
+    /// Builds the topology and returns it with the root branch of each service. Node hashes and an unchanged
+    /// ring are reused from `before`.
+    pub(super) fn new(inputs: &[Arc<NodeInput>], services: &[ServiceInput], before: &Self) -> (Self, Vec<usize>) {
+        let nodes: Vec<Node> = inputs.iter().map(|node| Node::new(node, &before.nodes)).collect();
         let open = nodes.iter().enumerate().filter(|(_, node)| node.open);
-        let ring = Ring::new(open.map(|(index, node)| (index as u16, node.hash, node.points)));
+        let on_ring: Vec<_> = open.map(|(index, node)| (index as u16, node.hash, node.points)).collect();
+        let ring = if on_ring == before.on_ring {
+            Arc::clone(&before.ring)
+        } else {
+            Arc::new(Ring::new(on_ring.iter().copied()))
+        };
+
         let mut total = Total::default();
         for node in nodes.iter().filter(|node| node.open) {
             total.add(&node.capacity);
         }
-        let mut topology = Self { nodes, ring, pools: Vec::new(), branches: Vec::new(), total };
+        let mut topology = Self { nodes, ring, on_ring, pools: Vec::new(), branches: Vec::new(), total };
 
         let least = topology.least_capacity();
         let mut pools: BTreeMap<PoolKey, usize> = BTreeMap::new();
