@@ -37,6 +37,8 @@ pub(crate) const RECORD: &str = "/run/shoal-demo";
 
 /// The program under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_shoal");
+/// With the default, nodes would stop prefetching and remove images if the test machine's disk is rather full.
+const IMAGE_HIGH_WATER: &str = "100";
 
 /// The value of `--rebalance-delay` in tests. Releases without that option ignore its environment variable.
 pub(crate) const REBALANCE_DELAY: &str = "1s";
@@ -183,7 +185,7 @@ impl Node {
             .arg("--data-dir")
             .arg(self.directory.join("data"));
 
-        command.env("SHOAL_REBALANCE_DELAY", REBALANCE_DELAY);
+        command.env("SHOAL_REBALANCE_DELAY", REBALANCE_DELAY).env("SHOAL_IMAGE_HIGH_WATER", IMAGE_HIGH_WATER);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let mut child = inside(&self.namespace, move || command.spawn())??;
         thread::spawn(move || child.wait());

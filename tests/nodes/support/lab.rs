@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use shoal_cli::image_builder::{BuildConfig, build_from_executable};
 
 use super::hosts::Hosts;
-use super::{Node, PROGRAM, inside, signal, text, until};
+use super::{IMAGE_HIGH_WATER, Node, PROGRAM, inside, signal, text, until};
 
 /// A running cluster, which is removed when it is dropped.
 pub(crate) struct Lab {
@@ -22,6 +22,9 @@ impl Lab {
     /// Creates the cluster, with three replicas of the service `web` from the image `whoami:latest`.
     pub(crate) fn start() -> Result<Self> {
         let mut hosts = Hosts::create(Path::new(PROGRAM))?;
+        for host in &mut hosts.hosts {
+            host.environment.push(("SHOAL_IMAGE_HIGH_WATER", IMAGE_HIGH_WATER));
+        }
         hosts.create_cluster()?;
 
         // Every node copies, hashes and unpacks the image, and a third of an unoptimised program is symbols.
