@@ -104,8 +104,12 @@ fn objects<T>(kind: Kind, before: &Objects<T>, after: &Objects<T>, events: &mut 
         objects.values().map(|object| (object.id.to_string(), (object.index, named(&object.name)))).collect()
     };
     let mut old = by_id(before);
-
     let new = by_id(after);
+
+    // Removals come first, because a new object may have the name of a removed object.
+    for (id, (_, attributes)) in old.iter().filter(|(id, _)| !new.contains_key(*id)) {
+        events.push(Event::new(kind, "remove", id.clone(), attributes.clone()));
+    }
     for (id, (version, attributes)) in new {
         let action = match old.remove(&id) {
             None => "create",
@@ -113,10 +117,6 @@ fn objects<T>(kind: Kind, before: &Objects<T>, after: &Objects<T>, events: &mut 
             Some(_) => continue,
         };
         events.push(Event::new(kind, action, id, attributes));
-    }
-
-    for (id, (_, attributes)) in old {
-        events.push(Event::new(kind, "remove", id, attributes));
     }
 }
 
@@ -128,6 +128,9 @@ fn services(before: &Views, after: &Views, events: &mut Vec<Event>) {
         services.map(|service| (service.id, service)).collect::<BTreeMap<_, _>>()
     });
 
+    for (id, service) in old.iter().filter(|(id, _)| !new.contains_key(id)) {
+        events.push(Event::new(Kind::Service, "remove", id.to_string(), named(&service.spec.name)));
+    }
     for (id, service) in &new {
         let mut attributes = named(&service.spec.name);
         let action = match old.get(id) {
@@ -146,10 +149,6 @@ fn services(before: &Views, after: &Views, events: &mut Vec<Event>) {
         };
 
         events.push(Event::new(Kind::Service, action, id.to_string(), attributes));
-    }
-
-    for (id, service) in old.iter().filter(|(id, _)| !new.contains_key(id)) {
-        events.push(Event::new(Kind::Service, "remove", id.to_string(), named(&service.spec.name)));
     }
 }
 
@@ -323,6 +322,15 @@ mod tests {
 
         later.rollouts.insert(id, RolloutView { verdict: Verdict::Completed, ruled_ms: Some(2), ..view });
         assert_eq!(describe(&after, &later), "name=web updatestate.new=completed updatestate.old=updating");
+    }
+
+    #[test]
+    fn service_is_removed_before_its_name_is_used_again() {
+        let before = views();
+        let mut after = before.clone();
+        after.services[1].id = shoal_cluster::ServiceId([0xee; 16]);
+
+        assert_eq!(actions(&before, &after), [pair("service", "remove"), pair("service", "create")]);
     }
 
     #[test]
