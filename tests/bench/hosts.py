@@ -134,9 +134,9 @@ class Hosts(list[str]):
 
     def tasks(self) -> tuple[str, str]:
         """Runs a task on each of two nodes, and returns their network namespaces."""
-        sh(f"{ROOT}/tests/bench/tiny-image {self.directory}/tiny.tar tiny:1")
+        sh(f"{ROOT}/tests/bench/tiny-image {self.directory}/tiny.tar 127.0.0.1:9/tiny:1")
         self.shoal(f"image load {self.directory}/tiny.tar")
-        self.shoal("service create --name idle --mode global --update-monitor 1ms tiny:1")
+        self.shoal("service create --name idle --mode global --update-monitor 1ms 127.0.0.1:9/tiny:1")
 
         def of(number: int) -> str:
             task = self.shoal(f"node ps -q n{number}").split()[0]
