@@ -30,7 +30,6 @@ const ALONE: &[(&str, Alone)] = named_by_function![
     lone_days::interrupted_stop_is_not_a_failure,
     lone_days::killed_shim_gets_task_replaced,
     lone_days::tasks_run_again_after_reboot,
-    lone_days::task_error_hides_the_program_from_other_roles,
     lone_days::stop_during_task_start_cleans_up,
     lone_days::leave_deletes_cluster_state,
     lone_days::upgraded_daemon_keeps_tasks,

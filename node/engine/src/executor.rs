@@ -16,7 +16,6 @@ pub(crate) mod one_off;
 mod options;
 mod plugins;
 mod prepare;
-pub mod program;
 pub mod render;
 mod retry;
 pub mod settings;
@@ -325,9 +324,7 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
                 orders.push((order, None));
             }
             (ContainerState::Exited(exit), Some(order)) => {
-                let mut outcome = history::outcome(executor, &container, exit);
-                outcome.error = program::hide(&outcome.error, &order.spec);
-                finished.push((order, outcome));
+                finished.push((order, history::outcome(executor, &container, exit)));
             }
             _ => discard(executor, container.id),
         }
@@ -502,10 +499,7 @@ async fn create_and_start(executor: &Executor, order: &mut TaskOrder) -> Result<
     spec.labels.insert(ORDER_LABEL.to_owned(), label);
 
     debug!(mounts = spec.mounts.len(), "the volumes, secrets and configs are ready");
-    let failed = |error: StartError| {
-        let message = program::hide(&chain(&error), &order.spec);
-        (Some(error.exit_code()), message + &platform_hint(&error, &image.config))
-    };
+    let failed = |error: StartError| (Some(error.exit_code()), chain(&error) + &platform_hint(&error, &image.config));
     // A task must not start writing to a volume while a snapshot of the volume is taken.
     let _starting = executor.volumes.gates.enter(&executor.volumes.written_by(&spec.mounts)).await;
     let created = executor.runtime.create(&spec).await.map_err(failed)?;

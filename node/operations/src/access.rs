@@ -44,12 +44,7 @@ impl Permissions {
     ///
     /// The daemon's own tasks may do everything. A handler must therefore call this before it spawns a task.
     pub fn current() -> Self {
-        Self::of_request().unwrap_or(Self::Admin)
-    }
-
-    /// Returns `None` in the daemon's own tasks, whose results may be shown to any role.
-    pub fn of_request() -> Option<Self> {
-        PERMISSIONS.try_with(Self::clone).ok()
+        PERMISSIONS.try_with(Self::clone).unwrap_or(Self::Admin)
     }
 
     /// Runs `work` with these permissions.

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
 use std::path::Path;
-use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,7 +12,7 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 
 use crate::support::lone::Lone;
-use crate::support::{PROGRAM, signal, text, tools, until};
+use crate::support::{PROGRAM, signal, tools, until};
 
 /// The number of points in a container's lifecycle at which the daemon is killed, and the time between them.
 const STAGES: u32 = 24;
@@ -131,21 +130,6 @@ pub(crate) fn tasks_run_again_after_reboot() -> Result<()> {
     node.ok("service rm web")?;
     node.settle(0)?;
     Ok(())
-}
-
-pub(crate) fn task_error_hides_the_program_from_other_roles() -> Result<()> {
-    let node = Lone::start()?;
-    node.ok("service create --detach --name web --restart-condition none --entrypoint /confidential tiny:1")?;
-    until("only the administrator sees the program", || {
-        let full = node.ok("service ps --no-trunc web")?;
-        ensure!(full.contains("/confidential"), "{full}");
-
-        let mut command = Command::new(PROGRAM);
-        command.arg("--socket").arg(node.path("shoal.sock.read/api")).args(["service", "ps", "--no-trunc", "web"]);
-        let restricted = text(&command.output()?);
-        ensure!(restricted.contains("<program>") && !restricted.contains("confidential"), "{restricted}");
-        Ok(())
-    })
 }
 
 /// A daemon that is stopped while it creates containers leaves no container behind.

@@ -53,7 +53,6 @@ impl Description {
         config.entrypoint = None;
         config.cmd = None;
         config.healthcheck = None;
-        self.state.error.clear();
         host.log_config = Default::default();
         for mount in host.mounts.iter_mut().flatten() {
             mount.volume_options = None;

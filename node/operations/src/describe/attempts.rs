@@ -37,7 +37,7 @@ pub fn words(views: &Views, service: &Service, slot: u32, now_ms: u64) -> Option
 /// Returns the error of a slot's last task.
 pub fn last_error(views: &Views, slot: (ServiceId, u32)) -> Option<String> {
     let last = last_of(views, slot, views.attempts.get(&slot)?)?;
-    Some(super::tasks::reported_error(views, last)).filter(|error| !error.is_empty())
+    Some(last.error.clone()).filter(|error| !error.is_empty())
 }
 
 /// Returns the Docker state of a slot whose tasks have all exited.

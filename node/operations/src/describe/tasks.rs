@@ -4,15 +4,13 @@ use std::collections::BTreeMap;
 
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::{Mode, Service, TaskSpec};
-use shoal_cluster::reports::task::{TaskReport, TaskState};
+use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_engine::container::description::event_attributes;
-use shoal_engine::executor::program;
 use shoal_engine::executor::settings::SwarmLabels;
 
 use super::jobs;
 use super::names::{container_name, image_text, service_of};
-use crate::access::{Permissions, stack_of};
 
 /// Returns a service's slot numbers. For a global service, each slot stands for a node.
 pub fn numbers(views: &Views, service: &Service) -> Vec<u32> {
@@ -34,27 +32,15 @@ pub fn spec_of(service: &Service, revision: u64) -> Option<&TaskSpec> {
 }
 
 /// Returns the reason why a task has failed or is lost.
-pub fn error_of(views: &Views, task: &TaskView) -> Option<String> {
+pub fn error_of(task: &TaskView) -> Option<String> {
     let report = &task.report;
     match (report.error.as_str(), report.exit_code) {
         _ if !task.reachable && !report.state.is_final() => Some("its node is down".to_owned()),
         ("", Some(code)) if report.state == TaskState::Failed => Some(format!("task: non-zero exit ({code})")),
         ("", _) => None,
         // The error can quote an image, and the Docker CLI prints it as it is.
-        _ => Some(shoal_api::escape::line(&reported_error(views, report))),
+        (error, _) => Some(shoal_api::escape::line(error)),
     }
-}
-
-/// Returns the error in a report. It names the task's program only for a caller who may see the service's command.
-pub(super) fn reported_error(views: &Views, report: &TaskReport) -> String {
-    if let Some(permissions) = Permissions::of_request()
-        && let Some(service) = views.services.iter().find(|service| service.id == report.service)
-        && permissions.manages(stack_of(&service.spec.labels))
-        && let Some(spec) = spec_of(service, report.revision)
-    {
-        return program::reveal(&report.error, spec);
-    }
-    report.error.clone()
 }
 
 /// Returns the spec that a task runs, which can be older than the service's spec. `None` if it left the history.

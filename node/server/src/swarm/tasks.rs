@@ -354,7 +354,7 @@ fn status(views: &Views, task: &TaskView, service: Option<&Service>) -> TaskStat
     };
 
     let last = attempts::end_of(views, report);
-    let error = error_of(views, task).into_iter().chain(last).reduce(|error, last| format!("{error}; {last}"));
+    let error = error_of(task).into_iter().chain(last).reduce(|error, last| format!("{error}; {last}"));
     let started = report.state >= TaskState::Running;
 
     TaskStatus {

@@ -38,11 +38,7 @@ fn cluster(until_ms: Option<u64>) -> TestCluster {
     views.monitoring.grants = grants.into_iter().collect();
     for service in views.services.iter_mut() {
         service.spec.task.env.push(format!("PASSWORD={PASSWORD}"));
-        service.spec.task.command = vec![PASSWORD.to_owned()];
         service.spec.task.args.push(PASSWORD.to_owned());
-    }
-    for task in views.tasks.to_mut() {
-        task.report.error = "cannot run <program>".to_owned();
     }
     TestCluster::with(views)
 }
@@ -117,7 +113,6 @@ async fn only_administrators_see_passwords_and_tokens() {
             }
         }
         assert_eq!([seen.contains(PASSWORD), seen.contains(&token)], [role == AccessRole::Admin; 2], "{role:?}");
-        assert_eq!(seen.contains(&format!("cannot run {PASSWORD}")), role == AccessRole::Admin, "{role:?}");
     }
 }
 
