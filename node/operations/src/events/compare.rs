@@ -265,7 +265,7 @@ mod tests {
         after.services[0].index += 1;
         let gone = after.services[1].clone();
         after.services.retain(|service| service.id != gone.id);
-        assert_eq!(actions(&before, &after), [pair("service", "update"), pair("service", "remove")]);
+        assert_eq!(actions(&before, &after), [pair("service", "remove"), pair("service", "update")]);
         assert_eq!(actions(&after, &before)[1], pair("service", "create"));
         assert_eq!(gone.spec.name.to_string(), "web");
 
