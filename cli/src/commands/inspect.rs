@@ -81,6 +81,8 @@ async fn find(name: &str, kind: Option<Kind>, client: &Client) -> anyhow::Result
             // The node accepts the name of a service for any of the service's containers.
             Ok(object) if kind == Kind::Container && service_of(&object) == Some(name) => {}
             Ok(object) => return Ok(object),
+            // Images need no manager, so the node itself is unavailable, and the object may well exist.
+            Err(error) if kind == Kind::Image && error.is_status(503) => return Err(error.into()),
             Err(error) if NO_MATCH_STATUSES.iter().any(|status| error.is_status(*status)) => {}
             Err(error) => return Err(error.into()),
         }

@@ -123,8 +123,10 @@ fn containers_keep_the_overlay_for_their_whole_grace_period(hosts: &mut Hosts) -
     ensure!(manager.extension()? > Duration::from_secs(3600));
     wait_for_file(&notes.join("task.signalled"))?;
     wait_for_file(&notes.join("container.signalled"))?;
-    let printed = shell(second, "! timeout 60 shoal ps")?;
-    ensure!(printed.contains("this node is stopping"), "{printed}");
+    for command in ["ps", "inspect worker"] {
+        let printed = shell(second, &format!("! timeout 60 shoal {command}"))?;
+        ensure!(printed.contains("this node is stopping"), "{command}: {printed}");
+    }
     // The second signal has the same effect as the handover's timeout.
     second.signal(Signal::SIGTERM)?;
 
