@@ -31,7 +31,8 @@ fn only_changed_services_are_rebuilt() {
         world.apply(0, Command::CreateService(spec(name, 3))).unwrap();
     }
     let first = settle(&mut world);
-    let (db, web) = (&first.services[0], &first.services[1]);
+    let db = &first.services[0];
+    let web = &first.services[1];
     assert_eq!(settle(&mut world).changed_services(&first), BTreeSet::new());
 
     let spec = ServiceSpec { replicas: 6, ..web.spec.clone() };
