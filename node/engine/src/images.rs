@@ -107,7 +107,8 @@ pub struct Images {
     transport: Option<Transport>,
     registries: Registries,
     views: watch::Receiver<Arc<Views>>,
-    list: watch::Sender<BTreeSet<String>>,
+    /// The lock keeps concurrent updates from publishing an older list last.
+    list: Mutex<watch::Sender<BTreeSet<String>>>,
     fetching: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
     partial_blobs: partial_blobs::PartialBlobs,
     pulls: pulls::Pulls,
@@ -132,7 +133,7 @@ impl Images {
             transport,
             registries,
             views,
-            list,
+            list: Mutex::new(list),
             fetching: Mutex::default(),
             partial_blobs: partial_blobs::PartialBlobs::default(),
             pulls: pulls::Pulls::default(),
@@ -157,8 +158,9 @@ impl Images {
 
     /// Publishes the image list. Call this after adding or removing images.
     pub fn changed(&self) {
+        let list = self.list.lock();
         let now = list_of(&self.store);
-        self.list.send_if_modified(|last| {
+        list.send_if_modified(|last| {
             let differ = *last != now;
             if differ {
                 *last = now;
