@@ -16,7 +16,7 @@ use crate::support::harness::{self, named_by_function};
 use crate::support::hosts::{Host, Hosts};
 use crate::support::{PROGRAM, docker, text, tools, until};
 use secrets::{secret_update_rolls_or_signals, worker_gets_only_needed_keys};
-use versions::rollbacks_restore_contents_until_destroyed;
+use versions::{removed_secret_is_erased_after_a_restart, rollbacks_restore_contents_until_destroyed};
 
 const TESTS: &[(&str, harness::Test<()>)] = named_by_function![
     roles_change_while_tasks_run,
@@ -30,6 +30,7 @@ const TESTS: &[(&str, harness::Test<()>)] = named_by_function![
     worker_gets_only_needed_keys,
     secret_update_rolls_or_signals,
     rollbacks_restore_contents_until_destroyed,
+    removed_secret_is_erased_after_a_restart,
     keys_avoid_open_dirs_and_core_files,
 ];
 

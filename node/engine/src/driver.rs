@@ -35,6 +35,7 @@ use shoal_mesh::transport::{Transport, TransportEvent};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::erasure::Erasure;
+pub use self::erasure::UnownedParts;
 use crate::driver::batching::Batch;
 use crate::driver::commands::{Applied, ApplyError, CommandRequest};
 use crate::driver::idle::{IdleDetector, StateVersion};
@@ -138,6 +139,7 @@ pub struct Driver {
     waiting: Vec<UnconfirmedCommand>,
     lease: Lease,
     erasure: Erasure,
+    unowned: UnownedParts,
     /// When to rewrite the log again, if a failed rewrite has left destroyed contents in it.
     erase_at: Option<tokio::time::Instant>,
 }
@@ -148,6 +150,7 @@ impl Driver {
         mut core: Cluster,
         clock: Clock,
         store: Store,
+        unowned: UnownedParts,
         transport: Transport,
         tasks: mpsc::UnboundedSender<TaskCommand>,
         lease: Lease,
@@ -173,6 +176,7 @@ impl Driver {
             waiting,
             lease,
             erasure,
+            unowned,
             erase_at: None,
         };
         (driver, watched)
@@ -441,17 +445,16 @@ impl Driver {
             return Ok(());
         }
 
+        let has_deleted_unowned = self.unowned.update(self.core.intent(), &records);
         let store = Arc::clone(&self.store);
         self.on_disk(events, move || store.lock().append(&records)).await?;
         if has_recovered {
             let store = Arc::clone(&self.store);
             self.on_disk(events, move || store.lock().end_recovery()).await?;
-            // The damaged log can contain any of the destroyed versions.
-            self.erasure = Erasure::new(self.core.intent());
         }
 
         // The log keeps deleted records until it is rewritten.
-        let must_erase = self.erasure.update(self.core.intent()) || is_retry;
+        let must_erase = self.erasure.update(self.core.intent()) || has_deleted_unowned || is_retry;
         if must_erase {
             let store = Arc::clone(&self.store);
             self.on_disk(events, move || store.lock().erase_damaged_log()).await;
@@ -551,7 +554,8 @@ mod tests {
 
         let (tasks, mut orders) = mpsc::unbounded_channel();
         let lease = Lease::new(folder.path().join("lease"));
-        let (mut driver, views) = Driver::new(core, clock, store, Node::founder().transport, tasks, lease);
+        let (mut driver, views) =
+            Driver::new(core, clock, store, UnownedParts::default(), Node::founder().transport, tasks, lease);
 
         let executor = Arc::new(EagerExecutor { views, services_seen: OnceLock::new() });
         assert!(orders.poll_recv(&mut Context::from_waker(&Waker::from(Arc::clone(&executor)))).is_pending());

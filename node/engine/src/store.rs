@@ -86,6 +86,8 @@ pub struct Store {
     is_full: bool,
     failed: bool,
     is_recovering: bool,
+    /// Whether the damaged log must be deleted when the recovery ends.
+    must_erase_damaged: bool,
 }
 
 impl Store {
@@ -142,6 +144,7 @@ impl Store {
             is_full: false,
             failed: false,
             is_recovering,
+            must_erase_damaged: false,
         }
     }
 
@@ -166,11 +169,16 @@ impl Store {
 
         self.is_recovering = false;
         info!(damaged_log = %kept.display(), "recovered the cluster state");
+        if self.must_erase_damaged {
+            self.erase_damaged_log();
+        }
         Ok(())
     }
 
-    /// Deletes the last damaged log, which can contain secrets that have been destroyed since.
-    pub(crate) fn erase_damaged_log(&self) {
+    /// Deletes the last damaged log, which can contain secrets that have been destroyed since. A log that the
+    /// recovery still needs is deleted afterwards.
+    pub(crate) fn erase_damaged_log(&mut self) {
+        self.must_erase_damaged = self.is_recovering;
         if let Err(error) = file::remove(&self.log_path.with_file_name(SET_ASIDE)) {
             warn!(%error, "cannot delete the damaged log");
         }

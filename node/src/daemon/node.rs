@@ -20,7 +20,7 @@ use shoal_engine::diagnostics::doctor::Doctor;
 use shoal_engine::driver::commands::CommandRequest;
 use shoal_engine::driver::lease::Lease;
 use shoal_engine::driver::view_throttle::ViewRefresh;
-use shoal_engine::driver::{Clock, Driver, Inputs};
+use shoal_engine::driver::{Clock, Driver, Inputs, UnownedParts};
 use shoal_engine::executor::health::HealthStates;
 use shoal_engine::executor::usage;
 use shoal_engine::executor::{self, Executor};
@@ -138,8 +138,8 @@ impl Node {
         let started_ms = shoal_api::timestamp::now_ms();
 
         // Open the stored state and start listening.
-        let (mut store, records) = open_store(directory, &identity)?;
-        let epoch = store.bump_epoch()?;
+        let (store, records, epoch) = open_store(directory, &identity)?;
+        let unowned = UnownedParts::in_log(&records);
         let listeners = PeerListeners::start(args, &identity, overlay)?;
         let PeerListeners { transport, overlay, duplicates, advertised, .. } = listeners;
         let dns_addresses = listen_for_dns(&dns, &args.dns_listen).await?;
@@ -158,7 +158,7 @@ impl Node {
         let follow = address::follow(listeners.addresses, core.moved_from(), transport.clone(), commands.clone());
         supervisor::spawn("address", follow);
         let lease = Lease::new(data.join("lease"));
-        let (driver, views) = Driver::new(core, clock, store, transport.clone(), task_command_sender, lease);
+        let (driver, views) = Driver::new(core, clock, store, unowned, transport.clone(), task_command_sender, lease);
         reconcile::follow_members(&transport, &own, &views.borrow());
 
         // Create the executor and the stores that it uses.
@@ -372,16 +372,18 @@ fn follow_views(handle: &ApiState, shared: &Shared, started_ms: u64, symptoms: w
     supervisor::spawn_permanent("alerts", shoal_operations::alerts::send(handle.cluster.clone()));
 }
 
-/// Opens the store and checks that this release can read all its records.
-fn open_store(directory: &DataDirectory, identity: &Identity) -> anyhow::Result<(Store, Vec<Vec<u8>>)> {
-    let (store, records) = Store::open(directory, identity.ca_fingerprint())?;
+/// Opens the store, checks that this release can read all its records, and begins a new epoch.
+fn open_store(directory: &DataDirectory, identity: &Identity) -> anyhow::Result<(Store, Vec<Vec<u8>>, u64)> {
+    let (mut store, records) = Store::open(directory, identity.ca_fingerprint())?;
     for record in &records {
         record::check_format(record)?;
     }
     for found in store.damaged_log()?.iter().flat_map(|log| &log.records).filter(|found| found.is_verified) {
         record::check_format(&found.bytes)?;
     }
-    Ok((store, records))
+
+    let epoch = store.bump_epoch()?;
+    Ok((store, records, epoch))
 }
 
 /// Prepares the connections to peers, and fails if another machine is running with this identity.

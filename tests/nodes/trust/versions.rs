@@ -1,7 +1,7 @@
 //! Tests that rollbacks restore secrets and configs on a worker, and that earlier contents can be destroyed.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -81,9 +81,7 @@ fn check_destruction(hosts: &Hosts) -> Result<()> {
 
     manager.run_with(Path::new(PROGRAM), "secret update key -", "third")?;
 
-    // A directory in the place of the new log prevents the rewrite, as a full disk does.
-    let obstacle = identity(manager).with_file_name("state").join("log.new");
-    fs::create_dir(&obstacle)?;
+    let obstacle = prevent_rewrite(manager)?;
     until("the failed rewrite is reported", || fails(manager, "secret destroy key 1", "still on this node's disk"))?;
     fs::remove_dir(&obstacle)?;
 
@@ -99,6 +97,29 @@ fn check_destruction(hosts: &Hosts) -> Result<()> {
     ensure!(state_bytes(manager)? > LEAKED_BYTES);
     manager.ok("secret rm removed")?;
     wait_until_erased(hosts)
+}
+
+pub(crate) fn removed_secret_is_erased_after_a_restart(_: &mut ()) -> Result<()> {
+    let mut hosts = Hosts::create(Path::new(PROGRAM))?;
+    hosts.create_cluster()?;
+    let manager = &mut hosts.hosts[0];
+    manager.run_with(Path::new(PROGRAM), "secret create key -", &"x".repeat(LEAKED_BYTES))?;
+
+    let obstacle = prevent_rewrite(manager)?;
+    manager.ok("secret rm key")?;
+    manager.die();
+    ensure!(state_bytes(manager)? > LEAKED_BYTES);
+
+    fs::remove_dir(obstacle)?;
+    manager.up(&[])?;
+    wait_until_erased(&hosts)
+}
+
+/// Creates a directory in the place of the new log, which prevents a rewrite as a full disk does.
+fn prevent_rewrite(host: &Host) -> Result<PathBuf> {
+    let obstacle = identity(host).with_file_name("state").join("log.new");
+    until("no rewrite is running", || Ok(fs::create_dir(&obstacle)?))?;
+    Ok(obstacle)
 }
 
 fn wait_until_erased(hosts: &Hosts) -> Result<()> {

@@ -305,11 +305,11 @@ impl Intent {
         entries
     }
 
-    /// Returns the ids of the parts of all versions of secrets that this node has.
-    pub fn secret_parts(&self) -> impl Iterator<Item = ObjectId> {
+    /// Returns the ids of the parts of all versions of secrets, or of configs, that this node has.
+    pub fn parts_of_kind(&self, kind: DataKind) -> impl Iterator<Item = ObjectId> {
         let encrypted = self.encrypted();
-        let current = self.data(DataKind::Secret).values().map(|data| encrypted.current_parts(&data.id));
-        let recorded = encrypted.versions.iter().filter(|version| version.kind == DataKind::Secret);
+        let current = self.data(kind).values().map(|data| encrypted.current_parts(&data.id));
+        let recorded = encrypted.versions.iter().filter(move |version| version.kind == kind);
         current.chain(recorded.map(|version| version.content.parts)).filter(|parts| encrypted.has_parts(*parts))
     }
 

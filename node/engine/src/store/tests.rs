@@ -114,6 +114,20 @@ fn damaged_log_is_kept_until_the_node_has_recovered() {
 }
 
 #[test]
+fn erasure_during_a_recovery_deletes_the_damaged_log_afterwards() {
+    let folder = tempfile::tempdir().unwrap();
+    filled(folder.path());
+    let log = folder.path().join("state/log");
+    fs::write(&log, "damaged").unwrap();
+    let (mut store, _) = reopen(folder.path()).1.unwrap();
+
+    store.erase_damaged_log();
+    assert!(store.damaged_log().unwrap().is_some());
+    store.end_recovery().unwrap();
+    assert!(!log.with_file_name(SET_ASIDE).exists() && !log.with_file_name(RECOVERING).exists());
+}
+
+#[test]
 fn newer_log_version_is_rejected() {
     let folder = tempfile::tempdir().expect("tempdir");
     filled(folder.path());
