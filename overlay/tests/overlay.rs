@@ -633,12 +633,9 @@ fn restores_a_deleted_route() {
     let pair = Pair::new();
     assert!(has_route(&pair.hosts[0], INTERFACE));
 
+    // The command fails unless it deletes the route. The node may restore it at once.
     ip_route(&pair.hosts[0], "del");
-    assert!(!has_route(&pair.hosts[0], INTERFACE));
-    wait_until("the route is there again", || {
-        block_on(pair.node(0).set_routes(routes(0, &[1]), &[])).unwrap();
-        has_route(&pair.hosts[0], INTERFACE)
-    });
+    wait_until("the route is there again", || has_route(&pair.hosts[0], INTERFACE));
 }
 
 #[test]

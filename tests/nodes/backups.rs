@@ -78,6 +78,8 @@ fn interrupted_backups_never_count(site: &mut Site) -> Result<()> {
     site.shows(LIST, "data node2 failed")?;
     site.wait_for_worker()?;
     site.fails(MANAGER, "shoal backup run data", "stopped reading the archive")?;
+    // A retry would prune the repository during the following restores.
+    site.set_fault(WORKER, "refuse")?;
 
     site.run("shoal backup restore --name copy --node node1 data")?;
     site.has(MANAGER, "copy", "second")

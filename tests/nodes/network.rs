@@ -2,7 +2,7 @@
 //!
 //! These tests need root and share one cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -436,19 +436,18 @@ fn ingress_preserves_client_address(network: &mut Network) -> Result<()> {
 fn virtual_ip_balances_over_tasks(network: &mut Network) -> Result<()> {
     let first = &network.nodes.hosts[0];
     network.serve_many("")?;
-    let mut slots = BTreeMap::new();
-    until("a task reaches all of them by one address", || {
+    until("a task reaches all of them in turn by one address", || {
         let found = first.ok("exec client.1 busybox nslookup many")?;
         ensure!(found.matches("Name:").count() <= 2, "{found}");
-        slots.clear();
+
+        let mut slots = Vec::new();
         for _ in 0..12 {
-            let slot = first.ok("exec client.1 curl --silent --show-error --max-time 2 http://many/hostname")?;
-            *slots.entry(slot).or_insert(0) += 1;
+            slots.push(first.ok("exec client.1 curl --silent --show-error --max-time 2 http://many/hostname")?);
         }
-        ensure!(slots.len() == 3, "{slots:?}");
+        ensure!(BTreeSet::from_iter(&slots).len() == 3, "{slots:?}");
+        ensure!(slots.chunks(3).all(|round| round == &slots[..3]), "{slots:?}");
         Ok(())
     })?;
-    ensure!(slots.values().all(|count| *count == 4), "{slots:?}");
 
     let found = first.ok("exec client.1 busybox nslookup tasks.many")?;
     ensure!(found.matches("Name:").count() >= 3, "{found}");

@@ -173,6 +173,7 @@ fn slots_avoid_node_with_full_disk(hosts: &mut Hosts) -> Result<()> {
     let third = &hosts.hosts[2];
     // The node would free enough space by removing the image, if no service used it.
     third.ok(&format!("service create --detach --name keeps-image --replicas 0 {IDLE}"))?;
+    until("the earlier containers are gone", || shell(third, "cd data/containers/containers && ! ls | grep ."))?;
     wait_for_output(third, "cat /dev/zero > data/filler", &["No space left"])?;
     wait_for_output(&hosts.hosts[1], "shoal status", &["node3", "nearly full"])?;
     check_node3_avoided_until(hosts, "", "its disk is full", || shell(third, "rm data/filler").map(drop))?;

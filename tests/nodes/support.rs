@@ -38,7 +38,7 @@ pub(crate) const RECORD: &str = "/run/shoal-demo";
 /// The program under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_shoal");
 /// With the default, nodes would stop prefetching and remove images if the test machine's disk is rather full.
-const IMAGE_HIGH_WATER: &str = "100";
+pub(crate) const IMAGE_HIGH_WATER: &str = "100";
 
 /// The value of `--rebalance-delay` in tests. Releases without that option ignore its environment variable.
 pub(crate) const REBALANCE_DELAY: &str = "1s";

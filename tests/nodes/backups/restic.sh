@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs restic. The file `fault` next to this script can make it stall or truncate the transfer of an archive.
+# Runs restic. The file `fault` next to this script can make it fail, or stall or truncate the transfer of an archive.
 folder=$(dirname "$0")
 stall() {
     head -c 1000000
@@ -9,6 +9,7 @@ stall() {
 }
 
 case "$(cat "$folder/fault" 2> /dev/null) $*" in
+    refuse*) exit 1 ;;
     truncate*' backup '*/archive.tar*) head -c 1000000 | real-restic "$@" ;;
     stall*' backup '*/archive.tar*) stall | real-restic "$@" ;;
     stall*' dump '*/archive.tar) real-restic "$@" | stall ;;

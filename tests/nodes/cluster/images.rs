@@ -231,7 +231,9 @@ pub(crate) fn standby_node_prefetches_image(lab: &mut Lab) -> Result<()> {
     let standby = &lab.nodes[3 - runner_index];
     until("the standby node has the image", || {
         let printed = text(&standby.command("image ls")?);
-        ensure!(printed.contains("heirloom"), "{printed}");
+        let log = fs::read_to_string(standby.directory.join("log"))?;
+        let is_logged = log.lines().any(|line| line.contains("fetched an image") && line.contains("heirloom"));
+        ensure!(printed.contains("heirloom") && is_logged, "{printed}");
         Ok(())
     })?;
 

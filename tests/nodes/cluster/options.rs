@@ -51,7 +51,11 @@ fn in_state<'a>(tasks: &'a [Value], state: &str) -> Vec<&'a Value> {
 
 /// Waits until a container has written a file, and returns the contents.
 fn written(path: &Path) -> Result<String> {
-    until(&format!("{} is written", path.display()), || Ok(fs::read_to_string(path)?))
+    until(&format!("{} is written", path.display()), || {
+        let text = fs::read_to_string(path)?;
+        ensure!(!text.is_empty(), "the file is empty");
+        Ok(text)
+    })
 }
 
 /// Options for the service `seen`. The effect of each option is visible inside the container.
@@ -395,7 +399,11 @@ pub(crate) fn volume_keeps_data_and_pins_tasks(lab: &mut Lab) -> Result<()> {
 
     lab.ok(&format!("node update --availability active {}", holder.name))?;
     lab.settle("store", 1)?;
-    ensure!(fs::read_to_string(out.join("found"))?.starts_with("from the image\nkept\nkept\n"));
+    until("the third task has read the volume", || {
+        let found = fs::read_to_string(out.join("found"))?;
+        ensure!(found.starts_with("from the image\nkept\nkept\n"), "{found}");
+        Ok(())
+    })?;
 
     lab.ok("service rm store")?;
     until("nothing runs", || {

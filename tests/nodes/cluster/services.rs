@@ -152,8 +152,11 @@ pub(crate) fn failed_update_pauses_or_rolls_back(lab: &mut Lab) -> Result<()> {
     let reason = status["Message"].as_str().unwrap_or_default().to_owned();
     ensure!(reason.contains("paused") && reason.contains("task"), "{status}");
 
-    let names = dns::ask(&lab.nodes[2], "bad.shoal.internal")?;
-    ensure!(names.addresses.len() == 2, "expected two running slots: {names:?}");
+    until("only the two unchanged slots are in DNS", || {
+        let names = dns::ask(&lab.nodes[2], "bad.shoal.internal")?;
+        ensure!(names.addresses.len() == 2, "{names:?}");
+        Ok(())
+    })?;
     lab.ok("service rollback --detach bad")?;
     lab.settle("bad", 3)?;
 

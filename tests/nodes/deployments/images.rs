@@ -68,6 +68,8 @@ pub(super) fn missing_image_stops_no_task(site: &mut Site) -> Result<()> {
     let tasks = site.cluster.settle("lost", 1)?;
 
     until("no node has the previous image", || {
+        // A second copy cannot be removed until its transfer has ended.
+        std::thread::sleep(std::time::Duration::from_secs(3));
         let mut copies = 0;
         for host in 0..3 {
             copies += usize::from(site.run(host, &format!("image rm --force {id}"))?.status.success());

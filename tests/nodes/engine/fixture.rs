@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 
 use crate::support::hosts::{Host, Hosts};
-use crate::support::{PROGRAM, require_tool, text, tools, until};
+use crate::support::{IMAGE_HIGH_WATER, PROGRAM, require_tool, text, tools, until};
 
 pub(crate) const MANAGER: usize = 0;
 pub(crate) const WORKER: usize = 1;
@@ -33,6 +33,7 @@ impl Engines {
         let mut engines = Self { hosts: Hosts::create(Path::new(PROGRAM))?, client: None };
         let image = busybox_image(&engines.hosts.path(""))?;
         for node in ALL {
+            engines.hosts.hosts[node].environment.push(("SHOAL_IMAGE_HIGH_WATER", IMAGE_HIGH_WATER));
             engines.start(node)?;
             engines.sh(node, &format!("docker load --input {}", image.display()))?;
         }
