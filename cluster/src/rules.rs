@@ -21,6 +21,8 @@ pub enum Rules {
     /// Adds volume identities, reservations per revision, the merging of concurrent service updates and witnesses of
     /// revocations. Nodes report their standing and forget removed nodes. Anonymous volumes pin their slots.
     V16 = 16,
+    /// The rules of the next release, which are so far the same as in format 16.
+    V17 = 17,
 }
 
 const _: () = assert!(Rules::of(FORMAT).format() == FORMAT, "a new format needs a new rule set");
@@ -34,7 +36,8 @@ impl Rules {
             0..=1 => Self::V1,
             2..=5 => Self::V5,
             6..=15 => Self::V15,
-            16.. => Self::V16,
+            16 => Self::V16,
+            17.. => Self::V17,
         }
     }
 
@@ -50,7 +53,7 @@ mod tests {
 
     #[test]
     fn formats_belong_to_the_first_release_that_reads_them() {
-        for (format, released) in [(1, 1), (2, 5), (5, 5), (6, 15), (15, 15), (16, 16), (FORMAT + 1, FORMAT)] {
+        for (format, released) in [(1, 1), (2, 5), (5, 5), (6, 15), (15, 15), (16, 16), (17, 17), (FORMAT + 1, FORMAT)] {
             assert_eq!(Rules::of(format).format(), released, "format {format}");
         }
     }
