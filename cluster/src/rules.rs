@@ -53,7 +53,8 @@ mod tests {
 
     #[test]
     fn formats_belong_to_the_first_release_that_reads_them() {
-        for (format, released) in [(1, 1), (2, 5), (5, 5), (6, 15), (15, 15), (16, 16), (17, 17), (FORMAT + 1, FORMAT)] {
+        for (format, released) in [(1, 1), (2, 5), (5, 5), (6, 15), (15, 15), (16, 16), (17, 17), (FORMAT + 1, FORMAT)]
+        {
             assert_eq!(Rules::of(format).format(), released, "format {format}");
         }
     }
