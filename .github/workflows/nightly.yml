@@ -34,3 +34,10 @@ jobs:
       - run: .ci/in-debian .ci/nightly "$PART"
         env:
           PART: ${{ matrix.part }}
+
+  advisories:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+      - run: .ci/in-debian .ci/dependencies advisories
