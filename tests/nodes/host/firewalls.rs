@@ -47,13 +47,18 @@ fn doctor_tests_a_starting_node(site: &mut Site) -> Result<()> {
     host.end()?;
     host.shell("nft 'table inet mine { chain one { type filter hook input priority 0; udp dport 53 drop; }; }'")?;
     host.up(&[])?;
-    let printed = findings(host);
+
+    // A slow node may first ask to try again, but it must never report that all is well.
+    let output = until("doctor has tested the firewall", || {
+        let output = host.node.command("doctor")?;
+        ensure!(output.status.success() || !text(&output).contains("the node is starting"), "{}", text(&output));
+        Ok(output)
+    })?;
+    ensure!(output.status.code() == Some(1), "{}", text(&output));
+    ensure!(text(&output).contains("drops DNS queries from tasks"), "{}", text(&output));
 
     host.shell("nft delete table inet mine")?;
-    until("no problem is reported", || host.ok("doctor"))?;
-    let printed = printed?;
-    ensure!(printed.contains("drops DNS queries from tasks") || printed.contains("the node is starting"), "{printed}");
-    Ok(())
+    until("no problem is reported", || host.ok("doctor").map(drop))
 }
 
 fn doctor_tests_each_path_without_traffic(site: &mut Site) -> Result<()> {
