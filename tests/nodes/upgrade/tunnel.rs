@@ -15,6 +15,8 @@ use crate::upgrade::Release;
 const FULL_PAYLOAD: usize = 1350 - 28;
 /// The format of the first release that has relays.
 const FIRST_RELAYING_FORMAT: u64 = 15;
+/// The formats of the releases that ask for the data channel by default.
+const CHANNEL_BY_DEFAULT: [u64; 2] = [5, 15];
 
 /// The first node runs the release, the second runs with `--quic-only`, and the third has the default settings.
 pub(crate) fn quic_only_node_works_with_every_release(release: &Release) -> Result<()> {
@@ -26,7 +28,7 @@ pub(crate) fn quic_only_node_works_with_every_release(release: &Release) -> Resu
     hosts.hosts[1].up(&["--quic-only"])?;
 
     until("the third node reports its tunnels", || {
-        let to_release = if release.format == 1 { "quic" } else { "channel" };
+        let to_release = if CHANNEL_BY_DEFAULT.contains(&release.format) { "channel" } else { "quic" };
         ensure!(member(&hosts.hosts[2], &hosts.hosts[0])?["tunnel"] == to_release);
         ensure!(member(&hosts.hosts[2], &hosts.hosts[1])?["tunnel"] == "quic");
         Ok(())
