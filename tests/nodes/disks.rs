@@ -2,7 +2,7 @@
 
 mod damage;
 mod hung;
-pub(crate) mod moved;
+mod moved;
 mod power_cuts;
 
 use anyhow::{Result, ensure};

@@ -1,6 +1,6 @@
 //! Upgrades from each released version: mixed clusters, rollbacks, and the state that the release stored.
 //!
-//! These tests need root and the released binaries, which `.ci/released` builds.
+//! These tests need root. The mixed clusters also need the released binaries, which `.ci/released` builds.
 
 mod standalone;
 mod stored;
@@ -21,10 +21,17 @@ use crate::support::load::Load;
 use crate::support::suites::Suite;
 use crate::support::{PROGRAM, skip, text, tools, until};
 
-/// A released version.
+/// A line of `releases.txt`.
+#[derive(Clone, Copy)]
+pub(crate) struct Listing {
+    pub(crate) commit: &'static str,
+    /// The newest format that the release reads.
+    pub(crate) format: u64,
+}
+
+/// A released version with its binary.
 struct Release {
     commit: &'static str,
-    /// The newest format that the release reads.
     format: u64,
     binary: PathBuf,
 }
@@ -49,39 +56,52 @@ const SMOOTH: &str = "--update-order start-first --update-monitor 300ms --health
                       --health-start-period 20s";
 /// The image and the command of a page's container.
 const PAGE: &str = "page:1 perl /app.pl";
+/// The variable that enables the suite `upgrade/record`, for one commit or for `all`.
+const RECORD: &str = "SHOAL_RECORD";
+
+/// Returns the releases, oldest first.
+pub(crate) fn releases() -> Vec<Listing> {
+    let mut releases = Vec::new();
+    for line in include_str!("../../releases.txt").lines().filter(|line| !line.starts_with('#')) {
+        let words: Vec<&str> = line.split(' ').collect();
+        releases.push(Listing { commit: words[1], format: words[2].parse().expect("a format is a number") });
+    }
+    releases
+}
 
 /// Returns a suite of mixed clusters for each release, and one suite for the stored data of all releases.
 pub(crate) fn suites() -> Vec<Suite> {
     let mut suites = Vec::new();
     let mut stored = Vec::new();
-    for line in include_str!("../../releases.txt").lines().filter(|line| !line.starts_with('#')) {
-        let words: Vec<&str> = line.split(' ').collect();
-        let commit = words[1];
-        let format = words[2].parse().expect("a format is a number");
+    let mut recordings = Vec::new();
+    let to_record = std::env::var(RECORD).unwrap_or_default();
 
-        let mut mixed: Vec<_> = MIXED.iter().map(|&(name, test)| trial(commit, format, name, test)).collect();
-        if format >= standalone::FORMAT {
-            mixed.push(trial(
-                commit,
-                format,
-                "standalone::containers_keep_running",
-                standalone::containers_keep_running,
-            ));
+    for listing in releases() {
+        let commit = listing.commit;
+        let mut mixed: Vec<_> = MIXED.iter().map(|&(name, test)| trial(listing, name, test)).collect();
+        if listing.format >= standalone::FORMAT {
+            mixed.push(trial(listing, "standalone::containers_keep_running", standalone::containers_keep_running));
         }
         suites.push(Suite::new(&format!("upgrade/{commit}"), mixed));
-        stored.push(trial(
-            commit,
-            format,
-            "stored::stored_state_opens_completely",
-            stored::stored_state_opens_completely,
-        ));
+
+        let name = format!("{commit}::stored::stored_state_opens_completely");
+        stored.push(harness::trial(&name, move || stored::stored_state_opens_completely(listing)));
+
+        if to_record == commit || to_record == "all" {
+            recordings.push(trial(listing, "record_archive", stored::record::record_archive));
+        }
     }
 
     suites.push(Suite::new("upgrade/stored", stored));
+    if !recordings.is_empty() {
+        suites.push(Suite::new("upgrade/record", recordings));
+    }
     suites
 }
 
-fn trial(commit: &'static str, format: u64, name: &str, test: Test) -> harness::Trial {
+/// Wraps a test that runs the binary of a release. `scripts/test` installs the release that the name starts with.
+fn trial(listing: Listing, name: &str, test: Test) -> harness::Trial {
+    let Listing { commit, format } = listing;
     harness::trial(&format!("{commit}::{name}"), move || {
         test(&Release { commit, format, binary: released_binary(commit)? })
     })

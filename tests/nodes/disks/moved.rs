@@ -10,7 +10,7 @@ use crate::support::PROGRAM;
 use crate::support::hosts::{Host, Hosts};
 
 /// Gives all files of a host that is not running a new path.
-pub(crate) fn move_files(host: &mut Host) -> Result<()> {
+fn move_files(host: &mut Host) -> Result<()> {
     let new = host.node.directory.with_extension("moved");
     fs::rename(&host.node.directory, &new)?;
     host.node.directory = new;

@@ -17,7 +17,7 @@ pub(super) const FORMAT: u64 = 15;
 pub(super) fn containers_keep_running(release: &Release) -> Result<()> {
     let (mut hosts, _) = pages(&release.binary)?;
     let host = &mut hosts.hosts[0];
-    create(host)?;
+    create(host, PAGE)?;
     let before = host.get("/containers/solo/json")?["State"]["Pid"].as_u64().context("expected a PID")?;
 
     for program in [Path::new(PROGRAM), &release.binary] {
@@ -29,12 +29,13 @@ pub(super) fn containers_keep_running(release: &Release) -> Result<()> {
     Ok(())
 }
 
-/// Creates a running and a stopped container, with a network, a volume and a committed image.
-pub(super) fn create(host: &Host) -> Result<()> {
+/// Creates a running and a stopped container, with a network, a volume and a committed image. `server` is
+/// the image and the command of the running container.
+pub(super) fn create(host: &Host, server: &str) -> Result<()> {
     docker(&host.node, &["network", "create", "--scope", "local", "--subnet", "192.0.2.0/24", "local1"])?;
     host.ok(&format!(
         "run --detach --name solo --restart always --network local1 --ip 192.0.2.20 --publish 8200:80 \
-         --volume own:/data --env A=b --label x=y --memory 128m {PAGE}"
+         --volume own:/data --env A=b --label x=y --memory 128m {server}"
     ))?;
     host.run_with(&host.program, "exec -i solo dd of=/data/file", "in the volume")?;
     host.run_with(&host.program, "exec -i solo dd of=/file", "in the layer")?;

@@ -1,42 +1,56 @@
 //! Checks that the current binary opens everything that a released binary stored.
+//!
+//! `stored/COMMIT.tar.xz` has the data directories of three nodes of the release, and the values that the checks
+//! compare with. [`record`] creates the archives. They get older, so no check may depend on today's date.
 
-use std::fs;
+pub(super) mod record;
+
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use serde_json::json;
 
 use crate::support::hosts::{Host, Hosts};
-use crate::support::{PROGRAM, tools, until};
-use crate::upgrade::Release;
+use crate::support::{PROGRAM, skip, text, until};
+use crate::upgrade::Listing;
 
+/// The folder of the archives. Cargo runs these tests in `cli/`.
+const FOLDER: &str = "../tests/nodes/upgrade/stored";
+/// The options of `tar` that keep owners, and the attributes of overlayfs.
+const TAR_OPTIONS: [&str; 4] = ["--xz", "--numeric-owner", "--xattrs", "--xattrs-include=*"];
+const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 /// The options and the command of a task that only waits.
-const IDLE: &str = "--stop-signal KILL --update-monitor 100ms page:1 sleep 10000";
+const IDLE: &str = "--stop-signal KILL --update-monitor 100ms page:1 idle";
 
-/// Fills a cluster of the release, kills its hosts, and starts the current binary on the data directories. One of
-/// them also moves to another path.
-pub(crate) fn stored_state_opens_completely(release: &Release) -> Result<()> {
-    let mut hosts = Hosts::create(&release.binary)?;
-    hosts.create_cluster()?;
-    create_format_1_objects(&hosts)?;
-    if release.format >= 5 {
-        create_format_5_objects(&hosts)?;
+/// Starts the current binary on the data directories of a release. All of them have moved since the release wrote
+/// them, so the absolute paths in them are wrong.
+pub(super) fn stored_state_opens_completely(release: Listing) -> Result<()> {
+    if !cfg!(target_arch = "x86_64") {
+        return skip("the recorded image is for x86_64");
     }
-    if release.format >= 15 {
-        create_format_15_objects(&hosts)?;
-    }
-    wait_for_services(&hosts)?;
-    let job_tasks = hosts.hosts[0].ok("service ps --quiet once")?;
 
+    // Cgroups are named after node IDs, which are the same in every run on this machine.
+    let lock = File::create(format!("/run/lock/shoal-stored-{}", release.commit))?;
+    lock.lock()?;
+
+    let mut hosts = Hosts::create(Path::new(PROGRAM))?;
+    run(tar(&hosts).arg("--extract").arg("--file").arg(archive(release.commit)))?;
+    let directory = hosts.path("");
     for host in &mut hosts.hosts {
-        host.die();
-    }
-    crate::disks::moved::move_files(&mut hosts.hosts[0])?;
-    for host in &mut hosts.hosts {
-        host.program = PathBuf::from(PROGRAM);
-        host.launch(&[])?;
+        let mut command = up_command(host, &directory);
+        // By default, a node deletes the recorded logs 14 days after the recording.
+        command.env("SHOAL_LOG_MAX_AGE", "36500d");
+        if release.format == 1 {
+            set_clock_to_recording(&mut command, &directory)?;
+        }
+        host.launch_command(command)?;
     }
 
     wait_for_services(&hosts)?;
+    let job_tasks = fs::read_to_string(hosts.path("job-tasks"))?;
     for task in hosts.hosts[0].ok("service ps --quiet once")?.lines() {
         ensure!(job_tasks.contains(task), "a completed job ran again, as task {task}");
     }
@@ -47,73 +61,49 @@ pub(crate) fn stored_state_opens_completely(release: &Release) -> Result<()> {
     if release.format >= 15 {
         check_format_15_objects(&hosts)?;
     }
+    if release.format >= 16 {
+        check_format_16_objects(&hosts)?;
+    }
     check_history(&hosts)?;
     check_contents_are_kept(&hosts)
 }
 
-fn create_format_1_objects(hosts: &Hosts) -> Result<()> {
-    let manager = &hosts.hosts[0];
-    let archive = tools::perl_archive(&hosts.path("image"), "page:1", include_str!("../support/page.pl"))?;
-    manager.ok(&format!("image load {}", archive.display()))?;
-    manager.run_with(&manager.program, "secret create db-password -", "s3cret")?;
-    manager.run_with(&manager.program, "config create web-conf -", "listen 80;")?;
-    manager.ok("network create back")?;
-    manager.ok("node update --label-add zone=a node1")?;
+fn archive(commit: &str) -> PathBuf {
+    Path::new(FOLDER).join(format!("{commit}.tar.xz"))
+}
 
-    manager.ok(&format!("service create --name web --replicas 3 {IDLE}"))?;
-    manager.ok("service scale web=5")?;
-    manager.ok(&format!("service create --name agent --mode global {IDLE}"))?;
-    manager.ok("service create --name once --mode replicated-job --replicas 3 page:1 id")?;
-    manager.ok(&format!(
-        "service create --name db --network back,alias=database --secret db-password \
-         --mount source=data,target=/data --constraint node.hostname==node3 {IDLE}"
-    ))?;
-    manager.ok(&format!(
-        "service create --name app --replicas 4 --env A=b --label x=y --config web-conf,target=/etc/web.conf \
-         --constraint node.hostname!=node3 --publish 8080:80 {} {}",
-        crate::upgrade::SMOOTH,
-        crate::upgrade::PAGE
-    ))?;
-    manager.ok("service update --env-add C=d app")?;
-    manager.ok("exec db.1 dd if=/run/secrets/db-password of=/data/file")?;
+/// Returns a `tar` command for the directory of the hosts.
+fn tar(hosts: &Hosts) -> Command {
+    let mut command = Command::new("tar");
+    command.args(TAR_OPTIONS).arg("--directory").arg(hosts.path(""));
+    command
+}
+
+fn run(command: &mut Command) -> Result<()> {
+    let output = command.output().with_context(|| format!("{command:?}"))?;
+    ensure!(output.status.success(), "{command:?}: {}", text(&output));
     Ok(())
 }
 
-fn create_format_5_objects(hosts: &Hosts) -> Result<()> {
-    let manager = &hosts.hosts[0];
-    manager.ok("network create --internal vault")?;
-    manager.run_with(&manager.program, "secret create api-key -", "first")?;
-    manager.run_with(&manager.program, "secret update api-key -", "second")?;
-    manager.ok(&format!("service create --name safe --network vault --secret api-key {IDLE}"))?;
-    manager.ok("node demote node3")?;
-    manager.ok("ca rotate")?;
-
-    let ca = manager.get("/shoal/ca")?;
-    fs::write(hosts.path("fingerprint"), ca["fingerprint"].to_string())?;
-    Ok(())
+/// Returns the command that runs a node in the directory with the backup repositories. The stored backup target
+/// refers to them through the working directory, so it is valid wherever the archive is unpacked.
+fn up_command(host: &Host, directory: &Path) -> Command {
+    let mut command = host.up_command(&[]);
+    command.current_dir(directory);
+    command
 }
 
-fn create_format_15_objects(hosts: &Hosts) -> Result<()> {
-    let manager = &hosts.hosts[0];
-    manager.shell(&format!(
-        "cd '{}' && openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test \
-         -addext subjectAltName=DNS:site.test -keyout key -out site.crt && cat site.crt key > bundle",
-        hosts.path("").display()
-    ))?;
-    manager.ok("cert config --acme off")?;
-    manager.ok(&format!("secret create --label shoal.certificate=true site {}", hosts.path("bundle").display()))?;
-    manager.ok(&format!("service create --name site --label shoal.https=site.test:80 {}", super::PAGE))?;
-
-    let mount = "--mount source=slot-{{.Task.Slot}},target=/data";
-    manager.ok(&format!("service create --name slots --replicas 2 {mount} {IDLE}"))?;
-    for task in ["slots.1", "slots.2"] {
-        manager.run_with(&manager.program, &format!("exec -i {task} dd of=/data/file"), task)?;
+/// Starts the node's clock an hour after the recording. In format 1, nodes reject each other once their certificates
+/// have expired, which takes ten years. Later formats accept the expired certificates of members.
+fn set_clock_to_recording(command: &mut Command, directory: &Path) -> Result<()> {
+    if !Path::new(FAKETIME).exists() {
+        return skip("libfaketime is not installed, so no process can have another clock");
     }
 
-    manager
-        .ok("service create --detach --name yearly --mode replicated-job --label shoal.schedule=@yearly page:1 id")?;
-    manager.ok("alert add --name hook http://127.0.0.1:9/")?;
-    super::standalone::create(manager)
+    let recorded = fs::metadata(directory.join("job-tasks"))?.mtime();
+    command.env("LD_PRELOAD", FAKETIME).env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+    command.env("FAKETIME_FMT", "%s").env("FAKETIME", format!("@{}", recorded + 3600));
+    Ok(())
 }
 
 fn wait_for_services(hosts: &Hosts) -> Result<()> {
@@ -166,22 +156,112 @@ fn check_format_5_objects(hosts: &Hosts) -> Result<()> {
 
 fn check_format_15_objects(hosts: &Hosts) -> Result<()> {
     let manager = &hosts.hosts[1];
-    let request = format!(
-        "curl --fail --noproxy '*' --max-time 5 --cacert '{}' --resolve site.test:443:{} https://site.test/",
-        hosts.path("site.crt").display(),
-        manager.node.address
-    );
-    until("the site answers with its certificate", || manager.shell(&request))?;
+    check_https(manager, "site.test", &hosts.path("site.crt"))?;
 
     hosts.settle("slots", 2)?;
     for task in ["slots.1", "slots.2"] {
         prints(manager, &format!("exec {task} cat /data/file"), &[task])?;
     }
 
-    prints(manager, "service ls", &["yearly", "-01-01 00:00"])?;
+    // If a year has begun since the recording, the job first makes up for the missed run.
+    until("the job waits for its next run", || prints(manager, "service ls", &["yearly", "-01-01 00:00"]))?;
     prints(manager, "alert ls", &["hook"])?;
     prints(manager, "audit", &["alert", "slots"])?;
     super::standalone::check(&hosts.hosts[0])
+}
+
+fn check_format_16_objects(hosts: &Hosts) -> Result<()> {
+    let manager = &hosts.hosts[1];
+    prints(manager, "failover delay", &["15s"])?;
+    prints(manager, "service logs talker", &["first-words"])?;
+
+    let root = hosts.path("internal.crt");
+    ensure!(manager.ok("cert ca export")? == fs::read_to_string(&root)?, "the internal CA has another root");
+    check_https(manager, "app.lan", &root)?;
+
+    check_access(hosts).context("access keys")?;
+    check_stack_history(manager).context("stack history")?;
+    check_canary(hosts).context("canary")?;
+    check_backups(hosts).context("backups")
+}
+
+/// Waits until a site answers with a certificate that `root` has signed.
+fn check_https(host: &Host, name: &str, root: &Path) -> Result<()> {
+    let request = format!(
+        "curl --fail --noproxy '*' --max-time 5 --cacert '{}' --resolve {name}:443:{} https://{name}/",
+        root.display(),
+        host.node.address
+    );
+    until(&format!("{name} answers with its certificate"), || host.shell(&request).map(drop))
+}
+
+fn check_access(hosts: &Hosts) -> Result<()> {
+    let manager = &hosts.hosts[1];
+    let grants = manager.get("/shoal/access")?;
+    let deploy = grants.as_array().into_iter().flatten().find(|grant| grant["name"] == "ci");
+    let deploy = deploy.with_context(|| format!("the deploy key is missing: {grants}"))?;
+    ensure!(deploy["role"] == "deploy" && deploy["scope"]["stacks"] == json!(["blog"]), "{deploy}");
+
+    // sshd runs this command to get the keys that it accepts.
+    let key = fs::read_to_string(hosts.path("ci.pub"))?;
+    prints(manager, "system ssh-access keys", &[key.trim()])?;
+
+    let link = manager.ok("dashboard --as support --no-open")?;
+    let page = manager.shell(&format!("curl --fail --noproxy '*' --max-time 30 '{}'", link.trim()))?;
+    ensure!(page.contains("with read-only access"), "{page}");
+    Ok(())
+}
+
+fn check_stack_history(manager: &Host) -> Result<()> {
+    wait_for_blog(manager, "second page")?;
+    manager.ok("stack rollback --detach blog")?;
+    wait_for_blog(manager, "first page")
+}
+
+fn wait_for_blog(host: &Host, expected: &str) -> Result<()> {
+    let request = format!("curl --fail --silent --noproxy '*' --max-time 5 http://{}:8081/", host.node.address);
+    until(&format!("the blog serves its {expected}"), || {
+        let page = host.shell(&request)?;
+        ensure!(page == expected, "{page}");
+        Ok(())
+    })
+}
+
+fn check_canary(hosts: &Hosts) -> Result<()> {
+    let manager = &hosts.hosts[1];
+    wait_for_canary(manager)?;
+    manager.ok("service promote --detach canary")?;
+
+    until("both tasks have the new version", || {
+        let tasks = manager.node.running("canary")?;
+        let updated = tasks.iter().filter(|task| task["Spec"].to_string().contains("VERSION=2")).count();
+        ensure!(tasks.len() == 2 && updated == 2, "{tasks:?}");
+        Ok(())
+    })
+}
+
+fn wait_for_canary(manager: &Host) -> Result<()> {
+    until("the canary waits for its promotion", || {
+        let status = manager.get("/shoal/services/canary/canary")?;
+        ensure!(status["state"] == "holding" && status["new_tasks"] == 1 && status["old_tasks"] == 1, "{status}");
+        Ok(())
+    })
+}
+
+/// Restores the backups that the release wrote, with the target and the password that it stored.
+fn check_backups(hosts: &Hosts) -> Result<()> {
+    let manager = &hosts.hosts[1];
+    prints(manager, "backup ls", &["(cluster)", "data", "offsite"])?;
+
+    let snapshots = manager.ok("backup snapshots --quiet data")?;
+    ensure!(snapshots == fs::read_to_string(hosts.path("snapshots"))?, "the volume has other backups: {snapshots}");
+    manager.ok("backup restore --name restored data")?;
+    manager.ok(&format!("service create --name reader --mount source=restored,target=/data {IDLE}"))?;
+    prints(manager, "exec reader.1 cat /data/file", &["s3cret"])?;
+
+    ensure!(!manager.ok("config ls")?.contains("removed"), "a removed config is back without a restore");
+    manager.ok("backup restore --detach --cluster")?;
+    prints(manager, "config inspect --pretty removed", &["only in the backup"])
 }
 
 /// Rolls back to the versions that the release stored before the current ones.

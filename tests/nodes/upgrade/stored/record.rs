@@ -1,0 +1,223 @@
+//! Fills a cluster of a release with every kind of data that the release can store, and saves it as an archive.
+//!
+//! Run `SHOAL_RECORD=COMMIT scripts/test --test upgrade/record`, or use `all` in place of the commit.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+
+use super::{FOLDER, IDLE, archive, prints, run, tar, up_command, wait_for_blog, wait_for_canary, wait_for_services};
+use crate::support::hosts::{Host, Hosts};
+use crate::support::{tools, until};
+use crate::upgrade::{Release, SMOOTH, standalone};
+
+/// The image and the command of a container that serves a page.
+const SERVER: &str = "page:1 serve /data/seed";
+/// The files that only the recording needs.
+const LEFT_OUT: [&str; 8] =
+    ["image", "key", "bundle", "password", "blog.yml", "[123]/log", "[123]/input", "[123]/shoal.sock*"];
+/// The files in which a node stores the kernel's boot ID.
+const BOOT_IDS: [&str; 2] = ["data/images/layers.boot", "data/standalone/boot-id"];
+/// The public half of a test key. Nobody has the private half.
+const DEPLOY_KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKFYkkx6eoOOdo5olJXbFB2/sdLvJm6I4RNeYlmffxhX";
+
+pub(in crate::upgrade) fn record_archive(release: &Release) -> Result<()> {
+    let mut hosts = Hosts::create(&release.binary)?;
+    hosts.create_cluster()?;
+    if release.format >= 16 {
+        restart_next_to_repositories(&mut hosts)?;
+    }
+
+    create_format_1_objects(&hosts)?;
+    if release.format >= 5 {
+        create_format_5_objects(&hosts)?;
+    }
+    if release.format >= 15 {
+        create_format_15_objects(&hosts)?;
+    }
+    if release.format >= 16 {
+        create_format_16_objects(&hosts)?;
+    }
+    wait_for_services(&hosts)?;
+    fs::write(hosts.path("job-tasks"), hosts.hosts[0].ok("service ps --quiet once")?)?;
+
+    for host in &mut hosts.hosts {
+        host.die();
+    }
+    save(&hosts, release.commit)
+}
+
+fn restart_next_to_repositories(hosts: &mut Hosts) -> Result<()> {
+    let directory = hosts.path("");
+    for host in &mut hosts.hosts {
+        host.end()?;
+        host.launch_command(up_command(host, &directory))?;
+    }
+    hosts.ready()
+}
+
+fn save(hosts: &Hosts, commit: &str) -> Result<()> {
+    // The nodes must detect a reboot on every machine, including the machine that has recorded them.
+    for host in &hosts.hosts {
+        for name in BOOT_IDS {
+            let path = host.node.directory.join(name);
+            if path.exists() {
+                fs::write(path, "an earlier boot\n")?;
+            }
+        }
+    }
+
+    // The mounts of the killed tasks would not survive a reboot.
+    let mut command = tar(hosts);
+    command.args(["--create", "--one-file-system", "--sort=name", "--anchored"]);
+    for name in LEFT_OUT {
+        command.arg(format!("--exclude=./{name}"));
+    }
+    run(command.arg("--file").arg(archive(commit)).arg("."))
+}
+
+/// Builds `box.c` into the root directory of the image.
+fn add_programs(root: &Path) -> Result<()> {
+    let source = Path::new(FOLDER).join("box.c");
+    run(Command::new("musl-gcc").args(["-static", "-Os", "-s", "-o"]).arg(root.join("bin/box")).arg(source))?;
+    for name in ["cat", "dd", "idle", "serve"] {
+        symlink("box", root.join("bin").join(name))?;
+    }
+    Ok(())
+}
+
+fn create_format_1_objects(hosts: &Hosts) -> Result<()> {
+    let manager = &hosts.hosts[0];
+    let image = tools::archive_with(&hosts.path("image"), "page:1", &json!({}), &[], add_programs)?;
+    manager.ok(&format!("image load {}", image.display()))?;
+    manager.run_with(&manager.program, "secret create db-password -", "s3cret")?;
+    manager.run_with(&manager.program, "config create web-conf -", "listen 80;")?;
+    manager.ok("network create back")?;
+    manager.ok("node update --label-add zone=a node1")?;
+
+    manager.ok(&format!("service create --name web --replicas 3 {IDLE}"))?;
+    manager.ok("service scale web=5")?;
+    manager.ok(&format!("service create --name agent --mode global {IDLE}"))?;
+    manager.ok("service create --name once --mode replicated-job --replicas 3 page:1 cat /data/seed")?;
+    manager.ok(&format!(
+        "service create --name db --network back,alias=database --secret db-password \
+         --mount source=data,target=/data --constraint node.hostname==node3 {IDLE}"
+    ))?;
+    manager.ok(&format!(
+        "service create --name app --replicas 4 --env A=b --label x=y --config web-conf,target=/etc/web.conf \
+         --constraint node.hostname!=node3 --publish 8080:80 {SMOOTH} {SERVER}"
+    ))?;
+    manager.ok("service update --env-add C=d app")?;
+    manager.ok("exec db.1 dd if=/run/secrets/db-password of=/data/file")?;
+    Ok(())
+}
+
+fn create_format_5_objects(hosts: &Hosts) -> Result<()> {
+    let manager = &hosts.hosts[0];
+    manager.ok("network create --internal vault")?;
+    manager.run_with(&manager.program, "secret create api-key -", "first")?;
+    manager.run_with(&manager.program, "secret update api-key -", "second")?;
+    manager.ok(&format!("service create --name safe --network vault --secret api-key {IDLE}"))?;
+    manager.ok("node demote node3")?;
+    manager.ok("ca rotate")?;
+
+    let ca = manager.get("/shoal/ca")?;
+    fs::write(hosts.path("fingerprint"), ca["fingerprint"].to_string())?;
+    Ok(())
+}
+
+fn create_format_15_objects(hosts: &Hosts) -> Result<()> {
+    let manager = &hosts.hosts[0];
+    manager.shell(&format!(
+        "cd '{}' && openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 36500 -subj /CN=test \
+         -addext subjectAltName=DNS:site.test -keyout key -out site.crt && cat site.crt key > bundle",
+        hosts.path("").display()
+    ))?;
+    manager.ok("cert config --acme off")?;
+    manager.ok(&format!("secret create --label shoal.certificate=true site {}", hosts.path("bundle").display()))?;
+    manager.ok(&format!("service create --name site --label shoal.https=site.test:80 {SERVER}"))?;
+
+    let mount = "--mount source=slot-{{.Task.Slot}},target=/data";
+    manager.ok(&format!("service create --name slots --replicas 2 {mount} {IDLE}"))?;
+    for task in ["slots.1", "slots.2"] {
+        manager.run_with(&manager.program, &format!("exec -i {task} dd of=/data/file"), task)?;
+    }
+
+    manager
+        .ok("service create --detach --name yearly --mode replicated-job --label shoal.schedule=@yearly page:1 cat /data/seed")?;
+    manager.ok("alert add --name hook http://127.0.0.1:9/")?;
+    standalone::create(manager, SERVER)
+}
+
+fn create_format_16_objects(hosts: &Hosts) -> Result<()> {
+    let manager = &hosts.hosts[0];
+    fs::write(hosts.path("ci.pub"), DEPLOY_KEY)?;
+    manager.ok(&format!("access add ci --role deploy --stack blog --ssh-key {}", hosts.path("ci.pub").display()))?;
+    manager.ok("access add support --role read")?;
+
+    manager.ok("cert ca add lan")?;
+    manager.ok(&format!("service create --name intranet --label shoal.https=app.lan:80 {SERVER}"))?;
+    let root = hosts.path("internal.crt");
+    fs::write(&root, until("the internal CA has a root", || manager.ok("cert ca export"))?)?;
+    super::check_https(manager, "app.lan", &root)?;
+
+    create_archived_log(manager)?;
+    deploy_blog(hosts, "first page")?;
+    deploy_blog(hosts, "second page")?;
+
+    manager.ok(&format!("service create --name canary --replicas 2 {IDLE}"))?;
+    manager.ok("service update --detach --canary 1 --env-add VERSION=2 canary")?;
+    wait_for_canary(manager)?;
+
+    create_backups(hosts)?;
+    manager.ok("failover delay 15s")?;
+    Ok(())
+}
+
+fn create_archived_log(manager: &Host) -> Result<()> {
+    manager.ok(&format!("service create --name talker {IDLE} first-words"))?;
+    until("the task has printed its line", || prints(manager, "service logs talker", &["first-words"]))?;
+
+    manager.ok("service scale --detach talker=0")?;
+    until("the task is only in the archive", || {
+        let tasks = manager.ok("service ps --quiet talker")?;
+        ensure!(tasks.is_empty(), "{tasks}");
+        Ok(())
+    })
+}
+
+fn deploy_blog(hosts: &Hosts, page: &str) -> Result<()> {
+    let stack = json!({
+        "services": {
+            "page": { "image": "page:1", "command": "serve /page", "configs": ["page"], "ports": ["8081:80"] },
+        },
+        "configs": { "page": { "content": page } },
+    });
+    let file = hosts.path("blog.yml");
+    fs::write(&file, stack.to_string())?;
+
+    let manager = &hosts.hosts[0];
+    manager.ok(&format!("stack deploy --compose-file {} blog", file.display()))?;
+    wait_for_blog(manager, page)
+}
+
+fn create_backups(hosts: &Hosts) -> Result<()> {
+    let manager = &hosts.hosts[0];
+    let password = hosts.path("password");
+    fs::write(&password, "backup-password")?;
+    manager
+        .ok(&format!("backup target add --password-file {} offsite /proc/self/cwd/repository", password.display()))?;
+
+    // With any other schedule, the nodes would add a backup once the archive is old enough.
+    manager.run_with(&manager.program, "config create removed -", "only in the backup")?;
+    manager.ok("backup schedule --cron @never --cluster --pause data")?;
+    manager.ok("config rm removed")?;
+
+    let snapshots = manager.ok("backup snapshots --quiet data")?;
+    ensure!(snapshots.lines().count() == 1, "{snapshots}");
+    Ok(fs::write(hosts.path("snapshots"), snapshots)?)
+}
