@@ -1,4 +1,4 @@
-//! Tests `shoal upgrade --to` and `shoal node reboot` on a cluster that the last release has set up.
+//! Tests `shoal upgrade --to` and `shoal node reboot` on a cluster that a release has set up.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::remote::machines::{LAPTOP, Machines, contains};
 use crate::support::{inside, tools, until};
-use crate::upgrade::released_binary;
+use crate::upgrade::{Listing, released_binary};
 
 const HELPERS: &str = concat!("source '", env!("CARGO_MANIFEST_DIR"), "/../tests/nodes/remote/upgrading.sh'");
 const SERVERS: [usize; 5] = [0, 1, 2, 4, 5];
@@ -22,13 +22,13 @@ const TASKS: &str = "shoal -H two service ps --quiet page | sort";
 const UPGRADE: &str = "shoal upgrade --to new.deb";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) fn five_nodes_upgrade_and_reboot() -> Result<()> {
-    let machines = released_cluster()?;
+pub(crate) fn five_nodes_upgrade_and_reboot(release: Listing) -> Result<()> {
+    let machines = released_cluster(release.commit)?;
     let tasks = machines.ok(TASKS)?;
 
     under_load(&machines, &SERVERS, || {
         bad_builds_change_nothing(&machines)?;
-        killed_client_continues(&machines)
+        killed_client_continues(&machines, release.format)
     })?;
     ensure!(machines.ok(TASKS)? == tasks, "a container was restarted: {}", machines.ok("shoal service ps page")?);
 
@@ -42,9 +42,9 @@ pub(crate) fn five_nodes_upgrade_and_reboot() -> Result<()> {
     machines.fails("shoal node reboot --force --timeout 5s four", "node five is not up").map(drop)
 }
 
-/// The release has recorded no addresses, and the context lists only the managers.
-fn released_cluster() -> Result<Machines> {
-    let released = released_binary("ae806ba")?;
+/// The context lists only the managers.
+fn released_cluster(commit: &str) -> Result<Machines> {
+    let released = released_binary(commit)?;
     let mut machines = Machines::with_servers(SERVERS.len())?;
     // One command works through all servers.
     machines.timeout *= SERVERS.len() as u32;
@@ -78,7 +78,7 @@ fn bad_builds_change_nothing(machines: &Machines) -> Result<()> {
     check_binary(machines, FIRST, "old")
 }
 
-fn killed_client_continues(machines: &Machines) -> Result<()> {
+fn killed_client_continues(machines: &Machines, format: u64) -> Result<()> {
     machines.on(4, "echo '# Edited' >>/etc/systemd/system/shoal.service")?;
     for step in [
         "five: Copying the package",
@@ -91,7 +91,8 @@ fn killed_client_continues(machines: &Machines) -> Result<()> {
     }
 
     let printed = machines.ok(UPGRADE)?;
-    for expected in ["five already runs", "one already runs", "All nodes run", "Format in force: 15", "--finish"] {
+    let in_force = format!("Format in force: {format}");
+    for expected in ["five already runs", "one already runs", "All nodes run", &in_force, "--finish"] {
         contains(&printed, expected)?;
     }
     for server in SERVERS {
