@@ -7,6 +7,7 @@ pub(crate) mod incidents;
 pub(crate) mod mutations;
 pub(crate) mod replay;
 pub(crate) mod run;
+mod selection;
 pub(crate) mod steps;
 
 use std::path::Path;
@@ -19,6 +20,8 @@ use shoal_simulations::report::{Outcome, Report};
 use shoal_simulations::script::Script;
 use shoal_simulations::summary::Summary;
 use shoal_simulations::workers;
+
+use self::selection::Skipped;
 
 /// The exit status when one seed produced two different traces.
 const NOT_DETERMINISTIC: u8 = 5;
@@ -39,10 +42,12 @@ fn run_scripts(scripts: &[Script]) -> Vec<Report> {
     workers::run_all(scripts, false, |script| println!("run {}", script.options), |report| println!("{report}"))
 }
 
-/// Prints the summary, writes the report files, and prints the commands that reproduce the failures.
-fn conclude(reports: &[Report], began: Instant, outputs: &Outputs) -> anyhow::Result<ExitCode> {
+/// Prints the summary, writes the report files, and prints the failures and the skipped scripts.
+fn conclude(reports: &[Report], skipped: &Skipped, began: Instant, outputs: &Outputs) -> anyhow::Result<ExitCode> {
     let summary = Summary::new(reports, began.elapsed());
-    println!("\n{}", summary.text().trim_end());
+    if !reports.is_empty() {
+        println!("\n{}", summary.text().trim_end());
+    }
 
     let write = |path: &Path, text: String| {
         std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
@@ -58,5 +63,6 @@ fn conclude(reports: &[Report], began: Instant, outputs: &Outputs) -> anyhow::Re
     for failure in &failures {
         println!("to reproduce a failure ({}), run: {}", failure.outcome.kind(), failure.repeat());
     }
+    skipped.report(reports.len())?;
     Ok(failures.first().map_or(ExitCode::SUCCESS, |first| ExitCode::from(first.outcome.exit_code())))
 }

@@ -191,17 +191,14 @@ impl Node {
 
         let now = self.now(at_us);
         let records = self.disk.records();
-        let released = if self.is_released && !options.current_only {
-            released::restore(options.release, self.id, &config, seed, now, records)
+        let daemon = if self.is_released && !options.current_only {
+            let Some(restore) = released::restorer(options.release) else {
+                panic!("this run needs a build with `--features {}`", options.release.feature());
+            };
+            Daemon::Released(restore(self.id, &config, seed, now, records).map_err(StartError::Restore)?)
         } else {
-            Ok(None)
-        };
-        let daemon = match released.map_err(StartError::Restore)? {
-            Some(core) => Daemon::Released(core),
-            None => {
-                let core = Cluster::restore(self.id, config, seed, now, records.iter().cloned());
-                Daemon::Current(core.map_err(StartError::Restore)?)
-            }
+            let core = Cluster::restore(self.id, config, seed, now, records.iter().cloned());
+            Daemon::Current(core.map_err(StartError::Restore)?)
         };
 
         self.begun = daemon.epoch();

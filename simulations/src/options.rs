@@ -106,6 +106,8 @@ impl Fault {
 }
 
 /// A past release whose core can run in mixed-version worlds. On the command line and in files it is named by commit.
+///
+/// The default is the first release, because scripts and seeds that name no release were recorded with it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
 pub enum Release {
     /// Format 1
@@ -121,15 +123,35 @@ pub enum Release {
     #[value(name = "ae806ba")]
     #[serde(rename = "ae806ba")]
     Format15,
+    /// Format 16
+    #[value(name = "f19d1018")]
+    #[serde(rename = "f19d1018")]
+    Format16,
 }
 
 impl Release {
+    /// Returns the last release before this source.
+    pub fn previous() -> Self {
+        *<Self as clap::ValueEnum>::value_variants().last().expect("there is a release")
+    }
+
+    /// Returns `true` if this build includes the release's core.
+    pub fn is_built(self) -> bool {
+        crate::released::restorer(self).is_some()
+    }
+
+    /// Returns the cargo feature that adds the release's core.
+    pub fn feature(self) -> String {
+        format!("core-{}", self.name())
+    }
+
     /// Returns the newest format that the release can read.
-    pub(crate) const fn format(self) -> u16 {
+    pub const fn format(self) -> u16 {
         match self {
             Self::Format1 => 1,
             Self::Format5 => 5,
             Self::Format15 => 15,
+            Self::Format16 => 16,
         }
     }
 
@@ -221,7 +243,7 @@ pub struct Options {
     pub outages: bool,
     #[serde(skip)]
     pub features: Features,
-    /// Whether all nodes run the current core, as they do in a build without released cores.
+    /// Whether all nodes run the current core. A node that would change its release only restarts.
     #[serde(default)]
     pub current_only: bool,
     /// A log is compacted once it has this many records more than twice the last snapshot.
@@ -329,7 +351,7 @@ impl Options {
             slot_volumes: false,
             outages: false,
             features: Features::Basic,
-            current_only: !cfg!(feature = "released"),
+            current_only: false,
             compact_above,
             horizon_s,
             sabotage: None,
@@ -378,11 +400,6 @@ impl Options {
     /// Returns the number of managers, which is at least one.
     pub(crate) fn managers(&self) -> usize {
         self.nodes.saturating_sub(self.workers).max(1)
-    }
-
-    /// Returns `true` if some nodes run a released core, and this build includes the released cores.
-    pub fn mixes_releases(&self) -> bool {
-        cfg!(feature = "released") && self.has(Fault::MixedVersions) && !self.current_only
     }
 
     /// Returns the number of nodes that join later, in a join storm.

@@ -1,15 +1,17 @@
 //! Runs the cores of past releases next to the current core.
 //!
-//! The adapters use the current core's input and output types. Without the `released` feature there are no past cores,
-//! and a node that should run one runs the current core instead.
+//! The adapters use the current core's input and output types. Each core has its own cargo feature. A script whose core
+//! is missing must be skipped, because it would test something else on the current core.
 
-#[cfg(feature = "released")]
+#[cfg(feature = "bridge")]
 mod bridge;
-#[cfg(feature = "released")]
+#[cfg(feature = "core-9c62f4a")]
 mod format_1;
-#[cfg(feature = "released")]
+#[cfg(feature = "core-ae806ba")]
 mod format_15;
-#[cfg(feature = "released")]
+#[cfg(feature = "core-f19d1018")]
+mod format_16;
+#[cfg(feature = "core-4bc2934")]
 mod format_5;
 
 use std::collections::BTreeMap;
@@ -72,34 +74,23 @@ pub(crate) trait Released: Debug {
 }
 
 /// Restores a released core from a node's records, whichever core wrote them.
-#[cfg(feature = "released")]
-pub(crate) fn restore(
-    release: Release,
-    id: NodeId,
-    config: &Config,
-    seed: [u8; 32],
-    now: Now,
-    records: &[Vec<u8>],
-) -> Result<Option<Box<dyn Released>>, RestoreError> {
-    let core = match release {
-        Release::Format1 => format_1::restore(id, config, seed, now, records),
-        Release::Format5 => format_5::restore(id, config, seed, now, records),
-        Release::Format15 => format_15::restore(id, config, seed, now, records),
-    };
-    core.map(Some)
-}
+type Restore = fn(NodeId, &Config, [u8; 32], Now, &[Vec<u8>]) -> Result<Box<dyn Released>, RestoreError>;
 
-/// Returns `None`, because this build has no released cores.
-#[cfg(not(feature = "released"))]
-pub(crate) fn restore(
-    _: Release,
-    _: NodeId,
-    _: &Config,
-    _: [u8; 32],
-    _: Now,
-    _: &[Vec<u8>],
-) -> Result<Option<Box<dyn Released>>, RestoreError> {
-    Ok(None)
+/// The cores that this build includes.
+const BUILT: &[(Release, Restore)] = &[
+    #[cfg(feature = "core-9c62f4a")]
+    (Release::Format1, format_1::restore),
+    #[cfg(feature = "core-4bc2934")]
+    (Release::Format5, format_5::restore),
+    #[cfg(feature = "core-ae806ba")]
+    (Release::Format15, format_15::restore),
+    #[cfg(feature = "core-f19d1018")]
+    (Release::Format16, format_16::restore),
+];
+
+/// Returns the function that restores a release's core, or `None` if this build lacks the core.
+pub(crate) fn restorer(release: Release) -> Option<Restore> {
+    BUILT.iter().find(|(built, _)| *built == release).map(|(_, restore)| *restore)
 }
 
 #[cfg(test)]

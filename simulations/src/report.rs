@@ -74,6 +74,7 @@ pub struct Report {
     pub options: Options,
     /// The script's file, or `None` if the steps were generated from the seed.
     pub file: Option<PathBuf>,
+    needed_release: Option<Release>,
     pub outcome: Outcome,
     /// The time from the heal until all checks passed.
     pub converged: Option<Duration>,
@@ -112,6 +113,7 @@ impl Report {
         Self {
             options: script.options.clone(),
             file: script.file.clone(),
+            needed_release: script.needed_release(),
             outcome: Outcome::Passed,
             converged: None,
             detected: None,
@@ -176,8 +178,11 @@ impl Report {
 
     /// Returns the command that reproduces the run.
     pub fn repeat(&self) -> String {
-        let features = if self.options.mixes_releases() { " --features released" } else { "" };
-        let start = format!("cargo run --release -p shoal-simulations{features} --");
+        let mut start = "cargo run --profile simulation -p shoal-simulations".to_owned();
+        if let Some(release) = self.needed_release {
+            start += &format!(" --features {}", release.feature());
+        }
+        start += " --";
         if let Some(file) = &self.file {
             return format!("{start} replay {}", file.display());
         }
@@ -188,7 +193,7 @@ impl Report {
             let names: Vec<String> = faults.iter().map(|fault| fault.name()).collect();
             command += &format!(" --faults {}", if names.is_empty() { "none".to_owned() } else { names.join(",") });
         }
-        if *release != Release::default() {
+        if *release != Release::previous() {
             command += &format!(" --release {}", release.name());
         }
         command += match self.options.features {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::options::Options;
+use crate::options::{Options, Release};
 use crate::schedule;
 use crate::step::{Step, Timed};
 
@@ -81,7 +81,7 @@ impl Script {
     }
 
     /// Reads every script in a folder, ordered by file name.
-    pub fn folder(path: &Path) -> Result<Vec<(PathBuf, Self)>, ScriptError> {
+    pub fn folder(path: &Path) -> Result<Vec<Self>, ScriptError> {
         let failed = |source| ScriptError::File { path: path.to_path_buf(), source };
         let mut files: Vec<PathBuf> = std::fs::read_dir(path)
             .map_err(failed)?
@@ -91,7 +91,23 @@ impl Script {
 
         files.retain(|file| file.extension().is_some_and(|extension| extension == "toml"));
         files.sort();
-        files.into_iter().map(|file| Self::read(&file).map(|script| (file, script))).collect()
+        files.iter().map(|file| Self::read(file)).collect()
+    }
+
+    /// Returns the script's file, or its seed and size if it was generated.
+    pub fn name(&self) -> String {
+        match &self.file {
+            Some(file) => file.display().to_string(),
+            None => format!("seed {} with {} nodes", self.options.seed, self.options.nodes),
+        }
+    }
+
+    /// Returns the release whose core some node runs, from its start or after a downgrade.
+    pub fn needed_release(&self) -> Option<Release> {
+        let starts_released = (0..self.options.nodes).any(|node| self.options.is_released(node));
+        let downgrades = self.bare_steps().any(|step| matches!(step, Step::Install { released: true, .. }));
+        let needs_core = (starts_released || downgrades) && !self.options.current_only;
+        needs_core.then_some(self.options.release)
     }
 
     /// Returns the steps without their times.

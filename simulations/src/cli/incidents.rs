@@ -25,8 +25,15 @@ pub(crate) struct IncidentArgs {
 }
 
 pub(crate) fn incidents(args: &IncidentArgs) -> anyhow::Result<ExitCode> {
-    ensure!(args.release.is_none() || cfg!(feature = "released"), "--release needs a build with `--features released`");
-    ensure!(args.release.is_none_or(|release| release == Release::Format15), "incidents need format 15 or later");
+    if let Some(release) = args.release {
+        ensure!(release.format() >= Release::Format15.format(), "incidents need format 15 or later");
+        ensure!(
+            release.is_built(),
+            "--release {} needs a build with `--features {}`",
+            release.name(),
+            release.feature()
+        );
+    }
     if let Some(count) = args.replacements {
         println!("each of {count} removed nodes has left {} bytes", incidents::removals::measure(count.into())?);
         return Ok(ExitCode::SUCCESS);

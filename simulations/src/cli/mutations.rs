@@ -11,10 +11,12 @@ use std::time::Instant;
 use anyhow::Context;
 use shoal_cluster::mutation::{self, Mutation};
 use shoal_simulations::incidents;
-use shoal_simulations::options::Options;
+use shoal_simulations::options::{Options, Release};
 use shoal_simulations::report::Report;
 use shoal_simulations::script::Script;
 use shoal_simulations::workers;
+
+use super::selection::{Cores, Skipped};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct MutationArgs {
@@ -33,6 +35,28 @@ pub(crate) struct MutationArgs {
     /// Try only mutations whose name contains this
     #[arg(long)]
     only: Option<String>,
+    /// Select the mutations by the released core that they need
+    #[arg(long, value_enum, default_value_t)]
+    cores: Cores,
+}
+
+/// Returns the old release without which a mutation has no effect.
+fn needed_release(mutation: Mutation) -> Option<Release> {
+    // The workload uses no feature that the previous release lacks.
+    (mutation == Mutation::FormatIgnored).then_some(Release::Format1)
+}
+
+/// Returns the seeds and the recorded runs that can catch the mutations which need this release.
+fn candidates(args: &MutationArgs, needed: Option<Release>) -> anyhow::Result<Vec<Script>> {
+    let release = needed.unwrap_or_else(Release::previous);
+    let mut scripts = Vec::new();
+    for seed in 1..=args.seeds {
+        scripts.push(Script::drawn(Options { release, ..Options::draw(seed, usize::from(args.nodes)) }));
+    }
+    scripts.extend(Script::folder(&args.recorded)?);
+
+    scripts.retain(|script| script.needed_release().is_none_or(|other| other == release));
+    Ok(scripts)
 }
 
 /// Runs each mutation until it is caught.
@@ -41,9 +65,8 @@ pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
     // A panic in the core also catches a mutation, and needs no backtrace.
     panic::set_hook(Box::new(|_| {}));
 
-    let seeds = (1..=args.seeds).map(|seed| Script::drawn(Options::draw(seed, usize::from(args.nodes))));
-    let recorded = Script::folder(&args.recorded)?.into_iter().map(|(_, script)| script);
-    let scripts: Vec<Script> = seeds.chain(recorded).collect();
+    let mut skipped = Skipped::default();
+    let common = skipped.select(candidates(args, None)?, Cores::All);
 
     let mut known = read(&args.known);
     let mut tried = 0;
@@ -54,6 +77,10 @@ pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
             continue;
         }
 
+        let needed = needed_release(mutation);
+        if !args.cores.contains(needed) || !skipped.can_run(name.clone(), needed) {
+            continue;
+        }
         tried += 1;
 
         if Mutation::OF_INCIDENTS.contains(&mutation) {
@@ -62,10 +89,12 @@ pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
             }
             continue;
         }
+
+        let scripts = if needed.is_some() { &candidates(args, needed)? } else { &common };
         // A recorded run can have the same seed as a generated run.
         let mut before = scripts.iter().filter(|script| known.get(&name) == Some(&script.options.seed));
         let again = before.find_map(|script| catch(mutation, std::slice::from_ref(script)));
-        match again.or_else(|| catch(mutation, &scripts)) {
+        match again.or_else(|| catch(mutation, scripts)) {
             Some(report) => {
                 println!("{name:<26} caught by seed {:>3}: {}", report.options.seed, report.outcome.kind());
                 known.insert(name, report.options.seed);
@@ -79,6 +108,7 @@ pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
 
     write(&args.known, &known)?;
     println!("{} of {tried} mutations caught in {:.1} s", tried - missed.len(), began.elapsed().as_secs_f64());
+    skipped.report(tried)?;
     Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 

@@ -9,12 +9,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 #[cfg(feature = "mutations")]
 use shoal_cluster::mutation::Mutation;
-use shoal_simulations::options::{Features, Options};
+use shoal_simulations::options::{Features, Options, Release};
 use shoal_simulations::report::Report;
 use shoal_simulations::script::{NODES_MAX, Script};
 use shoal_simulations::shrink;
 use shoal_simulations::workers;
 
+use super::selection::{Cores, Skipped};
 use super::{Outputs, conclude, run_scripts};
 
 #[derive(Debug, clap::Args)]
@@ -38,6 +39,12 @@ pub(crate) struct ShrinkArgs {
     /// The features with which the seed fails
     #[arg(long, value_enum, default_value = "drawn")]
     features: Features,
+    /// The past release with which the seed fails
+    #[arg(long, value_enum, default_value_t = Release::previous())]
+    release: Release,
+    /// Set this if the seed fails with `run --current-only`
+    #[arg(long)]
+    current_only: bool,
     /// Stop searching after this many seconds
     #[arg(long, default_value_t = 120)]
     seconds: u64,
@@ -66,6 +73,9 @@ pub(crate) struct FolderArgs {
     /// The folder that contains the scripts
     #[arg(default_value = "simulations/plans")]
     folder: PathBuf,
+    /// Select the scripts by the released core that they need
+    #[arg(long, value_enum, default_value_t)]
+    cores: Cores,
     #[command(flatten)]
     outputs: Outputs,
 }
@@ -75,6 +85,9 @@ pub(crate) struct RegressionArgs {
     /// The folder that contains seeds.txt (lines of `SEED NODES DESCRIPTION`) and the scripts
     #[arg(default_value = "simulations/regressions")]
     folder: PathBuf,
+    /// Select the scripts by the released core that they need
+    #[arg(long, value_enum, default_value_t)]
+    cores: Cores,
     #[command(flatten)]
     outputs: Outputs,
 }
@@ -82,17 +95,28 @@ pub(crate) struct RegressionArgs {
 /// Runs one script.
 pub(crate) fn replay(args: &ReplayArgs) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
-    let reports = run_scripts(&[Script::read(&args.file)?]);
-    conclude(&reports, began, &args.outputs)
+    let mut skipped = Skipped::default();
+    let scripts = skipped.select(vec![Script::read(&args.file)?], Cores::All);
+    let reports = run_scripts(&scripts);
+    conclude(&reports, &skipped, began, &args.outputs)
 }
 
 /// Searches for a smaller script that fails in the same way.
 pub(crate) fn shrink(args: &ShrinkArgs) -> anyhow::Result<ExitCode> {
     let script = match (&args.file, args.seed) {
         (Some(path), _) => Script::read(path)?,
-        (None, Some(seed)) => Script::drawn(Options::draw(seed, usize::from(args.nodes)).with_features(args.features)),
+        (None, Some(seed)) => {
+            let mut options = Options::draw(seed, usize::from(args.nodes)).with_features(args.features);
+            options.release = args.release;
+            options.current_only = args.current_only;
+            Script::drawn(options)
+        }
         (None, None) => bail!("specify a failing script or --seed"),
     };
+    if let Some(missing) = script.needed_release().filter(|release| !release.is_built()) {
+        bail!("{} needs a build with `--features {}`", script.name(), missing.feature());
+    }
+
     let Some(shrunk) = shrink::shrink(&script, Duration::from_secs(args.seconds), |script| args.failure(script)) else {
         println!("this run passes, so there is nothing to shrink");
         return Ok(ExitCode::SUCCESS);
@@ -121,14 +145,13 @@ pub(crate) fn shrink(args: &ShrinkArgs) -> anyhow::Result<ExitCode> {
 /// Runs the scenarios in a folder and prints the measurements of each.
 pub(crate) fn plans(args: &FolderArgs) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
-    let plans = Script::folder(&args.folder)?;
-    let scripts: Vec<Script> = plans.iter().map(|(_, script)| script.clone()).collect();
+    let mut skipped = Skipped::default();
+    let scripts = skipped.select(Script::folder(&args.folder)?, args.cores);
     let reports = run_scripts(&scripts);
 
     println!();
-    for ((path, script), report) in plans.iter().zip(&reports) {
-        let name = path.file_stem().unwrap_or_default().to_string_lossy();
-        println!("{name}: {}", script.about);
+    for (script, report) in scripts.iter().zip(&reports) {
+        println!("{}: {}", script.name(), script.about);
         println!(
             "  {} with {} nodes, {:.0} s simulated",
             report.outcome.kind(),
@@ -150,7 +173,7 @@ pub(crate) fn plans(args: &FolderArgs) -> anyhow::Result<ExitCode> {
         }
     }
 
-    conclude(&reports, began, &args.outputs)
+    conclude(&reports, &skipped, began, &args.outputs)
 }
 
 /// Runs every seed and script that has found a bug in the past.
@@ -169,8 +192,10 @@ pub(crate) fn regressions(args: &RegressionArgs) -> anyhow::Result<ExitCode> {
         };
         scripts.push(Script::drawn(Options::draw(seed, nodes)));
     }
-    scripts.extend(Script::folder(&args.folder)?.into_iter().map(|(_, script)| script));
+    scripts.extend(Script::folder(&args.folder)?);
 
+    let mut skipped = Skipped::default();
+    let scripts = skipped.select(scripts, args.cores);
     let reports = run_scripts(&scripts);
-    conclude(&reports, began, &args.outputs)
+    conclude(&reports, &skipped, began, &args.outputs)
 }

@@ -11,6 +11,7 @@ use shoal_simulations::report::Report;
 use shoal_simulations::script::Script;
 use shoal_simulations::workers;
 
+use super::selection::{Cores, Skipped};
 use super::{NOT_DETERMINISTIC, Outputs, conclude, run_scripts};
 
 #[derive(Debug, clap::Args)]
@@ -37,9 +38,12 @@ pub(crate) struct RunArgs {
     #[arg(long, value_enum, value_delimiter = ',')]
     without: Vec<Fault>,
     /// The past release that some nodes run under the mixed-versions fault
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t = Release::previous())]
     release: Release,
-    /// Run no released cores, so that a seed gives the same run as in a build without them
+    /// Select the seeds by the released core that they need
+    #[arg(long, value_enum, default_value_t)]
+    cores: Cores,
+    /// Run the current core on all nodes, so that no seed needs a released core
     #[arg(long)]
     current_only: bool,
     /// Which of shares, schedules, slot volumes and outages the runs have
@@ -73,18 +77,14 @@ fn fault_or_none(text: &str) -> Result<Option<Fault>, String> {
 
 pub(crate) fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
-    let scripts = scripts(args)?;
-    if !cfg!(feature = "released") && args.faults.iter().flatten().any(|fault| *fault == Some(Fault::MixedVersions)) {
-        eprintln!(
-            "this build has no released cores, so nodes restart instead of changing release; build with --features released"
-        );
-    }
+    let mut skipped = Skipped::default();
+    let scripts = skipped.select(scripts(args)?, args.cores);
     if let (Some(path), Some(script)) = (&args.record, scripts.first()) {
         script.write(path)?;
     }
 
     let reports = run_scripts(&scripts);
-    let code = conclude(&reports, began, &args.outputs)?;
+    let code = conclude(&reports, &skipped, began, &args.outputs)?;
 
     let twice: Vec<usize> = match (args.seed, args.twice_every) {
         (Some(_), _) => (0..scripts.len()).collect(),

@@ -97,9 +97,9 @@ impl Site {
         }
     }
 
-    /// Does what `failover now` does. A released core does not wait for that.
+    /// Does what `failover now` does. A core before format 16 does not wait for that.
     pub(super) fn take_over(&mut self, machine: usize) -> Result<(), Harm> {
-        if self.world.nodes[machine].core().is_some() { self.command(machine, Command::TakeOver) } else { Ok(()) }
+        if self.world.knows_isolation(machine) { self.command(machine, Command::TakeOver) } else { Ok(()) }
     }
 
     /// Does what `service inspect` does.

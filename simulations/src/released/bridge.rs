@@ -16,9 +16,9 @@ pub(super) fn convert<From: Serialize, To: DeserializeOwned>(value: &From) -> To
 ///
 /// The releases have the same interface but distinct types, so the adapter cannot be generic. The calling module
 /// provides the parts that differ: `epoch`, `has_bytes`, `version_to`, `create_data`, `other_error`, `newer_input` and
-/// `newer_command`.
+/// `newer_command`. The arguments are match arms for the task commands that the first release lacks.
 macro_rules! adapter {
-    () => {
+    ($($newer:pat => $converted:expr),*) => {
         #[derive(Debug)]
         struct Core(old::Cluster);
 
@@ -185,6 +185,7 @@ macro_rules! adapter {
                     old::TaskCommand::Stop(task) => TaskCommand::Stop(id(task)),
                     old::TaskCommand::Drain(task) => TaskCommand::Drain(id(task)),
                     old::TaskCommand::Remove(task) => TaskCommand::Remove(id(task)),
+                    $($newer => $converted,)*
                 })),
                 old::Action::Notify(old::Event::BlockLost { to }) => {
                     Some(Action::Notify(Event::BlockLost { to: NodeId(to.0) }))

@@ -10,6 +10,7 @@ use shoal_cluster::{NodeId, wire};
 
 use super::World;
 use crate::daemon::Daemon;
+use crate::options::Release;
 use crate::released::EARLY_FORMAT_MAX;
 
 /// How long a daemon is down while its binary is replaced.
@@ -40,6 +41,15 @@ impl World {
     /// Returns `true` if a node runs one of the first two releases, or is down in a world with such a release.
     pub(crate) fn runs_early_release(&self, node: usize) -> bool {
         self.nodes[node].core().is_none() && self.options.release.format() <= EARLY_FORMAT_MAX
+    }
+
+    /// Returns `true` if a node runs a core that can tell its own isolation from the failure of the other nodes.
+    pub(crate) fn knows_isolation(&self, node: usize) -> bool {
+        match &self.nodes[node].daemon {
+            Some(Daemon::Current(_)) => true,
+            Some(Daemon::Released(old)) => old.format() >= Release::Format16.format(),
+            None => false,
+        }
     }
 
     /// Upgrades enough nodes for the checkers to read the cluster's state.

@@ -140,7 +140,7 @@ impl World {
         } else {
             self.network.join();
         }
-        if self.nodes[node].core().is_some() {
+        if self.knows_isolation(node) {
             self.input(node, Input::LinkDown(is_down));
         }
     }

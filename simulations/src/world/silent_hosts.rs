@@ -19,7 +19,7 @@ impl World {
         }
     }
 
-    /// Reports the silent hosts, and repeats that until there are none. Released cores have no such input.
+    /// Reports the silent hosts, and repeats that until there are none. Released cores get no such input.
     pub(super) fn check_hosts(&mut self, node: usize, run: u64) {
         let Some(core) = self.nodes[node].core().filter(|_| self.nodes[node].run == run) else { return };
 

@@ -5,9 +5,11 @@ use shoal_simulations::report::{Outcome, Report};
 use shoal_simulations::run;
 use shoal_simulations::script::Script;
 
+/// Returns options that need no released core, because the tests are built without them.
 fn options(seed: u64, nodes: usize, faults: &[Fault]) -> Options {
     let mut options = Options::draw(seed, nodes);
     options.faults = faults.iter().copied().collect();
+    options.current_only = true;
     options
 }
 
