@@ -168,7 +168,8 @@ fn lines(answer: &PlanAnswer, changed: bool, tasks: bool) -> Vec<String> {
             lines.push(format!("  {}: {from} → {to} ({})", moved.slot, moved.why));
         }
         if answer.approximate {
-            lines.push("The real result can differ, because it depends on the order in which tasks start.".to_owned());
+            let note = "This is an estimate. The real result can differ, depending on the order in which tasks start.";
+            lines.push(note.to_owned());
         }
     }
     if answer.pending > 0 {

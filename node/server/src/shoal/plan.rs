@@ -213,6 +213,9 @@ fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
     ids.dedup();
     let nodes = ids.iter().map(|id| NodePlan { name: named(id), tasks: slots(&before, id), then: slots(&after, id) });
 
+    // The result of a join also depends on when the new node gets its labels and completes the global jobs.
+    let has_join = changes.iter().any(|change| matches!(change, Change::Join { .. }));
+
     PlanAnswer {
         digest: hex(&planned.digest()),
         nodes: nodes.collect(),
@@ -221,7 +224,7 @@ fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
         pending: forecast.after.pending().saturating_sub(after.len() - planned.len()) as u64,
         assignments: assigned(views, &after, named),
         reserved: Reserved::of(forecast.after.inputs(), &planned),
-        approximate: forecast.is_approximate(),
+        approximate: has_join || forecast.is_approximate(),
     }
 }
 
