@@ -5,6 +5,7 @@
 
 mod addresses;
 mod agreement;
+pub mod assertions;
 pub(crate) mod available;
 mod constraints;
 pub(crate) mod contents;

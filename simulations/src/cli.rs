@@ -2,6 +2,7 @@
 
 #![expect(clippy::print_stdout, reason = "the command's output")]
 
+pub(crate) mod assertions;
 pub(crate) mod incidents;
 #[cfg(feature = "mutations")]
 pub(crate) mod mutations;

@@ -35,6 +35,8 @@ enum Command {
     /// Enable each deliberate bug in the core in turn and check that it is caught
     #[cfg(feature = "mutations")]
     Mutations(cli::mutations::MutationArgs),
+    /// Check that saved runs together have reached every assertion of the checkers
+    Assertions(cli::assertions::AssertionArgs),
     /// Kill each role at each event of a rollout, for every rollout outcome
     Steps(cli::steps::StepsArgs),
     /// Run ordinary incidents, and judge them only by what a user can observe
@@ -54,6 +56,7 @@ fn main() -> ExitCode {
         Command::Regressions(args) => cli::replay::regressions(&args),
         #[cfg(feature = "mutations")]
         Command::Mutations(args) => cli::mutations::mutations(&args),
+        Command::Assertions(args) => cli::assertions::assertions(&args),
         Command::Steps(args) => cli::steps::steps(&args),
         Command::Incidents(args) => cli::incidents::incidents(&args),
         Command::Membership(args) => return membership::command::command(&args),

@@ -40,6 +40,8 @@ pub(crate) struct Node {
     pub(crate) daemon: Option<Daemon>,
     /// Whether the node runs a released core from its next start on.
     pub(crate) is_released: bool,
+    /// Whether the machine has ever refused to start a container.
+    pub(crate) has_refused: bool,
     /// A current core restored from a released core's records, so that the workload can read the node's state.
     read: Option<Cluster>,
     pub(crate) disk: Disk,
@@ -140,6 +142,7 @@ impl Node {
             id,
             daemon: None,
             is_released: false,
+            has_refused: false,
             read: None,
             disk,
             containers: Containers::default(),

@@ -206,7 +206,7 @@ pub struct Options {
     /// Whether a node is drained and reactivated after the liveness phase.
     #[serde(default)]
     pub drain: bool,
-    /// Whether a node joins at the end, to test the forecast.
+    /// Whether a node joins at the end.
     #[serde(default)]
     pub join: bool,
     /// How many of the last nodes are workers. At least one node is always a manager.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::checkers::assertions::{self, Assertion};
 use crate::checkers::exceptions::{self, Exception};
 use crate::options::{Features, Options, Release};
 use crate::script::Script;
@@ -97,6 +98,7 @@ pub struct Report {
     /// How often each kind of event happened. The names are keys in the JSON output.
     pub counts: Vec<(&'static str, u64)>,
     pub(crate) exceptions: BTreeSet<Exception>,
+    assertions: BTreeSet<Assertion>,
     /// Simulated time.
     pub simulated: Duration,
     /// Real time.
@@ -126,6 +128,7 @@ impl Report {
             shared_address_us: 0,
             counts: Vec::new(),
             exceptions: BTreeSet::new(),
+            assertions: BTreeSet::new(),
             simulated: Duration::ZERO,
             wall: Duration::ZERO,
             events: 0,
@@ -140,10 +143,12 @@ impl Report {
 
     /// Copies the world's counters into the report.
     pub(crate) fn close(&mut self, world: &World) {
-        self.counts = world.counts.iter().map(|(what, count)| (*what, *count)).collect();
+        self.counts = world.counts().collect();
         self.exceptions = exceptions::take();
+        self.assertions = assertions::take();
         let network = &world.network;
         self.counts.extend([
+            ("containers started", world.ledger.containers_started),
             ("writes tried", world.ledger.tried),
             ("writes acknowledged", world.ledger.acknowledged),
             ("messages sent", network.sent.0),
@@ -232,6 +237,7 @@ impl Report {
             "moved": self.moved.map(|moved| json!({"started": moved.started, "needed": moved.needed})),
             "idle_bytes_per_node_second": self.idle_bytes,
             "counts": counts.collect::<std::collections::BTreeMap<_, _>>(),
+            "assertions": self.assertions,
             "simulated_seconds": self.simulated.as_secs_f64(),
             "wall_seconds": self.wall.as_secs_f64(),
             "events": self.events,

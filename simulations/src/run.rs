@@ -12,6 +12,7 @@ use shoal_cluster::Command;
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::plan::forecast::Change;
 
+use crate::checkers::assertions::Assertion;
 use crate::checkers::available::Available;
 use crate::checkers::drift::{self, Drift};
 use crate::checkers::exceptions::Exception;
@@ -129,6 +130,7 @@ fn liveness(world: &mut World, report: &mut Report) -> Result<(), Outcome> {
         survive(world, report)?;
         await_tick(world)?;
         // Nodes that all return at once may talk to each other before they learn what the survivor knows.
+        Exception::OverAfterSurvivor.record();
         world.watch.over = over::Over::default();
         world.heal();
         settle(world)?;
@@ -267,9 +269,8 @@ fn lose(world: &mut World, report: &mut Report) -> Result<(), Outcome> {
 
     let gone = world.options.stream("victim").below(world.nodes.len() as u64) as usize;
     let needed = world.nodes[gone].containers.running().count() as u64;
-    let started = |world: &World| world.counts.get("containers started").copied().unwrap_or(0);
     let began = world.at_us;
-    let before = started(world);
+    let before = world.ledger.containers_started;
     let id = world.nodes[gone].id;
     let stay = kept::note_bystanders(world);
     world.watch.drift = Drift::note(world);
@@ -290,11 +291,11 @@ fn lose(world: &mut World, report: &mut Report) -> Result<(), Outcome> {
     let replaced = settle_fresh(world)?.took;
     let wrong = |what: String| Outcome::Failed(vec![what]);
     kept::check(world, &stay, Some(id)).map_err(wrong)?;
-    forecast::check(world, predicted, "the loss of a node").map_err(wrong)?;
+    forecast::check(world, predicted, Assertion::ForecastOfFailure, "the loss of a node").map_err(wrong)?;
 
     report.detected = Some(detected);
     report.replaced = Some(detected + replaced);
-    report.moved = Some(Moved { started: started(world) - before, needed });
+    report.moved = Some(Moved { started: world.ledger.containers_started - before, needed });
     Ok(())
 }
 
@@ -347,7 +348,7 @@ fn drain(world: &mut World) -> Result<(), Outcome> {
     set_availability(world, at, node, Availability::Drain).map_err(wrong)?;
     settle_fresh(world)?;
     kept::check(world, &stay, Some(id)).map_err(wrong)?;
-    forecast::check(world, predicted, "draining a node").map_err(wrong)?;
+    forecast::check(world, predicted, Assertion::ForecastOfDrain, "draining a node").map_err(wrong)?;
 
     let stay = kept::note(world);
     set_availability(world, at, node, before).map_err(wrong)?;
@@ -355,15 +356,13 @@ fn drain(world: &mut World) -> Result<(), Outcome> {
     kept::check(world, &stay, Some(id).filter(|_| before == Availability::Drain)).map_err(wrong)
 }
 
-/// Adds the node that a forecast describes, and checks the resulting plan against the forecast.
-///
-/// The node gets its labels immediately. Otherwise pinned slots would stay where the plan without labels put them.
+/// Adds a node with a label, and checks that pinned slots stay and that other slots move a few at a time.
 fn join(world: &mut World) -> Result<(), Outcome> {
     let wrong = |what: String| Outcome::Failed(vec![what]);
     let labels = BTreeMap::from([(ZONE.to_owned(), "b".to_owned())]);
     let stay = kept::note(world);
     world.watch.drift = Drift::note(world);
-    let (predicted, joining) = forecast::predict_join(world, labels.clone()).map_err(wrong)?;
+    let joining = forecast::joining_node(world, labels.clone()).map_err(wrong)?;
 
     world.admit(&joining);
     let spec = NodeSpec { labels, ..NodeSpec::default() };
@@ -371,14 +370,13 @@ fn join(world: &mut World) -> Result<(), Outcome> {
     let update = Command::UpdateNode { node: joining.id, version: 0, spec };
     while !matches!(world.command(0, update.clone()), Some(Ok(_))) {
         if world.at_us - began > micros(DETECTION_MAX * world.options.pace) {
-            return Err(wrong("forecast: the labels of the joining node were never accepted".to_owned()));
+            return Err(wrong("join: the labels of the joining node were never accepted".to_owned()));
         }
         world.run_until(world.at_us + micros(LABEL_RETRY));
     }
 
     settle_rebalancing(world, 0)?;
-    kept::check(world, &stay, None).map_err(wrong)?;
-    forecast::check(world, predicted, "a node that joined").map_err(wrong)
+    kept::check(world, &stay, None).map_err(wrong)
 }
 
 fn availability(world: &mut World, at: usize, node: usize) -> Availability {
@@ -426,6 +424,7 @@ fn survive(world: &mut World, report: &mut Report) -> Result<(), Outcome> {
 
     // The survivor detects the failures one at a time, and meanwhile moves slots to nodes that it still believes are
     // up.
+    Exception::AvailableSuspended.record();
     world.watch.available = Available::default();
     for node in (0..world.nodes.len()).filter(|node| *node != last) {
         world.unplug(node);

@@ -104,7 +104,7 @@ impl<'a> Summary<'a> {
 
         text.push_str("runs in which each exception of the checkers applied:\n");
         for (exception, reason) in exceptions::TABLE {
-            let runs = self.reports.iter().filter(|report| report.exceptions.contains(&exception)).count();
+            let runs = self.reports.iter().filter(|report| report.exceptions.contains(exception)).count();
             let _infallible = writeln!(text, "  {runs:>6}  {reason}");
         }
 

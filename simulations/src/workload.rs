@@ -93,6 +93,13 @@ pub(crate) struct Ledger {
     pub(crate) successors: BTreeMap<(Actor, u64), Vec<Dot>>,
     /// The manager terms that the first node revoked.
     pub(crate) revocations: Vec<trust::Revocation>,
+    /// Whether a machine has lost its log, with its disk or because it has joined again as a new node.
+    pub(crate) has_lost_log: bool,
+    /// Whether a step has set a wall clock.
+    pub(crate) has_set_clock: bool,
+    /// Whether an operator has tried to remove or demote a node.
+    pub(crate) has_tried_revocation: bool,
+    pub(crate) containers_started: u64,
     /// The violations that were found while the world ran.
     pub(crate) violations: Vec<String>,
 }

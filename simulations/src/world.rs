@@ -89,7 +89,8 @@ pub struct World {
     pub(crate) trace: Trace,
     pub(crate) ledger: Ledger,
     pub(crate) watch: Watch,
-    pub(crate) counts: BTreeMap<&'static str, u64>,
+    /// The counters of the report. Their names are only labels, so no decision may depend on them.
+    counts: BTreeMap<&'static str, u64>,
     pub(crate) healed: bool,
     /// Until when some node may be missing reports. This is the heal, if any step
     /// [may have hidden reports](crate::step::Step::may_hide_reports).
@@ -278,6 +279,11 @@ impl World {
     /// Increments a counter of the report.
     pub(crate) fn count(&mut self, what: &'static str) {
         *self.counts.entry(what).or_default() += 1;
+    }
+
+    /// Returns the counters of the report.
+    pub(crate) fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        self.counts.iter().map(|(what, count)| (*what, *count))
     }
 
     /// Returns the running current cores with their node indexes. Released cores are left out.

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use super::assertions::Assertion;
 use crate::world::World;
 
 /// For each IPv4 address that tasks on two connected nodes share, the time at which the conflict began.
@@ -17,6 +18,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     for (index, node) in world.nodes.iter().enumerate() {
         for order in node.containers.running() {
             for address in order.addresses.iter() {
+                Assertion::Addresses.reach_if(!owners.is_empty());
                 if let Some(other) = owners.insert(address, index) {
                     return Err(format!("nodes {other} and {index} both run a task with {address}"));
                 }

@@ -7,6 +7,7 @@ use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::conflict::Conflict;
 use shoal_cluster::{Cluster, NodeId};
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use crate::daemon::Daemon;
 use crate::world::World;
@@ -58,6 +59,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
             continue;
         };
 
+        Assertion::Agreement.reach();
         let difference = if expected.intent_digest != state.intent_digest {
             "have different intent"
         } else if expected.plan_digest != state.plan_digest {
@@ -107,6 +109,7 @@ fn describe_difference(one: &Cluster, other: &Cluster) -> String {
 fn check_released(world: &World, up: &Up, other: usize, expected: &NodeState) -> Result<(), String> {
     for (index, node) in world.nodes.iter().enumerate() {
         let Some(Daemon::Released(core)) = &node.daemon else { continue };
+        Assertion::AgreementWithRelease.reach();
         let (intent_digest, plan_digest) = core.digests();
         let subject = if core.up() != *up {
             "the live members or their addresses"

@@ -23,6 +23,7 @@ use shoal_cluster::intent::model::service::Mode;
 use shoal_cluster::plan::rollout::{Goal, Stage};
 use shoal_cluster::{Cluster, ServiceId, TaskOrder};
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use super::room;
 use super::{replicas, writers};
@@ -121,6 +122,7 @@ impl Available {
         self.moving.insert(slot);
         let moving = self.moving.range((order.service, 0)..=(order.service, u32::MAX)).count();
         let limit = core.intent().service(&order.service).map_or(0, |service| service.spec.update.parallelism as usize);
+        Assertion::AvailableWriterMoves.reach_if(limit > 0);
         if limit > 0 && moving > limit {
             return Err(format!("moves {moving} slots of {} at once, but the limit is {limit}", order.service_name));
         }
@@ -132,10 +134,14 @@ impl Available {
         let slot = (order.service, order.slot);
         let runs =
             || nodes.iter().flat_map(|node| node.containers.running()).any(|there| (there.service, there.slot) == slot);
-        if !self.all.contains(&slot) || self.missing.contains(&slot) || runs() {
+        if !self.all.contains(&slot) || self.missing.contains(&slot) {
             return Ok(());
         }
 
+        Assertion::Available.reach();
+        if runs() {
+            return Ok(());
+        }
         Err(format!(
             "slot {} of {} is empty after revision {} stopped, although no node failed",
             order.slot, order.service_name, order.revision
@@ -145,7 +151,10 @@ impl Available {
 
 fn is_excused(core: &Cluster, nodes: &[Node], slot: (ServiceId, u32)) -> bool {
     let wanted = core.intent().service(&slot.0).filter(|service| service.spec.has_slot(slot.1));
-    let (Some(service), Some(at)) = (wanted, core.plan().assignments.get(&slot)) else { return true };
+    let (Some(service), Some(at)) = (wanted, core.plan().assignments.get(&slot)) else {
+        Exception::AvailableUnassigned.record();
+        return true;
+    };
 
     let past = core.reports().of(at).into_iter().flat_map(|report| &report.attempts);
     let over = past.into_iter().any(|((id, number, _), past)| (*id, *number) == slot && past.is_over());

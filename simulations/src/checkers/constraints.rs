@@ -5,6 +5,8 @@
 use shoal_cluster::intent::model::constraint::Attribute;
 use shoal_cluster::intent::model::node::Availability;
 
+use super::assertions::Assertion;
+use super::exceptions::Exception;
 use super::replicas;
 use crate::world::World;
 
@@ -13,7 +15,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
 
     for (index, node) in world.nodes.iter().enumerate() {
         let wanted = core.intent().nodes().get(&node.id).map(|wanted| &wanted.spec);
-        if wanted.is_some_and(|wanted| wanted.availability == Availability::Pause) {
+        if Exception::NodeIsPaused.when(wanted.is_some_and(|wanted| wanted.availability == Availability::Pause)) {
             continue;
         }
 
@@ -26,6 +28,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
                     Attribute::Hostname => node.name().to_owned(),
                     other => return Err(format!("the checker does not support constraints on {other:?}")),
                 };
+                Assertion::Constraints.reach();
                 if (actual == constraint.value) != constraint.equal && !replicas::may_stay_behind(core, node.id, order)
                 {
                     let task = format!("{}.{}", order.service_name, order.slot);

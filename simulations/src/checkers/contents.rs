@@ -7,6 +7,7 @@ use shoal_cluster::TaskOrder;
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::intent::model::service::container::VolumeName;
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use super::volumes::is_global;
 use crate::node::Node;
@@ -40,6 +41,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         let machines: Vec<usize> = intact.map(|(machine, _)| *machine).collect();
 
         let key = Key::volume(name);
+        Assertion::Contents.reach_if(machines.len() > 1);
         if machines.len() > 1
             && core.conflicts().iter().all(|conflict| conflict.key != key)
             && !Exception::VolumesLostClaim.when(world.ledger.revoked.contains_key(&key))

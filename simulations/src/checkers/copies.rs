@@ -6,12 +6,13 @@ use shoal_cluster::crdt::{Context, Dot};
 use shoal_cluster::intent::Entry;
 use shoal_cluster::record::Record;
 
-use super::exceptions::Exception;
+use super::assertions::Assertion;
+use super::exceptions::{self, Exception};
 use crate::world::World;
 
 /// Searches the other disks for every write that `node` believes to be replicated.
 pub(crate) fn check(world: &World, node: usize) -> Result<(), String> {
-    let Some(core) = world.nodes[node].core() else { return Ok(()) };
+    let Some(core) = exceptions::readable_core(&world.nodes[node]) else { return Ok(()) };
     let actor = core.intent().actor();
 
     // An overwritten write needs no copy. A node that had the copy may have lost its own disk since.
@@ -22,6 +23,7 @@ pub(crate) fn check(world: &World, node: usize) -> Result<(), String> {
         return Ok(());
     }
 
+    Assertion::Copies.reach_if(!missing.is_empty());
     for record in others().flat_map(|other| other.disk.records()) {
         if missing.is_empty() {
             return Ok(());

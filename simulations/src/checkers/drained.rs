@@ -2,6 +2,7 @@
 
 use shoal_cluster::intent::model::node::Availability;
 
+use super::assertions::Assertion;
 use super::replicas;
 use crate::world::World;
 
@@ -11,6 +12,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
 
     for (index, node) in world.nodes.iter().enumerate() {
         let wanted = core.intent().nodes().get(&node.id).map(|wanted| wanted.spec.availability);
+        Assertion::Drained.reach_if(wanted == Some(Availability::Drain));
         if wanted == Some(Availability::Drain)
             && let Some(order) =
                 node.containers.running().find(|order| !replicas::may_stay_behind(core, node.id, order))

@@ -7,6 +7,7 @@ use shoal_cluster::Cluster;
 use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::Key;
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use crate::workload::{self, History, Wanted};
 use crate::world::World;
@@ -23,6 +24,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
             .last
             .as_ref()
             .is_some_and(|last| !core.intent().is_accepted(key, last) || world.ledger.was_revoked(key, &last.dot));
+        Assertion::Durability.reach_if(last.is_some() && !is_revoked);
         if held == last || history.unanswered.contains(&held) || Exception::DurabilityRevoked.when(is_revoked) {
             continue;
         }
@@ -48,8 +50,6 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
 /// removal was lost, and that write or a later one is kept beside the winner.
 fn lost_to_concurrent_write(world: &World, core: &Cluster, key: &Key, history: &History) -> bool {
     let Some(winner) = core.intent().versions(key).iter().find(|version| version.value.is_some()) else { return false };
-    let lost_a_log =
-        ["disks lost", "removed machines that joined again"].iter().any(|it| world.counts.contains_key(it));
 
     // A removal is not kept beyond the horizon, which also passes when a clock jumps.
     let is_collected = world.options.horizon_s.is_some()
@@ -59,7 +59,7 @@ fn lost_to_concurrent_write(world: &World, core: &Cluster, key: &Key, history: &
     let had_seen = history.last.as_ref().is_some_and(|last| last.context.covers(&winner.dot));
     // Managers do not believe a demoted node that alone remembers a removal.
     let has_returned = world.revokes() && core.intent().collected().covers(&winner.dot);
-    (lost_a_log || has_returned) && !had_seen && latest.any(is_kept)
+    (world.ledger.has_lost_log || has_returned) && !had_seen && latest.any(is_kept)
 }
 
 /// Returns `true` if the write is among the versions that the node stores under the key.

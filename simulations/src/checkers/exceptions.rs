@@ -5,98 +5,94 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Exception {
-    AgreementShortHorizon,
-    AgreementCollectedRemoval,
-    AvailableNotPlain,
-    AvailableNoSuccessor,
-    AvailableRelease,
-    CopiesLostDisk,
-    DurabilityRevoked,
-    DurabilitySecretUpdate,
-    DurabilityLostLog,
-    ForecastApproximate,
-    ForecastOfJoin,
-    JobsRepeated,
-    KeptReservation,
-    KeptRebalanced,
-    KeptOverLimit,
-    ObjectsLost,
-    ObjectsRevoked,
-    OverruledCollected,
-    RebalancingReservation,
-    RemovedOldTombstone,
-    ReplicasFlawed,
-    ReplicasPaused,
-    ReplicasTrapped,
-    ReplicasOldVolumes,
-    ReplicasNoMajority,
-    RolloutsNoSlots,
-    RolloutsNoManager,
-    RolloutsRelease,
-    SchedulesNoManager,
-    NodeIsFull,
-    StartFailures,
-    StrandedIdleRoom,
-    StrandedTied,
-    TombstonesNeeded,
-    TrustLargeCluster,
-    TrustLostRoot,
-    UpgradedDrift,
-    UpgradedStuckMove,
-    VolumesLostClaim,
-    WritersAfterFault,
-    LivenessExtended,
+use shoal_cluster::Cluster;
+
+use crate::node::Node;
+
+/// Defines [`Exception`] and [`TABLE`] from one list, so that no exception can be missing from the table.
+macro_rules! exceptions {
+    ($($name:ident: $reason:literal,)*) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub(crate) enum Exception {
+            $($name,)*
+        }
+
+        /// Each exception, its checker and its reason.
+        pub(crate) const TABLE: &[(Exception, &str)] = &[$((Exception::$name, $reason),)*];
+    };
 }
 
-/// Each exception, its checker and its reason.
-pub(crate) const TABLE: [(Exception, &str); 41] = [
-    (Exception::AgreementShortHorizon, "agreement: conflicts are not compared under a horizon of seconds"),
-    (Exception::AgreementCollectedRemoval, "agreement: a node has collected a conflicting removal"),
-    (Exception::AvailableNotPlain, "available: a job, or a global, fenced or rolling service"),
-    (Exception::AvailableNoSuccessor, "available: the successor is flawed, has no attempts left or has no room"),
-    (Exception::AvailableRelease, "available: a released core stops a task"),
-    (Exception::CopiesLostDisk, "copies: another node has lost its disk since"),
-    (Exception::DurabilityRevoked, "durability: the write was revoked, or replaced by a revoked write"),
-    (Exception::DurabilitySecretUpdate, "durability: an update of a secret is in a reported conflict with the write"),
-    (Exception::DurabilityLostLog, "durability: the author had lost its log, and both writes are kept"),
-    (Exception::ForecastApproximate, "forecast: the result depends on timing or on a second change"),
-    (Exception::ForecastOfJoin, "forecast: a join has another result than its forecast"),
-    (Exception::JobsRepeated, "jobs: a fault, a crash, another revision or a removal repeats a slot"),
-    (Exception::KeptReservation, "kept: a slot with a reservation may make room"),
-    (Exception::KeptRebalanced, "kept: a share was held up, or a rollout has ended"),
-    (Exception::KeptOverLimit, "kept: the node is over its limit of replicas"),
-    (Exception::ObjectsLost, "objects: the contents were lost with their only disk"),
-    (Exception::ObjectsRevoked, "objects: a part or its author was revoked"),
-    (Exception::OverruledCollected, "overruled: a tombstone that may cover the write was collected"),
-    (Exception::RebalancingReservation, "rebalancing: a service with reservations may move more slots at once"),
-    (Exception::RemovedOldTombstone, "removed: the tombstone is older than the horizon, or was revoked"),
-    (Exception::ReplicasFlawed, "replicas: the tasks cannot start, or have no attempts left"),
-    (Exception::ReplicasPaused, "replicas: a rollout is paused"),
-    (Exception::ReplicasTrapped, "replicas: only a broken host is eligible"),
-    (Exception::ReplicasOldVolumes, "replicas: a task stays with the volumes of its revision"),
-    (Exception::ReplicasNoMajority, "replicas: a fenced service has no majority"),
-    (Exception::RolloutsNoSlots, "rollouts: no slot is assigned"),
-    (Exception::RolloutsNoManager, "rollouts: no manager can write the verdict"),
-    (Exception::RolloutsRelease, "rollouts: a bug in a released core stalls an update"),
-    (Exception::SchedulesNoManager, "schedules: no manager is up to start a run"),
-    (Exception::NodeIsFull, "several: the tasks of pending slots really fill a node"),
-    (Exception::StartFailures, "several: slots move because their tasks fail to start"),
-    (Exception::StrandedIdleRoom, "stranded: a job holds the room of finished runners"),
-    (Exception::StrandedTied, "stranded: a slot is bound to its volumes"),
-    (
-        Exception::TombstonesNeeded,
-        "tombstones: a removal covers a write that no node knows, or is beside a revoked write",
-    ),
-    (Exception::TrustLargeCluster, "trust: keys are not checked above 30 nodes"),
-    (Exception::TrustLostRoot, "trust: the root key was lost with its only disk"),
-    (Exception::UpgradedDrift, "upgraded: the inputs of placement changed by themselves"),
-    (Exception::UpgradedStuckMove, "upgraded: an earlier format left a move unfinished"),
-    (Exception::VolumesLostClaim, "volumes: a claim was revoked"),
-    (Exception::WritersAfterFault, "writers: an unplanned fault may hide a writer"),
-    (Exception::LivenessExtended, "liveness: a slot tries one node after another"),
-];
+exceptions! {
+    AgreementCollectedRemoval: "agreement: a node has collected a conflicting removal",
+    AgreementShortHorizon: "agreement: conflicts are not compared under a horizon of seconds",
+    AvailableNoSuccessor: "available: the successor is flawed, has no attempts left or has no room",
+    AvailableNotPlain: "available: a job, or a global, fenced or rolling service",
+    AvailableRelease: "available: a released core stops a task",
+    AvailableSuspended: "available: suspended for a lone survivor or a broken host",
+    AvailableUnassigned: "available: the slot is no longer assigned",
+    CopiesLostDisk: "copies: another node has lost its disk since",
+    DurabilityLostLog: "durability: the author had lost its log, and both writes are kept",
+    DurabilityRevoked: "durability: the write was revoked, or replaced by a revoked write",
+    DurabilitySecretUpdate: "durability: an update of a secret is in a reported conflict with the write",
+    ForecastApproximate: "forecast: the result depends on timing or on a second change",
+    JobsConcurrent: "jobs: a second task started before the report of the first could spread",
+    JobsFlawed: "jobs: the tasks cannot start or always fail",
+    JobsGlobal: "jobs: the recorded completions of a global job are not compared",
+    JobsRepeated: "jobs: a fault, a crash, another revision or a removal repeats a slot",
+    KeptOldVolumes: "kept: a pinned slot follows the volumes of its previous revision",
+    KeptOverLimit: "kept: the node is over its limit of replicas",
+    KeptRebalanced: "kept: a share was held up, or a rollout has ended",
+    KeptReservation: "kept: a slot with a reservation may make room",
+    LivenessExtended: "liveness: a slot tries one node after another",
+    LivenessRelease: "liveness: a released core is upgraded or restarted to make progress",
+    NamesUnconfirmed: "names: a node that came up has not confirmed its earlier report",
+    ObjectsLost: "objects: the contents were lost with their only disk",
+    ObjectsRevoked: "objects: a part or its author was revoked",
+    OutsidersFault: "outsiders: a fault may hide a removal from the removed node",
+    OverAfterSurvivor: "over: nodes that return at once may not know the finished slots",
+    OverruledCollected: "overruled: a tombstone that may cover the write was collected",
+    RebalancingReservation: "rebalancing: a service with reservations may move more slots at once",
+    RelayLostLog: "relay: a machine has lost its log",
+    RemovedOldTombstone: "removed: the tombstone is older than the horizon, or was revoked",
+    ReplicasFinished: "replicas: a slot may have completed or used all attempts",
+    ReplicasFlawed: "replicas: the tasks cannot start or always fail",
+    ReplicasHeldUp: "replicas: a rollout waits for room or for the upgrade of a node",
+    ReplicasLostFiles: "replicas: the contents of a secret or config are lost",
+    ReplicasOldVolumes: "replicas: a task stays with the volumes of its revision",
+    ReplicasPassedOver: "replicas: a node does not update its tasks to a flawed revision",
+    ReplicasPaused: "replicas: a rollout is paused",
+    ReplicasQueued: "replicas: a slot waits behind slots that have no room",
+    ReplicasRelease: "replicas: a released core lacks volumes, or keeps an unassigned task",
+    ReplicasTrapped: "replicas: only a broken host is eligible",
+    RolloutsNoManager: "rollouts: no manager can write the verdict",
+    RolloutsNoSlots: "rollouts: no slot is assigned",
+    RolloutsRelease: "rollouts: a bug in a released core stalls an update",
+    SchedulesAfterFault: "schedules: a wrong clock or a fault may hide a missed tick",
+    SchedulesNoManager: "schedules: no manager is up to start a run",
+    SchedulesNoSlots: "schedules: a successful run may have had no slots",
+    NoMajority: "several: a fenced service has no majority",
+    NodeIsFull: "several: the tasks of pending slots really fill a node",
+    NodeIsPaused: "several: a paused node keeps its tasks",
+    OldFormat: "several: the format in force is older than the rule",
+    ReleasedCore: "several: the node runs a released core, whose state cannot be read",
+    StartFailures: "several: slots move because their tasks fail to start",
+    StartFailuresStopFirst: "start_failures: a service that stops before it moves returns only after an hour",
+    StrandedIdleRoom: "stranded: a job holds the room of finished runners",
+    StrandedTied: "stranded: a slot has volumes, a pin or exclusive needs",
+    TombstonesNeeded: "tombstones: a removal covers a write that no node knows, or is beside a revoked write",
+    TrustLargeCluster: "trust: keys are not checked above 30 nodes",
+    TrustLostRoot: "trust: the root key was lost with its only disk",
+    TrustNoManager: "trust: no manager is up to renew certificates and withdraw keys",
+    UpgradedDrift: "upgraded: the inputs of placement changed by themselves",
+    UpgradedStuckMove: "upgraded: an earlier format left a move unfinished",
+    UpgradedUnsettled: "upgraded: a service has an open rollout or start failures",
+    VolumesLostClaim: "volumes: a claim was revoked",
+    VolumesRelease: "volumes: a released core keeps an outdated task without its volume",
+    WatchNoSuccessor: "watch: the successor has no attempts left or no room",
+    WatchRollback: "watch: a stop for an update has caused a rollback",
+    WatchSuccessorExited: "watch: the successor has exited, and the stopping node may not know that",
+    WritersAfterFault: "writers: an unplanned fault may hide a writer",
+}
 
 thread_local! {
     /// The exceptions of the current run. A run stays on one thread, and most checkers cannot change its world.
@@ -115,6 +111,11 @@ impl Exception {
     pub(crate) fn record(self) {
         APPLIED.with_borrow_mut(|applied| applied.insert(self));
     }
+}
+
+/// Returns a node's core for a check that reads its state. A released core is an exception to such a check.
+pub(super) fn readable_core(node: &Node) -> Option<&Cluster> {
+    if Exception::ReleasedCore.when(node.is_up() && node.core().is_none()) { None } else { node.core() }
 }
 
 /// Returns the exceptions that have applied on this thread since the last call.

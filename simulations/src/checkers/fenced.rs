@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use shoal_cluster::{ServiceId, TaskId, TaskOrder};
 
+use super::assertions::Assertion;
 use crate::node::Node;
 
 /// How long a container of a fenced service outlives its daemon.
@@ -46,6 +47,7 @@ impl Fenced {
         }
 
         for (other, machine) in nodes.iter().enumerate().filter(|(other, _)| *other != at) {
+            Assertion::Fenced.reach();
             if machine.containers.running().any(|there| (there.service, there.slot) == (order.service, order.slot)) {
                 return Err(format!("nodes {other} and {at} both run slot {} of {}", order.slot, order.service_name));
             }

@@ -2,6 +2,7 @@
 
 use shoal_cluster::plan;
 
+use super::assertions::Assertion;
 use crate::node::SHOAL;
 use crate::world::World;
 
@@ -10,6 +11,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     let count = world.up().count().max(1);
     let Some((index, core)) = world.up().nth(world.trace.events() as usize % count) else { return Ok(()) };
 
+    Assertion::Followed.reach();
     let recomputed = plan::plan(&SHOAL, core.intent(), core.membership(), core.reports());
     if recomputed == *core.plan() {
         Ok(())

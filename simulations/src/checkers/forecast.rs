@@ -1,4 +1,6 @@
-//! Checks that a forecast predicts the real plan after a change, slot by slot.
+//! Checks that a forecast predicts the real plan after the failure or the drain of a node, slot by slot.
+//!
+//! The forecast of a join is not checked, and `shoal plan --join` always calls it an estimate.
 //!
 //! Jobs are never compared. The whole comparison is skipped, and the skip is counted in the report, in these cases:
 //!
@@ -9,9 +11,6 @@
 //! - A service was rolled back or created its volumes in the meantime.
 //! - A node has begun or ceased to be avoided because of a start failure.
 //! - A replicated job has made progress, which may have freed its reservations.
-//! - A node joins while a global job waits for room elsewhere.
-//! - A node joins, and slots would start elsewhere before it gets its labels or completes a global job.
-//! - A node joins, and the result differs for any other reason. That forecast is only a statistic.
 //! - A slot without a task that keeps it in place is not on its predicted node. Either its service keeps failing, or
 //!   a fenced slot of the service still waits for its turn.
 //!
@@ -29,9 +28,9 @@ use shoal_cluster::plan::volumes::{VolumeAffinity, affinities};
 use shoal_cluster::reports::stability::Stability;
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use super::start_failures::{self, Avoided};
-use crate::workload;
 use crate::world::World;
 
 /// The predicted assignments. Jobs are left out, because they may complete before the comparison.
@@ -43,10 +42,6 @@ pub(crate) struct Prediction {
     inputs: Inputs,
     /// The services that could still start two revisions.
     updating: BTreeSet<ServiceId>,
-    /// The assignments before the change, if the change is a join.
-    before_join: Option<Assignments>,
-    /// The result of a join if the new node gets its share before it has completed the global jobs.
-    with_slow_jobs: Option<Assignments>,
     /// The slots that are predicted to move.
     moved: BTreeSet<(ServiceId, u32)>,
     depends_on_timing: bool,
@@ -78,8 +73,6 @@ impl Prediction {
             avoided: start_failures::note(core),
             inputs: inputs.clone(),
             updating: updating(core),
-            before_join: None,
-            with_slow_jobs: None,
             moved: BTreeSet::new(),
             depends_on_timing: false,
             is_fixed: false,
@@ -120,7 +113,6 @@ impl Prediction {
 
         Self {
             avoided: self.avoided,
-            before_join: self.before_join,
             moved: self.moved,
             depends_on_timing: self.depends_on_timing || has_rivals,
             ..Self::new(&after.assignments(), after.inputs(), core)
@@ -157,61 +149,25 @@ pub(crate) fn predict(world: &World, change: Change) -> Option<Prediction> {
     Prediction::of(&forecast, core)
 }
 
-/// Forecasts that a node with these labels joins. Also returns the new node as the forecast describes it.
-pub(crate) fn predict_join(
-    world: &World,
-    labels: BTreeMap<String, String>,
-) -> Result<(Option<Prediction>, Arc<NodeInput>), String> {
+/// Returns the node that the forecast of a join with these labels adds.
+pub(crate) fn joining_node(world: &World, labels: BTreeMap<String, String>) -> Result<Arc<NodeInput>, String> {
     let (_, core) = world.up().next().ok_or("forecast: no node is up")?;
-    let mut inputs = core.plan().inputs().as_ref().clone();
+    let forecast = Forecast::of(core.plan().inputs().as_ref().clone(), &[Change::Join { count: 1, labels }]);
 
-    let join = [Change::Join { count: 1, labels }];
-    let slow = Forecast::of(inputs.clone(), &join).after;
-    let with_slow_jobs = Some(Prediction::new(&slow.assignments(), slow.inputs(), core).assignments);
-
-    // A global job usually completes on the new node before that node is stable, and then reserves nothing there.
-    let ends = |id: &ServiceId| {
-        core.intent().service(id).is_some_and(|service| !workload::is_flawed(core, &service.spec.task))
-    };
-    let jobs = Arc::make_mut(&mut inputs.services)
-        .iter_mut()
-        .filter(|service| service.global && service.job.is_some() && ends(&service.id));
-    let mut waits = false;
-    for job in jobs {
-        job.reserved = Amounts::default();
-        waits |= core.plan().assignments.slots(&job.id).next().is_some();
-    }
-
-    let forecast = Forecast::of(inputs, &join);
     let known = |node: &NodeInput| forecast.before.inputs().nodes.iter().any(|known| known.id == node.id);
     let new = forecast.after.inputs().nodes.iter().find(|node| !known(node)).cloned();
-    let new = new.ok_or("forecast: the forecast of a join contains no new node")?;
-    let before_join = Some(forecast.before.assignments());
-    let predicted = Prediction::of(&forecast, core)
-        .filter(|_| !waits && !starts_too_early(core.plan().inputs(), &forecast.before, &new));
-    Ok((predicted.map(|predicted| Prediction { before_join, with_slow_jobs, ..predicted }), new))
-}
-
-/// Returns `true` if a slot would start elsewhere before a joining node has its labels and has completed the global
-/// jobs. The `current` inputs still have the reservations of these jobs.
-fn starts_too_early(current: &Inputs, before: &Placement, new: &NodeInput) -> bool {
-    let unlabelled = NodeInput { labels: BTreeMap::new(), ..new.clone() };
-    let [early, late] = [(current, unlabelled), (before.inputs().as_ref(), new.clone())].map(|(inputs, node)| {
-        let mut inputs = inputs.clone();
-        inputs.nodes.push(Arc::new(node));
-        inputs.nodes.sort_by_key(|node| node.id);
-        Placement::of(inputs).assignments()
-    });
-
-    let before = before.assignments();
-    let starts =
-        |slot, node| before.get(&slot) != Some(&node) || current.locations.iter().all(|location| location.slot != slot);
-    early.iter().any(|(slot, node)| starts(slot, node) && late.get(&slot).is_some_and(|other| *other != node))
+    new.ok_or_else(|| "forecast: the forecast of a join contains no new node".to_owned())
 }
 
 /// Compares a forecast, if there is one, with the plan of the first live node. All nodes have the same plan.
-pub(crate) fn check(world: &mut World, predicted: Option<Prediction>, what: &str) -> Result<(), String> {
+pub(crate) fn check(
+    world: &mut World,
+    predicted: Option<Prediction>,
+    assertion: Assertion,
+    what: &str,
+) -> Result<(), String> {
     let compared = predicted.map_or(Ok(false), |predicted| compare(world, predicted, what))?;
+    assertion.reach_if(compared);
     Exception::ForecastApproximate.when(!compared);
     world.count(if compared { "forecasts that came true" } else { "forecasts that were not compared" });
     Ok(())
@@ -233,10 +189,6 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
 
     if actual.avoided != predicted.avoided {
         return Ok(false);
-    }
-
-    if predicted.with_slow_jobs.as_ref() == Some(&actual.assignments) {
-        return Ok(true);
     }
 
     let has_drifted = world.watch.drift.as_ref().is_some_and(|drift| drift.avoids_other_nodes);
@@ -274,7 +226,6 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
         let is_fenced = core.intent().service(&slot.0).is_some_and(|service| service.spec.is_fenced());
         is_fenced && actual.inputs.locations.iter().all(|at| at.slot != *slot || at.phase == Phase::Stopping)
     };
-    let is_join = predicted.before_join.is_some();
     let predicted = predicted.assignments;
     let actual = actual.assignments;
 
@@ -287,9 +238,6 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
     }
 
     let Some(slot) = different.first().copied() else { return Ok(true) };
-    if Exception::ForecastOfJoin.when(is_join) {
-        return Ok(false);
-    }
     let name =
         core.intent().service(&slot.0).map_or_else(|| slot.0.to_string(), |service| service.spec.name.to_string());
     let expected = predicted.get(&slot).map(ToString::to_string);

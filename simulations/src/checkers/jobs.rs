@@ -16,6 +16,7 @@ use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::Kind;
 use shoal_cluster::{Cluster, ServiceId, TaskOrder};
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use super::replicas;
 use crate::containers::Container;
@@ -94,11 +95,13 @@ impl Done {
         let went_back = of_job
             .into_iter()
             .any(|((_, revision, _), other)| *revision != order.revision && other.since_us > first.since_us);
-        let late = container.ordered_us > first.since_us + PROPAGATION_US;
-        if late && !Exception::JobsRepeated.when(is_excused || died || went_back || first.is_forgotten) {
-            Work::Twice
-        } else {
+        let is_concurrent = container.ordered_us <= first.since_us + PROPAGATION_US;
+        if Exception::JobsConcurrent.when(is_concurrent)
+            || Exception::JobsRepeated.when(is_excused || died || went_back || first.is_forgotten)
+        {
             Work::Again
+        } else {
+            Work::Twice
         }
     }
 }
@@ -106,6 +109,7 @@ impl Done {
 /// Checks that a node does not start a slot that it knows to be complete.
 pub(super) fn starts(core: &Cluster, order: &TaskOrder) -> Result<(), String> {
     let service = core.intent().service(&order.service).filter(|service| service.revision == order.revision);
+    Assertion::JobsStarted.reach_if(service.is_some_and(|service| service.spec.mode.is_job()));
     if service.is_some_and(|service| core.intent().is_completed(service, order.slot)) {
         return Err(format!("starts slot {} of {}, which has already completed", order.slot, order.service_name));
     }
@@ -124,17 +128,23 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         let name = &job.spec.name;
         let done = core.intent().completed(job);
         let really = |slot: u32| world.watch.done.0.contains_key(&(job.id, job.revision, slot));
-        let counted = if job.spec.mode.is_global() { Vec::new() } else { (0..job.spec.replicas).collect() };
-        if let Some(slot) = counted.into_iter().find(|slot| done.contains(*slot) && !really(*slot)) {
-            return Err(format!("slot {slot} of {name} is recorded as complete but never completed"));
+        if !Exception::JobsGlobal.when(job.spec.mode.is_global()) {
+            for slot in (0..job.spec.replicas).filter(|slot| done.contains(*slot)) {
+                Assertion::JobsCompleted.reach();
+                if !really(slot) {
+                    return Err(format!("slot {slot} of {name} is recorded as complete but never completed"));
+                }
+            }
         }
-        if job.spec.is_fenced() && !core.membership().has_majority() {
+        if Exception::NoMajority.when(job.spec.is_fenced() && !core.membership().has_majority()) {
             continue;
         }
 
         // A slot may wait for room that a task of an unassigned slot still occupies.
         let mut waiting = core.plan().assignments.slots(&job.id).filter(|(_, node)| !crowded.contains(node));
-        if let Some((slot, _)) = waiting.next().filter(|_| !workload::is_flawed(core, &job.spec.task)) {
+        if let Some((slot, _)) = waiting.next()
+            && !Exception::JobsFlawed.when(workload::is_flawed(core, &job.spec.task))
+        {
             return Err(format!("slot {slot} of {name} is assigned but has not completed"));
         }
     }

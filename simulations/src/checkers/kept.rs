@@ -13,6 +13,7 @@ use shoal_cluster::intent::model::service::{Mode, Reserved, Service};
 use shoal_cluster::rules::Rules;
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use super::{rebalancing, replicas, start_failures};
 use crate::workload::ZONE;
@@ -36,7 +37,8 @@ pub(crate) fn note(world: &World) -> Kept {
 /// reserve resources are left out if they may have to make room.
 pub(crate) fn note_bystanders(world: &World) -> Kept {
     note_services(world, |core, service| {
-        let stays = core.plan().rules() >= Rules::V15 && service.spec.mode == Mode::Replicated;
+        let stays =
+            !Exception::OldFormat.when(core.plan().rules() < Rules::V15) && service.spec.mode == Mode::Replicated;
         service.spec.is_pinned()
             || (stays && !Exception::KeptReservation.when(service.spec.reserved != Reserved::default()))
     })
@@ -53,7 +55,7 @@ fn note_services(world: &World, must_stay: impl Fn(&Cluster, &Service) -> bool) 
             let volumes = replicas::base_volumes_elsewhere(core, &order.service, order.slot, world.nodes[index].id);
             let follows_volumes = volumes.is_some() && service.is_some_and(|service| service.spec.is_pinned());
             if here
-                && !follows_volumes
+                && !Exception::KeptOldVolumes.when(follows_volumes)
                 && !start_failures::is_affected(core, &order.service)
                 && service.is_some_and(|service| must_stay(core, service))
             {
@@ -93,6 +95,7 @@ pub(crate) fn check(world: &World, kept: &Kept, gone: Option<NodeId>) -> Result<
             continue;
         }
 
+        Assertion::Kept.reach();
         // A node that runs more tasks than its limit allows keeps them all, whichever of their slots are assigned.
         if now != Some(node)
             && !(now.is_none() && Exception::KeptOverLimit.when(runs_over_limit(world, service, node, slot.1)))

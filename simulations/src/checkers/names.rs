@@ -11,6 +11,8 @@ use shoal_cluster::address::Block;
 use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, TaskOrder};
 
+use super::assertions::Assertion;
+use super::exceptions::Exception;
 use crate::world::World;
 
 /// Compares the names on the first live node with the running containers. Another checker verifies that nodes agree.
@@ -36,6 +38,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         for (name, answers) in names {
             let answers: BTreeSet<_> = answers.iter().copied().collect();
             let truth = running.get(name.as_str()).cloned().unwrap_or_default();
+            Assertion::Names.reach_if(!truth.is_empty());
             if answers != truth {
                 return Err(format!("node {index} resolves {name} to {answers:?}, but {truth:?} are running"));
             }
@@ -56,7 +59,9 @@ pub(crate) fn stale(world: &World) -> u64 {
         let blocks = core.plan().blocks.iter().filter(|(node, _)| !core.reports().is_confirmed(node));
         let unconfirmed: Vec<&Block> = blocks.map(|(_, block)| block).collect();
         let answers = core.plan().names.services.values().flatten();
-        answers.filter(move |answer| !unconfirmed.iter().any(|block| block.contains(answer.v6.into())))
+        answers.filter(move |answer| {
+            !Exception::NamesUnconfirmed.when(unconfirmed.iter().any(|block| block.contains(answer.v6.into())))
+        })
     });
 
     let gone = answers.filter(|answer| !running.contains(&answer.v6));
@@ -66,6 +71,7 @@ pub(crate) fn stale(world: &World) -> u64 {
 /// Checks that no name resolves to a task that exited more than `bound` ago.
 pub(crate) fn fresh(world: &World, bound: Duration) -> Result<(), String> {
     let stale = Duration::from_micros(stale(world));
+    Assertion::NamesFresh.reach_if(!stale.is_zero());
     if stale <= bound {
         Ok(())
     } else {

@@ -6,6 +6,7 @@ use shoal_cluster::intent::model::object::DataKind;
 use shoal_cluster::intent::trust::role_log::Signatory;
 use shoal_cluster::signer::AuthorProof;
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use crate::world::World;
 
@@ -31,6 +32,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
                     && !Exception::ObjectsLost.when(world.ledger.unshared.contains(id))
                     && !Exception::ObjectsRevoked.when(has_revoked_parts(core))
             };
+            Assertion::Objects.reach_if(!core.intent().data(kind).is_empty() && !has_revoked_parts(core));
             let mut incomplete = core.intent().data(kind).values().filter(|data| lacks(&data.id));
             if let Some(data) = incomplete.find(|data| {
                 !Exception::ObjectsRevoked.when(has_revoked_author(core, &Key::object(register, &data.name)))

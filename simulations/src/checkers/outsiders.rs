@@ -1,5 +1,7 @@
 //! Checks that a removed node stops its tasks, if no fault prevents it from learning of its removal.
 
+use super::assertions::Assertion;
+use super::exceptions::Exception;
 use crate::options::Fault;
 use crate::world::World;
 
@@ -10,7 +12,12 @@ const ENDED_US: u64 = 14_000_000;
 pub(crate) fn check(world: &World, node: usize, since_us: u64) -> Result<(), String> {
     let is_calm = world.options.faults.iter().all(|fault| *fault == Fault::Removal) && !world.healed;
     let is_late = world.at_us - since_us > ENDED_US;
-    match world.nodes[node].containers.running().next().filter(|_| is_calm && is_late) {
+    if !is_late || Exception::OutsidersFault.when(!is_calm) {
+        return Ok(());
+    }
+
+    Assertion::Outsiders.reach();
+    match world.nodes[node].containers.running().next() {
         Some(order) => Err(format!("was removed and still runs {}.{}", order.service_name, order.slot)),
         None => Ok(()),
     }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_cluster::TaskOrder;
 use shoal_cluster::reports::attempts::{Attempts, AttemptsKey};
 
+use super::assertions::Assertion;
 use crate::world::World;
 
 /// The finished slots, each with its revision.
@@ -37,6 +38,7 @@ pub(crate) fn note(world: &World) -> Over {
 
 /// Checks that a node does not start a task in a finished slot.
 pub(super) fn starts(over: &Over, order: &TaskOrder) -> Result<(), String> {
+    Assertion::Over.reach_if(!over.is_empty());
     if over.contains(&(order.service, order.slot, order.revision)) {
         return Err(format!("starts slot {} of {}, which had finished", order.slot, order.service_name));
     }

@@ -14,6 +14,7 @@ use shoal_cluster::intent::model::volume::Claim;
 use shoal_cluster::record::Record;
 use shoal_cluster::{Cluster, NodeId, wire};
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use crate::workload;
 use crate::world::World;
@@ -47,7 +48,7 @@ pub(crate) fn note_collected(world: &mut World, node: usize, records: &[Vec<u8>]
     for record in records {
         if let Ok(Record::Collected(counters)) = Record::decode(record) {
             let collected: Context = counters.into_iter().collect();
-            world.ledger.written.retain(|(_, dot)| !collected.covers(dot));
+            world.ledger.written.retain(|(_, dot)| !Exception::OverruledCollected.when(collected.covers(dot)));
         }
     }
 }
@@ -83,6 +84,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
             let has = |dot: &Dot| versions.iter().any(|version| version.dot == *dot || version.context.covers(dot));
             let successors = world.ledger.successors.get(&(dot.actor, dot.counter));
             let there = has(dot) || successors.is_some_and(|later| later.iter().any(has));
+            Assertion::Overruled.reach();
             if !there && !Exception::DurabilityRevoked.when(world.ledger.was_revoked(key, dot)) {
                 return Err(format!(
                     "node {index} has neither write {dot:?} of {} nor a write that supersedes it",
@@ -111,6 +113,7 @@ fn is_shown(world: &World, core: &Cluster, conflicts: &[Conflict], key: &Key) ->
 
     let removes = |value: &Vec<u8>| wire::decode::<NodeIntent>(value).is_ok_and(|node| node.removed);
     let removed = key.kind() == Some(Kind::Node) && values.iter().flat_map(|version| &version.value).any(removes);
+    Assertion::OverruledConflicts.reach_if(differ && !removed);
     !differ || removed || values.iter().all(|version| shown.contains(&version.dot.actor.node))
 }
 

@@ -7,13 +7,19 @@ use shoal_cluster::reports::stability::Stability;
 use shoal_cluster::rules::Rules;
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
-use super::exceptions::Exception;
+use super::assertions::Assertion;
+use super::exceptions::{self, Exception};
 use super::{kept, start_failures};
 use crate::world::World;
 
 /// Checks that every active node is stable and no recovery is in progress. Until then, rebalancing may still begin.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
-    for (index, core) in world.up().filter(|(_, core)| core.plan().rules() >= Rules::V15) {
+    for (index, core) in world.up() {
+        if Exception::OldFormat.when(core.plan().rules() < Rules::V15) {
+            continue;
+        }
+
+        Assertion::RebalancingEnds.reach();
         if core.plan().is_recovering() {
             return Err(format!("the recovery has not ended on node {index}"));
         }
@@ -52,9 +58,10 @@ pub(super) fn held_up_nodes(core: &Cluster) -> BTreeSet<NodeId> {
 /// Checks that no service has more slots on the move than its parallelism allows. It applies after a node has joined
 /// or returned to a stable world. Services that reserve resources are skipped, because they may have to make room.
 pub(crate) fn respects_parallelism(world: &World, node: usize) -> Result<(), String> {
-    let Some(core) = world.nodes[node].core().filter(|core| core.plan().rules() >= Rules::V15) else {
+    let Some(core) = exceptions::readable_core(&world.nodes[node]) else { return Ok(()) };
+    if Exception::OldFormat.when(core.plan().rules() < Rules::V15) {
         return Ok(());
-    };
+    }
 
     let mut running: BTreeMap<(ServiceId, u32), BTreeSet<NodeId>> = BTreeMap::new();
     for machine in world.nodes.iter().filter(|machine| machine.is_up()) {
@@ -83,6 +90,7 @@ pub(crate) fn respects_parallelism(world: &World, node: usize) -> Result<(), Str
         // In an unfinished update, slots return to the volumes of the previous revision without waiting.
         let is_free = |(slot, _): &(u32, NodeId)| !inputs.pinned.contains_key(&(input.id, *slot));
         let moving = core.plan().assignments.slots(&input.id).filter(is_free).filter(is_moving).count();
+        Assertion::RebalancingParallelism.reach_if(moving > 0);
         if moving > limit {
             let name = &service.spec.name;
             return Err(format!("rebalancing: {moving} slots of {name} move at once, but its parallelism is {limit}"));

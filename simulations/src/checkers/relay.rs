@@ -1,13 +1,13 @@
 //! Promise 8: nodes store and forward entries from a newer release, although they cannot read them.
 
+use super::assertions::Assertion;
+use super::exceptions::Exception;
 use crate::world::World;
 
 /// Compares the number of such entries that were written with the number on the first live node.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     let (least, most) = world.ledger.future_entries;
-    if least == 0
-        || ["disks lost", "removed machines that joined again"].iter().any(|gone| world.counts.contains_key(gone))
-    {
+    if least == 0 || Exception::RelayLostLog.when(world.ledger.has_lost_log) {
         return Ok(());
     }
 
@@ -18,6 +18,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
             .chain(core.intent().revoked_entries())
             .filter(|entry| entry.key.kind == crate::world::FUTURE_KIND && entry.version.value.is_some())
             .count() as u64;
+        Assertion::Relay.reach();
         if !(least..=most).contains(&held) {
             return Err(format!("node {index} has {held} of the {least} entries that only newer releases can read"));
         }

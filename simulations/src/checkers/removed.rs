@@ -12,7 +12,8 @@ use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::record::Record;
 
-use super::exceptions::Exception;
+use super::assertions::Assertion;
+use super::exceptions::{self, Exception};
 use crate::world::World;
 
 #[derive(Debug)]
@@ -38,11 +39,14 @@ pub(crate) fn entries(records: &[Vec<u8>]) -> Vec<Entry> {
 
 /// Checks that a node has not stored an entry that it knew to be removed.
 pub(crate) fn stored(world: &mut World, node: usize, entries: Vec<Entry>) {
-    let Some(core) = world.nodes[node].core().filter(|_| !entries.is_empty()) else { return };
+    if entries.is_empty() {
+        return;
+    }
+    let Some(core) = exceptions::readable_core(&world.nodes[node]) else { return };
 
     // With a horizon of seconds, setting a wall clock can expire the tombstones.
     let horizon_us = match world.options.horizon_s {
-        Some(_) if world.counts.contains_key("wall clocks set") => 0,
+        Some(_) if world.ledger.has_set_clock => 0,
         Some(horizon_s) => horizon_s * 1_000_000,
         None => u64::MAX,
     };
@@ -82,6 +86,7 @@ impl Removed {
                 // With an earlier stamp, the author has seen only a revoked successor, so the two versions conflict.
                 let tombstone = &removal.tombstone;
                 let has_seen = tombstone.context.covers(&version.dot) && tombstone.stamp > version.stamp;
+                Assertion::Removed.reach_if(held && young && counts && removal.stored_by.contains(&node));
                 held && has_seen
                     && removal.stored_by.contains(&node)
                     && !Exception::RemovedOldTombstone.when(!young || !counts)

@@ -23,6 +23,7 @@ use shoal_cluster::intent::model::update::{UpdateOrder, Verdict};
 use shoal_cluster::plan::rollout::{self, Goal};
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use super::room;
 use super::{rollouts, start_failures};
@@ -31,150 +32,242 @@ use crate::released::EARLY_FORMAT_MAX;
 use crate::workload;
 use crate::world::World;
 
-/// The expected and the actual state of one slot.
+type SlotKey = (ServiceId, u32);
+
+/// What the spec and the plan say about one slot.
 #[derive(Clone, Copy, Debug)]
-struct Slot {
-    /// The node that should run it.
+struct Wanted {
+    /// The node that should run the slot.
     at: Option<NodeId>,
-    /// The revision that it should run. `None` allows any revision, as in a paused rollout.
-    revision: Option<u64>,
-    /// Whether the slot may be empty, because its tasks keep failing or it has finished.
-    flawed: bool,
+    /// The revision that the slot should run, or the reason why it may run any revision.
+    revision: Result<u64, Exception>,
+    /// Whether the tasks that the slot starts may keep failing.
+    is_flawed: bool,
     /// Whether its tasks may never start on the assigned node, so that older tasks keep running on other nodes.
-    left: bool,
+    may_never_start: bool,
     /// Whether the contents of a secret or config are lost, so that existing tasks keep running but none can start.
-    lacks: bool,
+    lacks_files: bool,
     /// Whether the restart policy allows the slot to finish.
-    gives_up: bool,
-    /// Whether a task has exited that may have finished the slot.
-    over: bool,
+    may_finish: bool,
     /// Whether an old task keeps running next to a new task, or while the new task is prepared.
-    beside: bool,
-    /// How many tasks run in it.
-    count: u32,
+    overlaps: bool,
+}
+
+/// The states that a slot may be in. By default it runs one task of one revision on its node. Each [`Exception`] is
+/// the reason why another state is allowed.
+#[derive(Clone, Copy, Debug)]
+struct Allowed {
+    at: Option<NodeId>,
+    /// The revision that the slot should run, or the reason why it may run any revision.
+    revision: Result<u64, Exception>,
+    /// Why the slot may have no task.
+    empty: Option<Exception>,
+    /// Why the task on the assigned node may have another revision.
+    outdated: Option<Exception>,
+    /// Why tasks of other revisions may run on other nodes.
+    outdated_elsewhere: Option<Exception>,
+    /// Why tasks of any revision may run on other nodes.
+    elsewhere: Option<Exception>,
+}
+
+/// The slots and services that wait for room or for the upgrade of a node.
+struct Waits {
+    /// The nodes that the tasks of unassigned slots fill.
+    crowded: BTreeSet<NodeId>,
+    /// The slots that are assigned to such a node and do not run there.
+    without_room: BTreeSet<SlotKey>,
+    /// The services whose rollout cannot continue.
+    rollouts: BTreeSet<ServiceId>,
+}
+
+impl Waits {
+    fn new(world: &World, core: &Cluster, wanted: &BTreeMap<SlotKey, Wanted>) -> Self {
+        let crowded = crowded(&world.nodes, core);
+
+        let mut without_room = BTreeSet::new();
+        for (key, slot) in wanted {
+            let Some(at) = slot.at.filter(|at| crowded.contains(at)) else { continue };
+            let mut orders = world.nodes.iter().filter(|node| node.id == at).flat_map(|node| node.containers.running());
+            if !orders.any(|order| (order.service, order.slot) == *key) {
+                without_room.insert(*key);
+            }
+        }
+
+        let waiting = without_room.iter().map(|(id, _)| *id).filter(|id| is_bounded(core, *id));
+        let stalled = core.intent().rolling().filter(|service| rollouts::is_stalled(core, service));
+        let rollouts = waiting.chain(stalled.map(|service| service.id)).collect();
+        Self { crowded, without_room, rollouts }
+    }
+
+    /// Returns `true` if earlier slots without room use up the parallelism. Outdated tasks are replaced in order, even
+    /// without a rollout.
+    fn is_queued(&self, core: &Cluster, (id, number): SlotKey) -> bool {
+        let ahead = self.without_room.range((id, 0)..(id, number)).count();
+        let goal = core.intent().service(&id).map(|service| Goal::of(service, core.intent().verdict(service)));
+        goal.is_some_and(|goal| (1..=ahead).contains(&(goal.config.parallelism as usize)))
+    }
+}
+
+/// Returns the states that a slot may be in, with the reason for each.
+fn allowed(world: &World, core: &Cluster, waits: &Waits, key: SlotKey, slot: &Wanted) -> Allowed {
+    let (id, number) = key;
+    let goes_on = || !slot.is_flawed && has_current_task(world, key, slot);
+    let is_finished = slot.may_finish && !goes_on() && world.watch.may_be_over(key, slot.revision.ok());
+    let is_crowded = slot.at.is_some_and(|at| waits.crowded.contains(&at));
+    let is_queued = waits.is_queued(core, key);
+
+    let lacks_volumes = slot.at.is_some_and(|at| {
+        let is_early = (0..world.nodes.len()).any(|node| world.nodes[node].id == at && world.runs_early_release(node));
+        is_early && base_volumes_elsewhere(core, &id, number, at).is_some()
+    });
+    let may_have_failed = slot.is_flawed || is_finished || lacks_volumes;
+    let stuck_node = slot.at.and_then(|at| {
+        first([
+            (Exception::ReplicasTrapped, start_failures::is_trapped(world, core, &id, at)),
+            (Exception::ReplicasPassedOver, may_have_failed && is_passed_over(core, &id, &at)),
+        ])
+    });
+
+    // Until a rollout reaches a slot, the slot starts the previous revision.
+    let has_failing_base = is_queued && (has_flawed_base(core, &id) || has_finished_base(world, core, key));
+    let cannot_start = stuck_node
+        .or(first([(Exception::ReplicasRelease, lacks_volumes), (Exception::ReplicasQueued, has_failing_base)]));
+    let any_revision = stuck_node.or(first([(Exception::ReplicasHeldUp, waits.rollouts.contains(&id))]));
+
+    Allowed {
+        at: slot.at,
+        revision: any_revision.map_or(slot.revision, Err),
+        empty: cannot_start.or(first([
+            (Exception::ReplicasFlawed, slot.is_flawed),
+            (Exception::ReplicasFinished, is_finished),
+            (Exception::NodeIsFull, is_crowded),
+        ])),
+        outdated: first([
+            (Exception::ReplicasQueued, is_queued),
+            (Exception::ReplicasFinished, is_finished && slot.overlaps),
+        ]),
+        // An old task stops only after its successor has run long enough on the assigned node, which may never happen.
+        outdated_elsewhere: cannot_start.or(first([(Exception::ReplicasFlawed, slot.may_never_start)])),
+        elsewhere: first([
+            (Exception::ReplicasLostFiles, slot.lacks_files),
+            (Exception::ReplicasFinished, is_finished),
+            (Exception::NodeIsFull, is_crowded),
+        ]),
+    }
+}
+
+/// Returns the first reason whose condition holds.
+fn first<const N: usize>(reasons: [(Exception, bool); N]) -> Option<Exception> {
+    reasons.into_iter().find(|(_, holds)| *holds).map(|(reason, _)| reason)
+}
+
+/// Returns `true` if there is a reason, and records that it was used.
+fn excuses(reason: Option<Exception>) -> bool {
+    reason.inspect(|reason| reason.record()).is_some()
+}
+
+impl Allowed {
+    /// Returns the reason why a task may run on `node` although its slot is assigned to `at`.
+    fn reason_to_stay(&self, core: &Cluster, node: NodeId, order: &TaskOrder, at: NodeId) -> Option<Exception> {
+        let is_old = self.revision != Ok(order.revision);
+        let of_slot = if is_old { self.outdated_elsewhere.or(self.elsewhere) } else { self.elsewhere };
+        of_slot.or_else(|| {
+            first([
+                (Exception::ReplicasOldVolumes, stays_with_volumes(core, node, order, at)),
+                (Exception::RolloutsRelease, is_ahead_of_stalled_update(core, order)),
+            ])
+        })
+    }
+
+    /// Returns `true` if a task on the assigned node may have this revision.
+    fn accepts_revision(&self, revision: u64) -> bool {
+        self.revision == Ok(revision) || excuses(self.revision.err().or(self.outdated))
+    }
+
+    /// Returns `true` if the slot may have this many tasks.
+    fn accepts_count(&self, count: u32) -> bool {
+        match (self.at, self.revision, count) {
+            (_, _, 1) | (None, _, 0) => true,
+            (Some(_), Ok(_), 0) => excuses(self.empty),
+            // The old task may run next to a failing start-first task. Empty slots are limited for the whole service.
+            (Some(_), Err(reason), 0 | 2) => excuses(Some(reason)),
+            _ => false,
+        }
+    }
 }
 
 /// Compares the running containers with the specs and the plan of the first live node.
 pub(crate) fn check(world: &mut World) -> Result<(), String> {
     let Some((_, core)) = world.up().next() else { return Err("no node is up".to_owned()) };
-    let mut wanted = wanted(core);
-    for (key, slot) in wanted.iter_mut().filter(|(_, slot)| slot.gives_up) {
-        let goes_on = !slot.flawed && has_current_task(world, *key, slot);
-        slot.over = !goes_on && world.watch.may_be_over(*key, slot.revision);
-        slot.flawed |= slot.over;
-    }
+    let wanted = wanted(core);
+    let waits = Waits::new(world, core, &wanted);
+    let slots: BTreeMap<SlotKey, Allowed> =
+        wanted.iter().map(|(key, slot)| (*key, allowed(world, core, &waits, *key, slot))).collect();
+    let counts = count_tasks(world, core, &slots)?;
 
-    for ((id, number), slot) in &mut wanted {
-        let Some(at) = slot.at else { continue };
-        let is_released =
-            (0..world.nodes.len()).any(|node| world.nodes[node].id == at && world.runs_early_release(node));
-        if is_released && base_volumes_elsewhere(core, id, *number, at).is_some() {
-            *slot = Slot { flawed: true, left: true, ..*slot };
+    let mut empty: BTreeMap<ServiceId, usize> = BTreeMap::new();
+    for (key @ (service, number), slot) in &slots {
+        let count = counts.get(key).copied().unwrap_or(0);
+        Assertion::Replicas.reach_if(slot.at.is_some() && slot.revision.is_ok() && slot.empty.is_none());
+        if !slot.accepts_count(count) {
+            return Err(format!("{count} tasks run in slot {number} of service {service}"));
         }
-        if Exception::ReplicasTrapped.when(start_failures::is_trapped(world, core, id, at))
-            || (slot.flawed && is_passed_over(core, id, &at))
-        {
-            *slot = Slot { revision: None, flawed: true, left: true, ..*slot };
+        if slot.at.is_some() && count == 0 && !excuses(slot.empty) {
+            *empty.entry(*service).or_default() += 1;
         }
-    }
-
-    let crowded = crowded(&world.nodes, core);
-    let runs = |key: &(ServiceId, u32), at: NodeId| {
-        let mut all = world.nodes.iter().filter(|node| node.id == at).flat_map(|node| node.containers.running());
-        all.any(|order| (order.service, order.slot) == *key)
-    };
-    let lacks_room = |key: &(ServiceId, u32), at: NodeId| crowded.contains(&at) && !runs(key, at);
-    // A rollout waits for those of its slots that wait for room or for the upgrade of their node.
-    let waits = |key: &(ServiceId, u32), at: NodeId| lacks_room(key, at) && is_bounded(core, key.0);
-    let waiting = wanted.iter().filter(|(key, slot)| slot.at.is_some_and(|at| waits(key, at)));
-    let stalled = core.intent().rolling().filter(|service| rollouts::is_stalled(core, service)).map(|one| one.id);
-    let waiting: BTreeSet<ServiceId> = waiting.map(|((service, _), _)| *service).chain(stalled).collect();
-    for ((service, _), slot) in &mut wanted {
-        if waiting.contains(service) {
-            slot.revision = None;
-        }
-    }
-
-    // Outdated tasks are also replaced in order without a rollout, so the slots after a waiting slot wait too.
-    let without_room = wanted.iter().filter(|(key, slot)| slot.at.is_some_and(|at| lacks_room(key, at)));
-    let without_room: BTreeSet<(ServiceId, u32)> = without_room.map(|(key, _)| *key).collect();
-    let is_queued = |(id, number): (ServiceId, u32)| {
-        let ahead = without_room.range((id, 0)..(id, number)).count();
-        let goal = core.intent().service(&id).map(|one| Goal::of(one, core.intent().verdict(one)));
-        goal.is_some_and(|goal| (1..=ahead).contains(&(goal.config.parallelism as usize)))
-    };
-
-    // Until a rollout reaches a slot, the slot starts the previous revision.
-    for (key, slot) in &mut wanted {
-        if is_queued(*key) && (has_flawed_base(core, &key.0) || has_finished_base(world, core, *key)) {
-            *slot = Slot { flawed: true, left: true, ..*slot };
-        }
-    }
-
-    let mut on_released = BTreeSet::new();
-    for (index, node) in world.nodes.iter().enumerate() {
-        for order in node.containers.running() {
-            let what = format!("{}.{} revision {}", order.service_name, order.slot, order.revision);
-            let Some(slot) = wanted.get_mut(&(order.service, order.slot)) else {
-                return Err(format!("node {index} runs {what}, which nobody wants"));
-            };
-
-            let is_outdated = slot.revision.is_some_and(|revision| revision != order.revision);
-            let wrong = is_outdated && !is_queued((order.service, order.slot));
-            // An old task stops only after its successor has run long enough on the assigned node, which may never
-            // happen.
-            let old = slot.revision != Some(order.revision);
-            let waits = slot.at.is_some_and(|at| crowded.contains(&at));
-            let stays = slot
-                .at
-                .is_some_and(|at| Exception::ReplicasOldVolumes.when(stays_with_volumes(core, node.id, order, at)))
-                || is_ahead_of_stalled_update(core, order);
-            let left = ((slot.left && old) || slot.lacks || slot.over || waits || stays)
-                && slot.at.is_some_and(|at| at != node.id);
-            let beside = slot.over && slot.beside;
-            if !left && !beside && slot.at.is_some_and(|at| at != node.id || wrong) {
-                let found = reported_tasks(core, slot.at, order);
-                return Err(format!(
-                    "node {index} runs {what}, which nobody wants there; the assigned node reports {found}"
-                ));
-            }
-            // Several former nodes may each keep a task. Together they count as one, so that the slot is not empty.
-            slot.count += u32::from(!left || slot.count == 0);
-            if slot.at.is_none() && node.core().is_none() && !on_released.insert((order.service, order.slot)) {
-                slot.count -= 1;
-            }
-        }
-    }
-
-    // A slot may have to wait if its node still runs a task of an unassigned slot.
-    let excused =
-        |slot: &Slot| slot.at.is_some_and(|at| crowded.contains(&at)) || Exception::ReplicasFlawed.when(slot.flawed);
-    let wrong = |slot: &Slot| match (slot.at, slot.revision) {
-        (Some(_), Some(_)) => slot.count != 1 && !(slot.count == 0 && excused(slot)),
-        // The old task may run next to a failing start-first task.
-        (Some(_), None) => slot.count > 2,
-        (None, _) => slot.count > 1,
-    };
-    if let Some(((service, slot), found)) = wanted.iter().find(|(_, slot)| wrong(slot)) {
-        return Err(format!("{} tasks run in slot {slot} of service {service}", found.count));
     }
 
     for service in core.intent().services() {
-        let slots = wanted.iter().filter(|((id, _), slot)| *id == service.id && slot.at.is_some());
-        let empty = slots.filter(|(_, slot)| slot.revision.is_none() && slot.count == 0 && !excused(slot)).count();
+        let empty = empty.get(&service.id).copied().unwrap_or(0);
         if empty > empty_max(core, service) {
             return Err(format!("{empty} slots of {} are empty while its rollout is paused", service.spec.name));
         }
     }
-
     Ok(())
 }
 
+/// Checks the node and the revision of each running task, and returns the number of tasks in each slot.
+fn count_tasks(
+    world: &World,
+    core: &Cluster,
+    slots: &BTreeMap<SlotKey, Allowed>,
+) -> Result<BTreeMap<SlotKey, u32>, String> {
+    let mut counts = BTreeMap::new();
+    let mut on_released = BTreeSet::new();
+    for (index, node) in world.nodes.iter().enumerate() {
+        for order in node.containers.running() {
+            let key = (order.service, order.slot);
+            let task =
+                || format!("node {index} runs {}.{} revision {}", order.service_name, order.slot, order.revision);
+            let Some(slot) = slots.get(&key) else { return Err(format!("{}, which nobody wants", task())) };
+
+            let count = counts.entry(key).or_insert(0);
+            match slot.at {
+                // All tasks that released cores keep in an unassigned slot count as one.
+                None if node.core().is_none() => {
+                    *count += u32::from(!Exception::ReplicasRelease.when(!on_released.insert(key)));
+                }
+                None => *count += 1,
+                Some(at) if at == node.id && slot.accepts_revision(order.revision) => *count += 1,
+                // Several former nodes may each keep a task. Together they count as one, so that the slot is not empty.
+                Some(at) if at != node.id && excuses(slot.reason_to_stay(core, node.id, order, at)) => {
+                    *count = (*count).max(1);
+                }
+                Some(_) => {
+                    let found = reported_tasks(core, slot.at, order);
+                    return Err(format!("{}, which nobody wants there; the assigned node reports {found}", task()));
+                }
+            }
+        }
+    }
+    Ok(counts)
+}
+
 /// Returns `true` if a slot's assigned node has a container of the wanted revision, so the slot has not finished.
-fn has_current_task(world: &World, key: (ServiceId, u32), slot: &Slot) -> bool {
+fn has_current_task(world: &World, key: SlotKey, slot: &Wanted) -> bool {
     let assigned = world.nodes.iter().filter(|node| Some(node.id) == slot.at);
     let mut orders = assigned.flat_map(|node| node.containers.iter()).map(|container| &container.order);
-    orders.any(|order| (order.service, order.slot) == key && Some(order.revision) == slot.revision)
+    orders.any(|order| (order.service, order.slot) == key && Ok(order.revision) == slot.revision)
 }
 
 /// Returns the nodes that the tasks of unassigned slots fill.
@@ -220,7 +313,7 @@ fn has_flawed_base(core: &Cluster, id: &ServiceId) -> bool {
 }
 
 /// Returns `true` if a slot has completed or used all attempts in the previous revision of an unfinished update.
-fn has_finished_base(world: &World, core: &Cluster, slot: (ServiceId, u32)) -> bool {
+fn has_finished_base(world: &World, core: &Cluster, slot: SlotKey) -> bool {
     let service = core.intent().service(&slot.0);
     let Some(base) = service.and_then(|service| Goal::of(service, core.intent().verdict(service)).base) else {
         return false;
@@ -255,11 +348,13 @@ pub(super) fn may_stay_behind(core: &Cluster, node: NodeId, order: &TaskOrder) -
     let is_released =
         core.membership().members().get(&at).is_some_and(|member| member.meta.wire_version <= EARLY_FORMAT_MAX);
     let is_stranded = is_released && base_volumes_elsewhere(core, &order.service, order.slot, at).is_some();
-    let has_no_successor = slot.lacks || (slot.left && slot.revision != Some(order.revision));
-    has_no_successor
-        || is_stranded
-        || is_ahead_of_stalled_update(core, order)
-        || stays_with_volumes(core, node, order, at)
+    excuses(first([
+        (Exception::ReplicasLostFiles, slot.lacks_files),
+        (Exception::ReplicasFlawed, slot.may_never_start && slot.revision != Ok(order.revision)),
+        (Exception::ReplicasRelease, is_stranded),
+        (Exception::RolloutsRelease, is_ahead_of_stalled_update(core, order)),
+        (Exception::ReplicasOldVolumes, stays_with_volumes(core, node, order, at)),
+    ]))
 }
 
 /// Returns `true` if a task has been updated, and a bug in a released core keeps the update from reaching its
@@ -284,18 +379,16 @@ fn empty_max(core: &Cluster, service: &Service) -> usize {
     most.sum::<u64>() as usize
 }
 
-fn wanted(core: &Cluster) -> BTreeMap<(ServiceId, u32), Slot> {
+fn wanted(core: &Cluster) -> BTreeMap<SlotKey, Wanted> {
     let assignments = &core.plan().assignments;
     let mut wanted = BTreeMap::new();
     let cut_off = !core.membership().has_majority();
 
-    for service in core
-        .intent()
-        .services()
-        .filter(|service| !Exception::ReplicasNoMajority.when(cut_off && service.spec.is_fenced()))
+    for service in
+        core.intent().services().filter(|service| !Exception::NoMajority.when(cut_off && service.spec.is_fenced()))
     {
         let verdict = core.intent().verdict(service);
-        let paused = Exception::ReplicasPaused.when(matches!(verdict, Verdict::Paused | Verdict::RollbackPaused));
+        let paused = matches!(verdict, Verdict::Paused | Verdict::RollbackPaused);
         let (revision, task) = service.effective(verdict);
         // With start-first, the old task keeps running next to a new task that never runs long enough.
         let goal = Goal::of(service, verdict);
@@ -303,30 +396,35 @@ fn wanted(core: &Cluster) -> BTreeMap<(ServiceId, u32), Slot> {
         // In a paused rollout a slot may run an earlier revision, which may be flawed too.
         let was_flawed = service.history.iter().any(|kept| workload::is_flawed(core, &kept.spec.task));
 
-        let lacks = workload::objects::lacks_files(core, task);
-        let slot = Slot {
+        let lacks_files = workload::objects::lacks_files(core, task);
+        let any_revision = first([
+            (Exception::ReplicasPaused, paused),
+            (Exception::ReplicasFlawed, beside),
+            (Exception::ReplicasLostFiles, lacks_files),
+        ]);
+        let slot = Wanted {
             at: None,
-            revision: Some(revision).filter(|_| !paused && !beside && !lacks),
-            flawed: if paused { was_flawed } else { workload::is_flawed(core, task) },
-            left: workload::is_flawed(core, task) || (paused && was_flawed),
-            lacks,
-            over: false,
-            beside: goal.config.order == UpdateOrder::StartFirst || !task.container.files.is_empty(),
-            gives_up: task.restart.condition != RestartCondition::Any || task.restart.attempts_max.is_some() || paused,
-            count: 0,
+            revision: any_revision.map_or(Ok(revision), Err),
+            is_flawed: if paused { was_flawed } else { workload::is_flawed(core, task) },
+            may_never_start: workload::is_flawed(core, task) || (paused && was_flawed),
+            lacks_files,
+            may_finish: task.restart.condition != RestartCondition::Any
+                || task.restart.attempts_max.is_some()
+                || paused,
+            overlaps: goal.config.order == UpdateOrder::StartFirst || !task.container.files.is_empty(),
         };
 
         match service.spec.mode {
             Mode::Replicated => {
                 for number in 1..=service.spec.replicas {
                     let at = assignments.get(&(service.id, number)).copied();
-                    wanted.insert((service.id, number), Slot { at, ..slot });
+                    wanted.insert((service.id, number), Wanted { at, ..slot });
                 }
             }
             Mode::Global | Mode::ReplicatedJob { .. } | Mode::GlobalJob => wanted.extend(
                 assignments
                     .slots(&service.id)
-                    .map(|(number, at)| ((service.id, number), Slot { at: Some(at), ..slot })),
+                    .map(|(number, at)| ((service.id, number), Wanted { at: Some(at), ..slot })),
             ),
         }
     }

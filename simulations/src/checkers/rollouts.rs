@@ -9,6 +9,7 @@ use shoal_cluster::plan::rollout::{self, Goal, Progress};
 use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use crate::containers::{Container, Phase};
 use crate::node::Node;
@@ -28,6 +29,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     for (index, other) in world.up() {
         for service in core.intent().services() {
             let verdicts = [core, other].map(|core| core.intent().verdict(service));
+            Assertion::RolloutsVerdicts.reach_if(index != first && service.rollout.is_some());
             if verdicts[0] != verdicts[1] {
                 let name = &service.spec.name;
                 return Err(format!(
@@ -42,7 +44,8 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         !Exception::RolloutsNoSlots.when(core.plan().assignments.slots(&service.id).next().is_none())
     };
     // Without a majority, no task of a fenced service may start.
-    let may_start = |service: &&Service| !service.spec.is_fenced() || core.membership().has_majority();
+    let may_start =
+        |service: &&Service| !Exception::NoMajority.when(service.spec.is_fenced() && !core.membership().has_majority());
     let mut rolling = core
         .intent()
         .rolling()
@@ -201,6 +204,7 @@ impl Moves {
                 same && other.order.id != order.id && other.phase == Phase::Running && watched
             };
             let over = self.ended_by_itself((order.service, order.slot), Some(goal.target.revision));
+            Assertion::RolloutsStartFirst.reach_if(!over);
             if !over && !nodes[node].containers.iter().any(takes_over) {
                 return Err(format!("stops slot {} of {} before its successor runs", order.slot, order.service_name));
             }
@@ -308,6 +312,7 @@ impl Moves {
         };
         let held_up = moved.under_way.range(slot..).filter(|(last, known)| **last == slot || known.contains(&slot));
         let count = held_up.map(|(last, known)| upto(*last, known)).max().unwrap_or_default();
+        Assertion::RolloutsParallelism.reach_if(moved.most < usize::MAX);
         if count > moved.most {
             let name = &service.spec.name;
             return Err(format!(

@@ -6,6 +6,7 @@ use shoal_cluster::plan::placement::Assignments;
 use shoal_cluster::rules::Rules;
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskId};
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use crate::node::Node;
 use crate::world::World;
@@ -18,7 +19,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     for (index, node) in world.nodes.iter().enumerate() {
         let wanted = core.intent().nodes().get(&node.id).map(|wanted| wanted.spec.availability);
         let Some(member) = core.membership().members().get(&node.id) else { continue };
-        if wanted == Some(Availability::Pause) {
+        if Exception::NodeIsPaused.when(wanted == Some(Availability::Pause)) {
             continue;
         }
 
@@ -34,6 +35,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
 
         let has_cpus = member.meta.nano_cpus;
         let has_bytes = member.meta.memory_bytes;
+        Assertion::Room.reach_if(nano_cpus > 0 || memory_bytes > 0);
         if nano_cpus > has_cpus || memory_bytes > has_bytes {
             return Err(format!(
                 "{nano_cpus} nano-CPUs and {memory_bytes} bytes are reserved on node {index}, \

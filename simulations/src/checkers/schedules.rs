@@ -11,6 +11,7 @@ use shoal_cluster::intent::model::runs::{Outcome, Runs};
 use shoal_cluster::intent::model::schedule::OVERLAP_LABEL;
 use shoal_cluster::{Cluster, ServiceId, TaskOrder};
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use super::rollouts::has_manager;
 use crate::options::Fault;
@@ -40,6 +41,7 @@ impl Ticks {
             return Err(format!("runs {name} at {tick_ms}, which is not in its schedule"));
         }
 
+        Assertion::SchedulesTicks.reach();
         match self.0.insert((order.service, tick_ms), run.revision) {
             Some(first) if first != run.revision => Err(format!("starts a second run of {name} for tick {tick_ms}")),
             first => Ok(first.is_none()),
@@ -56,22 +58,27 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
 
     for (job, scheduled) in core.intent().scheduled_jobs() {
         let name = &job.spec.name;
-        let is_fenced_off = job.spec.is_fenced() && !core.membership().has_majority();
+        let is_fenced_off = Exception::NoMajority.when(job.spec.is_fenced() && !core.membership().has_majority());
         let is_queued = !job.is_idle() && job.spec.labels.get(OVERLAP_LABEL).is_some_and(|policy| policy == "queue");
         let is_overdue = scheduled.handled_ms() < last_tick_ms && !is_fenced_off && !is_queued;
+        Assertion::SchedulesDue.reach_if(!is_fenced_off && !is_queued);
         if is_overdue && !Exception::SchedulesNoManager.when(!has_manager(world, core)) {
             return Err(format!("tick {last_tick_ms} of {name} was neither started nor skipped"));
         }
         if scheduled.handled_ms() > now_ms + 3 * 60 * MINUTE_MS {
             return Err(format!("a wrong clock has suspended {name} until {}", scheduled.handled_ms()));
         }
-        if !has_wrong_clocks && unreported(&scheduled.runs) > 0 && !world.may_have_hidden_reports() {
+        if unreported(&scheduled.runs) > 0
+            && !Exception::SchedulesAfterFault.when(has_wrong_clocks || world.may_have_hidden_reports())
+        {
             return Err(format!("ticks of {name} did not run and were not reported: {:?}", scheduled.runs));
         }
 
         let succeeded = scheduled.runs.recent.first().filter(|run| matches!(run.end, Some((Outcome::Succeeded, _))));
         let has_slots = job.spec.mode.is_global() || (job.version == 1 && job.spec.replicas > 0);
-        if succeeded.is_some_and(|run| has_slots && !world.watch.done.has_any(job.id, run.revision)) {
+        if succeeded.is_some_and(|run| !world.watch.done.has_any(job.id, run.revision))
+            && !Exception::SchedulesNoSlots.when(!has_slots)
+        {
             return Err(format!("the last run of {name} is recorded as successful, but no task completed"));
         }
     }

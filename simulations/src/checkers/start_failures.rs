@@ -10,6 +10,7 @@ use shoal_cluster::plan::rollout::Goal;
 use shoal_cluster::reports::start_failures::{Cause, StartFailureKey};
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use super::writers;
 use crate::workload;
@@ -63,13 +64,16 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         let id = world.nodes[index].id;
         let Some(report) = core.reports().of(&id).filter(|_| !is_broken(world, id)) else { continue };
 
+        // In a passing run, a host that was broken has withdrawn its reports.
+        Assertion::StartFailures.reach_if(world.nodes[index].has_refused);
         for ((service, revision), _) in report.start_failures.iter().filter(|(_, found)| found.cause == Cause::Host) {
             let Some(service) = core.intent().service(service) else { continue };
             let goal = Goal::of(service, core.intent().verdict(service));
             let mut aims = [Some(goal.target), goal.base].into_iter().flatten();
             let is_flawed = aims.any(|aim| aim.revision == *revision && workload::is_flawed(core, aim.task));
 
-            if !is_flawed && !service.spec.is_fenced() && !writers::stops_first(core, &service.id) {
+            let stops_first = service.spec.is_fenced() || writers::stops_first(core, &service.id);
+            if !is_flawed && !Exception::StartFailuresStopFirst.when(stops_first) {
                 return Err(format!("node {index} works, but reports that it cannot start {}", service.spec.name));
             }
         }

@@ -4,6 +4,7 @@ use shoal_cluster::plan::placement::{Amounts, Binding, NodeInput, ServiceInput};
 use shoal_cluster::rules::Rules;
 use shoal_cluster::{Cluster, ServiceId};
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use super::replicas;
 use crate::world::World;
@@ -14,20 +15,26 @@ type Slot = (ServiceId, u32);
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     let Some((_, core)) = world.up().next() else { return Err("no node is up".to_owned()) };
     let inputs = core.plan().inputs();
-    if core.intent().rules() < Rules::V15
+    if Exception::OldFormat.when(core.intent().rules() < Rules::V15)
         || inputs.services.iter().any(|job| Exception::StrandedIdleRoom.when(holds_idle_room(core, job)))
     {
         return Ok(());
     }
 
     let crowded = replicas::crowded(&world.nodes, core);
-    for service in inputs.services.iter().filter(|service| !service.global && service.exclusive.is_empty()) {
+    for service in inputs
+        .services
+        .iter()
+        .filter(|service| !service.global && !Exception::StrandedTied.when(!service.exclusive.is_empty()))
+    {
         for number in due_slots(service) {
             let slot = (service.id, number);
             let is_bound = service.binding(number).is_some_and(|binding| binding != Binding::New);
             let assigned = core.plan().assignments.get(&slot);
             if Exception::StrandedTied.when(is_bound)
-                || assigned.is_some_and(|at| !crowded.contains(at) || inputs.pinned.contains_key(&slot))
+                || assigned.is_some_and(|at| {
+                    !crowded.contains(at) || Exception::StrandedTied.when(inputs.pinned.contains_key(&slot))
+                })
             {
                 continue;
             }
@@ -37,6 +44,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
                 present.retain(|slot| core.plan().assignments.get(slot).is_none_or(|at| *at == node.id));
                 present.contains(&slot) || fits(world, core, service, node, &present)
             });
+            Assertion::Stranded.reach_if(!can_start);
             if !can_start && let Some(node) = inputs.nodes.iter().find(|node| could_run(world, core, service, node)) {
                 return Err(format!("slot {number} of service {} waits, but {} has room", service.id, node.hostname));
             }

@@ -9,6 +9,7 @@ use shoal_cluster::name::Name;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Cluster, Command, NewObject, ObjectId, Receipt, ServiceId};
 
+use super::assertions::Assertion;
 use crate::workload::trust;
 use crate::world::World;
 
@@ -80,6 +81,7 @@ fn set_current_version(core: &Cluster, command: &mut Command) {
 /// Checks that the survivor resolves the service's name. Then removes the service and one of the failed nodes.
 pub(crate) fn serves(world: &mut World, last: usize, id: ServiceId) -> Result<(), String> {
     let answers = world.core(last).and_then(|core| core.plan().names.services.get(LAST).cloned());
+    Assertion::Survivor.reach();
     if answers.as_ref().map(Vec::len) != Some(REPLICAS as usize) {
         return Err(format!("survivor: the last node resolves {LAST} to {answers:?}"));
     }

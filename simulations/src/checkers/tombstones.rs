@@ -4,16 +4,17 @@ use std::collections::BTreeSet;
 
 use shoal_cluster::Cluster;
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use crate::world::World;
 
 /// Returns the nodes that still keep tombstones.
 pub(crate) fn kept(world: &World) -> Vec<usize> {
     let keeping = world.up().filter(|(_, core)| core.intent().tombstone_count() > 0);
-    keeping
-        .filter(|(_, core)| !Exception::TombstonesNeeded.when(needs_all(world, core)))
-        .map(|(index, _)| index)
-        .collect()
+    let overdue = keeping.filter(|(_, core)| !Exception::TombstonesNeeded.when(needs_all(world, core)));
+    let nodes: Vec<usize> = overdue.map(|(index, _)| index).collect();
+    Assertion::Tombstones.reach_if(!nodes.is_empty());
+    nodes
 }
 
 /// Returns `true` if each of a node's tombstones covers a lost write, or is beside a revoked write.

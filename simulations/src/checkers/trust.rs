@@ -16,6 +16,7 @@ use shoal_cluster::rules::Rules;
 use shoal_cluster::signer::{AuthorProof, HashSigner};
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use crate::workload::trust::Revocation;
 use crate::workload::trust::manages;
@@ -26,9 +27,10 @@ const NODES_MAX: usize = 30;
 
 /// Checks the first live node. Another checker verifies that all nodes agree.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
-    let Some((_, core)) = world.up().next().filter(|(_, core)| core.intent().rules() >= Rules::V5) else {
+    let Some((_, core)) = world.up().next() else { return Ok(()) };
+    if Exception::OldFormat.when(core.intent().rules() < Rules::V5) {
         return Ok(());
-    };
+    }
 
     for member in core.membership().insiders() {
         let index = world.nodes.iter().position(|machine| machine.id == member.id);
@@ -42,7 +44,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     if Exception::TrustLargeCluster.when(world.nodes.len() > NODES_MAX) {
         return Ok(());
     }
-    if has_manager {
+    if !Exception::TrustNoManager.when(!has_manager) {
         certificates(world, core)?;
     }
     keys(world, core, has_manager)
@@ -57,6 +59,7 @@ fn revocations(world: &World, intent: &Intent) -> Result<(), String> {
             if !is_forced && world.watch.witnessed.contains(&entry.version.dot) {
                 continue;
             }
+            Assertion::TrustRevocations.reach();
             let node = entry.version.dot.actor.node;
             if matches!(entry.version.proof, AuthorProof::Manager(number, _) if Signatory::ManagerTerm { node, term: number } == *term)
             {
@@ -78,6 +81,7 @@ fn certificates(world: &World, core: &Cluster) -> Result<(), String> {
 
     for (index, machine) in world.nodes.iter().enumerate().filter(|(_, machine)| machine.is_up()) {
         let own = trust.certificate(&machine.id).filter(|own| own.root == root.id() && trust.shows_root(&machine.id));
+        Assertion::TrustCertificates.reach();
         if own.is_none_or(|own| own.until_ms <= machine.now(world.at_us).wall_ms) {
             return Err(format!("node {index} has no valid certificate from the current root"));
         }
@@ -118,6 +122,7 @@ fn keys(world: &World, core: &Cluster, has_manager: bool) -> Result<(), String> 
         for content in &readable_versions(encrypted) {
             let id = content.id;
             let needs_key = index < world.options.managers() || wanted.contains(&(*content, machine.id));
+            Assertion::TrustKeys.reach();
             match (needs_key, encrypted.has_key(content, &machine.id)) {
                 (true, false) => return Err(format!("node {index} lacks the key of {id}")),
                 (false, true) if has_manager => {

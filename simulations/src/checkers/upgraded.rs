@@ -12,6 +12,7 @@ use shoal_cluster::rules::Rules;
 use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{NodeId, ServiceId, TaskId, TaskOrder};
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use crate::workload;
 use crate::world::World;
@@ -23,6 +24,8 @@ pub(crate) struct Lasting {
     containers: Vec<(NodeId, TaskOrder)>,
     /// The node and the service of each task that an earlier format has failed to move away.
     stuck_moves: Vec<(NodeId, ServiceId)>,
+    /// Whether any node ran a released core.
+    had_release: bool,
 }
 
 /// Returns the containers that would keep running without an upgrade.
@@ -36,11 +39,13 @@ pub(crate) fn note(world: &World) -> Lasting {
     let services = core.intent().services().map(|service| service.id);
     waits.extend(services.filter(|id| super::start_failures::is_affected(core, id)));
     let lasting = |order: &TaskOrder| {
-        workload::flaw(order).is_none() && !workload::is_of_job(order) && !waits.contains(&order.service)
+        workload::flaw(order).is_none()
+            && !workload::is_of_job(order)
+            && !Exception::UpgradedUnsettled.when(waits.contains(&order.service))
     };
 
     let running = world.nodes.iter().flat_map(|node| node.containers.running().map(|order| (node.id, order)));
-    let mut before = Lasting::default();
+    let mut before = Lasting { had_release: !world.released().is_empty(), ..Lasting::default() };
     for (node, order) in running.filter(|(_, order)| lasting(order)) {
         match planned(order) {
             Some(assigned) if *assigned == node => before.containers.push((node, order.clone())),
@@ -64,6 +69,7 @@ pub(crate) fn check(world: &World, before: &Lasting) -> Result<(), String> {
     let has_drifted = drift.is_some_and(|drift| drift.avoids_other_nodes || drift.has_lost_pin);
     let mut stuck_moves = before.stuck_moves.clone();
 
+    Assertion::Upgraded.reach_if(before.had_release && !before.containers.is_empty());
     for (node, order) in before.containers.iter().filter(|(_, order)| !now.contains(&order.id)) {
         let was_reassigned = drift.is_some_and(|drift| drift.reassigned.contains(&(order.service, order.slot)));
         if Exception::UpgradedDrift.when(was_reassigned && has_drifted) {

@@ -10,6 +10,7 @@ use shoal_cluster::intent::model::service::network::{Port, Protocol, PublishMode
 use shoal_cluster::plan::ports::ports;
 use shoal_cluster::plan::virtual_addresses::virtual_addresses;
 
+use super::assertions::Assertion;
 use crate::world::World;
 
 /// Returns the first port that this node considers free. Both sides of a partition pick the same port.
@@ -42,12 +43,14 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         services.iter().rev().flat_map(|one| one.spec.endpoint.ports.iter().map(|port| (port.published, one.id)));
     for (port, oldest) in BTreeMap::from_iter(wanted) {
         let holder = claims.get(&(Protocol::Tcp, port)).map(|claims| claims[0].service);
+        Assertion::VirtualServicesPorts.reach();
         if holder != Some(oldest) {
             return Err(format!("port {port} leads to {holder:?}, but {oldest} published it first"));
         }
     }
 
     let owner = |address| core.plan().blocks.iter().find(|(_, block)| block.contains(address)).map(|(node, _)| *node);
+    Assertion::VirtualServicesAddresses.reach_if(!virtual_addresses.is_empty());
     let mut seen = BTreeSet::new();
     let mut addresses = virtual_addresses.values().flat_map(|one| one.iter());
     if let Some(address) = addresses.find(|address| !seen.insert(*address) || owner(*address).is_some()) {

@@ -14,6 +14,8 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::service::{Mode, PlacementSpec, Reserved, Service, ServiceSpec, TaskSpec};
 use shoal_cluster::{Cluster, NodeId, TaskOrder};
 
+use super::assertions::Assertion;
+use super::exceptions::{self, Exception};
 use super::{replicas, watch};
 use crate::node::Node;
 use crate::world::World;
@@ -25,10 +27,11 @@ pub(crate) struct Claims(BTreeSet<(NodeId, Actor, u64)>);
 impl Claims {
     /// Checks that a node that starts a container holds its volumes, and has the claims on disk.
     pub(crate) fn starts(&mut self, node: &Node, order: &TaskOrder) -> Result<(), String> {
-        let Some(core) = node.core().filter(|core| !is_global(core, order)) else { return Ok(()) };
+        let Some(core) = exceptions::readable_core(node).filter(|core| !is_global(core, order)) else { return Ok(()) };
         check_slot_names(core, order)?;
         for name in order.spec.container.volumes() {
             let holder = core.intent().volumes().get(name);
+            Assertion::VolumesClaimed.reach();
             if holder != Some(&node.id) {
                 return Err(format!("starts {}, whose volume {name} is on {holder:?}", order.service_name));
             }
@@ -51,9 +54,10 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     let volumes = core.intent().volumes();
     for (index, node) in world.nodes.iter().enumerate() {
         for order in node.containers.running().filter(|order| !is_global(core, order)) {
+            Assertion::VolumesHeld.reach_if(order.spec.container.volumes().next().is_some());
             let away = order.spec.container.volumes().find(|name| volumes.get(*name) != Some(&node.id));
             // A released core neither stops an outdated task that has lost its volume, nor claims the volume again.
-            let is_kept = || node.core().is_none() && is_outdated(core, order);
+            let is_kept = || Exception::VolumesRelease.when(node.core().is_none() && is_outdated(core, order));
             if let Some(name) = away.filter(|_| !is_kept() && !replicas::may_stay_behind(core, node.id, order)) {
                 let slot = order.slot;
                 let service = &order.service_name;
@@ -116,6 +120,7 @@ fn check_slots(core: &Cluster, service: &Service) -> Result<usize, String> {
             let assigned = core.plan().assignments.get(&(service.id, slot));
             let must_run =
                 is_plain(&spec) && accepts_tasks(core, holder) && spec.task.container.volumes().next().is_none();
+            Assertion::VolumesOfSlots.reach();
             if assigned != Some(holder) && (assigned.is_some() || must_run) {
                 return Err(format!("{}.{slot} is assigned to {assigned:?}, but {name} is on {holder}", spec.name));
             }

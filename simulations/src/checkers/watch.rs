@@ -11,9 +11,11 @@ use shoal_cluster::record::Record;
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
 use super::SharedAddresses;
+use super::assertions::Assertion;
 use super::available::Available;
 use super::contents::Contents;
 use super::drift::Drift;
+use super::exceptions::{self, Exception};
 use super::fenced::Fenced;
 use super::jobs::{self, Done};
 use super::over::{self, Over};
@@ -97,9 +99,10 @@ impl Watch {
     pub(crate) fn starts(&mut self, at_us: u64, nodes: &[Node], at: usize, order: &TaskOrder) -> Result<(), String> {
         let node = &nodes[at];
         over::starts(&self.over, order)?;
-        let Some(core) = node.core() else { return Ok(()) };
+        let Some(core) = exceptions::readable_core(node) else { return Ok(()) };
         jobs::starts(core, order)?;
 
+        Assertion::WatchSlots.reach();
         let duplicate = node.containers.iter().find(|container| {
             let there = &container.order;
             let same = (there.service, there.slot) == (order.service, order.slot);
@@ -131,7 +134,7 @@ impl Watch {
     /// Checks that a node stops a container of a wanted slot only if, as far as the node can know, a successor runs or
     /// ran recently. Also checks the parallelism of rollouts.
     pub(crate) fn stops(&mut self, at_us: u64, nodes: &[Node], node: usize, order: &TaskOrder) -> Result<(), String> {
-        let Some(core) = nodes[node].core() else { return Ok(()) };
+        let Some(core) = exceptions::readable_core(&nodes[node]) else { return Ok(()) };
         let slot = (order.service, order.slot);
         let wanted = core.intent().service(&order.service).is_some_and(|service| {
             let (revision, _) = service.effective(core.intent().verdict(service));
@@ -156,7 +159,7 @@ impl Watch {
         // A stop for an update can move the slot to a node where it has failed, and so cause a rollback at once.
         let is_back = core.intent().service(&slot.0).is_some_and(|service| core.intent().verdict(service).is_back());
         let caused_rollback = is_back && core.plan().assignments.get(&slot) != assigned;
-        if wanted && at_home && assigned == Some(&nodes[node].id) && !caused_rollback {
+        if wanted && at_home && assigned == Some(&nodes[node].id) && !Exception::WatchRollback.when(caused_rollback) {
             let duplicate = |there: &&TaskOrder| (there.service, there.slot) == slot && there.id != order.id;
             return match nodes[node].containers.running().find(duplicate) {
                 Some(_) => Ok(()),
@@ -190,7 +193,8 @@ impl Watch {
         let over = past.any(|((service, number, _), past)| (*service, *number) == slot && past.is_over());
         let crowded = assigned.is_some_and(|node| room::is_reported_full(nodes, core, assignments, node));
 
-        if runs || ran || over || crowded {
+        Assertion::WatchHandover.reach_if(!over && !crowded);
+        if runs || Exception::WatchSuccessorExited.when(ran) || Exception::WatchNoSuccessor.when(over || crowded) {
             return Ok(());
         }
         Err(format!("stops slot {} of {} before a successor runs", order.slot, order.service_name))
@@ -200,6 +204,7 @@ impl Watch {
     pub(crate) fn started(&self, node: &Node) -> Result<(), String> {
         let now = node.daemon.as_ref().map_or(0, Daemon::incarnation);
         let sent = node.sent_incarnation;
+        Assertion::WatchIncarnation.reach_if(sent > 0);
         if now > sent { Ok(()) } else { Err(format!("starts with incarnation {now}, but has already sent {sent}")) }
     }
 }
@@ -220,6 +225,7 @@ pub(crate) fn durable(core: &Cluster, disk: &Disk, key: &Key) -> Result<(), Stri
             )
             | Err(_) => false,
         });
+        Assertion::WatchDurable.reach();
         if !written {
             return Err(format!("acknowledged a write of {} that is not on its disk", key.name));
         }

@@ -9,6 +9,7 @@ use shoal_cluster::intent::model::service::container::MountSource;
 use shoal_cluster::intent::model::update::{UpdateOrder, Verdict};
 use shoal_cluster::{Cluster, ServiceId, TaskOrder};
 
+use super::assertions::Assertion;
 use super::exceptions::Exception;
 use crate::containers::Container;
 use crate::node::Node;
@@ -44,7 +45,12 @@ impl Writers {
             let other = &container.order;
             (other.service, other.slot) == (order.service, order.slot) && writes_data(&other.spec)
         };
-        for (other, node) in nodes.iter().enumerate().filter(|(other, node)| *other != at && !node.is_released) {
+        for (other, node) in nodes
+            .iter()
+            .enumerate()
+            .filter(|(other, node)| *other != at && !Exception::ReleasedCore.when(node.is_released))
+        {
+            Assertion::Writers.reach();
             if let Some(container) = node.containers.iter().find(|container| is_writer(container)) {
                 let task = format!("{}.{}", order.service_name, order.slot);
                 return Err(format!("node {at} starts {task} while it is {:?} on node {other}", container.phase));

@@ -83,6 +83,7 @@ pub(crate) fn revoke(
 /// The result is empty unless `at` is the first node. Only that node is never revoked and never loses its disk, so
 /// only its revocations are final.
 pub(crate) fn try_revocation(world: &mut World, node: usize, at: usize, is_forced: bool) -> Vec<Revocation> {
+    world.ledger.has_tried_revocation = true;
     world.count("revocations tried");
     let Some(intent) = world.nodes[at].core().map(Cluster::intent).filter(|_| at == 0) else { return Vec::new() };
     intent

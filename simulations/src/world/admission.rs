@@ -24,7 +24,7 @@ impl World {
 
     /// Returns `true` if managers may be revoked in this world.
     pub(crate) fn revokes(&self) -> bool {
-        self.options.changes_trust() || self.counts.contains_key("revocations tried")
+        self.options.changes_trust() || self.ledger.has_tried_revocation
     }
 
     /// Returns the first node that is up, is not paused, and has a manager term.

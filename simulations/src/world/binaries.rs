@@ -9,6 +9,7 @@ use shoal_cluster::record::Record;
 use shoal_cluster::{NodeId, wire};
 
 use super::World;
+use crate::checkers::exceptions::Exception;
 use crate::daemon::Daemon;
 use crate::options::Release;
 use crate::released::EARLY_FORMAT_MAX;
@@ -80,6 +81,7 @@ impl World {
     pub(crate) fn upgrade_latecomers(&mut self) {
         for node in self.released() {
             if self.latecomers.contains(&self.nodes[node].id) && !self.may_downgrade() {
+                Exception::LivenessRelease.record();
                 self.count("nodes that joined too late to hold the format");
                 self.install(node, false);
             }
@@ -96,6 +98,7 @@ impl World {
         }
 
         for node in self.released() {
+            Exception::LivenessRelease.record();
             self.count("nodes upgraded because their release did not repair intent");
             self.install(node, false);
         }
@@ -135,6 +138,7 @@ impl World {
         });
 
         for node in stale {
+            Exception::LivenessRelease.record();
             self.count("released cores restarted because they missed a global job");
             self.kill(node, REPLACED);
         }

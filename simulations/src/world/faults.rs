@@ -104,6 +104,7 @@ impl World {
             Step::Drift { node, ppm } => self.drift(wrap(node), ppm),
             Step::SetClock { node, off_ms } => {
                 self.nodes[wrap(node)].clock.set(off_ms);
+                self.ledger.has_set_clock = true;
                 self.count("wall clocks set");
             }
             Step::Exit { pick, code } => self.exit(pick, code),
@@ -178,6 +179,7 @@ impl World {
         self.watch.removed.lost(node);
         self.nodes[node].lost_us = self.at_us;
         self.nodes[node].sent_incarnation = 0;
+        self.ledger.has_lost_log = true;
         self.count("disks lost");
 
         self.queue_at(Duration::from_millis(down_ms), Event::Restart { node });
@@ -224,6 +226,7 @@ impl World {
             self.latecomers.insert(self.nodes[node].id);
         }
         self.index.insert(self.nodes[node].id, node);
+        self.ledger.has_lost_log = true;
         self.count("removed machines that joined again");
         self.queue_at(Duration::ZERO, Event::Restart { node });
     }

@@ -127,6 +127,7 @@ impl World {
 
     pub(super) fn started(&mut self, node: usize, id: TaskId) {
         if self.nodes[node].refuses_until_us > self.at_us {
+            self.nodes[node].has_refused = true;
             self.count("containers that did not start");
             self.ended(node, id, None, "the machine cannot start containers");
             return;
@@ -158,7 +159,7 @@ impl World {
             self.queue_at(delay, Event::Ended { node, id, exit_code: Some(0), error: "" });
         }
 
-        self.count("containers started");
+        self.ledger.containers_started += 1;
         self.watch.available.runs(&order);
         self.watch.contents.runs(self.at_us, &self.nodes, node, &order);
         self.note(node, order.service);

@@ -51,3 +51,13 @@ fn script_without_its_core_is_skipped_and_fails_in_ci() {
     printed(simulator(&["plans", &folder, "--cores", "recent"]).env("CI", "1"), 0);
     printed(&mut simulator(&["replay", OLD_SCRIPT]), 2);
 }
+
+#[test]
+fn unreached_assertion_fails_the_check() {
+    let file = format!("{}/calm run.json", env!("CARGO_TARGET_TMPDIR"));
+    printed(&mut simulator(&["run", "--seeds", "1", "--nodes", "2", "--faults", "none", "--json", &file]), 0);
+
+    let text = printed(&mut simulator(&["assertions", &file]), 1);
+    let (_, unreached) = text.split_once("NOT REACHED").expect("the output names the unreached assertions");
+    assert!(unreached.contains("Forged") && !unreached.contains("Replicas"), "{text}");
+}
