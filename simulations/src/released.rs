@@ -1,7 +1,7 @@
 //! Runs the cores of past releases next to the current core.
 //!
-//! The adapters use the current core's input and output types. Each core has its own cargo feature. A script whose core
-//! is missing must be skipped, because it would test something else on the current core.
+//! The adapters use the current core's input and output types. Each core has its own cargo feature. A script whose
+//! core is missing must be skipped, because it would test something else on the current core.
 
 #[cfg(feature = "bridge")]
 mod bridge;

@@ -1,8 +1,8 @@
 //! Records which assertions a run has reached.
 //!
 //! A checker passes if the workload never produces its subject, or if its exceptions always apply. Each checker
-//! therefore calls [`Assertion::reach`] where it has something to compare. The command `assertions` fails if no run has
-//! reached an assertion.
+//! therefore calls [`Assertion::reach`] where it has something to compare. The command `assertions` fails if no run
+//! has reached an assertion.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -115,7 +115,11 @@ mod tests {
             let path = entry.expect("the folder is readable").path();
             if path.is_file() && !without_checks.iter().any(|name| path.ends_with(name)) {
                 let source = fs::read_to_string(&path).expect("the file is readable");
-                assert!(source.contains("Assertion::"), "{} records no assertion", path.display());
+                assert!(
+                    source.contains(".reach(") || source.contains(".reach_if("),
+                    "{} records no assertion",
+                    path.display()
+                );
             }
         }
     }

@@ -249,7 +249,7 @@ fn count_tasks(
                 }
                 None => *count += 1,
                 Some(at) if at == node.id && slot.accepts_revision(order.revision) => *count += 1,
-                // Several former nodes may each keep a task. Together they count as one, so that the slot is not empty.
+                // Several former nodes may each keep a task. Together they count as one, so the slot is not empty.
                 Some(at) if at != node.id && excuses(slot.reason_to_stay(core, node.id, order, at)) => {
                     *count = (*count).max(1);
                 }
