@@ -65,6 +65,7 @@ pub(crate) fn volumes_move_together_and_survive_a_drain(hosts: &mut Hosts) -> Re
 
     first.ok("node update --availability active node2")?;
     prints(first, "shoal plan --fail node3", &["pending (needs volume books on node node3"])?;
+    prints(first, "shoal plan --json --join 1", &["\"approximate\": true"])?;
     prints(first, "shoal node update --availability drain node3", &["service ledger cannot move and stops"])?;
     wait_for_output(second, "shoal status", &["ledger.1: waits for volume books on node node3"])?;
     first.ok("node update --availability active node3")?;
