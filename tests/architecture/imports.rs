@@ -266,3 +266,20 @@ fn operations_serve_no_http() {
         assert!(!["axum", "hyper", "tower"].contains(&dependency.as_str()), "operations must not use {dependency}");
     }
 }
+
+/// A checker that shares code with the product would also share its mistakes.
+#[test]
+fn promise_test_uses_no_code_of_shoal() {
+    let folder = root().join("tests/nodes");
+    let helpers = ["dns", "harness", "hosts", "http", "power", "registry", "suites", "tools", "traces"];
+    let mut files = sources::files(&folder.join("promises"), "rs");
+    assert!(!files.is_empty(), "the promise test has moved");
+    files.extend([folder.join("promises.rs"), folder.join("support.rs")]);
+    files.extend(helpers.map(|name| folder.join(format!("support/{name}.rs"))));
+
+    for file in files {
+        for path in sources::referenced_paths(&read(&file), &[]) {
+            assert!(!path.starts_with("shoal_"), "{} must not use {path}", file.display());
+        }
+    }
+}

@@ -1,7 +1,6 @@
 //! Checks that a deployment does what its exit status says, and that a rollback has everything that it needs.
 
 mod images;
-mod random;
 mod site;
 
 use crate::support::harness::{self, Trial, named_by_function};
@@ -15,7 +14,6 @@ pub(crate) fn tests() -> Vec<Trial> {
             images::writer_moves_after_its_image,
             images::current_and_previous_image_get_a_second_copy,
             images::full_disk_can_be_pruned,
-            random::reports_match_exit_statuses,
         ],
         site::Site::create,
     )

@@ -6,7 +6,6 @@ mod addresses;
 mod admission;
 mod backups;
 mod certificates;
-mod chaos;
 mod clients;
 mod cluster;
 mod dashboard;
@@ -23,6 +22,7 @@ mod network;
 mod operating;
 mod ports;
 mod problems;
+mod promises;
 mod remote;
 mod security;
 mod support;
@@ -72,6 +72,7 @@ fn main() -> Result<ExitCode> {
         Suite::new("certificates", certificates::tests()),
         Suite::new("certificates/private", certificates::private::tests()),
     ];
+    all.extend(promises::suites()?);
     all.extend(problems::suites());
     all.extend(upgrade::suites());
     all.extend([
@@ -102,7 +103,6 @@ fn main() -> Result<ExitCode> {
         Suite::new("ports", ports::tests()).alone(),
         Suite::new("nat", nat::tests()).alone(),
         Suite::new("upgrade/ssh", remote::tests_of_upgrades()).alone(),
-        Suite::new("chaos", chaos::tests()).alone(),
     ]);
     // Choosing the sample takes a second.
     if suites::may_run("traffic") {

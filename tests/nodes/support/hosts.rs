@@ -198,6 +198,21 @@ impl Host {
         until("the node answers", || self.node.api("GET", "/shoal/status", b"").map(drop)).with_context(|| self.log())
     }
 
+    /// Starts the node like [`Host::up`], as the last arguments of a wrapper such as `unshare --mount`.
+    pub(crate) fn up_through(&mut self, mut wrapper: Command, arguments: &[&str]) -> Result<()> {
+        let up = self.up_command(arguments);
+        wrapper.arg(up.get_program()).args(up.get_args());
+        for (name, value) in up.get_envs() {
+            match value {
+                Some(value) => wrapper.env(name, value),
+                None => wrapper.env_remove(name),
+            };
+        }
+
+        self.launch_command(wrapper)?;
+        until("the node answers", || self.get("/version").map(drop)).with_context(|| self.log())
+    }
+
     /// Starts the node without waiting.
     pub(crate) fn launch(&mut self, arguments: &[&str]) -> Result<()> {
         self.launch_command(self.up_command(arguments))

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use nix::mount::{MntFlags, umount2};
 
 use super::hosts::Host;
-use super::{skip, text, until};
+use super::{skip, text};
 
 /// Calls `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH`, which writes neither data nor the journal.
 const SHUT_DOWN: &str = "open my $f, '<', shift or die $!; my $how = pack 'L', 2; ioctl $f, 0x8004587d, $how or die $!";
@@ -50,11 +50,33 @@ impl Disk {
 
     /// Mounts what had reached the disk before [`Self::power_off`].
     pub(crate) fn power_on(&self) -> Result<()> {
+        self.mount_copy_of(&self.image)
+    }
+
+    /// Writes everything to the disk, as a shutdown does.
+    pub(crate) fn sync(&self) -> Result<()> {
+        run(Command::new("sync").arg("--file-system").arg(&self.point))
+    }
+
+    /// Saves the contents of the disk while it is in use, as a hypervisor does.
+    pub(crate) fn take_snapshot(&self) -> Result<()> {
+        run(Command::new("fsfreeze").arg("--freeze").arg(&self.point))?;
+        let copied = copy_image(&self.image, &self.image.with_extension("snapshot"));
+        run(Command::new("fsfreeze").arg("--unfreeze").arg(&self.point))?;
+        copied
+    }
+
+    /// Mounts the contents that [`Self::take_snapshot`] has saved. The host must be off.
+    pub(crate) fn revert_to_snapshot(&self) -> Result<()> {
+        self.mount_copy_of(&self.image.with_extension("snapshot"))
+    }
+
+    fn mount_copy_of(&self, image: &Path) -> Result<()> {
         umount2(&self.point, MntFlags::MNT_DETACH)?;
 
         // Other mount namespaces can still hold the old file system, so the new one needs its own device.
         let copy = self.image.with_extension("copy");
-        run(Command::new("cp").arg("--sparse=always").arg(&self.image).arg(&copy))?;
+        copy_image(image, &copy)?;
         fs::rename(copy, &self.image)?;
         self.attach()
     }
@@ -64,7 +86,7 @@ impl Disk {
         self.power_off()?;
         host.die();
         self.power_on()?;
-        boot(host, arguments)
+        host.up_through(new_boot(host)?, arguments)
     }
 
     fn attach(&self) -> Result<()> {
@@ -79,24 +101,19 @@ impl Drop for Disk {
     }
 }
 
-/// Starts a node that sees a new boot ID, and waits until its API responds.
-fn boot(host: &mut Host, arguments: &[&str]) -> Result<()> {
+/// Returns a command that runs its arguments with a new boot ID, in a new mount namespace.
+pub(crate) fn new_boot(host: &Host) -> Result<Command> {
     let boot_id = host.node.directory.join("boot-id");
     std::io::copy(&mut File::open("/proc/sys/kernel/random/uuid")?, &mut File::create(&boot_id)?)?;
 
-    let up = host.up_command(arguments);
     let script = r#"mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@""#;
     let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-c", script]).arg(boot_id).arg(up.get_program()).args(up.get_args());
-    for (name, value) in up.get_envs() {
-        match value {
-            Some(value) => command.env(name, value),
-            None => command.env_remove(name),
-        };
-    }
+    command.args(["--mount", "sh", "-c", script]).arg(boot_id);
+    Ok(command)
+}
 
-    host.launch_command(command)?;
-    until("the node answers", || host.get("/version").map(drop)).with_context(|| host.log())
+fn copy_image(from: &Path, to: &Path) -> Result<()> {
+    run(Command::new("cp").arg("--sparse=always").arg(from).arg(to))
 }
 
 fn run(command: &mut Command) -> Result<()> {

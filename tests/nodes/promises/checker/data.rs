@@ -1,0 +1,133 @@
+//! The rules about rows: in the writers, in the backups, and after a restore.
+
+use std::collections::BTreeMap;
+
+use super::{commands, last_success, serving};
+use crate::promises::application::BACKUPS_KEPT;
+use crate::promises::history::{Event, Moment, Observation, Request, Role, Rows, Task};
+
+/// Returns the rows that the writer in this slot must have.
+///
+/// The database starts afresh when the operator replaces its data, or when its disk goes back.
+fn acknowledged_rows(events: &[Event], role: Role, slot: u32) -> Rows {
+    let mut rows = Rows::new();
+    for event in events {
+        match event {
+            Event::Wrote(task, row) if task.role == role && task.slot == slot => drop(rows.insert(*row)),
+            Event::DiskWentBack if role == Role::Database => rows.clear(),
+            Event::Command(command) if role == Role::Database => {
+                if matches!(command.request, Request::DiscardRows | Request::RestoreRows) {
+                    rows.clear();
+                }
+            }
+            _ => {}
+        }
+    }
+    rows
+}
+
+pub(super) fn one_writer_has_all_rows(before: &[Event], event: &Event) -> Vec<String> {
+    match event {
+        Event::Started(task) => second_task(before, task).into_iter().collect(),
+        Event::Observed(seen) => {
+            let mut messages = Vec::new();
+            // Backups hold no bind mounts, and their own rule judges the restored database.
+            let roles: &[Role] = if seen.moment == Moment::Restored { &[Role::Share] } else { &Role::WRITERS };
+            for task in seen.tasks.iter().filter(|task| roles.contains(&task.role)) {
+                let missing = &acknowledged_rows(before, task.role, task.slot) - &task.rows;
+                if !missing.is_empty() {
+                    messages.push(format!("{} on {} lacks the rows {missing:?}", task.role.service(), task.node));
+                }
+            }
+            messages
+        }
+        _ => Vec::new(),
+    }
+}
+
+fn second_task(before: &[Event], task: &Task) -> Option<String> {
+    if task.role == Role::Job {
+        let has_run = before.iter().any(|event| matches!(event, Event::Started(other) if other.role == Role::Job));
+        return has_run.then(|| format!("a completed job runs again on {}", task.node));
+    }
+
+    // Only a share is the same data on all nodes.
+    let has_same_data = |other: &&Task| {
+        other.role == task.role && other.slot == task.slot && (task.role == Role::Share || other.node == task.node)
+    };
+    let other = serving(before).into_iter().find(has_same_data)?;
+    let service = task.role.service();
+    (task.role != Role::Web).then(|| format!("{service} starts on {} while it writes on {}", task.node, other.node))
+}
+
+/// Returns the rows that the database had when each successful backup began.
+fn backed_up_rows(events: &[Event]) -> Vec<Rows> {
+    let backups =
+        commands(events).filter(|(_, command)| command.has_succeeded && command.request == Request::BackUpRows);
+    backups.map(|(_, command)| last_reported_rows(&events[..command.began])).collect()
+}
+
+fn last_reported_rows(events: &[Event]) -> Rows {
+    let reported = events.iter().rev().find_map(|event| match event {
+        Event::Started(task) | Event::Wrote(task, _) if task.role == Role::Database => Some(task.rows.clone()),
+        _ => None,
+    });
+    reported.unwrap_or_default()
+}
+
+fn all_backed_up_rows(events: &[Event]) -> Rows {
+    backed_up_rows(events).into_iter().flatten().collect()
+}
+
+/// Returns `true` if a backup may lack something that an earlier backup had.
+pub(super) fn have_backups_diverged(events: &[Event]) -> bool {
+    let was_isolated =
+        commands(events).any(|(_, command)| command.is_isolated && command.request == Request::BackUpCluster);
+    was_isolated || backed_up_rows(events).windows(2).any(|pair| !pair[0].is_subset(&pair[1]))
+}
+
+pub(super) fn backups_keep_their_rows(before: &[Event], event: &Event) -> Vec<String> {
+    match event {
+        Event::Backups(backups) => retention_keeps_enough(before, backups),
+        Event::Observed(seen) => restore_returns_all_rows(before, seen),
+        _ => Vec::new(),
+    }
+}
+
+fn retention_keeps_enough(before: &[Event], backups: &BTreeMap<String, Rows>) -> Vec<String> {
+    let mut messages = Vec::new();
+    let held: Rows = backups.values().flatten().copied().collect();
+    let lost = &all_backed_up_rows(before) - &held;
+    if !lost.is_empty() {
+        messages.push(format!("the rows {lost:?} were backed up, but no backup holds them any more"));
+    }
+
+    let expected = backed_up_rows(before).len().min(BACKUPS_KEPT);
+    if backups.len() < expected {
+        messages.push(format!("{} backups are left, although the schedule keeps {expected}", backups.len()));
+    }
+
+    for rows in backed_up_rows(before) {
+        let is_listed = backups.values().any(|listed| *listed == rows);
+        if !is_listed && backups.values().any(|listed| !listed.is_empty() && listed.is_subset(&rows)) {
+            messages.push(format!("the backup with the rows {rows:?} was removed before an older backup"));
+        }
+    }
+
+    let since = last_success(before, Request::KeepAllBackups).unwrap_or(before.len());
+    for event in &before[since..] {
+        let Event::Backups(earlier) = event else { continue };
+        let removed = earlier.keys().filter(|id| !backups.contains_key(*id));
+        messages.extend(removed.map(|id| format!("backup {id} was removed despite `--keep-all`")));
+    }
+    messages
+}
+
+fn restore_returns_all_rows(before: &[Event], seen: &Observation) -> Vec<String> {
+    let request = if seen.moment == Moment::Restored { Request::RestoreCluster } else { Request::RestoreRows };
+    let Some(restore) = last_success(before, request) else { return Vec::new() };
+    let expected = all_backed_up_rows(&before[..restore]);
+
+    let missing = seen.tasks_of(Role::Database).map(|task| &expected - &task.rows).filter(|rows| !rows.is_empty());
+    missing.map(|rows| format!("the restore has succeeded, but lacks the backed-up rows {rows:?}")).collect()
+}

@@ -1,0 +1,207 @@
+//! The record of one case: what the operator did, what went wrong, and what users could observe.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::{self, Display, Formatter};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Every release, secret and row of a case has its own number.
+pub(super) type Number = u32;
+pub(super) type Rows = BTreeSet<Number>;
+
+/// The services of the application.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Role {
+    /// A stateless service behind HTTPS, with a config and a secret.
+    Web,
+    /// A writer on a named volume.
+    Database,
+    /// A writer on a bind mount.
+    Files,
+    /// A writer on a share.
+    Share,
+    Job,
+}
+
+impl Role {
+    pub(super) const ALL: [Self; 5] = [Self::Web, Self::Database, Self::Files, Self::Share, Self::Job];
+    pub(super) const WRITERS: [Self; 3] = [Self::Database, Self::Files, Self::Share];
+
+    pub(super) fn service(self) -> &'static str {
+        match self {
+            Self::Web => "shop_web",
+            Self::Database => "data_db",
+            Self::Files => "data_files",
+            Self::Share => "data_share",
+            Self::Job => "data_job",
+        }
+    }
+}
+
+/// The parts of a release that a task can see. A deployment gives all of them the number of the release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Version {
+    pub(super) image: Number,
+    pub(super) config: Number,
+    pub(super) setting: Number,
+}
+
+impl Version {
+    pub(super) fn of(release: Number) -> Self {
+        Self { image: release, config: release, setting: release }
+    }
+}
+
+/// A container, as its own process describes it.
+#[derive(Clone, Debug)]
+pub(super) struct Task {
+    pub(super) id: usize,
+    pub(super) role: Role,
+    pub(super) node: String,
+    pub(super) slot: u32,
+    pub(super) version: Version,
+    pub(super) secret: Number,
+    pub(super) rows: Rows,
+}
+
+/// What a command asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Request {
+    /// A command whose result no rule looks at, except for its exit status.
+    Other,
+    /// Deploys a release that works, and waits for it.
+    Deploy(Number),
+    /// Deploys a release that never serves, with the failure action `pause`.
+    DeployAndPause(Number),
+    /// Deploys a release that never serves, with the failure action `rollback`.
+    DeployAndRollBack(Number),
+    /// Starts a canary that nobody promotes.
+    Canary(Number),
+    UpdateImage(Number),
+    Scale(u32),
+    RollBack,
+    RotateSecret(Number),
+    UseSpareSecret,
+    RemoveSpareSecret,
+    KeepAllBackups,
+    BackUpRows,
+    BackUpCluster,
+    RestoreRows,
+    /// Starts the database with an empty volume.
+    DiscardRows,
+    RestoreCluster,
+}
+
+/// A command that has ended.
+#[derive(Clone, Debug)]
+pub(super) struct Command {
+    pub(super) node: String,
+    pub(super) line: String,
+    pub(super) request: Request,
+    /// The length of the history when the command began.
+    pub(super) began: usize,
+    /// Whether the node was cut off from all other nodes.
+    pub(super) is_isolated: bool,
+    /// Whether the manual lets the operator count on this command.
+    pub(super) is_required: bool,
+    pub(super) has_succeeded: bool,
+    pub(super) output: String,
+}
+
+/// The points of a case at which nothing is broken, and the cluster has had time to settle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Moment {
+    Healed,
+    BackedUp,
+    TasksKilled,
+    RolledBack,
+    Restored,
+}
+
+/// Everything that a user can see at one moment.
+#[derive(Clone, Debug)]
+pub(super) struct Observation {
+    pub(super) moment: Moment,
+    /// The tasks that serve.
+    pub(super) tasks: Vec<Task>,
+    /// The release in the label of the web service.
+    pub(super) label: Option<Number>,
+    pub(super) has_spare_secret: bool,
+    /// The problems that `shoal status` lists.
+    pub(super) problems: Vec<String>,
+    /// The output of `shoal conflicts`.
+    pub(super) conflicts: String,
+    /// The requests to HTTPS and DNS that got no answer, or an answer from something other than the tasks.
+    pub(super) failed_requests: Vec<String>,
+}
+
+impl Observation {
+    pub(super) fn tasks_of(&self, role: Role) -> impl Iterator<Item = &Task> {
+        self.tasks.iter().filter(move |task| task.role == role)
+    }
+
+    pub(super) fn status_names(&self, object: &str) -> bool {
+        self.problems.iter().any(|problem| problem.contains(object))
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Event {
+    /// Something that happened to a machine, for the reader of the timeline.
+    Note(String),
+    FaultBegins,
+    Command(Command),
+    /// A task has begun to serve.
+    Started(Task),
+    Stopped(Task),
+    /// A task has synced a row to its disk.
+    Wrote(Task, Number),
+    /// The disk with the database went back to an earlier state.
+    DiskWentBack,
+    /// Something did not happen within the time that the manual allows.
+    Outage(String),
+    Observed(Observation),
+    /// The rows in each backup that `shoal backup snapshots` lists.
+    Backups(BTreeMap<String, Rows>),
+    /// The releases whose images some node could start.
+    Images(BTreeSet<Number>),
+}
+
+/// A list of events, to which several threads append.
+#[derive(Clone)]
+pub(super) struct History {
+    began: Instant,
+    entries: Arc<Mutex<Vec<(Duration, Event)>>>,
+}
+
+impl History {
+    pub(super) fn new() -> Self {
+        Self { began: Instant::now(), entries: Arc::default() }
+    }
+
+    pub(super) fn record(&self, event: Event) {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner).push((self.began.elapsed(), event));
+    }
+
+    pub(super) fn note(&self, text: String) {
+        self.record(Event::Note(text));
+    }
+
+    pub(super) fn events(&self) -> Vec<Event> {
+        self.entries().into_iter().map(|(_, event)| event).collect()
+    }
+
+    /// Returns the events with the time at which each was recorded.
+    pub(super) fn entries(&self) -> Vec<(Duration, Event)> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl Display for Version {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        if *self == Self::of(self.image) {
+            return write!(f, "release {}", self.image);
+        }
+        write!(f, "image {} with config {} and setting {}", self.image, self.config, self.setting)
+    }
+}

@@ -1,0 +1,336 @@
+//! The machines of a case, with everything that can go wrong with them: power, disks, links, clocks and daemons.
+
+use std::fs::{self, File};
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use std::process::{self, Command};
+use std::{env, thread, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+
+use super::history::{Event, History};
+use super::storage;
+use crate::support::hosts::{Host, Hosts};
+use crate::support::power::{self, Disk};
+use crate::support::{IMAGE_HIGH_WATER, skip, until};
+
+const DISK_MEGABYTES: usize = 128;
+/// libfaketime reads the offset of a clock again after this many seconds.
+const CLOCK_CACHE_SECONDS: u64 = 1;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Power {
+    On,
+    /// The daemon is stopped with `SIGSTOP`, and its tasks keep running.
+    Hung,
+    Off,
+    /// The machine never returns.
+    Retired,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Link {
+    Connected,
+    /// The machine keeps its carrier, as when a router or a VPN fails.
+    Partitioned,
+    Unplugged,
+}
+
+struct Machine {
+    power: Power,
+    link: Link,
+    clock_offset: i64,
+    disk: Disk,
+    /// The mount namespace of the current boot.
+    mounts: Option<File>,
+}
+
+pub(super) struct Machines {
+    machines: Vec<Machine>,
+    hosts: Hosts,
+    history: History,
+    /// The path of libfaketime, if clocks can be set.
+    clock_library: Option<PathBuf>,
+    /// Whether the first two machines share a cable, so that each loses its carrier when the other is off.
+    has_direct_cable: bool,
+}
+
+impl Machines {
+    pub(super) fn new(history: History, has_adjustable_clocks: bool) -> Result<Self> {
+        let hosts = Hosts::with_count(0, Path::new(""))?;
+        let clock_library = if has_adjustable_clocks { Some(find_libfaketime()?) } else { None };
+        let machines = Self { machines: Vec::new(), hosts, history, clock_library, has_direct_cable: false };
+        fs::create_dir(machines.host_directory())?;
+        Ok(machines)
+    }
+
+    /// Returns the directory that all machines and the operator share.
+    pub(super) fn directory(&self) -> PathBuf {
+        self.hosts.path("")
+    }
+
+    /// Returns a path at which each machine has a directory of its own.
+    pub(super) fn host_directory(&self) -> PathBuf {
+        self.hosts.path("host")
+    }
+
+    pub(super) fn host(&self, index: usize) -> &Host {
+        &self.hosts.hosts[index]
+    }
+
+    pub(super) fn name(&self, index: usize) -> String {
+        self.host(index).node.name.clone()
+    }
+
+    pub(super) fn power(&self, index: usize) -> Power {
+        self.machines[index].power
+    }
+
+    pub(super) fn is_isolated(&self, index: usize) -> bool {
+        self.machines[index].link != Link::Connected
+    }
+
+    pub(super) fn with_power(&self, power: Power) -> Vec<usize> {
+        (0..self.machines.len()).filter(|index| self.power(*index) == power).collect()
+    }
+
+    /// Returns the machines that are on and that this machine reaches, including itself.
+    pub(super) fn reachable_from(&self, index: usize) -> Vec<usize> {
+        let mut reachable = self.with_power(Power::On);
+        reachable.retain(|other| *other == index || !(self.is_isolated(index) || self.is_isolated(*other)));
+        reachable
+    }
+
+    /// Returns the number of machines that are not retired.
+    pub(super) fn members(&self) -> usize {
+        self.machines.len() - self.with_power(Power::Retired).len()
+    }
+
+    pub(super) fn are_all_well(&self) -> bool {
+        let mut members = self.machines.iter().filter(|machine| machine.power != Power::Retired);
+        members
+            .all(|machine| machine.power == Power::On && machine.link == Link::Connected && machine.clock_offset == 0)
+    }
+
+    /// Adds a machine and boots it. Returns its index.
+    pub(super) fn add(&mut self, name: &str, program: &Path, arguments: &[&str]) -> Result<usize> {
+        let index = self.machines.len();
+        self.hosts.add(program)?;
+        let host = &mut self.hosts.hosts[index];
+        name.clone_into(&mut host.node.name);
+        // Lookups of images without a registry end at a closed port on the host itself.
+        host.environment = vec![
+            ("HTTPS_PROXY", "http://127.0.0.1:9"),
+            ("NO_PROXY", "127.0.0.1"),
+            ("SHOAL_IMAGE_HIGH_WATER", IMAGE_HIGH_WATER),
+        ];
+
+        let directory = &host.node.directory;
+        fs::create_dir(directory.join("host"))?;
+        fs::write(directory.join("clock"), "+0")?;
+        storage::install_restic(&directory.join("bin"))?;
+
+        let disk = Disk::of(host, DISK_MEGABYTES)?;
+        self.machines.push(Machine { power: Power::Off, link: Link::Connected, clock_offset: 0, disk, mounts: None });
+        self.boot_with(index, arguments)?;
+        Ok(index)
+    }
+
+    /// Treats the link between the first two machines as one cable, and gives both another link for their clients.
+    pub(super) fn use_direct_cable(&mut self) -> Result<()> {
+        self.has_direct_cable = true;
+        for index in 0..2 {
+            self.host(index).shell(&format!(
+                "ip link add eth1 type veth peer name router && ip link set router up && ip link set eth1 up && \
+                 ip address add 192.0.2.{}/24 dev eth1 && ip route add default via 192.0.2.200",
+                index + 1
+            ))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn boot(&mut self, index: usize) -> Result<()> {
+        self.boot_with(index, &[])
+    }
+
+    fn boot_with(&mut self, index: usize, arguments: &[&str]) -> Result<()> {
+        self.history.note(format!("{} boots", self.name(index)));
+        self.machines[index].power = Power::On;
+        self.update_links()?;
+        self.host(index).shell("nft flush ruleset")?;
+
+        let mut wrapper = power::new_boot(self.host(index))?;
+        wrapper.args(["sh", "-c", r#"mount --bind "$0" "$1" && shift && exec "$@""#]);
+        wrapper.arg(self.host(index).node.directory.join("host")).arg(self.host_directory());
+        self.start_daemon(index, wrapper, arguments)?;
+
+        self.machines[index].mounts = Some(File::open(format!("/proc/{}/ns/mnt", self.host(index).pid()?))?);
+        Ok(())
+    }
+
+    fn start_daemon(&mut self, index: usize, mut wrapper: Command, arguments: &[&str]) -> Result<()> {
+        let host = &mut self.hosts.hosts[index];
+        let directory = host.node.directory.display();
+        wrapper.arg("env").arg(format!("PATH={directory}/bin:{}", env::var("PATH")?));
+        if let Some(library) = &self.clock_library {
+            wrapper.arg(format!("LD_PRELOAD={}", library.display())).arg("FAKETIME_DONT_FAKE_MONOTONIC=1");
+            wrapper.arg(format!("FAKETIME_TIMESTAMP_FILE={directory}/clock"));
+            wrapper.arg(format!("FAKETIME_CACHE_DURATION={CLOCK_CACHE_SECONDS}"));
+        }
+        host.up_through(wrapper, arguments)
+    }
+
+    /// Replaces the daemon with this program, as a package upgrade does.
+    pub(super) fn upgrade(&mut self, index: usize, program: &Path) -> Result<()> {
+        let host = &mut self.hosts.hosts[index];
+        host.end()?;
+        program.clone_into(&mut host.program);
+        self.restart_daemon(index)
+    }
+
+    pub(super) fn kill_and_restart_daemon(&mut self, index: usize) -> Result<()> {
+        self.history.note(format!("the daemon of {} is killed, and starts again", self.name(index)));
+        self.host(index).signal(Signal::SIGKILL)?;
+        self.hosts.hosts[index].ended()?;
+        self.restart_daemon(index)
+    }
+
+    fn restart_daemon(&mut self, index: usize) -> Result<()> {
+        let mounts = self.machines[index].mounts.as_ref().context("the machine is off")?;
+        let mut wrapper = Command::new("nsenter");
+        wrapper.arg(format!("--mount=/proc/{}/fd/{}", process::id(), mounts.as_raw_fd()));
+        self.start_daemon(index, wrapper, &[])
+    }
+
+    pub(super) fn hang(&mut self, index: usize) -> Result<()> {
+        self.history.note(format!("the daemon of {} hangs", self.name(index)));
+        self.machines[index].power = Power::Hung;
+        self.host(index).signal(Signal::SIGSTOP)
+    }
+
+    pub(super) fn resume(&mut self, index: usize) -> Result<()> {
+        self.history.note(format!("the daemon of {} continues", self.name(index)));
+        self.machines[index].power = Power::On;
+        self.host(index).signal(Signal::SIGCONT)
+    }
+
+    /// Cuts the power of these machines at the same time. Their disks lose everything that was not synced.
+    pub(super) fn cut_power(&mut self, indexes: &[usize]) -> Result<()> {
+        for &index in indexes {
+            self.history.note(format!("{} loses its power", self.name(index)));
+            self.machines[index].power = Power::Off;
+        }
+
+        // The links go first, so that no kernel tells the other nodes.
+        self.update_links()?;
+        for &index in indexes {
+            self.host(index).signal(Signal::SIGSTOP)?;
+        }
+        for &index in indexes {
+            self.machines[index].disk.power_off()?;
+            self.end_processes(index);
+            self.machines[index].disk.power_on()?;
+        }
+        Ok(())
+    }
+
+    /// Stops the daemon as systemd does, and switches the machine off.
+    pub(super) fn shut_down(&mut self, index: usize) -> Result<()> {
+        self.history.note(format!("{} shuts down", self.name(index)));
+        if !self.hosts.hosts[index].has_exited()? {
+            self.host(index).signal(Signal::SIGTERM)?;
+        }
+        if until("the daemon has exited", || self.hosts.hosts[index].exit_status()).is_err() {
+            self.history.record(Event::Outage(format!("the daemon of {} does not stop", self.name(index))));
+        }
+
+        self.end_processes(index);
+        self.machines[index].power = Power::Off;
+        self.machines[index].disk.sync()?;
+        self.update_links()
+    }
+
+    fn end_processes(&mut self, index: usize) {
+        self.hosts.hosts[index].die();
+        self.machines[index].mounts = None;
+    }
+
+    /// Switches a machine off for good.
+    pub(super) fn retire(&mut self, index: usize) -> Result<()> {
+        self.machines[index].power = Power::Retired;
+        self.update_links()?;
+        self.end_processes(index);
+        Ok(())
+    }
+
+    pub(super) fn disk(&self, index: usize) -> &Disk {
+        &self.machines[index].disk
+    }
+
+    pub(super) fn set_link(&mut self, index: usize, link: Link) -> Result<()> {
+        self.history.note(format!("{} is {}", self.name(index), format!("{link:?}").to_lowercase()));
+        self.machines[index].link = link;
+        self.update_links()
+    }
+
+    fn update_links(&self) -> Result<()> {
+        let has_signal =
+            |machine: &Machine| matches!(machine.power, Power::On | Power::Hung) && machine.link != Link::Unplugged;
+        // A machine that joins needs a switch.
+        let is_cable_dead = self.has_direct_cable && self.machines.len() == 2 && !self.machines.iter().all(has_signal);
+
+        for (index, machine) in self.machines.iter().enumerate() {
+            let bridge = if machine.link == Link::Partitioned { "nomaster" } else { "master switch" };
+            let carrier = if has_signal(machine) && !is_cable_dead { "up" } else { "down" };
+            self.hosts.set_link(index, &format!("{bridge} {carrier}"))?;
+        }
+        Ok(())
+    }
+
+    /// Makes a machine drop this percentage of its incoming packets.
+    pub(super) fn set_packet_loss(&self, index: usize, percent: u8) -> Result<()> {
+        self.history.note(format!("{} loses {percent}% of its packets", self.name(index)));
+        let rule =
+            format!("type filter hook input priority -300; iifname eth0 numgen random mod 100 < {percent} drop;");
+        let line = match percent {
+            0 => "nft delete table inet loss".to_owned(),
+            _ => format!("nft 'table inet loss {{ chain input {{ {rule} }}; }}'"),
+        };
+        self.host(index).shell(&line).map(drop)
+    }
+
+    /// Steps the wall clock of a machine to this many seconds from the true time.
+    pub(super) fn set_clock(&mut self, index: usize, offset: i64) -> Result<()> {
+        ensure!(self.clock_library.is_some(), "this fault must set `sets_clocks`");
+        self.history.note(format!("the clock of {} steps to {offset:+} s", self.name(index)));
+        self.machines[index].clock_offset = offset;
+
+        let directory = &self.host(index).node.directory;
+        fs::write(directory.join("clock.new"), format!("{offset:+}"))?;
+        fs::rename(directory.join("clock.new"), directory.join("clock"))?;
+        // libfaketime compares whole seconds, and cannot be asked whether it has read the file.
+        thread::sleep(Duration::from_secs(CLOCK_CACHE_SECONDS + 1));
+        Ok(())
+    }
+
+    /// Returns the first panic in the log of each machine.
+    pub(super) fn panics(&self) -> Vec<String> {
+        let logs = self.hosts.hosts.iter().map(Host::log);
+        logs.filter_map(|log| log.lines().find(|line| line.contains("panicked")).map(str::to_owned)).collect()
+    }
+
+    /// Copies the logs of all daemons to a directory.
+    pub(super) fn save_logs(&self, directory: &Path) -> Result<()> {
+        fs::create_dir_all(directory)?;
+        for (number, host) in (1..).zip(&self.hosts.hosts) {
+            fs::write(directory.join(format!("machine{number}.log")), host.log())?;
+        }
+        Ok(())
+    }
+}
+
+fn find_libfaketime() -> Result<PathBuf> {
+    let library = PathBuf::from(format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", env::consts::ARCH));
+    if library.exists() { Ok(library) } else { skip("faketime is not installed") }
+}

@@ -1,0 +1,100 @@
+//! Creates the cluster with which every case begins.
+
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use anyhow::{Result, ensure};
+
+use super::application::{BACKUPS_KEPT, SPARE_SECRET, VOLUME};
+use super::checker;
+use super::history::{Request, Role};
+use super::tasks::Behaviour;
+use super::world::{FIRST, Step, World};
+
+/// The nodes of a cluster. The first and the last node are managers.
+pub(super) struct Layout {
+    pub(super) name: &'static str,
+    /// The roles of the nodes after the first.
+    roles: &'static [&'static str],
+    has_direct_cable: bool,
+}
+
+pub(super) const LAYOUTS: [Layout; 4] = [
+    Layout { name: "two", roles: &["manager"], has_direct_cable: false },
+    Layout { name: "three", roles: &["manager", "manager"], has_direct_cable: false },
+    Layout { name: "cable", roles: &["manager"], has_direct_cable: true },
+    Layout { name: "worker", roles: &["worker", "manager"], has_direct_cable: false },
+];
+
+/// Starts the nodes. With an old binary, all nodes begin with it, and all but the last are upgraded.
+pub(super) fn create_cluster(world: &mut World, layout: &Layout, old: Option<&Path>) -> Result<()> {
+    let current = world.program.clone();
+    let program = old.unwrap_or(&current);
+    world.machines.add("node1", program, &[])?;
+    for role in layout.roles {
+        world.last = world.join(role, program.to_owned())?;
+    }
+
+    if layout.has_direct_cable {
+        world.machines.use_direct_cable()?;
+    }
+    world.wait_for_agreement(FIRST);
+
+    if old.is_some() {
+        for machine in FIRST..world.last {
+            world.machines.upgrade(machine, &current)?;
+        }
+        world.wait_for_agreement(FIRST);
+    }
+    Ok(())
+}
+
+/// Gives the cluster a past: three releases, two rows and their backups.
+///
+/// The last release and the last row come after `prepare_fault`, so that a fault can have its roots in that past.
+pub(super) fn install_application(world: &mut World, prepare_fault: Step) -> Result<()> {
+    deploy_writers(world)?;
+    let spare = world.next_number();
+    let file = world.application.number_file(spare)?;
+    world.require(&format!("shoal secret create {SPARE_SECRET} {file}"), Request::Other)?;
+    world.deploy()?;
+    world.deploy()?;
+
+    world.write_row()?;
+    world.add_backup_target()?;
+    schedule_backups(world)?;
+    world.wait_for_agreement(FIRST);
+
+    prepare_fault(world)?;
+    world.deploy()?;
+    world.write_row()?;
+    world.back_up_rows()?;
+    world.wait_for_agreement(FIRST);
+
+    ensure!(checker::check(&world.history.events()).is_empty(), "the cluster does not work before the case begins");
+    Ok(())
+}
+
+fn deploy_writers(world: &mut World) -> Result<()> {
+    let create = format!("shoal volume create {VOLUME}");
+    world.terminal_of(world.last).ask(&create)?;
+    world.wait_for_agreement(FIRST);
+
+    let image = world.release(Behaviour::Works)?.image;
+    let nodes: Vec<String> = (FIRST..=world.last).map(|machine| world.machines.name(machine)).collect();
+    let file = world.application.data_stack(&image, &nodes, &world.machines.host_directory())?;
+    world.require(&format!("shoal stack deploy -c {file} data"), Request::Other)?;
+
+    // The writer on the share has started on the last node, and is free to move from now on.
+    let constraint = format!("node.hostname=={}", nodes[world.last]);
+    let line = format!("shoal service update --constraint-rm {constraint} {}", Role::Share.service());
+    world.require(&line, Request::Other).map(drop)
+}
+
+/// Schedules daily backups. They are due in about twelve hours, so that only a clock that jumps starts one.
+fn schedule_backups(world: &mut World) -> Result<()> {
+    let hours = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / 3600;
+    let cron = format!("'0 {} * * *'", (hours + 12) % 24);
+    let line = format!("shoal backup schedule --cron {cron} --keep-last {BACKUPS_KEPT} --pause --cluster {VOLUME}");
+    world.require(&line, Request::BackUpRows).map(drop)
+}
