@@ -6,6 +6,8 @@
 
 # A skipped test is a failure.
 export CI=1
+# This variable would make the tests run another binary.
+unset SHOAL
 # Build results are kept for the next run on this machine.
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/shoal-ci}")
 export CARGO_TARGET_DIR

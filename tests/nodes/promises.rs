@@ -1,8 +1,8 @@
 //! Checks shoal's promises where features meet each other and meet failures.
 //!
-//! Each case puts a new cluster into a state, starts a fault, gives a command, repairs everything, and then probes the
-//! way back. A checker judges the recorded history. The test sees only what users see, and uses no code of shoal. See
-//! `docs/internals/testing.md#promises`.
+//! Each case puts a new cluster into a state, starts a fault, gives a command, and repairs everything. Probes then
+//! restart, roll back and restore, and a checker judges the recorded history. The test sees only what users see, and
+//! uses no code of shoal. See `docs/internals/testing.md#promises`.
 
 mod application;
 mod checker;

@@ -16,7 +16,7 @@ use releases::Setting;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rule {
-    /// Promises 1, 2, 4 and 5: managers accept commands, and the requested tasks run and are reachable.
+    /// Promises 1, 2 and 4: managers accept commands, and the requested tasks run and are reachable.
     Available,
     /// Promises 3 and 13: a success is true, and stays in force until a later command names that setting.
     Success,
@@ -135,6 +135,13 @@ fn deciding_events(before: &[Event]) -> &[Event] {
 fn stays_available(before: &[Event], event: &Event) -> Vec<String> {
     match event {
         Event::Outage(what) => vec![what.clone()],
+        // A deployment may fail, but it must come to an end.
+        Event::Command(Command {
+            request: Request::Deploy(_) | Request::DeployAndPause(_) | Request::DeployAndRollBack(_),
+            has_timed_out: true,
+            line,
+            ..
+        }) => vec![format!("`{line}` has not ended")],
         Event::Command(command) if !command.has_succeeded => {
             let is_restore = matches!(command.request, Request::RestoreRows | Request::RestoreCluster);
             let is_required = command.is_required || command.request == Request::RestoreCluster;

@@ -43,9 +43,7 @@ fn update_with_docker(world: &mut World) -> Result<()> {
 }
 
 fn deploy_crashing_release(world: &mut World) -> Result<()> {
-    let release = world.release(Behaviour::Crashes)?;
-    let line = world.deploy_line(&release)?;
-    world.terminal()?.start(&line, Request::DeployAndRollBack(release.number), false, PATIENT_SECONDS).wait().map(drop)
+    world.deploy_broken(Behaviour::Crashes, Request::DeployAndRollBack)
 }
 
 /// Either deployment may fail, because the other has replaced it. They use two managers if two are reachable.

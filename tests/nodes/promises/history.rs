@@ -105,6 +105,8 @@ pub(super) struct Command {
     /// Whether the manual lets the operator count on this command.
     pub(super) is_required: bool,
     pub(super) has_succeeded: bool,
+    /// Whether the operator has given up waiting for the command.
+    pub(super) has_timed_out: bool,
     pub(super) output: String,
 }
 

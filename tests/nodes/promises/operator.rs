@@ -48,7 +48,8 @@ impl Terminal {
             let status = self.wait_for(command)?.status;
 
             let mut output = read_from_start(&mut file)?;
-            if status.code() == Some(124) {
+            let has_timed_out = status.code() == Some(124);
+            if has_timed_out {
                 output += &format!("\nno result after {seconds} s");
             }
 
@@ -60,6 +61,7 @@ impl Terminal {
                 is_isolated: self.is_isolated,
                 is_required,
                 has_succeeded: status.success(),
+                has_timed_out,
                 output,
             }));
             Ok(status.success())

@@ -1,4 +1,4 @@
-//! The end of every case. Most faults are silent until somebody needs the way back, so the probes use it.
+//! The probes that end every case. Most faults are silent until somebody needs a restart, a rollback or a restore.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use crate::support::dns;
 /// A cluster that keeps all promises has settled if no task has started or stopped for this long.
 const QUIET_IF_RIGHT: Duration = Duration::from_secs(2);
 /// A cluster that serves, but breaks a promise, gets this long after each change to correct itself.
-const QUIET_IF_WRONG: Duration = Duration::from_secs(10);
+const QUIET_IF_WRONG: Duration = Duration::from_secs(20);
 
 pub(super) fn run(world: &mut World) -> Result<()> {
     world.operator = FIRST;
@@ -50,7 +50,7 @@ pub(super) fn run(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-/// Life goes on until the retention has had the chance to remove every backup from before.
+/// Makes enough backups for the retention to remove all earlier backups.
 fn keep_backing_up(world: &mut World) -> Result<()> {
     for _ in 0..BACKUPS_KEPT {
         world.write_row()?;

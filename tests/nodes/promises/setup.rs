@@ -49,9 +49,9 @@ pub(super) fn create_cluster(world: &mut World, layout: &Layout, old: Option<&Pa
     Ok(())
 }
 
-/// Gives the cluster a past: three releases, two rows and their backups.
+/// Deploys the writers and three releases, and backs up two rows.
 ///
-/// The last release and the last row come after `prepare_fault`, so that a fault can have its roots in that past.
+/// The last release and the last row come after `prepare_fault`, so that a fault can affect them.
 pub(super) fn install_application(world: &mut World, prepare_fault: Step) -> Result<()> {
     deploy_writers(world)?;
     let spare = world.next_number();

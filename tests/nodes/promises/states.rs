@@ -15,7 +15,7 @@ pub(super) struct State {
     /// Whether the last node runs the previous release of shoal.
     pub(super) has_old_node: bool,
     pub(super) enter: Step,
-    /// Brings back the nodes that the state has taken away. An unfinished update stays as it is.
+    /// Brings back the missing nodes, and upgrades the old node. An unfinished update stays as it is.
     pub(super) leave: Step,
 }
 
@@ -28,7 +28,7 @@ pub(super) const STATES: [State; 7] = [
     State { name: "paused", enter: pause_update, ..SETTLED },
     State { name: "stale", enter: make_manager_stale, leave: reconnect_stale_manager, ..SETTLED },
     State { name: "lost", enter: lose_node, leave: bring_back_lost_node, ..SETTLED },
-    State { name: "mixed", has_old_node: true, ..SETTLED },
+    State { name: "mixed", has_old_node: true, leave: finish_upgrade, ..SETTLED },
 ];
 
 /// The update cannot get past its first task until the fault has begun.
@@ -39,9 +39,7 @@ fn begin_update(world: &mut World) -> Result<()> {
     world.deployment = Some(world.terminal()?.start(&line, Request::Deploy(release.number), false, PATIENT_SECONDS));
     world.has_unfinished_update = true;
 
-    world.expect("the update has begun", |world| {
-        world.tasks.running(Role::Web).iter().any(|task| task.version.image == release.number)
-    });
+    world.expect("the update has begun", |world| world.tasks.was_tried(release.number));
     world.wait_for_agreement(FIRST);
     Ok(())
 }
@@ -55,9 +53,7 @@ fn hold_canary(world: &mut World) -> Result<()> {
 
 fn pause_update(world: &mut World) -> Result<()> {
     world.has_unfinished_update = true;
-    let release = world.release(Behaviour::NeverHealthy)?;
-    let line = world.deploy_line(&release)?;
-    world.terminal()?.start(&line, Request::DeployAndPause(release.number), false, PATIENT_SECONDS).wait()?;
+    world.deploy_broken(Behaviour::NeverHealthy, Request::DeployAndPause)?;
     world.wait_for_agreement(FIRST);
     Ok(())
 }
@@ -94,6 +90,16 @@ fn lose_node(world: &mut World) -> Result<()> {
 fn bring_back_lost_node(world: &mut World) -> Result<()> {
     if world.machines.power(world.last) == Power::Off {
         world.machines.boot(world.last)?;
+    }
+    Ok(())
+}
+
+/// The probes judge the binary under test, because the faults of a released binary cannot be fixed.
+fn finish_upgrade(world: &mut World) -> Result<()> {
+    if world.machines.power(world.last) == Power::On {
+        world.wait_for_agreement(FIRST);
+        world.history.note(format!("{} is upgraded", world.machines.name(world.last)));
+        world.machines.upgrade(world.last, &world.program)?;
     }
     Ok(())
 }

@@ -34,6 +34,8 @@ pub(super) struct Tasks {
 struct Shared {
     connections: BTreeMap<usize, Connection>,
     behaviours: BTreeMap<Number, Behaviour>,
+    /// The releases of which a task has connected.
+    tried: BTreeSet<Number>,
     nodes_without_network: BTreeSet<String>,
     are_starts_allowed: bool,
     last_change: Instant,
@@ -64,6 +66,7 @@ impl Shared {
             return connection.send("serve");
         }
 
+        self.tried.insert(task.version.image);
         match self.behaviours.get(&task.version.image) {
             Some(Behaviour::NeverHealthy) => {}
             Some(Behaviour::NeedsNetwork) if !self.are_starts_allowed => {}
@@ -82,6 +85,7 @@ impl Tasks {
         let shared = Shared {
             connections: BTreeMap::new(),
             behaviours: BTreeMap::new(),
+            tried: BTreeSet::new(),
             nodes_without_network: BTreeSet::new(),
             are_starts_allowed: false,
             last_change: Instant::now(),
@@ -142,6 +146,10 @@ impl Tasks {
 
     pub(super) fn set_behaviour(&self, release: Number, behaviour: Behaviour) {
         self.lock().behaviours.insert(release, behaviour);
+    }
+
+    pub(super) fn was_tried(&self, release: Number) -> bool {
+        self.lock().tried.contains(&release)
     }
 
     pub(super) fn set_network(&self, node: &str, is_connected: bool) {

@@ -164,6 +164,15 @@ impl World {
         self.require(&self.deploy_line(&release)?, Request::Deploy(release.number)).map(drop)
     }
 
+    /// Deploys a release that never serves. The deployment must fail, but only after it has tried the release.
+    pub(super) fn deploy_broken(&mut self, behaviour: Behaviour, request: fn(Number) -> Request) -> Result<()> {
+        let release = self.release(behaviour)?;
+        let line = self.deploy_line(&release)?;
+        self.terminal()?.start(&line, request(release.number), false, PATIENT_SECONDS).wait()?;
+        self.expect("a task of the broken release has started", |world| world.tasks.was_tried(release.number));
+        Ok(())
+    }
+
     /// Deploys a release as a canary, and waits until the canary runs.
     pub(super) fn deploy_canary(&mut self) -> Result<()> {
         let release = Release { is_canary: true, ..self.release(Behaviour::Works)? };
@@ -267,7 +276,8 @@ impl World {
     /// Waits for something that the manual promises, and records an outage if it does not happen.
     pub(super) fn expect(&self, what: &str, condition: impl Fn(&Self) -> bool) {
         if !self.wait(condition) {
-            self.history.record(Event::Outage(format!("waited {} s in vain until {what}", RECOVERY_TIME.as_secs())));
+            self.history
+                .record(Event::Outage(format!("timed out after {} s waiting until {what}", RECOVERY_TIME.as_secs())));
         }
     }
 

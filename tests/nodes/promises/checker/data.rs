@@ -11,15 +11,18 @@ use crate::promises::history::{Event, Moment, Observation, Request, Role, Rows, 
 /// The database starts afresh when the operator replaces its data, or when its disk goes back.
 fn acknowledged_rows(events: &[Event], role: Role, slot: u32) -> Rows {
     let mut rows = Rows::new();
-    for event in events {
+    for (position, event) in events.iter().enumerate() {
         match event {
             Event::Wrote(task, row) if task.role == role && task.slot == slot => drop(rows.insert(*row)),
             Event::DiskWentBack if role == Role::Database => rows.clear(),
-            Event::Command(command) if role == Role::Database => {
-                if matches!(command.request, Request::DiscardRows | Request::RestoreRows) {
-                    rows.clear();
+            Event::Command(command) if role == Role::Database => match command.request {
+                // The rule for backups judges a restore that has succeeded.
+                Request::RestoreRows if !command.has_succeeded => {
+                    rows = &rows & &all_backed_up_rows(&events[..position])
                 }
-            }
+                Request::RestoreRows | Request::DiscardRows => rows.clear(),
+                _ => {}
+            },
             _ => {}
         }
     }
@@ -81,8 +84,8 @@ fn all_backed_up_rows(events: &[Event]) -> Rows {
 
 /// Returns `true` if a backup may lack something that an earlier backup had.
 pub(super) fn have_backups_diverged(events: &[Event]) -> bool {
-    let was_isolated =
-        commands(events).any(|(_, command)| command.is_isolated && command.request == Request::BackUpCluster);
+    let was_isolated = commands(events)
+        .any(|(_, command)| command.has_succeeded && command.is_isolated && command.request == Request::BackUpCluster);
     was_isolated || backed_up_rows(events).windows(2).any(|pair| !pair[0].is_subset(&pair[1]))
 }
 
@@ -107,7 +110,7 @@ fn retention_keeps_enough(before: &[Event], backups: &BTreeMap<String, Rows>) ->
         messages.push(format!("{} backups are left, although the schedule keeps {expected}", backups.len()));
     }
 
-    for rows in backed_up_rows(before) {
+    for rows in backed_up_rows(before).into_iter().rev().take(BACKUPS_KEPT) {
         let is_listed = backups.values().any(|listed| *listed == rows);
         if !is_listed && backups.values().any(|listed| !listed.is_empty() && listed.is_subset(&rows)) {
             messages.push(format!("the backup with the rows {rows:?} was removed before an older backup"));

@@ -19,7 +19,7 @@ struct Example {
 
 type Change = fn(&mut Example);
 
-const BROKEN: [(Rule, Change); 15] = [
+const BROKEN: [(Rule, Change); 17] = [
     (Rule::Available, |example| example.command(Request::Scale(4), false)),
     (Rule::Available, |example| example.command(Request::Scale(4), true)),
     (Rule::Success, |example| example.command(Request::Deploy(3), true)),
@@ -31,6 +31,13 @@ const BROKEN: [(Rule, Change); 15] = [
         example.run_release(1);
         example.label = 2;
     }),
+    (Rule::Rollback, |example| {
+        example.run_release(3);
+        example.command(Request::Deploy(3), true);
+        example.command(Request::RollBack, true);
+        example.run_release(1);
+    }),
+    (Rule::Secret, |example| example.run_release_with_secret(2, 1)),
     (Rule::Secret, |example| example.command(Request::RotateSecret(3), true)),
     (Rule::Green, |example| {
         example.observe(Moment::BackedUp);
@@ -115,6 +122,13 @@ impl Example {
         self.label = release;
     }
 
+    fn run_release_with_secret(&mut self, release: Number, secret: Number) {
+        self.run_release(release);
+        for task in &mut self.tasks {
+            task.secret = secret;
+        }
+    }
+
     fn command(&mut self, request: Request, has_succeeded: bool) {
         self.events.push(Event::Command(Command {
             node: "node1".to_owned(),
@@ -124,6 +138,7 @@ impl Example {
             is_isolated: false,
             is_required: true,
             has_succeeded,
+            has_timed_out: false,
             output: String::new(),
         }));
     }

@@ -1,6 +1,7 @@
 //! The rules about what the web service runs: its releases, its replicas, its secret and its images.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use super::{commands, deciding_events, last_success, observations, serving};
 use crate::promises::application::{PASSWORD, REPLICAS, SPARE_SECRET};
@@ -40,8 +41,10 @@ fn values_of(events: &[Event], command: &Command, setting: Setting) -> Option<BT
         }
         Request::UpdateImage(release) if setting == Setting::Image => Some([release].into()),
         Request::Scale(replicas) if is_count => Some([replicas].into()),
+        // This deployment must end where it began, so it adds no value.
+        Request::DeployAndRollBack(_) if !is_count => Some(BTreeSet::new()),
         // The rule for rollbacks decides which of these releases is right.
-        Request::RollBack | Request::DeployAndRollBack(_) if !is_count => {
+        Request::RollBack if !is_count => {
             let versions = versions_that_ran(&events[..command.began]);
             Some(versions.iter().flat_map(|version| [version.image, version.config, version.setting]).collect())
         }
@@ -148,19 +151,10 @@ pub(super) fn rollback_returns_to_what_ran(before: &[Event], event: &Event) -> V
 
     let mut changes = commands(before).filter(|(_, command)| values_of(before, command, Setting::Image).is_some());
     let Some((_, rollback)) = changes.next_back() else { return Vec::new() };
-    let undone = match rollback.request {
-        Request::DeployAndRollBack(release) => Some(release),
-        Request::RollBack if rollback.has_succeeded => changes.next_back().and_then(|(_, command)| {
-            // After a merge, or after two deployments at once, the last to end need not be the last in force.
-            let is_in_force = |release| {
-                let tasks = serving(&before[..rollback.began]);
-                tasks.iter().filter(|task| task.role == Role::Web).all(|task| task.version == Version::of(release))
-            };
-            match command.request {
-                Request::Deploy(release) if command.has_succeeded && is_in_force(release) => Some(release),
-                _ => None,
-            }
-        }),
+    let previous = changes.next_back().map(|(_, command)| command);
+    let expected = match rollback.request {
+        Request::DeployAndRollBack(_) => 0..Number::MAX,
+        Request::RollBack if rollback.has_succeeded => expected_releases(before, rollback, previous),
         _ => return Vec::new(),
     };
 
@@ -169,13 +163,37 @@ pub(super) fn rollback_returns_to_what_ran(before: &[Event], event: &Event) -> V
     for version in versions {
         if !ran.contains(&version) {
             messages.push(format!("the rollback has brought {version}, which never ran in all tasks"));
-        } else if Some(version.image) == undone {
-            messages.push(format!("the rollback has left {version} in place"));
+        } else if !expected.contains(&version.image) {
+            messages.push(format!("the rollback has brought {version}, instead of undoing one deployment"));
         } else if seen.label != Some(version.config) {
             messages.push(format!("the rollback has brought {version} with the labels of {:?}", seen.label));
         }
     }
     messages
+}
+
+/// Returns the releases between the deployment that a rollback undoes and the last success before that deployment.
+fn expected_releases(events: &[Event], rollback: &Command, previous: Option<&Command>) -> Range<Number> {
+    // A node that was cut off had its own order of deployments.
+    let Some(undone) = previous.filter(|undone| !undone.is_isolated && !rollback.is_isolated) else {
+        return 0..Number::MAX;
+    };
+    let (Request::Deploy(release)
+    | Request::DeployAndPause(release)
+    | Request::DeployAndRollBack(release)
+    | Request::Canary(release)) = undone.request
+    else {
+        return 0..Number::MAX;
+    };
+
+    let earlier = commands(&events[..undone.began]).rev().find_map(|(_, command)| match command.request {
+        Request::Deploy(earlier) if command.has_succeeded => Some(earlier),
+        _ => None,
+    });
+    // Of two deployments at once, either can be the later one.
+    let has_rival = commands(&events[undone.began..rollback.began])
+        .any(|(_, command)| matches!(command.request, Request::Deploy(other) if other != release));
+    earlier.unwrap_or_default()..if has_rival { Number::MAX } else { release }
 }
 
 pub(super) fn replaced_secret_is_gone(before: &[Event], event: &Event) -> Vec<String> {
@@ -184,15 +202,19 @@ pub(super) fn replaced_secret_is_gone(before: &[Event], event: &Event) -> Vec<St
         Request::RotateSecret(secret) if command.has_succeeded => Some(secret),
         _ => None,
     });
-    let Some(current) = rotation else { return Vec::new() };
     if seen.status_names(PASSWORD) {
         return Vec::new();
     }
 
-    // Numbers grow, so a smaller number is an earlier secret.
-    let replaced: BTreeSet<Number> =
-        seen.tasks_of(Role::Web).map(|task| task.secret).filter(|n| *n < current).collect();
-    replaced.iter().map(|secret| format!("a task has secret {secret}, which secret {current} has replaced")).collect()
+    // Numbers grow, so a smaller number is an earlier secret. Each release brings the secret with its own number.
+    let mut messages = BTreeSet::new();
+    for task in seen.tasks_of(Role::Web) {
+        let current = task.version.config.max(rotation.unwrap_or_default());
+        if task.secret < current {
+            messages.insert(format!("a task has secret {}, which secret {current} has replaced", task.secret));
+        }
+    }
+    messages.into_iter().collect()
 }
 
 pub(super) fn images_can_be_started(before: &[Event], event: &Event) -> Vec<String> {
