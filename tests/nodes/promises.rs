@@ -31,6 +31,7 @@ use crate::support::PROGRAM;
 use crate::support::harness::{self, Trial};
 use crate::support::suites::Suite;
 use crate::upgrade::{released_binary, releases};
+use checker::Violation;
 use grid::Case;
 use history::{Event, History};
 use world::World;
@@ -39,6 +40,7 @@ use world::World;
 const SELECTION: &str = "SHOAL_PROMISES";
 /// Another binary to test. The list of known failures does not apply to it.
 const BINARY: &str = "SHOAL";
+const PASSES_OF_FIXED_CASE: usize = 3;
 
 /// A test of the promise test itself, which needs no nodes.
 type OwnTest = fn() -> Result<()>;
@@ -62,23 +64,20 @@ pub(crate) fn suites() -> Result<Vec<Suite>> {
 }
 
 fn test(case: Case) -> Result<()> {
-    let name = case.name();
     let other_binary = env::var_os(BINARY).map(PathBuf::from);
-    let listed = if other_binary.is_some() { None } else { known::failures()?.remove(&name) };
-    let old_binary = if case.state.has_old_node { Some(previous_release()?) } else { None };
+    let listed = if other_binary.is_some() { None } else { known::failures()?.remove(&case.name()) };
 
-    let history = History::new();
-    let program = other_binary.clone().unwrap_or_else(|| PROGRAM.into());
-    let mut world = World::new(program, history.clone(), case.fault.sets_clocks)?;
-    let mut set_up_events = 0;
-    let outcome = set_up(&mut world, case, old_binary.as_deref()).and_then(|()| {
-        set_up_events = history.events().len();
-        run(&mut world, case)
-    });
+    let mut attempt = Attempt::run(case, other_binary.as_deref())?;
+    // Some known faults depend on a race, so a listed case counts as fixed only if it passes several times in a row.
+    for _ in 1..PASSES_OF_FIXED_CASE {
+        if listed.is_some() && attempt.outcome.is_ok() && attempt.violations.is_empty() {
+            drop(attempt);
+            attempt = Attempt::run(case, other_binary.as_deref())?;
+        }
+    }
 
-    let violations = checker::first_of_each_kind(checker::check(&history.events()));
+    let Attempt { world, set_up_events, outcome, violations } = attempt;
     let broken: BTreeSet<_> = violations.iter().map(|violation| violation.rule).collect();
-
     let Err(error) = outcome.and_then(|()| known::compare(listed.as_ref(), &broken)) else {
         for violation in violations {
             println!("     known failure of {violation}");
@@ -86,15 +85,43 @@ fn test(case: Case) -> Result<()> {
         return Ok(());
     };
 
+    let name = case.name();
     let logs = Path::new(env!("CARGO_TARGET_TMPDIR")).join("promises").join(&name);
     world.machines.save_logs(&logs)?;
     let binary = other_binary.map(|path| format!("{BINARY}={} ", path.display())).unwrap_or_default();
     Err(error.context(format!(
         "\n{}\n\nThe logs are in {}. To repeat this case, run:\n    {binary}{SELECTION}={name} scripts/test --test \
          promises\n{name}",
-        timeline::format(&history.entries(), set_up_events, &violations),
+        timeline::format(&world.history.entries(), set_up_events, &violations),
         logs.display()
     )))
+}
+
+/// One run of a case.
+struct Attempt {
+    world: World,
+    /// The number of events that the timeline leaves out, because every case has them.
+    set_up_events: usize,
+    /// An error if the test itself could not go on.
+    outcome: Result<()>,
+    violations: Vec<Violation>,
+}
+
+impl Attempt {
+    fn run(case: Case, other_binary: Option<&Path>) -> Result<Self> {
+        let old_binary = if case.state.has_old_node { Some(previous_release()?) } else { None };
+        let program = other_binary.unwrap_or(Path::new(PROGRAM)).to_owned();
+        let mut world = World::new(program, History::new(), case.fault.sets_clocks)?;
+
+        let mut set_up_events = 0;
+        let outcome = set_up(&mut world, case, old_binary.as_deref()).and_then(|()| {
+            set_up_events = world.history.events().len();
+            run(&mut world, case)
+        });
+
+        let violations = checker::first_of_each_kind(checker::check(&world.history.events()));
+        Ok(Self { world, set_up_events, outcome, violations })
+    }
 }
 
 fn previous_release() -> Result<PathBuf> {

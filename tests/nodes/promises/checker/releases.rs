@@ -60,7 +60,7 @@ pub(super) fn possible_values(events: &[Event], setting: Setting) -> BTreeSet<Nu
     let mut candidates: Vec<(usize, BTreeSet<Number>)> = Vec::new();
     for (position, command) in commands(events) {
         let Some(values) = values_of(events, command, setting) else { continue };
-        if command.has_succeeded && !matches!(command.request, Request::Canary(_)) {
+        if command.has_succeeded && !matches!(command.request, Request::Canary(_) | Request::DeployAndRollBack(_)) {
             candidates.retain(|(ended, _)| *ended >= command.began);
         }
         candidates.push((position, values));
@@ -105,7 +105,13 @@ fn settings_are_in_force(before: &[Event], seen: &Observation) -> Vec<String> {
 
     let mut messages = BTreeSet::new();
     for setting in [Setting::Image, Setting::Config, Setting::Variable] {
-        let possible = possible_values(deciding_events(before), setting);
+        let deciding = deciding_events(before);
+        let mut possible = possible_values(deciding, setting);
+        // A backup may or may not have the effect of a command that was still running.
+        for (_, command) in commands(&before[deciding.len()..]).filter(|(_, command)| command.began < deciding.len()) {
+            possible.extend(values_of(before, command, setting).unwrap_or_default());
+        }
+
         for task in seen.tasks_of(Role::Web) {
             let value = match setting {
                 Setting::Image => task.version.image,
