@@ -27,6 +27,7 @@ pub use versions::VersionError;
 use crate::address::Addresses;
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::intent::model::service::TaskSpec;
+use crate::knowledge::ClockCheck;
 use crate::name::Name;
 use crate::reports::condition::NodeCondition;
 use crate::reports::containers::ContainerRequest;
@@ -49,6 +50,8 @@ pub enum Input {
     SilentHosts(BTreeSet<NodeId>),
     /// Whether the network link with this node's advertised address is down.
     LinkDown(bool),
+    /// The result of comparing this node's wall clock with other nodes.
+    ClockCheck(ClockCheck),
     /// The state of a task on this node has changed.
     Task(TaskEvent),
     /// All images on this node: `reference@digest` for each name, and only `digest` for an image without a name.

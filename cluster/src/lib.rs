@@ -21,6 +21,7 @@ pub mod hash;
 pub mod id;
 pub mod intent;
 pub mod io;
+pub mod knowledge;
 pub mod limits;
 pub mod maps;
 pub mod membership;
@@ -64,6 +65,7 @@ use crate::gossip::message::Message;
 use crate::id::RolloutId;
 use crate::intent::Intent;
 use crate::intent::conflict::Conflict;
+use crate::knowledge::ClockWatch;
 use crate::membership::Membership;
 use crate::mutation::Mutation;
 use crate::outbox::Outbox;
@@ -205,6 +207,7 @@ impl Cluster {
             own,
             config,
             now,
+            clock: ClockWatch::new(now),
             intent,
             membership,
             reports,
@@ -256,8 +259,8 @@ impl Cluster {
 
     /// Handles an input. This never fails or blocks: an invalid message is dropped and reported as an event.
     pub fn handle(&mut self, now: Now, input: Input) {
+        let knowledge = self.ctx.knowledge();
         self.advance_clock(now);
-        let was_settled = self.ctx.gossip.is_settled();
 
         let ctx = &mut self.ctx;
         match input {
@@ -273,6 +276,7 @@ impl Cluster {
             }
             Input::SilentHosts(hosts) => ctx.membership.set_silent_hosts(ctx.now.mono, &hosts),
             Input::LinkDown(is_down) => self.standing_controller.is_link_down = is_down,
+            Input::ClockCheck(check) => ctx.clock.check = check,
             Input::Task(event) => self.task_controller.handle_event(ctx, event),
             Input::Images(images) => ctx.reports.report_images(&images),
             Input::Usage(usage) => ctx.reports.report_usage(usage),
@@ -291,7 +295,7 @@ impl Cluster {
         }
         self.turn();
 
-        if self.ctx.gossip.is_settled() != was_settled {
+        if self.ctx.knowledge() != knowledge {
             self.views = None;
         }
     }
@@ -448,6 +452,7 @@ impl Cluster {
         }
 
         self.ctx.now = Now { mono, wall_ms: now.wall_ms };
+        self.ctx.clock.observe(self.ctx.now);
     }
 
     /// Decodes an untrusted message and passes it to the protocol that it belongs to.
@@ -547,8 +552,7 @@ impl Cluster {
         let views = self.views.take().unwrap_or_else(|| {
             self.views_computed_at = self.ctx.now.mono;
             self.reported.update(self.ctx.state());
-            let rounds = self.ctx.gossip.rounds();
-            Arc::new(view::compute::views(self.state(), &self.reported, rounds, self.ctx.now, self.conflicts()))
+            Arc::new(view::compute::views(&self.ctx, &self.reported, self.conflicts()))
         });
         self.views.insert(views)
     }

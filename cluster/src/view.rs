@@ -38,6 +38,7 @@ use crate::intent::model::volume::Identity;
 use crate::intent::model::volume_data::CreatedVolumes;
 use crate::intent::trust::credentials::Trust;
 use crate::intent::trust::role_log::Signatory;
+use crate::knowledge::Knowledge;
 use crate::membership::member::{Member, MemberState, Role};
 use crate::name::Name;
 use crate::plan::https::{self, Https};
@@ -69,6 +70,8 @@ pub struct Views {
     pub majority: bool,
     /// How far this node can trust its state.
     pub standing: Standing,
+    /// Whether this node may take a step that cannot be undone.
+    pub knowledge: Knowledge,
     /// The nodes that are up and lack a majority or have slots that wait for a failover.
     pub failovers: BTreeMap<NodeId, Failover>,
     /// All known members including this node, in order of id and with their current roles.

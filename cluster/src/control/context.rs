@@ -10,6 +10,7 @@ use crate::id::NodeId;
 use crate::intent::key::Key;
 use crate::intent::model::deployment::Deployment;
 use crate::intent::{Entry, Intent};
+use crate::knowledge::{ClockWatch, Knowledge};
 use crate::membership::Membership;
 use crate::membership::member::{Member, MemberState};
 use crate::outbox::Outbox;
@@ -25,6 +26,7 @@ pub(crate) struct Context {
     pub(crate) config: Config,
     /// The time of the input that is being handled.
     pub(crate) now: Now,
+    pub(crate) clock: ClockWatch,
     pub(crate) intent: Intent,
     pub(crate) membership: Membership,
     pub(crate) reports: Reports,
@@ -105,6 +107,16 @@ impl Context {
 
     pub(crate) fn standing(&self) -> Standing {
         self.reports.standing(&self.own)
+    }
+
+    /// Returns the facts that decide whether this node may take a step that cannot be undone.
+    pub(crate) fn knowledge(&self) -> Knowledge {
+        Knowledge {
+            is_catching_up: !self.gossip.is_settled(),
+            standing: self.standing(),
+            has_clock_jumped: self.clock.has_jumped(),
+            clock_check: self.clock.check,
+        }
     }
 
     /// Returns `true` if this node was removed from the cluster or has left it permanently.

@@ -7,8 +7,8 @@ use core::net::IpAddr;
 
 use super::reported::{Reported, images};
 use super::{Agreement, ContainerView, PeerAgreement, RolloutView, Views};
-use crate::clock::{Instant, Now, Stamp};
-use crate::control::upgrade;
+use crate::clock::{Instant, Stamp};
+use crate::control::{Context, upgrade};
 use crate::crdt::Dot;
 use crate::gossip::rounds::{Rounds, Settling};
 use crate::id::{NodeId, RolloutId, ServiceId};
@@ -26,13 +26,10 @@ use crate::reports::plugins::PluginStates;
 use crate::reports::standing::Failover;
 use crate::reports::symptoms::Symptoms;
 
-pub(crate) fn views(
-    cluster: StateRef<'_>,
-    reported: &Reported,
-    rounds: &Rounds,
-    now: Now,
-    conflicts: Vec<Conflict>,
-) -> Views {
+pub(crate) fn views(ctx: &Context, reported: &Reported, conflicts: Vec<Conflict>) -> Views {
+    let cluster = ctx.state();
+    let rounds = ctx.gossip.rounds();
+    let now = ctx.now;
     let scopes = plan::plugins::Plugins::new(cluster.membership, cluster.reports);
     let affinities = plan::volumes::Affinities::with_plugins(cluster.intent, scopes);
 
@@ -42,6 +39,7 @@ pub(crate) fn views(
         is_recovering: rounds.settling() == Settling::Recovering,
         majority: cluster.membership.has_majority(),
         standing: cluster.reports.standing(&cluster.membership.own().id),
+        knowledge: ctx.knowledge(),
         failovers: failovers(cluster),
         members: cluster.membership.members().values().map(|member| with_current_role(cluster, member)).collect(),
         blocks: cluster.plan.blocks.clone(),

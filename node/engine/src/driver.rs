@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_api::timestamp::now_ms;
+use shoal_cluster::knowledge::ClockCheck;
 use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::reports::containers::ContainerRequest;
 use shoal_cluster::reports::listening::Listeners;
@@ -103,6 +104,8 @@ pub struct Inputs {
     pub usage: watch::Receiver<BTreeMap<TaskId, Usage>>,
     /// All current node conditions.
     pub conditions: watch::Receiver<Vec<NodeCondition>>,
+    /// Whether this node's clock agrees with the other nodes.
+    pub clock_check: watch::Receiver<ClockCheck>,
     /// The failures that only this node can observe.
     pub symptoms: watch::Receiver<Symptoms>,
     /// The ports on which the tasks of this node listen.
@@ -242,6 +245,10 @@ impl Driver {
                 Ok(()) = inputs.conditions.changed() => {
                     let conditions = inputs.conditions.borrow_and_update().clone();
                     self.core.handle(self.clock.now(), Input::Conditions(conditions));
+                }
+                Ok(()) = inputs.clock_check.changed() => {
+                    let check = *inputs.clock_check.borrow_and_update();
+                    self.core.handle(self.clock.now(), Input::ClockCheck(check));
                 }
                 Ok(()) = inputs.symptoms.changed() => {
                     let symptoms = inputs.symptoms.borrow_and_update().clone();

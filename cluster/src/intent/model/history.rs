@@ -100,6 +100,12 @@ impl Service {
         })
     }
 
+    /// Returns the last version that worked: the current spec once its rollout has completed, and otherwise the spec
+    /// to which an automatic rollback returns.
+    pub fn last_working(&self, verdict: Verdict) -> Cow<'_, ServiceSpec> {
+        self.in_force(verdict != Verdict::Completed)
+    }
+
     /// Returns the history that the service has after `next` replaces its current spec, newest first.
     ///
     /// Consecutive writes of the same revision and contents are merged into the last write. The history is trimmed so

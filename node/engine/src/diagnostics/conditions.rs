@@ -3,7 +3,6 @@
 //! The host is checked every few seconds, and the driver receives the result through a watch channel. Conditions that
 //! block services are also saved to disk, so that a daemon restart does not move those services back to this node.
 
-mod clock;
 pub mod kind;
 mod obstacles;
 
@@ -15,12 +14,12 @@ use std::time::Duration;
 
 use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::{NodeId, ServiceId, Views};
-use shoal_mesh::transport::Transport;
 use shoal_sys::host::DiskSpace;
 use shoal_sys::supervisor;
 use tokio::sync::watch;
 
 use self::obstacles::Obstacles;
+use crate::diagnostics::clock;
 use crate::diagnostics::doctor::Doctor;
 use crate::executor::Executor;
 use crate::network::ports::Ports;
@@ -47,7 +46,6 @@ pub fn watch(
     executor: &Arc<Executor>,
     doctor: Doctor,
     data: &Path,
-    transport: &Transport,
     ports: &Arc<Ports>,
 ) -> watch::Receiver<Vec<NodeCondition>> {
     let file = data.join("troubles");
@@ -55,7 +53,6 @@ pub fn watch(
         fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
     let (sender, receiver) = watch::channel(saved.clone());
 
-    let clock = clock::watch(own, transport.clone(), views.clone());
     let obstacles = Obstacles::new(own, data, Arc::clone(ports), &saved);
     let volumes = Arc::clone(&executor.volumes);
     let executor = Arc::downgrade(executor);
@@ -77,7 +74,7 @@ pub fn watch(
             }
 
             conditions.extend(watcher.missing_volumes(&views));
-            let clock_skew = clock.borrow().clone();
+            let clock_skew = clock::skew_warning(views.knowledge.clock_check);
             let failed_reloads = executor.upgrade().map(|executor| executor.failed_reloads()).unwrap_or_default();
             for text in watcher.warnings(&views).into_iter().chain(clock_skew).chain(failed_reloads) {
                 conditions.push(NodeCondition { text, blocks: BTreeSet::new() });

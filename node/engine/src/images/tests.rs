@@ -116,6 +116,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         upgrade: Default::default(),
         settled: true,
         is_recovering: false,
+        knowledge: Default::default(),
         majority: true,
         members,
         blocks: BTreeMap::new(),

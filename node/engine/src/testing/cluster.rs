@@ -144,6 +144,7 @@ pub fn views() -> Views {
         upgrade: Default::default(),
         settled: true,
         is_recovering: false,
+        knowledge: Default::default(),
         majority: true,
         rollouts: BTreeMap::new(),
         removed: BTreeMap::new(),
