@@ -32,7 +32,7 @@ use crate::intent::model::object::{DataKind, DataSpec, Encrypted, NetworkSpec, O
 use crate::intent::model::service::container::{VolumeName, VolumeOptions};
 use crate::intent::model::service::driver::VolumeDriver;
 use crate::intent::model::table::Table;
-use crate::intent::model::update::Verdict;
+use crate::intent::model::update::{Authority, Verdict};
 use crate::intent::model::verbatim::Settings;
 use crate::intent::model::volume::Identity;
 use crate::intent::model::volume_data::CreatedVolumes;
@@ -189,6 +189,8 @@ pub struct RolloutView {
     /// Whether the service was updated after the verdict without starting a new rollout. The verdict does not apply to
     /// that update.
     pub written_since: bool,
+    /// The authority with which the verdict was written.
+    pub authority: Authority,
     /// The number of assigned slots.
     pub slots: u32,
     /// The number of slots that run the new revision and are stable.

@@ -1,16 +1,17 @@
 //! Decides from the reports whether a rollout has completed, must pause or must roll back.
 //!
 //! One manager writes the verdict on each rollout to intent, and the next manager takes over if it fails. Choosing one
-//! manager only saves writes: any manager may write a verdict, and all nodes agree on the greatest. See
+//! manager only saves writes: any manager may write a verdict, and all nodes agree on the winner. See
 //! `docs/internals/rollouts.md#verdicts`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use super::Context;
+use super::{Context, verdicts};
 use crate::id::{NodeId, RolloutId};
 use crate::intent::model::service::Service;
 use crate::intent::model::update::Ruling;
+use crate::knowledge::Step;
 use crate::plan::rollout;
 
 #[derive(Debug, Default)]
@@ -19,6 +20,8 @@ pub(crate) struct RolloutController {
     seen: Changes,
     /// The manager that writes the verdict on each open rollout. See [`Self::update_owners`].
     owners: BTreeMap<RolloutId, NodeId>,
+    /// Whether a verdict has been held back, so that the next run must not be skipped.
+    is_waiting: bool,
 }
 
 /// The change counters of everything that verdicts depend on.
@@ -30,6 +33,7 @@ struct Changes {
     trust: u64,
     running: u64,
     rollouts: u64,
+    has_doubt: bool,
 }
 
 impl RolloutController {
@@ -44,8 +48,9 @@ impl RolloutController {
             trust: ctx.intent.trust_changes(),
             running: ctx.reports.running_changes(),
             rollouts: ctx.reports.rollout_changes(),
+            has_doubt: ctx.knowledge().doubt(Step::Irreversible).is_some(),
         };
-        if !ctx.is_ready() || (changes == self.seen && !plan_changed) {
+        if !ctx.is_ready() || (changes == self.seen && !plan_changed && !self.is_waiting) {
             return false;
         }
 
@@ -53,10 +58,14 @@ impl RolloutController {
         self.seen = changes;
         self.update_owners(ctx, same_managers);
 
-        let rulings: Vec<Ruling> = ctx.intent.rolling().filter_map(|service| self.ruling(ctx, service)).collect();
+        let proposed: Vec<Ruling> = ctx.intent.rolling().filter_map(|service| self.ruling(ctx, service)).collect();
+        self.is_waiting = proposed.iter().any(|ruling| verdicts::is_premature(ctx, ruling));
+
+        let mut rulings: Vec<Ruling> =
+            proposed.into_iter().filter_map(|ruling| verdicts::permitted(ctx, ruling)).collect();
+        rulings.extend(verdicts::resumptions(ctx));
         for ruling in &rulings {
-            let entry = ctx.intent.write_ruling(ctx.now.wall_ms, ruling);
-            ctx.publish(entry);
+            verdicts::write(ctx, ruling);
         }
 
         !rulings.is_empty()

@@ -145,7 +145,7 @@ impl Intent {
             Some(Kind::Block) => self.block_changes += 1,
             Some(Kind::Verdict) => {
                 self.verdict_changes += 1;
-                if let Some(service) = self.served.merged_with_verdict(key) {
+                if let Some(service) = self.served.affected_by_verdict(key) {
                     self.refresh(&service);
                 }
             }

@@ -13,6 +13,7 @@ pub mod job;
 pub mod monitoring;
 pub mod node;
 pub mod object;
+pub(crate) mod rollback;
 pub mod runs;
 pub mod schedule;
 pub mod service;

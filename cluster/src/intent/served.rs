@@ -9,6 +9,7 @@ use super::format::Formats;
 use super::index::index;
 use super::key::{Key, Kind};
 use super::model::backups::Backups;
+use super::model::canary::Phase;
 use super::model::certificates::Certificates;
 use super::model::deployment::Undo;
 use super::model::image_tag::ImageTags;
@@ -16,6 +17,7 @@ use super::model::job::Completions;
 use super::model::monitoring::Monitoring;
 use super::model::node::{NodeIntent, NodeTimes};
 use super::model::object::ServedObjects;
+use super::model::rollback::PlanLabels;
 use super::model::runs::Runs;
 use super::model::service::Service;
 use super::model::service::container::VolumeName;
@@ -119,6 +121,13 @@ impl Served {
 
     pub(super) fn rolling(&self) -> impl Iterator<Item = &ServiceId> {
         self.rolling.iter()
+    }
+
+    /// Returns the current rollouts that a cut-off manager has paused.
+    pub(super) fn provisional_pauses(&self) -> impl Iterator<Item = (&Service, &Ruling)> {
+        let paused = self.rulings.values().map(|(ruling, _)| ruling).filter(|ruling| ruling.is_provisional());
+        let paused = paused.filter_map(|ruling| Some((self.service(&ruling.service)?, ruling)));
+        paused.filter(|(service, ruling)| service.rollout.is_some_and(|rollout| rollout.id == ruling.rollout))
     }
 
     /// Returns `true` if a verdict rolled the service back.
@@ -261,10 +270,18 @@ impl Served {
         }
     }
 
-    /// Among concurrent verdicts the greatest wins, regardless of its author.
     fn refresh_ruling(&mut self, key: &Key, register: &Register) {
         let rulings = register.versions().iter().filter_map(|version| Some((ruling_of(key, version)?, version.stamp)));
-        let greatest = rulings.max_by_key(|(ruling, stamp)| (*ruling, core::cmp::Reverse(*stamp)));
+        let is_promoted = rulings.clone().any(|(ruling, _)| ruling.canary == Phase::Promoted);
+        let mut greatest = rulings.max_by_key(|(ruling, stamp)| (ruling.rank(), core::cmp::Reverse(*stamp)));
+
+        // A promotion by an operator counts on any manager.
+        if let Some((ruling, _)) = &mut greatest
+            && ruling.verdict == Verdict::Progressing
+            && is_promoted
+        {
+            ruling.canary = Phase::Promoted;
+        }
 
         let Some(rollout) = key.verdict_of() else { return };
         match greatest {
@@ -295,6 +312,10 @@ impl Served {
             self.merged.insert(String::from(name), merged.has_conflict);
             service = merged.service;
             needs = merged_needs;
+        }
+
+        if let Some(plan_labels) = self.rollback_of(&service) {
+            service.apply_rollback(plan_labels);
         }
 
         service.index = index(service.version, register);
@@ -343,10 +364,19 @@ impl Served {
         key.kind() == Some(Kind::Service) && self.merged.get(&key.name) == Some(&false)
     }
 
-    /// Returns the key of the merged service whose history depends on this key of a verdict.
-    pub(super) fn merged_with_verdict(&self, key: &Key) -> Option<Key> {
-        let name = &self.service(&key.verdict_of()?.0)?.spec.name;
-        self.merged.contains_key(name.folded()).then(|| Key::service(name))
+    /// Returns the key of the service that must be read again because this key of a verdict has changed.
+    pub(super) fn affected_by_verdict(&self, key: &Key) -> Option<Key> {
+        let service = self.service(&key.verdict_of()?.0)?;
+        let name = &service.spec.name;
+        let is_or_was_back = service.failed_labels.is_some() || self.is_back(&service.id);
+        (is_or_was_back || self.merged.contains_key(name.folded())).then(|| Key::service(name))
+    }
+
+    /// Returns how to restore the labels of a service, if a verdict has rolled it back.
+    fn rollback_of(&self, service: &Service) -> Option<PlanLabels> {
+        let (ruling, _) = self.ruling(&service.id, service.rollout?.id)?;
+        let plan_labels = if ruling.basis.is_some() { PlanLabels::Restore } else { PlanLabels::Keep };
+        self.verdict(service).is_back().then_some(plan_labels)
     }
 
     pub(super) fn verdict(&self, service: &Service) -> Verdict {

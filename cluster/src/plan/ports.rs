@@ -221,6 +221,7 @@ mod tests {
                 verdict: Verdict::RolledBack,
                 task: None,
                 canary: Default::default(),
+                basis: None,
             },
         );
         assert_eq!(first(&ports(&intent)), [(8080, 1)].into());

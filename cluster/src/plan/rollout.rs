@@ -241,7 +241,13 @@ fn failures(service: &Service, goal: &Goal<'_>, cluster: StateRef<'_>) -> (BTree
     let mut task = None;
     let Some(direction) = goal.direction() else { return (slots, task) };
 
+    let is_isolated = |node: &NodeId| cluster.reports.standing(node).is_isolated();
     for (node, failures) in cluster.reports.failures(&service.id, direction) {
+        // A node that returns from a partition may have failed only because it was cut off.
+        if is_isolated(node) && !is_isolated(&cluster.membership.own().id) {
+            continue;
+        }
+
         let assigned_node = |slot: &u32| cluster.plan.assignments.get(&(service.id, *slot));
         let is_own = |slot: &&u32| service.spec.has_slot(**slot) && assigned_node(slot) == Some(node);
         let mut failed = failures.slots.iter().filter(is_own).peekable();
@@ -368,5 +374,5 @@ pub fn ruling(service: &Service, verdict: Verdict, cluster: StateRef<'_>) -> Opt
         FailureAction::Rollback | FailureAction::Pause | FailureAction::Continue => return None,
     };
 
-    Some(Ruling { service: service.id, rollout: rollout.id, verdict, task, canary })
+    Some(Ruling { service: service.id, rollout: rollout.id, verdict, task, canary, basis: None })
 }

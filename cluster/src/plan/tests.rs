@@ -79,6 +79,8 @@ pub(crate) fn service(number: u8, name: &str, replicas: u32, revision: u64) -> S
         users: Default::default(),
         https_ms: Default::default(),
         reserved_before: None,
+        kept_secrets: Default::default(),
+        failed_labels: None,
         changes: Default::default(),
         spec,
     }

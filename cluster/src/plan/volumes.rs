@@ -386,6 +386,7 @@ mod tests {
                 verdict,
                 task: None,
                 canary: Default::default(),
+                basis: None,
             },
         );
         intent

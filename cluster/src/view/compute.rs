@@ -16,6 +16,7 @@ use crate::intent::conflict::Conflict;
 use crate::intent::key::Key;
 use crate::intent::model::object::{BUILT_IN, DataKind, ObjectName};
 use crate::intent::model::service::Service;
+use crate::intent::model::update::Authority;
 use crate::limits::TOMBSTONE_HORIZON;
 use crate::membership::member::{Member, Role};
 use crate::plan::rollout::{Goal, Progress};
@@ -141,7 +142,11 @@ fn rollout(cluster: StateRef<'_>, service: &Service) -> RolloutView {
         verdict,
         task: ruling.and_then(|(ruling, _)| ruling.task),
         ruled_ms: ruling.map(|(_, stamp)| stamp.wall_ms),
-        written_since: ruling.is_some_and(|(_, stamp)| updated_since(cluster, service, stamp)),
+        written_since: ruling.is_some_and(|(ruling, stamp)| match ruling.basis {
+            Some(basis) => service.version > basis.version,
+            None => updated_since(cluster, service, stamp),
+        }),
+        authority: ruling.map_or(Authority::Full, |(ruling, _)| ruling.rank().0),
         slots: count(progress.slots.len()),
         arrived: count(progress.arrived.len()),
         failed: count(progress.failed.len()),
@@ -149,7 +154,7 @@ fn rollout(cluster: StateRef<'_>, service: &Service) -> RolloutView {
     }
 }
 
-/// Returns `true` if a service was updated after a verdict, by a write that did not start the rollout.
+/// Returns `true` if a service was updated after a verdict from before format 17, without starting the rollout.
 ///
 /// Services and verdicts have separate hybrid clocks. If both have the same wall time, the service counts as later.
 fn updated_since(cluster: StateRef<'_>, service: &Service, verdict: Stamp) -> bool {

@@ -152,14 +152,24 @@ fn another_manager_promotes_with_enough_time_and_requests() {
 }
 
 #[test]
-fn rejection_wins_over_a_promotion_beyond_a_partition() {
+fn finished_update_wins_over_a_rejection_beyond_a_partition() {
     let mut world = holding(web(AUTOMATIC));
     world.side = [2].into();
     promote(&mut world).unwrap();
-    judge(&mut world, 2, BAD);
+    assert!(matches!(judge(&mut world, 2, BAD), Phase::Rejected(_)));
     wait_for(&mut world, 0, Verdict::Completed);
 
     world.heal();
+    wait_for(&mut world, 2, Verdict::Completed);
+    world.run_until("all tasks are new", |world| updated(world).len() == 4);
+}
+
+#[test]
+fn rejection_wins_over_a_concurrent_promotion() {
+    let mut world = holding(web(AUTOMATIC));
+    promote(&mut world).unwrap();
+    judge(&mut world, 2, BAD);
+
     wait_for(&mut world, 0, Verdict::RollbackCompleted);
     world.run_until("no new task is left", |world| updated(world).is_empty());
     assert_eq!(judge(&mut world, 0, GOOD), Phase::Rejected(Comparison { old: GOOD, new: BAD }));

@@ -39,7 +39,9 @@ use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
 use shoal_cluster::intent::model::service::network::{Attachment, Endpoint, EndpointMode, Port, Protocol, PublishMode};
 use shoal_cluster::intent::model::service::volume_template::{Part as NamePart, VolumeTemplate};
 use shoal_cluster::intent::model::service::{ImageRef, PlacementSpec, Reserved, Service, ServiceSpec, TaskSpec};
-use shoal_cluster::intent::model::update::{FailureAction, Rollout, Ruling, UpdateConfig, UpdateOrder, Verdict};
+use shoal_cluster::intent::model::update::{
+    Authority, Basis, FailureAction, Rollout, Ruling, UpdateConfig, UpdateOrder, Verdict,
+};
 use shoal_cluster::intent::model::verbatim::{Settings, Verbatim};
 use shoal_cluster::intent::model::volume;
 use shoal_cluster::intent::range::Range;
@@ -197,6 +199,8 @@ impl IntoService for ServiceSpec {
             users: Default::default(),
             https_ms: Default::default(),
             reserved_before: None,
+            kept_secrets: Default::default(),
+            failed_labels: None,
             changes: Default::default(),
             spec: self,
         }
@@ -326,6 +330,7 @@ fn ruling() -> Ruling {
         verdict: Verdict::RolledBack,
         task: Some(TaskId([0x33; 16])),
         canary: Default::default(),
+        basis: None,
     }
 }
 
@@ -817,7 +822,13 @@ fn version_vectors() -> Vec<(&'static str, Vec<u8>)> {
     before.task.container.pins.push(Pin { content, replaces_tasks: true });
     before.task.container.architecture = Some("arm64".into());
     let change = Deployed::UpdatedService(Replaced::new(before, Some(&after)));
-    let undo = Undo { stack: name, position: Position { sequence: 7, started_ms: 8, id: 9 }, written_ms: 10, change };
+    let undo = Undo {
+        stack: name,
+        position: Position { sequence: 7, started_ms: 8, id: 9 },
+        written_ms: 10,
+        change,
+        has_marks: false,
+    };
 
     vec![
         ("value original content", extension::encode(&current)),
@@ -848,6 +859,8 @@ fn format_16_vectors() -> Vec<(&'static str, Vec<u8>)> {
     };
     let symptoms = [Symptom::PortsClosed, Symptom::OomKills(updated.id), Symptom::ContainerUnhealthy("a".into())];
     let failover = Failover { standing: Standing::LinkDown, waiting: [updated.id].into() };
+    let basis = Basis { authority: Authority::OwnUpdate, version: 7 };
+    let rotated = Service { kept_secrets: [ObjectId([0x56; 16])].into(), ..service() };
     let raised = Service { reserved_before: Some(Default::default()), ..service() };
 
     vec![
@@ -861,6 +874,8 @@ fn format_16_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value reserved before", extension::encode(&raised).split_off(wire::encode(&raised).len())),
         ("value volume identity", extension::encode(&claim)),
         ("value changes", extension::encode(&updated).split_off(wire::encode(&updated).len())),
+        ("value basis", extension::encode(&Ruling { basis: Some(basis), ..ruling() })),
+        ("value kept secrets", extension::encode(&rotated).split_off(wire::encode(&rotated).len())),
     ]
 }
 

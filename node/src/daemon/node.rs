@@ -15,8 +15,8 @@ use shoal_cluster::signer::Signer;
 use shoal_cluster::{Cluster, Config, NodeId, TaskId, Views, record};
 use shoal_containers::Runtime;
 use shoal_dns::DnsServer;
-use shoal_engine::diagnostics::conditions;
 use shoal_engine::diagnostics::doctor::Doctor;
+use shoal_engine::diagnostics::{self, conditions};
 use shoal_engine::driver::commands::CommandRequest;
 use shoal_engine::driver::lease::Lease;
 use shoal_engine::driver::view_throttle::ViewRefresh;
@@ -210,7 +210,7 @@ impl Node {
             images: image_list,
             usage: shared.usage.clone(),
             conditions: conditions::watch(own, views.clone(), &executor, doctor, data, &ports),
-            clock_check: shoal_engine::diagnostics::clock::watch(own, transport.clone(), views.clone()),
+            clock_check: diagnostics::clock::watch(own, transport.clone(), views.clone()),
             symptoms,
             listening,
             anonymous_data: executor.watch_anonymous_data(),

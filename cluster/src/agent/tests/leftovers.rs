@@ -32,7 +32,10 @@ fn drop_volume(world: &mut World, verdict: Verdict) {
         [Kept { version: 1, revision: 1, author: id(0), written_ms: 1, ended: Ended::Completed, spec }].into();
 
     world.intent.write_service(2, &web);
-    world.intent.write_ruling(2, &Ruling { service: WEB, rollout, verdict, task: None, canary: Default::default() });
+    world.intent.write_ruling(
+        2,
+        &Ruling { service: WEB, rollout, verdict, task: None, canary: Default::default(), basis: None },
+    );
 }
 
 fn claim_on_node_1(world: &mut World) {

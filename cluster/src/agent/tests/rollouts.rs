@@ -37,8 +37,14 @@ fn world(replicas: u32, edit: impl FnOnce(&mut UpdateConfig)) -> World {
 }
 
 fn rule(world: &mut World, verdict: Verdict) {
-    let ruling =
-        Ruling { service: ServiceId([1; 16]), rollout: ROLLOUT, verdict, task: None, canary: Default::default() };
+    let ruling = Ruling {
+        service: ServiceId([1; 16]),
+        rollout: ROLLOUT,
+        verdict,
+        task: None,
+        canary: Default::default(),
+        basis: None,
+    };
     world.intent.write_ruling(1, &ruling);
     world.settle();
 }

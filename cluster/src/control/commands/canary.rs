@@ -1,7 +1,7 @@
 //! Commands that judge and promote the canary of a rollout.
 
-use crate::control::Context;
 use crate::control::upgrade::{check_format, check_understood};
+use crate::control::{Context, verdicts};
 use crate::id::{RolloutId, ServiceId};
 use crate::intent::key::Key;
 use crate::intent::model::canary::{Phase, Policy};
@@ -23,7 +23,9 @@ pub(super) fn promote(ctx: &mut Context, id: ServiceId) -> Result<Receipt, Comma
 
     let verdict = ctx.intent.verdict(service);
     match service.rollout.zip(ctx.intent.canary(service)) {
-        Some((rollout, canary)) if canary.is_undecided(verdict) => write(ctx, id, rollout.id, Phase::Promoted),
+        Some((rollout, canary)) if canary.is_undecided(verdict) => {
+            verdicts::write(ctx, &ruling(id, rollout.id, Phase::Promoted));
+        }
         Some((_, canary)) if canary.phase == Phase::Promoted && verdict <= Verdict::Completed => {}
         Some(_) | None => return Err(CommandError::NoCanary(service.spec.name.clone())),
     }
@@ -39,15 +41,17 @@ pub(super) fn judge(ctx: &mut Context, id: ServiceId, rollout: RolloutId, eviden
         && let Some(canary) = ctx.intent.undecided_canary(service)
     {
         let phase = next_phase(service, &canary, evidence, ctx.state(), ctx.now.wall_ms);
-        if phase != canary.phase {
-            write(ctx, id, rollout, phase);
+        if phase != canary.phase
+            && (phase != Phase::Promoted || verdicts::may_promote(ctx, service))
+            && let Some(ruling) = verdicts::permitted(ctx, ruling(id, rollout, phase))
+        {
+            verdicts::write(ctx, &ruling);
         }
     }
     Receipt::Done
 }
 
-fn write(ctx: &mut Context, service: ServiceId, rollout: RolloutId, canary: Phase) {
+fn ruling(service: ServiceId, rollout: RolloutId, canary: Phase) -> Ruling {
     let verdict = if matches!(canary, Phase::Rejected(_)) { Verdict::RolledBack } else { Verdict::Progressing };
-    let entry = ctx.intent.write_ruling(ctx.now.wall_ms, &Ruling { service, rollout, verdict, task: None, canary });
-    ctx.publish(entry);
+    Ruling { service, rollout, verdict, task: None, canary, basis: None }
 }

@@ -32,10 +32,31 @@ pub(super) fn add(
     set_state(ctx, kind, data, previous, ContentState::Stored)?;
 
     // Deploying the good file again after a rollback must not replace the tasks that already have it.
-    if let Some(earlier) = find_earlier(ctx, previous, plain) {
-        return restore(ctx, kind, data, earlier);
+    match find_earlier(ctx, previous, plain) {
+        Some(earlier) => restore(ctx, kind, data, earlier)?,
+        None => write_new(ctx, kind, data, plain)?,
     }
 
+    // The contents in a deployment belong to that release, and are rolled back with it.
+    if ctx.deployment.is_none() {
+        mark_replaced(ctx, data.id)?;
+    }
+    Ok(())
+}
+
+/// Marks all earlier versions that this node knows, so that rollbacks need no clock to find out what came later.
+fn mark_replaced(ctx: &mut Context, id: ObjectId) -> Result<(), CommandError> {
+    let encrypted = ctx.intent.encrypted().clone();
+    let successor = encrypted.current(&id).map(|current| current.parts);
+    for version in encrypted.records_of(id) {
+        if version.successor.is_none() && Some(version.content.parts) != successor {
+            rows::write(ctx, &ContentVersion { successor, ..version.clone() })?;
+        }
+    }
+    Ok(())
+}
+
+fn write_new(ctx: &mut Context, kind: DataKind, data: &Data, plain: &Plain) -> Result<(), CommandError> {
     let original = ctx.intent.encrypted().original(&data.id);
     keys::write_version(ctx, &data.id, next_revision(ctx, &data.id), original, plain);
 
@@ -84,7 +105,7 @@ pub(super) fn next_revision(ctx: &Context, id: &ObjectId) -> u64 {
     ctx.intent.encrypted().contents().get(id).map_or(0, |content| content.revision).saturating_add(1)
 }
 
-/// Writes the record of an existing version, unless it was destroyed.
+/// Writes the record of a version that is or becomes current, unless it was destroyed.
 pub(super) fn set_state(
     ctx: &mut Context,
     kind: DataKind,
@@ -96,7 +117,7 @@ pub(super) fn set_state(
         return Ok(());
     }
 
-    let version = ContentVersion { state, ..ctx.intent.encrypted().describe(kind, data, content) };
+    let version = ContentVersion { state, successor: None, ..ctx.intent.encrypted().describe(kind, data, content) };
     rows::write(ctx, &version)
 }
 

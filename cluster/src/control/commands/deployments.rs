@@ -8,10 +8,10 @@ use crate::intent::key::Key;
 use crate::intent::model::deployment::{Deployed, Deployment, Position, Replaced, STACK_LABEL, Undo};
 use crate::intent::model::object::{Data, DataKind, ObjectName};
 use crate::intent::model::service::{Service, ServiceSpec};
-use crate::intent::model::update::Verdict;
 use crate::io::{CommandError, VersionError};
 use crate::limits::DEPLOYMENTS_MAX;
 use crate::reports::task::TaskState;
+use crate::rules::Rules;
 
 /// Rejects a deployment after a later deployment of its stack has changed something. They would leave a mixture.
 pub(super) fn check_newest(ctx: &Context, deployment: &Deployment) -> Result<(), CommandError> {
@@ -88,7 +88,8 @@ pub(super) fn record(ctx: &mut Context, change: Deployed) -> Result<(), CommandE
     let written_ms = ctx.now.wall_ms;
     let existing = positions.iter().find(|position| position.id == id).copied();
     let position = existing.unwrap_or(Position { sequence, started_ms: written_ms, id });
-    rows::write(ctx, &Undo { stack: stack.clone(), position, written_ms, change })?;
+    let has_marks = ctx.intent.rules() >= Rules::V17;
+    rows::write(ctx, &Undo { stack: stack.clone(), position, written_ms, change, has_marks })?;
 
     positions.insert(position);
     if let Some(expired) = positions.iter().nth_back(DEPLOYMENTS_MAX) {
@@ -103,10 +104,8 @@ fn recorded<'a>(ctx: &'a Context, object: &Key) -> Option<&'a Deployed> {
     changes.into_iter().map(|undo| &undo.change).find(|change| change.object() == *object)
 }
 
-/// Returns the spec to which a rollback should return. That is never a version whose update has failed.
 fn working_spec(ctx: &Context, service: &Service) -> ServiceSpec {
-    let verdict = ctx.intent.verdict(service);
-    service.in_force(verdict.is_back() || verdict == Verdict::Paused).into_owned()
+    service.last_working(ctx.intent.verdict(service)).into_owned()
 }
 
 /// Applies [`TaskState::have_completed`] to the reported tasks of a service.

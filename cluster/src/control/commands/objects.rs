@@ -222,8 +222,12 @@ pub(super) fn remove_data(ctx: &mut Context, kind: DataKind, id: &ObjectId) -> R
     let mounts_file =
         |spec: &ServiceSpec| spec.task.container.files.iter().any(|file| file.kind == kind && file.name == name);
     check_unused(ctx, kind.word(), &name, mounts_file)?;
-    // The proxy follows the newest labels, even after an automatic rollback.
-    if let Some(user) = ctx.intent.services().find(|service| https::uses_passwords(ctx, &service.spec, &data)) {
+    // A rollback can restore the label that names a file of passwords.
+    let uses_passwords = |service: &&Service| {
+        let working = service.last_working(ctx.intent.verdict(service));
+        https::uses_passwords(ctx, &service.spec, &data) || https::uses_passwords(ctx, &working, &data)
+    };
+    if let Some(user) = ctx.intent.services().find(uses_passwords) {
         return Err(CommandError::ObjectInUse { what: kind.word(), name, services: user.spec.name.to_string() });
     }
 

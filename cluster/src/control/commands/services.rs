@@ -1,6 +1,6 @@
 //! Commands that create, update, roll back and remove services.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::ToString;
 use alloc::vec::Vec;
 use core::mem::discriminant;
@@ -9,7 +9,7 @@ use super::{canary, check_index, contents, deployments, https, objects, ports, r
 use crate::control::Context;
 use crate::control::upgrade::{check_format, check_understood};
 use crate::hash;
-use crate::id::{RolloutId, ServiceId};
+use crate::id::{ObjectId, RolloutId, ServiceId};
 use crate::intent::key::Key;
 use crate::intent::model::contents::ContentRef;
 use crate::intent::model::runs::{Runs, Scheduled};
@@ -62,6 +62,8 @@ pub(super) fn insert(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt
         https_ms: https::claimed_since(ctx, None, &spec),
         changes: Changes::default(),
         reserved_before: None,
+        kept_secrets: BTreeSet::new(),
+        failed_labels: None,
         spec,
     };
     write(ctx, service)
@@ -96,14 +98,12 @@ pub(super) fn renew_contents(ctx: &Context, current: &Service, spec: &mut Servic
     let encrypted = ctx.intent.encrypted();
     encrypted.pin(spec, kept);
 
-    // Docker's spec has no field for pins, and clients compare specs to find the tasks that are up to date.
     let before = contents_in_force(ctx, current);
     let has_changed = encrypted
         .all_mounted(&spec.task)
         .any(|new| before.iter().any(|old| old.id == new.id && old.parts != new.parts));
     if has_changed && spec.restarts_for_contents() {
-        let counters = current.versions().map(|(_, earlier)| earlier.task.force_update);
-        spec.task.force_update = counters.fold(spec.task.force_update, u64::max).saturating_add(1);
+        spec.task.force_update = current.next_force_update(spec.task.force_update);
     }
 }
 
@@ -149,17 +149,12 @@ pub(super) fn rollback(
     check_index("service", &name, read_index, current.index)?;
     check_understood(ctx, &Key::service(&name))?;
 
-    let target = match to {
-        Some(version) => current.history.iter().find(|earlier| earlier.version == version),
-        // The previous version may be this canary before it was scaled, or an earlier canary.
-        None if ctx.intent.undecided_canary(current).is_some() => current.base(),
-        None => current.history.first(),
-    };
-    let Some(target) = target else {
+    let Some(target) = current.rollback_target(to, ctx.intent.undecided_canary(current).is_some()) else {
         return Err(CommandError::NotKept { name, version: to });
     };
 
     let mut spec = target.spec.clone();
+    keep_replaced_secrets(ctx, current, &mut spec);
     check_restorable(ctx, current, &mut spec).map_err(|error| CommandError::Gone {
         name,
         version: target.version,
@@ -168,6 +163,34 @@ pub(super) fn rollback(
 
     let service = next_version(ctx, current, spec, true);
     write(ctx, service)
+}
+
+/// Keeps the secrets that an operator has replaced since an earlier spec, unless the rollback undoes only that.
+fn keep_replaced_secrets(ctx: &Context, current: &Service, spec: &mut ServiceSpec) {
+    let encrypted = ctx.intent.encrypted();
+    let mut in_force = ctx.intent.in_force(current).into_owned();
+    let mounted = contents_in_force(ctx, current);
+
+    // The service may have stopped using a secret that the earlier spec mounts.
+    in_force.task.container.files.extend_from_slice(&spec.task.container.files);
+    encrypted.pin(&mut in_force, &mounted);
+
+    if !current.effective(ctx.intent.verdict(current)).1.differs_only_in_contents(&spec.task) {
+        current.copy_contents(&in_force.task, &encrypted.replaced_secrets(&spec.task), spec);
+    }
+}
+
+/// Returns the value of [`Service::kept_secrets`] for a service that is about to be written.
+fn kept_secrets(ctx: &Context, service: &Service) -> BTreeSet<ObjectId> {
+    let task = &service.spec.task;
+    let Some(base) = service.base().map(|base| &base.spec.task) else { return BTreeSet::new() };
+    if ctx.intent.rules() < Rules::V17 || service.spec.mode.is_job() || task.differs_only_in_contents(base) {
+        return BTreeSet::new();
+    }
+
+    let mut replaced = ctx.intent.encrypted().replaced_secrets(base);
+    replaced.retain(|id| task.container.files.iter().any(|file| file.id == *id) && task.pinned(id) != base.pinned(id));
+    replaced
 }
 
 /// Rejects an earlier spec if something that it uses is gone, or belongs to another service now.
@@ -220,7 +243,9 @@ pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, 
     } else {
         current.revision
     };
-    let history = if spec.has_settings_of(&current.spec) {
+    // A rollback that keeps secrets has added a version to the history, which may then exceed its limits.
+    let has_grown = verdict.is_back() && !current.kept_secrets.is_empty();
+    let history = if spec.has_settings_of(&current.requested()) && !has_grown {
         current.history.clone()
     } else {
         current.history_with(verdict.ended(), &spec)
@@ -249,6 +274,8 @@ pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, 
         users: current.users.clone(),
         https_ms: https::claimed_since(ctx, Some(current), &spec),
         reserved_before: reservations::before(ctx, current, &spec),
+        kept_secrets: BTreeSet::new(),
+        failed_labels: None,
         changes,
         spec,
     }
@@ -294,6 +321,7 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
     }
 
     reservations::check(ctx, &service)?;
+    service.kept_secrets = kept_secrets(ctx, &service);
     record_user(ctx, &mut service);
     while !service.changes.is_empty() && extension::encode(&service).len() > VALUE_BYTES_MAX {
         service.changes.drop_oldest();

@@ -46,7 +46,8 @@ pub struct ContentVersion {
     /// The time of the write, in milliseconds since the Unix epoch on the author's clock.
     pub written_ms: u64,
     pub state: ContentState,
-    /// For a destroyed version, the parts of the version that was current at that time.
+    /// The parts of the version that took over when an operator destroyed this version, or replaced it outside a
+    /// deployment.
     pub successor: Option<ObjectId>,
 }
 
@@ -127,6 +128,19 @@ impl Encrypted {
         self.record(&content.parts).is_some_and(|version| version.state == ContentState::Destroyed)
     }
 
+    /// Returns `true` if an operator has destroyed a version, or replaced it outside a deployment.
+    pub fn is_replaced(&self, content: &ContentRef) -> bool {
+        let has_successor = self.record(&content.parts).is_some_and(|version| version.successor.is_some());
+        has_successor && self.current(&content.id).is_some_and(|current| current.parts != content.parts)
+    }
+
+    /// Returns the secrets of which a task spec mounts a version that [is replaced](Self::is_replaced).
+    pub(crate) fn replaced_secrets(&self, task: &TaskSpec) -> BTreeSet<ObjectId> {
+        let secrets = task.container.files.iter().filter(|file| file.kind == DataKind::Secret);
+        let mounted = secrets.filter_map(|file| self.mounted(task, &file.id));
+        mounted.filter(|content| self.is_replaced(content)).map(|content| content.id).collect()
+    }
+
     /// Returns the ids of the destroyed versions of which this node has no part left.
     pub fn destroyed(&self) -> BTreeSet<ObjectId> {
         let marked = self.versions.iter().filter(|version| version.state == ContentState::Destroyed);
@@ -193,6 +207,13 @@ impl TaskSpec {
     /// Returns the pinned version of a secret or config.
     pub fn pinned(&self, id: &ObjectId) -> Option<ContentRef> {
         self.container.pins.iter().map(|pin| pin.content).find(|content| content.id == *id)
+    }
+
+    /// Returns `true` if two task specs are the same apart from the versions of their secrets and configs.
+    pub(crate) fn differs_only_in_contents(&self, other: &Self) -> bool {
+        let mut adapted = Self { force_update: other.force_update, ..self.clone() };
+        adapted.container.pins.clone_from(&other.container.pins);
+        adapted == *other
     }
 }
 

@@ -20,7 +20,7 @@ use crate::id::ObjectId;
 use crate::intent::Intent;
 use crate::intent::key::{Key, Kind};
 use crate::name::Name;
-use crate::wire::extension::{Extensible, nested};
+use crate::wire::extension::{Extensible, Field, extension_field, nested};
 use crate::{hash, wire};
 
 /// The label that names the stack of a service, network, secret or config.
@@ -55,6 +55,9 @@ pub struct Undo {
     /// The time of the change, in milliseconds since the Unix epoch on the author's clock.
     pub written_ms: u64,
     pub change: Deployed,
+    /// Whether all managers mark the versions of secrets that they replace, as they do since format 17.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub has_marks: bool,
 }
 
 /// A change by a deployment, with the state that it has replaced.
@@ -166,10 +169,24 @@ impl Undo {
     }
 }
 
-/// Returns the current version of a secret if it was written after `since_ms`, and otherwise `content`.
-fn after_rotation(encrypted: &Encrypted, content: ContentRef, since_ms: u64) -> ContentRef {
+/// Returns `true` if an operator has replaced a version of a secret or config since the deployment with these changes.
+pub fn is_replaced_since(encrypted: &Encrypted, content: &ContentRef, changes: &[&Undo]) -> bool {
+    if changes.iter().all(|undo| undo.has_marks) || encrypted.is_replaced(content) {
+        return encrypted.is_replaced(content);
+    }
+
+    // Earlier releases have stored only times. These can keep more contents than the marks do, but never fewer.
+    let current = encrypted.current(&content.id).filter(|current| current.parts != content.parts);
+    let current = current.and_then(|current| encrypted.record(&current.parts));
+    current.is_some_and(|current| changes.iter().all(|undo| undo.written_ms < current.written_ms))
+}
+
+/// Returns the version that the rollback of a deployment restores in place of `content`.
+fn after_rotation(encrypted: &Encrypted, content: ContentRef, changes: &[&Undo]) -> ContentRef {
     match encrypted.current(&content.id).and_then(|current| encrypted.record(&current.parts)) {
-        Some(current) if current.kind == DataKind::Secret && current.written_ms > since_ms => current.content,
+        Some(current) if current.kind == DataKind::Secret && is_replaced_since(encrypted, &content, changes) => {
+            current.content
+        }
         _ => content,
     }
 }
@@ -179,7 +196,9 @@ fn runs_when_written(spec: &ServiceSpec) -> bool {
     spec.mode.is_job() && Schedule::check(None, spec) != Ok(true)
 }
 
-impl Extensible for Undo {}
+impl Extensible for Undo {
+    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 17, has_marks)];
+}
 
 impl Row for Undo {
     const KIND: Kind = Kind::Undo;
@@ -204,16 +223,16 @@ impl Table<Undo> {
     /// Returns the changes that a rollback undoes. A secret that was replaced later keeps its new contents, because
     /// the earlier password may be leaked or no longer valid.
     pub fn reversible(&self, deployment: &Deployment, encrypted: &Encrypted) -> Vec<Undo> {
-        let mut changes: Vec<Undo> = self.changes(deployment).into_iter().cloned().collect();
-        let ended_ms = changes.iter().map(|undo| undo.written_ms).max().unwrap_or(0);
+        let recorded = self.changes(deployment);
+        let mut changes: Vec<Undo> = recorded.iter().copied().cloned().collect();
 
         for undo in &mut changes {
             match &mut undo.change {
-                Deployed::Data { content, .. } => *content = after_rotation(encrypted, *content, ended_ms),
+                Deployed::Data { content, .. } => *content = after_rotation(encrypted, *content, &recorded),
                 Deployed::UpdatedService(before) | Deployed::RemovedService(before) => {
                     let mounted: Vec<ContentRef> = encrypted.all_mounted(&before.spec.task).collect();
                     let kept: Vec<ContentRef> =
-                        mounted.iter().map(|content| after_rotation(encrypted, *content, ended_ms)).collect();
+                        mounted.iter().map(|content| after_rotation(encrypted, *content, &recorded)).collect();
                     if kept != mounted {
                         encrypted.pin(&mut before.spec, &kept);
                     }

@@ -100,12 +100,6 @@ impl Service {
         })
     }
 
-    /// Returns the last version that worked: the current spec once its rollout has completed, and otherwise the spec
-    /// to which an automatic rollback returns.
-    pub fn last_working(&self, verdict: Verdict) -> Cow<'_, ServiceSpec> {
-        self.in_force(verdict != Verdict::Completed)
-    }
-
     /// Returns the history that the service has after `next` replaces its current spec, newest first.
     ///
     /// Consecutive writes of the same revision and contents are merged into the last write. The history is trimmed so
@@ -118,7 +112,7 @@ impl Service {
             author: self.author,
             written_ms: self.updated_ms,
             ended,
-            spec: self.spec.clone(),
+            spec: self.requested().into_owned(),
         };
         let mut earlier = self.history.as_slice();
         if let Some((newest, rest)) = earlier.split_first()
@@ -230,6 +224,7 @@ impl Extensible for Service {
         extension_field!(6, since 9, https_ms),
         extension_field!(7, since 16, changes),
         extension_field!(8, since 16, reserved_before),
+        extension_field!(9, since 17, kept_secrets),
     ];
 }
 
@@ -280,6 +275,8 @@ impl From<Service> for Packed {
             https_ms: _,
             changes: _,
             reserved_before: _,
+            kept_secrets: _,
+            failed_labels: _,
             spec,
         } = service;
 
@@ -329,6 +326,8 @@ impl TryFrom<Packed> for Service {
             users: Default::default(),
             https_ms: Default::default(),
             reserved_before: None,
+            kept_secrets: Default::default(),
+            failed_labels: None,
             changes: Default::default(),
             spec,
         })

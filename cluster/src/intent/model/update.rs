@@ -84,8 +84,8 @@ pub struct Rollout {
 
 /// The state of a rollout.
 ///
-/// Nodes advance the state from the task reports that they see. Among concurrent writes the greatest verdict wins, so
-/// all nodes agree. The order of the variants therefore matters.
+/// Nodes advance the state from the task reports that they see. The order of the variants breaks ties between
+/// concurrent writes. See [`Ruling::rank`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Verdict {
     /// Slots are being updated.
@@ -140,8 +140,48 @@ pub struct Ruling {
     pub task: Option<TaskId>,
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub canary: Phase,
+    /// `None` if the verdict was written before format 17.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub basis: Option<Basis>,
+}
+
+/// What the author of a verdict knew.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Basis {
+    pub authority: Authority,
+    /// The [`version`](super::service::Service::version) of the service.
+    pub version: u64,
+}
+
+/// The right of a manager to decide about a rollout, from the weakest to the strongest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Authority {
+    /// The manager is cut off from the majority, and from the manager on which the update was made.
+    CutOff,
+    /// The manager lacks a majority, but the update was made on its side, where the operator sees the outcome.
+    OwnUpdate,
+    /// The manager has no [doubt](crate::knowledge::Knowledge::doubt).
+    #[default]
+    Full,
+}
+
+impl Ruling {
+    /// Orders concurrent verdicts. The greatest wins.
+    ///
+    /// A completion beats a failure with the same authority. Its author has seen every slot run the update, and may
+    /// have reported that to the operator. Verdicts from before format 17 keep the order of those releases.
+    pub(crate) fn rank(&self) -> (Authority, bool, Self) {
+        let is_completed = self.basis.is_some() && self.verdict == Verdict::Completed;
+        (self.basis.map_or(Authority::Full, |basis| basis.authority), is_completed, *self)
+    }
+
+    /// Returns `true` for a pause that ends when a manager with full authority sees it.
+    pub fn is_provisional(&self) -> bool {
+        self.verdict == Verdict::Paused && self.basis.is_some_and(|basis| basis.authority == Authority::CutOff)
+    }
 }
 
 impl Extensible for Ruling {
-    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 16, canary)];
+    const EXTENSIONS: &'static [Field<Self>] =
+        &[extension_field!(1, since 16, canary), extension_field!(2, since 17, basis)];
 }

@@ -10,7 +10,7 @@ use crate::intent::{Entry, Intent};
 use crate::wire::extension;
 
 impl Intent {
-    /// Returns the greatest verdict on a service's current rollout, and the time when a node first reached it. Returns
+    /// Returns the winning verdict on a service's current rollout, and the time when a node first reached it. Returns
     /// `None` if no verdict has been written or the service has no rollout.
     pub fn ruling(&self, service: &Service) -> Option<(Ruling, Stamp)> {
         self.served.ruling(&service.id, service.rollout?.id)
@@ -30,6 +30,11 @@ impl Intent {
     /// Returns the services that are being updated or rolled back, sorted by id.
     pub fn rolling(&self) -> impl Iterator<Item = &Service> {
         self.served.rolling().filter_map(|id| self.service(id))
+    }
+
+    /// Returns the services whose rollout has a [provisional](Ruling::is_provisional) pause.
+    pub(crate) fn provisional_pauses(&self) -> impl Iterator<Item = (&Service, &Ruling)> {
+        self.served.provisional_pauses()
     }
 
     /// Returns a counter that increases when a verdict changes.

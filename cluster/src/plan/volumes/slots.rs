@@ -269,7 +269,14 @@ mod tests {
         let mut intent = intent(&[service], claims);
         intent.write_ruling(
             1,
-            &Ruling { service: DB, rollout: RolloutId(7), verdict, task: None, canary: Default::default() },
+            &Ruling {
+                service: DB,
+                rollout: RolloutId(7),
+                verdict,
+                task: None,
+                canary: Default::default(),
+                basis: None,
+            },
         );
         nodes_of(&planned(&intent, &THREE), 1)
     }

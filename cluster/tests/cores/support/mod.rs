@@ -4,6 +4,7 @@
 
 #![allow(unreachable_pub, reason = "part of a test")]
 
+pub mod releases;
 pub mod replica;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,6 +42,8 @@ pub struct World {
     pub lost_kinds: BTreeSet<u16>,
     /// These nodes are partitioned from all other nodes.
     pub side: BTreeSet<usize>,
+    /// The error of all wall clocks, in milliseconds.
+    pub clock_error_ms: i64,
     /// Bytes of messages sent, by node.
     pub sent_bytes: Vec<u64>,
     /// Every message ever sent.
@@ -124,6 +127,7 @@ impl World {
             loss_permille: 0,
             lost_kinds: BTreeSet::new(),
             side: BTreeSet::new(),
+            clock_error_ms: 0,
             sent_bytes: vec![0; count],
             messages: Vec::new(),
             routes: Vec::new(),
@@ -151,7 +155,10 @@ impl World {
     }
 
     pub fn now(&self) -> Now {
-        Now { mono: self.now, wall_ms: START_MS + self.now.as_micros() / 1_000 }
+        Now {
+            mono: self.now,
+            wall_ms: (START_MS + self.now.as_micros() / 1_000).saturating_add_signed(self.clock_error_ms),
+        }
     }
 
     /// Starts a node from its disk.

@@ -43,6 +43,8 @@ pub fn new_service(id: ServiceId, spec: ServiceSpec) -> Service {
         users: Default::default(),
         https_ms: Default::default(),
         reserved_before: None,
+        kept_secrets: Default::default(),
+        failed_labels: None,
         changes: Default::default(),
         spec,
     }

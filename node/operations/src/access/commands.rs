@@ -145,7 +145,7 @@ fn check_spec(ownership: &Ownership<'_>, current: Option<&Service>, spec: &Servi
     // An update that fails on purpose returns to the last complete version, which an administrator may be replacing.
     if service.in_use(verdict).count() > 1 {
         let allowed = privileges::of(ownership, &before);
-        if let Some(lost) = privileges::of(ownership, &service.in_force(true)).difference(&allowed).next() {
+        if let Some(lost) = privileges::of(ownership, &service.last_working(verdict)).difference(&allowed).next() {
             return deny(format!(
                 "an unfinished update of service {name} changes {}: wait until it has completed",
                 lost.what

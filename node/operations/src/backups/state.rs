@@ -124,9 +124,8 @@ impl State {
     }
 
     fn add_service(&mut self, cluster: &ClusterAccess, views: &Views, service: &Service) -> anyhow::Result<()> {
-        // A restore must neither repeat an update that was rolled back nor promote a canary.
-        let is_back = views.verdict(&service.id).is_back() || views.undecided_canary(&service.id).is_some();
-        let spec = service.in_force(is_back).into_owned();
+        // A restore must neither repeat an update that has failed nor promote a canary.
+        let spec = service.last_working(views.verdict(&service.id)).into_owned();
 
         let mut versions = Vec::new();
         for file in &spec.task.container.files {

@@ -7,7 +7,7 @@ use shoal_api::canary::rates;
 use shoal_api::timestamp::rfc3339;
 use shoal_cluster::intent::model::canary::{Canary, Phase, Policy};
 use shoal_cluster::intent::model::service::{Mode, Service, ServiceSpec};
-use shoal_cluster::intent::model::update::Verdict;
+use shoal_cluster::intent::model::update::{Authority, Verdict};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{ServiceId, Views};
@@ -51,12 +51,33 @@ pub fn still_paused(views: &Views, service: &ServiceId) -> Option<String> {
     ))
 }
 
+/// Returns a warning if `service rollback` is about to return to a version that has never worked.
+pub fn unproven_target_warning(views: &Views, id: &ServiceId, to: Option<u64>) -> Option<String> {
+    let service = views.services.iter().find(|service| service.id == *id)?;
+    let target = service.rollback_target(to, views.undecided_canary(id).is_some())?;
+    if service.has_worked(target, views.verdict(id)) {
+        return None;
+    }
+
+    let name = &service.spec.name;
+    let mut warning =
+        format!("the rollback returns to version {} of {name}, whose update never completed", target.version);
+    if let Some(base) = service.base() {
+        warning +=
+            &format!(": to return to a version that worked, run `shoal service rollback --to {} {name}`", base.version);
+    }
+    Some(warning)
+}
+
 /// Returns the progress of a service's rollout in Docker's format, or `None` if it never had a rollout.
 pub fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
     let rollout = service.rollout?;
     let view = views.rollouts.get(&service.id)?;
     let task = view.task.map(|task| format!(" due to failure or early termination of task {task}"));
-    let task = task.unwrap_or_default();
+    let mut task = task.unwrap_or_default();
+    if view.verdict == Verdict::Paused && view.authority == Authority::CutOff {
+        task.push_str(", until this node reaches a majority again or you run `shoal failover now`");
+    }
     let rejection = match view.canary.map(|canary| canary.phase) {
         Some(Phase::Rejected(comparison)) => format!(" after the canary was rejected ({})", rates(&comparison)),
         _ => String::new(),
@@ -155,6 +176,7 @@ mod tests {
             task: None,
             ruled_ms: Some(2),
             written_since,
+            authority: Default::default(),
             slots: 0,
             arrived: 0,
             failed: 0,

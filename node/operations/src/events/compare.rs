@@ -295,6 +295,7 @@ mod tests {
             task: None,
             ruled_ms: None,
             written_since: false,
+            authority: Default::default(),
             slots: 3,
             arrived: 0,
             failed: 0,

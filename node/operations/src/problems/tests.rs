@@ -44,6 +44,7 @@ fn with_verdict(verdict: Verdict) -> Views {
         task: None,
         ruled_ms: None,
         written_since: false,
+        authority: Default::default(),
         slots: 3,
         arrived: 1,
         failed: 0,

@@ -41,7 +41,7 @@ pub(crate) async fn history(
         spec: params.flag("specs").then(|| answer(&cluster, &show(spec)).ok()).flatten().map(|Json(spec)| spec),
     };
 
-    let current = past(service.version, service.updated_ms, &service.author, &service.spec, state);
+    let current = past(service.version, service.updated_ms, &service.author, &service.requested(), state);
     let earlier = service.history.iter().map(|kept| {
         let ended = match kept.ended {
             Ended::Completed => "completed",
@@ -52,7 +52,10 @@ pub(crate) async fn history(
         past(kept.version, kept.written_ms, &kept.author, &kept.spec, ended.to_owned())
     });
 
-    Ok(Json(std::iter::once(current).chain(earlier).collect()))
+    // A rollback that keeps a replaced secret has a second variant of the version to which it returns.
+    let mut versions: Vec<ServiceVersion> = std::iter::once(current).chain(earlier).collect();
+    versions.dedup_by_key(|version| version.version);
+    Ok(Json(versions))
 }
 
 /// Compares a version with the version before it. Returns nothing if the history no longer has an earlier version.

@@ -23,7 +23,7 @@ use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, Receipt, ServiceId, Views};
 use shoal_engine::container::docker_paths::is_docker_socket;
 use shoal_operations::cluster::ClusterAccess;
-use shoal_operations::describe::rollouts::{canary_warning, still_paused, update_status};
+use shoal_operations::describe::rollouts::{canary_warning, still_paused, unproven_target_warning, update_status};
 use shoal_operations::describe::{self, jobs, waits};
 use shoal_operations::volumes::VolumeAccess;
 use shoal_sys::random::random;
@@ -230,11 +230,12 @@ pub(crate) async fn update(
         let to = rolled_back_to(rollback)?.or(working_version);
         let replaced = conflicts::replaced(&cluster.views(), &name);
         let overwritten = data_versions::overwritten_warning(&cluster.views(), &id, to);
+        let unproven = unproven_target_warning(&cluster.views(), &id, to);
         let before = spec_in_force(&cluster.views(), &id);
         let applied = cluster.apply(Command::RollbackService { id, version, to }).await?;
         let after = spec_in_force(&cluster.views(), &id);
         let opened = before.zip(after).and_then(|(before, after)| protection::rollback_warning(&before, &after));
-        return Ok(Json(Stored::from(applied).and(replaced).and(overwritten).and(opened)));
+        return Ok(Json(Stored::from(applied).and(replaced).and(overwritten).and(unproven).and(opened)));
     }
 
     let converted = convert::for_service(&networks, &mut spec).await?;

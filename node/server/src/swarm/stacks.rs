@@ -9,7 +9,7 @@ use shoal_api::status::Stored;
 use shoal_api::timestamp::rfc3339;
 use shoal_api::versions::{DEPLOYMENT_HEADER, OutdatedFile, RollbackAction, RollbackPlan, RollbackStep};
 use shoal_cluster::intent::model::contents::ContentRef;
-use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Reversal, Undo};
+use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Reversal, Undo, is_replaced_since};
 use shoal_cluster::intent::model::object::{Data, DataKind, ObjectName};
 use shoal_cluster::name::Name;
 use shoal_cluster::reports::task::TaskState;
@@ -148,10 +148,7 @@ fn replaced_since(views: &Views, changes: &[&Undo]) -> Vec<String> {
     let mut warnings = Vec::new();
     for undo in changes {
         if let Deployed::Data { kind, data, content } = &undo.change
-            && let Some(current) = views.encrypted.current(&data.id)
-            && current.parts != content.parts
-            && let Some(version) = views.encrypted.record(&current.parts)
-            && changes.iter().all(|change| change.written_ms < version.written_ms)
+            && is_replaced_since(&views.encrypted, content, changes)
         {
             let name = &data.name;
             warnings.push(match kind {

@@ -10,6 +10,7 @@ use super::ServiceSpec;
 use super::settings::{self, Setting};
 use crate::clock::Stamp;
 use crate::crdt::{Actor, Dot};
+use crate::id::NodeId;
 
 /// The maximum number of recorded writes, and of the settings in all of them. The oldest are dropped first.
 const WRITES_MAX: usize = 32;
@@ -50,6 +51,11 @@ impl Changes {
         if update.starts_rollout {
             settings.insert(Setting::ROLLOUT);
         }
+        if update.from.task.revision() == update.to.task.revision() {
+            let keys = update.from.labels.keys().chain(update.to.labels.keys());
+            let changed = keys.filter(|key| update.from.labels.get(*key) != update.to.labels.get(*key));
+            settings.extend(changed.map(|key| Setting::label_alone(key)));
+        }
 
         let wall_ms = update.wall_ms;
         let stamp = self.0.first().map_or(Stamp { wall_ms, logical: 0 }, |last| last.stamp.next(wall_ms));
@@ -77,6 +83,20 @@ impl Changes {
 
     pub(super) fn last_of(&self, setting: Setting) -> Option<&Change> {
         self.0.iter().take(WRITES_MAX).find(|change| change.settings.contains(&setting))
+    }
+
+    /// Returns the node on which the last rollout was started, if that is known.
+    pub(crate) fn rollout_author(&self) -> Option<NodeId> {
+        self.last_of(Setting::ROLLOUT).map(|change| change.dot.actor.node)
+    }
+
+    /// Returns `true` if the last change of a label was not part of an update of the tasks.
+    pub(crate) fn is_label_set_alone(&self, key: &str) -> bool {
+        let Some(change) = self.last_of(Setting::label(key)) else { return false };
+
+        // Releases before format 17 do not mark such a change.
+        let follows_rollout = self.last_of(Setting::ROLLOUT).is_some_and(|rollout| change.rank() > rollout.rank());
+        follows_rollout || change.settings.contains(&Setting::label_alone(key))
     }
 
     /// Returns `true` if the service was never updated, or was last updated in an earlier format.

@@ -10,6 +10,7 @@ use crate::crdt::{Context, Version};
 use crate::hash;
 use crate::id::RolloutId;
 use crate::intent::model::history::Ended;
+use crate::intent::model::rollback::PlanLabels;
 use crate::intent::model::schedule;
 use crate::intent::model::update::Rollout;
 
@@ -88,12 +89,15 @@ impl Branch {
         }
 
         let service = &mut self.service;
+        service.apply_rollback(PlanLabels::Keep);
         let spec = service.in_force(true).into_owned();
-        self.undone = settings::differences(&service.spec, &spec);
+        self.undone = settings::differences(&service.requested(), &spec);
         service.history = service.history_with(Ended::RolledBack, &spec);
         service.version = service.version.saturating_add(1);
         service.revision = spec.task.revision();
         service.spec = spec;
+        service.failed_labels = None;
+        service.kept_secrets.clear();
         if let Some(rollout) = &mut service.rollout {
             rollout.id = RolloutId(hash::quick([rollout.id.0, service.revision].into_iter()));
             rollout.backward = true;

@@ -22,6 +22,15 @@ impl Setting {
     /// Stands for the start of a rollout, which can happen without any other change.
     pub(super) const ROLLOUT: Self = Self(0);
 
+    pub(super) fn label(key: &str) -> Self {
+        Self::new("labels", &key)
+    }
+
+    /// Stands for a change of a label by a write that leaves the tasks as they are.
+    pub(super) fn label_alone(key: &str) -> Self {
+        Self::new("label alone", &key)
+    }
+
     fn new(name: &str, key: &impl Serialize) -> Self {
         Self(hash::rank64("setting", &[name.as_bytes(), &wire::encode(key)]) as u32)
     }

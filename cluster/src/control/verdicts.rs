@@ -1,0 +1,92 @@
+//! Decides which verdicts this manager may write, and writes them. See `docs/internals/rollouts.md#verdicts`.
+
+use alloc::vec::Vec;
+
+use super::Context;
+use crate::id::NodeId;
+use crate::intent::model::service::Service;
+use crate::intent::model::update::{Authority, Basis, Ruling, Verdict};
+use crate::knowledge::Step;
+use crate::membership::member::MemberState;
+use crate::rules::Rules;
+
+/// Returns this node's right to decide about the rollout of a service.
+fn authority(ctx: &Context, service: &Service) -> Authority {
+    let author = service.changes.rollout_author().unwrap_or(service.author);
+    if ctx.knowledge().doubt(Step::Irreversible).is_none() {
+        Authority::Full
+    } else if author == ctx.own || has_reported(ctx, &author) {
+        Authority::OwnUpdate
+    } else {
+        Authority::CutOff
+    }
+}
+
+/// After a start, a member counts as up although it has sent nothing.
+fn has_reported(ctx: &Context, node: &NodeId) -> bool {
+    ctx.membership.is_up(node) && ctx.reports.is_confirmed(node)
+}
+
+fn blames_update(ruling: &Ruling) -> bool {
+    matches!(ruling.verdict, Verdict::Paused | Verdict::RolledBack)
+}
+
+/// Returns `true` if a verdict blames the update, although this node may be about to find that it is cut off.
+pub(super) fn is_premature(ctx: &Context, ruling: &Ruling) -> bool {
+    let mut members = ctx.membership.members().values();
+    blames_update(ruling)
+        && !ctx.membership.has_majority()
+        && members.any(|member| member.state == MemberState::Suspect)
+}
+
+/// Returns the verdict that this node may write in place of the verdict that its reports suggest.
+///
+/// The partition itself may be the reason why a task fails, so a cut-off manager only pauses another manager's update.
+/// Before format 17, even a pause would override the verdict of the majority.
+pub(super) fn permitted(ctx: &Context, ruling: Ruling) -> Option<Ruling> {
+    let service = ctx.intent.service(&ruling.service)?;
+    if is_premature(ctx, &ruling) {
+        return None;
+    }
+    if !blames_update(&ruling) || authority(ctx, service) > Authority::CutOff {
+        return Some(ruling);
+    }
+
+    let canary = ctx.intent.ruling(service).map(|(ruling, _)| ruling.canary).unwrap_or_default();
+    (ctx.intent.rules() >= Rules::V17).then_some(Ruling { verdict: Verdict::Paused, canary, ..ruling })
+}
+
+/// Returns `true` if this node may promote a canary by itself, which exposes all slots.
+pub(super) fn may_promote(ctx: &Context, service: &Service) -> bool {
+    // The hold time is measured on one clock, so only a jump of that clock matters.
+    authority(ctx, service) > Authority::CutOff && !ctx.knowledge().has_clock_jumped
+}
+
+/// Returns the verdicts that resume the rollouts which a cut-off manager has paused.
+///
+/// Every manager does that at once, so that no client takes the pause for the outcome.
+pub(super) fn resumptions(ctx: &Context) -> Vec<Ruling> {
+    if ctx.intent.signatory().is_none() {
+        return Vec::new();
+    }
+
+    let paused = ctx.intent.provisional_pauses().filter(|(service, _)| authority(ctx, service) == Authority::Full);
+    paused.map(|(_, ruling)| Ruling { verdict: Verdict::Progressing, task: None, ..*ruling }).collect()
+}
+
+/// Writes a verdict together with what this node knows.
+pub(super) fn write(ctx: &mut Context, ruling: &Ruling) {
+    let mut basis = None;
+    if ctx.intent.rules() >= Rules::V17
+        && let Some(service) = ctx.intent.service(&ruling.service)
+    {
+        // A rollback keeps its authority when it ends, so that it does not lose to a verdict which it has beaten.
+        let earlier = ctx.intent.ruling(service).filter(|(earlier, _)| earlier.verdict.is_back());
+        let inherited = earlier.map(|(earlier, _)| earlier.rank().0);
+        basis =
+            Some(Basis { authority: inherited.unwrap_or_else(|| authority(ctx, service)), version: service.version });
+    }
+
+    let entry = ctx.intent.write_ruling(ctx.now.wall_ms, &Ruling { basis, ..*ruling });
+    ctx.publish(entry);
+}

@@ -1,0 +1,154 @@
+//! Defines the last version of a service that worked.
+//!
+//! Automatic rollbacks, stack rollbacks, backups and image retention all use this definition. See
+//! `docs/internals/rollouts.md#the-last-version-that-worked`.
+
+use alloc::borrow::Cow;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use super::canary;
+use super::contents::Pin;
+use super::history::{Ended, Kept};
+use super::service::{PARTITION_LABEL, REBALANCE_LABEL, Service, ServiceSpec, TaskSpec};
+use super::update::Verdict;
+use crate::id::ObjectId;
+
+/// The time of the claim on a restored route. A service that has taken the route in the meantime keeps it.
+const RESTORED_CLAIM_MS: u64 = u64::MAX;
+
+/// Whether a rollback restores the labels that affect the plan. Releases before format 17 do not, and all nodes must
+/// compute the same plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PlanLabels {
+    Restore,
+    Keep,
+}
+
+impl Service {
+    /// Returns the last version that worked: the current spec once its rollout has completed, and otherwise the spec
+    /// to which an automatic rollback returns.
+    pub fn last_working(&self, verdict: Verdict) -> Cow<'_, ServiceSpec> {
+        if verdict == Verdict::Completed {
+            return Cow::Borrowed(&self.spec);
+        }
+
+        let mut service = self.clone();
+        service.apply_rollback(PlanLabels::Restore);
+        Cow::Owned(service.in_force(true).into_owned())
+    }
+
+    /// Returns the version to which `service rollback` returns. As in Docker, that is the previous version, whether or
+    /// not it has worked, unless the operator names version `to`.
+    pub fn rollback_target(&self, to: Option<u64>, is_canary_undecided: bool) -> Option<&Kept> {
+        match to {
+            Some(version) => self.history.iter().find(|earlier| earlier.version == version),
+            // The previous version may be this canary before it was scaled, or an earlier canary.
+            None if is_canary_undecided => self.base(),
+            None => self.history.first(),
+        }
+    }
+
+    /// Returns `true` if the tasks of an earlier version have completed a rollout.
+    pub fn has_worked(&self, version: &Kept, verdict: Verdict) -> bool {
+        let is_current = verdict == Verdict::Completed && self.spec_revision() == version.revision;
+        is_current
+            || self.history.iter().any(|kept| kept.revision == version.revision && kept.ended == Ended::Completed)
+    }
+
+    /// Returns the spec as its author wrote it, including any labels that a rollback has undone.
+    pub fn requested(&self) -> Cow<'_, ServiceSpec> {
+        match &self.failed_labels {
+            Some(labels) => Cow::Owned(ServiceSpec { labels: labels.clone(), ..self.spec.clone() }),
+            None => Cow::Borrowed(&self.spec),
+        }
+    }
+
+    /// Adapts a decoded service to the rollback of its update. The stored service does not change.
+    ///
+    /// Labels are read in many places, so they are restored here. [`Self::in_force`] restores the other settings.
+    pub(crate) fn apply_rollback(&mut self, plan_labels: PlanLabels) {
+        if self.failed_labels.is_some() {
+            return;
+        }
+
+        let claims: Vec<_> = self.https_claims().collect();
+        let labels = self.restored_labels(plan_labels);
+        let routes_before = self.spec.https_routes();
+        self.failed_labels = Some(core::mem::replace(&mut self.spec.labels, labels));
+
+        let routes = self.spec.https_routes();
+        if routes != routes_before {
+            self.https_ms.clear();
+            for (route, _) in routes.unwrap_or_default() {
+                let claim = claims.iter().find(|(claimed, ..)| *claimed == route);
+                self.https_ms.push(claim.map_or(RESTORED_CLAIM_MS, |(.., since_ms)| *since_ms));
+            }
+        }
+
+        self.add_base_with_kept_secrets();
+    }
+
+    fn restored_labels(&self, plan_labels: PlanLabels) -> BTreeMap<String, String> {
+        let mut labels = self.spec.labels.clone();
+        let Some(base) = self.base() else { return labels };
+
+        let keys: BTreeSet<&String> = self.spec.labels.keys().chain(base.spec.labels.keys()).collect();
+        for key in keys {
+            let affects_plan = key == PARTITION_LABEL || key == REBALANCE_LABEL;
+            // Like the update settings, the canary settings must also protect the next attempt.
+            if (affects_plan && plan_labels == PlanLabels::Keep)
+                || canary::LABELS.contains(&key.as_str())
+                || self.changes.is_label_set_alone(key)
+            {
+                continue;
+            }
+
+            match base.spec.labels.get(key) {
+                Some(value) => labels.insert(key.clone(), value.clone()),
+                None => labels.remove(key),
+            };
+        }
+        labels
+    }
+
+    /// Makes the rollback return to the base with the new contents of [`Self::kept_secrets`]. The original base stays
+    /// in the history, because it describes the tasks that the update never reached.
+    fn add_base_with_kept_secrets(&mut self) {
+        let Some(position) = self.history.iter().position(|kept| kept.ended == Ended::Completed) else { return };
+        if self.kept_secrets.is_empty() {
+            return;
+        }
+
+        let mut base = self.history[position].clone();
+        self.copy_contents(&self.spec.task, &self.kept_secrets, &mut base.spec);
+        base.revision = base.spec.task.revision();
+        if base != self.history[position] {
+            self.history.insert(position, base);
+        }
+    }
+
+    /// Makes one of this service's earlier specs mount the same versions of some files as another task spec.
+    pub(crate) fn copy_contents(&self, from: &TaskSpec, ids: &BTreeSet<ObjectId>, spec: &mut ServiceSpec) {
+        let replaces_tasks = spec.restarts_for_contents();
+        let before = spec.task.container.pins.clone();
+        let container = &mut spec.task.container;
+
+        for id in ids.iter().filter(|id| container.files.iter().any(|file| file.id == **id)) {
+            container.pins.retain(|pin| pin.content.id != *id);
+            container.pins.extend(from.pinned(id).map(|content| Pin { content, replaces_tasks }));
+        }
+        container.pins.sort_by_key(|pin| pin.content);
+
+        if replaces_tasks && container.pins != before {
+            spec.task.force_update = self.next_force_update(spec.task.force_update);
+        }
+    }
+
+    /// Returns a `ForceUpdate` that no version has. Docker's spec has no field for pins, and clients compare specs to
+    /// find the tasks that are up to date.
+    pub(crate) fn next_force_update(&self, least: u64) -> u64 {
+        self.versions().map(|(_, spec)| spec.task.force_update).fold(least, u64::max).saturating_add(1)
+    }
+}
