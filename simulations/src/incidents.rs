@@ -8,6 +8,7 @@ mod model;
 pub mod removals;
 mod reservations;
 mod site;
+mod updates;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,7 +29,7 @@ use crate::parallel;
 
 type Incident = fn(&mut Site) -> Result<(), Harm>;
 
-const INCIDENTS: [(&str, Incident); 21] = [
+const INCIDENTS: [(&str, Incident); 24] = [
     ("a node is drained while clients use it", drain_under_load),
     ("a stale manager deploys a database again", stale_deployment),
     ("a node returns with a volume that nobody knew", forgotten_volume),
@@ -50,6 +51,9 @@ const INCIDENTS: [(&str, Incident); 21] = [
     ("a reservation needs the room of another service", reservations::greedy_service),
     ("a stale manager removes a dead manager", removals::stale_removal),
     ("a machine is replaced again and again", removals::replacements),
+    ("a manager is cut off during an update", updates::cut_off_manager),
+    ("a machine fails during an update", updates::good_release),
+    ("a machine fails during an update to a broken release", updates::bad_release),
 ];
 
 /// Commands that each change another setting.

@@ -35,6 +35,8 @@ pub enum Harm {
     Replicas { name: String, running: usize, expected: usize },
     #[error("a container of {0} lacks a change that a command had accepted")]
     ChangeLost(String),
+    #[error("a container runs {0}, which is not the outcome of the update")]
+    WrongRelease(String),
     #[error("a container of {0} started although none was wanted")]
     Unwanted(String),
     #[error("a container of {0} was stopped before its clients could know its successor")]

@@ -21,6 +21,16 @@ pub(super) struct Site {
     pub(super) random: Stream,
     /// The machines in an order that the seed has chosen.
     pub(super) machines: Vec<usize>,
+    pub(super) defect: Option<Defect>,
+}
+
+/// Makes the containers of an image exit as soon as they run.
+#[derive(Clone, Copy)]
+pub(super) struct Defect {
+    pub(super) image: &'static str,
+    /// The only machine on which the image fails, or `None` for all machines.
+    pub(super) machine: Option<usize>,
+    pub(super) exit_code: i32,
 }
 
 impl Site {
@@ -40,7 +50,13 @@ impl Site {
         let mut random = options.stream("incident");
         let mut machines = Vec::from_iter(0..nodes);
         machines.sort_by_cached_key(|_| random.next());
-        let mut site = Self { world: World::new(options, BTreeSet::new()), model: Model::default(), random, machines };
+        let mut site = Self {
+            world: World::new(options, BTreeSet::new()),
+            model: Model::default(),
+            random,
+            machines,
+            defect: None,
+        };
         site.wait(8)?;
         Ok(site)
     }
@@ -51,6 +67,14 @@ impl Site {
             let mut processes = Vec::new();
             for (machine, node) in self.world.nodes.iter().enumerate() {
                 processes.extend(node.containers.running().map(|order| (machine, order.clone())));
+            }
+            for (machine, order) in &processes {
+                if let Some(defect) = self.defect
+                    && order.spec.image.reference == defect.image
+                    && defect.machine.is_none_or(|only| only == *machine)
+                {
+                    self.world.end_container(*machine, order.id, defect.exit_code);
+                }
             }
             self.model.observe(processes)?;
         }

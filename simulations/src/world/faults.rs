@@ -258,9 +258,14 @@ impl World {
 
     fn exit(&mut self, pick: u64, code: i32) {
         if let Some((node, id)) = self.pick_container(pick) {
-            self.queue_at(Duration::ZERO, Event::Ended { node, id, exit_code: Some(code), error: "" });
-            self.count("containers that exited by themselves");
+            self.end_container(node, id, code);
         }
+    }
+
+    /// Makes a container exit by itself.
+    pub(crate) fn end_container(&mut self, node: usize, id: TaskId, code: i32) {
+        self.queue_at(Duration::ZERO, Event::Ended { node, id, exit_code: Some(code), error: "" });
+        self.count("containers that exited by themselves");
     }
 
     fn hang(&mut self, pick: u64) {
