@@ -128,8 +128,9 @@ impl Agent {
             report.tasks_in(id, slot..=slot).filter(|other| !is_fallback || other.revision != goal.target.revision);
         let mut running =
             there.filter(|other| other.state == TaskState::Running).map(|other| other.revision).peekable();
-        // A paused rollout never replaces the task on the assigned node, however old its revision is.
-        if goal.stage == Stage::Frozen && running.peek().is_some() {
+        // A rollout that waits for an operator never replaces the task on the assigned node, however old it is.
+        let is_held = cluster.intent.undecided_canary(service).is_some() && !goals.reaches(service, slot);
+        if (goal.stage == Stage::Frozen || is_held) && running.peek().is_some() {
             return true;
         }
 

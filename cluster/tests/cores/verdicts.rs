@@ -113,6 +113,23 @@ fn cut_off_manager_promotes_a_canary_only_on_request() {
 }
 
 #[test]
+fn canary_from_a_stale_manager_leaves_no_extra_task() {
+    let mut world = running(World::newest(2), &[]);
+    world.side.insert(1);
+    world.run(MINUTE);
+    world.update(0, |spec| set_release(spec, 2));
+    world.run(2 * MINUTE);
+    world.update(1, |spec| {
+        set_release(spec, 3);
+        spec.labels.insert(CANARY_LABEL.to_owned(), "1".to_owned());
+    });
+
+    world.heal();
+    world.run(3 * MINUTE);
+    assert_eq!(world.releases().len(), 3, "{:?}", world.releases());
+}
+
+#[test]
 fn last_manager_rolls_back_its_own_update() {
     let mut world = cut_during_update(World::newest(2), 0);
     fail_on(&mut world, 0, 3 * MINUTE);
