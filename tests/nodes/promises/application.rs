@@ -98,6 +98,7 @@ impl Application {
 
         match release.behaviour {
             Behaviour::Works | Behaviour::Crashes => {}
+            Behaviour::Exits => deploy["restart_policy"]["condition"] = json!("on-failure"),
             Behaviour::NeedsNetwork => {
                 deploy["update_config"]["parallelism"] = json!(1);
                 deploy["update_config"]["delay"] = json!("2s");

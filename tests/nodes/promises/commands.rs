@@ -16,7 +16,7 @@ pub(super) struct Command {
 }
 
 /// New commands go to the end, which keeps the existing cases of the grid.
-pub(super) const COMMANDS: [Command; 16] = [
+pub(super) const COMMANDS: [Command; 17] = [
     Command { name: "deploy", run: World::deploy },
     Command { name: "update", run: update_with_docker },
     Command { name: "crash", run: deploy_crashing_release },
@@ -33,6 +33,7 @@ pub(super) const COMMANDS: [Command; 16] = [
     Command { name: "place", run: start_database_empty },
     Command { name: "leave", run: drain_and_leave },
     Command { name: "node-rm", run: remove_dead_node },
+    Command { name: "exit", run: deploy_exiting_release },
 ];
 
 /// The update keeps the settings of an unfinished update, so it may wait at a canary.
@@ -44,6 +45,10 @@ fn update_with_docker(world: &mut World) -> Result<()> {
 
 fn deploy_crashing_release(world: &mut World) -> Result<()> {
     world.deploy_broken(Behaviour::Crashes, Request::DeployAndRollBack)
+}
+
+fn deploy_exiting_release(world: &mut World) -> Result<()> {
+    world.deploy_broken(Behaviour::Exits, Request::DeployAndRollBack)
 }
 
 /// Either deployment may fail, because the other has replaced it. They use two managers if two are reachable.

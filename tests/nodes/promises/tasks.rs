@@ -20,6 +20,8 @@ use crate::support::until;
 pub(super) enum Behaviour {
     Works,
     Crashes,
+    /// Exits with 0, like a server that puts itself in the background.
+    Exits,
     NeverHealthy,
     /// Waits for [`Tasks::allow_starts`], and then needs a server that a node without a network cannot reach.
     NeedsNetwork,
@@ -74,6 +76,7 @@ impl Shared {
                 connection.send("crash")
             }
             Some(Behaviour::Works | Behaviour::NeedsNetwork) => connection.send("serve"),
+            Some(Behaviour::Exits) => connection.send("complete"),
             Some(Behaviour::Crashes) | None => connection.send("crash"),
         }
     }
