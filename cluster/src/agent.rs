@@ -54,6 +54,7 @@ mod takeover;
 mod task;
 #[cfg(test)]
 mod tests;
+mod wait;
 
 use block::HostNumbers;
 use containers::Containers;

@@ -5,10 +5,11 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::handover::{self, Decision};
-use super::restart::{Restart, STABLE};
+use super::restart::STABLE;
 use super::rolling::{Goals, wake};
 use super::room::is_crowded;
 use super::task::{Task, Trial};
+use super::wait::{Candidate, Wait};
 use super::{Agent, AgentAction, Slot, block, single_writer};
 use crate::address::{Addresses, Block};
 use crate::clock::Now;
@@ -275,7 +276,7 @@ impl Agent {
 
     /// Returns `true` if start failures have suspended the update on this node. Empty slots may then fall back to the
     /// previous revision, but running tasks of any revision stay.
-    fn keeps_running_tasks<'a>(
+    pub(super) fn keeps_running_tasks<'a>(
         &self,
         cluster: StateRef<'a>,
         service: &'a Service,
@@ -309,51 +310,20 @@ impl Agent {
                 self.learn(now, cluster, slot, service, aim);
             }
 
-            let mut tasks = live.get(&slot).into_iter().flatten().map(|id| &self.tasks[id].report);
-            let has_duplicates = live.get(&slot).is_some_and(|ids| ids.len() > 1);
-            let waits = tasks.any(|task| {
-                let predecessor = task.state == TaskState::Running && task.revision != aim.revision;
-                !predecessor
-                    || self.keeps_running_tasks(cluster, service, aim, goals)
-                    || !goals.starts_beside(service, slot.1, before)
-                    || (may_evict(aim) && !self.is_prepared(service, slot.1, aim))
-            });
-            let held = service.spec.mode.is_job() && self.holds_job(now, service, slot, cluster);
-            let away = !service.spec.mode.is_global() && self.is_away(cluster, slot.1, aim.task);
-            if has_duplicates || waits || held || away || (mutation::on(Mutation::LostSlot) && slot.1 == 3) {
-                continue;
-            }
-            if self.is_held(service, aim.task, slot.1) || !self.passes_fence(now, cluster, service, slot.1) {
-                continue;
-            }
-
-            let restart = self.follow(slot, service, aim.revision);
-            restart.wake(now.mono);
-            if restart.deadline().is_none() {
-                self.learn(now, cluster, slot, service, aim);
-            }
-            self.skip_delay_of_faulty_host(cluster, slot);
-
-            let ready = self.slots.get(&slot).is_some_and(Restart::is_ready);
-            // A start-first task needs no room of its own, because it takes over the room of its predecessor.
-            let beside = live.contains_key(&slot);
-            let Some(block) = block.filter(|_| ready) else { continue };
-            if !self.may_take_over(now, cluster, service, slot, aim.task) {
-                continue;
-            }
-            if !self.is_only_writer(now, cluster, slot, service, &goals.of(service)) {
-                if self.is_preparation_awaited(cluster, slot, aim) {
+            let live = live.get(&slot).map(Vec::as_slice).unwrap_or_default();
+            let candidate = Candidate { slot, service, aim, before, live };
+            let (block, resources) = match (self.admit(now, cluster, block, candidate, goals), block) {
+                (Ok(admitted), _) => admitted,
+                // The other writer keeps running until this node has the image and the files.
+                (Err(Wait::OtherWriter), Some(block)) if self.is_preparation_awaited(cluster, slot, aim) => {
                     self.prepare(now, cluster, block, slot, aim, goals);
+                    continue;
                 }
-                continue;
-            }
-            if self.awaits_removed_writer(cluster, slot.1, aim.task) {
-                continue;
-            }
+                (Err(_), _) => continue,
+            };
 
-            let target = Some(goals.of(service).target.revision).filter(|target| *target == aim.revision);
-            let Some(resources) = self.acquire(now, cluster, slot, aim.task, target) else { continue };
-
+            // A start-first task needs no room of its own, because it takes over the room of its predecessor.
+            let beside = !live.is_empty();
             let mut started = false;
             if beside || room.take(service) || self.keeps_room(cluster, slot) {
                 self.claim_volumes(cluster, service, slot.1, aim.task);
@@ -368,14 +338,6 @@ impl Agent {
                 self.make_room(now, cluster, service, slot.1, aim);
             }
         }
-    }
-
-    /// Returns `true` if another node holds one of the task's volumes. The slot then waits until it gets another
-    /// revision or moves to that node.
-    fn is_away(&self, cluster: StateRef<'_>, slot: u32, task: &TaskSpec) -> bool {
-        let volumes = cluster.intent.volumes();
-        let is_away = |name| volumes.get(&name).is_some_and(|holder| *holder != self.own);
-        task.container.volumes_of_slot(slot).any(is_away) && !mutation::on(Mutation::VolumesElsewhere)
     }
 
     /// Returns `true` if a task mounts this node's copy of a volume that another node holds.
@@ -518,7 +480,7 @@ fn task_spec(service: &Service, revision: u64) -> Option<&TaskSpec> {
 }
 
 /// Returns `true` if even a start-first task may have to stop its predecessor, to get its generic resources.
-fn may_evict(aim: Aim<'_>) -> bool {
+pub(super) fn may_evict(aim: Aim<'_>) -> bool {
     !aim.task.container.generic_resources.is_empty()
 }
 

@@ -1,0 +1,148 @@
+//! Decides whether a slot that is assigned to this node may start a task now, and names the reason if it may not.
+
+use super::reconcile::may_evict;
+use super::restart::Restart;
+use super::rolling::Goals;
+use super::{Agent, Slot};
+use crate::address::Block;
+use crate::clock::Now;
+use crate::id::TaskId;
+use crate::intent::model::service::generic::Supplies;
+use crate::intent::model::service::{Service, TaskSpec};
+use crate::mutation::{self, Mutation};
+use crate::plan::StateRef;
+use crate::plan::rollout::Aim;
+use crate::reports::task::TaskState;
+
+/// The reason why a slot starts no task now. The variants are in the order of the checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// The slot has a live task, and the new task may not start next to it.
+    Occupied,
+    /// The slot of a job has completed, or may still run on another node.
+    Job,
+    /// Another node holds one of the volumes. The slot waits until it gets another revision or moves to that node.
+    VolumeElsewhere,
+    /// One of the volumes is being moved, or this node's copy is outdated.
+    VolumeHeld,
+    /// The service is fenced, and the fence does not allow the start yet.
+    Fence,
+    /// The restart delay has not expired, or the restart policy allows no further task.
+    RestartPolicy,
+    /// This node has no block of addresses.
+    Addresses,
+    /// The slot's previous node may still run it. See [`super::takeover`].
+    Takeover,
+    /// Another node may still write to the slot's data.
+    OtherWriter,
+    /// A task of a removed service still writes to the slot's data.
+    RemovedWriter,
+    /// Other tasks hold the host ports or the generic resources that the task needs.
+    Resources,
+}
+
+/// A slot that is assigned to this node, and the task that it should run.
+#[derive(Clone, Copy)]
+pub(super) struct Candidate<'a, 'b> {
+    pub(super) slot: Slot,
+    pub(super) service: &'a Service,
+    pub(super) aim: Aim<'a>,
+    /// The slot's last revision on this node.
+    pub(super) before: Option<u64>,
+    /// The slot's unfinished tasks on this node.
+    pub(super) live: &'b [TaskId],
+}
+
+impl Agent {
+    /// Returns the address block and the generic resources for a slot's next task, or the reason why the slot waits.
+    ///
+    /// The order matters, because several checks have effects that a slot must not cause while it waits for an earlier
+    /// reason.
+    pub(super) fn admit<'a>(
+        &mut self,
+        now: Now,
+        cluster: StateRef<'a>,
+        block: Option<Block>,
+        candidate: Candidate<'a, '_>,
+        goals: &mut Goals<'a>,
+    ) -> Result<(Block, Supplies), Wait> {
+        let Candidate { slot, service, aim, .. } = candidate;
+
+        // The check of a job sets a timer, so it also runs for an occupied slot.
+        let is_occupied = self.is_occupied(cluster, candidate, goals);
+        let is_job_held = service.spec.mode.is_job() && self.holds_job(now, service, slot, cluster);
+        if is_occupied || (mutation::on(Mutation::LostSlot) && slot.1 == 3) {
+            return Err(Wait::Occupied);
+        }
+        if is_job_held {
+            return Err(Wait::Job);
+        }
+        if !service.spec.mode.is_global() && self.is_away(cluster, slot.1, aim.task) {
+            return Err(Wait::VolumeElsewhere);
+        }
+        if self.is_held(service, aim.task, slot.1) {
+            return Err(Wait::VolumeHeld);
+        }
+        if !self.passes_fence(now, cluster, service, slot.1) {
+            return Err(Wait::Fence);
+        }
+
+        // This moves the slot to the new revision, and a slot that has moved stays moved.
+        if !self.is_restart_due(now, cluster, candidate) {
+            return Err(Wait::RestartPolicy);
+        }
+        let block = block.ok_or(Wait::Addresses)?;
+
+        // These checks report the wait and ask other nodes, which a finished slot must not do.
+        if !self.may_take_over(now, cluster, service, slot, aim.task) {
+            return Err(Wait::Takeover);
+        }
+        if !self.is_only_writer(now, cluster, slot, service, &goals.of(service)) {
+            return Err(Wait::OtherWriter);
+        }
+        if self.awaits_removed_writer(cluster, slot.1, aim.task) {
+            return Err(Wait::RemovedWriter);
+        }
+
+        // This check comes last, because it may stop another task to free its resources.
+        let target = Some(goals.of(service).target.revision).filter(|target| *target == aim.revision);
+        let resources = self.acquire(now, cluster, slot, aim.task, target).ok_or(Wait::Resources)?;
+        Ok((block, resources))
+    }
+
+    /// Returns `true` if the slot has a live task, unless that is a single predecessor in a start-first update.
+    fn is_occupied<'a>(&self, cluster: StateRef<'a>, candidate: Candidate<'a, '_>, goals: &mut Goals<'a>) -> bool {
+        let Candidate { slot, service, aim, before, live } = candidate;
+        let task = match live {
+            [] => return false,
+            [id] => &self.tasks[id].report,
+            _ => return true,
+        };
+
+        let is_predecessor = task.state == TaskState::Running && task.revision != aim.revision;
+        !is_predecessor
+            || self.keeps_running_tasks(cluster, service, aim, goals)
+            || !goals.starts_beside(service, slot.1, before)
+            || (may_evict(aim) && !self.is_prepared(service, slot.1, aim))
+    }
+
+    /// Returns `true` if another node holds one of the task's volumes.
+    fn is_away(&self, cluster: StateRef<'_>, slot: u32, task: &TaskSpec) -> bool {
+        let volumes = cluster.intent.volumes();
+        let is_away = |name| volumes.get(&name).is_some_and(|holder| *holder != self.own);
+        task.container.volumes_of_slot(slot).any(is_away) && !mutation::on(Mutation::VolumesElsewhere)
+    }
+
+    /// Brings the slot's restart state up to date. Returns `true` if the restart policy allows a task now.
+    fn is_restart_due(&mut self, now: Now, cluster: StateRef<'_>, candidate: Candidate<'_, '_>) -> bool {
+        let Candidate { slot, service, aim, .. } = candidate;
+        let restart = self.follow(slot, service, aim.revision);
+        restart.wake(now.mono);
+        if restart.deadline().is_none() {
+            self.learn(now, cluster, slot, service, aim);
+        }
+        self.skip_delay_of_faulty_host(cluster, slot);
+
+        self.slots.get(&slot).is_some_and(Restart::is_ready)
+    }
+}
