@@ -303,18 +303,12 @@ impl Cluster {
     /// Runs an operator's command.
     pub fn apply(&mut self, now: Now, command: Command) -> Result<Receipt, CommandError> {
         self.advance_clock(now);
-        let held = if let Command::HoldVolumes(names) = &command { Some(names.clone()) } else { None };
-        let takes_over = command == Command::TakeOver;
-        let salvages = command == Command::Salvage;
-        let receipt = commands::run(&mut self.ctx, command)?;
-        if salvages {
-            self.end_recovery();
-        }
-        if takes_over {
-            self.standing_controller.take_over(&self.ctx);
-        }
-        if let Some(names) = held {
-            self.task_controller.hold_volumes(names);
+        let commands::Outcome { receipt, effect } = commands::run(&mut self.ctx, command)?;
+        match effect {
+            Some(commands::Effect::HoldVolumes(names)) => self.task_controller.hold_volumes(names),
+            Some(commands::Effect::TakeOver) => self.standing_controller.take_over(&self.ctx),
+            Some(commands::Effect::Salvage) => self.end_recovery(),
+            None => {}
         }
 
         self.turn();

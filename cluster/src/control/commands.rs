@@ -19,6 +19,7 @@ mod stack_rollback;
 mod trust;
 mod volumes;
 
+use alloc::collections::BTreeSet;
 use alloc::string::ToString;
 use core::fmt;
 
@@ -27,17 +28,37 @@ use crate::id::NodeId;
 use crate::intent::key::Key;
 use crate::intent::model::deployment::Deployment;
 use crate::intent::model::node::{NodeIntent, NodeSpec};
+use crate::intent::model::service::container::VolumeName;
 use crate::io::{Command, CommandError, Receipt};
 use crate::mutation::{self, Mutation};
 use crate::rules::Rules;
 
+/// The result of a command that was accepted.
+pub(crate) struct Outcome {
+    pub(crate) receipt: Receipt,
+    pub(crate) effect: Option<Effect>,
+}
+
+/// A change that a command makes to a controller instead of intent. The caller must carry it out.
+pub(crate) enum Effect {
+    HoldVolumes(BTreeSet<VolumeName>),
+    TakeOver,
+    Salvage,
+}
+
+impl From<Effect> for Outcome {
+    fn from(effect: Effect) -> Self {
+        Self { receipt: Receipt::Done, effect: Some(effect) }
+    }
+}
+
 /// Runs a command. If the command is rejected, nothing is changed.
-pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, CommandError> {
+pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Outcome, CommandError> {
     if let Command::ByUser { user, command } = command {
         ctx.user = Some(user);
-        let receipt = run(ctx, *command);
+        let outcome = run(ctx, *command);
         ctx.user = None;
-        return receipt;
+        return outcome;
     }
 
     if mutation::on(Mutation::LoneNodeRefuses) && ctx.others_count() > 0 && ctx.others_up_count() == 0 {
@@ -53,14 +74,17 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, Comman
         return Err(CommandError::NotManager);
     }
 
-    match command {
+    let receipt = match command {
+        Command::HoldVolumes(names) => return Ok(Effect::HoldVolumes(names).into()),
+        Command::TakeOver => return Ok(Effect::TakeOver.into()),
+        Command::Salvage => return Ok(Effect::Salvage.into()),
         Command::CreateService(spec) => services::create(ctx, spec),
         Command::UpdateService { id, version, spec } => services::update(ctx, &id, version, spec),
         Command::RollbackService { id, version, to } => services::rollback(ctx, &id, version, to),
         Command::PromoteCanary(id) => canary::promote(ctx, id),
         Command::JudgeCanary { service, rollout, evidence } => Ok(canary::judge(ctx, service, rollout, &evidence)),
         Command::DeployService { id, version, spec } => services::deploy(ctx, &id, version, spec),
-        Command::InDeployment { deployment, command } => in_deployment(ctx, deployment, *command),
+        Command::InDeployment { deployment, command } => return in_deployment(ctx, deployment, *command),
         Command::RollbackStack(deployment) => stack_rollback::run(ctx, &deployment),
         Command::DestroyContents(parts) => destruction::destroy(ctx, &parts),
         Command::RunJob(id) => schedules::run_now(ctx, &id),
@@ -73,8 +97,6 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, Comman
             // The checks do not depend on the volume, so either all volumes are placed or none.
             names.iter().try_fold(Receipt::Done, |_, name| volumes::place(ctx, name, node))
         }
-        // These commands do not change intent. The caller passes them to their controllers.
-        Command::HoldVolumes(_) | Command::TakeOver | Command::Salvage => Ok(Receipt::Done),
         Command::RecordVolumes(names) => Ok(volumes::record_data(ctx, &names)),
         Command::ReleaseVolume(name) => volumes::release(ctx, &name),
         Command::WriteShare { name, options } => volumes::write_share(ctx, &name, options.as_ref()),
@@ -118,18 +140,19 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, Comman
             ctx.with_gossip(|gossip, replica| gossip.compare(replica, most));
             Ok(Receipt::Done)
         }
-    }
+    }?;
+    Ok(Outcome { receipt, effect: None })
 }
 
-fn in_deployment(ctx: &mut Context, deployment: Deployment, command: Command) -> Result<Receipt, CommandError> {
+fn in_deployment(ctx: &mut Context, deployment: Deployment, command: Command) -> Result<Outcome, CommandError> {
     deployments::check_newest(ctx, &deployment)?;
     if ctx.intent.rules() >= Rules::V16 {
         ctx.deployment = Some(deployment);
     }
 
-    let receipt = run(ctx, command);
+    let outcome = run(ctx, command);
     ctx.deployment = None;
-    receipt
+    outcome
 }
 
 fn update_node(ctx: &mut Context, node: NodeId, read_index: u64, spec: NodeSpec) -> Result<Receipt, CommandError> {

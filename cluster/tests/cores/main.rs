@@ -36,6 +36,7 @@ mod stranded;
 mod support;
 mod trust;
 mod verdicts;
+mod users;
 mod versions;
 mod views;
 mod volumes;

@@ -8,7 +8,6 @@ use shoal_api::status::{FailoverDelay, Stored, TakenOver};
 use shoal_cluster::Command;
 use shoal_cluster::intent::model::verbatim::{FAILOVER_DELAY_MIN, HEARTBEAT, HEARTBEATS_MISSED, failover_delay};
 use shoal_cluster::membership::member::MemberState;
-use shoal_engine::driver::commands;
 use shoal_operations::cluster::ClusterAccess;
 
 use crate::http::body::Parsed;
@@ -26,7 +25,7 @@ pub async fn take_over(State(cluster): State<ClusterAccess>) -> Result<Json<Take
         return Err(ApiError::Conflict(text.to_owned()));
     }
 
-    commands::apply(&cluster.commands, Command::TakeOver).await?;
+    cluster.apply(Command::TakeOver).await?;
     let nodes = missing.iter().filter(|member| !views.removed.contains_key(&member.id));
     let fenced = views.services.iter().filter(|service| service.spec.is_fenced() && !views.majority);
     Ok(Json(TakenOver {

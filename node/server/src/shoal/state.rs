@@ -3,7 +3,7 @@
 use axum::extract::State;
 use axum::http::{Method, StatusCode};
 use shoal_cluster::{Command, CommandError};
-use shoal_engine::driver::commands::{self, ApplyError};
+use shoal_engine::driver::commands::ApplyError;
 use shoal_operations::cluster::ClusterAccess;
 
 use crate::http::error::ApiError;
@@ -14,7 +14,7 @@ pub(crate) async fn salvage(State(cluster): State<ClusterAccess>) -> Result<Stat
         return Err(ApiError::Conflict("this node's state is not damaged, so there is nothing to salvage".to_owned()));
     }
 
-    commands::apply(&cluster.commands, Command::Salvage).await?;
+    cluster.apply(Command::Salvage).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
