@@ -50,6 +50,7 @@ exceptions! {
     ObjectsRevoked: "objects: a part or its author was revoked",
     OutsidersFault: "outsiders: a fault may hide a removal from the removed node",
     OverAfterSurvivor: "over: nodes that return at once may not know the finished slots",
+    OverAfterIsolation: "over: a node that was cut off tries a slot again that it had given up",
     OverruledCollected: "overruled: a tombstone that may cover the write was collected",
     RebalancingReservation: "rebalancing: a service with reservations may move more slots at once",
     RelayLostLog: "relay: a machine has lost its log",

@@ -8,9 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_cluster::TaskOrder;
+use shoal_cluster::intent::model::service::RestartCondition;
 use shoal_cluster::reports::attempts::{Attempts, AttemptsKey};
 
 use super::assertions::Assertion;
+use super::exceptions::{self, Exception};
+use crate::node::Node;
 use crate::world::World;
 
 /// The finished slots, each with its revision.
@@ -37,10 +40,23 @@ pub(crate) fn note(world: &World) -> Over {
 }
 
 /// Checks that a node does not start a task in a finished slot.
-pub(super) fn starts(over: &Over, order: &TaskOrder) -> Result<(), String> {
+pub(super) fn starts(over: &mut Over, nodes: &[Node], order: &TaskOrder) -> Result<(), String> {
     Assertion::Over.reach_if(!over.is_empty());
-    if over.contains(&(order.service, order.slot, order.revision)) {
+    let key = (order.service, order.slot, order.revision);
+    if over.contains(&key) && Exception::OverAfterIsolation.when(is_tried_again(nodes, order)) {
+        over.remove(&key);
+    }
+    if over.contains(&key) {
         return Err(format!("starts slot {} of {}, which had finished", order.slot, order.service_name));
     }
     Ok(())
+}
+
+/// Returns `true` if a node has reset the count of a slot's exits, as it does when it is no longer cut off.
+fn is_tried_again(nodes: &[Node], order: &TaskOrder) -> bool {
+    let key = (order.service, order.slot, order.revision);
+    let reports = nodes.iter().filter_map(|node| exceptions::readable_core(node)?.reports().of(&node.id));
+    let latest = reports.filter_map(|report| report.attempts.get(&key)).max();
+    order.spec.restart.condition != RestartCondition::None
+        && latest.is_some_and(|past| !past.is_over() && past.in_a_row == 0)
 }

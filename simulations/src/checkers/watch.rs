@@ -98,7 +98,7 @@ impl Watch {
     /// start-first. Also checks the parallelism of rollouts.
     pub(crate) fn starts(&mut self, at_us: u64, nodes: &[Node], at: usize, order: &TaskOrder) -> Result<(), String> {
         let node = &nodes[at];
-        over::starts(&self.over, order)?;
+        over::starts(&mut self.over, nodes, order)?;
         let Some(core) = exceptions::readable_core(node) else { return Ok(()) };
         jobs::starts(core, order)?;
 
