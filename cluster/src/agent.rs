@@ -7,7 +7,7 @@
 //! - Starting and running: the executor has reported that state. A task that outlived a daemon restart is adopted in
 //!   the state in which the executor finds it.
 //! - Stopping: the task's service, slot, address or revision is gone, its slot has moved, or its health check failed.
-//! - Complete or failed: the task exited by itself.
+//! - Complete or failed: the task exited by itself. A complete task has an error if it is a server ([`servers`]).
 //! - Shutdown: the task exited because the agent stopped it.
 //!
 //! A finished task is forgotten when its slot is gone or the slot's history is too long.
@@ -44,10 +44,12 @@ mod jobs;
 mod location;
 mod preparation;
 mod reconcile;
+mod rejoin;
 mod removed_writers;
 mod restart;
 mod rolling;
 mod room;
+mod servers;
 mod single_writer;
 mod start_failures;
 mod takeover;
@@ -121,6 +123,8 @@ pub struct Agent {
     early: Option<Vec<(Now, Task)>>,
     /// The slots that failed on this node during rollouts.
     failures: BTreeMap<(ServiceId, RolloutDirection), Failures>,
+    /// Since when this node has been cut off from the majority. See [`rejoin`].
+    isolated_since: Option<Instant>,
     /// When the agent must reconcile again, even if nothing else changes.
     wake_at: Option<Instant>,
     hosts: HostNumbers,
@@ -157,6 +161,7 @@ impl Agent {
             slots: BTreeMap::new(),
             early: Some(Vec::new()),
             failures: BTreeMap::new(),
+            isolated_since: None,
             wake_at: None,
             hosts: HostNumbers::default(),
             containers: Containers::default(),
@@ -217,6 +222,8 @@ impl Agent {
         self.update_pinned(cluster);
         let mut goals = Goals::new(cluster);
         self.count_early(cluster, &mut goals);
+        self.watch_standing(now, cluster);
+        self.reset_abandoned(cluster);
         self.watch_start_failures(now, cluster, &mut goals);
         self.watch_moved(now, cluster, &mut goals);
         self.watch_preparations(now, cluster, &mut goals);
@@ -230,7 +237,9 @@ impl Agent {
         self.replace_outdated(now, cluster, block, &mut goals);
         self.start_missing(now, cluster, block, &mut goals);
 
+        self.watch_servers(now, cluster, &mut goals);
         self.await_successors(cluster);
+        self.report_given_up(cluster, &mut goals);
         self.report_start_failures(cluster);
         self.report_attempts(cluster);
         self.report_waiting();

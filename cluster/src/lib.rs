@@ -281,7 +281,10 @@ impl Cluster {
             Input::Images(images) => ctx.reports.report_images(&images),
             Input::Usage(usage) => ctx.reports.report_usage(usage),
             Input::Conditions(conditions) => ctx.reports.report_conditions(conditions),
-            Input::Listening(listening) => ctx.reports.report_listening(&listening),
+            Input::Listening(listening) => {
+                ctx.reports.report_listening(&listening);
+                self.task_controller.mark_due();
+            }
             Input::HostAddresses(addresses) => ctx.reports.report_host_addresses(addresses),
             Input::Symptoms(symptoms) => ctx.reports.report_symptoms(symptoms),
             Input::Plugins(plugins) => ctx.reports.report_plugins(plugins),

@@ -6,7 +6,7 @@
 
 use core::time::Duration;
 
-use super::restart::Restart;
+use super::restart::{Exit, Restart};
 use super::rolling::Goals;
 use super::task::Task;
 use super::{Agent, AgentAction, Slot};
@@ -40,7 +40,10 @@ impl Agent {
     /// Counts the exits that happened before the first reconciliation, such as exits while the daemon was down.
     /// Ignores revisions that no slot should run.
     pub(super) fn count_early<'a>(&mut self, cluster: StateRef<'a>, goals: &mut Goals<'a>) {
-        for (at, mut task) in self.early.take().into_iter().flatten() {
+        let Some(early) = self.early.take() else { return };
+        self.restore_stopped_servers(cluster);
+
+        for (at, mut task) in early {
             let slot = task.slot();
             let revision = task.report.revision;
             let Some(service) = cluster.intent.service(&slot.0) else { continue };
@@ -51,6 +54,12 @@ impl Agent {
             self.follow(slot, service, revision);
             self.learn(at, cluster, slot, service, aim);
             task.trial = goals.trial(service, revision);
+            task.signs = self.server_signs(at, cluster, &task, goals);
+            if task.report.state == TaskState::Complete && task.is_server(at.mono) {
+                task.mark_stopped_server();
+                self.actions.push_back(AgentAction::Report(task.report.clone()));
+                self.tasks.insert(task.report.id, task.clone());
+            }
             self.count(at, &task);
         }
     }
@@ -58,25 +67,42 @@ impl Agent {
     /// Counts a task that exited by itself, and decides when its slot may start the next task.
     pub(super) fn count(&mut self, now: Now, task: &Task) {
         let delay = self.schedule_restart(now, task, &task.restart);
-        if task.report.state == TaskState::Failed || delay.is_some() {
+        if task.report.outcome() == TaskState::Failed || delay.is_some() {
             self.record_failure(task, task.ran(now.mono), delay.is_none());
         }
     }
 
     /// Applies a restart policy to a task that has exited. Returns the restart delay, or `None` for no restart.
     pub(super) fn schedule_restart(&mut self, now: Now, task: &Task, policy: &RestartPolicy) -> Option<Duration> {
-        let failed = task.report.state == TaskState::Failed;
+        let exit = if task.report.state == TaskState::Failed {
+            Exit::Failed
+        } else if task.report.is_stopped_server() {
+            Exit::Stopped
+        } else {
+            Exit::Completed
+        };
         let slot = self.slots.entry(task.slot()).or_insert_with(|| Restart::new(task.report.revision, 0));
 
         // The exit of an outdated task must not delay the slot's current revision.
         let is_current = slot.revision() == task.report.revision;
-        let delay = if is_current { slot.ended(now, policy, failed, task.ran(now.mono)) } else { None };
+        let delay = if is_current { slot.ended(now, policy, exit, task.ran(now.mono)) } else { None };
 
-        if failed {
+        if exit != Exit::Completed {
             let retry_ms = delay.map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
             self.actions.push_back(AgentAction::Notify(Event::TaskFailed { id: task.report.id, retry_ms }));
         }
         delay
+    }
+
+    /// Resets the slots that finished with a revision which has been rolled back since. With start-first, the old task
+    /// keeps such a slot occupied, and nothing else would reset it before the same update is tried again.
+    pub(super) fn reset_abandoned(&mut self, cluster: StateRef<'_>) {
+        for ((id, slot), restart) in self.slots.iter_mut().filter(|(_, restart)| restart.past().is_over()) {
+            let Some(service) = cluster.intent.service(id).filter(|one| !one.spec.mode.is_job()) else { continue };
+            if !attempts::matter(cluster.intent, service, *slot, restart.revision(), restart.past()) {
+                *restart = Restart::new(restart.revision(), service.version);
+            }
+        }
     }
 
     /// Reports the restart history of local slots, and retracts history that is no longer relevant.

@@ -16,6 +16,15 @@ use crate::reports::attempts::{Attempts, Next};
 /// How long a task must run to reset the count of consecutive exits. This is half of the longest delay.
 pub(super) const STABLE: Duration = Duration::from_secs(30);
 
+/// How a task has exited by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Exit {
+    Completed,
+    /// A server has exited with code 0. The condition `on-failure` does not restart it, as in Docker.
+    Stopped,
+    Failed,
+}
+
 /// The restart state of one slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Restart {
@@ -26,13 +35,15 @@ pub(super) struct Restart {
     counted: Vec<Instant>,
     /// When the current restart delay expires, if there is one.
     waits: Option<Instant>,
+    /// When the slot's last task failed, if this daemon has run that task.
+    failed_at: Option<Instant>,
 }
 
 impl Restart {
     /// Returns the state of a slot that may start at once. `version` is the service version that set this revision.
     pub(super) fn new(revision: u64, version: u64) -> Self {
         let past = Attempts { version, ..Attempts::default() };
-        Self { revision, past, counted: Vec::new(), waits: None }
+        Self { revision, past, counted: Vec::new(), waits: None, failed_at: None }
     }
 
     /// Returns the revision that the slot should run.
@@ -58,6 +69,7 @@ impl Restart {
         self.counted = known.counted_ms.iter().filter_map(|ms| left(Duration::from_millis(*ms))).collect();
         self.waits = left(policy.delay(known.in_a_row)).filter(|_| !known.is_over());
         self.past = known.clone();
+        self.failed_at = None;
 
         // If no exit was reported for this long, the next task has run stably on some node, which resets the count.
         if !known.is_over() && ago >= policy.delay(known.in_a_row) + STABLE {
@@ -73,14 +85,14 @@ impl Restart {
 
     /// Records that a task exited by itself after running for `ran`. Returns the restart delay, or `None` for no
     /// restart.
-    pub(super) fn ended(&mut self, now: Now, policy: &RestartPolicy, failed: bool, ran: Duration) -> Option<Duration> {
+    pub(super) fn ended(&mut self, now: Now, policy: &RestartPolicy, exit: Exit, ran: Duration) -> Option<Duration> {
         if ran >= STABLE {
             self.past.in_a_row = 0;
         }
 
         let wanted = match policy.condition {
             RestartCondition::None => false,
-            RestartCondition::OnFailure => failed,
+            RestartCondition::OnFailure => exit == Exit::Failed,
             RestartCondition::Any => true,
         };
         let follows = wanted && !self.is_exhausted(now.mono, policy);
@@ -90,6 +102,9 @@ impl Restart {
         {
             self.counted.push(now.mono + Duration::from_millis(window_ms));
         }
+
+        let failed = exit != Exit::Completed;
+        self.failed_at = failed.then_some(now.mono);
 
         let counted = &self.counted[self.counted.len().saturating_sub(ATTEMPTS_COUNTED_MAX)..];
         let in_a_row = self.past.in_a_row.saturating_add(1);
@@ -128,6 +143,21 @@ impl Restart {
         self.waits = None;
     }
 
+    /// Disregards the recent failures, so that the slot starts a task at once even if it was given up.
+    pub(super) fn try_again(&mut self) {
+        // The history with the most exits wins, so this one replaces the copies on other nodes.
+        let Attempts { ended, since_ms, version, .. } = self.past;
+        self.past = Attempts { ended: ended.saturating_add(1), since_ms, version, ..Attempts::default() };
+        self.counted.clear();
+        self.waits = None;
+        self.failed_at = None;
+    }
+
+    /// Returns when the slot's last task failed, if this daemon has run that task.
+    pub(super) fn failed_at(&self) -> Option<Instant> {
+        self.failed_at
+    }
+
     /// Returns `true` if the slot may start a task.
     pub(super) fn is_ready(&self) -> bool {
         self.waits.is_none() && !self.past.is_over()
@@ -163,7 +193,7 @@ mod tests {
     fn delay_doubles_and_resets_after_a_long_run() {
         let mut restart = Restart::new(1, 1);
         let policy = policy(RestartCondition::Any, None);
-        let mut end = |ran| restart.ended(at(0), &policy, true, Duration::from_secs(ran)).map(|d| d.as_secs());
+        let mut end = |ran| restart.ended(at(0), &policy, Exit::Failed, Duration::from_secs(ran)).map(|d| d.as_secs());
         let delays: alloc::vec::Vec<_> = (0..9).map(|_| end(1)).collect();
         assert_eq!(delays, [1, 2, 4, 8, 16, 32, 60, 60, 60].map(Some));
         assert_eq!((end(30), end(29)), (Some(1), Some(2)));
@@ -171,21 +201,23 @@ mod tests {
 
     #[test]
     fn condition_and_attempt_limit_stop_restarts() {
-        let end = |restart: &mut Restart, policy: &RestartPolicy, failed| {
-            restart.ended(at(0), policy, failed, Duration::ZERO).is_some()
+        let end = |restart: &mut Restart, policy: &RestartPolicy, exit| {
+            restart.ended(at(0), policy, exit, Duration::ZERO).is_some()
         };
         let never = policy(RestartCondition::None, None);
         let failure = policy(RestartCondition::OnFailure, Some(2));
 
         let mut restart = Restart::new(1, 1);
-        assert!(!end(&mut restart, &never, true) && restart.past.next == Next::GivenUp && !restart.is_ready());
+        assert!(!end(&mut restart, &never, Exit::Failed) && restart.past.next == Next::GivenUp && !restart.is_ready());
 
         restart = Restart::new(2, 1);
-        assert!(!end(&mut restart, &failure, false) && restart.is_done_with(2));
+        assert!(!end(&mut restart, &failure, Exit::Completed) && restart.is_done_with(2));
 
         restart = Restart::new(3, 1);
-        assert!(end(&mut restart, &failure, true) && end(&mut restart, &failure, true));
-        assert!(!end(&mut restart, &failure, true) && restart.past.next == Next::GivenUp && !restart.is_ready());
+        assert!(end(&mut restart, &failure, Exit::Failed) && end(&mut restart, &failure, Exit::Failed));
+        assert!(
+            !end(&mut restart, &failure, Exit::Failed) && restart.past.next == Next::GivenUp && !restart.is_ready()
+        );
     }
 
     #[test]
@@ -193,7 +225,7 @@ mod tests {
         let policy = RestartPolicy { window_ms: Some(100_000), ..policy(RestartCondition::Any, Some(3)) };
         let mut restart = Restart::new(1, 1);
         // With a window, a long run does not reset the count.
-        let mut end = |seconds| restart.ended(at(seconds), &policy, true, Duration::from_secs(35)).is_some();
+        let mut end = |seconds| restart.ended(at(seconds), &policy, Exit::Failed, Duration::from_secs(35)).is_some();
         assert!(end(0) && end(40) && end(80), "three restarts within 100 s");
         assert!(end(120), "the first restart has left the window");
         assert!(!end(139), "the restarts at 40, 80 and 120 s are within the window");
@@ -205,12 +237,16 @@ mod tests {
     fn old_failures_do_not_count_after_a_long_run() {
         let policy = policy(RestartCondition::Any, Some(3));
         let mut first = Restart::new(1, 1);
-        assert!((0..3).all(|_| first.ended(at(0), &policy, true, Duration::ZERO).is_some()));
+        assert!((0..3).all(|_| first.ended(at(0), &policy, Exit::Failed, Duration::ZERO).is_some()));
 
         for (seconds, follows) in [(10, false), (1_000, true)] {
             let mut second = Restart::new(1, 1);
             second.learn(at(seconds), first.past(), &policy);
-            assert_eq!(second.ended(at(seconds), &policy, true, Duration::ZERO).is_some(), follows, "{seconds}");
+            assert_eq!(
+                second.ended(at(seconds), &policy, Exit::Failed, Duration::ZERO).is_some(),
+                follows,
+                "{seconds}"
+            );
         }
     }
 
@@ -218,7 +254,7 @@ mod tests {
     fn another_node_continues_the_restart_history() {
         let policy = RestartPolicy { window_ms: Some(100_000), ..policy(RestartCondition::Any, Some(4)) };
         let mut first = Restart::new(1, 1);
-        assert!((0..3).all(|_| first.ended(at(0), &policy, true, Duration::ZERO).is_some()));
+        assert!((0..3).all(|_| first.ended(at(0), &policy, Exit::Failed, Duration::ZERO).is_some()));
 
         // The second node's monotonic clock has a different origin.
         let later = |seconds: u64| Now {
@@ -230,10 +266,10 @@ mod tests {
         assert_eq!(second.deadline(), Some(later(3).mono), "one of four seconds has passed");
 
         let mut third = second.clone();
-        assert!(second.ended(later(98), &policy, true, Duration::ZERO).is_some());
-        assert!(second.ended(later(98), &policy, true, Duration::ZERO).is_none(), "four restarts within 100 s");
+        assert!(second.ended(later(98), &policy, Exit::Failed, Duration::ZERO).is_some());
+        assert!(second.ended(later(98), &policy, Exit::Failed, Duration::ZERO).is_none(), "four restarts within 100 s");
         assert!(
-            (0..3).all(|_| third.ended(later(99), &policy, true, Duration::ZERO).is_some()),
+            (0..3).all(|_| third.ended(later(99), &policy, Exit::Failed, Duration::ZERO).is_some()),
             "the old restarts have left the window"
         );
 

@@ -15,8 +15,9 @@ use crate::intent::model::service::Service;
 use crate::intent::model::update::UpdateOrder;
 use crate::limits::FAILED_SLOTS_MAX;
 use crate::mutation::{self, Mutation};
-use crate::plan::StateRef;
 use crate::plan::rollout::{self, Aim, Goal, Stage, Watermark};
+use crate::plan::{StateRef, attempts};
+use crate::reports::attempts::Next;
 use crate::reports::item::Failures;
 use crate::reports::task::TaskState;
 
@@ -193,6 +194,48 @@ impl Agent {
     pub(super) fn record_failure(&mut self, task: &Task, ran: Duration, last: bool) {
         if let Some(trial) = task.trial.filter(|trial| ran < trial.monitor || last || !task.has_run()) {
             self.report_failed_slot(task.slot(), trial.direction, task.report.id);
+        }
+    }
+
+    /// Reports the local slots that have been given up on the target of an update as failed. They may have been given
+    /// up in an earlier attempt at the update, on another node, or before this daemon started.
+    pub(super) fn report_given_up<'a>(&mut self, cluster: StateRef<'a>, goals: &mut Goals<'a>) {
+        let Some(own) = cluster.reports.of(&self.own) else { return };
+        let reported = own.attempts.iter().map(|(key, past)| (*key, past));
+        let current = self.slots.iter().map(|((id, slot), restart)| ((*id, *slot, restart.revision()), restart.past()));
+
+        let mut given_up = BTreeSet::new();
+        // The report lags behind the agent's own state, so that state comes last.
+        for (key, past) in reported.chain(current) {
+            if past.next == Next::GivenUp {
+                given_up.insert(key);
+            } else {
+                given_up.remove(&key);
+            }
+        }
+
+        for (id, slot, revision) in given_up {
+            let Some(service) = cluster.intent.service(&id) else { continue };
+            let goal = goals.of(service);
+            let is_here = cluster.plan.assignments.get(&(id, slot)) == Some(&self.own);
+            let is_overridden = attempts::known(cluster.reports, service, slot, revision)
+                .is_none_or(|known| known.next != Next::GivenUp);
+            // A slot that may have been given up because of its host says nothing about the revision.
+            if !is_here
+                || is_overridden
+                || revision != goal.target.revision
+                || self.suspends_update(cluster, id, revision)
+            {
+                continue;
+            }
+
+            if let Some(direction) = goal.fails_given_up_slots(service) {
+                let tasks = cluster.reports.iter().flat_map(|(_, report)| report.tasks_in(id, slot..=slot));
+                let last = tasks.filter(|task| task.revision == revision).max_by_key(|task| task.since_ms);
+                // No task has the number 0. It stands for a task that is no longer reported.
+                let task = last.map_or_else(|| TaskId::derive(&self.own, self.epoch, 0), |task| task.id);
+                self.report_failed_slot((id, slot), direction, task);
+            }
         }
     }
 

@@ -68,6 +68,11 @@ impl StartFailures {
         }
     }
 
+    /// Withdraws all failures, so that their revisions are tried again.
+    pub(super) fn withdraw(&mut self) {
+        self.revisions.clear();
+    }
+
     fn reported(&self, key: &StartFailureKey) -> Option<&StartFailure> {
         self.revisions.get(key)?.reported.as_ref()
     }

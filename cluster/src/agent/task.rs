@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::Slot;
+use super::servers::ServerSigns;
 use crate::clock::{Instant, Now};
 use crate::id::RolloutDirection;
 use crate::intent::model::service::container::VolumeName;
@@ -37,6 +38,7 @@ pub(super) struct Task {
     pub(super) pinned: bool,
     /// Since when the decision has been [`super::handover::Decision::StopSoon`].
     pub(super) spare_since: Option<Instant>,
+    pub(super) signs: ServerSigns,
     running_since: Option<Instant>,
     /// Whether the task is being stopped because it is unhealthy. Its exit is then a failure, whatever its exit code.
     unhealthy: bool,
@@ -81,6 +83,7 @@ impl Task {
             trial: None,
             pinned: false,
             spare_since: None,
+            signs: ServerSigns::default(),
             running_since: None,
             unhealthy: false,
         }
@@ -132,9 +135,19 @@ impl Task {
             self.report.error = "task: ended by a signal, or never started".into();
         }
 
+        self.signs.set_listening(now.mono, false);
+        if state == TaskState::Complete && self.is_server(now.mono) {
+            self.mark_stopped_server();
+        }
+
         let end = self.report.error.floor_char_boundary(ERROR_BYTES_MAX);
         self.report.error.truncate(end);
         true
+    }
+
+    /// Records that this complete task should have kept running. See [`TaskReport::is_stopped_server`].
+    pub(super) fn mark_stopped_server(&mut self) {
+        self.report.error = "task: exited with code 0, but a server must keep running in the foreground".into();
     }
 
     /// Returns when the task will have run for `time`, or `None` if it is not running.

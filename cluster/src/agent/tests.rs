@@ -140,6 +140,7 @@ impl World {
                 assert!(
                     known.is_none_or(|known| known.state < report.state
                         || ((known.stable, known.proven) != (report.stable, report.proven))
+                        || (report.is_stopped_server() && !known.is_stopped_server())
                         || (known.held && !report.held)),
                     "a state only moves forward"
                 );

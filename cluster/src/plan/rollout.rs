@@ -14,9 +14,10 @@ use crate::intent::model::service::{Mode, Service, TaskSpec};
 use crate::intent::model::update::{FailureAction, Ruling, UpdateConfig, Verdict};
 use crate::mutation::{self, Mutation};
 use crate::reports::NodeReport;
-use crate::reports::attempts::Attempts;
+use crate::reports::attempts::{Attempts, Next};
 use crate::reports::start_failures::{Cause, StartFailure};
 use crate::reports::task::{TaskReport, TaskState};
+use crate::rules::Rules;
 
 /// A revision and its task spec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,6 +106,13 @@ impl<'a> Goal<'a> {
         }
     }
 
+    /// Returns the direction of the rollout if a slot that has been given up on the target counts as failed in it.
+    ///
+    /// That does not apply on the way back to the base, whose slots may have been given up long before the update.
+    pub fn fails_given_up_slots(&self, service: &Service) -> Option<RolloutDirection> {
+        self.direction().filter(|_| self.base.is_some() && !service.spec.mode.is_job())
+    }
+
     /// Returns `true` if a task shows that its slot has reached a milestone of this rollout.
     ///
     /// `milestone` is the task's `stable` or `proven` field, which names the direction in which the task has run long
@@ -170,10 +178,10 @@ impl Progress {
                 }
             }
 
-            // A slot that is finished or given up gets no further task, so the rollout must not wait for it.
             let attempts = report.attempts_in(service.id, 0..=u32::MAX);
-            let over =
-                attempts.filter(|((.., revision), attempts)| *revision == goal.target.revision && attempts.is_over());
+            let over = attempts.filter(|((.., revision), attempts)| {
+                *revision == goal.target.revision && has_finished(service, goal, cluster, attempts)
+            });
             for slot in over.map(|((_, slot, _), _)| *slot).filter(is_here) {
                 arrived.insert(slot);
                 proven.insert(slot);
@@ -278,7 +286,18 @@ fn exceeds_failure_ratio(
 fn has_arrived(service: &Service, goal: &Goal<'_>, cluster: StateRef<'_>, slot: u32, node: &NodeId) -> bool {
     let Some(report) = confirmed_report(cluster, node) else { return false };
     let is_stable = report.tasks_in(service.id, slot..=slot).any(|task| goal.has_reached(task, task.stable));
-    is_stable || report.attempts.get(&(service.id, slot, goal.target.revision)).is_some_and(Attempts::is_over)
+    let attempts = report.attempts.get(&(service.id, slot, goal.target.revision));
+    is_stable || attempts.is_some_and(|attempts| has_finished(service, goal, cluster, attempts))
+}
+
+/// Returns `true` if a slot has arrived without a running task, because it gets no further task of the target.
+fn has_finished(service: &Service, goal: &Goal<'_>, cluster: StateRef<'_>, attempts: &Attempts) -> bool {
+    match attempts.next {
+        Next::Another => false,
+        Next::Done => true,
+        // The slot's node is about to report it as failed. A rollout cannot wait for earlier releases to do so.
+        Next::GivenUp => cluster.plan.rules() < Rules::V17 || goal.fails_given_up_slots(service).is_none(),
+    }
 }
 
 /// Returns the highest slot of a service whose task may be replaced now.

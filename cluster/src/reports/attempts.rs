@@ -40,7 +40,7 @@ pub enum Next {
     /// Another task starts after the delay of the restart policy.
     #[default]
     Another,
-    /// The tasks have failed, and the restart policy allows no further attempt.
+    /// The last task has failed or was a server, and the restart policy allows no further attempt.
     GivenUp,
     /// The last task has completed successfully, and the restart policy does not restart it.
     Done,

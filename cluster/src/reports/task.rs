@@ -35,7 +35,7 @@ pub struct TaskReport {
     pub held: bool,
     /// The time of the last state change, in milliseconds since the Unix epoch on the node's clock.
     pub since_ms: u64,
-    /// The error message for operators if the task has failed, and empty otherwise.
+    /// The error message for operators if the task has failed or is a stopped server, and empty otherwise.
     pub error: String,
     pub exit_code: Option<i32>,
 }
@@ -51,6 +51,16 @@ pub struct Running {
 }
 
 impl TaskReport {
+    /// Returns `true` if the task has exited with code 0, although it should have kept running.
+    pub fn is_stopped_server(&self) -> bool {
+        self.state == TaskState::Complete && !self.error.is_empty()
+    }
+
+    /// Returns the task's state, but [`TaskState::Failed`] for a stopped server.
+    pub fn outcome(&self) -> TaskState {
+        if self.is_stopped_server() { TaskState::Failed } else { self.state }
+    }
+
     /// Returns `true` if the node keeps the slot, because the task has not exited or its successor has yet to start.
     pub fn pins_slot(&self) -> bool {
         !self.state.is_final() || self.held

@@ -18,10 +18,18 @@ const LINE_CHARS_MAX: usize = 300;
 /// How long to wait for the task's node, which may be down.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns `true` if a task has failed or was rejected.
+/// Returns `true` if a task has failed, was rejected or is a server that has stopped.
 pub(in crate::commands) fn has_failed(task: &Task) -> bool {
     let state = task.status.as_ref().and_then(|status| status.state);
-    matches!(state, Some(TaskState::FAILED | TaskState::REJECTED))
+    matches!(state, Some(TaskState::FAILED | TaskState::REJECTED)) || is_stopped_server(task)
+}
+
+/// Returns `true` if a task has exited with code 0, and its node has reported that as an error.
+pub(super) fn is_stopped_server(task: &Task) -> bool {
+    // An entry without a container only stands for a slot, and its error says why the slot has no task.
+    task.status.as_ref().is_some_and(|status| {
+        status.state == Some(TaskState::COMPLETE) && status.container_status.is_some() && !error_of(task).is_empty()
+    })
 }
 
 /// Returns the task that failed last.

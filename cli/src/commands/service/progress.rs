@@ -17,8 +17,10 @@ const BAR_CHARS: usize = 50;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(in crate::commands) struct Progress {
     wanted: usize,
-    /// Number of running tasks with the current spec. For a job, the number of completed tasks.
+    /// Number of running tasks with the current spec.
     running: usize,
+    /// Number of slots that have done their work and get no further task.
+    completed: usize,
     /// Number of tasks that still have to stop, because they are outdated or exceed the replica count.
     leftover: usize,
     /// The IDs of the tasks with the current spec that are creating their container or waiting for its health check.
@@ -41,6 +43,8 @@ pub(in crate::commands) struct Progress {
     pub(in crate::commands) has_completed: bool,
     /// Whether the service cannot converge, because the restart policy allows no further task in one of its slots.
     pub(in crate::commands) has_given_up: bool,
+    /// Whether a slot gets no further task unless an update is forced, although the service should run it.
+    pub(in crate::commands) needs_forced_update: bool,
     job: bool,
     /// A scheduled job has nothing to wait for, because it does not run when it is deployed.
     scheduled: bool,
@@ -109,13 +113,14 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
         |task: &&Task| task.desired_state == Some(TaskState::RUNNING) && (!is_rolling_out || is_current(task, service));
     let running = tasks.iter().filter(is_running).filter(is_wanted).count();
 
-    // A slot whose last task completed and is not being replaced is treated as running.
-    let slots = |wanted: &dyn Fn(&Task) -> bool| -> BTreeSet<i64> {
-        tasks.iter().filter(|task| wanted(task)).filter_map(|task| task.slot).collect()
-    };
-    let live = slots(&|task| task.desired_state == Some(TaskState::RUNNING));
-    let complete = slots(&|task| state(task) == Some(TaskState::COMPLETE));
-    let running = running + if global { 0 } else { complete.difference(&live).count() };
+    // A slot has completed if one of its tasks has, and no task has failed or is wanted there now.
+    let place = |task: &Task| (task.slot, task.node_id.clone().filter(|_| task.slot.is_none()));
+    let live = tasks.iter().filter(|task| task.desired_state == Some(TaskState::RUNNING));
+    let failed = last_ended(service, tasks).into_iter().filter(|task| failure::has_failed(task));
+    let open: BTreeSet<_> = live.chain(failed).map(place).collect();
+    let complete = tasks.iter().filter(|task| state(task) == Some(TaskState::COMPLETE) && !failure::has_failed(task));
+    let completed = complete.map(place).collect::<BTreeSet<_>>().difference(&open).count();
+    let wanted = if global { wanted + completed } else { wanted };
 
     // Do not wait for tasks on a node that is down, because that node cannot report that they have stopped.
     let is_gone =
@@ -133,7 +138,17 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
         wanted.and_then(state)
     };
     let slots = if global { Vec::new() } else { (1..=wanted.min(BARS_MAX + 1)).map(newest).collect() };
-    Progress { wanted, running, leftover, pending_reason, is_rolling_out, paused, slots, ..Progress::default() }
+    Progress {
+        wanted,
+        running,
+        completed,
+        leftover,
+        pending_reason,
+        is_rolling_out,
+        paused,
+        slots,
+        ..Progress::default()
+    }
 }
 
 /// Removes the networks from a task spec, because changing them does not replace tasks, except for the host network.
@@ -169,7 +184,7 @@ impl Progress {
             let pending_reason = progress.pending_reason;
             progress = Self {
                 wanted: total as usize,
-                running: completed as usize,
+                completed: completed as usize,
                 job: true,
                 pending_reason,
                 ..Self::default()
@@ -215,13 +230,17 @@ impl Progress {
         // A rollout decides by itself whether a failure stops it. A global service does not count a slot that has
         // ended, so it appears to be done even if no task runs.
         let is_given_up = |task: &&Task| failure::has_failed(task) && failure::error_of(task).contains(GIVEN_UP);
-        let is_incomplete = !self.is_done() || self.running == 0;
+        let is_incomplete = !self.is_done() || self.arrived() == 0;
         self.has_given_up = ended.iter().any(is_given_up) && !self.is_rolling_out && is_incomplete;
+
+        // A start-first update that is paused still has all its old tasks, and a global service has no missing ones.
+        let is_stuck = |task: &&Task| is_given_up(task) && (self.paused.is_some() || failure::is_stopped_server(task));
+        self.needs_forced_update = self.has_given_up || (ended.iter().any(is_stuck) && !self.is_rolling_out);
 
         let completed = ended.iter().filter(|task| state(task) == Some(TaskState::COMPLETE)).count();
         self.has_completed = if self.job {
             // A global job without an eligible node is done, but it has not done its work.
-            self.is_done() && self.running > 0
+            self.is_done() && self.completed > 0
         } else {
             completed == ended.len() && completed >= self.wanted.max(1)
         };
@@ -232,8 +251,13 @@ impl Progress {
         &self.starting
     }
 
+    /// Returns the number of slots that need no further task.
+    fn arrived(&self) -> usize {
+        self.running + self.completed
+    }
+
     pub(in crate::commands) fn is_done(&self) -> bool {
-        self.running >= self.wanted && self.leftover == 0 && !self.is_rolling_out
+        self.arrived() >= self.wanted && self.leftover == 0 && !self.is_rolling_out
     }
 
     /// Returns `true` if all tasks run with the requested spec. A task runs only once it has passed its health check.
@@ -258,8 +282,15 @@ impl Progress {
             return "scheduled".to_owned();
         }
 
-        let mut parts =
-            vec![format!("{}/{} {}", self.running, self.wanted, if self.job { "completed" } else { "running" })];
+        let mut parts = Vec::new();
+        if self.job || (self.running == 0 && self.completed > 0) {
+            parts.push(format!("{}/{} completed", self.completed, self.wanted));
+        } else {
+            parts.push(format!("{}/{} running", self.running, self.wanted));
+            if self.completed > 0 {
+                parts.push(format!("{} completed", self.completed));
+            }
+        }
         if !self.starting.is_empty() {
             parts.push(format!("{} starting", self.starting.len()));
         }
@@ -290,7 +321,10 @@ impl Progress {
     pub(super) fn line(&self) -> String {
         let what = if self.job { "job progress" } else { "overall progress" };
         let complete = if self.job { " complete" } else { "" };
-        let mut line = format!("{what}: {} out of {}{complete} tasks", self.running, self.wanted);
+        let mut line = format!("{what}: {} out of {}{complete} tasks", self.arrived(), self.wanted);
+        if !self.job && self.completed > 0 {
+            line.push_str(&format!(", {} completed", self.completed));
+        }
         if let Some(canary) = &self.canary {
             line.push_str(&format!(", {canary}"));
         } else if self.leftover > 0 {
@@ -299,7 +333,7 @@ impl Progress {
         if let Some(reason) = &self.pending_reason {
             line.push_str(&format!(": {reason}"));
         }
-        if let Some(error) = self.error.as_ref().filter(|_| self.running < self.wanted) {
+        if let Some(error) = self.error.as_ref().filter(|_| self.arrived() < self.wanted) {
             line.push_str(&format!(" (last failure: {error})"));
         }
         line
@@ -495,6 +529,36 @@ mod tests {
         assert!(Progress::of(&service(1), &[completed(None, "2"), completed(Some(7), "1")]).has_completed);
         assert!(!Progress::of(&service(1), &[completed(None, "1"), completed(Some(7), "2")]).has_completed);
         assert!(!Progress::of(&service(1), &[]).has_completed);
+    }
+
+    fn exited(slot: i64, error: &str) -> Task {
+        let mut task = task(TaskState::COMPLETE, TaskState::SHUTDOWN, TaskSpec::default(), error);
+        task.status.as_mut().unwrap().container_status.get_or_insert_default().exit_code = Some(0);
+        Task { slot: Some(slot), ..task }
+    }
+
+    #[test]
+    fn completed_task_is_not_shown_as_running() {
+        let all = Progress::of(&service(1), &[exited(1, "")]);
+        assert_eq!(all.summary(), "1/1 completed");
+        assert_eq!(all.line(), "overall progress: 1 out of 1 tasks, 1 completed");
+        assert!(all.is_done() && !all.needs_forced_update);
+
+        let running = Task { slot: Some(2), ..task(TaskState::RUNNING, TaskState::RUNNING, TaskSpec::default(), "") };
+        assert_eq!(Progress::of(&service(2), &[exited(1, ""), running]).summary(), "1/2 running, 1 completed");
+    }
+
+    #[test]
+    fn stopped_server_has_given_up() {
+        let stopped = exited(1, "exited with code 0; given up after 1 attempt");
+        let progress = Progress::of(&service(1), std::slice::from_ref(&stopped));
+        assert_eq!(progress.summary(), "0/1 running");
+        assert!(progress.has_given_up && progress.needs_forced_update && !progress.is_done());
+
+        // The old task of a start-first update still runs.
+        let old = TaskSpec { force_update: Some(7), ..TaskSpec::default() };
+        let old = Task { slot: Some(1), ..task(TaskState::RUNNING, TaskState::RUNNING, old, "") };
+        assert!(Progress::of(&service(1), &[stopped, old]).needs_forced_update);
     }
 
     #[test]

@@ -340,7 +340,7 @@ fn service(
     }
 
     let files = changed_files(&spec, &id, existing, edited);
-    if progress.has_given_up {
+    if progress.needs_forced_update && !(one_shot && progress.has_completed) {
         differ.push("its last run failed".to_owned());
         force_update(&mut spec);
     } else if runs_when_deployed(&spec) && (is_marked || !files.is_empty()) {

@@ -378,12 +378,15 @@ fn rollback_needs_its_own_stability_marks() {
     assert_eq!(arrived(&world), BTreeSet::from([1, 4]));
 }
 
-/// Otherwise the old task would run forever, because the new task never runs for the monitor time.
+/// The service runs once, as its third slot shows. The old task would otherwise run forever, because the new task never
+/// runs for the monitor time.
 #[test]
 fn completed_start_first_task_takes_over() {
-    let mut world = World::new(&[service(1, "web", 2, 1)]).recovered(Vec::new());
+    let before = with_policy(service(1, "web", 3, 1), RestartCondition::OnFailure, None);
+    let mut world = World::new(&[before]).recovered(Vec::new());
+    world.end(newest(&world, 1), 0);
     world.beside = true;
-    let after = moving(2, |config| config.order = UpdateOrder::StartFirst);
+    let after = moving(3, |config| config.order = UpdateOrder::StartFirst);
     world.intent.write_service(1, &with_policy(after, RestartCondition::OnFailure, None));
     world.settle();
     assert_eq!(world.running(), [(1, 1), (1, 2), (2, 1)]);
@@ -392,12 +395,12 @@ fn completed_start_first_task_takes_over() {
     assert_eq!(world.running(), [(2, 1), (2, 2)], "the slot has arrived, and the next one moves");
 }
 
-/// Otherwise a rollout to a revision that a slot has already given up on would wait forever.
+/// Otherwise a rollout to a revision that a slot has already completed would wait forever.
 #[test]
 fn finished_slot_counts_as_arrived() {
     let never = |service| with_policy(service, RestartCondition::None, None);
     let mut world = World::new(&[never(service(1, "web", 2, 2))]).recovered(Vec::new());
-    world.end(newest(&world, 2), 1);
+    world.end(newest(&world, 2), 0);
     let after = never(moving(2, |_| ()));
     world.intent.write_service(1, &after);
     world.settle();

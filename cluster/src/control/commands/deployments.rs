@@ -111,5 +111,5 @@ fn working_spec(ctx: &Context, service: &Service) -> ServiceSpec {
 /// Applies [`TaskState::have_completed`] to the reported tasks of a service.
 pub(super) fn has_completed(ctx: &Context, service: &Service) -> bool {
     let tasks = ctx.reports.iter().flat_map(|(_, report)| report.tasks_in(service.id, 0..=u32::MAX));
-    TaskState::have_completed(&tasks.map(|task| task.state).collect::<Vec<_>>())
+    TaskState::have_completed(&tasks.map(|task| task.outcome()).collect::<Vec<_>>())
 }

@@ -109,7 +109,8 @@ fn not_listening(views: &Views, service: &Service, now_ms: u64) -> Option<Proble
     None
 }
 
-/// Reports a server whose tasks have all completed. Such a service is not degraded, but nothing answers its clients.
+/// Reports a service whose tasks had all completed before it got its port, or on a node of an earlier release. Such a
+/// service is not degraded, but nothing answers its clients.
 fn completed(views: &Views, service: &Service, entrance: &Entrance) -> Option<Problem> {
     let numbers = tasks::numbers(views, service);
     let are_done =
@@ -121,9 +122,7 @@ fn completed(views: &Views, service: &Service, entrance: &Entrance) -> Option<Pr
     let name = service.spec.name.as_str();
     let summary = format!("Service {name} does not listen on port {}", shown(entrance.target()));
     let cause = "All its tasks have exited with code 0, and its restart policy does not replace them.";
-    let command = format!("shoal service update --force --restart-condition any {name}");
-    let fix = Fix::new("Check that the server stays in the foreground, and restart it after every exit:", command);
-    Some(problem(ProblemKind::PortNotListening, name, &summary, cause, fix))
+    Some(problem(ProblemKind::PortNotListening, name, &summary, cause, slots::restart_always(service)))
 }
 
 fn describe_closed(

@@ -99,7 +99,7 @@ fn crash_loop(views: &Views, service: &Service) -> Option<Problem> {
     let node = node_name(views, &task.node);
 
     let cause = format!("A task on {node} has failed at least three times within an hour. Last error: {error}");
-    let fix = match task.report.state {
+    let fix = match task.report.outcome() {
         TaskState::Failed => slots::after_exit(views, service, task),
         _ => Fix::read_logs(service),
     };
@@ -110,6 +110,6 @@ fn crash_loop(views: &Views, service: &Service) -> Option<Problem> {
 fn affected_task<'a>(views: &'a Views, service: &Service, symptom: Symptom) -> Option<(&'a TaskView, &'a String)> {
     reporters(views, symptom).find_map(|(node, text)| {
         let local = views.tasks_of(&service.id).iter().filter(|task| task.node == *node);
-        Some((local.max_by_key(|task| (task.report.state == TaskState::Failed, task.report.since_ms))?, text))
+        Some((local.max_by_key(|task| (task.report.outcome() == TaskState::Failed, task.report.since_ms))?, text))
     })
 }

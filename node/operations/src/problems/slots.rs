@@ -68,6 +68,8 @@ pub(super) fn after_exit(views: &Views, service: &Service, task: &TaskView) -> F
         Fix::roll_back(service)
     } else if reporters(views, Symptom::OomKills(service.id)).any(|(node, _)| *node == task.node) {
         more_memory(views, service)
+    } else if report.is_stopped_server() && attempts::end_of(views, report).is_some() {
+        restart_always(service)
     } else if report.error == UNHEALTHY {
         explain("Read the output of the health check:", views, service, report.slot)
     } else if has_started(views, task) {
@@ -76,6 +78,12 @@ pub(super) fn after_exit(views: &Views, service: &Service, task: &TaskView) -> F
         let advice = "The task never started, so it has no logs. Check the image, command, user and mounts:";
         Fix::new(advice, format!("shoal service inspect {}", service.spec.name))
     }
+}
+
+/// Returns the command for a server that has exited with code 0 and is not restarted.
+pub(super) fn restart_always(service: &Service) -> Fix {
+    let command = format!("shoal service update --force --restart-condition any {}", service.spec.name);
+    Fix::new("Check that the server stays in the foreground, and restart it after every exit:", command)
 }
 
 /// Returns `true` if the process of a finished task has run.

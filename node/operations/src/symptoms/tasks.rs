@@ -38,7 +38,7 @@ impl TaskFailures {
     pub(super) fn count_crashes(&mut self, views: &Views) {
         // The oldest task comes first, so that the newest error remains.
         for task in views.tasks.iter().rev() {
-            if task.node == self.own && task.report.state == TaskState::Failed {
+            if task.node == self.own && task.report.outcome() == TaskState::Failed {
                 let slot = self.of(&task.report);
                 slot.crashes.add(task.report.since_ms);
                 slot.last_error = tasks::error_of(task).unwrap_or_default();
@@ -75,5 +75,30 @@ impl TaskFailures {
             }
         }
         symptoms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_engine::testing::cluster::NOW_MS;
+
+    use super::*;
+
+    #[test]
+    fn exits_with_code_0_are_crashes_only_for_a_server() {
+        for (error, is_loop) in [("", false), ("exited with code 0", true)] {
+            let mut views = shoal_engine::testing::views();
+            let mut task = views.tasks[0].clone();
+            let mut failures = TaskFailures::new(task.node);
+
+            task.report.state = TaskState::Complete;
+            task.report.error = error.to_owned();
+            for ago_ms in [80_000, 40_000, 0] {
+                task.report.since_ms = NOW_MS - ago_ms;
+                views.tasks = vec![task.clone()].into();
+                failures.count_crashes(&views);
+            }
+            assert_eq!(failures.of(&task.report).crashes.is_ongoing(NOW_MS), is_loop);
+        }
     }
 }

@@ -185,7 +185,7 @@ fn service_step(views: &Views, undo: &Undo, name: &Name, warnings: &mut Vec<Stri
     let service = views.services.iter().find(|service| service.spec.name == *name);
     let current = service.map(|service| service.in_force(views.verdict(&service.id).is_back()));
     let tasks = service.map(|service| views.tasks_of(&service.id)).unwrap_or_default();
-    let states: Vec<TaskState> = tasks.iter().map(|task| task.report.state).collect();
+    let states: Vec<TaskState> = tasks.iter().map(|task| task.report.outcome()).collect();
     let reversal = undo.reversal(current.as_deref(), TaskState::have_completed(&states));
     let runs_tasks = matches!(&reversal, Reversal::Create(spec) | Reversal::Update(spec) if !spec.mode.is_job());
 
