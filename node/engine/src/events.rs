@@ -14,7 +14,7 @@ use shoal_sys::supervisor;
 use tokio::sync::broadcast;
 
 use self::journal::Journal;
-use crate::retention::Retention;
+use crate::retention::{ExpiryClock, Retention};
 
 /// Number of past events kept in memory. Older events are read from the journal.
 const EVENTS_MAX: usize = 1_024;
@@ -93,6 +93,13 @@ impl Events {
         let events = Self { journal: Some(Arc::clone(&journal)), ..Self::default() };
         supervisor::spawn("event-journal", journal.record(events.live.subscribe()));
         events
+    }
+
+    /// Lets stored events expire by this clock. Until then, only their size is limited.
+    pub fn expire_by(&self, clock: ExpiryClock) {
+        if let Some(journal) = &self.journal {
+            *journal.clock.lock() = Some(clock);
+        }
     }
 
     /// Returns the stored events from `since` up to, but excluding, `until`. The iterator blocks.

@@ -1,13 +1,51 @@
 //! Decides which files of logs and events a node deletes. See `docs/internals/engine.md#log-retention`.
 
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
-use std::time::{Duration, SystemTime};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use shoal_cluster::Views;
+use shoal_cluster::knowledge::Step;
+use tokio::sync::watch;
 
 /// The time between two checks of the limits.
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A disk that something else has filled must not erase all evidence of that, so this much is always kept.
 const KEPT_BYTES_MIN: u64 = 16 << 20;
+
+/// A larger difference between the progress of the wall clock and the monotonic clock is a jump.
+const DRIFT_MAX: Duration = Duration::from_secs(5);
+
+/// The wall clock by which files expire.
+#[derive(Debug)]
+pub struct ExpiryClock {
+    /// `None` on a node that is not in a cluster, and so has no other clock to compare.
+    views: Option<watch::Receiver<Arc<Views>>>,
+    last_wall: SystemTime,
+    last_monotonic: Instant,
+}
+
+impl ExpiryClock {
+    pub fn new(views: Option<watch::Receiver<Arc<Views>>>) -> Self {
+        Self { views, last_wall: SystemTime::now(), last_monotonic: Instant::now() }
+    }
+
+    /// Returns the time, or `None` if this node must not delete anything by its age now.
+    pub(crate) fn now(&mut self) -> Option<SystemTime> {
+        self.check(SystemTime::now(), Instant::now())
+    }
+
+    fn check(&mut self, wall: SystemTime, monotonic: Instant) -> Option<SystemTime> {
+        // The views show a jump only a moment after it has happened.
+        let has_jumped = wall > self.last_wall + monotonic.duration_since(self.last_monotonic) + DRIFT_MAX;
+        self.last_wall = wall;
+        self.last_monotonic = monotonic;
+
+        let doubt = self.views.as_ref().and_then(|views| views.borrow().knowledge.doubt(Step::ByClock));
+        (!has_jumped && doubt.is_none()).then_some(wall)
+    }
+}
 
 /// The limits of one node.
 #[derive(Clone, Copy, Debug)]
@@ -34,11 +72,12 @@ type Queue<T> = VecDeque<Candidate<T>>;
 impl Retention {
     /// Returns the items to delete: all that are too old, and then the oldest of whichever owner uses the most space.
     ///
-    /// `spare_bytes` is the space that the disk can still give, or needs back if it is negative.
+    /// Without `now`, nothing is too old. `spare_bytes` is the space that the disk can still give, or needs back if
+    /// it is negative.
     pub(crate) fn surplus<T>(
         &self,
         mut candidates: Vec<Candidate<T>>,
-        now: SystemTime,
+        now: Option<SystemTime>,
         spare_bytes: Option<i64>,
     ) -> Vec<T> {
         let mut total: u64 = candidates.iter().map(|candidate| candidate.bytes).sum();
@@ -49,7 +88,8 @@ impl Retention {
         let mut by_owner: BTreeMap<String, Queue<T>> = BTreeMap::new();
         candidates.sort_by_key(|candidate| (candidate.has_priority, candidate.modified));
         for candidate in candidates {
-            if now.duration_since(candidate.modified).is_ok_and(|age| age > self.age_max) {
+            let age = now.and_then(|now| now.duration_since(candidate.modified).ok());
+            if age.is_some_and(|age| age > self.age_max) {
                 total -= candidate.bytes;
                 surplus.push(candidate.item);
             } else {
@@ -90,13 +130,40 @@ mod tests {
             has_priority: second == 1,
         });
         let retention = Retention { age_max: Duration::from_secs(age_s), bytes_max: size_mib * MIB };
-        retention.surplus(candidates.collect(), SystemTime::UNIX_EPOCH + Duration::from_secs(10), Some(spare_mib << 20))
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(10);
+        retention.surplus(candidates.collect(), Some(now), Some(spare_mib << 20))
     }
 
     #[test]
     fn noisy_service_loses_its_own_oldest_files() {
         assert_eq!(deleted(60, 100, 0), [0_u64; 0]);
         assert_eq!(deleted(60, 70, 0), [2, 3, 4]);
+    }
+
+    #[test]
+    fn clock_is_not_trusted_after_a_jump_or_in_doubt() {
+        let (sender, views) = watch::channel(Arc::new(crate::testing::views()));
+        let mut clock = ExpiryClock::new(Some(views));
+        let wall = clock.last_wall;
+        let monotonic = clock.last_monotonic;
+        let mut is_trusted = |elapsed_s, wall_s| {
+            clock.check(wall + Duration::from_secs(wall_s), monotonic + Duration::from_secs(elapsed_s)).is_some()
+        };
+
+        assert!(is_trusted(10, 10));
+        assert!(!is_trusted(20, 9_020), "the views do not show the jump yet");
+        sender.send_modify(|views| Arc::make_mut(views).knowledge.has_clock_jumped = true);
+        assert!(!is_trusted(30, 9_030));
+        sender.send_modify(|views| Arc::make_mut(views).knowledge.has_clock_jumped = false);
+        assert!(is_trusted(40, 40));
+    }
+
+    #[test]
+    fn only_the_size_applies_without_a_clock() {
+        let modified = SystemTime::UNIX_EPOCH;
+        let old = |item| Candidate { item, owner: String::new(), bytes: MIB, modified, has_priority: false };
+        let retention = Retention { age_max: Duration::from_secs(1), bytes_max: 2 * MIB };
+        assert_eq!(retention.surplus((0..3).map(old).collect(), None, None), [0]);
     }
 
     #[test]

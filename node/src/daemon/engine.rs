@@ -21,6 +21,7 @@ use shoal_engine::driver::view_throttle::ViewThrottle;
 use shoal_engine::executor::health::HealthStates;
 use shoal_engine::images::Images;
 use shoal_engine::monitoring::Monitoring;
+use shoal_engine::retention::ExpiryClock;
 use shoal_engine::tasks::{LocalTasks, Tasks};
 use shoal_images::registry::Registries;
 use shoal_mesh::identity::{Identity, NodeKey, admission, authority};
@@ -198,6 +199,11 @@ pub(super) fn handle(args: &UpArgs, stores: &Stores, standing: MembershipState) 
     let config = Config::new([0; 32], 1, meta, Vec::new(), HashSigner::manager());
     let mut core = Cluster::restore(id, config, random(), Clock::start().now(), std::iter::empty())?;
     let views = watch::channel(core.shared_views()).1;
+
+    // A locked node has a cluster, but cannot compare its clock.
+    if matches!(standing, MembershipState::Waits(_)) {
+        stores.standalone.events.expire_by(ExpiryClock::new(None));
+    }
 
     let registries = Registries::new(args.registries())?;
     let image_list = watch::Sender::default();

@@ -34,6 +34,7 @@ use shoal_engine::network::ports::Ports;
 use shoal_engine::network::reconcile::{self, Targets};
 use shoal_engine::network::silence;
 use shoal_engine::network::{host_addresses, link};
+use shoal_engine::retention::ExpiryClock;
 use shoal_engine::standalone::Standalone;
 use shoal_engine::store::{DataDirectory, Store};
 use shoal_engine::tasks::{self, QueryFn, TaskRouter, Tasks};
@@ -351,6 +352,7 @@ fn start_https(shared: &Shared, vault: &Arc<dyn Signer>, data: &Path, commands: 
 
 /// Starts the tasks that derive events, symptoms and alerts from the views.
 fn follow_views(handle: &ApiState, shared: &Shared, started_ms: u64, symptoms: watch::Sender<Symptoms>) {
+    handle.events.expire_by(ExpiryClock::new(Some(handle.cluster.views.clone())));
     let runtime = shared.runtime.clone();
     supervisor::spawn_permanent(
         "events",

@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::task::spawn_blocking;
 
 use super::{Event, Kind};
-use crate::retention::{Candidate, Retention, SWEEP_INTERVAL};
+use crate::retention::{Candidate, ExpiryClock, Retention, SWEEP_INTERVAL};
 
 /// The directory of the journal, relative to the data directory.
 pub const DIRECTORY: &str = "events";
@@ -84,12 +84,14 @@ pub(super) struct Journal {
     retention: Retention,
     /// A file is never continued after a restart or an error, because its last line may be torn.
     current: Mutex<BTreeMap<String, CurrentFile>>,
+    /// `None` until the daemon knows whether the node is in a cluster.
+    pub(super) clock: Mutex<Option<ExpiryClock>>,
 }
 
 impl Journal {
     pub(super) fn new(directory: PathBuf, logs: Retention) -> Self {
         let retention = Retention { bytes_max: logs.bytes_max / SIZE_DIVISOR, ..logs };
-        Self { directory, retention, current: Mutex::default() }
+        Self { directory, retention, current: Mutex::default(), clock: Mutex::default() }
     }
 
     /// Stores events and deletes old files until the channel closes. A slow disk never delays the publishers.
@@ -107,7 +109,7 @@ impl Journal {
                     }
                     Err(RecvError::Closed) => return,
                 },
-                _ = sweeps.tick() => spawn_blocking(move || journal.sweep(SystemTime::now())),
+                _ = sweeps.tick() => spawn_blocking(move || journal.sweep()),
             };
 
             let result = work.await.unwrap_or_else(|error| Err(error.into()));
@@ -156,7 +158,7 @@ impl Journal {
         groups
     }
 
-    fn sweep(&self, now: SystemTime) -> io::Result<()> {
+    fn sweep(&self) -> io::Result<()> {
         let mut candidates = Vec::new();
         for (group, starts) in self.files() {
             for started in starts {
@@ -168,6 +170,7 @@ impl Journal {
             }
         }
 
+        let now = self.clock.lock().as_mut().and_then(ExpiryClock::now);
         for path in self.retention.surplus(candidates, now, spare_bytes(&self.directory)) {
             fs::remove_file(path)?;
         }
@@ -233,6 +236,24 @@ mod tests {
     }
 
     #[test]
+    fn events_expire_only_by_a_trusted_clock() {
+        let top = tempfile::tempdir().unwrap();
+        let journal = Journal::new(top.path().to_owned(), RETENTION);
+        journal.append(&event(Kind::Service, "update", 0)).unwrap();
+        let file = File::open(journal.path(Kind::Service.word(), Duration::ZERO)).unwrap();
+        file.set_modified(std::time::UNIX_EPOCH).unwrap();
+
+        let mut views = crate::testing::views();
+        views.knowledge.has_clock_jumped = true;
+        let doubted = ExpiryClock::new(Some(tokio::sync::watch::channel(Arc::new(views)).1));
+        for (clock, files) in [(None, 1), (Some(doubted), 1), (Some(ExpiryClock::new(None)), 0)] {
+            *journal.clock.lock() = clock;
+            journal.sweep().unwrap();
+            assert_eq!(journal.files().len(), files);
+        }
+    }
+
+    #[test]
     fn crash_loop_displaces_only_its_own_events() {
         let top = tempfile::tempdir().unwrap();
         let journal = Journal::new(top.path().to_owned(), RETENTION);
@@ -240,7 +261,7 @@ mod tests {
         for second in 1..=1_000 {
             journal.append(&event(Kind::Container, "die", second)).unwrap();
         }
-        journal.sweep(SystemTime::now()).unwrap();
+        journal.sweep().unwrap();
 
         let seconds: Vec<u64> =
             journal.read(Duration::ZERO, Duration::MAX, true).map(|event| event.at.as_secs()).collect();

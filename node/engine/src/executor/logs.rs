@@ -1,7 +1,6 @@
 //! Adds ended tasks to the node's log archive, and keeps all logs within the node's limits.
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::limits::ERROR_BYTES_MAX;
@@ -13,7 +12,7 @@ use shoal_containers::{ContainerState, ContainerStatus, Runtime};
 use super::{Executor, order_of};
 use crate::container::logs::{JSON_FILE, LogOptions};
 use crate::log_archive::{ArchivedTask, LiveLog};
-use crate::retention::SWEEP_INTERVAL;
+use crate::retention::{ExpiryClock, SWEEP_INTERVAL};
 
 /// Returns `true` if a task's service leaves the size of its log to the node.
 pub(super) fn has_default_limits(order: &TaskOrder) -> bool {
@@ -75,15 +74,17 @@ pub(super) async fn archive(executor: &Executor, order: &TaskOrder, outcome: Tas
 
 /// Deletes old logs regularly. Never returns.
 pub async fn enforce_retention(executor: Arc<Executor>) {
+    let mut clock = ExpiryClock::new(Some(executor.views.clone()));
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
 
+        let now = clock.now();
         let executor = Arc::clone(&executor);
         let swept = tokio::task::spawn_blocking(move || {
             let runtime = &executor.runtime;
             let live: Vec<LiveLog> =
                 runtime.list().iter().filter_map(|container| live_log(runtime, container)).collect();
-            executor.log_archive.sweep(&live, SystemTime::now());
+            executor.log_archive.sweep(&live, now);
         });
         if let Err(error) = swept.await {
             tracing::warn!(%error, "the deletion of old logs was interrupted");

@@ -63,8 +63,8 @@ impl LogArchive {
         task.outcome.state == TaskState::Failed && !continues_loop
     }
 
-    /// Deletes everything that exceeds the limits. This blocks.
-    pub(crate) fn sweep(&self, live: &[LiveLog], now: SystemTime) {
+    /// Deletes everything that exceeds the limits. Without `now`, only the size is limited. This blocks.
+    pub(crate) fn sweep(&self, live: &[LiveLog], now: Option<SystemTime>) {
         let mut candidates = self.archived_candidates();
         for log in live {
             let is_archived = self.entries.lock().contains_key(&log.task);

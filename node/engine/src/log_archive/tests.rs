@@ -47,12 +47,12 @@ fn crash_loop_keeps_its_first_crash_and_spares_other_services() {
     add_failure(&archive, 0, 1);
     for number in 1..=9 {
         add_failure(&archive, number, 2);
-        archive.sweep(&[], UNIX_EPOCH);
+        archive.sweep(&[], Some(UNIX_EPOCH));
     }
     assert_eq!(numbers(&archive, &Selection::default()), [9, 8, 1, 0]);
     assert_eq!(fs::read_dir(top.path()).unwrap().count(), 4);
 
-    archive.sweep(&[], UNIX_EPOCH + 2 * RETENTION.age_max);
+    archive.sweep(&[], Some(UNIX_EPOCH + 2 * RETENTION.age_max));
     assert_eq!(fs::read_dir(top.path()).unwrap().count(), 0);
 }
 
@@ -90,6 +90,6 @@ fn log_without_a_record_stays_with_its_service_until_it_expires() {
     add_failure(&archive, 2, 7);
     assert_eq!(archive.find(&TaskId([2; 16])).unwrap().outcome.exit_code, Some(1));
 
-    archive.sweep(&[], std::time::SystemTime::now() + 2 * RETENTION.age_max);
+    archive.sweep(&[], Some(std::time::SystemTime::now() + 2 * RETENTION.age_max));
     assert_eq!(fs::read_dir(top.path()).unwrap().count(), 0);
 }
