@@ -71,6 +71,8 @@ pub enum ProblemKind {
     NodeThrottled,
     NodeOutdated,
     AddressPoolFull,
+    /// A node has more image names than it can report to the other nodes.
+    ImageListFull,
     /// A label has no effect, because an earlier release stored it.
     LabelInactive,
     CertificateExpiring,
@@ -107,7 +109,7 @@ impl Problem {
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 38] = [
+    pub const ALL: [Self; 39] = [
         Self::NodeRemoved,
         Self::StateDamaged,
         Self::NodeDown,
@@ -140,6 +142,7 @@ impl ProblemKind {
         Self::NodeThrottled,
         Self::NodeOutdated,
         Self::AddressPoolFull,
+        Self::ImageListFull,
         Self::LabelInactive,
         Self::CertificateExpiring,
         Self::HttpsCertificateExpiring,
@@ -183,6 +186,7 @@ impl ProblemKind {
             Self::NodeThrottled => "node-throttled",
             Self::NodeOutdated => "node-outdated",
             Self::AddressPoolFull => "address-pool-full",
+            Self::ImageListFull => "image-list-full",
             Self::LabelInactive => "label-inactive",
             Self::CertificateExpiring => "certificate-expiring",
             Self::HttpsCertificateExpiring => "https-certificate-expiring",
@@ -217,6 +221,7 @@ impl ProblemKind {
             | Self::NodeThrottled
             | Self::NodeOutdated
             | Self::AddressPoolFull
+            | Self::ImageListFull
             | Self::AuditLogIncomplete => SubjectKind::Node,
             Self::ContainerRestarting | Self::ContainerUnhealthy => SubjectKind::Container,
             Self::HttpsCertificateMissing | Self::HttpsCertificateExpiring => SubjectKind::Host,

@@ -245,6 +245,13 @@ impl Stored {
     }
 }
 
+/// The response to `POST /swarm/leave`. Docker and earlier releases send no body.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Left {
+    pub warnings: Vec<String>,
+}
+
 /// The response to `POST /services/create`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Created {

@@ -94,6 +94,8 @@ pub struct DrainStatus {
     pub running: Vec<String>,
     /// The slots that have left the node and do not run on their new node yet.
     pub starting: Vec<String>,
+    /// The images that other nodes have yet to copy, because only drained nodes have them.
+    pub images: Vec<String>,
 }
 
 /// A service with tasks that cannot move to another node.

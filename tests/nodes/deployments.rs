@@ -6,7 +6,7 @@ mod site;
 use crate::support::harness::{self, Trial, named_by_function};
 
 pub(crate) fn tests() -> Vec<Trial> {
-    harness::sharing(
+    let mut tests = harness::sharing(
         named_by_function![
             images::pull_fails_with_its_registry,
             images::build_is_deployed_instead_of_the_registry_image,
@@ -16,5 +16,8 @@ pub(crate) fn tests() -> Vec<Trial> {
             images::full_disk_can_be_pruned,
         ],
         site::Site::create,
-    )
+    );
+    // This test removes a node, so it needs its own cluster.
+    tests.extend(harness::sharing(named_by_function![images::leaving_node_hands_over_its_images], site::Site::create));
+    tests
 }

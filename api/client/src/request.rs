@@ -130,6 +130,16 @@ impl Request<'_> {
         serde_json::from_slice(&bytes).map_err(|error| client.invalid_response(error))
     }
 
+    /// Like [`Self::parse`], but returns the default value if the response has no body.
+    pub(crate) async fn parse_or_default<T: DeserializeOwned + Default>(self) -> Result<T> {
+        let client = self.client;
+        let bytes = client.read(self.open().await?).await?;
+        if bytes.is_empty() {
+            return Ok(T::default());
+        }
+        serde_json::from_slice(&bytes).map_err(|error| client.invalid_response(error))
+    }
+
     /// Like [`Self::parse`], but accepts Docker's spelling of field names, and `null` for any field.
     pub(crate) async fn parse_lenient<T: DeserializeOwned>(self) -> Result<T> {
         let client = self.client;

@@ -268,9 +268,9 @@ pub(super) async fn leave(force: bool, client: &Client, output: &mut Output) -> 
         confirm(force, warning)?;
     }
 
-    client.leave_cluster(force).await?;
+    let left = client.leave_cluster(force).await?;
     output.line("Node left the cluster.")?;
-    if let Some(warning) = &warning {
+    for warning in warning.iter().chain(&left.warnings) {
         output.warning(warning);
     }
     Ok(ExitCode::SUCCESS)

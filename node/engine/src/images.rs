@@ -7,6 +7,7 @@ mod architecture;
 pub mod copies;
 mod fetch;
 mod held;
+mod list;
 mod names;
 mod partial_blobs;
 pub mod prefetch;
@@ -32,6 +33,7 @@ use shoal_images::{Digest, Image, ImageHold, ImageStore, Reference};
 use tokio::sync::watch;
 
 pub use held::{HeldImage, hold_for_container};
+pub use list::list_of;
 pub use sources::ImageSources;
 use sources::Pulled;
 pub use tags::TagWriter;
@@ -159,7 +161,8 @@ impl Images {
     /// Publishes the image list. Call this after adding or removing images.
     pub fn changed(&self) {
         let list = self.list.lock();
-        let now = list_of(&self.store);
+        let views = self.views.borrow().clone();
+        let now = list_of(&self.store, &views);
         list.send_if_modified(|last| {
             let differ = *last != now;
             if differ {
@@ -342,22 +345,4 @@ where
 {
     let done = tokio::task::spawn_blocking(call).await;
     done.map_err(|error| ImageError::Store(error.to_string()))?.map_err(|error| ImageError::Store(chain(&error)))
-}
-
-/// Lists the images of a store as `reference@digest` for each tag, or as `digest` for untagged images.
-///
-/// Each image is also listed under the digest of every index that contains it.
-pub fn list_of(store: &ImageStore) -> BTreeSet<String> {
-    let mut list = BTreeSet::new();
-    for image in store.list() {
-        for digest in std::iter::once(&image.digest).chain(&image.indexes) {
-            let tagged = image.references.iter().filter(|reference| reference.digest().is_none());
-            let names: Vec<String> = tagged.map(|reference| format!("{reference}@{digest}")).collect();
-            if names.is_empty() {
-                list.insert(digest.to_string());
-            }
-            list.extend(names);
-        }
-    }
-    list
 }

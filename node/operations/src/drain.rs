@@ -12,6 +12,7 @@ use shoal_cluster::reports::attempts::Next;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, Views};
+use shoal_engine::images::copies;
 use tokio::task::JoinError;
 
 use crate::describe::names::{node_name, slot_name};
@@ -57,6 +58,7 @@ fn status_of(views: &Views, id: NodeId) -> DrainStatus {
         blocked: blocked(views, id, &affected),
         running: live.iter().map(|slot| slot_name(views, slot)).collect(),
         starting: affected.iter().filter(is_moving).map(|slot| slot_name(views, slot)).collect(),
+        images: copies::moving(views, &id),
     }
 }
 

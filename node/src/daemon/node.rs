@@ -485,7 +485,7 @@ fn start_images(
     commands: mpsc::Sender<CommandRequest>,
 ) -> anyhow::Result<(Arc<Images>, watch::Receiver<BTreeSet<String>>)> {
     let store = Arc::clone(&stores.images);
-    let (list_sender, list) = watch::channel(images::list_of(&store));
+    let (list_sender, list) = watch::channel(images::list_of(&store, &views.borrow()));
     let registries = Registries::new(args.registries())?;
     let images = Images::new(own, store, Some(transport.clone()), registries, views.clone(), list_sender);
     let images = Arc::new(images.with_tag_writer(images::TagWriter { own, views: views.clone(), commands }));

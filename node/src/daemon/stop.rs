@@ -3,11 +3,12 @@
 //! The node leaves last, because the other nodes then drop its routes, which containers need in their grace period.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use shoal_cluster::{Command, NodeId, Views};
 use shoal_engine::driver::commands::{self, ApplyError};
 use shoal_engine::executor::{self, Executor, drain, stop_delay};
+use shoal_engine::images::copies;
 use shoal_engine::standalone::Standalone;
 use shoal_server::{ApiState, ClusterAccess};
 
@@ -20,6 +21,8 @@ const HAND_OVER_MAX: Duration = Duration::from_secs(30);
 const ANNOUNCE_DELAY: Duration = Duration::from_millis(300);
 /// How long the node waits for the exits of its tasks to appear in its report.
 const REPORT_MAX: Duration = Duration::from_secs(5);
+/// How long a node that leaves permanently waits for the next of its images to be copied. A signal ends the wait.
+const IMAGE_COPY_MAX: Duration = Duration::from_secs(120);
 /// The time that systemd allows in addition to the grace periods, for the proxy, volume plugins and slow disks.
 const CLEANUP_MAX: Duration = Duration::from_secs(180);
 
@@ -39,10 +42,34 @@ pub(super) async fn shut_down_containers(standalone: &Standalone) {
     standalone.shut_down().await;
 }
 
-/// Stops a member's tasks, and leaves the cluster permanently.
+/// Stops a member's tasks, hands over its images, and leaves the cluster permanently.
 pub(super) async fn retire(node: &ApiState, executor: &Arc<Executor>) {
     stop_tasks(node, executor).await;
+    tokio::select! {
+        () = hand_over_images(&node.cluster) => {}
+        () = stop_signal() => {}
+    }
     say_goodbye(&node.cluster, Command::Retire).await;
+}
+
+/// Waits until other nodes have copied the images that would leave with this node, or have stopped making progress.
+async fn hand_over_images(node: &ClusterAccess) {
+    let mut remaining = Vec::new();
+    let mut changed = Instant::now();
+    while changed.elapsed() < IMAGE_COPY_MAX {
+        // Wait first, so that two nodes that leave together do not each rely on the other's copy.
+        tokio::time::sleep(ANNOUNCE_DELAY).await;
+
+        let moving = copies::moving(&node.views(), &node.about.id);
+        if moving.is_empty() {
+            return;
+        }
+        if moving != remaining {
+            tracing::info!(images = ?moving, "leaving: waiting for other nodes to copy images");
+            remaining = moving;
+            changed = Instant::now();
+        }
+    }
 }
 
 /// Moves this node's tasks to other nodes, and stops the remaining tasks.

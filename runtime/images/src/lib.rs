@@ -56,7 +56,7 @@ pub use save::SaveError;
 #[cfg(feature = "store")]
 pub use store::{
     BlobError, BlobWriter, Deployed, ImageHold, ImageStore, ImageSummary, Part, Pruned, Registered, StoreError,
-    UnfinishedBlob, UnpackError,
+    UnfinishedBlob, UnpackError, Usage,
 };
 #[cfg(feature = "store")]
 pub use tar_stream::TarError;

@@ -41,7 +41,7 @@ use rustix::fs::{FlockOperation, flock};
 
 pub use assemble::Part;
 pub use blob::{BlobError, BlobWriter};
-pub use deployed::{Deployed, Registered};
+pub use deployed::{Deployed, Registered, Usage};
 pub use hold::ImageHold;
 pub use prune::Pruned;
 pub use unfinished::UnfinishedBlob;

@@ -136,6 +136,29 @@ pub(super) fn full_disk_can_be_pruned(site: &mut Site) -> Result<()> {
     Ok(fs::remove_file(filler)?)
 }
 
+pub(super) fn leaving_node_hands_over_its_images(site: &mut Site) -> Result<()> {
+    for version in ["1", "2", "3"] {
+        site.load(1, &format!("moved:{version}"), version)?;
+    }
+    let oldest = site.ok(1, "image inspect --format {{.Id}} moved:1")?.trim().to_owned();
+    site.ok(1, "service create --name moved --replicas 0 moved:1")?;
+    site.ok(1, "service update --image moved:2 moved")?;
+    site.ok(1, "service update --image moved:3 moved")?;
+    until("only the leaving node has the oldest image", || {
+        site.cluster.agree()?;
+        for host in [0, 2] {
+            site.run(host, &format!("image rm --force {oldest}"))?;
+        }
+        // The other nodes report the removal within this time.
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        site.fails(0, &format!("image inspect {oldest}"))?;
+        site.fails(2, &format!("image inspect {oldest}"))
+    })?;
+
+    site.ok(1, "leave")?;
+    site.ok(0, &format!("image inspect {oldest}")).map(drop)
+}
+
 fn id_of(site: &Site, name: &str) -> Result<String> {
     Ok(site.ok(0, &format!("image inspect --format {{{{.Id}}}} {name}"))?.trim().to_owned())
 }

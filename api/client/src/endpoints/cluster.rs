@@ -4,7 +4,7 @@ use bollard::models::{Node, NodeSpec, Swarm, SwarmSpec, SystemVersion, UnlockKey
 use serde_json::Value;
 use shoal_api::ca::{Ca, Rotation};
 use shoal_api::certificates::{Acme, CreateRoot, ShownCertificate, ShownRoot, UpdateAcme, ZoneSpec};
-use shoal_api::status::{FailoverDelay, HoldFormat, Join, NewToken, PlanAnswer, Stored, TakenOver, WhyAnswer};
+use shoal_api::status::{FailoverDelay, HoldFormat, Join, Left, NewToken, PlanAnswer, Stored, TakenOver, WhyAnswer};
 use shoal_api::storage::DrainStatus;
 
 use crate::models::{Info, MembershipRequest};
@@ -37,8 +37,8 @@ impl Client {
         self.post(&["swarm", "join"]).json(request).send().await
     }
 
-    pub async fn leave_cluster(&self, force: bool) -> Result<()> {
-        self.post(&["swarm", "leave"]).query("force", force).send().await
+    pub async fn leave_cluster(&self, force: bool) -> Result<Left> {
+        self.post(&["swarm", "leave"]).query("force", force).parse_or_default().await
     }
 
     pub async fn cluster(&self) -> Result<Swarm> {

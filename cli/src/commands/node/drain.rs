@@ -16,6 +16,8 @@ use crate::commands::volume::relocate::{Relocation, describe};
 
 /// How often the node is polled.
 const INTERVAL: Duration = Duration::from_millis(500);
+/// How long to wait for the next image. The images are not lost by a reboot, so the drain succeeds without them.
+const IMAGE_WAIT_MAX: Duration = Duration::from_secs(120);
 /// The maximum number of tasks that a progress line names.
 const NAMED_MAX: usize = 5;
 
@@ -74,6 +76,12 @@ pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) 
     let node = &status.node;
     for blocked in &status.blocked {
         output.warning(format!("{} has {} task(s) that wait for {node}", blocked.service, blocked.tasks));
+    }
+    if !status.images.is_empty() {
+        output.warning(format!(
+            "no active node has copied these images yet, so do not remove {node}: {}",
+            status.images.join(", ")
+        ));
     }
     let unexpected = |blocked: &&BlockedService| blocked.remaining == 0 && !stopping.contains(&blocked.service);
     if let Some(blocked) = status.blocked.iter().find(unexpected).filter(|_| !args.force) {
@@ -140,20 +148,34 @@ fn stopping(blocked: &[BlockedService], moves: &[PlannedMove]) -> Vec<String> {
     blocked.iter().filter(stops).map(|blocked| blocked.service.clone()).collect()
 }
 
-/// Waits until the node has no tasks and their replacements run.
+/// Waits until the node has no tasks, their replacements run, and other nodes have its images.
 async fn wait(args: &DrainArgs, client: &Client, output: &mut Output) -> anyhow::Result<DrainStatus> {
     let started = Instant::now();
+    let mut images = Vec::new();
+    let mut images_changed = started;
     loop {
         let status = fetch(args, client).await?;
         let node = &status.node;
         ensure!(status.drained, "{node} is not safe to reboot: another client has changed its availability");
         ensure!(status.up, "{node} is drained, but it is not reachable, so its tasks may still be running");
 
-        let Some(pending) = pending(&status) else { return Ok(status) };
-        if started.elapsed() >= args.timeout {
-            output.clear_progress();
-            bail!("{node} is not safe to reboot yet: {pending}. The drain continues: run this command again to wait");
+        if status.images != images {
+            images.clone_from(&status.images);
+            images_changed = Instant::now();
         }
+
+        let is_late = started.elapsed() >= args.timeout;
+        let pending = match pending(&status) {
+            Some(pending) if is_late => {
+                output.clear_progress();
+                bail!(
+                    "{node} is not safe to reboot yet: {pending}. The drain continues: run this command again to wait"
+                );
+            }
+            Some(pending) => pending,
+            None if images.is_empty() || is_late || images_changed.elapsed() >= IMAGE_WAIT_MAX => return Ok(status),
+            None => format!("copying {} image(s) to other nodes", images.len()),
+        };
 
         output.progress(&pending);
         tokio::select! {

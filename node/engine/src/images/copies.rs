@@ -1,20 +1,24 @@
-//! Keeps the current and the previous image of every service on at least two nodes.
+//! Keeps the current and the previous image of every service on at least two nodes, and moves last copies off nodes
+//! that are drained or leaving.
 //!
 //! All nodes rank the candidates for a missing copy alike. Each waits longer than the candidate before it, so another
 //! node steps in if the first has a full disk or an older release. Images from registries are included, because a
 //! registry can delete them, and nodes do not store the credentials.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use shoal_cluster::hash::rank64;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, Views};
 use shoal_images::progress::Progress;
 use shoal_images::{Digest, ImageHold};
 use shoal_sys::error_chain::chain;
 
 use super::retention::{Need, Needs, digest_of};
+use super::source_order::{Holders, Permanence, permanence};
 use super::{Images, space};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,9 +36,11 @@ pub async fn run(images: Arc<Images>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let views = images.views.borrow().clone();
-        let is_unchanged = checked
-            .as_ref()
-            .is_some_and(|last| last.agreement.intent == views.agreement.intent && last.images == views.images);
+        let is_unchanged = checked.as_ref().is_some_and(|last| {
+            last.agreement.intent == views.agreement.intent
+                && last.images == views.images
+                && last.members == views.members
+        });
         if !views.settled || (is_unchanged && due.is_empty()) {
             continue;
         }
@@ -46,7 +52,9 @@ pub async fn run(images: Arc<Images>) {
         }
 
         // One copy at a time, because the views are outdated afterwards.
-        if let Some((digest, at)) = due.iter_mut().min_by_key(|(_, at)| **at).filter(|(_, at)| **at <= Instant::now()) {
+        let needs = Needs::of(&views);
+        let ready = due.iter_mut().filter(|(_, at)| **at <= Instant::now());
+        if let Some((digest, at)) = ready.min_by_key(|(digest, at)| (Reverse(needs.of_digest(digest)), **at)) {
             if let Err(error) = copy(&images, &views, *digest).await {
                 tracing::warn!(%digest, error, "cannot make a second copy of an image");
             }
@@ -56,32 +64,110 @@ pub async fn run(images: Arc<Images>) {
     }
 }
 
-/// Returns the images that only one other node has, each with the number of candidates that rank before node `own`.
+/// Returns the images that lack a copy, each with the number of candidates that rank before node `own`.
 pub(super) fn turns(views: &Views, own: NodeId) -> BTreeMap<Digest, u32> {
-    let mut holders: BTreeMap<Digest, BTreeSet<NodeId>> = BTreeMap::new();
-    for (image, nodes) in views.images.iter() {
-        if let Some(digest) = image.rsplit('@').next().and_then(|digest| digest.parse().ok()) {
-            holders.entry(digest).or_default().extend(nodes);
-        }
-    }
-
+    let needs = Needs::of(views);
     let mut turns = BTreeMap::new();
-    for digest in Needs::of(views).at_least(Need::Previous) {
-        let Some(holders) = holders.get(&digest).filter(|holders| holders.len() == 1) else { continue };
-        let up = views.members.iter().filter(|member| member.state.is_up()).map(|member| member.id);
-        let mut candidates: Vec<NodeId> = up.filter(|node| !holders.contains(node)).collect();
+    for (digest, holders) in by_digest(&views.images) {
+        let Some(need) = needs.of_digest(&digest) else { continue };
+        let mut candidates = candidates(views, need, &holders);
 
         // The holder of a multi-platform image has only its own architecture. Only managers can resolve the name.
         let architecture = |node: &NodeId| views.member(node).map(|member| &member.meta.architecture);
         candidates.sort_by_cached_key(|node| {
-            let is_foreign = architecture(node) != holders.first().and_then(architecture);
-            (is_foreign, !views.is_manager(node), rank64("image copy", &[digest.as_bytes(), &node.0]))
+            let is_foreign = holders.iter().all(|holder| architecture(holder) != architecture(node));
+            let rank = rank64("image copy", &[digest.as_bytes(), &node.0]);
+            (is_foreign, !is_safer(views, node, &holders), !views.is_manager(node), rank)
         });
         if let Some((turn, _)) = (0..).zip(candidates).find(|(_, node)| *node == own) {
             turns.insert(digest, turn);
         }
     }
     turns
+}
+
+/// Returns the nodes that would make the next copy of an image. The list is empty if no copy is missing.
+fn candidates(views: &Views, need: Need, holders: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    let best = holders.iter().map(|holder| permanence(views, holder)).max();
+    let lacks_second = need >= Need::Previous && holders.len() == 1;
+    // A manager can be drained for years, and its old versions would return to other nodes after each prune.
+    let must_move =
+        if need >= Need::Previous { best < Some(Permanence::Staying) } else { best == Some(Permanence::Leaving) };
+    if !lacks_second && !must_move {
+        return Vec::new();
+    }
+
+    let mut candidates = Vec::new();
+    for member in views.members.iter().filter(|member| member.state.is_up() && !holders.contains(&member.id)) {
+        // Earlier releases make only second copies.
+        let would_move = member.meta.rules() >= Rules::V17 && is_safer(views, &member.id, holders);
+        if !member.meta.leaving && (lacks_second || would_move) {
+            candidates.push(member.id);
+        }
+    }
+    candidates
+}
+
+/// Returns `true` if a node is more likely to stay than all holders of an image.
+fn is_safer(views: &Views, node: &NodeId, holders: &BTreeSet<NodeId>) -> bool {
+    holders.iter().all(|holder| permanence(views, holder) < permanence(views, node))
+}
+
+fn by_digest(images: &Holders) -> BTreeMap<Digest, BTreeSet<NodeId>> {
+    let mut holders: BTreeMap<Digest, BTreeSet<NodeId>> = BTreeMap::new();
+    for (image, nodes) in images {
+        if let Some(digest) = image.rsplit('@').next().and_then(|digest| digest.parse().ok()) {
+            holders.entry(digest).or_default().extend(nodes);
+        }
+    }
+    holders
+}
+
+/// Returns the images of a drained or leaving node that other nodes have yet to copy.
+pub fn moving(views: &Views, node: &NodeId) -> Vec<String> {
+    let needs = Needs::of(views);
+    let mut moving = BTreeSet::new();
+    for (digest, holders) in by_digest(&views.images) {
+        if let Some(need) = needs.of_digest(&digest)
+            && holders.contains(node)
+            && candidates(views, need, &holders).iter().any(|candidate| is_safer(views, candidate, &holders))
+        {
+            moving.insert(digest);
+        }
+    }
+    names(&needs, &moving)
+}
+
+/// Returns the images that a node has, or had when it went down.
+pub fn held_by(views: &Views, node: &NodeId) -> BTreeSet<Digest> {
+    let all = by_digest(&views.images).into_iter().chain(by_digest(&views.images_away));
+    all.filter(|(_, holders)| holders.contains(node)).map(|(digest, _)| digest).collect()
+}
+
+/// Returns the needed images among `held` that the cluster loses with a node. A node that is down may still return
+/// with its copy, but a node that is leaving may not.
+pub fn lost_with(views: &Views, node: &NodeId, held: &BTreeSet<Digest>, weakest: Need) -> Vec<String> {
+    let needs = Needs::of(views);
+    let mut lost = held & &needs.at_least(weakest);
+    for (digest, holders) in by_digest(&views.images) {
+        if holders.iter().any(|holder| holder != node && permanence(views, holder) > Permanence::Leaving) {
+            lost.remove(&digest);
+        }
+    }
+    for (digest, holders) in by_digest(&views.images_away) {
+        if holders.iter().any(|holder| holder != node) {
+            lost.remove(&digest);
+        }
+    }
+    names(&needs, &lost)
+}
+
+/// Names images for an operator. A tag can have moved, so each name includes the start of the digest.
+fn names(needs: &Needs, images: &BTreeSet<Digest>) -> Vec<String> {
+    let named = images.iter().filter_map(|digest| Some(format!("{} ({:.12})", needs.name_of(digest)?, digest.hex())));
+    let mut names: Vec<String> = named.collect();
+    names.sort();
+    names
 }
 
 /// Fetches an image from peers without unpacking it.

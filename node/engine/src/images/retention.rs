@@ -3,16 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use shoal_cluster::intent::conflict::{Conflict, Written};
 use shoal_cluster::intent::model::history::Ended;
-use shoal_cluster::intent::model::service::{ImageRef, ServiceSpec};
+use shoal_cluster::intent::model::service::{ImageRef, Service, ServiceSpec};
+use shoal_cluster::limits::HISTORY_MAX;
 use shoal_cluster::{NodeId, Views};
-use shoal_images::{Deployed, Digest, Registered};
+use shoal_images::{Deployed, Digest, Reference, Registered, Usage};
 
 use super::source_order;
 
-/// How long an untagged image that no service has used is kept, normally and on a full disk.
-const UNTAGGED_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-const UNTAGGED_AGE_MAX_WHEN_FULL: Duration = Duration::from_secs(60 * 60);
+/// How long an image is kept after the last version that used it has disappeared, or after it has lost its tags.
+const GRACE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+/// How long the image of a removed service is kept, because the service may be deployed again.
+const GRACE_OF_REMOVED: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+/// How long a full disk keeps an untagged image that no service has used, and the image of a removed service.
+const GRACE_WHEN_FULL: Duration = Duration::from_secs(60 * 60);
 
 /// The reason why services need an image, from the weakest to the strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,7 +34,10 @@ pub enum Need {
 #[derive(Debug, Default)]
 pub struct Needs {
     images: BTreeMap<Digest, Need>,
-    uses: BTreeMap<Digest, BTreeSet<Deployed>>,
+    /// A name under which each image is needed.
+    names: BTreeMap<Digest, String>,
+    /// For each service and name of an image, the number of the service's versions that are newer than its last use.
+    uses: BTreeMap<Digest, BTreeMap<(String, Reference), usize>>,
     services: BTreeSet<String>,
 }
 
@@ -39,15 +47,16 @@ impl Needs {
         for service in views.services.iter() {
             let id = service.id.to_string();
             let verdict = views.verdict(&service.id);
-            for spec in service.history.iter().map(|kept| &kept.spec).chain([&service.spec]) {
+            for (position, (_, spec)) in service.versions().enumerate() {
                 needs.add(spec, Need::Stored);
-                needs.add_use(&id, &spec.task.image);
+                needs.add_use(&id, &spec.task.image, position);
             }
 
             // Updates that keep the image must not push out the last image that worked before it.
-            let current = &service.effective(verdict).1.image.digest;
+            let working = service.last_working(verdict);
+            needs.add(&working, Need::Previous);
             let mut completed = service.history.iter().filter(|kept| kept.ended == Ended::Completed);
-            let before = completed.find(|kept| kept.spec.task.image.digest != *current);
+            let before = completed.find(|kept| kept.spec.task.image.digest != working.task.image.digest);
             for kept in [service.history.first(), before].into_iter().flatten() {
                 needs.add(&kept.spec, Need::Previous);
             }
@@ -64,6 +73,16 @@ impl Needs {
         for spec in views.deployments.restorable_specs() {
             needs.add(spec, Need::Previous);
         }
+
+        // An operator may repeat an update that has lost. A revoked manager cannot make other nodes copy its images.
+        for (writes, need) in [(&views.conflicts, Need::Previous), (&views.revoked_writes, Need::Stored)] {
+            for service in writes.iter().flat_map(written_services) {
+                needs.add(&service.spec, need);
+                for kept in &service.history {
+                    needs.add(&kept.spec, Need::Stored);
+                }
+            }
+        }
         needs
     }
 
@@ -71,12 +90,13 @@ impl Needs {
         if let Some(digest) = digest_of(&spec.task.image) {
             let strongest = self.images.entry(digest).or_insert(need);
             *strongest = need.max(*strongest);
+            self.names.entry(digest).or_insert_with(|| spec.task.image.reference.clone());
         }
     }
 
-    fn add_use(&mut self, service: &str, image: &ImageRef) {
+    fn add_use(&mut self, service: &str, image: &ImageRef, position: usize) {
         if let (Some(digest), Ok(name)) = (digest_of(image), image.reference.parse()) {
-            self.uses.entry(digest).or_default().insert(Deployed { service: service.to_owned(), name });
+            self.uses.entry(digest).or_default().entry((service.to_owned(), name)).or_insert(position);
         }
     }
 
@@ -85,35 +105,66 @@ impl Needs {
         self.images.iter().filter(|(_, need)| **need >= weakest).map(|(digest, _)| *digest).collect()
     }
 
-    /// Returns the uses to record for an image. A removed service is forgotten, because it may be deployed again.
-    pub(super) fn uses_of(&self, image: &Registered) -> BTreeSet<Deployed> {
-        let current: BTreeSet<Deployed> =
-            image.digests().filter_map(|digest| self.uses.get(digest)).flatten().cloned().collect();
-        let earlier = image.deployed.iter().filter(|deployed| {
-            self.services.contains(&deployed.service)
-                && (current.is_empty() || image.references.contains(&deployed.name))
-        });
-        earlier.chain(&current).cloned().collect()
+    pub(super) fn of_digest(&self, digest: &Digest) -> Option<Need> {
+        self.images.get(digest).copied()
+    }
+
+    /// Returns the name under which a service uses an image.
+    pub(super) fn name_of(&self, digest: &Digest) -> Option<&str> {
+        self.names.get(digest).map(String::as_str)
+    }
+
+    /// Returns the usage to record for an image. `observed` is the time that has not been counted yet.
+    pub(super) fn usage_of(&self, image: &Registered, observed: Duration) -> Usage {
+        let need = self.of_image(image);
+        let mut deployed = BTreeSet::new();
+        for ((service, name), position) in image.digests().filter_map(|digest| self.uses.get(digest)).flatten() {
+            let is_oldest = need == Some(Need::Stored) && position + 1 >= HISTORY_MAX;
+            deployed.insert(Deployed { service: service.clone(), name: name.clone(), is_oldest });
+        }
+
+        // While the image is in use, an earlier record is needed only to explain another tag.
+        let current: BTreeSet<Reference> = deployed.iter().map(|deployed| deployed.name.clone()).collect();
+        for earlier in &image.usage.deployed {
+            if current.is_empty() || (image.references.contains(&earlier.name) && !current.contains(&earlier.name)) {
+                deployed.insert(earlier.clone());
+            }
+        }
+
+        let unused_for = match image.usage.unused_for {
+            _ if need.is_some() || image.is_held || !can_expire(image) => None,
+            Some(counted) => Some(counted.saturating_add(observed)),
+            // The image may have been in use for most of the observed time.
+            None => (!observed.is_zero()).then_some(Duration::ZERO),
+        };
+        Usage { deployed, unused_for }
     }
 
     fn of_image(&self, image: &Registered) -> Option<Need> {
-        image.digests().filter_map(|digest| self.images.get(digest)).max().copied()
+        image.digests().filter_map(|digest| self.of_digest(digest)).max()
     }
 
     /// Returns `true` if an image has outlived its purpose, even if it is the last copy.
-    pub(super) fn has_expired(&self, image: &Registered, age: Duration, is_full: bool) -> bool {
+    pub(super) fn has_expired(&self, image: &Registered, is_full: bool) -> bool {
         let weakest = if is_full { Need::Previous } else { Need::Stored };
-        if self.of_image(image) >= Some(weakest) {
+        if self.of_image(image) >= Some(weakest) || !can_expire(image) {
             return false;
         }
 
-        if image.deployed.is_empty() {
-            let age_max = if is_full { UNTAGGED_AGE_MAX_WHEN_FULL } else { UNTAGGED_AGE_MAX };
-            return image.references.is_empty() && age > age_max;
+        let graces = image.usage.deployed.iter().map(|deployed| self.grace(deployed, is_full));
+        let grace = graces.max().unwrap_or(if is_full { GRACE_WHEN_FULL } else { GRACE });
+        image.usage.unused_for.unwrap_or_default() >= grace
+    }
+
+    /// Returns how long an image is kept for a service that no longer refers to it.
+    fn grace(&self, deployed: &Deployed, is_full: bool) -> Duration {
+        if !self.services.contains(&deployed.service) {
+            return if is_full { GRACE_WHEN_FULL } else { GRACE_OF_REMOVED };
         }
 
-        let mut tags = image.references.iter().filter(|name| name.digest().is_none());
-        tags.all(|tag| image.deployed.iter().any(|deployed| deployed.name == *tag))
+        // Only the oldest versions leave a history because of later updates. Any other version was dropped by a merge
+        // or a revocation, or while this node was not looking.
+        if deployed.is_oldest || is_full { Duration::ZERO } else { GRACE }
     }
 
     /// Returns `true` if no task or rollback needs an image soon, and another node keeps it.
@@ -121,6 +172,24 @@ impl Needs {
         let retaining_nodes = source_order::retaining_nodes(views, &image.digest);
         self.of_image(image) < Some(Need::Previous) && !retaining_nodes.is_empty() && !retaining_nodes.contains(&own)
     }
+}
+
+/// Returns `false` if an image has a name that no service has used, because it may be the next release.
+fn can_expire(image: &Registered) -> bool {
+    let deployed = &image.usage.deployed;
+    if deployed.is_empty() {
+        return image.references.is_empty();
+    }
+
+    let mut tags = image.references.iter().filter(|name| name.digest().is_none());
+    tags.all(|tag| deployed.iter().any(|deployed| deployed.name == *tag))
+}
+
+fn written_services(conflict: &Conflict) -> impl Iterator<Item = Box<Service>> {
+    conflict.versions.iter().filter_map(|version| match version.written(&conflict.key) {
+        Written::Service(service) => Some(service),
+        _ => None,
+    })
 }
 
 /// Returns the current and previous images of services that no other live node has.

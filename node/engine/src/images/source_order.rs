@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_cluster::hash::rank64;
+use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::reports::task::TaskReport;
@@ -50,12 +51,34 @@ pub(super) fn holders(images: &Holders, image: &Digest) -> BTreeSet<NodeId> {
 
 /// Returns the nodes that must keep an image even if every node wants to prune it.
 ///
-/// These are one of all holders and one of the managers among them, because only managers can resolve its name.
+/// These are one of all holders, one of the managers among them, because only managers can resolve its name, and one
+/// of the holders that are neither drained nor leaving. Earlier releases rely on the first two.
 pub(super) fn retaining_nodes(views: &Views, image: &Digest) -> BTreeSet<NodeId> {
     let rank = |node: &&NodeId| (rank64("image keeper", &[image.as_bytes(), &node.0]), **node);
     let holders = holders(&views.images, image);
     let managers = holders.iter().filter(|node| views.is_manager(node));
-    [holders.iter().min_by_key(rank), managers.min_by_key(rank)].into_iter().flatten().copied().collect()
+    let staying = holders.iter().filter(|node| permanence(views, node) == Permanence::Staying);
+    let keepers = [holders.iter().min_by_key(rank), managers.min_by_key(rank), staying.min_by_key(rank)];
+    keepers.into_iter().flatten().copied().collect()
+}
+
+/// How likely a node is to keep its images available, from the least to the most likely.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Permanence {
+    /// The node is shutting down or leaving the cluster.
+    Leaving,
+    Drained,
+    Staying,
+}
+
+pub(super) fn permanence(views: &Views, node: &NodeId) -> Permanence {
+    if views.member(node).is_none_or(|member| member.meta.leaving) {
+        Permanence::Leaving
+    } else if views.nodes.get(node).is_some_and(|node| node.spec.availability == Availability::Drain) {
+        Permanence::Drained
+    } else {
+        Permanence::Staying
+    }
 }
 
 /// Returns the live nodes that need this image.

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use shoal_builder::Cache;
+use shoal_cluster::knowledge::Step;
+use shoal_cluster::limits::IMAGES_PER_NODE_MAX;
 use shoal_cluster::{NodeId, Views};
 use shoal_images::{ImageStore, Pruned, StoreError};
 use shoal_sys::error_chain::chain;
@@ -16,6 +18,8 @@ use super::retention::{Need, Needs};
 /// The time between two checks while services change, and while they do not.
 const BUSY_INTERVAL: Duration = Duration::from_secs(3);
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+/// The steps in which the time without use is counted. Each step writes the image index.
+const COUNTING_STEP: Duration = Duration::from_secs(10 * 60);
 /// The time after a build during which the build cache is kept on a full disk, unless less than [`FREE_BYTES_MIN`] is
 /// left.
 const BUILD_CACHE_GRACE: Duration = Duration::from_secs(60 * 60);
@@ -34,10 +38,16 @@ pub struct Policy {
 pub async fn watch(images: Arc<Images>, policy: Policy) {
     let mut checked_at = Instant::now();
     let mut checked_intent = None;
+    let mut uncounted = Duration::ZERO;
     loop {
         tokio::time::sleep(BUSY_INTERVAL).await;
 
+        // Only time that this node has observed counts, so neither a wrong clock nor an outage ages an image.
         let views = images.views.borrow().clone();
+        if views.knowledge.doubt(Step::Irreversible).is_none() {
+            uncounted += BUSY_INTERVAL;
+        }
+
         let is_due = checked_intent != Some(views.agreement.intent) || checked_at.elapsed() >= IDLE_INTERVAL;
         if !is_due || !views.settled {
             continue;
@@ -45,8 +55,9 @@ pub async fn watch(images: Arc<Images>, policy: Policy) {
         checked_at = Instant::now();
         checked_intent = Some(views.agreement.intent);
 
+        let observed = if uncounted >= COUNTING_STEP { std::mem::take(&mut uncounted) } else { Duration::ZERO };
         let images = Arc::clone(&images);
-        match tokio::task::spawn_blocking(move || check(&images, &views, policy)).await {
+        match tokio::task::spawn_blocking(move || check(&images, &views, policy, observed)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(error = chain(&error), "cannot remove old images"),
             Err(error) => tracing::warn!(%error, "pruning panicked"),
@@ -54,7 +65,7 @@ pub async fn watch(images: Arc<Images>, policy: Policy) {
     }
 }
 
-fn check(images: &Images, views: &Views, policy: Policy) -> Result<(), StoreError> {
+fn check(images: &Images, views: &Views, policy: Policy, observed: Duration) -> Result<(), StoreError> {
     let store = images.store();
     let is_full = is_full(store.root(), policy.high_water_percent);
     images.partial_blobs.forget(is_full);
@@ -62,9 +73,14 @@ fn check(images: &Images, views: &Views, policy: Policy) -> Result<(), StoreErro
         prune_build_cache(store);
     }
 
-    let pruned = prune_unneeded(store, views, images.own, policy)?;
+    let pruned = prune_unneeded(store, views, images.own, policy, observed)?;
     if !pruned.images.is_empty() {
         tracing::info!(images = ?pruned.images, bytes = pruned.bytes, is_full, "removed old images");
+    }
+
+    // The contents of a full list depend on the services.
+    let is_list_full = images.list.lock().borrow().len() >= IMAGES_PER_NODE_MAX;
+    if is_list_full || !pruned.images.is_empty() {
         images.changed();
     }
     Ok(())
@@ -84,31 +100,32 @@ fn prune_build_cache(store: &ImageStore) {
 
 /// Records which services use the images, and removes the expired images. While the disk is full, this then removes
 /// spare copies, and finally the images of older versions, oldest first.
+///
+/// `observed` is the time by which unused images age.
 pub(super) fn prune_unneeded(
     store: &ImageStore,
     views: &Views,
     own: NodeId,
     policy: Policy,
+    observed: Duration,
 ) -> Result<Pruned, StoreError> {
     let needs = Needs::of(views);
-    let changed = store.registered().into_iter().filter_map(|image| {
-        let uses = needs.uses_of(&image);
-        (uses != image.deployed).then_some((image.digest, uses))
-    });
-    store.set_deployed(changed.collect())?;
+    let observed = if policy.keeps_old_images { Duration::ZERO } else { observed };
+    store.update_usage(|image| needs.usage_of(image, observed))?;
 
+    // The other nodes may have deployed an image that looks unused here.
+    let may_expire = !policy.keeps_old_images && views.knowledge.doubt(Step::Irreversible).is_none();
     let was_full = is_full(store.root(), policy.high_water_percent);
     let mut removed = Vec::new();
     let mut last_resort = Vec::new();
     for image in store.registered() {
-        let age = store.age(&image.digest);
-        let has_expired = !policy.keeps_old_images && needs.has_expired(&image, age, false);
+        let has_expired = may_expire && needs.has_expired(&image, false);
         if has_expired || (was_full && needs.is_spare(&image, views, own)) {
             if store.expire(&image)? {
                 removed.push(image.digest);
             }
-        } else if !policy.keeps_old_images && needs.has_expired(&image, age, true) {
-            last_resort.push((age, image));
+        } else if may_expire && needs.has_expired(&image, true) {
+            last_resort.push((store.age(&image.digest), image));
         }
     }
     if removed.is_empty() && !was_full {

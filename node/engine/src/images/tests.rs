@@ -3,28 +3,49 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use shoal_cluster::address::{Addresses, Block};
+use shoal_cluster::clock::Stamp;
+use shoal_cluster::crdt::{Actor, Dot};
+use shoal_cluster::intent::conflict::{Conflict, ConflictingWrite};
+use shoal_cluster::intent::key::Key;
 use shoal_cluster::intent::model::history::{Ended, Kept};
+use shoal_cluster::intent::model::node::{Availability, NodeIntent, NodeSpec};
 use shoal_cluster::intent::model::object::Encrypted;
 use shoal_cluster::intent::model::service::{ImageRef, Service, ServiceSpec, TaskSpec};
 use shoal_cluster::intent::model::update::Verdict;
+use shoal_cluster::limits::IMAGES_PER_NODE_MAX;
 use shoal_cluster::membership::member::{Member, MemberState, NodeMeta, Role};
 use shoal_cluster::name::Name;
 use shoal_cluster::plan::names::Names;
 use shoal_cluster::plan::placement::{Amounts, Inputs, NodeInput, Placement, ServiceInput};
 use shoal_cluster::plan::routes::Routes;
+use shoal_cluster::reports::standing::Standing;
 use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::view::{Agreement, RolloutView, TaskView};
+use shoal_cluster::wire::extension;
 use shoal_cluster::{NodeId, ServiceId, TaskId, Views};
-use shoal_images::{Digest, ImageHold, ImageStore};
+use shoal_images::{Digest, ImageHold, ImageStore, Pruned};
 
 use super::retention::{Need, Needs};
-use super::{copies, prefetch, source_order, space};
+use super::{copies, list_of, prefetch, source_order, space};
 use crate::testing::archive::named;
 
 const FULL: space::Policy = space::Policy { high_water_percent: 0, keeps_old_images: false };
 const ROOMY: space::Policy = space::Policy { high_water_percent: 101, ..FULL };
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+fn prune(store: &ImageStore, views: &Views, own: NodeId, policy: space::Policy) -> Pruned {
+    space::prune_unneeded(store, views, own, policy, Duration::ZERO).unwrap()
+}
+
+fn pass_days(store: &ImageStore, views: &Views, days: u32) {
+    for _ in 0..days {
+        space::prune_unneeded(store, views, node(1), ROOMY, DAY).unwrap();
+    }
+}
 
 fn node(number: u8) -> NodeId {
     NodeId([number; 32])
@@ -323,12 +344,12 @@ fn pruning_keeps_needed_and_last_copies() {
 
     let retaining_node = source_order::retaining_nodes(&views, &shared).pop_first().unwrap();
     Arc::make_mut(&mut views.images).insert(alone.to_string(), BTreeSet::from([retaining_node]));
-    space::prune_unneeded(&store, &views, retaining_node, FULL).unwrap();
+    prune(&store, &views, retaining_node, FULL);
     assert!([alone, shared, wanted, runs].iter().all(|image| store.image(image).is_ok()));
 
     let other = if retaining_node == node(1) { node(2) } else { node(1) };
     Arc::make_mut(&mut views.images).insert(alone.to_string(), BTreeSet::from([other]));
-    let pruned = space::prune_unneeded(&store, &views, other, FULL).unwrap();
+    let pruned = prune(&store, &views, other, FULL);
     assert!([alone, wanted, runs].iter().all(|image| store.image(image).is_ok()));
     assert!(store.image(&shared).is_err() && pruned.bytes > 0);
 }
@@ -365,7 +386,7 @@ fn images_expire_with_their_versions() {
     store.load(&named("app:next")[..]).unwrap();
     for version in 1..=15 {
         deploy(&store, &mut views, &format!("app:{version}"));
-        space::prune_unneeded(&store, &views, node(1), space::Policy { keeps_old_images: true, ..FULL }).unwrap();
+        prune(&store, &views, node(1), space::Policy { keeps_old_images: true, ..FULL });
     }
     assert_eq!(versions_in(&store).len(), 15);
 
@@ -373,14 +394,14 @@ fn images_expire_with_their_versions() {
     let store = ImageStore::open(folder.path()).unwrap();
     store.tag(&store.resolve("app:1").unwrap(), "app:stable".parse().unwrap()).unwrap();
     store.load(&named("app:2")[..]).unwrap();
-    space::prune_unneeded(&store, &views, node(1), ROOMY).unwrap();
+    prune(&store, &views, node(1), ROOMY);
     assert_eq!(versions_in(&store), [1, 2].into_iter().chain(5..=15).collect::<Vec<_>>());
 
-    space::prune_unneeded(&store, &views, node(1), FULL).unwrap();
+    prune(&store, &views, node(1), FULL);
     assert_eq!(versions_in(&store), [1, 2, 14, 15]);
 
     views.services = Default::default();
-    space::prune_unneeded(&store, &views, node(1), FULL).unwrap();
+    prune(&store, &views, node(1), FULL);
     assert_eq!(versions_in(&store), [1, 2, 14, 15], "a removed service may be deployed again");
     assert!(store.resolve("app:next").is_some());
 }
@@ -394,4 +415,153 @@ fn nodes_take_turns_to_make_the_second_copy() {
         turns.sort_unstable();
         assert_eq!(turns, expected.collect::<Vec<_>>(), "{holders:?}");
     }
+}
+
+/// Returns a store and views in which the versions 1 to 3 have been deployed, and the service as it was at version 1.
+fn three_releases(folder: &tempfile::TempDir) -> (ImageStore, Views, Service) {
+    let store = ImageStore::open(folder.path()).unwrap();
+    let mut views = views(1, &[]);
+    deploy(&store, &mut views, "app:1");
+    let stale = views.services[0].clone();
+    deploy(&store, &mut views, "app:2");
+    deploy(&store, &mut views, "app:3");
+    prune(&store, &views, node(1), ROOMY);
+    (store, views, stale)
+}
+
+#[test]
+fn versions_that_a_merge_drops_keep_their_images_for_a_week() {
+    let folder = tempfile::tempdir().unwrap();
+    let (store, mut views, stale) = three_releases(&folder);
+    views.services[0] = stale;
+    pass_days(&store, &views, 7);
+    assert_eq!(versions_in(&store), [1, 2, 3]);
+
+    drop(store);
+    let store = ImageStore::open(folder.path()).unwrap();
+    pass_days(&store, &views, 1);
+    assert_eq!(versions_in(&store), [1], "a restart keeps the counted time");
+}
+
+#[test]
+fn losing_and_revoked_writes_keep_their_images() {
+    let folder = tempfile::tempdir().unwrap();
+    let (store, mut views, stale) = three_releases(&folder);
+    let lost = std::mem::replace(&mut views.services[0], stale);
+    let write = ConflictingWrite {
+        dot: Dot { actor: Actor { node: node(2), epoch: 1 }, counter: 1 },
+        author: node(2),
+        stamp: Stamp { wall_ms: 1, logical: 0 },
+        value: Some(extension::encode(&lost)),
+    };
+
+    views.revoked_writes = vec![Conflict { key: Key::service(&lost.spec.name), versions: vec![write] }];
+    pass_days(&store, &views, 9);
+    views.conflicts = std::mem::take(&mut views.revoked_writes);
+    pass_days(&store, &views, 9);
+    assert_eq!(versions_in(&store), [1, 2, 3]);
+
+    prune(&store, &views, node(1), FULL);
+    assert_eq!(versions_in(&store), [1, 3]);
+}
+
+#[test]
+fn images_of_a_removed_service_expire_after_a_month_without_use() {
+    let folder = tempfile::tempdir().unwrap();
+    let (store, mut views, _) = three_releases(&folder);
+    store.load(&named("app:4")[..]).unwrap();
+    let services = std::mem::take(&mut views.services);
+    pass_days(&store, &views, 20);
+    prune(&store, &Views { services, ..views.clone() }, node(1), ROOMY);
+
+    pass_days(&store, &views, 30);
+    assert_eq!(versions_in(&store), [1, 2, 3, 4]);
+    pass_days(&store, &views, 1);
+    assert_eq!(versions_in(&store), [4], "no service has used this tag");
+}
+
+#[test]
+fn node_in_doubt_removes_only_spare_copies() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = ImageStore::open(folder.path()).unwrap();
+    let mut views = views(1, &[]);
+    views.knowledge.standing = Standing::Minority;
+    for version in 1..=13 {
+        deploy(&store, &mut views, &format!("app:{version}"));
+        prune(&store, &views, node(1), FULL);
+    }
+    views.images = Arc::new([(store.resolve("app:5").unwrap().to_string(), [node(2)].into())].into());
+    prune(&store, &views, node(1), FULL);
+    assert_eq!(versions_in(&store), (1..=4).chain(6..=13).collect::<Vec<_>>());
+
+    views.knowledge.standing = Standing::TakenOver;
+    prune(&store, &views, node(1), FULL);
+    assert_eq!(versions_in(&store), [12, 13]);
+}
+
+#[test]
+fn full_list_has_the_needed_images_and_the_newest_names() {
+    let folder = tempfile::tempdir().unwrap();
+    let (store, views, _) = three_releases(&folder);
+    drop(store);
+
+    // Adding this many tags one by one would take seconds.
+    let path = folder.path().join("index.json");
+    let mut index: serde_json::Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+    let names: Vec<String> = (0..IMAGES_PER_NODE_MAX).map(|number| format!("pr:{number}")).collect();
+    let images = index["images"].as_array_mut().unwrap();
+    let current = images.iter_mut().find(|image| image["references"].to_string().contains("app:3")).unwrap();
+    current["references"] = names.clone().into();
+    index["recent"] = names.into();
+    std::fs::write(path, index.to_string()).unwrap();
+
+    ImageStore::open(folder.path()).unwrap().load(&named("shop:1")[..]).unwrap();
+    let list = list_of(&ImageStore::open(folder.path()).unwrap(), &views);
+    let has = |name| list.iter().any(|entry| entry.starts_with(name));
+    assert_eq!(list.len(), IMAGES_PER_NODE_MAX);
+    assert_eq!(["shop:1@", "app:2@", "app:1@"].map(has), [true, true, false]);
+}
+
+fn drain(views: &mut Views, number: u8) {
+    let spec = NodeSpec { availability: Availability::Drain, labels: BTreeMap::new() };
+    views.nodes.insert(node(number), NodeIntent { node: node(number), version: 1, index: 1, removed: false, spec });
+}
+
+fn copiers(views: &Views, digest: &Digest) -> Vec<u8> {
+    (1..=10).filter(|own| copies::turns(views, node(*own)).contains_key(digest)).collect()
+}
+
+#[test]
+fn last_copies_move_off_drained_nodes() {
+    let mut views = views(1, &[1, 2]);
+    drain(&mut views, 1);
+    assert!(copies::moving(&views, &node(1)).is_empty() && copiers(&views, &image()).is_empty());
+
+    for number in 2..=9 {
+        drain(&mut views, number);
+    }
+    assert_eq!(copiers(&views, &image()), [10]);
+    assert_eq!(copies::moving(&views, &node(1)), [format!("web:1 ({:.12})", image().hex())]);
+
+    Arc::make_mut(&mut views.members[9].meta).wire_version = 16;
+    assert!(copies::moving(&views, &node(1)).is_empty(), "an earlier release makes no third copy");
+}
+
+#[test]
+fn leaving_node_hands_over_older_versions() {
+    let folder = tempfile::tempdir().unwrap();
+    let (store, mut views, _) = three_releases(&folder);
+    let oldest = store.resolve("app:1").unwrap();
+    views.images = Arc::new([(oldest.to_string(), [node(1), node(2)].into())].into());
+    let held = copies::held_by(&views, &node(1));
+
+    Arc::make_mut(&mut views.members[0].meta).leaving = true;
+    assert!(copiers(&views, &oldest).is_empty());
+    assert!(copies::lost_with(&views, &node(1), &held, Need::Stored).is_empty());
+    assert!(source_order::retaining_nodes(&views, &oldest).contains(&node(2)));
+
+    Arc::make_mut(&mut views.members[1].meta).leaving = true;
+    assert_eq!(copiers(&views, &oldest).len(), 8);
+    assert!(copies::lost_with(&views, &node(1), &held, Need::Stored)[0].starts_with("app:1 "));
+    assert!(copies::lost_with(&views, &node(1), &held, Need::Previous).is_empty());
 }

@@ -2,6 +2,7 @@
 
 use shoal_api::problems::{Problem, ProblemKind};
 use shoal_cluster::Views;
+use shoal_cluster::limits::IMAGES_PER_NODE_MAX;
 use shoal_cluster::membership::member::{Member, MemberState};
 use shoal_cluster::reports::symptoms::Symptom;
 use shoal_engine::diagnostics::conditions::kind::{Condition, ConditionKind};
@@ -21,6 +22,7 @@ pub(super) fn all(views: &Views) -> Vec<Problem> {
         problems.extend(of_host(views, member));
         problems.extend(outdated(views, member));
         problems.extend(without_block(views, member));
+        problems.extend(too_many_images(views, member));
         for (symptom, text) in views.symptoms.get(&member.id).into_iter().flatten() {
             problems.extend(of_symptom(member.meta.name.as_str(), symptom, text));
             // A worker cannot speak about other nodes.
@@ -112,6 +114,19 @@ fn without_block(views: &Views, member: &Member) -> Option<Problem> {
     let cause = format!("{name} cannot run tasks, because the address pool {} is full", views.pool);
     let fix = Fix::new("Remove a node that you no longer need. List the nodes:", "shoal node ls");
     Some(problem(ProblemKind::AddressPoolFull, name, &format!("Node {name} has no addresses"), &cause, fix))
+}
+
+fn too_many_images(views: &Views, member: &Member) -> Option<Problem> {
+    if views.images.len() < IMAGES_PER_NODE_MAX
+        || views.images.values().filter(|nodes| nodes.contains(&member.id)).count() < IMAGES_PER_NODE_MAX
+    {
+        return None;
+    }
+
+    let name = member.meta.name.as_str();
+    let cause = format!("{name} reports only {IMAGES_PER_NODE_MAX} image names, so other nodes cannot find the rest");
+    let fix = Fix::new(format!("Remove the unused images on {name}:"), "shoal image prune --all");
+    Some(problem(ProblemKind::ImageListFull, name, &format!("Node {name} has too many images"), &cause, fix))
 }
 
 /// Describes a symptom that a node reports about itself or about one of its containers.

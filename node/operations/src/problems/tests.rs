@@ -225,3 +225,14 @@ fn completed_server_is_a_problem_unless_it_is_scaled_to_zero() {
     views.services[0].spec.replicas = 0;
     assert!(!kinds(&views, "db", NOW_MS).contains(&"port-not-listening"));
 }
+
+#[test]
+fn full_image_list_is_a_problem() {
+    let mut views = views();
+    for (names, expected) in [(999, false), (1_000, true)] {
+        let images = (0..names).map(|number| (format!("app:{number}@sha256:00"), BTreeSet::from([node(1)])));
+        Arc::make_mut(&mut views.images).extend(images);
+        assert_eq!(kinds(&views, "node-a", NOW_MS).contains(&"image-list-full"), expected);
+        assert!(!kinds(&views, "node-b", NOW_MS).contains(&"image-list-full"));
+    }
+}

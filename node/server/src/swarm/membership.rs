@@ -10,9 +10,12 @@ use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use bollard::models::{NodeSpecAvailabilityEnum, SwarmSpec};
 use serde::Deserialize;
+use shoal_api::status::Left;
 use shoal_cluster::NodeId;
 use shoal_cluster::name::Name;
 use shoal_engine::driver::commands::ApplyError;
+use shoal_engine::images::copies;
+use shoal_engine::images::retention::Need;
 use shoal_mesh::identity::Token;
 use shoal_mesh::identity::admission::DEFAULT_PORT;
 use shoal_operations::cluster::ClusterAccess;
@@ -120,14 +123,14 @@ async fn enter(
     entered.await.map_err(|_| ApiError::AlreadyInCluster)?.map_err(ApiError::Unavailable)
 }
 
-/// `POST /swarm/leave`: hands over this node's tasks and leaves the cluster permanently. Responds after leaving.
+/// `POST /swarm/leave`: hands over this node's tasks and images, leaves the cluster permanently, and then responds.
 pub(crate) async fn leave(State(cluster): State<ClusterAccess>, params: Params) -> Result<impl IntoResponse, ApiError> {
     let MembershipState::Member(daemon) = &cluster.standing else {
         if cluster.is_locked() {
             if !params.flag("force") {
                 return Err(ApiError::Locked);
             }
-            return lock::ask(&cluster, None).await.map(|()| [(header::CONNECTION, "close")]);
+            return lock::ask(&cluster, None).await.map(|()| ([(header::CONNECTION, "close")], Json(Left::default())));
         }
         return Err(ApiError::Unavailable("This node is not part of a swarm".to_owned()));
     };
@@ -142,10 +145,23 @@ pub(crate) async fn leave(State(cluster): State<ClusterAccess>, params: Params) 
         ));
     }
 
+    // The views no longer list the images of a node that has left.
+    let own = cluster.about.id;
+    let held = copies::held_by(&cluster.views(), &own);
+
     let (answer, left) = oneshot::channel();
     daemon.send(answer).await.map_err(|_| ApplyError::Stopping)?;
     left.await.map_err(|_| ApplyError::Stopping)?;
-    Ok([(header::CONNECTION, "close")])
+
+    // The services of a cluster end with its last node.
+    let views = cluster.views();
+    let has_others = views.members.iter().any(|member| member.id != own && !views.removed.contains_key(&member.id));
+    let lost = if has_others { copies::lost_with(&views, &own, &held, Need::Stored) } else { Vec::new() };
+    let warnings = Vec::from_iter(nodes::describe_lost_images(&lost));
+    for warning in &warnings {
+        tracing::warn!("this node has left the cluster, but {warning}");
+    }
+    Ok(([(header::CONNECTION, "close")], Json(Left { warnings })))
 }
 
 /// Splits `HOST[:PORT]`. An IPv6 address without a port does not need brackets.

@@ -16,6 +16,8 @@ use shoal_cluster::intent::model::service::generic::LABEL_PREFIX;
 use shoal_cluster::membership::member::{Member, MemberState, Role};
 use shoal_cluster::{Command, NodeId, TrustCommand, Views};
 use shoal_engine::container::signed;
+use shoal_engine::images::copies;
+use shoal_engine::images::retention::Need;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::names::node_name;
 use shoal_operations::describe::{conditions, plugins};
@@ -134,7 +136,8 @@ pub(crate) async fn remove(
     let knew_keys = views.is_manager(&id).then(|| FORMER_MANAGER_WARNING.to_owned());
     let may_discard = params.flag("force") && views.is_manager(&id) && views.standing.is_isolated();
     let stored = stored.and(may_discard.then(|| DISCARDED_WARNING.to_owned())).and(https_keys_known(&views, &id));
-    Ok(Json(stored.and(volumes_lost(&views, &id)).and(secrets_known(&views, &id)).and(knew_keys)))
+    let stored = stored.and(volumes_lost(&views, &id)).and(images_lost(&views, &id, Need::Stored));
+    Ok(Json(stored.and(secrets_known(&views, &id)).and(knew_keys)))
 }
 
 /// Returns a warning if a node had the keys of HTTPS certificates or of the internal CA.
@@ -180,7 +183,35 @@ pub(crate) async fn data(
     Segment(id): Segment,
 ) -> Result<Json<Option<String>>, ApiError> {
     let views = cluster.views();
-    Ok(Json(volumes_lost(&views, &lookup::node(&views, cluster.about.id, &id)?.id)))
+    let id = lookup::node(&views, cluster.about.id, &id)?.id;
+
+    let mut warnings = Vec::from_iter(volumes_lost(&views, &id));
+    // A node asks about itself before it leaves, which moves its images.
+    if id != cluster.about.id {
+        warnings.extend(images_lost(&views, &id, Need::Previous));
+    }
+    Ok(Json((!warnings.is_empty()).then(|| warnings.join(". Also, "))))
+}
+
+/// Returns a warning that lists the needed images which only this member has.
+fn images_lost(views: &Views, node: &NodeId, weakest: Need) -> Option<String> {
+    describe_lost_images(&copies::lost_with(views, node, &copies::held_by(views, node), weakest))
+}
+
+pub(super) fn describe_lost_images(images: &[String]) -> Option<String> {
+    const NAMED_MAX: usize = 20;
+    if images.is_empty() {
+        return None;
+    }
+
+    let mut named = images[..images.len().min(NAMED_MAX)].join(", ");
+    if images.len() > NAMED_MAX {
+        named += &format!(" and {} more", images.len() - NAMED_MAX);
+    }
+    Some(format!(
+        "these images of services or their earlier versions are only on that node: {named}. Unless a registry has \
+         them, run `shoal image save` on that machine and `shoal image load` on a manager"
+    ))
 }
 
 /// Returns a warning that lists a node's volumes and the services that depend on them.

@@ -176,6 +176,17 @@ async fn prune_removes_only_anonymous_volumes() {
 }
 
 #[tokio::test]
+async fn last_copy_of_an_image_is_listed_before_a_removal() {
+    let (_, body) = ask(&TestCluster::with(views()), Method::GET, "/shoal/nodes/node-b/data", "").await;
+    assert!(body.as_str().unwrap().contains("only on that node: db:latest (111111111111)"), "{body}");
+
+    let mut views = views();
+    views.images_away = [(FAR_DIGEST.to_owned(), [views.members[2].id].into())].into();
+    let (_, body) = ask(&TestCluster::with(views), Method::GET, "/shoal/nodes/node-b/data", "").await;
+    assert!(body.is_null(), "{body}");
+}
+
+#[tokio::test]
 async fn last_manager_needs_force_to_leave() {
     let mut views = views();
     views.members.truncate(1);

@@ -1,13 +1,10 @@
 //! Remembers which services have used an image, so that the image can be removed when they have moved on.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::{ImageStore, StoreError};
+use super::{ImageStore, StoreError, index::Record};
 use crate::{digest::Digest, reference::Reference};
 
 /// Records that a service has used an image under a name.
@@ -16,6 +13,17 @@ pub struct Deployed {
     /// The ID of the service.
     pub service: String,
     pub name: Reference,
+    /// Whether only the oldest versions of the service's full history still used the image.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_oldest: bool,
+}
+
+/// What a node has observed about the use of an image.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    pub deployed: BTreeSet<Deployed>,
+    /// For how long nothing has needed the image, or `None` if that time is not being counted.
+    pub unused_for: Option<Duration>,
 }
 
 /// The index entry of an image. Unlike [`ImageStore::list`], it needs no documents.
@@ -25,7 +33,9 @@ pub struct Registered {
     pub digest: Digest,
     pub indexes: BTreeSet<Digest>,
     pub references: BTreeSet<Reference>,
-    pub deployed: BTreeSet<Deployed>,
+    pub usage: Usage,
+    /// Whether a task, a container or a transfer holds the image.
+    pub is_held: bool,
 }
 
 impl Registered {
@@ -38,13 +48,23 @@ impl Registered {
 impl ImageStore {
     pub fn registered(&self) -> Vec<Registered> {
         let index = self.index.lock();
-        let entries = index.images.iter().map(|(digest, record)| Registered {
-            digest: *digest,
+        index.images.iter().map(|(digest, record)| self.entry(*digest, record)).collect()
+    }
+
+    fn entry(&self, digest: Digest, record: &Record) -> Registered {
+        Registered {
+            digest,
             indexes: record.indexes.clone(),
             references: record.references.clone(),
-            deployed: record.deployed.clone(),
-        });
-        entries.collect()
+            usage: record.usage.clone(),
+            is_held: [&digest, &record.config].into_iter().chain(&record.indexes).any(|digest| self.is_held(digest)),
+        }
+    }
+
+    /// Returns the names that were added last, newest first. An image that was added without a name is listed by its
+    /// manifest digest. The list may include names that have been removed since.
+    pub fn recent(&self) -> Vec<String> {
+        self.index.lock().recent.clone()
     }
 
     /// Returns how long a blob has been in the store, or zero if that is unknown.
@@ -53,15 +73,15 @@ impl ImageStore {
         stored.ok().and_then(|stored| stored.elapsed().ok()).unwrap_or_default()
     }
 
-    /// Replaces the recorded uses of the images with these manifest digests.
+    /// Replaces the usage of each image with the result of `update`, which must not use the store.
     ///
     /// # Errors
     /// Returns [`StoreError::Io`] if the disk fails.
-    pub fn set_deployed(&self, uses: BTreeMap<Digest, BTreeSet<Deployed>>) -> Result<(), StoreError> {
+    pub fn update_usage(&self, update: impl Fn(&Registered) -> Usage) -> Result<(), StoreError> {
         // This precedes removals, so it must work on a full disk too.
         self.shrink(|index| {
-            for (digest, deployed) in uses {
-                index.images.entry(digest).and_modify(|record| record.deployed = deployed);
+            for (digest, record) in &mut index.images {
+                record.usage = update(&self.entry(*digest, record));
             }
         })
     }
@@ -73,9 +93,8 @@ impl ImageStore {
     pub fn expire(&self, image: &Registered) -> Result<bool, StoreError> {
         self.shrink(|index| {
             let Some(record) = index.images.get(&image.digest) else { return false };
-            let is_unchanged = record.references == image.references && record.deployed == image.deployed;
-            let is_held = image.digests().chain([&record.config]).any(|digest| self.is_held(digest));
-            is_unchanged && !is_held && index.images.remove(&image.digest).is_some()
+            let is_unchanged = self.entry(image.digest, record) == *image;
+            is_unchanged && !image.is_held && index.images.remove(&image.digest).is_some()
         })
     }
 }

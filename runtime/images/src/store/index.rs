@@ -8,16 +8,19 @@ use std::{
     fs::{self, File},
     io::{self, Write},
     path::Path,
+    time::Duration,
 };
 
 use serde::{Deserialize, Serialize};
 
-use super::{Deployed, blob::sync_dir, temp::Temp};
+use super::{Deployed, Usage, blob::sync_dir, temp::Temp};
 use crate::{digest::Digest, reference::Reference};
 
 const VERSION: u32 = 1;
 /// Maximum size of the index file, which is far more than any machine needs.
 const FILE_BYTES_MAX: u64 = 64 << 20;
+/// The number of names whose order is remembered.
+const RECENT_MAX: usize = 1_000;
 
 /// One registered image.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,19 +29,23 @@ pub(super) struct Record {
     pub(super) references: BTreeSet<Reference>,
     /// The multi-platform indexes through which the image was fetched. Their digests also identify it.
     pub(super) indexes: BTreeSet<Digest>,
-    pub(super) deployed: BTreeSet<Deployed>,
+    pub(super) usage: Usage,
 }
 
 /// The images, keyed by manifest digest. Each reference belongs to at most one image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Index {
     pub(super) images: BTreeMap<Digest, Record>,
+    /// See [`super::ImageStore::recent`].
+    pub(super) recent: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct IndexFile {
     version: u32,
     images: Vec<ImageEntry>,
+    #[serde(default)]
+    recent: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -50,6 +57,8 @@ struct ImageEntry {
     indexes: BTreeSet<Digest>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     deployed: BTreeSet<Deployed>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unused_seconds: Option<u64>,
 }
 
 impl Index {
@@ -70,11 +79,13 @@ impl Index {
         }
 
         let mut index = Self::default();
-        for ImageEntry { manifest, config, references, indexes, deployed } in file.images {
+        for ImageEntry { manifest, config, references, indexes, deployed, unused_seconds } in file.images {
             index.register(manifest, config, references);
             index.add_indexes(manifest, indexes);
-            index.images.entry(manifest).and_modify(|record| record.deployed = deployed);
+            let usage = Usage { deployed, unused_for: unused_seconds.map(Duration::from_secs) };
+            index.images.entry(manifest).and_modify(|record| record.usage = usage);
         }
+        index.recent = file.recent;
         Ok(index)
     }
 
@@ -85,9 +96,11 @@ impl Index {
             config: record.config,
             references: record.references.clone(),
             indexes: record.indexes.clone(),
-            deployed: record.deployed.clone(),
+            deployed: record.usage.deployed.clone(),
+            unused_seconds: record.usage.unused_for.map(|time| time.as_secs()),
         });
-        let document = serde_json::to_vec_pretty(&IndexFile { version: VERSION, images: images.collect() })?;
+        let contents = IndexFile { version: VERSION, images: images.collect(), recent: self.recent.clone() };
+        let document = serde_json::to_vec_pretty(&contents)?;
 
         let (guard, mut file): (_, File) = temp.file()?;
         file.write_all(&document)?;
@@ -102,14 +115,23 @@ impl Index {
             record.references.retain(|reference| !references.contains(reference));
         }
 
+        let mut added: BTreeSet<String> = references.iter().map(ToString::to_string).collect();
+        if added.is_empty() {
+            added.insert(manifest.to_string());
+        }
+        self.recent.retain(|name| !added.contains(name));
+        self.recent.splice(..0, added);
+        self.recent.truncate(RECENT_MAX);
+
         let record = self.images.entry(manifest).or_insert_with(|| Record {
             config,
             references: BTreeSet::new(),
             indexes: BTreeSet::new(),
-            deployed: BTreeSet::new(),
+            usage: Usage::default(),
         });
         // A name that is loaded or tagged again is about to be used, so it must not expire.
-        record.deployed.retain(|deployed| !references.contains(&deployed.name));
+        record.usage.deployed.retain(|deployed| !references.contains(&deployed.name));
+        record.usage.unused_for = None;
         record.references.extend(references);
     }
 
