@@ -99,7 +99,7 @@ impl Index {
             deployed: record.usage.deployed.clone(),
             unused_seconds: record.usage.unused_for.map(|time| time.as_secs()),
         });
-        let contents = IndexFile { version: VERSION, images: images.collect(), recent: self.recent.clone() };
+        let contents = IndexFile { version: VERSION, images: images.collect(), recent: self.existing_recent() };
         let document = serde_json::to_vec_pretty(&contents)?;
 
         let (guard, mut file): (_, File) = temp.file()?;
@@ -107,6 +107,13 @@ impl Index {
         file.sync_all()?;
         guard.keep(path)?;
         path.parent().map_or(Ok(()), sync_dir)
+    }
+
+    /// Returns the recent names without those that have been removed.
+    fn existing_recent(&self) -> Vec<String> {
+        let names = self.images.values().flat_map(|record| &record.references).map(ToString::to_string);
+        let existing: BTreeSet<String> = names.chain(self.images.keys().map(ToString::to_string)).collect();
+        self.recent.iter().filter(|name| existing.contains(*name)).cloned().collect()
     }
 
     /// Adds an image, or adds names to an existing image. The names are removed from all other images.
