@@ -125,7 +125,7 @@ fn new_cluster_needs_only_the_password(site: &mut Site) -> Result<()> {
         shoal service create --detach --name migration --mode replicated-job 127.0.0.1:9/box:1 sh -c :
         shoal service create --name cache --update-monitor 100ms --constraint node.labels.disk==fast --secret key \
             --mount source=copy,target=/data 127.0.0.1:9/box:1
-        echo bad | shoal secret update key -
+        echo bad | shoal secret update --detach key -
         shoal service rollback db
         shoal access add former --role read
         shoal backup schedule --cron @never --cluster",

@@ -12,6 +12,7 @@ use shoal_cluster::intent::model::backups::{
 use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::intent::model::volume::Identity;
 use shoal_cluster::io::BackupCommand;
+use shoal_cluster::knowledge::{Doubt, Step};
 use shoal_cluster::{Command, ObjectId, Views};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument;
@@ -77,6 +78,10 @@ fn due(node: &BackupAccess, views: &Views) -> Vec<Run> {
     let mut runs = Vec::new();
     for schedule in views.backups.schedules.iter() {
         if !views.encrypted.opens(&schedule.id, &node.cluster().about.id) {
+            continue;
+        }
+        // Only this node has the data of its volumes, but other nodes may have a newer state of the cluster.
+        if schedule.spec.volume.is_none() && views.knowledge.doubt(Step::Irreversible).is_some() {
             continue;
         }
 
@@ -156,7 +161,7 @@ impl Run {
                 self.result.failure = None;
                 record(&self.node, &self.result).await;
 
-                let cleaned = self.restic.clean_up(&catalog, &self.origin, self.spec.keep).await;
+                let cleaned = self.clean_up(&catalog).await;
                 let previous = self.result.cleanup_failure.take();
                 if let Err(error) = cleaned {
                     self.result.cleanup_failure = Some(failure(&self.node, previous.as_ref(), &format!("{error:#}")));
@@ -172,6 +177,13 @@ impl Run {
         record(&self.node, &self.result).await;
     }
 
+    /// Applies the retention, or says why that has to wait for a later run.
+    async fn clean_up(&self, catalog: &Catalog) -> anyhow::Result<()> {
+        let keep = retention(&self.node.cluster().views(), self.result.schedule);
+        self.restic.clean_up(catalog, &self.origin, keep.unwrap_or_default()).await?;
+        keep.map(drop).context("they are kept until a later backup")
+    }
+
     async fn save(&self) -> anyhow::Result<(BackupSuccess, Catalog)> {
         // No task is paused for a repository that cannot be reached.
         let catalog = self.restic.catalog().await.context("cannot open the repository")?;
@@ -180,7 +192,7 @@ impl Run {
         }
 
         // A failed run can have saved the cluster's state without an image. That must not displace complete backups.
-        let mut keep = self.spec.keep;
+        let mut keep = retention(&self.node.cluster().views(), self.result.schedule).unwrap_or_default();
         if self.spec.volume.is_none() && keep != Retention::default() {
             keep.last = u32::MAX;
         }
@@ -206,6 +218,18 @@ impl Run {
     }
 }
 
+/// Returns the retention that this node may apply now. A run can take hours, so its own copy may be outdated.
+///
+/// A node in doubt may have missed a longer retention, or have given its backups wrong times.
+fn retention(views: &Views, schedule: ObjectId) -> Result<Retention, Doubt> {
+    let current = views.backups.schedules.iter().find(|current| current.id == schedule);
+    let keep = current.map(|current| current.spec.keep).unwrap_or_default();
+    match views.knowledge.doubt(Step::ByClock) {
+        Some(doubt) if keep != Retention::default() => Err(doubt),
+        _ => Ok(keep),
+    }
+}
+
 fn failure(node: &BackupAccess, previous: Option<&BackupFailure>, error: &str) -> BackupFailure {
     tracing::warn!(error, "a step of a backup has failed");
     BackupFailure {
@@ -218,4 +242,30 @@ fn failure(node: &BackupAccess, previous: Option<&BackupFailure>, error: &str) -
 async fn record(node: &BackupAccess, result: &BackupResult) -> bool {
     let recorded = node.cluster().apply(Command::Backup(BackupCommand::Record(result.clone()))).await;
     recorded.inspect_err(|error| tracing::debug!(%error, "cannot record a backup")).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_cluster::knowledge::ClockCheck;
+    use shoal_cluster::reports::standing::Standing;
+
+    use super::*;
+
+    #[test]
+    fn node_in_doubt_removes_no_backup() {
+        let id = ObjectId([1; 16]);
+        let keep = Retention { last: 1, ..Retention::default() };
+        let target = ObjectName::new("a").unwrap();
+        let spec = BackupSpec { target, volume: None, cron: "@daily".into(), timezone: None, keep, pause_ms: None };
+        let mut views = shoal_engine::testing::views();
+        views.backups.schedules = [BackupSchedule { id, spec, since_ms: 0, requests: 1 }].into_iter().collect();
+        assert_eq!(retention(&views, id), Ok(keep));
+
+        views.knowledge.standing = Standing::Minority;
+        assert_eq!(retention(&views, id), Err(Doubt::NoMajority));
+
+        views.knowledge.standing = Standing::TakenOver;
+        views.knowledge.clock_check = ClockCheck::Ahead;
+        assert_eq!(retention(&views, id), Err(Doubt::ClockDisagrees));
+    }
 }

@@ -130,7 +130,11 @@ impl State {
         let mut versions = Vec::new();
         for file in &spec.task.container.files {
             let data = self.data.iter_mut().find(|data| data.kind == file.kind && data.object.0.name == file.name);
-            let (Some(data), Some(mounted)) = (data, views.encrypted.mounted(&spec.task, &file.id)) else {
+            // Contents that were removed must not fail the backup of everything else. `status` reports the service.
+            let mounted = views.encrypted.mounted(&spec.task, &file.id);
+            let is_removed = data.as_ref().is_some_and(|data| data.object.0.id != file.id)
+                && !views.encrypted.has_mounted(&spec.task, &file.id);
+            let (Some(data), Some(mounted), false) = (data, mounted, is_removed) else {
                 versions.push(0);
                 continue;
             };

@@ -9,7 +9,7 @@ use shoal_cluster::intent::model::backups::{BackupFailure, BackupResult, BackupS
 use shoal_cluster::intent::model::schedule::Schedule;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::container::VolumeName;
-use shoal_cluster::reports::standing::Standing;
+use shoal_cluster::knowledge::{Knowledge, Step};
 use shoal_cluster::{NodeId, Views};
 
 use super::names::node_name;
@@ -22,6 +22,8 @@ const RETRY_DELAYS_MS: [u64; 5] = [10_000, MINUTE_MS, 5 * MINUTE_MS, 30 * MINUTE
 const CLOCK_ERROR_MS_MAX: u64 = 10 * MINUTE_MS;
 /// The maximum length of a recorded error.
 pub const ERROR_BYTES_MAX: usize = 1_000;
+const NO_CURRENT_MANAGER: &str = "no manager has caught up with a majority of the nodes, so the cluster state may be \
+                                  outdated (if the missing nodes are off, run `shoal failover now`)";
 
 /// One schedule at one time.
 pub struct Status<'a> {
@@ -65,7 +67,7 @@ impl<'a> Status<'a> {
             return views.volumes.get(volume).copied();
         }
 
-        let managers = views.members.iter().map(|member| member.id).filter(|id| has_current_state(views, id));
+        let managers = views.members.iter().map(|member| member.id).filter(|id| may_save_state(views, id));
         managers.min_by_key(|id| {
             let failed = self.result_of(*id).filter(|result| result.failure.is_some());
             (failed.map(|result| result.run), *id)
@@ -107,7 +109,7 @@ impl<'a> Status<'a> {
             (_, Some(node)) if is_up(self.views, &node) => None,
             (_, Some(node)) => Some(format!("the volume is on node {}, which is not up", node_name(self.views, &node))),
             (Some(volume), None) => Some(format!("the cluster has no volume {volume}")),
-            (None, None) => Some("no manager is up and has caught up with the cluster".to_owned()),
+            (None, None) => Some(NO_CURRENT_MANAGER.to_owned()),
         }
     }
 
@@ -220,9 +222,14 @@ fn may_report(views: &Views, schedule: &BackupSchedule, node: &NodeId) -> bool {
         || views.encrypted.current(&schedule.id).is_some_and(|content| views.encrypted.had_key(&content, node))
 }
 
-fn has_current_state(views: &Views, node: &NodeId) -> bool {
-    let standing = views.failovers.get(node).map(|failover| failover.standing);
-    views.is_manager(node) && is_up(views, node) && !matches!(standing, Some(Standing::Unsynced | Standing::LinkDown))
+/// A restore takes the newest backup, so a backup of an outdated state would displace the current state.
+///
+/// All nodes must choose the same runner, so this uses only the standing that a node has reported. The runner checks
+/// the rest of its knowledge itself.
+fn may_save_state(views: &Views, node: &NodeId) -> bool {
+    let standing = views.failovers.get(node).map(|failover| failover.standing).unwrap_or_default();
+    let reported = Knowledge { standing, ..Knowledge::default() };
+    views.is_manager(node) && is_up(views, node) && reported.doubt(Step::Irreversible).is_none()
 }
 
 fn is_up(views: &Views, node: &NodeId) -> bool {
@@ -235,6 +242,7 @@ mod tests {
     use shoal_cluster::intent::model::backups::{BackupSpec, Retention};
     use shoal_cluster::intent::model::object::ObjectName;
     use shoal_cluster::intent::model::volume::Identity;
+    use shoal_cluster::reports::standing::{Failover, Standing};
     use shoal_engine::testing::cluster::{node, views};
 
     use super::*;
@@ -322,6 +330,24 @@ mod tests {
             views.backed_up_volumes.insert(volume.clone(), Identity { since_ms, moves: 0 });
             assert_eq!(last_of_volume(&views, &volume, 9).is_some(), counts);
         }
+    }
+
+    #[test]
+    fn manager_without_a_majority_saves_the_state_only_after_a_takeover() {
+        let mut views = scheduled(1, &[]);
+        let mut schedule = views.backups.schedules.iter().next().unwrap().clone();
+        let of_volume = schedule.clone();
+        schedule.spec.volume = None;
+        for number in [1, 2] {
+            views.failovers.insert(node(number), Failover { standing: Standing::Minority, ..Failover::default() });
+        }
+
+        assert_eq!(Status::of(&views, &of_volume, 1).runner(), Some(node(1)));
+        assert_eq!(Status::of(&views, &schedule, 1).runner(), None);
+        assert!(Status::of(&views, &schedule, 1).obstacle().unwrap().contains("shoal failover now"));
+
+        views.failovers.insert(node(2), Failover { standing: Standing::TakenOver, ..Failover::default() });
+        assert_eq!(Status::of(&views, &schedule, 1).runner(), Some(node(2)));
     }
 
     #[test]

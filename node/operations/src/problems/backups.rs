@@ -42,6 +42,8 @@ fn of(views: &Views, schedule: &BackupSchedule, now_ms: u64) -> Option<Problem> 
     let arguments = format!("--target {target} {}", volume.unwrap_or("--cluster"));
     let fix = if volume.is_some() && shown.node.is_none() {
         Fix::new("Restore the volume, or remove its schedule:", format!("shoal backup unschedule {arguments}"))
+    } else if shown.node.is_none() {
+        Fix::new("Start the missing nodes, or confirm that they are off:", "shoal failover now")
     } else {
         Fix::new("Fix the cause, and run the backup again:", format!("shoal backup run {arguments}"))
     };
