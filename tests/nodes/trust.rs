@@ -16,7 +16,10 @@ use crate::support::harness::{self, named_by_function};
 use crate::support::hosts::{Host, Hosts};
 use crate::support::{PROGRAM, docker, text, tools, until};
 use secrets::{secret_update_rolls_or_signals, worker_gets_only_needed_keys};
-use versions::{removed_secret_is_erased_after_a_restart, rollbacks_restore_contents_until_destroyed};
+use versions::{
+    removed_secret_is_erased_after_a_restart, rollbacks_restore_contents_until_destroyed,
+    secret_update_waits_for_its_services,
+};
 
 const TESTS: &[(&str, harness::Test<()>)] = named_by_function![
     roles_change_while_tasks_run,
@@ -29,6 +32,7 @@ const TESTS: &[(&str, harness::Test<()>)] = named_by_function![
     locked_manager_needs_peer_or_key,
     worker_gets_only_needed_keys,
     secret_update_rolls_or_signals,
+    secret_update_waits_for_its_services,
     rollbacks_restore_contents_until_destroyed,
     removed_secret_is_erased_after_a_restart,
     keys_avoid_open_dirs_and_core_files,
@@ -277,7 +281,7 @@ fn distrust_locks_out_stolen_node(_: &mut ()) -> Result<()> {
     ensure!(printed.contains("secrets: password") && printed.contains("--distrust-old"), "{printed}");
 
     hosts.hosts[0].ok("ca rotate --distrust-old")?;
-    hosts.hosts[0].run_with(Path::new(PROGRAM), "secret update password -", "another")?;
+    hosts.hosts[0].run_with(Path::new(PROGRAM), "secret update --detach password -", "another")?;
 
     let tried = stolen.up(&[]).and_then(|()| logs(&hosts.hosts[0], "198.18.106.3"));
     let _ = stolen.node.command("service scale --detach web=9");

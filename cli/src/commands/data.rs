@@ -1,5 +1,6 @@
 //! `shoal secret` and `shoal config` manage files for tasks. The API never returns the contents of a secret.
 
+mod update;
 mod versions;
 
 use std::fmt::Write as _;
@@ -21,7 +22,7 @@ use super::format::{FormatArgs, InspectArgs};
 use super::input;
 use super::objects::{self, ListArgs, ObjectKind};
 use super::output::Output;
-use super::service::labels;
+use super::service::{WaitArgs, labels};
 use crate::commands::words::{ago, joined};
 
 #[derive(Debug, Subcommand)]
@@ -47,8 +48,13 @@ pub enum DataCommand {
     ///
     /// Services that use it get a rolling update. If a service has the container label shoal.reload-signal, its tasks
     /// keep running and receive that signal instead. The earlier contents are kept for rollbacks.
+    ///
+    /// The command waits for the updates, and fails if one of them is paused or rolled back. If a canary waits for
+    /// `shoal service promote`, the command warns and returns.
     #[command(after_help = examples::DATA_UPDATE)]
     Update {
+        #[command(flatten)]
+        wait: WaitArgs,
         /// Name or ID of the secret or config.
         name: String,
         /// File to read the new contents from, or `-` for standard input.
@@ -121,12 +127,9 @@ pub(super) async fn run(
             }
             Ok(ExitCode::SUCCESS)
         }
-        DataCommand::Update { name, file } => {
+        DataCommand::Update { wait, name, file } => {
             let spec = spec(name.clone(), &bytes(kind, &file)?);
-            let stored = client.replace_data(kind.data(), &name, &spec).await?;
-            output.line(&name)?;
-            output.stored(&stored);
-            Ok(ExitCode::SUCCESS)
+            update::run(kind, &name, &spec, wait, client, output).await
         }
         DataCommand::History { format, name } => versions::history(kind.data(), &name, &format, client, output).await,
         DataCommand::Destroy { name, number } => versions::destroy(kind.data(), &name, number, client, output).await,

@@ -91,7 +91,7 @@ fn scale(world: &mut World) -> Result<()> {
 /// Replaces a leaked password, and destroys its earlier versions. That may be refused while tasks still use them.
 fn rotate_secret(world: &mut World) -> Result<()> {
     let secret = world.next_number();
-    let line = format!("shoal secret update {PASSWORD} {}", world.application.number_file(secret)?);
+    let line = format!("shoal secret update --detach {PASSWORD} {}", world.application.number_file(secret)?);
     world.require_if(!world.has_unfinished_update, &line, Request::RotateSecret(secret))?;
     world.require_if(false, &format!("shoal secret destroy {PASSWORD}"), Request::Other).map(drop)
 }

@@ -79,7 +79,7 @@ fn check_destruction(hosts: &Hosts) -> Result<()> {
     fails(&hosts.hosts[2], "secret destroy key", "not a swarm manager")?;
     ensure!(state_bytes(&hosts.hosts[2])? > LEAKED_BYTES);
 
-    manager.run_with(Path::new(PROGRAM), "secret update key -", "third")?;
+    manager.run_with(Path::new(PROGRAM), "secret update --detach key -", "third")?;
 
     let obstacle = prevent_rewrite(manager)?;
     until("the failed rewrite is reported", || fails(manager, "secret destroy key 1", "still on this node's disk"))?;
@@ -130,4 +130,35 @@ fn wait_until_erased(hosts: &Hosts) -> Result<()> {
         })?;
     }
     Ok(())
+}
+
+pub(crate) fn secret_update_waits_for_its_services(_: &mut ()) -> Result<()> {
+    let mut hosts = Hosts::create(Path::new(PROGRAM))?;
+    hosts.create_cluster()?;
+    let archive = tools::archive(&hosts.path("tools"), IMAGE, &json!({ "Env": ["PATH=/bin"] }))?;
+    let manager = &hosts.hosts[0];
+    manager.ok(&format!("image load {}", archive.display()))?;
+    manager.run_with(Path::new(PROGRAM), "secret create key -", "sleep 1000")?;
+
+    let file = hosts.path("contents");
+    let update = |script: &str| {
+        fs::write(&file, script)?;
+        manager.node.command(&format!("secret update --timeout 60s key {}", file.display()))
+    };
+    let options = "--replicas 2 --secret key --stop-signal KILL --update-monitor 1s";
+    manager.ok(&format!("service create --name web {options} {IMAGE} sh /run/secrets/key"))?;
+
+    ensure!(update("sleep 1001")?.status.success());
+    for slot in [1, 2] {
+        ensure!(manager.ok(&format!("exec web.{slot} cat /run/secrets/key"))? == "sleep 1001");
+    }
+
+    let output = update("exit 1")?;
+    ensure!(!output.status.success() && text(&output).contains("paused"), "{}", text(&output));
+    manager.ok("service rollback web")?;
+
+    manager.ok("service update --canary 1 web")?;
+    let output = update("sleep 1002")?;
+    ensure!(output.status.success() && text(&output).contains("shoal service promote web"), "{}", text(&output));
+    wait_for_output(manager, "status --json", "secret-outdated").map(drop)
 }
