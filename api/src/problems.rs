@@ -45,6 +45,8 @@ pub enum ProblemKind {
     PortClosed,
     /// A host name has no valid certificate.
     HttpsCertificateMissing,
+    /// A service refers to a secret, config or network that was removed.
+    ObjectMissing,
     JobFailed,
     ContainerRestarting,
     ContainerUnhealthy,
@@ -57,6 +59,8 @@ pub enum ProblemKind {
     UpdateRolledBack,
     /// A canary has had too few requests for a decision.
     CanaryInconclusive,
+    /// Tasks still have contents of a secret that have been replaced.
+    SecretOutdated,
     JobMissed,
     BackupFailed,
     /// A scheduled backup has not succeeded in time, although no run has failed.
@@ -109,7 +113,7 @@ impl Problem {
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 39] = [
+    pub const ALL: [Self; 41] = [
         Self::NodeRemoved,
         Self::StateDamaged,
         Self::NodeDown,
@@ -121,6 +125,7 @@ impl ProblemKind {
         Self::RouteFailing,
         Self::PortClosed,
         Self::HttpsCertificateMissing,
+        Self::ObjectMissing,
         Self::JobFailed,
         Self::ContainerRestarting,
         Self::ContainerUnhealthy,
@@ -130,6 +135,7 @@ impl ProblemKind {
         Self::UpdatePaused,
         Self::UpdateRolledBack,
         Self::CanaryInconclusive,
+        Self::SecretOutdated,
         Self::JobMissed,
         Self::BackupFailed,
         Self::BackupOverdue,
@@ -165,6 +171,7 @@ impl ProblemKind {
             Self::RouteFailing => "route-failing",
             Self::PortClosed => "port-closed",
             Self::HttpsCertificateMissing => "https-certificate-missing",
+            Self::ObjectMissing => "object-missing",
             Self::JobFailed => "job-failed",
             Self::ContainerRestarting => "container-restarting",
             Self::ContainerUnhealthy => "container-unhealthy",
@@ -174,6 +181,7 @@ impl ProblemKind {
             Self::UpdatePaused => "update-paused",
             Self::UpdateRolledBack => "update-rolled-back",
             Self::CanaryInconclusive => "canary-inconclusive",
+            Self::SecretOutdated => "secret-outdated",
             Self::JobMissed => "job-missed",
             Self::BackupFailed => "backup-failed",
             Self::BackupOverdue => "backup-overdue",
@@ -203,11 +211,13 @@ impl ProblemKind {
             | Self::CrashLoop
             | Self::PortNotListening
             | Self::RouteFailing
+            | Self::ObjectMissing
             | Self::JobFailed
             | Self::PlacementBlocked
             | Self::UpdatePaused
             | Self::UpdateRolledBack
             | Self::CanaryInconclusive
+            | Self::SecretOutdated
             | Self::JobMissed
             | Self::EndpointConflict
             | Self::LabelInactive => SubjectKind::Service,

@@ -87,6 +87,8 @@ pub(crate) struct Ledger {
     pub(crate) forged: Vec<Entry>,
     /// The keys that another operator rewrote by replacing the contents of a secret or config.
     pub(crate) rewritten: BTreeSet<Key>,
+    /// The objects that were removed while a manager was down, and that return if a service uses them.
+    pub(crate) restorable: BTreeSet<Key>,
     /// The writes that a revocation has discarded, and the writes that they had replaced.
     pub(crate) revoked: BTreeMap<Key, Context>,
     /// The stored writes that have overwritten each acknowledged write, directly or through one another.

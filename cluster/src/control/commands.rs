@@ -12,6 +12,7 @@ mod image_tags;
 mod monitoring;
 mod objects;
 mod ports;
+pub(super) mod removed;
 mod reservations;
 mod rows;
 mod services;
@@ -27,7 +28,7 @@ use super::{Context, removal, schedules, upgrade};
 use crate::id::NodeId;
 use crate::intent::key::Key;
 use crate::intent::model::deployment::Deployment;
-use crate::intent::model::node::{NodeIntent, NodeSpec};
+use crate::intent::model::node::NodeSpec;
 use crate::intent::model::service::container::VolumeName;
 use crate::io::{Command, CommandError, Receipt};
 use crate::mutation::{self, Mutation};
@@ -168,9 +169,7 @@ fn update_node(ctx: &mut Context, node: NodeId, read_index: u64, spec: NodeSpec)
     check_index("node", &node, read_index, current.map_or(0, |current| current.index))?;
     upgrade::check_understood(ctx, &Key::node(&node))?;
 
-    let version = current.map_or(0, |current| current.version).saturating_add(1);
-    let updated = NodeIntent { node, version, index: 0, removed: false, spec };
-    let entry = ctx.intent.write_node(ctx.now.wall_ms, &updated);
+    let entry = ctx.intent.update_node(ctx.now.wall_ms, node, spec);
     ctx.publish(entry);
     Ok(Receipt::Done)
 }

@@ -18,6 +18,7 @@ use self::readers::Readers;
 use self::retention::Retention;
 use super::Context;
 use super::commands::destruction;
+use super::commands::removed::RemovedObjects;
 use crate::clock::Instant;
 use crate::crdt::Actor;
 use crate::id::NodeId;
@@ -50,6 +51,7 @@ pub(crate) struct TrustController {
     held_until: Option<Instant>,
     readers: Readers,
     retention: Retention,
+    removed_objects: RemovedObjects,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -76,6 +78,7 @@ impl TrustController {
             held_until: None,
             readers: Readers::default(),
             retention: Retention::default(),
+            removed_objects: RemovedObjects::default(),
         }
     }
 
@@ -139,13 +142,15 @@ impl TrustController {
             certificates::maintain(ctx, &self.authenticated, interval_elapsed);
             keys::withdraw_rings_from_revoked(ctx);
             keys::reencrypt_legacy_data(ctx);
-            finish_data_removals(ctx);
+            finish_removals(ctx);
             if interval_elapsed {
                 destruction::enforce(ctx);
+                self.removed_objects.reconcile(ctx);
                 self.retention.collect(ctx);
             }
         } else {
             self.retention = Retention::default();
+            self.removed_objects = RemovedObjects::default();
         }
         keys::distribute_rings(ctx);
     }
@@ -211,10 +216,10 @@ fn restore_own_claims(ctx: &mut Context) {
     }
 }
 
-/// Removes the secrets and configs whose contents a concurrent removal has deleted. No task could use them.
-fn finish_data_removals(ctx: &mut Context) {
+/// Removes the secrets, configs and backup schedules whose contents a concurrent removal has deleted.
+fn finish_removals(ctx: &mut Context) {
     let is_running = |actor: &Actor| ctx.membership.is_running(&actor.node, actor.epoch);
-    for key in ctx.intent.half_removed_data(is_running) {
+    for key in ctx.intent.half_removed_data(is_running).into_iter().chain(ctx.intent.half_removed_schedules()) {
         ctx.delete(key);
     }
 }

@@ -10,14 +10,22 @@ use core::time::Duration;
 
 use super::Intent;
 use super::key::{Key, Kind};
+use super::model::access::Grant;
+use super::model::backups::{BackupSchedule, BackupTarget};
+use super::model::certificates::AcmeSettings;
+use super::model::certificates::zones::Zone;
+use super::model::edits::{self, Editable};
+use super::model::monitoring::Receiver;
 use super::model::node::NodeIntent;
 use super::model::object::{Data, Network};
 use super::model::service::Service;
+use super::model::verbatim::Settings;
 use super::model::volume;
+use super::trust::keyring::{Content, values};
 use super::trust::removal;
 use crate::clock::Stamp;
 use crate::crdt::{Dot, Register, Version};
-use crate::id::NodeId;
+use crate::id::{NodeId, ObjectId};
 use crate::wire::extension::{self, Extensible};
 
 /// One object that was written concurrently.
@@ -49,6 +57,13 @@ pub enum Written {
     Network(Network),
     /// A secret or config.
     Data(Data),
+    Settings(Settings),
+    BackupTarget(BackupTarget),
+    BackupSchedule(BackupSchedule),
+    Receiver(Receiver),
+    Grant(Grant),
+    AcmeSettings(AcmeSettings),
+    Zone(Zone),
     /// The object was removed.
     Nothing,
     /// A kind of object that this release does not understand or never displays.
@@ -65,6 +80,13 @@ impl ConflictingWrite {
             Some(Kind::Volume) => read(value).map(|claim: volume::Claim| Written::Volume(claim.node)),
             Some(Kind::Network) => read(value).map(Written::Network),
             Some(Kind::Secret | Kind::Config) => read(value).map(Written::Data),
+            Some(Kind::Settings) => read(value).map(Written::Settings),
+            Some(Kind::BackupTarget) => read(value).map(Written::BackupTarget),
+            Some(Kind::BackupSchedule) => read(value).map(Written::BackupSchedule),
+            Some(Kind::Receiver) => read(value).map(Written::Receiver),
+            Some(Kind::Grant) => read(value).map(Written::Grant),
+            Some(Kind::AcmeSettings) => read(value).map(Written::AcmeSettings),
+            Some(Kind::CertificateZone) => read(value).map(Written::Zone),
             _ => None,
         };
         written.unwrap_or(Written::Unknown)
@@ -98,7 +120,7 @@ impl Conflicted {
 ///
 /// Versions with equal values never conflict. Some kinds also resolve themselves: the node that loses a block claims
 /// another block, the greatest verdict or format wins, the later image tag wins, the runs of a job are merged, and the
-/// removal of a node overrides all other writes to it.
+/// removal of a node overrides all other writes to it. The tables that shoal itself writes have their own precedence.
 fn is_conflict(key: &Key, register: &Register) -> bool {
     if key.kind() == Some(Kind::Volume) {
         let mut nodes = volume::claims(register).map(|(_, claim)| claim.node);
@@ -114,7 +136,7 @@ fn is_conflict(key: &Key, register: &Register) -> bool {
     let resolves_itself = matches!(
         key.kind(),
         Some(Kind::Block | Kind::Verdict | Kind::Format | Kind::ImageTag | Kind::Runs | Kind::VolumeData)
-    ) || key.kind().is_some_and(Kind::is_table);
+    ) || key.kind().is_some_and(|kind| kind.is_table() && !kind.is_written_by_operators());
     differ && !resolves_itself && !key.kind().is_some_and(Kind::is_trust_data) && !removal::has_removal(key, register)
 }
 
@@ -143,15 +165,61 @@ impl Intent {
         let register = self.registers.get(key)?;
         let mut versions = shown(register.versions(), horizon);
         let has_removal = versions.iter().any(|version| version.value.is_none());
-        if versions.len() < 2 || (self.served.is_merged_cleanly(key) && !has_removal) {
+        let edited = self.outcome_of_edits(key, register);
+        let is_clean = self.served.is_merged_cleanly(key) || edited.is_some_and(|outcome| outcome.is_clean);
+        if versions.len() < 2 || (is_clean && !has_removal) {
             return None;
         }
 
+        if let Some(outcome) = edited {
+            versions.sort_by_key(|version| version.dot != outcome.winner);
+        }
         if key.kind() == Some(Kind::Volume) {
             let (winner, _) = volume::winner(register)?;
             versions.sort_by_key(|version| version.dot != winner.dot);
         }
         Some(Conflict { key: key.clone(), versions: versions.into_iter().map(ConflictingWrite::from).collect() })
+    }
+
+    /// Returns `None` unless the register holds a record that is [merged](edits).
+    fn outcome_of_edits(&self, key: &Key, register: &Register) -> Option<Outcome> {
+        match key.kind()? {
+            Kind::Node => Outcome::of::<NodeIntent>(register),
+            Kind::Settings => Outcome::of::<Settings>(register),
+            Kind::BackupSchedule => Outcome::of::<BackupSchedule>(register),
+            Kind::AcmeSettings => Outcome::of::<AcmeSettings>(register),
+            Kind::Secret | Kind::Config => {
+                let outcome = Outcome::of::<Data>(register)?;
+                let id = values::<Data>(register.versions()).next()?.id;
+                Some(Outcome { is_clean: outcome.is_clean && !self.has_rival_contents(id), ..outcome })
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns `true` if operators have replaced the contents of a secret or config concurrently.
+    fn has_rival_contents(&self, id: ObjectId) -> bool {
+        let contents = values::<Content>(self.versions(&Key::of(Kind::Content, id)));
+        let mut replacements = contents.filter(|content| content.revision > 0).map(|content| content.parts);
+        replacements.next().is_some_and(|first| replacements.any(|parts| parts != first))
+    }
+}
+
+/// The result of merging the concurrent edits of a record.
+#[derive(Clone, Copy)]
+struct Outcome {
+    /// Whether all changes apply.
+    is_clean: bool,
+    winner: Dot,
+}
+
+impl Outcome {
+    fn of<T: Editable>(register: &Register) -> Option<Self> {
+        let merged = edits::merge::<T>(register.versions())?;
+        // A value that this release cannot fully read may differ in more than it shows.
+        let mut written = register.versions().iter().filter_map(|version| version.value.as_ref());
+        let is_understood = merged.needs.is_none() && written.all(|value| read::<T>(value).is_some());
+        Some(Self { is_clean: is_understood && !merged.has_conflict, winner: merged.winner })
     }
 }
 

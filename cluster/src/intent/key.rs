@@ -104,10 +104,12 @@ pub enum Kind {
     BackupSchedule,
     /// Maps the id of a schedule and a node id to a [`BackupResult`](super::model::backups::BackupResult).
     BackupResult,
+    /// Maps the id of a network, secret or config to its [`RemovedObject`](super::model::removed::RemovedObject).
+    RemovedObject,
 }
 
 impl Kind {
-    const ALL: [Self; 40] = [
+    const ALL: [Self; 41] = [
         Self::Service,
         Self::Block,
         Self::Node,
@@ -148,12 +150,15 @@ impl Kind {
         Self::BackupTarget,
         Self::BackupSchedule,
         Self::BackupResult,
+        Self::RemovedObject,
     ];
 
     /// Returns `true` if operators write objects of this kind directly.
     pub fn is_written_by_operators(self) -> bool {
+        use Kind::{AcmeSettings, BackupSchedule, BackupTarget, CertificateZone, Grant, Receiver};
         use Kind::{Config, Network, Node, Secret, Service, Settings, Share, Volume};
         matches!(self, Service | Node | Volume | Network | Secret | Config | Settings | Share)
+            || matches!(self, BackupTarget | BackupSchedule | Receiver | Grant | AcmeSettings | CertificateZone)
     }
 
     /// Returns `true` if this kind holds roles, credentials or encryption keys.
@@ -183,6 +188,7 @@ impl Kind {
                 | Self::BackupTarget
                 | Self::BackupSchedule
                 | Self::BackupResult
+                | Self::RemovedObject
         )
     }
 
@@ -229,6 +235,7 @@ impl Kind {
             Self::BackupTarget => 42,
             Self::BackupSchedule => 43,
             Self::BackupResult => 44,
+            Self::RemovedObject => 50,
         }
     }
 }

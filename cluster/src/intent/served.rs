@@ -12,6 +12,7 @@ use super::model::backups::Backups;
 use super::model::canary::Phase;
 use super::model::certificates::Certificates;
 use super::model::deployment::Undo;
+use super::model::edits::{self, Merged};
 use super::model::image_tag::ImageTags;
 use super::model::job::Completions;
 use super::model::monitoring::Monitoring;
@@ -170,9 +171,8 @@ impl Served {
             Some(Kind::Completions) => return self.refresh_completions(key, register),
             Some(Kind::Runs) => return self.refresh_runs(key, register),
             Some(Kind::Format) => return self.formats.refresh(key, register),
-            Some(Kind::Settings) => {
-                register.winner().and_then(|last| extension::decode::<Settings>(last.value.as_ref()?).ok()?.1)
-            }
+            Some(Kind::Settings) => edits::merge::<Settings>(register.versions()).and_then(|merged| merged.needs),
+            Some(Kind::RemovedObject) => return self.objects.removed.refresh(key, register),
             Some(Kind::Trust | Kind::Certificate | Kind::Shown) => {
                 return Arc::make_mut(&mut self.trust).refresh(key, register);
             }
@@ -390,9 +390,10 @@ impl Served {
     /// A worker's write to its own register can only record that it has left. It never changes the node's spec.
     fn refresh_node(&mut self, key: &Key, register: &Register) -> Option<u16> {
         self.removals.refresh(key, register);
-        let mut versions = register.versions().iter().filter(|version| version.value.is_some());
-        let winner = versions.find(|version| !is_by_worker(version));
-        let Some((mut intent, needs)) = winner.and_then(|version| node_of(key, version)) else {
+        let versions = register.versions().iter().filter(|version| version.value.is_some() && !is_by_worker(version));
+        let winner = versions.clone().next();
+        let valid = versions.take_while(|version| node_of(key, version).is_some());
+        let Some(Merged { record: mut intent, needs, .. }) = edits::merge::<NodeIntent>(valid) else {
             self.nodes.retain(|node, _| Key::node(node) != *key);
             return None;
         };

@@ -176,12 +176,33 @@ impl ExtensionFields {
 
 /// Encodes a value with its extension fields.
 pub fn encode<T: Extensible>(value: &T) -> Vec<u8> {
+    encode_fields(value, &ExtensionFields::of(value))
+}
+
+/// Like [`encode`], but adds a field that is not a part of the value. The type must declare its number.
+pub(crate) fn encode_with<T: Extensible>(value: &T, number: u16, (needs, field): EncodedField) -> Vec<u8> {
+    debug_assert!(T::EXTENSIONS.iter().any(|declared| declared.number == number));
+
+    let mut extensions = ExtensionFields::of(value);
+    extensions.needs = extensions.needs.max(needs);
+    extensions.fields.push((number, field));
+    extensions.fields.sort_by_key(|(number, _)| *number);
+    encode_fields(value, &extensions)
+}
+
+fn encode_fields<T: Extensible>(value: &T, extensions: &ExtensionFields) -> Vec<u8> {
     let mut bytes = super::encode(value);
-    let extensions = ExtensionFields::of(value);
     if !extensions.is_empty() {
-        bytes.extend(super::encode(&extensions));
+        bytes.extend(super::encode(extensions));
     }
     bytes
+}
+
+/// Returns the encoding of one extension field of an encoded value.
+pub(crate) fn field_of<T: Extensible>(bytes: &[u8], number: u16) -> Option<Vec<u8>> {
+    let (_, used) = super::decode_prefix::<T>(bytes).ok()?;
+    let extensions: ExtensionFields = super::decode(&bytes[used..]).ok()?;
+    extensions.fields.into_iter().find(|(found, _)| *found == number).map(|(_, field)| field)
 }
 
 /// Decodes as much of a value as this release understands.

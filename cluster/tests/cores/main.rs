@@ -10,6 +10,7 @@ mod certificate_keys;
 mod cluster;
 mod conditions;
 mod durability;
+mod edits;
 mod exits;
 mod formats;
 mod golden;

@@ -8,6 +8,7 @@ mod conflicts;
 mod endpoints;
 mod jobs;
 mod nodes;
+mod objects;
 mod placement;
 mod rollouts;
 mod services;
@@ -76,6 +77,7 @@ fn of_cluster(views: &Views, now_ms: u64) -> Vec<Problem> {
             found.extend(rollouts::of(views, service, now_ms));
             found
         };
+        found.extend(objects::of(views, service));
         found.retain(|problem| !problem.kind.is_ignored_by(&service.spec.labels));
         problems.extend(found);
     }

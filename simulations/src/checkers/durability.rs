@@ -37,7 +37,8 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
 
         // The conflict with a removal ends when its tombstone is collected.
         let is_reported = last.is_none() || core.conflicts().iter().any(|conflict| conflict.key == *key);
-        let is_overruled = Exception::DurabilitySecretUpdate.when(is_reported && world.ledger.rewritten.contains(key));
+        let is_rewritten = world.ledger.rewritten.contains(key) || world.ledger.restorable.contains(key);
+        let is_overruled = Exception::DurabilitySecretUpdate.when(is_reported && is_rewritten);
         if !is_overruled && !Exception::DurabilityLostLog.when(lost_to_concurrent_write(world, core, key, history)) {
             return Err(format!("{} holds write {held:?}, but the last acknowledged write is {last:?}", key.name));
         }

@@ -33,7 +33,7 @@ exceptions! {
     CopiesLostDisk: "copies: another node has lost its disk since",
     DurabilityLostLog: "durability: the author had lost its log, and both writes are kept",
     DurabilityRevoked: "durability: the write was revoked, or replaced by a revoked write",
-    DurabilitySecretUpdate: "durability: an update of a secret is in a reported conflict with the write",
+    DurabilitySecretUpdate: "durability: an updated secret or a restored object has overruled the write",
     ForecastApproximate: "forecast: the result depends on timing or on a second change",
     JobsConcurrent: "jobs: a second task started before the report of the first could spread",
     JobsFlawed: "jobs: the tasks cannot start or always fail",

@@ -128,6 +128,17 @@ fn contradict(world: &World, key: &Key, one: &Version, other: &Version) -> bool 
             labels[0] != labels[1]
                 && [one, other].iter().all(|it| world.ledger.written.contains(&(key.clone(), it.dot)))
         }
+        // From format 17, node specs record their changes in an extension field, and are merged.
+        Some(Kind::Node) => {
+            let specs = [one, other].map(|it| Some(wire::decode::<NodeIntent>(it.value.as_ref()?).ok()?.spec));
+            specs.iter().all(Option::is_some) && specs[0] != specs[1]
+        }
+        // Each creation has its own write label. Writes to the same object may be merged.
+        Some(Kind::Secret | Kind::Config) => {
+            let labels =
+                [one, other].map(|version| workload::number(&Entry { key: key.clone(), version: version.clone() }));
+            labels[0] != labels[1]
+        }
         _ => one.value != other.value,
     }
 }

@@ -15,8 +15,10 @@ use shoal_cluster::intent::model::service::network::Attachment;
 use shoal_cluster::intent::model::service::{ServiceSpec, TaskSpec};
 use shoal_cluster::io::NewObject;
 use shoal_cluster::name::Name;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::seed::Stream;
 use shoal_cluster::signer::vault::Plain;
+use shoal_cluster::wire::extension;
 use shoal_cluster::{Cluster, Command, CommandError, wire};
 
 use super::{SHARED_OF, WRITE_LABEL, note};
@@ -54,7 +56,16 @@ pub(crate) fn write(world: &mut World, object: u64, node: usize, roll: u64) {
         None => create(kind, object, write, roll),
     };
 
-    match world.command(at, command) {
+    // An object returns if it was removed while another manager started to use it.
+    let may_return = existing.is_some() && world.core(at).is_some_and(|core| core.intent().rules() >= Rules::V17);
+    let answer = world.command(at, command);
+    let has_copy =
+        |core: &Cluster| existing.is_some_and(|id| core.intent().removed_objects().get(&id.to_string()).is_some());
+    if may_return && (answer.is_none() || world.core(at).is_none_or(has_copy)) {
+        world.ledger.restorable.insert(key.clone());
+    }
+
+    match answer {
         Some(Err(CommandError::ObjectInUse { .. })) => world.count("objects in use"),
         answer => note(world, at, &key, shared, wanted, answer),
     }
@@ -132,7 +143,7 @@ pub(super) fn number(entry: &Entry) -> Option<u64> {
     let value = entry.version.value.as_ref()?;
     let found = match entry.key.kind()? {
         Kind::Network => wire::decode::<Network>(value).ok().as_ref().and_then(seen),
-        Kind::Secret | Kind::Config => wire::decode::<Data>(value).ok().as_ref().and_then(seen),
+        Kind::Secret | Kind::Config => extension::decode::<Data>(value).ok().and_then(|(data, _)| seen(&data)),
         _ => None,
     };
     found.map(|(_, write)| write)
@@ -171,7 +182,7 @@ pub(super) fn unshared(world: &World, node: usize) -> BTreeSet<ObjectId> {
     // Read the disks, because an object may be known only to a node that is down or runs a released core.
     let entries = world.nodes.iter().flat_map(|machine| removed::entries(machine.disk.records()));
     let objects = entries.filter(|entry| matches!(entry.key.kind(), Some(Kind::Secret | Kind::Config)));
-    let ids = objects.filter_map(|entry| Some(wire::decode::<Data>(&entry.version.value?).ok()?.id));
+    let ids = objects.filter_map(|entry| Some(extension::decode::<Data>(&entry.version.value?).ok()?.0.id));
 
     let mut unshared: BTreeSet<ObjectId> = ids.collect();
     let others = world.nodes.iter().enumerate().filter(|(other, _)| *other != node);

@@ -39,7 +39,7 @@ pub(super) fn run(ctx: &mut Context, command: BackupCommand) -> Result<(), Comma
         BackupCommand::Run(id) => {
             let schedule = find(ctx, id)?;
             let requests = next_request(ctx, &schedule);
-            rows::write(ctx, &BackupSchedule { requests, ..schedule })
+            rows::edit(ctx, Some(&schedule), &BackupSchedule { requests, ..schedule.clone() })
         }
         BackupCommand::Record(result) => {
             find(ctx, result.schedule)?;
@@ -86,7 +86,8 @@ fn write_schedule(ctx: &mut Context, spec: BackupSpec, credentials: &Plain) -> R
     Schedule::parse(&spec.cron, spec.timezone.as_deref())?;
 
     let schedules = &ctx.intent.backups().schedules;
-    let schedule = match schedules.get(&spec.name()) {
+    let before = schedules.get(&spec.name()).cloned();
+    let schedule = match &before {
         Some(current) => {
             let has_same_ticks = current.spec.cron == spec.cron && current.spec.timezone == spec.timezone;
             let since_ms = if has_same_ticks { current.since_ms } else { ctx.now.wall_ms };
@@ -109,7 +110,7 @@ fn write_schedule(ctx: &mut Context, spec: BackupSpec, credentials: &Plain) -> R
             keys::write_encrypted(ctx, &schedule.id, revision, credentials);
         }
         remove_credentials(ctx, &schedule.key(), Some(schedule.id));
-        rows::write(ctx, &schedule)
+        rows::edit(ctx, before.as_ref(), &schedule)
     })
 }
 

@@ -25,7 +25,10 @@ pub(super) fn run(ctx: &mut Context, command: CertificateCommand) -> Result<(), 
     check_format(ctx, needed_rules(&command))?;
 
     match command {
-        CertificateCommand::Configure(settings) => rows::write(ctx, &settings),
+        CertificateCommand::Configure(settings) => {
+            let before = ctx.intent.certificates().acme();
+            rows::edit(ctx, Some(&before), &settings)
+        }
         CertificateCommand::StoreAccount { thumbprint, key, revocations, registration } => {
             let key = keys::wrap(ctx, &key);
             let registration = (ctx.intent.rules() >= Rules::V16).then_some(*registration);

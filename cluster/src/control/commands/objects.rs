@@ -4,7 +4,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use super::{check_index, contents, deployments, https, services};
+use super::{check_index, contents, deployments, https, removed, services};
 use crate::control::Context;
 use crate::control::trust::{keys, retention};
 use crate::control::upgrade::{check_format, check_understood};
@@ -15,6 +15,7 @@ use crate::intent::model::deployment::Deployed;
 use crate::intent::model::object::{
     BUILT_IN, Data, DataKind, DataSpec, Network, NetworkSpec, Object, ObjectName, Objects, labels_fit,
 };
+use crate::intent::model::removed::RemovedObject;
 use crate::intent::model::service::{Service, ServiceSpec};
 use crate::intent::model::verbatim::Verbatim;
 use crate::intent::trust::keyring::values;
@@ -58,13 +59,18 @@ pub(super) fn create_network(ctx: &mut Context, new: NewObject, spec: NetworkSpe
 pub(super) fn remove_network(ctx: &mut Context, id: &ObjectId) -> Result<Receipt, CommandError> {
     let network = find(NETWORK, ctx.intent.networks(), id)?.clone();
     let name = network.name.clone();
-    let is_attached = |spec: &ServiceSpec| spec.networks.iter().any(|attachment| attachment.network == name);
-    check_unused(ctx, NETWORK, &name, is_attached)?;
-    deployments::record(ctx, Deployed::RemovedNetwork(network))?;
+    check_network_unused(ctx, &network)?;
+    deployments::record(ctx, Deployed::RemovedNetwork(network.clone()))?;
+    removed::keep_copy(ctx, &RemovedObject::Network(network))?;
 
     let entry = ctx.intent.remove_network(ctx.now.wall_ms, &name);
     ctx.publish(entry);
     Ok(Receipt::Done)
+}
+
+pub(super) fn check_network_unused(ctx: &Context, network: &Network) -> Result<(), CommandError> {
+    let is_attached = |spec: &ServiceSpec| spec.networks.iter().any(|attachment| attachment.network == network.name);
+    check_unused(ctx, NETWORK, &network.name, is_attached)
 }
 
 pub(super) fn create_data(
@@ -231,14 +237,16 @@ pub(super) fn remove_data(ctx: &mut Context, kind: DataKind, id: &ObjectId) -> R
         return Err(CommandError::ObjectInUse { what: kind.word(), name, services: user.spec.name.to_string() });
     }
 
-    // A deployment leaves the contents for a rollback, unless several objects have the name.
+    // The contents stay for the rollback of a deployment, or for a service that this node does not know yet, unless
+    // several objects have the name.
     let key = Key::object(kind.kind(), &name);
-    if ctx.deployment.is_some()
+    if (ctx.deployment.is_some() || removed::needs_copy(ctx))
         && values::<Data>(ctx.intent.versions(&key)).all(|other| other.id == *id)
         && let Some(content) = contents::retainable(ctx, id)
     {
         deployments::record_data(ctx, kind, &data)?;
         contents::set_state(ctx, kind, &data, content, ContentState::Pruned)?;
+        removed::keep_copy(ctx, &RemovedObject::Data(kind, data))?;
         ctx.delete(key);
         return Ok(Receipt::Done);
     }

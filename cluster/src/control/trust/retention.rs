@@ -17,7 +17,7 @@ use crate::plan;
 
 /// How long a version must be unused while all managers are up. A service that another manager has written during a
 /// partition arrives within this time.
-const GRACE: Duration = Duration::from_secs(600);
+pub(crate) const GRACE: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 pub(super) struct Retention {
@@ -29,12 +29,11 @@ impl Retention {
     /// Deletes the versions whose grace period has ended.
     pub(super) fn collect(&mut self, ctx: &mut Context) {
         let before = core::mem::take(&mut self.unused_since);
-        let down: Vec<_> = ctx.membership.insiders().filter(|member| !member.state.is_up()).collect();
-        if ctx.intent.encrypted().versions.is_empty() || down.iter().any(|member| plan::manages(&ctx.intent, member)) {
+        if ctx.intent.encrypted().versions.is_empty() || is_manager_down(ctx) {
             return;
         }
 
-        let is_anyone_down = !down.is_empty();
+        let is_anyone_down = ctx.membership.insiders().any(|member| !member.state.is_up());
         for version in unused(&ctx.intent) {
             // The record makes each node erase the version from its disk.
             if version.state == ContentState::Destroyed && is_anyone_down {
@@ -49,6 +48,11 @@ impl Retention {
             }
         }
     }
+}
+
+/// Returns `true` if a manager is down, and may have written services that this node does not know.
+pub(crate) fn is_manager_down(ctx: &Context) -> bool {
+    ctx.membership.insiders().any(|member| !member.state.is_up() && plan::manages(&ctx.intent, member))
 }
 
 /// Deletes the oldest unused versions of a secret or config that has too many, without a grace period.

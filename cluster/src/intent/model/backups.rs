@@ -5,18 +5,22 @@
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
+use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
+use super::edits::{self, Editable, changes_field};
 use super::object::ObjectName;
 use super::service::container::VolumeName;
+use super::service::settings::Combiner;
 use super::table::{Row, Table};
 use super::volume::Identity;
+use crate::crdt::Register;
 use crate::id::{NodeId, ObjectId};
 use crate::intent::Intent;
 use crate::intent::key::{Key, Kind};
 use crate::intent::trust::keyring::Wrapped;
-use crate::wire::extension::Extensible;
+use crate::wire::extension::{Extensible, Field};
 
 /// The records of this module. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -110,8 +114,53 @@ pub struct BackupFailure {
 }
 
 impl Extensible for BackupTarget {}
-impl Extensible for BackupSchedule {}
 impl Extensible for BackupResult {}
+
+impl Extensible for BackupSchedule {
+    const EXTENSIONS: &'static [Field<Self>] = &[changes_field()];
+}
+
+impl Editable for BackupSchedule {
+    fn combine(&mut self, other: &Self, combiner: &mut Combiner<'_>) {
+        let Self { id: _, spec, since_ms, requests } = self;
+        let BackupSpec { target: _, volume: _, cron, timezone, keep, pause_ms } = spec;
+
+        *requests = (*requests).max(other.requests);
+        combiner.value("keep", keep, &other.spec.keep);
+        combiner.value("pause", pause_ms, &other.spec.pause_ms);
+        combiner.value("times", cron, &other.spec.cron);
+        combiner.value("times", timezone, &other.spec.timezone);
+        if *cron == other.spec.cron && *timezone == other.spec.timezone {
+            *since_ms = (*since_ms).max(other.since_ms);
+        }
+    }
+
+    fn identity(&self) -> Option<ObjectId> {
+        Some(self.id)
+    }
+
+    fn protect_data_of(&mut self, loser: &Self) {
+        self.spec.keep = self.spec.keep.union(loser.spec.keep);
+    }
+}
+
+impl Retention {
+    /// Returns the retention that keeps every backup which one of the two keeps.
+    fn union(self, other: Self) -> Self {
+        if self == Self::default() || other == Self::default() {
+            return Self::default();
+        }
+
+        Self {
+            last: self.last.max(other.last),
+            hourly: self.hourly.max(other.hourly),
+            daily: self.daily.max(other.daily),
+            weekly: self.weekly.max(other.weekly),
+            monthly: self.monthly.max(other.monthly),
+            yearly: self.yearly.max(other.yearly),
+        }
+    }
+}
 
 impl Row for BackupTarget {
     const KIND: Kind = Kind::BackupTarget;
@@ -134,6 +183,10 @@ impl Row for BackupSchedule {
     fn name(&self) -> String {
         self.spec.name()
     }
+
+    fn merged(register: &Register) -> Option<Self> {
+        Some(edits::merge(register.versions())?.record)
+    }
 }
 
 impl BackupResult {
@@ -154,6 +207,20 @@ impl Row for BackupResult {
 impl Intent {
     pub fn backups(&self) -> &Backups {
         &self.served.backups
+    }
+
+    /// Returns the keys of the schedules that have survived their removal only through a concurrent request for a
+    /// backup. They have lost their credentials.
+    pub(crate) fn half_removed_schedules(&self) -> Vec<Key> {
+        let mut keys: Vec<Key> = self.backups().schedules.iter().map(Row::key).collect();
+        keys.retain(|key| {
+            let versions = self.versions(key);
+            let mut removals = versions.iter().filter(|version| version.value.is_none());
+            removals.any(|removal| {
+                edits::merge::<BackupSchedule>(versions).is_some_and(|merged| merged.changes_nothing_since(removal))
+            })
+        });
+        keys
     }
 
     /// Returns the identity of each volume that has a schedule.

@@ -11,8 +11,11 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use self::zones::{InternalRoot, TxtRecord, Zone, is_within};
+use super::edits::{self, Editable, changes_field};
 use super::object::{Data, ObjectName};
+use super::service::settings::Combiner;
 use super::table::{Row, Table};
+use crate::crdt::Register;
 use crate::hash;
 use crate::id::{NodeId, ObjectId};
 use crate::intent::Intent;
@@ -372,7 +375,20 @@ fn oldest_of_generation(generation: u64, created_ms: u64) -> u64 {
 }
 
 impl Extensible for AcmeSettings {
-    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 16, external_account)];
+    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 16, external_account), changes_field()];
+}
+
+impl Editable for AcmeSettings {
+    fn combine(&mut self, other: &Self, combiner: &mut Combiner<'_>) {
+        let Self { is_enabled, directory, email, trusted_pem, external_account } = self;
+
+        combiner.value("enabled", is_enabled, &other.is_enabled);
+        combiner.value("email", email, &other.email);
+        // These fields form one setting, because the binding and the trusted certificates belong to one CA.
+        combiner.value("ca", directory, &other.directory);
+        combiner.value("ca", trusted_pem, &other.trusted_pem);
+        combiner.value("ca", external_account, &other.external_account);
+    }
 }
 
 impl Extensible for AcmeAccount {
@@ -400,6 +416,10 @@ impl Row for AcmeSettings {
 
     fn name(&self) -> String {
         ONLY.to_string()
+    }
+
+    fn merged(register: &Register) -> Option<Self> {
+        Some(edits::merge(register.versions())?.record)
     }
 }
 

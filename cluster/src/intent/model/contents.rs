@@ -54,7 +54,7 @@ pub struct ContentVersion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ContentState {
     Stored,
-    /// This was the current version when a deployment removed the object.
+    /// This was the current version when the object was removed, by a deployment or while a manager was down.
     Pruned,
     /// An operator has deleted the parts.
     Destroyed,

@@ -6,11 +6,13 @@ use alloc::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::edits::{Editable, changes_field};
+use super::service::settings::Combiner;
 use crate::id::NodeId;
 use crate::intent::key::Key;
 use crate::intent::{Entry, Intent};
 use crate::limits::{LABEL_BYTES_MAX, LABELS_MAX};
-use crate::wire::extension::{self, Extensible};
+use crate::wire::extension::{self, Extensible, Field};
 
 /// The desired state of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,7 +28,24 @@ pub struct NodeIntent {
     pub spec: NodeSpec,
 }
 
-impl Extensible for NodeIntent {}
+impl Extensible for NodeIntent {
+    const EXTENSIONS: &'static [Field<Self>] = &[changes_field()];
+}
+
+impl Editable for NodeIntent {
+    fn combine(&mut self, other: &Self, combiner: &mut Combiner<'_>) {
+        let Self { node: _, version, index: _, removed, spec: NodeSpec { availability, labels } } = self;
+
+        *version = (*version).max(other.version);
+        combiner.value("removed", removed, &other.removed);
+        combiner.value("availability", availability, &other.spec.availability);
+        combiner.map("labels", labels, &other.spec.labels);
+    }
+
+    fn is_valid(&self) -> bool {
+        self.spec.check().is_ok()
+    }
+}
 
 /// The times when a node joined and was last changed, in milliseconds since the Unix epoch, or 0 if unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -88,6 +107,16 @@ impl Intent {
         &self.served.node_times
     }
 
+    /// Replaces the spec of a node.
+    pub(crate) fn update_node(&mut self, wall_ms: u64, node: NodeId, spec: NodeSpec) -> Entry {
+        let unchanged = NodeIntent { node, version: 0, index: 0, removed: false, spec: NodeSpec::default() };
+        let before = self.nodes().get(&node).cloned().unwrap_or(unchanged);
+
+        let updated = NodeIntent { node, version: before.version.saturating_add(1), index: 0, removed: false, spec };
+        self.edit(wall_ms, Key::node(&node), Some(&before), &updated)
+    }
+
+    /// Writes the record of a node as a whole.
     pub fn write_node(&mut self, wall_ms: u64, intent: &NodeIntent) -> Entry {
         self.write(wall_ms, Key::node(&intent.node), Some(extension::encode(intent)))
     }

@@ -11,7 +11,10 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::table::Row;
+use super::edits::{self, Editable, changes_field};
+use super::removed::RemovedObject;
+use super::service::settings::Combiner;
+use super::table::{Row, Table};
 use super::verbatim::Verbatim;
 use crate::crdt::{Actor, Register, Version};
 use crate::id::{NodeId, ObjectId};
@@ -51,7 +54,23 @@ pub struct Object<T> {
 }
 
 impl Extensible for Data {
-    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 7, spec.is_template)];
+    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 7, spec.is_template), changes_field()];
+}
+
+impl Editable for Data {
+    fn combine(&mut self, other: &Self, combiner: &mut Combiner<'_>) {
+        self.version = self.version.max(other.version);
+        combiner.map("labels", &mut self.labels, &other.labels);
+        combiner.value("contents", &mut self.spec, &other.spec);
+    }
+
+    fn identity(&self) -> Option<ObjectId> {
+        Some(self.id)
+    }
+
+    fn is_valid(&self) -> bool {
+        labels_fit(&self.labels)
+    }
 }
 
 impl Extensible for Network {
@@ -192,6 +211,7 @@ pub(crate) struct ServedObjects {
     secrets: Objects<DataSpec>,
     configs: Objects<DataSpec>,
     pub(crate) encrypted: Encrypted,
+    pub(crate) removed: Table<RemovedObject>,
 }
 
 impl ServedObjects {
@@ -199,9 +219,9 @@ impl ServedObjects {
     /// format that the value needs.
     pub(crate) fn refresh(&mut self, key: &Key, register: &Register) -> Option<u16> {
         match key.kind() {
-            Some(Kind::Network) => refresh_object(&mut self.networks, key, register, |_| true),
-            Some(Kind::Secret) => refresh_object(&mut self.secrets, key, register, DataSpec::is_bounded),
-            Some(Kind::Config) => refresh_object(&mut self.configs, key, register, DataSpec::is_bounded),
+            Some(Kind::Network) => refresh_object(&mut self.networks, key, register, network_of(register)),
+            Some(Kind::Secret) => refresh_object(&mut self.secrets, key, register, data_of(register)),
+            Some(Kind::Config) => refresh_object(&mut self.configs, key, register, data_of(register)),
             Some(Kind::Part) => {
                 self.encrypted.refresh_part(key, register);
                 None
@@ -211,26 +231,24 @@ impl ServedObjects {
     }
 }
 
-impl DataSpec {
-    fn is_bounded(&self) -> bool {
-        self.bytes as usize <= CONFIG_BYTES_MAX
-    }
+fn network_of(register: &Register) -> Option<(Network, Option<u16>)> {
+    extension::decode(register.winner()?.value.as_ref()?).ok()
 }
 
-/// Replaces one object with the winning value of its register, or removes it if there is no valid value.
+fn data_of(register: &Register) -> Option<(Data, Option<u16>)> {
+    let merged = edits::merge::<Data>(register.versions())?;
+    (merged.record.spec.bytes as usize <= CONFIG_BYTES_MAX).then_some((merged.record, merged.needs))
+}
+
+/// Replaces one object with the value of its register, or removes it if there is no valid value.
 fn refresh_object<T: Clone>(
     objects: &mut Objects<T>,
     key: &Key,
     register: &Register,
-    fits: impl Fn(&T) -> bool,
-) -> Option<u16>
-where
-    Object<T>: Extensible,
-{
+    decoded: Option<(Object<T>, Option<u16>)>,
+) -> Option<u16> {
     let name = ObjectName::new(&key.name).ok()?;
-    let read = |version: &Version| extension::decode::<Object<T>>(version.value.as_ref()?).ok();
-    let winner = register.winner().and_then(read);
-    let winner = winner.filter(|(object, _)| object.name == name && labels_fit(&object.labels) && fits(&object.spec));
+    let winner = decoded.filter(|(object, _)| object.name == name && labels_fit(&object.labels));
 
     let objects = Arc::make_mut(objects);
     let Some((mut object, needs)) = winner else {
@@ -268,7 +286,8 @@ impl Intent {
 
     /// Writes the metadata of a secret or config.
     pub fn write_data(&mut self, wall_ms: u64, kind: DataKind, data: &Data) -> Entry {
-        self.write(wall_ms, Key::object(kind.kind(), &data.name), Some(extension::encode(data)))
+        let before = self.data(kind).get(&data.name).cloned();
+        self.edit(wall_ms, Key::object(kind.kind(), &data.name), before.as_ref(), data)
     }
 
     /// Splits the encrypted data of a secret or config into parts and writes them.

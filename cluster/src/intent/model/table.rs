@@ -1,6 +1,6 @@
 //! A collection of small records of one kind, with one register for each record.
 //!
-//! The plan does not depend on these records. Concurrent writes resolve themselves and are never a conflict.
+//! The plan does not depend on these records. Concurrent writes are a conflict only if operators have made them.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -21,6 +21,11 @@ pub trait Row: Extensible + Clone {
     /// Among concurrent writes, the record with the greatest precedence wins, and then the latest record.
     fn precedence(&self) -> u64 {
         0
+    }
+
+    /// Merges concurrent writes, for a record whose settings operators change independently.
+    fn merged(_register: &Register) -> Option<Self> {
+        None
     }
 
     fn key(&self) -> Key {
@@ -58,7 +63,8 @@ impl<T: Row> Table<T> {
     /// Updates a record after its register has changed. A value that is invalid or under the wrong key is ignored.
     pub(crate) fn refresh(&mut self, key: &Key, register: &Register) {
         let rows = values::<T>(register.versions()).filter(|row| row.name() == key.name);
-        let winner = rows.rev().max_by_key(T::precedence);
+        let merged = T::merged(register).filter(|row| row.name() == key.name);
+        let winner = merged.or_else(|| rows.rev().max_by_key(T::precedence));
         set(Arc::make_mut(&mut self.0), key.name.clone(), winner.map(Arc::new));
     }
 }

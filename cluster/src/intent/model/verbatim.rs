@@ -10,11 +10,14 @@ use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::edits::{self, Editable, changes_field};
+use super::service::settings::Combiner;
 use crate::intent::index::index;
 use crate::intent::key::Key;
 use crate::intent::{Entry, Intent};
-use crate::limits::{TASK_HISTORY_LIMIT_MAX, TASK_HISTORY_PER_SLOT};
-use crate::wire::extension::{self, Extensible};
+use crate::limits::{TASK_HISTORY_LIMIT_MAX, TASK_HISTORY_PER_SLOT, VERBATIM_BYTES_MAX};
+use crate::wire;
+use crate::wire::extension::{Extensible, Field};
 
 /// The original text of each field, by field name.
 pub type Verbatim = BTreeMap<String, String>;
@@ -32,7 +35,22 @@ pub struct Settings {
     pub verbatim: Verbatim,
 }
 
-impl Extensible for Settings {}
+impl Extensible for Settings {
+    const EXTENSIONS: &'static [Field<Self>] = &[changes_field()];
+}
+
+impl Editable for Settings {
+    fn combine(&mut self, other: &Self, combiner: &mut Combiner<'_>) {
+        let Self { version, index: _, updated_ms: _, verbatim } = self;
+
+        *version = (*version).max(other.version);
+        combiner.map("fields", verbatim, &other.verbatim);
+    }
+
+    fn is_valid(&self) -> bool {
+        wire::encode(&self.verbatim).len() <= VERBATIM_BYTES_MAX
+    }
+}
 
 /// The field with Swarm's heartbeat period, in nanoseconds. It is stored only if an operator has set it.
 pub const HEARTBEAT: &str = "/Dispatcher/HeartbeatPeriod";
@@ -68,7 +86,7 @@ impl Intent {
     /// Returns the cluster-wide settings, or the defaults if none were written.
     pub fn settings(&self) -> Settings {
         let written = self.registers.get(&Key::settings()).and_then(|register| {
-            let (settings, _) = extension::decode::<Settings>(register.winner()?.value.as_ref()?).ok()?;
+            let settings = edits::merge::<Settings>(register.versions())?.record;
             Some(Settings { index: index(settings.version, register), ..settings })
         });
         written.unwrap_or(Settings { index: 1, ..Settings::default() })
@@ -76,8 +94,8 @@ impl Intent {
 
     /// Replaces the cluster-wide settings.
     pub fn write_settings(&mut self, wall_ms: u64, verbatim: Verbatim) -> Entry {
-        let version = self.settings().version.saturating_add(1);
-        let settings = Settings { version, index: 0, updated_ms: wall_ms, verbatim };
-        self.write(wall_ms, Key::settings(), Some(extension::encode(&settings)))
+        let before = self.settings();
+        let settings = Settings { version: before.version.saturating_add(1), index: 0, updated_ms: wall_ms, verbatim };
+        self.edit(wall_ms, Key::settings(), Some(&before), &settings)
     }
 }

@@ -107,6 +107,7 @@ impl Entry {
                 | Kind::ImageTag
                 | Kind::ContentVersion
                 | Kind::Undo
+                | Kind::RemovedObject
                 | Kind::BackupTarget
                 | Kind::BackupSchedule
                 | Kind::Receiver

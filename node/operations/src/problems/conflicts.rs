@@ -54,10 +54,19 @@ fn discarded(views: &Views, found: &Conflict) -> Problem {
 /// Returns the name of the object. The key of a node is its ID, and cluster-wide settings have no name.
 fn name_of(views: &Views, found: &Conflict) -> String {
     let key = &found.key.name;
-    match views.members.iter().find(|member| found.key.kind() == Some(Kind::Node) && member.id.to_string() == *key) {
-        Some(member) => member.meta.name.to_string(),
-        None if key.is_empty() => "cluster settings".to_owned(),
-        None => key.clone(),
+    match found.key.kind() {
+        Some(Kind::Node) => {
+            let member = views.members.iter().find(|member| member.id.to_string() == *key);
+            member.map_or_else(|| key.clone(), |member| member.meta.name.to_string())
+        }
+        Some(Kind::Settings) => "cluster settings".to_owned(),
+        Some(Kind::AcmeSettings) => "ACME settings".to_owned(),
+        Some(Kind::BackupTarget) => format!("backup target {key}"),
+        Some(Kind::BackupSchedule) => format!("backup schedule {key}"),
+        Some(Kind::Receiver) => format!("alert receiver {key}"),
+        Some(Kind::Grant) => format!("access grant {key}"),
+        Some(Kind::CertificateZone) => format!("zone {key}"),
+        _ => key.clone(),
     }
 }
 

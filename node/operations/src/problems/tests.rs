@@ -3,16 +3,25 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_cluster::id::RolloutId;
+use shoal_cluster::crdt::Actor;
+use shoal_cluster::id::{ObjectId, RolloutId};
+use shoal_cluster::intent::Intent;
+use shoal_cluster::intent::model::canary::{Canary, Phase, Policy};
+use shoal_cluster::intent::model::contents::{ContentRef, Pin};
+use shoal_cluster::intent::model::history::{Ended, Kept};
+use shoal_cluster::intent::model::object::{DataKind, ObjectName};
 use shoal_cluster::intent::model::runs::{Outcome, Run, Runs, Scheduled};
 use shoal_cluster::intent::model::schedule::SCHEDULE_LABEL;
 use shoal_cluster::intent::model::service::Mode;
-use shoal_cluster::intent::model::service::network::{Port, Protocol, PublishMode};
+use shoal_cluster::intent::model::service::file::FileMount;
+use shoal_cluster::intent::model::service::network::{Attachment, Port, Protocol, PublishMode};
 use shoal_cluster::intent::model::update::{Rollout, Verdict};
+use shoal_cluster::intent::trust::keyring::Content;
 use shoal_cluster::plan::placement::{Inputs, Job, Placement, ServiceInput};
 use shoal_cluster::reports::attempts::{Attempts, Next};
 use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::signer::HashSigner;
 use shoal_cluster::view::RolloutView;
 use shoal_engine::testing::cluster::{NOW_MS, node, node_input};
 
@@ -235,4 +244,68 @@ fn full_image_list_is_a_problem() {
         assert_eq!(kinds(&views, "node-a", NOW_MS).contains(&"image-list-full"), expected);
         assert!(!kinds(&views, "node-b", NOW_MS).contains(&"image-list-full"));
     }
+}
+
+const KEY: ObjectId = ObjectId([7; 16]);
+
+fn mount_key(views: &mut Views, kind: DataKind) {
+    let name = ObjectName::new("key").unwrap();
+    let file = FileMount { kind, id: KEY, name, target: "key".into(), uid: 0, gid: 0, mode: 0o444 };
+    views.services[1].spec.task.container.files = vec![file];
+}
+
+fn command_for(views: &Views, kind: ProblemKind) -> Option<String> {
+    of_cluster(views, NOW_MS).into_iter().find(|problem| problem.kind == kind).map(|problem| problem.command)
+}
+
+/// Returns views in which `web` is updated to new contents, and all its tasks still have the first contents.
+fn with_replaced(kind: DataKind, verdict: Verdict) -> Views {
+    let ring = ObjectId([9; 16]);
+    let version = |number: u8| ContentRef { id: KEY, number: number.into(), parts: ObjectId([number; 16]), ring };
+    let mut intent = Intent::new(Actor { node: node(1), epoch: 1 }, HashSigner::manager());
+    intent.write_parts(1, version(1).parts, b"old");
+    let content = Content { revision: 1, parts: version(2).parts, ring, was_shared: false, original: Some(version(1)) };
+    intent.write_content(1, &KEY, content, b"new");
+
+    let mut views = with_verdict(verdict);
+    views.encrypted = intent.encrypted().clone();
+    mount_key(&mut views, kind);
+
+    let web = &mut views.services[1];
+    let revision = web.revision;
+    let spec = web.spec.clone();
+    web.history = vec![Kept { version: 1, revision, author: node(1), written_ms: 1, ended: Ended::Completed, spec }];
+    web.spec.task.container.pins = vec![Pin { content: version(2), replaces_tasks: true }];
+    web.revision += 1;
+    views
+}
+
+#[test]
+fn replaced_secret_is_a_problem_unless_its_update_is_progressing() {
+    let command = |views: &Views| command_for(views, ProblemKind::SecretOutdated);
+    let mut views = with_replaced(DataKind::Secret, Verdict::Progressing);
+    assert_eq!(command(&views), None);
+
+    for (hold_ms, expected) in [(Some(1), None), (None, Some("shoal service promote web"))] {
+        let policy = Policy { tasks: 1, hold_ms, ..Policy::default() };
+        let rollout = views.rollouts.values_mut().next().unwrap();
+        rollout.canary = Some(Canary { policy, phase: Phase::Holding { since_ms: 1 } });
+        assert_eq!(command(&views).as_deref(), expected);
+    }
+
+    assert_eq!(command(&with_replaced(DataKind::Secret, Verdict::Paused)).unwrap(), "shoal service update web");
+    let rolled_back = |kind| command(&with_replaced(kind, Verdict::RollbackCompleted));
+    assert_eq!(rolled_back(DataKind::Secret).unwrap(), "shoal secret update key FILE");
+    assert_eq!(rolled_back(DataKind::Config), None);
+}
+
+#[test]
+fn removed_secret_and_removed_network_are_problems() {
+    let mut views = views();
+    views.services[1].spec.networks = vec![Attachment::new(ObjectName::new("gone").unwrap(), Vec::new())];
+    assert_eq!(command_for(&views, ProblemKind::ObjectMissing).unwrap(), "shoal network create gone");
+
+    mount_key(&mut views, DataKind::Secret);
+    let expected = "shoal secret create key FILE && shoal service update --secret-rm key --secret-add key web";
+    assert_eq!(command_for(&views, ProblemKind::ObjectMissing).unwrap(), expected);
 }

@@ -13,6 +13,10 @@ use shoal_api::status::{ConcurrentWrite, Conflict};
 use shoal_cluster::Views;
 use shoal_cluster::intent::conflict::{Conflict as Found, ConflictingWrite as Version, Written};
 use shoal_cluster::intent::key::{Key, Kind};
+use shoal_cluster::intent::model::access::AccessRole;
+use shoal_cluster::intent::model::backups::{BackupSchedule, Retention};
+use shoal_cluster::intent::model::certificates::zones::ZoneMethod;
+use shoal_cluster::intent::model::verbatim::Verbatim;
 use shoal_cluster::name::Name;
 use shoal_operations::cluster::ClusterAccess;
 
@@ -58,6 +62,12 @@ fn conflict(views: &Views, found: &Found) -> Conflict {
         Some(Kind::Completions) => "completions".to_owned(),
         Some(Kind::Settings) => "swarm".to_owned(),
         Some(Kind::Format) => "format".to_owned(),
+        Some(Kind::BackupTarget) => "backup-target".to_owned(),
+        Some(Kind::BackupSchedule) => "backup-schedule".to_owned(),
+        Some(Kind::Receiver) => "alert-receiver".to_owned(),
+        Some(Kind::Grant) => "access".to_owned(),
+        Some(Kind::AcmeSettings) => "cert-config".to_owned(),
+        Some(Kind::CertificateZone) => "cert-zone".to_owned(),
         _ => found.key.kind.to_string(),
     };
 
@@ -77,7 +87,7 @@ fn concurrent_write(views: &Views, found: &Found, version: &Version) -> Concurre
     }
 }
 
-/// The fields that are shown for a write to an object other than a service.
+/// The fields that are shown for a write to an object other than a service. They never include credentials.
 #[derive(Serialize)]
 #[serde(untagged, rename_all_fields = "PascalCase")]
 enum Summary<'a> {
@@ -100,6 +110,40 @@ enum Summary<'a> {
         bytes: u32,
         labels: &'a BTreeMap<String, String>,
     },
+    Settings(&'a Verbatim),
+    BackupTarget {
+        repository: &'a str,
+    },
+    BackupSchedule {
+        #[serde(rename = "ID")]
+        id: String,
+        cron: &'a str,
+        timezone: Option<&'a str>,
+        keep: Retention,
+        pause_ms: Option<u64>,
+    },
+    Receiver {
+        format: &'a str,
+        host: &'a str,
+        delay_ms: u64,
+    },
+    Grant {
+        name: &'a str,
+        role: AccessRole,
+    },
+    Acme {
+        enabled: bool,
+        directory: &'a str,
+        email: Option<&'a str>,
+        directory_ca: Option<&'a str>,
+        eab_key_id: Option<&'a str>,
+    },
+    Zone {
+        /// `None` for the internal CA.
+        provider: Option<&'a str>,
+        /// The name of the secret with the credentials.
+        secret: Option<&'a str>,
+    },
 }
 
 fn spec(views: &Views, written: &Written) -> Option<Value> {
@@ -113,6 +157,30 @@ fn spec(views: &Views, written: &Written) -> Option<Value> {
             Summary::Network { id: network.id.to_string(), internal: network.spec.internal, labels: &network.labels }
         }
         Written::Data(data) => Summary::Data { id: data.id.to_string(), bytes: data.spec.bytes, labels: &data.labels },
+        Written::Settings(settings) => Summary::Settings(&settings.verbatim),
+        Written::BackupTarget(target) => Summary::BackupTarget { repository: &target.location },
+        Written::BackupSchedule(BackupSchedule { id, spec, .. }) => Summary::BackupSchedule {
+            id: id.to_string(),
+            cron: &spec.cron,
+            timezone: spec.timezone.as_deref(),
+            keep: spec.keep,
+            pause_ms: spec.pause_ms,
+        },
+        Written::Receiver(receiver) => {
+            Summary::Receiver { format: &receiver.format, host: &receiver.host, delay_ms: receiver.delay_ms }
+        }
+        Written::Grant(grant) => Summary::Grant { name: grant.name.as_str(), role: grant.role },
+        Written::AcmeSettings(acme) => Summary::Acme {
+            enabled: acme.is_enabled,
+            directory: &acme.directory,
+            email: acme.email.as_deref(),
+            directory_ca: acme.trusted_pem.as_deref(),
+            eab_key_id: acme.external_account.as_ref().map(|account| account.key_id.as_str()),
+        },
+        Written::Zone(zone) => match &zone.method {
+            ZoneMethod::Dns(dns) => Summary::Zone { provider: Some(&dns.name), secret: Some(dns.secret.as_str()) },
+            ZoneMethod::InternalCa => Summary::Zone { provider: None, secret: None },
+        },
         Written::Nothing | Written::Unknown => return None,
     };
     serde_json::to_value(summary).ok()

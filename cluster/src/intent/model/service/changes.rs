@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::ServiceSpec;
 use super::settings::{self, Setting};
 use crate::clock::Stamp;
-use crate::crdt::{Actor, Dot};
+use crate::crdt::{Actor, Context, Dot};
 use crate::id::NodeId;
 
 /// The maximum number of recorded writes, and of the settings in all of them. The oldest are dropped first.
@@ -21,9 +21,9 @@ const SETTINGS_MAX: usize = 1_024;
 pub struct Changes(Vec<Change>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Change {
+pub(crate) struct Change {
     stamp: Stamp,
-    pub(super) dot: Dot,
+    pub(crate) dot: Dot,
     settings: BTreeSet<Setting>,
 }
 
@@ -39,7 +39,7 @@ pub struct Update<'a> {
 
 impl Change {
     /// Orders all changes. A change ranks after every change that its author had seen, whatever the clocks show.
-    pub(super) fn rank(&self) -> (Stamp, Actor, u64) {
+    pub(crate) fn rank(&self) -> (Stamp, Actor, u64) {
         (self.stamp, self.dot.actor, self.dot.counter)
     }
 }
@@ -57,13 +57,17 @@ impl Changes {
             settings.extend(changed.map(|key| Setting::label_alone(key)));
         }
 
-        let wall_ms = update.wall_ms;
+        self.with(update.dot, update.wall_ms, settings)
+    }
+
+    /// Returns the changes after a write that changes these settings.
+    pub(crate) fn with(&self, dot: Dot, wall_ms: u64, settings: BTreeSet<Setting>) -> Self {
         let stamp = self.0.first().map_or(Stamp { wall_ms, logical: 0 }, |last| last.stamp.next(wall_ms));
-        self.merged(&Self(alloc::vec![Change { stamp, dot: update.dot, settings }]))
+        self.merged(&Self(alloc::vec![Change { stamp, dot, settings }]))
     }
 
     /// Returns the latest change of each setting in both lists.
-    pub(super) fn merged(&self, other: &Self) -> Self {
+    pub(crate) fn merged(&self, other: &Self) -> Self {
         let mut all: Vec<&Change> = self.0.iter().chain(&other.0).collect();
         all.sort_by_key(|change| Reverse(change.rank()));
 
@@ -81,7 +85,7 @@ impl Changes {
         Self(kept)
     }
 
-    pub(super) fn last_of(&self, setting: Setting) -> Option<&Change> {
+    pub(crate) fn last_of(&self, setting: Setting) -> Option<&Change> {
         self.0.iter().take(WRITES_MAX).find(|change| change.settings.contains(&setting))
     }
 
@@ -97,6 +101,11 @@ impl Changes {
         // Releases before format 17 do not mark such a change.
         let follows_rollout = self.last_of(Setting::ROLLOUT).is_some_and(|rollout| change.rank() > rollout.rank());
         follows_rollout || change.settings.contains(&Setting::label_alone(key))
+    }
+
+    /// Returns `true` if a context includes every write that has changed a setting.
+    pub(crate) fn are_covered_by(&self, context: &Context) -> bool {
+        self.0.iter().all(|change| change.settings.is_empty() || context.covers(&change.dot))
     }
 
     /// Returns `true` if the service was never updated, or was last updated in an earlier format.

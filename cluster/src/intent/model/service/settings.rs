@@ -21,6 +21,8 @@ pub(crate) struct Setting(u32);
 impl Setting {
     /// Stands for the start of a rollout, which can happen without any other change.
     pub(super) const ROLLOUT: Self = Self(0);
+    /// Stands for the creation of an object under a name that another object has had.
+    pub(crate) const IDENTITY: Self = Self(1);
 
     pub(super) fn label(key: &str) -> Self {
         Self::new("labels", &key)
@@ -54,11 +56,16 @@ pub(crate) fn combine(ours: &ServiceSpec, theirs: &ServiceSpec, takes: &mut dyn 
 }
 
 /// Its methods name every field of a spec, so that the compiler reports a new field.
-struct Combiner<'a> {
+pub(crate) struct Combiner<'a> {
     takes: &'a mut dyn FnMut(Setting) -> bool,
 }
 
-impl Combiner<'_> {
+impl<'a> Combiner<'a> {
+    /// `takes` decides for each setting that differs whether the other side's value is taken.
+    pub(crate) fn new(takes: &'a mut dyn FnMut(Setting) -> bool) -> Self {
+        Self { takes }
+    }
+
     fn service(&mut self, ours: &mut ServiceSpec, theirs: &ServiceSpec) {
         let ServiceSpec {
             name: _,
@@ -232,7 +239,7 @@ impl Combiner<'_> {
         pins.sort_by_key(|pin| pin.content);
     }
 
-    fn value<T: Clone + PartialEq>(&mut self, name: &str, ours: &mut T, theirs: &T) {
+    pub(crate) fn value<T: Clone + PartialEq>(&mut self, name: &str, ours: &mut T, theirs: &T) {
         self.part(name, "", ours, theirs);
     }
 
@@ -242,7 +249,7 @@ impl Combiner<'_> {
         }
     }
 
-    fn map<K: Clone + Ord + Serialize, V: Clone + PartialEq>(
+    pub(crate) fn map<K: Clone + Ord + Serialize, V: Clone + PartialEq>(
         &mut self,
         name: &str,
         ours: &mut BTreeMap<K, V>,
