@@ -60,7 +60,7 @@ pub(crate) struct History {
     /// The version of the last acknowledged write. A sequence number does not identify it, because a rollback repeats
     /// an earlier number.
     pub(crate) last: Option<Version>,
-    /// The later writes that never got a response.
+    /// The later writes that never got a response, and those that the update of a secret has repeated.
     pub(crate) unanswered: Vec<Wanted>,
     /// Earlier acknowledged writes. One of them may win if the last write is lost with its author's disk.
     before: Vec<Wanted>,
@@ -325,6 +325,7 @@ pub(crate) fn held(core: &Cluster, key: &Key) -> Wanted {
     }
 }
 
+/// An automatic rollback restores an earlier label, but the stored write stays.
 fn at_write(service: &Service) -> Option<u64> {
-    service.spec.labels.get(WRITE_LABEL)?.parse().ok()
+    service.requested().labels.get(WRITE_LABEL)?.parse().ok()
 }

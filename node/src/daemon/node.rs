@@ -203,14 +203,13 @@ impl Node {
         supervisor::spawn("seeds", Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
 
         // Start the driver.
-        let doctor = shared.doctor(&transport);
         let (symptom_sender, symptoms) = watch::channel(Symptoms::new());
         let inputs = Inputs {
             transport: listeners.events,
             tasks: task_events,
             images: image_list,
             usage: shared.usage.clone(),
-            conditions: conditions::watch(own, views.clone(), &executor, doctor, data, &ports),
+            conditions: conditions::watch(own, views.clone(), &executor, shared.doctor(&transport), data, &ports),
             clock_check: diagnostics::clock::watch(own, transport.clone(), views.clone()),
             symptoms,
             listening,

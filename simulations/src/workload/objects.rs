@@ -12,7 +12,7 @@ use shoal_cluster::intent::key::{Key, Kind};
 use shoal_cluster::intent::model::object::{Data, DataKind, DataSpec, Network, NetworkSpec, Object, ObjectName};
 use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::intent::model::service::network::Attachment;
-use shoal_cluster::intent::model::service::{ServiceSpec, TaskSpec};
+use shoal_cluster::intent::model::service::{Service, ServiceSpec, TaskSpec};
 use shoal_cluster::io::NewObject;
 use shoal_cluster::name::Name;
 use shoal_cluster::rules::Rules;
@@ -86,9 +86,19 @@ pub(crate) fn rewrite(world: &mut World, object: u64, at: usize) {
         .intent()
         .services()
         .filter(|service| core.intent().in_force(service).task.container.files.iter().any(|file| file.id == id));
-    let mut keys: Vec<Key> = users.map(|service| Key::service(&service.spec.name)).collect();
-    keys.push(key);
-    world.ledger.rewritten.extend(keys);
+    let users: Vec<Service> = users.cloned().collect();
+
+    world.ledger.rewritten.insert(key);
+    for service in users {
+        let key = Key::service(&service.spec.name);
+        // After an automatic rollback, the new version is based on the write that the rollback has restored.
+        if service.failed_labels.is_some()
+            && let Some(history) = world.ledger.histories.get_mut(&key)
+        {
+            history.unanswered.push(service.spec.labels.get(WRITE_LABEL).and_then(|label| label.parse().ok()));
+        }
+        world.ledger.rewritten.insert(key);
+    }
 
     let plain = Plain(world.at_us.to_be_bytes().into());
     if let Some(Ok(_)) = world.command(at, Command::UpdateData { kind, id, plain }) {
