@@ -1,8 +1,8 @@
 //! Decides whether a task is a server, which should keep running, or runs once like a migration.
 //!
-//! The spec does not say so: both kinds use the restart conditions `on-failure` and `none`. If a server exits with code
-//! 0, its restart policy applies as written, but the exit fails an update, and a slot that is not restarted is given up
-//! instead of completed. See `docs/internals/rollouts.md#servers-that-exit`.
+//! The spec does not say so: both kinds use the restart conditions `on-failure` and `none`. If a server exits with
+//! code 0, its restart policy applies as written, but the exit fails an update, and a slot that is not restarted is
+//! given up instead of completed. See `docs/internals/rollouts.md#servers-that-exit`.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -37,6 +37,8 @@ pub(super) struct ServerSigns {
     listening_since: Option<Instant>,
     /// Whether this task or another local task of the service has listened for [`LISTEN_TIME`].
     has_listened: bool,
+    /// Whether the previous daemon had already given up the slot after this task.
+    was_given_up: bool,
     /// The monitor period, if the task belongs to an update of a service whose tasks had kept running. Unlike the
     /// task's trial, this outlasts a pause that another slot has caused.
     replaces_server: Option<Duration>,
@@ -59,7 +61,7 @@ impl Task {
     pub(super) fn is_server(&self, now: Instant) -> bool {
         // The replaced task may have been a migration that hung, so this sign ends with the monitor period.
         let fails_update = self.signs.replaces_server.is_some_and(|monitor| self.ran(now) < monitor || !self.has_run());
-        self.signs.has_clients || self.signs.has_listened(now) || fails_update
+        self.signs.has_clients || self.signs.was_given_up || self.signs.has_listened(now) || fails_update
     }
 }
 
@@ -107,6 +109,12 @@ impl Agent {
         // Clients of DNS and other protocols also have open UDP ports.
         let listens = listeners.is_some_and(|all| all.iter().any(|listener| listener.protocol == Protocol::Tcp));
         signs.set_listening(now.mono, listens);
+
+        // A new daemon finds the exited container, and reports its exit again. That must not complete the slot.
+        if self.already_exited.contains(&task.report.id) {
+            let past = attempts::known(cluster.reports, service, task.report.slot, task.report.revision);
+            signs.was_given_up |= past.is_some_and(|past| past.next == Next::GivenUp);
+        }
 
         // With the condition `any`, every early exit fails an update anyway.
         if signs.replaces_server.is_none()
@@ -161,8 +169,8 @@ impl Agent {
         tasks().any(|task| task.revision != target && was_running(task) && !keeps_failing(task))
     }
 
-    /// Marks the stopped servers among the tasks that finished before this daemon started. The executor has stored only
-    /// their exit codes, but their slots were given up.
+    /// Marks the stopped servers among the tasks that finished before this daemon started. The executor has stored
+    /// only their exit codes, but their slots were given up.
     pub(super) fn restore_stopped_servers(&mut self, cluster: StateRef<'_>) {
         for task in self.tasks.values_mut().filter(|task| task.report.state == TaskState::Complete) {
             let TaskReport { service, slot, revision, .. } = task.report;

@@ -169,10 +169,15 @@ fn task_that_has_listened_for_a_while_is_given_up() {
         world.run(SECOND * seconds);
         world.input(0, Input::Listening([].into()));
         world.run(SECOND * 15);
+        let container = world.nodes[0].containers[&id].clone();
         exit(&mut world, 0, id, 0);
 
+        // The next daemon finds the exited container.
         world.crash(0);
+        world.nodes[0].containers.insert(id, container);
         world.start(0);
+        world.input(0, Input::Task(TaskEvent::AlreadyExited([id].into())));
+        exit(&mut world, 0, id, 0);
         world.run(SECOND * 10);
         assert_eq!((next(&mut world), containers(&world)), (Some(expected), 0), "{protocol:?} {seconds}");
     }
