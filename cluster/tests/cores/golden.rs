@@ -29,6 +29,7 @@ use shoal_cluster::intent::model::image_tag::ImageTag;
 use shoal_cluster::intent::model::job::{Completions, SlotSet};
 use shoal_cluster::intent::model::node::{Availability, NodeIntent, NodeSpec};
 use shoal_cluster::intent::model::object::{DataKind, DataSpec, NetworkSpec, Object, ObjectName, Part};
+use shoal_cluster::intent::model::removed::RemovedObject;
 use shoal_cluster::intent::model::runs::{Outcome, Run, Runs, Scheduled};
 use shoal_cluster::intent::model::service::changes;
 use shoal_cluster::intent::model::service::container::{
@@ -859,6 +860,7 @@ fn format_16_vectors() -> Vec<(&'static str, Vec<u8>)> {
     };
     let symptoms = [Symptom::PortsClosed, Symptom::OomKills(updated.id), Symptom::ContainerUnhealthy("a".into())];
     let failover = Failover { standing: Standing::LinkDown, waiting: [updated.id].into() };
+    let network = object("back", NetworkSpec { attachable: true, ..NetworkSpec::default() });
     let basis = Basis { authority: Authority::OwnUpdate, version: 7 };
     let rotated = Service { kept_secrets: [ObjectId([0x56; 16])].into(), ..service() };
     let raised = Service { reserved_before: Some(Default::default()), ..service() };
@@ -874,6 +876,7 @@ fn format_16_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value reserved before", extension::encode(&raised).split_off(wire::encode(&raised).len())),
         ("value volume identity", extension::encode(&claim)),
         ("value changes", extension::encode(&updated).split_off(wire::encode(&updated).len())),
+        ("value removed network", extension::encode(&RemovedObject::Network(network))),
         ("value basis", extension::encode(&Ruling { basis: Some(basis), ..ruling() })),
         ("value kept secrets", extension::encode(&rotated).split_off(wire::encode(&rotated).len())),
     ]

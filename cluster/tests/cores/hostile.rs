@@ -115,6 +115,7 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
         (Key::of(Kind::CertificateZone, "z"), value("value dns zone")),
         (txt_record.key(), value("value txt record")),
         (Key::of(Kind::InternalRoot, "acme"), value("value internal root")),
+        (Key::of(Kind::RemovedObject, receiver), value("value removed network")),
         (Key::of(Kind::SuggestedRenewal, "h"), value("value suggested renewal")),
         (Key::of(Kind::Content, id), value("value original content")),
         (Key::of(Kind::ContentVersion, shoal_cluster::ObjectId([3; 16])), value("value content version")),

@@ -378,8 +378,8 @@ fn rollback_needs_its_own_stability_marks() {
     assert_eq!(arrived(&world), BTreeSet::from([1, 4]));
 }
 
-/// The service runs once, as its third slot shows. The old task would otherwise run forever, because the new task never
-/// runs for the monitor time.
+/// The service runs once, as its third slot shows. The old task would otherwise run forever, because the new task
+/// never runs for the monitor time.
 #[test]
 fn completed_start_first_task_takes_over() {
     let before = with_policy(service(1, "web", 3, 1), RestartCondition::OnFailure, None);

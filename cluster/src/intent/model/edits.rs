@@ -1,7 +1,8 @@
 //! Merges concurrent edits of a record setting by setting, so that a command changes only what it names.
 //!
-//! A command reads a record, changes a part of it, and writes all of it back. From format 17, the write also says which
-//! settings it has changed, as the update of a service does. See `docs/internals/replication.md#merged-records`.
+//! A command reads a record, changes a part of it, and writes all of it back. From format 17, the write also says
+//! which settings it has changed, as the update of a service does. See
+//! `docs/internals/replication.md#merged-records`.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;

@@ -93,10 +93,11 @@ pub struct Service {
     pub changes: changes::Changes,
     /// The reservation before it was last raised. A task keeps it while no node has room for the new reservation.
     pub reserved_before: Option<Reserved>,
-    /// The secrets that an operator has replaced since the base, and that keep their contents in an automatic rollback.
+    /// The secrets that an operator has replaced since the base, and that keep their contents in an automatic
+    /// rollback.
     pub kept_secrets: BTreeSet<ObjectId>,
-    /// After an automatic rollback, the labels of the failed update. `spec` then has the restored labels. This field is
-    /// not stored but set when the register is read.
+    /// After an automatic rollback, the labels of the failed update. `spec` then has the restored labels. This field
+    /// is not stored but set when the register is read.
     pub failed_labels: Option<BTreeMap<String, String>>,
     pub spec: ServiceSpec,
 }
