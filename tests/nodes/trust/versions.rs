@@ -90,8 +90,10 @@ fn check_destruction(hosts: &Hosts) -> Result<()> {
 
     fails(manager, "service rollback rolled", "version 1 of secret key was destroyed")?;
     all_read(manager, "third")?;
+
+    // Version 2 also lacks a variable, so this rollback undoes more than the replacement of the secret.
     manager.ok("service rollback --to 2 rolled")?;
-    ensure!(manager.ok("exec rolled.1 cat /run/secrets/key")? == "second");
+    ensure!(manager.ok("exec rolled.1 cat /run/secrets/key")? == "third");
 
     manager.run_with(Path::new(PROGRAM), "secret create removed -", &"x".repeat(LEAKED_BYTES))?;
     ensure!(state_bytes(manager)? > LEAKED_BYTES);
