@@ -95,7 +95,7 @@ fn is_data_used(ctx: &Context, kind: DataKind, data: &Data) -> bool {
         return false;
     }
 
-    // Routes and zones refer to a secret by name.
+    // HTTPS routes and DNS zones store only the name of a secret, so look them up as if the secret still existed.
     let mut secrets = ctx.intent.data(kind).clone();
     Arc::make_mut(&mut secrets).insert(data.name.clone(), data.clone());
     let mut passwords = ctx.intent.services().filter_map(|service| service.spec.password_secret(&secrets));
