@@ -18,7 +18,7 @@ use crate::support::{PROGRAM, docker, text, tools, until};
 use secrets::{secret_update_rolls_or_signals, worker_gets_only_needed_keys};
 use versions::{
     removed_secret_is_erased_after_a_restart, rollbacks_restore_contents_until_destroyed,
-    secret_update_waits_for_its_services,
+    secret_update_waits_for_its_services, update_resumes_after_a_slot_was_given_up,
 };
 
 const TESTS: &[(&str, harness::Test<()>)] = named_by_function![
@@ -33,6 +33,7 @@ const TESTS: &[(&str, harness::Test<()>)] = named_by_function![
     worker_gets_only_needed_keys,
     secret_update_rolls_or_signals,
     secret_update_waits_for_its_services,
+    update_resumes_after_a_slot_was_given_up,
     rollbacks_restore_contents_until_destroyed,
     removed_secret_is_erased_after_a_restart,
     keys_avoid_open_dirs_and_core_files,

@@ -17,6 +17,7 @@ pub(super) mod overwritten;
 mod ports;
 mod progress;
 mod references;
+mod reload;
 mod restart;
 mod rolling;
 mod schedule;
@@ -34,6 +35,7 @@ use shoal_api::error::ErrorCode;
 use shoal_api::units::parse_duration;
 use shoal_client::Client;
 use shoal_client::options::Resource;
+use shoal_cluster::intent::model::service::file::RELOAD_LABEL;
 
 use super::examples;
 use super::format::InspectArgs;
@@ -47,6 +49,7 @@ pub(super) use mode::is_job;
 use mode::set_replicas;
 pub(super) use options::{labels, ulimit};
 pub(super) use progress::Progress;
+pub(super) use reload::Reloading;
 pub(super) use restart::force_update;
 
 #[derive(Debug, Subcommand)]
@@ -200,6 +203,12 @@ fn scale(text: &str) -> Result<(String, u32), String> {
     let (name, replicas) = text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or_else(invalid)?;
     let replicas = replicas.parse().map_err(|_| format!("{replicas:?} is not a number of replicas"))?;
     Ok((name.to_owned(), replicas))
+}
+
+/// Returns `true` if the tasks get new contents of their secrets and configs without a restart.
+pub(super) fn reloads_files(spec: &ServiceSpec) -> bool {
+    let labels = spec.task_template.as_ref().and_then(|task| task.container_spec.as_ref()?.labels.as_ref());
+    labels.is_some_and(|labels| labels.contains_key(RELOAD_LABEL))
 }
 
 pub(super) fn image_of(spec: &ServiceSpec) -> Option<&str> {

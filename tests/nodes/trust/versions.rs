@@ -162,5 +162,43 @@ pub(crate) fn secret_update_waits_for_its_services(_: &mut ()) -> Result<()> {
     manager.ok("service update --canary 1 web")?;
     let output = update("sleep 1002")?;
     ensure!(output.status.success() && text(&output).contains("shoal service promote web"), "{}", text(&output));
-    wait_for_output(manager, "status --json", "secret-outdated").map(drop)
+    wait_for_output(manager, "status --json", "secret-outdated")?;
+    manager.ok("service rm web")?;
+
+    manager.ok(&format!("service create -d --name nowhere --constraint node.labels.no==1 {options} {IMAGE}"))?;
+    let output = update("trap '. /run/secrets/key' HUP; while true; do sleep 0.1; done")?;
+    ensure!(output.status.success() && text(&output).contains("cannot start"), "{}", text(&output));
+    manager.ok("service rm nowhere")?;
+
+    let reload = "--container-label shoal.reload-signal=HUP";
+    manager.ok(&format!("service create --name told {reload} {options} {IMAGE} sh /run/secrets/key"))?;
+    ensure!(update("true")?.status.success());
+    let output = update("exit 1")?;
+    ensure!(!output.status.success() && text(&output).contains("after it reloaded"), "{}", text(&output));
+    Ok(())
+}
+
+pub(crate) fn update_resumes_after_a_slot_was_given_up(_: &mut ()) -> Result<()> {
+    let mut hosts = Hosts::create(Path::new(PROGRAM))?;
+    hosts.create_cluster()?;
+    let archive = tools::archive(&hosts.path("tools"), IMAGE, &json!({ "Env": ["PATH=/bin"] }))?;
+    let manager = &hosts.hosts[0];
+    manager.ok(&format!("image load {}", archive.display()))?;
+
+    let script = hosts.path("script");
+    fs::write(&script, "sleep 1000")?;
+    let mount = format!("--mount type=bind,source={},target=/script,readonly", script.display());
+    let options = "--replicas 2 --restart-condition on-failure --stop-signal KILL --update-monitor 2s";
+    manager.ok(&format!("service create --name web {mount} {options} {IMAGE} sh /script"))?;
+
+    fs::write(&script, "exit 0")?;
+    let output = manager.node.command("service update --timeout 60s --env-add A=1 web")?;
+    ensure!(!output.status.success() && text(&output).contains("paused"), "{}", text(&output));
+
+    fs::write(&script, "sleep 1000")?;
+    manager.ok("service update --timeout 60s web")?;
+    for slot in [1, 2] {
+        ensure!(manager.ok(&format!("exec web.{slot} env"))?.contains("A=1"));
+    }
+    Ok(())
 }

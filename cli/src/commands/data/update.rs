@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use bollard::models::{SecretSpec, Service};
+use bollard::models::{SecretSpec, Service, ServiceUpdateStatusStateEnum as UpdateState};
 use shoal_api::canary::CanaryState;
 use shoal_client::Client;
 use shoal_client::options::Filters;
@@ -11,10 +11,12 @@ use shoal_cluster::intent::model::canary::{CANARY_LABEL, HOLD_LABEL};
 
 use crate::commands::objects::ObjectKind;
 use crate::commands::output::Output;
-use crate::commands::service::{INTERRUPTED, WaitArgs, converge_all, is_job};
+use crate::commands::service::{INTERRUPTED, Progress, Reloading, WaitArgs, converge_all, is_job};
 
-/// How often a canary is checked. Each time, the node asks all proxies.
-const CANARY_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the command checks whether an update is stuck. For a canary, the node then asks all proxies.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the command waits for tasks that no node starts.
+const PENDING_TIME: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(
     kind: ObjectKind,
@@ -24,23 +26,45 @@ pub(super) async fn run(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
-    let before = if wait.detach { Vec::new() } else { client.services(&Filters::default()).await? };
+    let mut before = Vec::new();
+    let mut reloading = Vec::new();
+    if !wait.detach {
+        let id = client.data(kind.data(), name).await?.id.unwrap_or_default();
+        before = client.services(&Filters::default()).await?;
+        before.retain(|service| mounts(service, &id));
+        for service in &before {
+            reloading.extend(Reloading::of(service, client).await?);
+        }
+    }
+
     let stored = client.replace_data(kind.data(), name, spec).await?;
     output.line(name)?;
     output.stored(&stored);
-    if wait.detach {
+    if before.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
 
-    let id = client.data(kind.data(), name).await?.id.unwrap_or_default();
-    let mut services = client.services(&Filters::default()).await?;
-    services.retain(|service| mounts(service, &id) && has_new_update(service, &before));
-
     let started = Instant::now();
+    let object = format!("{} {name}", kind.word());
     let mut overall = ExitCode::SUCCESS;
-    for service in &services {
-        let wait = WaitArgs { timeout: wait.timeout.map(|total| total.saturating_sub(started.elapsed())), ..wait };
-        match follow(service, &format!("{} {name}", kind.word()), wait, client, output).await? {
+    for service in &client.services(&Filters::default()).await? {
+        let Some(earlier) = before.iter().find(|earlier| earlier.id == service.id) else { continue };
+        let mut code = ExitCode::SUCCESS;
+        let mut is_updating = started_at(earlier) != started_at(service);
+
+        if let Some(reloading) = reloading.iter().find(|one| service.id.as_ref() == Some(&one.id))
+            && earlier.version != service.version
+        {
+            code = reloading.watch(&object, started, wait.timeout, client, output).await?;
+            // Tasks that an earlier update has not reached get the contents together with that update.
+            is_updating = code == ExitCode::SUCCESS && is_unfinished(service);
+        }
+        if is_updating {
+            let timeout = wait.timeout.map(|total| total.saturating_sub(started.elapsed()));
+            code = follow(service, &object, WaitArgs { timeout, ..wait }, client, output).await?;
+        }
+
+        match code {
             ExitCode::SUCCESS => {}
             code if code == INTERRUPTED.into() => return Ok(code),
             code => overall = code,
@@ -58,18 +82,39 @@ async fn follow(
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
     let ids = [service.id.clone().unwrap_or_default()];
-    tokio::select! {
-        code = converge_all(wait, &ids, client, output) => return code,
-        held = until_canary_needs_operator(service, &ids[0], client) => held?,
-    }
-
     let name = service.spec.as_ref().and_then(|spec| spec.name.as_deref()).unwrap_or(&ids[0]);
+    let warning = tokio::select! {
+        code = converge_all(wait, &ids, client, output) => return code,
+        held = until_canary_needs_operator(service, &ids[0], client) => {
+            held?;
+            format!(
+                "only the canary of service {name} has the new contents of {object}: run \
+                 `shoal service promote {name}` to update the other tasks"
+            )
+        }
+        summary = until_only_pending_tasks_remain(&ids[0], client) => {
+            format!("service {name} has tasks that cannot start, and that get {object} when they do: {}", summary?)
+        }
+    };
+
     output.clear_progress();
-    output.warning(format!(
-        "only the canary of service {name} has the new contents of {object}: run `shoal service promote {name}` to \
-         update the other tasks"
-    ));
+    output.warning(warning);
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns a summary of the tasks once the update has waited for [`PENDING_TIME`] for nothing but pending tasks.
+async fn until_only_pending_tasks_remain(id: &str, client: &Client) -> anyhow::Result<String> {
+    let mut since = Instant::now();
+    loop {
+        let service = client.service(id).await?;
+        let progress = Progress::of(&service, &client.tasks(&Filters::by("service", id)).await?);
+        if !progress.waits_only_for_pending_tasks() {
+            since = Instant::now();
+        } else if since.elapsed() >= PENDING_TIME {
+            return Ok(progress.summary());
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
 }
 
 /// Never returns for a service without a canary, or if the canary is promoted automatically.
@@ -83,7 +128,7 @@ async fn until_canary_needs_operator(service: &Service, id: &str, client: &Clien
         match client.canary(id).await?.map(|canary| canary.state) {
             Some(CanaryState::Holding) if !labels.contains_key(HOLD_LABEL) => return Ok(()),
             Some(CanaryState::Inconclusive | CanaryState::Unknown) => return Ok(()),
-            Some(CanaryState::Starting | CanaryState::Holding) | None => tokio::time::sleep(CANARY_INTERVAL).await,
+            Some(CanaryState::Starting | CanaryState::Holding) | None => tokio::time::sleep(CHECK_INTERVAL).await,
         }
     }
 }
@@ -100,8 +145,12 @@ fn mounts(service: &Service, id: &str) -> bool {
     secrets.chain(configs).any(|mounted| mounted == Some(id))
 }
 
-/// Returns `false` for a service whose tasks reload their files, or already have the contents.
-fn has_new_update(service: &Service, before: &[Service]) -> bool {
-    let started_at = |service: &Service| service.update_status.as_ref().and_then(|status| status.started_at.clone());
-    before.iter().any(|earlier| earlier.id == service.id && started_at(earlier) != started_at(service))
+fn started_at(service: &Service) -> Option<&str> {
+    service.update_status.as_ref()?.started_at.as_deref()
+}
+
+/// Returns `true` if some tasks may still run an earlier version of the service.
+fn is_unfinished(service: &Service) -> bool {
+    let state = service.update_status.as_ref().and_then(|status| status.state);
+    !matches!(state, None | Some(UpdateState::COMPLETED | UpdateState::ROLLBACK_COMPLETED))
 }

@@ -130,7 +130,7 @@ fn age(tasks: &[Task], now_ms: u64) -> Duration {
 }
 
 /// Returns the service's update monitor period. Jobs have no update config, so their period is zero.
-fn monitor(service: &Service) -> Duration {
+pub(super) fn monitor(service: &Service) -> Duration {
     let Some(spec) = service.spec.as_ref().filter(|spec| !super::is_job(spec)) else { return Duration::ZERO };
     let ns = spec.update_config.as_ref().and_then(|config| u64::try_from(config.monitor?).ok());
     ns.map_or(Duration::from_millis(UpdateConfig::default().monitor_ms), Duration::from_nanos)

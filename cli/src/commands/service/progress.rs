@@ -29,6 +29,8 @@ pub(in crate::commands) struct Progress {
     error: Option<String>,
     /// The ID of that task.
     pub(in crate::commands) failed_task: Option<String>,
+    /// Number of tasks that no node has accepted.
+    pending: usize,
     /// The reason why the first pending task cannot start.
     pending_reason: Option<String>,
     is_rolling_out: bool,
@@ -128,6 +130,7 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
     let leftover = tasks.iter().filter(is_running).filter(|task| !is_wanted(task) && !is_gone(task)).count();
 
     let waiting = tasks.iter().filter(|task| matches!(state(task), Some(TaskState::PENDING | TaskState::READY)));
+    let pending = tasks.iter().filter(|task| state(task) == Some(TaskState::PENDING)).count();
     let pending_reason = waiting.filter_map(|task| task.status.as_ref()?.err.clone()).next();
     let stopped = status.filter(|_| matches!(update, Some(UpdateState::PAUSED | UpdateState::ROLLBACK_PAUSED)));
     let paused = stopped.map(|status| status.message.clone().unwrap_or_default());
@@ -143,6 +146,7 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
         running,
         completed,
         leftover,
+        pending,
         pending_reason,
         is_rolling_out,
         paused,
@@ -269,6 +273,12 @@ impl Progress {
     pub(in crate::commands) fn is_failing(&self) -> bool {
         let is_unplaced = self.pending_reason.as_ref().is_some_and(|reason| reason.contains("no suitable node"));
         self.error.is_some() || is_unplaced || self.wanted == 0
+    }
+
+    /// Returns `true` if every task that has a node is done, and the rollout monitors no task.
+    pub(in crate::commands) fn waits_only_for_pending_tasks(&self) -> bool {
+        let is_monitoring = self.is_rolling_out && self.running > 0;
+        self.pending > 0 && self.arrived() + self.pending >= self.wanted && self.leftover == 0 && !is_monitoring
     }
 
     /// Returns `true` if a task waits because the nodes are full.

@@ -1,6 +1,7 @@
 //! Executes the steps of a deployment plan through the node's API.
 
 use std::process::ExitCode;
+use std::time::Instant;
 
 use anyhow::Context;
 use shoal_api::error::ErrorCode;
@@ -13,7 +14,7 @@ use super::step::{Change, Step};
 use super::writer::Writer;
 use crate::commands::objects::ObjectKind;
 use crate::commands::output::Output;
-use crate::commands::service::WaitArgs;
+use crate::commands::service::{Reloading, WaitArgs};
 
 /// Executes all steps and waits until the services are running.
 ///
@@ -30,13 +31,14 @@ pub(super) async fn deploy(
 ) -> anyhow::Result<ExitCode> {
     let is_late = |step: &Step| matches!(step.change, Change::Remove { .. }) && step.kind != ObjectKind::Service;
     let (late, steps): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(is_late);
+    let reloading = if wait.detach { Vec::new() } else { reloading(&steps, existing, client).await? };
     let mut writer = Writer::new(name, stack, existing, wait.detach, client);
     let mut services = Vec::new();
     for step in steps {
         services.extend(writer.prepare(step, output).await?);
     }
 
-    let code = if wait.detach {
+    let mut code = if wait.detach {
         for step in services {
             writer.deploy(step, output).await?;
         }
@@ -45,6 +47,13 @@ pub(super) async fn deploy(
     } else {
         Rollout::new(services, name, stack, existing, wait, client).run(&mut writer, output).await?
     };
+
+    let deployed_at = Instant::now();
+    for service in &reloading {
+        if code == ExitCode::SUCCESS {
+            code = service.watch("its files", deployed_at, wait.timeout, client, output).await?;
+        }
+    }
 
     let has_unused = writer.has_unpruned() || !late.is_empty();
     let mut failures = writer.failures;
@@ -69,6 +78,18 @@ pub(super) async fn deploy(
         }
     }
     failures.done()
+}
+
+/// Returns the services that may reload a secret or config during the deployment.
+async fn reloading(steps: &[Step], existing: &Existing, client: &Client) -> anyhow::Result<Vec<Reloading>> {
+    let mut reloading = Vec::new();
+    if steps.iter().any(|step| matches!(step.change, Change::ReplaceData { .. })) {
+        let services = steps.iter().filter(|step| step.kind == ObjectKind::Service);
+        for service in services.filter_map(|step| existing.service(&step.name)) {
+            reloading.extend(Reloading::of(service, client).await?);
+        }
+    }
+    Ok(reloading)
 }
 
 fn is_in_use(error: &anyhow::Error) -> bool {

@@ -6,7 +6,6 @@ use std::collections::{BTreeSet, HashMap};
 
 use anyhow::{bail, ensure};
 use bollard::models::{Secret, ServiceSpec, ServiceUpdateStatus, ServiceUpdateStatusStateEnum as UpdateState};
-use shoal_cluster::intent::model::service::file::RELOAD_LABEL;
 use shoal_compose::{Condition, IMAGE_LABEL, Network, SecretOrConfig, Stack, is_scheduled};
 use shoal_images::Reference;
 
@@ -15,7 +14,7 @@ use super::step::{Change, Step};
 use super::{diff, ports};
 use crate::commands::data::decoded;
 use crate::commands::objects::ObjectKind;
-use crate::commands::service::{Progress, force_update, is_job};
+use crate::commands::service::{Progress, force_update, is_job, reloads_files};
 
 /// The service label of a job that has not run since a deployment changed one of its secrets or configs.
 pub(super) const RERUN_LABEL: &str = "shoal.stack.rerun";
@@ -290,11 +289,6 @@ pub(super) fn mounts_file(spec: &ServiceSpec, kind: ObjectKind, name: &str) -> b
 /// Returns `true` for a job without a schedule.
 pub(super) fn runs_when_deployed(spec: &ServiceSpec) -> bool {
     is_job(spec) && !is_scheduled(spec)
-}
-
-fn reloads_files(spec: &ServiceSpec) -> bool {
-    let labels = spec.task_template.as_ref().and_then(|task| task.container_spec.as_ref()?.labels.as_ref());
-    labels.is_some_and(|labels| labels.contains_key(RELOAD_LABEL))
 }
 
 /// Plans one service. `edited` has the steps that replace the contents of secrets and configs, and `one_shot` means
