@@ -3,9 +3,10 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
-use bollard::models::ServiceSpec;
+use bollard::models::{ServiceSpec, ServiceUpdateStatusStateEnum as UpdateState};
 use clap::Parser;
 use shoal_client::Client;
+use shoal_client::options::Filters;
 
 use super::canary::CanaryArgs;
 use super::flags::SharedArgs;
@@ -15,7 +16,7 @@ use super::options::{EditArgs, PolicyArgs, labels, split_command};
 use super::rolling::{self, RollbackArgs, RollingArgs};
 use super::schedule::ScheduleArgs;
 use super::uses::{UseEditArgs, Uses};
-use super::{CompatibilityArgs, WaitArgs, change, converge_all, force_update, overwritten};
+use super::{CompatibilityArgs, Progress, WaitArgs, change, converge_all, force_update, overwritten};
 use crate::commands::output::Output;
 
 /// The arguments that can be combined with `--rollback`.
@@ -84,7 +85,16 @@ pub(super) async fn run(args: ServiceUpdateArgs, client: &Client, output: &mut O
     check_removals(&args, client, output).await?;
 
     let uses = args.uses.resolve(client).await?;
-    let service = change(client, output, &args.service, |spec| edit(spec, &args, &uses)).await?;
+    let is_stuck = is_paused_by_given_up_slot(&args.service, client).await?;
+    let service = change(client, output, &args.service, |spec| {
+        let before = spec.task_template.clone();
+        edit(spec, &args, &uses)?;
+        if is_stuck && spec.task_template == before {
+            force_update(spec);
+        }
+        Ok(())
+    })
+    .await?;
     output.line(&args.service)?;
     let id = service.id.as_deref().unwrap_or(&args.service);
     if args.wait.detach {
@@ -98,6 +108,17 @@ pub(super) async fn run(args: ServiceUpdateArgs, client: &Client, output: &mut O
         overwritten::check(&written, &current, |spec| edit(spec, &args, &uses))?;
     }
     Ok(code)
+}
+
+/// Returns `true` if only a new revision can resume the update, because a slot gets no further task of this revision.
+async fn is_paused_by_given_up_slot(name: &str, client: &Client) -> anyhow::Result<bool> {
+    let service = client.service(name).await?;
+    if service.update_status.as_ref().and_then(|status| status.state) != Some(UpdateState::PAUSED) {
+        return Ok(false);
+    }
+
+    let tasks = client.tasks(&Filters::by("service", service.id.as_deref().unwrap_or(name))).await?;
+    Ok(Progress::of(&service, &tasks).needs_forced_update)
 }
 
 /// Warns about each `--…-rm` flag that matches nothing, such as `--publish-rm` with the published port.
