@@ -861,7 +861,7 @@ fn format_16_vectors() -> Vec<(&'static str, Vec<u8>)> {
     let symptoms = [Symptom::PortsClosed, Symptom::OomKills(updated.id), Symptom::ContainerUnhealthy("a".into())];
     let failover = Failover { standing: Standing::LinkDown, waiting: [updated.id].into() };
     let network = object("back", NetworkSpec { attachable: true, ..NetworkSpec::default() });
-    let basis = Basis { authority: Authority::OwnUpdate, version: 7 };
+    let basis = Basis { authority: Authority::Operator, version: 7 };
     let rotated = Service { kept_secrets: [ObjectId([0x56; 16])].into(), ..service() };
     let raised = Service { reserved_before: Some(Default::default()), ..service() };
 

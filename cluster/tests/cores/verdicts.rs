@@ -151,6 +151,16 @@ fn last_manager_rolls_back_another_update_on_request() {
 }
 
 #[test]
+fn takeover_does_not_undo_an_update_that_the_other_manager_has_finished() {
+    let mut world = cut_during_update(World::newest(2), 1);
+    fail_on(&mut world, 1, 3 * MINUTE);
+    world.apply(1, Command::TakeOver).unwrap();
+    fail_on(&mut world, 1, 3 * MINUTE);
+    assert_eq!([world.verdict(0), world.verdict(1)], [Verdict::Completed, Verdict::RollbackCompleted]);
+    assert_outcome(&mut world, Verdict::Completed, 2);
+}
+
+#[test]
 fn rollback_by_the_majority_beats_a_completion_on_a_cut_off_manager() {
     let mut world = cut_during_update(World::newest(3), 2);
     world.run_failing(3 * MINUTE, |node, order| node != 2 && release_of(order) == 2);

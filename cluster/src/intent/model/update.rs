@@ -158,9 +158,10 @@ pub struct Basis {
 pub enum Authority {
     /// The manager is cut off from the majority, and from the manager on which the update was made.
     CutOff,
-    /// The manager lacks a majority, but the update was made on its side, where the operator sees the outcome.
-    OwnUpdate,
-    /// The manager has no [doubt](crate::knowledge::Knowledge::doubt).
+    /// The manager lacks a majority, but the operator is on its side: the update was made there, or the operator has
+    /// confirmed a takeover.
+    Operator,
+    /// The manager has a majority, and no other [doubt](crate::knowledge::Knowledge::doubt).
     #[default]
     Full,
 }
@@ -175,7 +176,7 @@ impl Ruling {
         (self.basis.map_or(Authority::Full, |basis| basis.authority), is_completed, *self)
     }
 
-    /// Returns `true` for a pause that ends when a manager with full authority sees it.
+    /// Returns `true` for a pause that ends when a manager without doubt sees it.
     pub fn is_provisional(&self) -> bool {
         self.verdict == Verdict::Paused && self.basis.is_some_and(|basis| basis.authority == Authority::CutOff)
     }
