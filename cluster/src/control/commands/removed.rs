@@ -10,7 +10,7 @@ use core::time::Duration;
 use super::{contents, objects, rows, services};
 use crate::clock::Instant;
 use crate::control::Context;
-use crate::control::trust::retention::{GRACE, is_manager_down};
+use crate::control::trust::retention::{GRACE, may_lack_services};
 use crate::intent::model::contents::ContentState;
 use crate::intent::model::object::{Data, DataKind, Network};
 use crate::intent::model::removed::RemovedObject;
@@ -59,7 +59,7 @@ impl RemovedObjects {
                     ctx.delete(removed.key());
                 }
                 self.used_since.insert(name, since);
-            } else if !is_manager_down(ctx) {
+            } else if !may_lack_services(ctx) {
                 let since = before.unused_since.get(&name).copied().unwrap_or(now);
                 if since + GRACE <= now {
                     ctx.delete(removed.key());

@@ -12,6 +12,7 @@ use crate::intent::Intent;
 use crate::intent::key::{Key, Kind};
 use crate::intent::model::contents::{ContentRef, ContentState, ContentVersion};
 use crate::intent::model::table::Row;
+use crate::knowledge::Step;
 use crate::limits::UNUSED_CONTENTS_MAX;
 use crate::plan;
 
@@ -29,7 +30,7 @@ impl Retention {
     /// Deletes the versions whose grace period has ended.
     pub(super) fn collect(&mut self, ctx: &mut Context) {
         let before = core::mem::take(&mut self.unused_since);
-        if ctx.intent.encrypted().versions.is_empty() || is_manager_down(ctx) {
+        if ctx.intent.encrypted().versions.is_empty() || may_lack_services(ctx) {
             return;
         }
 
@@ -50,13 +51,19 @@ impl Retention {
     }
 }
 
-/// Returns `true` if a manager is down, and may have written services that this node does not know.
-pub(crate) fn is_manager_down(ctx: &Context) -> bool {
-    ctx.membership.insiders().any(|member| !member.state.is_up() && plan::manages(&ctx.intent, member))
+/// Returns `true` if a manager may have written services that this node does not know. A majority is not enough to rule
+/// that out, because the other managers accept writes too.
+pub(crate) fn may_lack_services(ctx: &Context) -> bool {
+    ctx.knowledge().doubt(Step::Irreversible).is_some()
+        || ctx.membership.insiders().any(|member| !member.state.is_up() && plan::manages(&ctx.intent, member))
 }
 
 /// Deletes the oldest unused versions of a secret or config that has too many, without a grace period.
 pub(crate) fn trim(ctx: &mut Context, id: &ObjectId) {
+    if ctx.knowledge().doubt(Step::Irreversible).is_some() {
+        return;
+    }
+
     let mut versions = unused(&ctx.intent);
     versions.retain(|version| version.content.id == *id && version.state != ContentState::Destroyed);
     versions.sort_by_key(|version| Reverse(version.content.number));
