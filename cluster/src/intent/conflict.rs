@@ -5,6 +5,7 @@
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
+use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
@@ -15,6 +16,7 @@ use super::model::backups::{BackupSchedule, BackupTarget};
 use super::model::certificates::AcmeSettings;
 use super::model::certificates::zones::Zone;
 use super::model::edits::{self, Editable};
+use super::model::image_tag::ImageTag;
 use super::model::monitoring::Receiver;
 use super::model::node::NodeIntent;
 use super::model::object::{Data, Network};
@@ -34,6 +36,17 @@ pub struct Conflict {
     pub key: Key,
     /// All versions, starting with the winner.
     pub versions: Vec<ConflictingWrite>,
+}
+
+impl Conflict {
+    /// Returns the name of the object. The key of an image tag is only a hash.
+    pub fn name(&self) -> String {
+        let tag = self.versions.iter().find_map(|version| match version.written(&self.key) {
+            Written::ImageTag(tag) => Some(tag.reference),
+            _ => None,
+        });
+        tag.unwrap_or_else(|| self.key.name.clone())
+    }
 }
 
 /// One of several concurrent writes.
@@ -64,6 +77,7 @@ pub enum Written {
     Grant(Grant),
     AcmeSettings(AcmeSettings),
     Zone(Zone),
+    ImageTag(ImageTag),
     /// The object was removed.
     Nothing,
     /// A kind of object that this release does not understand or never displays.
@@ -87,6 +101,7 @@ impl ConflictingWrite {
             Some(Kind::Grant) => read(value).map(Written::Grant),
             Some(Kind::AcmeSettings) => read(value).map(Written::AcmeSettings),
             Some(Kind::CertificateZone) => read(value).map(Written::Zone),
+            Some(Kind::ImageTag) => read(value).map(Written::ImageTag),
             _ => None,
         };
         written.unwrap_or(Written::Unknown)
@@ -119,12 +134,18 @@ impl Conflicted {
 /// Returns `true` if a register holds concurrent versions that an operator should look at.
 ///
 /// Versions with equal values never conflict. Some kinds also resolve themselves: the node that loses a block claims
-/// another block, the greatest verdict or format wins, the later image tag wins, the runs of a job are merged, and the
-/// removal of a node overrides all other writes to it. The tables that shoal itself writes have their own precedence.
+/// another block, the greatest verdict or format wins, the runs of a job are merged, and the removal of a node
+/// overrides all other writes to it. The tables that shoal itself writes have their own precedence.
 fn is_conflict(key: &Key, register: &Register) -> bool {
     if key.kind() == Some(Kind::Volume) {
         let mut nodes = volume::claims(register).map(|(_, claim)| claim.node);
         return nodes.next().is_some_and(|first| nodes.any(|node| node != first));
+    }
+
+    // Only the image matters. Each manager also records the answers of the registry, and removes old records.
+    if key.kind() == Some(Kind::ImageTag) {
+        let mut digests = values::<ImageTag>(register.versions()).map(|tag| tag.digest);
+        return digests.next().is_some_and(|first| digests.any(|digest| digest != first));
     }
 
     // A worker cannot overwrite a manager's tombstone, so its later completions only look concurrent with it.
@@ -133,10 +154,9 @@ fn is_conflict(key: &Key, register: &Register) -> bool {
     let mut values = values.filter(|value| value.is_some() || !ignores_tombstones);
     let differ = values.next().is_some_and(|first| values.any(|value| value != first));
 
-    let resolves_itself = matches!(
-        key.kind(),
-        Some(Kind::Block | Kind::Verdict | Kind::Format | Kind::ImageTag | Kind::Runs | Kind::VolumeData)
-    ) || key.kind().is_some_and(|kind| kind.is_table() && !kind.is_written_by_operators());
+    let resolves_itself =
+        matches!(key.kind(), Some(Kind::Block | Kind::Verdict | Kind::Format | Kind::Runs | Kind::VolumeData))
+            || key.kind().is_some_and(|kind| kind.is_table() && !kind.is_written_by_operators());
     differ && !resolves_itself && !key.kind().is_some_and(Kind::is_trust_data) && !removal::has_removal(key, register)
 }
 

@@ -7,6 +7,7 @@ use shoal_cluster::intent::key::Kind;
 use shoal_cluster::intent::model::backups::{BackupSchedule, BackupSpec, Retention};
 use shoal_cluster::intent::model::certificates::AcmeSettings;
 use shoal_cluster::intent::model::certificates::zones::{Zone, ZoneMethod};
+use shoal_cluster::intent::model::image_tag::ImageTag;
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::intent::model::object::{Data, DataKind, NetworkSpec, ObjectName};
 use shoal_cluster::intent::model::service::file::FileMount;
@@ -310,4 +311,24 @@ fn unused_secret_is_deleted_after_all_managers_have_returned() {
 
     assert_eq!(secret(&mut world, 0), None);
     assert!(!world.views(0).encrypted.has(&SECRET) && world.core(0).intent().removed_objects().is_empty());
+}
+
+#[test]
+fn different_images_under_one_tag_are_a_conflict() {
+    let tag = |digest: &str, in_registry: Option<&str>| {
+        let in_registry = in_registry.map(str::to_owned);
+        Command::TagImage(ImageTag { reference: "web:1".into(), digest: digest.into(), in_registry })
+    };
+    let mut world = cluster();
+    for (stale, expected) in [(tag("a", Some("c")), Vec::new()), (tag("b", None), vec!["web:1".to_owned()])] {
+        cut_off(&mut world);
+        apply(&mut world, 0, tag("a", None));
+        apply(&mut world, STALE, stale);
+        world.heal();
+        world.run(Duration::from_secs(60));
+        assert_eq!(Vec::from_iter(world.core(0).conflicts().iter().map(|conflict| conflict.name())), expected);
+    }
+
+    apply(&mut world, 0, tag("a", None));
+    assert_eq!(conflicts(&world), []);
 }

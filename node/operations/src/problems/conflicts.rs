@@ -66,6 +66,7 @@ fn name_of(views: &Views, found: &Conflict) -> String {
         Some(Kind::Receiver) => format!("alert receiver {key}"),
         Some(Kind::Grant) => format!("access grant {key}"),
         Some(Kind::CertificateZone) => format!("zone {key}"),
+        Some(Kind::ImageTag) => format!("image {}", found.name()),
         _ => key.clone(),
     }
 }

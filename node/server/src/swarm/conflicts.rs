@@ -68,11 +68,12 @@ fn conflict(views: &Views, found: &Found) -> Conflict {
         Some(Kind::Grant) => "access".to_owned(),
         Some(Kind::AcmeSettings) => "cert-config".to_owned(),
         Some(Kind::CertificateZone) => "cert-zone".to_owned(),
+        Some(Kind::ImageTag) => "image".to_owned(),
         _ => found.key.kind.to_string(),
     };
 
     let versions = found.versions.iter().map(|version| concurrent_write(views, found, version)).collect();
-    Conflict { kind, name: found.key.name.clone(), versions, set_aside: false }
+    Conflict { kind, name: found.name(), versions, set_aside: false }
 }
 
 fn concurrent_write(views: &Views, found: &Found, version: &Version) -> ConcurrentWrite {
@@ -138,6 +139,9 @@ enum Summary<'a> {
         directory_ca: Option<&'a str>,
         eab_key_id: Option<&'a str>,
     },
+    Image {
+        digest: &'a str,
+    },
     Zone {
         /// `None` for the internal CA.
         provider: Option<&'a str>,
@@ -181,6 +185,7 @@ fn spec(views: &Views, written: &Written) -> Option<Value> {
             ZoneMethod::Dns(dns) => Summary::Zone { provider: Some(&dns.name), secret: Some(dns.secret.as_str()) },
             ZoneMethod::InternalCa => Summary::Zone { provider: None, secret: None },
         },
+        Written::ImageTag(tag) => Summary::Image { digest: &tag.digest },
         Written::Nothing | Written::Unknown => return None,
     };
     serde_json::to_value(summary).ok()
