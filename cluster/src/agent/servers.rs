@@ -37,8 +37,8 @@ pub(super) struct ServerSigns {
     listening_since: Option<Instant>,
     /// Whether this task or another local task of the service has listened for [`LISTEN_TIME`].
     has_listened: bool,
-    /// Whether the previous daemon had already given up the slot after this task.
-    was_given_up: bool,
+    /// Whether a server of this revision has stopped before. That may be this very task, under the previous daemon.
+    has_stopped_before: bool,
     /// The monitor period, if the task belongs to an update of a service whose tasks had kept running. Unlike the
     /// task's trial, this outlasts a pause that another slot has caused.
     replaces_server: Option<Duration>,
@@ -61,7 +61,7 @@ impl Task {
     pub(super) fn is_server(&self, now: Instant) -> bool {
         // The replaced task may have been a migration that hung, so this sign ends with the monitor period.
         let fails_update = self.signs.replaces_server.is_some_and(|monitor| self.ran(now) < monitor || !self.has_run());
-        self.signs.has_clients || self.signs.was_given_up || self.signs.has_listened(now) || fails_update
+        self.signs.has_clients || self.signs.has_stopped_before || self.signs.has_listened(now) || fails_update
     }
 }
 
@@ -113,8 +113,13 @@ impl Agent {
         // A new daemon finds the exited container, and reports its exit again. That must not complete the slot.
         if self.already_exited.contains(&task.report.id) {
             let past = attempts::known(cluster.reports, service, task.report.slot, task.report.revision);
-            signs.was_given_up |= past.is_some_and(|past| past.next == Next::GivenUp);
+            signs.has_stopped_before |= past.is_some_and(|past| past.next == Next::GivenUp);
         }
+
+        // A node that was cut off tries its slots again, even in a paused update, which no longer monitors any task.
+        let mut earlier = self.tasks.values().filter(|other| other.slot() == task.slot());
+        signs.has_stopped_before |=
+            earlier.any(|other| other.report.revision == task.report.revision && other.report.is_stopped_server());
 
         // With the condition `any`, every early exit fails an update anyway.
         if signs.replaces_server.is_none()

@@ -256,3 +256,19 @@ fn returning_node_does_not_restart_a_task_with_the_condition_none() {
     rejoin(&mut world);
     assert_eq!(world.nodes[2].containers.len(), 0);
 }
+
+#[test]
+fn server_that_is_tried_again_in_a_paused_update_does_not_complete() {
+    let mut world = deployed(2, ServiceSpec { mode: Mode::Global, ..app(1, RestartCondition::OnFailure) });
+    update(&mut world, |spec| spec.task.env = vec![EXITS.to_owned()]);
+    run_exiting(&mut world, &[0, 1], 0);
+    assert_eq!((verdict(&mut world), containers(&world)), (Verdict::Paused, 1));
+
+    world.side.insert(1);
+    world.run(SECOND * 30);
+    world.heal();
+    for _ in 0..3 {
+        run_exiting(&mut world, &[0, 1], 0);
+    }
+    assert_eq!(next(&mut world), Some(Next::GivenUp));
+}

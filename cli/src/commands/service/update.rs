@@ -87,9 +87,8 @@ pub(super) async fn run(args: ServiceUpdateArgs, client: &Client, output: &mut O
     let uses = args.uses.resolve(client).await?;
     let is_stuck = is_paused_by_given_up_slot(&args.service, client).await?;
     let service = change(client, output, &args.service, |spec| {
-        let before = spec.task_template.clone();
         edit(spec, &args, &uses)?;
-        if is_stuck && spec.task_template == before {
+        if is_stuck && !args.force {
             force_update(spec);
         }
         Ok(())
