@@ -20,6 +20,9 @@ pub struct AddTarget {
     pub password: String,
     /// Environment variables for restic, such as the credentials of the storage.
     pub env: BTreeMap<String, String>,
+    /// The same file as releases before 0.4.0 read it, with its quotes. It is tried if `env` does not open an existing
+    /// repository.
+    pub verbatim_env: BTreeMap<String, String>,
     /// Replaces the password and the variables of an existing target.
     pub force: bool,
 }
@@ -34,6 +37,8 @@ pub struct AddSchedule {
     pub timezone: Option<String>,
     pub keep: Retention,
     pub pause_ms: Option<u64>,
+    /// The time between two verifications, or 0 for none. `None` keeps the current setting.
+    pub verify_ms: Option<u64>,
 }
 
 /// Selects schedules or stored backups. It travels in the query, where the audit log reads it.
@@ -79,6 +84,7 @@ pub struct ShownSchedule {
     pub timezone: Option<String>,
     pub keep: Retention,
     pub pause_ms: Option<u64>,
+    pub verify_ms: Option<u64>,
     /// The node that runs the next backup.
     pub node: Option<String>,
     pub state: BackupState,
@@ -95,6 +101,21 @@ pub struct ShownSchedule {
     pub requests: u64,
     /// The last request whose run has ended.
     pub finished_requests: u64,
+    /// The number of branches between which no operator has chosen. More than one is a problem.
+    pub branches: u32,
+    /// The time at which a backup was last read back completely.
+    pub verified_ms: Option<u64>,
+    /// The reason why the last verification has failed.
+    pub verify_error: Option<String>,
+}
+
+impl ShownSchedule {
+    /// Returns the most urgent thing that is wrong with the schedule or its backups.
+    pub fn trouble(&self) -> Option<String> {
+        let errors = [&self.obstacle, &self.error, &self.verify_error, &self.cleanup_error];
+        let error = errors.into_iter().flatten().next().cloned();
+        error.or_else(|| (self.branches > 1).then(|| format!("the backups have {} branches", self.branches)))
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,6 +156,32 @@ pub struct ShownSnapshot {
     /// Identifies the cluster that made the backup.
     pub cluster: String,
     pub is_own_cluster: bool,
+    pub branch: String,
+    /// Whether this is the newest backup of a branch that no operator has rejected.
+    pub is_newest: bool,
+    /// Whether the retention in the request would remove this backup after the next backup.
+    pub would_expire: bool,
+    /// The number of files in the repository that could not be read, so that the list may lack backups.
+    pub unreadable_files: usize,
+}
+
+/// One element of the response to `POST /shoal/backups/verify`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Verified {
+    pub target: String,
+    /// The backups that were read completely.
+    pub snapshots: Vec<String>,
+    pub bytes: u64,
+    pub error: Option<String>,
+}
+
+/// The request and the response body of `POST /shoal/backups/choose`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Choose {
+    /// A prefix of the ID of a backup in the branch. The default is the schedule's last backup.
+    pub snapshot: Option<String>,
 }
 
 /// The request body of `POST /shoal/backups/restore`.
@@ -153,8 +200,15 @@ pub struct Restore {
     pub force: bool,
     /// Also creates the services whose volumes have no backup.
     pub empty_volumes: bool,
-    /// Leaves out the backup schedules and the alert receivers, for a test of the restore.
+    /// Leaves out everything that would touch the original cluster's storage, domains or alert receivers.
     pub drill: bool,
+    /// Restores only these services, and the objects that they need.
+    pub services: Vec<String>,
+    /// Restores only these stacks, and the objects that they need.
+    pub stacks: Vec<String>,
+    /// Only reports the plan. It has its own route, so that an earlier release cannot ignore it.
+    #[serde(skip)]
+    pub is_dry_run: bool,
 }
 
 /// One line of the response to `POST /shoal/backups/restore`. The last line is `Done` or `Failed`.

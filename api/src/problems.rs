@@ -65,6 +65,10 @@ pub enum ProblemKind {
     BackupFailed,
     /// A scheduled backup has not succeeded in time, although no run has failed.
     BackupOverdue,
+    /// The newest backup could not be read back.
+    BackupDamaged,
+    /// A repository has several branches, so a restore cannot tell which backup is meant.
+    BackupDiverged,
     /// Another service holds a published port or an HTTPS route.
     EndpointConflict,
     WriteConflict,
@@ -113,7 +117,7 @@ impl Problem {
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 41] = [
+    pub const ALL: [Self; 43] = [
         Self::NodeRemoved,
         Self::StateDamaged,
         Self::NodeDown,
@@ -139,6 +143,8 @@ impl ProblemKind {
         Self::JobMissed,
         Self::BackupFailed,
         Self::BackupOverdue,
+        Self::BackupDamaged,
+        Self::BackupDiverged,
         Self::EndpointConflict,
         Self::WriteConflict,
         Self::WriteDiscarded,
@@ -185,6 +191,8 @@ impl ProblemKind {
             Self::JobMissed => "job-missed",
             Self::BackupFailed => "backup-failed",
             Self::BackupOverdue => "backup-overdue",
+            Self::BackupDamaged => "backup-damaged",
+            Self::BackupDiverged => "backup-diverged",
             Self::EndpointConflict => "endpoint-conflict",
             Self::WriteConflict => "write-conflict",
             Self::WriteDiscarded => "write-discarded",
@@ -240,6 +248,8 @@ impl ProblemKind {
             | Self::FailoverWaiting
             | Self::BackupFailed
             | Self::BackupOverdue
+            | Self::BackupDamaged
+            | Self::BackupDiverged
             | Self::CertificateExpiring
             | Self::AlertsFailing
             | Self::Warning => SubjectKind::Cluster,

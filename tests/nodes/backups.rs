@@ -3,6 +3,8 @@
 //! Each call of restic takes about a second, so the steps build on each other. `examples/shop/test-recovery` covers
 //! a database under load, a remote repository and the passing of time.
 
+mod branches;
+mod recovery;
 mod site;
 
 use anyhow::{Context, Result, ensure};
@@ -26,13 +28,19 @@ const STEPS: &[(&str, harness::Test<Site>)] = named_by_function![
 ];
 
 pub(crate) fn tests() -> Vec<harness::Trial> {
-    vec![harness::trial("backups_survive_faults_and_restore_a_cluster", || {
-        let mut site = Site::create()?;
-        for (name, step) in STEPS {
-            step(&mut site).context(*name)?;
-        }
-        Ok(())
-    })]
+    vec![
+        harness::trial("backups_survive_faults_and_restore_a_cluster", || run_steps(STEPS)),
+        harness::trial("backups_keep_every_branch", || run_steps(branches::STEPS)),
+        harness::trial("restores_plan_first_and_spare_production", || run_steps(recovery::STEPS)),
+    ]
+}
+
+fn run_steps(steps: &[(&'static str, harness::Test<Site>)]) -> Result<()> {
+    let mut site = Site::create()?;
+    for (name, step) in steps {
+        step(&mut site).context(*name)?;
+    }
+    Ok(())
 }
 
 fn worker_backs_up_its_volume(site: &mut Site) -> Result<()> {

@@ -4,12 +4,13 @@ mod list;
 mod restore;
 mod schedule;
 mod target;
+mod verify;
 mod wait;
 
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use shoal_api::backups::{Selection, subject};
+use shoal_api::backups::{Choose, Selection, subject};
 use shoal_client::{Client, ClientError};
 
 use super::examples;
@@ -39,7 +40,7 @@ pub enum BackupCommand {
         #[command(flatten)]
         subjects: Subjects,
     },
-    /// List the schedules, with their last success and their last error.
+    /// List the schedules, with their last success, their last verification and their last error.
     #[command(visible_alias = "list")]
     Ls(FormatArgs),
     /// List the complete backups of a volume or of the cluster state.
@@ -49,6 +50,22 @@ pub enum BackupCommand {
         /// Only show IDs.
         #[arg(short, long)]
         quiet: bool,
+        #[command(flatten)]
+        source: Source,
+    },
+    /// Read the newest backups back from their storage, and check that they are complete.
+    ///
+    /// This downloads each backup once, and does not touch the volume.
+    Verify(Subjects),
+    /// Choose the branch of backups that a restore uses.
+    ///
+    /// Data that does not descend from the newest backup starts a branch, for example after a volume was started empty
+    /// or its machine was restored. Use this command to keep that data, or restore a backup of another branch with
+    /// --snapshot. No backup is removed.
+    Choose {
+        /// ID of a backup in the branch [default: the last backup of the schedule].
+        #[arg(long, value_name = "ID")]
+        snapshot: Option<String>,
         #[command(flatten)]
         source: Source,
     },
@@ -110,9 +127,22 @@ pub(super) async fn run(command: BackupCommand, client: &Client, output: &mut Ou
         BackupCommand::Snapshots { format, quiet, source } => {
             list::snapshots(&source.selection(), &format, quiet, client, output).await
         }
+        BackupCommand::Verify(subjects) => verify::run(&subjects, client, output).await,
+        BackupCommand::Choose { snapshot, source } => choose(&source.selection(), snapshot, client, output).await,
         BackupCommand::Restore(args) => restore::run(args, client, output).await,
     };
     result.map_err(|error| error.downcast::<ClientError>().map_or_else(|other| other, needs_newer_node))
+}
+
+async fn choose(
+    selection: &Selection,
+    snapshot: Option<String>,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<ExitCode> {
+    let chosen = client.choose_backup(selection, &Choose { snapshot }).await?.snapshot.unwrap_or_default();
+    output.line(&format!("The newest backup of {} is snapshot {chosen}", subject(selection.volume.as_deref())))?;
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn unschedule(subjects: &Subjects, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {

@@ -138,7 +138,11 @@ Examples:
   # Look at an earlier backup without changing the volume
   shoal backup restore --snapshot 730a1d2a --name shop_data_old shop_data
 
-  # Bring back everything in a new cluster
+  # Bring back a stack that was removed by mistake
+  shoal backup restore --cluster --stack shop
+
+  # See what a restore would create in a new cluster, and then run it
+  shoal backup restore --cluster --dry-run
   shoal backup restore --cluster";
 
 pub(super) const ALERT_ADD: &str = "\

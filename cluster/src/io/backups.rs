@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use super::NewObject;
 use crate::id::ObjectId;
-use crate::intent::model::backups::{BackupResult, BackupSpec};
+use crate::intent::model::backups::{BackupResult, BackupSpec, Findings};
 use crate::intent::model::contents::ContentRef;
 use crate::intent::model::object::{DataKind, ObjectName};
 use crate::intent::model::service::ServiceSpec;
@@ -32,6 +32,10 @@ pub enum BackupCommand {
     Run(ObjectId),
     /// Record the start or the end of a run on this node. Workers accept this command too.
     Record(BackupResult),
+    /// Record what this node has found in the repository of a schedule. Workers accept this command too.
+    RecordFindings(ObjectId, Findings),
+    /// Raise the [`known_slots`](crate::intent::model::backups::BackupSchedule::known_slots) of a schedule.
+    KnowSlots(ObjectId, u32),
     /// Create a secret or config with several versions. The last version becomes the current version.
     RestoreData {
         kind: DataKind,

@@ -192,7 +192,7 @@ impl Command {
     pub(crate) fn is_allowed_on_workers(&self) -> bool {
         matches!(self, Self::ClaimVolume(_) | Self::ReleaseVolume(_) | Self::Compare { .. } | Self::Move { .. })
             || matches!(self, Self::HoldVolumes(_) | Self::RecordVolumes(_) | Self::TakeOver | Self::Salvage)
-            || matches!(self, Self::Backup(BackupCommand::Record(_)))
+            || matches!(self, Self::Backup(BackupCommand::Record(_) | BackupCommand::RecordFindings(..)))
             || self.is_leave()
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use shoal_cluster::intent::model::backups::{BackupResult, BackupSpec, Retention};
+use shoal_cluster::intent::model::backups::{BackupResult, BackupSpec, Findings, Retention};
 use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::io::BackupCommand;
@@ -47,6 +47,7 @@ fn scheduled() -> (World, ObjectId) {
         timezone: None,
         keep: Retention::default(),
         pause_ms: None,
+        verify_ms: None,
     };
     apply(&mut world, 0, Command::Backup(BackupCommand::WriteSchedule { spec, credentials: Plain(vec![2]) }));
     let id = world.views(0).backups.schedules.iter().next().unwrap().id;
@@ -75,20 +76,13 @@ fn worker_records_its_own_results_without_a_manager() {
     world.crash(0);
     assert_eq!(world.apply(1, Command::Backup(BackupCommand::RemoveSchedule(id))), Err(CommandError::NotManager));
 
-    let result = BackupResult {
-        schedule: id,
-        node: node_id(2),
-        run: 1,
-        requests: 1,
-        started_ms: 0,
-        ended_ms: None,
-        success: None,
-        failure: None,
-        cleanup_failure: None,
-    };
+    let findings = Findings { sequence: 1, branches: 2, ..Findings::default() };
+    apply(&mut world, 1, Command::Backup(BackupCommand::RecordFindings(id, findings.clone())));
+    let result = BackupResult { run: 1, ..BackupResult::empty(id, node_id(2)) };
     apply(&mut world, 1, Command::Backup(BackupCommand::Record(result)));
     world.run_until("the result arrives", |world| !world.views(2).backups.results.is_empty());
     assert!(world.views(2).backups.results.iter().map(|result| result.node).eq([node_id(1)]));
+    assert!(world.views(1).backups.results.iter().all(|result| result.findings == findings && result.run == 1));
 }
 
 #[test]

@@ -63,7 +63,15 @@ fn write_target(world: &mut World, node: usize, location: &str) {
 
 fn write_schedule(world: &mut World, node: usize, cron: &str, last: u32) {
     let keep = Retention { last, ..Retention::default() };
-    let spec = BackupSpec { target: name("a"), volume: None, cron: cron.into(), timezone: None, keep, pause_ms: None };
+    let spec = BackupSpec {
+        target: name("a"),
+        volume: None,
+        cron: cron.into(),
+        timezone: None,
+        keep,
+        pause_ms: None,
+        verify_ms: None,
+    };
     apply(world, node, Command::Backup(BackupCommand::WriteSchedule { spec, credentials: Plain(vec![2]) }));
 }
 

@@ -18,7 +18,8 @@ use shoal_cluster::id::{RolloutDirection, RolloutId};
 use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::intent::model::backups::{
-    BackupFailure, BackupResult, BackupSchedule, BackupSpec, BackupSuccess, BackupTarget, Retention,
+    BackupFailure, BackupMark, BackupResult, BackupSchedule, BackupSpec, BackupSuccess, BackupTarget, Findings,
+    Retention,
 };
 use shoal_cluster::intent::model::canary::{Comparison, Phase, Sample};
 use shoal_cluster::intent::model::constraint::{Constraint, Spread};
@@ -733,22 +734,39 @@ fn backup_vectors() -> Vec<(&'static str, Vec<u8>)> {
         timezone: Some("UTC".into()),
         keep: Retention { last: 1, hourly: 2, daily: 3, weekly: 4, monthly: 5, yearly: 6 },
         pause_ms: Some(7),
+        verify_ms: None,
     };
     let result = BackupResult {
-        schedule: id,
-        node: NodeId([0x11; 32]),
         run: 1,
         requests: 2,
         started_ms: 3,
         ended_ms: Some(4),
         success: Some(BackupSuccess { snapshot: "c".into(), started_ms: 5, bytes: 6, paused_ms: 7 }),
         failure: Some(BackupFailure { error: "d".into(), in_a_row: 8 }),
-        cleanup_failure: None,
+        ..BackupResult::empty(id, NodeId([0x11; 32]))
+    };
+    let schedule = BackupSchedule { id, spec, since_ms: 8, requests: 9, known_slots: 0 };
+
+    let mut extended = BackupSchedule { known_slots: 3, ..schedule.clone() };
+    extended.spec.verify_ms = Some(4);
+    let with_findings = BackupResult {
+        mark: Some(BackupMark { branch: "e".into(), number: 1, token: "f".into() }),
+        skips_retry: true,
+        findings: Findings {
+            sequence: 2,
+            branches: 3,
+            checked_ms: Some(4),
+            verified_ms: Some(5),
+            error: Some("g".into()),
+        },
+        ..result.clone()
     };
 
     vec![
         ("value backup target", extension::encode(&target)),
-        ("value backup schedule", extension::encode(&BackupSchedule { id, spec, since_ms: 8, requests: 9 })),
+        ("value backup schedule", extension::encode(&schedule)),
+        ("value backup schedule with slots", extension::encode(&extended)),
+        ("value backup result with findings", extension::encode(&with_findings)),
         ("value backup result", extension::encode(&result)),
     ]
 }

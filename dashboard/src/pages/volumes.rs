@@ -38,8 +38,9 @@ struct BackupRow<'a> {
     schedule: &'a ShownSchedule,
     badge: Badge,
     succeeded: Option<String>,
+    verified: Option<String>,
     size: String,
-    error: Option<&'a String>,
+    error: Option<String>,
 }
 
 pub(super) fn render(context: &Context<'_>) -> Content {
@@ -116,6 +117,8 @@ fn backup_row(schedule: &ShownSchedule) -> BackupRow<'_> {
     BackupRow {
         schedule,
         badge: match schedule.state {
+            BackupState::Ok if schedule.verify_error.is_some() => Badge::new("bad", "Not readable"),
+            BackupState::Ok if schedule.branches > 1 => Badge::new("warn", "Diverged"),
             BackupState::Ok => Badge::new("ok", "Up to date"),
             BackupState::Running => Badge::new("idle", "Running"),
             BackupState::Pending => Badge::new("idle", "Pending"),
@@ -124,6 +127,7 @@ fn backup_row(schedule: &ShownSchedule) -> BackupRow<'_> {
         },
         succeeded: success.map(|success| rfc3339(success.started_ms)),
         size: success.map(|success| bytes(success.bytes)).unwrap_or_default(),
-        error: schedule.obstacle.as_ref().or(schedule.error.as_ref()).or(schedule.cleanup_error.as_ref()),
+        verified: schedule.verified_ms.map(rfc3339),
+        error: schedule.trouble(),
     }
 }

@@ -214,6 +214,8 @@ pub enum StorageRequest {
     Hold(BTreeSet<VolumeName>),
     /// Replaces the labels of a volume.
     Label { name: VolumeName, labels: BTreeMap<String, String> },
+    /// Replaces the marks of a volume's backups. Since format 17.
+    Mark { name: VolumeName, marks: crate::volumes::Marks },
 }
 
 /// The input of a [`StorageRequest::Hold`] session.

@@ -30,6 +30,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 use serde::{Deserialize, Serialize};
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::TaskId;
+use shoal_cluster::intent::model::backups::BackupMark;
 use shoal_cluster::intent::model::service::container::{VolumeName, VolumeOptions};
 use shoal_containers::{Mount, MountSource, Runtime, remove_tree};
 use shoal_sys::file;
@@ -93,7 +94,14 @@ pub struct About {
     pub options: Option<VolumeOptions>,
     /// The container for which this anonymous volume was created, until that container is removed.
     pub owner: Option<String>,
+    /// `None` if no release that knows marks has backed up or replaced the contents.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backups: Option<Marks>,
 }
+
+/// For each backup target, the last backup from which the contents of a volume descend. The marks are stored next to
+/// the contents, so that both go back together if the disk does.
+pub type Marks = BTreeMap<String, BackupMark>;
 
 impl About {
     /// Returns the metadata of a volume that is created now.
@@ -238,6 +246,11 @@ impl Volumes {
         self.change_about(name, |about| about.labels = labels)
     }
 
+    /// Changes the marks of an existing volume.
+    pub fn change_marks(&self, name: &VolumeName, change: impl FnOnce(&mut Option<Marks>)) -> Result<(), VolumeError> {
+        self.change_about(name, |about| change(&mut about.backups))
+    }
+
     /// Returns all named volumes of this node, sorted by name.
     pub fn list(&self) -> Vec<Volume> {
         let mut volumes: Vec<Volume> = self.names().filter_map(|name| self.find(&name)).collect();
@@ -272,9 +285,16 @@ impl Volumes {
     /// Atomically swaps a volume's contents with the directory `incoming`, and syncs the change to disk.
     /// Fails if a standalone container has mounted the volume.
     pub fn exchange(&self, name: &VolumeName, incoming: &Path) -> Result<(), VolumeError> {
-        let Volume { data, .. } = self.ensure(name, &BTreeMap::new())?;
+        let Volume { data, about, .. } = self.ensure(name, &BTreeMap::new())?;
+
+        // The marks go first, so that no crash leaves them with contents that do not descend from their backups.
+        self.change_marks(name, |marks| *marks = Some(Marks::new()))?;
         let swap = || renameat_with(CWD, incoming, CWD, &data, RenameFlags::EXCHANGE);
-        let swapped = self.references.while_unmounted(name, swap)?;
+        let swapped = self.references.while_unmounted(name, swap);
+        if !matches!(swapped, Ok(Ok(()))) {
+            self.change_marks(name, |marks| *marks = about.backups)?;
+        }
+        let swapped = swapped?;
 
         let exchanged = || {
             swapped?;

@@ -103,6 +103,12 @@ impl Site {
         })
     }
 
+    /// Returns the IDs of the stored backups of the volume `data`.
+    pub(super) fn snapshots(&self) -> Result<Vec<String>> {
+        let listed = self.run("shoal backup snapshots --quiet data 2> /dev/null")?;
+        Ok(listed.lines().map(str::to_owned).collect())
+    }
+
     pub(super) fn dashboard_shows(&self, page: &str, text: &str) -> Result<()> {
         let script = format!(
             "link=$(shoal dashboard --no-open 2> /dev/null)

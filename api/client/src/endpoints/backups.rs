@@ -1,7 +1,8 @@
 //! Scheduled backups and restores.
 
 use shoal_api::backups::{
-    AddSchedule, AddTarget, BackupList, Changed, Restore, RestoreEvent, Selection, ShownSnapshot,
+    AddSchedule, AddTarget, BackupList, Changed, Choose, Restore, RestoreEvent, Retention, Selection, ShownSnapshot,
+    Verified, periods,
 };
 use shoal_api::status::Stored;
 
@@ -35,13 +36,36 @@ impl Client {
         select(self.post(&["shoal", "backups", "run"]), selection).parse().await
     }
 
-    pub async fn backup_snapshots(&self, selection: &Selection) -> Result<Vec<ShownSnapshot>> {
-        select(self.get(&["shoal", "backups", "snapshots"]), selection).parse().await
+    /// Lists the stored backups. With `keep`, the list also says which of them that retention would remove.
+    pub async fn backup_snapshots(&self, selection: &Selection, keep: Option<Retention>) -> Result<Vec<ShownSnapshot>> {
+        let mut request = select(self.get(&["shoal", "backups", "snapshots"]), selection);
+        for (period, count) in keep.into_iter().flat_map(periods) {
+            request = request.query(period, count);
+        }
+        request.parse().await
+    }
+
+    /// Reads the newest backups back from their storage.
+    pub async fn verify_backups(&self, selection: &Selection) -> Result<Vec<Verified>> {
+        select(self.post(&["shoal", "backups", "verify"]), selection).parse().await
+    }
+
+    /// Returns the newest backup of the chosen branch.
+    pub async fn choose_backup(&self, selection: &Selection, request: &Choose) -> Result<Choose> {
+        select(self.post(&["shoal", "backups", "choose"]), selection).json(request).parse().await
     }
 
     /// Restores a backup. Dropping the stream cancels the restore.
     pub async fn restore_backup(&self, request: &Restore) -> Result<Messages<RestoreEvent>> {
-        select(self.post(&["shoal", "backups", "restore"]), &request.selection).json(request).messages().await
+        // Earlier releases lack these routes, and would ignore the fields and restore everything.
+        let route = if request.is_dry_run {
+            "restore-plan"
+        } else if request.services.is_empty() && request.stacks.is_empty() {
+            "restore"
+        } else {
+            "restore-part"
+        };
+        select(self.post(&["shoal", "backups", route]), &request.selection).json(request).messages().await
     }
 }
 

@@ -24,6 +24,7 @@ pub(super) async fn schedules(format: &FormatArgs, client: &Client, output: &mut
         ("SCHEDULE", "Schedule"),
         ("STATE", "State"),
         ("LAST SUCCESS", "LastSuccess"),
+        ("VERIFIED", "Verified"),
         ("SIZE", "Size"),
         ("PAUSE", "Pause"),
         ("KEEP", "Keep"),
@@ -45,11 +46,26 @@ pub(super) async fn snapshots(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
-    let snapshots = client.backup_snapshots(selection).await?.into_iter();
+    let snapshots = client.backup_snapshots(selection, None).await?;
+    if let Some(first) = snapshots.first().filter(|first| first.unreadable_files > 0) {
+        output.warning(format!(
+            "{} file(s) in the repository cannot be read, so backups may be missing",
+            first.unreadable_files
+        ));
+    }
+
+    let snapshots = snapshots.into_iter();
     if quiet {
         output.lines(&snapshots.map(|snapshot| snapshot.id).collect::<Vec<_>>())?;
     } else {
-        let columns = [("ID", "ID"), ("TIME", "Time"), ("SIZE", "Size"), ("NODE", "Node"), ("CLUSTER", "Cluster")];
+        let columns = [
+            ("ID", "ID"),
+            ("TIME", "Time"),
+            ("SIZE", "Size"),
+            ("NODE", "Node"),
+            ("CLUSTER", "Cluster"),
+            ("BRANCH", "Branch"),
+        ];
         format.table(columns, &snapshots.map(snapshot_row).collect::<Vec<_>>(), output)?;
     }
     Ok(ExitCode::SUCCESS)
@@ -72,10 +88,9 @@ pub(super) fn retention(keep: Retention) -> String {
     if parts.is_empty() { "all".to_owned() } else { parts.join(",") }
 }
 
-fn schedule_row(schedule: &ShownSchedule, shortens: bool) -> [String; 10] {
+fn schedule_row(schedule: &ShownSchedule, shortens: bool) -> [String; 11] {
     let success = schedule.last_success.as_ref();
     let paused = success.filter(|success| success.paused_ms > 0);
-    let error = schedule.obstacle.as_ref().or(schedule.error.as_ref()).or(schedule.cleanup_error.as_ref());
     [
         schedule.volume.clone().unwrap_or_else(|| "(cluster)".to_owned()),
         schedule.target.clone(),
@@ -83,14 +98,16 @@ fn schedule_row(schedule: &ShownSchedule, shortens: bool) -> [String; 10] {
         times(schedule),
         schedule.state.word().to_owned(),
         success.map_or_else(|| "never".to_owned(), |success| ago(Some(&rfc3339(success.started_ms)))),
+        schedule.verified_ms.map_or_else(|| "never".to_owned(), |time_ms| ago(Some(&rfc3339(time_ms)))),
         success.map(|success| size(success.bytes)).unwrap_or_default(),
         paused.map(|success| format!("{:?}", Duration::from_millis(success.paused_ms))).unwrap_or_default(),
         retention(schedule.keep),
-        error.map(|error| if shortens { short_error(error) } else { error.clone() }).unwrap_or_default(),
+        schedule.trouble().map(|error| if shortens { short_error(&error) } else { error }).unwrap_or_default(),
     ]
 }
 
-fn snapshot_row(snapshot: ShownSnapshot) -> [String; 5] {
+fn snapshot_row(snapshot: ShownSnapshot) -> [String; 6] {
     let cluster = if snapshot.is_own_cluster { "this cluster".to_owned() } else { snapshot.cluster };
-    [snapshot.id, rfc3339(snapshot.time_ms), size(snapshot.bytes), snapshot.node, cluster]
+    let branch = if snapshot.is_newest { format!("{} (newest)", snapshot.branch) } else { snapshot.branch };
+    [snapshot.id, rfc3339(snapshot.time_ms), size(snapshot.bytes), snapshot.node, cluster, branch]
 }

@@ -32,9 +32,19 @@ pub struct RestoreArgs {
     /// With --cluster, also create the services whose volumes have no backup.
     #[arg(long, conflicts_with = "volume")]
     empty_volumes: bool,
-    /// With --cluster, leave out the backup schedules and alert receivers, to test a restore on spare machines.
+    /// With --cluster, test a restore on spare machines: leave out backup schedules, alert receivers, shares, plugin
+    /// volumes and ACME.
     #[arg(long, conflicts_with = "volume")]
     drill: bool,
+    /// With --cluster, restore only this service and the objects that it needs (repeatable).
+    #[arg(long = "service", value_name = "NAME", conflicts_with = "volume")]
+    services: Vec<String>,
+    /// With --cluster, restore only this stack and the objects that it needs (repeatable).
+    #[arg(long = "stack", value_name = "NAME", conflicts_with = "volume")]
+    stacks: Vec<String>,
+    /// Show what would be restored, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     wait: WaitArgs,
     #[command(flatten)]
@@ -42,13 +52,25 @@ pub struct RestoreArgs {
 }
 
 pub(super) async fn run(args: RestoreArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let RestoreArgs { snapshot, node, name, force, empty_volumes, drill, wait, source } = args;
-    let request = Restore { selection: source.selection(), snapshot, node, name, force, empty_volumes, drill };
+    let RestoreArgs { snapshot, node, name, force, empty_volumes, drill, services, stacks, dry_run, wait, source } =
+        args;
+    let request = Restore {
+        selection: source.selection(),
+        snapshot,
+        node,
+        name,
+        force,
+        empty_volumes,
+        drill,
+        services,
+        stacks,
+        is_dry_run: dry_run,
+    };
 
     let mut events = client.restore_backup(&request).await?;
     let services = loop {
         match events.try_next().await.ok().flatten().context(DISCONNECTED)? {
-            RestoreEvent::Progress(_) if wait.quiet => {}
+            RestoreEvent::Progress(_) if wait.quiet && !dry_run => {}
             RestoreEvent::Progress(text) => output.line(&text)?,
             RestoreEvent::Warning(text) => output.warning(text),
             RestoreEvent::Failed(error) => bail!(error),

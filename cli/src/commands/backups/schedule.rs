@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use clap::Args;
 use shoal_api::backups::{AddSchedule, Retention, Selection, ShownSchedule, subject};
+use shoal_api::timestamp::rfc3339;
 use shoal_api::units::parse_duration;
 use shoal_client::Client;
 
 use super::{Subjects, list, wait};
+use crate::commands::input;
 use crate::commands::output::Output;
 
 const DEFAULT_CRON: &str = "0 3 * * *";
@@ -35,6 +37,12 @@ pub struct ScheduleArgs {
     /// Resume the tasks and fail if the pause takes longer than this [default: 5m].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "pause")]
     pause_timeout: Option<Duration>,
+    /// Time between two verifications of the newest backup, or 0 for none [default: 168h].
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    verify_every: Option<Duration>,
+    /// Show which backups the retention would remove, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
     /// Exit immediately instead of waiting for the first backup.
     #[arg(short, long)]
     detach: bool,
@@ -84,11 +92,7 @@ impl KeepArgs {
 
 impl ScheduleArgs {
     /// Builds a request that keeps the settings of an existing schedule, unless a flag changes them.
-    fn request(&self, selection: Selection, schedules: &[ShownSchedule]) -> AddSchedule {
-        let current = schedules.iter().find(|schedule| {
-            schedule.volume == selection.volume && selection.target.as_ref().is_none_or(|name| *name == schedule.target)
-        });
-
+    fn request(&self, selection: Selection, current: Option<&ShownSchedule>) -> AddSchedule {
         let current_pause_ms = current.and_then(|current| current.pause_ms);
         let timeout_ms = self.pause_timeout.map(|timeout| timeout.as_millis() as u64);
         let pause_ms = match self.pause {
@@ -104,15 +108,42 @@ impl ScheduleArgs {
             timezone: self.timezone.clone().or_else(|| current?.timezone.clone()),
             keep: if self.keep_all { Retention::default() } else { keep },
             pause_ms,
+            verify_ms: self.verify_every.map(|every| every.as_millis() as u64),
         }
     }
 }
 
 pub(super) async fn run(args: &ScheduleArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let existing = client.backups().await?.schedules;
-    let mut requested = Vec::new();
+    let mut requests = Vec::new();
+    let mut expiring = 0;
     for selection in args.subjects.selections() {
-        let changed = client.schedule_backups(&args.request(selection, &existing)).await?;
+        let current = existing.iter().find(|schedule| {
+            schedule.volume == selection.volume && selection.target.as_ref().is_none_or(|name| *name == schedule.target)
+        });
+        let request = args.request(selection, current);
+        if current.is_none() && args.keep != KeepArgs::default() && request.keep != Retention::default() {
+            output.warning_once(&format!(
+                "the --keep options replace the default of a new schedule ({}), so it keeps only {}",
+                list::retention(DEFAULT_KEEP),
+                list::retention(request.keep)
+            ));
+        }
+        if args.dry_run || current.is_none_or(|current| current.keep != request.keep) {
+            expiring += preview(&request, current.is_none(), client, output).await?;
+        }
+        requests.push(request);
+    }
+
+    if args.dry_run {
+        output.line(&format!("{expiring} backup(s) to remove"))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    input::confirm(expiring == 0, &format!("This will remove {expiring} backup(s)"))?;
+
+    let mut requested = Vec::new();
+    for request in &requests {
+        let changed = client.schedule_backups(request).await?;
         for schedule in wait::requested(changed, output) {
             let subject = subject(schedule.volume.as_deref());
             let keep = list::retention(schedule.keep);
@@ -125,4 +156,41 @@ pub(super) async fn run(args: &ScheduleArgs, client: &Client, output: &mut Outpu
         list::note_unscheduled(&client.backups().await?, output);
     }
     if args.detach { Ok(ExitCode::SUCCESS) } else { wait::for_runs(requested, client, output).await }
+}
+
+/// Says what a schedule would do to the backups that are already stored. Returns the number that it would remove.
+async fn preview(request: &AddSchedule, is_new: bool, client: &Client, output: &mut Output) -> anyhow::Result<usize> {
+    if !is_new && request.keep == Retention::default() {
+        return Ok(0);
+    }
+
+    let subject = subject(request.selection.volume.as_deref());
+    let snapshots = match client.backup_snapshots(&request.selection, Some(request.keep)).await {
+        Ok(snapshots) => snapshots,
+        // A new schedule usually has no repository yet.
+        Err(_) if is_new => return Ok(0),
+        Err(error) => {
+            output.warning(format!("cannot tell which backups the new retention removes: {error}"));
+            return Ok(0);
+        }
+    };
+    if is_new && snapshots.iter().any(|snapshot| snapshot.is_newest && !snapshot.is_own_cluster) {
+        output.warning(format!(
+            "another cluster has made backups of {subject} in this location: if it still exists, give each cluster \
+             its own location"
+        ));
+    }
+
+    let expiring: Vec<_> = snapshots.iter().filter(|snapshot| snapshot.would_expire).collect();
+    if let (Some(first), Some(last)) = (expiring.first(), expiring.last()) {
+        output.warning(format!(
+            "keeping {} removes {} of the {} backups of {subject}, between {} and {}",
+            list::retention(request.keep),
+            expiring.len(),
+            snapshots.len(),
+            rfc3339(first.time_ms),
+            rfc3339(last.time_ms)
+        ));
+    }
+    Ok(expiring.len())
 }

@@ -1,17 +1,18 @@
 //! `shoal backup target` manages the locations that store backups.
 
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::ensure;
+use anyhow::{anyhow, ensure};
 use clap::{Args, Subcommand};
 use shoal_api::backups::{AddTarget, CREDENTIALS_BYTES_MAX};
 use shoal_client::Client;
+use shoal_compose::{ENV_FILE_BYTES_MAX, dotenv};
 
 use super::wait;
 use crate::commands::format::FormatArgs;
 use crate::commands::output::Output;
-use crate::commands::service::env;
 use crate::commands::{examples, input};
 
 #[derive(Debug, Subcommand)]
@@ -41,7 +42,7 @@ pub struct AddArgs {
     /// Read the password from a file, or from standard input with `-` [default: ask].
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// Read variables for restic from a file, such as the credentials of the storage.
+    /// Read variables for restic from a file, such as the credentials of the storage. Quotes work as in a shell.
     #[arg(long, value_name = "FILE")]
     env_file: Option<PathBuf>,
     /// Replace the location and the credentials of an existing target, and run its backups.
@@ -70,18 +71,35 @@ pub(super) async fn run(command: TargetCommand, client: &Client, output: &mut Ou
 }
 
 async fn add(args: AddArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let variables = args.env_file.as_deref().map(env::of_file).transpose()?.unwrap_or_default();
-    let mut env = env::resolve(&variables);
+    let mut env = BTreeMap::new();
+    let mut verbatim_env = BTreeMap::new();
+    if let Some(path) = &args.env_file {
+        for entry in dotenv_entries(path, &input::text(path, ENV_FILE_BYTES_MAX)?)? {
+            if let Some(warning) = entry.warning.filter(|_| entry.is_kept_as_written) {
+                output.warning(format!("{}: {warning}", path.display()));
+            }
+            if let Some(value) = entry.value.or_else(|| std::env::var(entry.name).ok()) {
+                verbatim_env.insert(entry.name.to_owned(), entry.verbatim.unwrap_or(&value).to_owned());
+                env.insert(entry.name.to_owned(), value);
+            }
+        }
+    }
     let password = match &args.password_file {
         // restic also trims the contents of a password file.
         Some(file) => input::text(file, CREDENTIALS_BYTES_MAX)?.trim().to_owned(),
         None => env.remove("RESTIC_PASSWORD").map_or_else(ask_password, Ok)?,
     };
 
-    let request = AddTarget { name: args.name, repository: args.repository, password, env, force: args.force };
+    let request =
+        AddTarget { name: args.name, repository: args.repository, password, env, verbatim_env, force: args.force };
     let requested = wait::requested(client.add_backup_target(&request).await?, output);
     output.line(&request.name)?;
     wait::for_runs(requested, client, output).await
+}
+
+fn dotenv_entries<'a>(path: &Path, text: &'a str) -> anyhow::Result<Vec<dotenv::Entry<'a>>> {
+    let entries = dotenv::parse(text, &|name| std::env::var(name).ok());
+    entries.map_err(|line| anyhow!("{}: line {line} is not NAME=VALUE", path.display()))
 }
 
 fn ask_password() -> anyhow::Result<String> {

@@ -42,6 +42,13 @@ pub(super) async fn for_runs(
                     if let Some(error) = current.and_then(|current| current.cleanup_error.as_ref()) {
                         output.warning(format!("cannot remove old backups {error}"));
                     }
+                    if let Some(current) = current.filter(|current| current.branches > 1) {
+                        output.warning(format!(
+                            "the backups of {backup} have {} branches, and a restore will not choose between them: \
+                             see `shoal status`",
+                            current.branches
+                        ));
+                    }
                 }
                 Err(error) => {
                     output.clear_progress();

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use bollard::models::ServiceSpec;
+use shoal_api::plan_table;
 use shoal_compose::{Network, SecretOrConfig};
 
 use crate::commands::objects::ObjectKind;
@@ -79,14 +80,12 @@ impl Change {
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:<6}  {:<7}  {}", self.change.word(), self.kind.word(), self.name)?;
-        if self.note.is_empty() { Ok(()) } else { write!(f, "  ({})", self.note) }
+        f.write_str(&plan_table::line(self.change.word(), self.kind.word(), &self.name, &self.note))
     }
 }
 
 /// Returns a line with the number of steps of each kind.
 pub(super) fn summary(steps: &[Step]) -> String {
-    let count = |word| steps.iter().filter(|step| step.change.word() == word).count();
-    let counts = ["create", "update", "leave", "remove"].map(|word| format!("{} to {word}", count(word)));
-    counts.join(", ")
+    let actions: Vec<&str> = steps.iter().map(|step| step.change.word()).collect();
+    plan_table::summary(&["create", "update", "leave", "remove"], &actions)
 }

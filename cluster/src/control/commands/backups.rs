@@ -42,8 +42,23 @@ pub(super) fn run(ctx: &mut Context, command: BackupCommand) -> Result<(), Comma
             rows::edit(ctx, Some(&schedule), &BackupSchedule { requests, ..schedule.clone() })
         }
         BackupCommand::Record(result) => {
-            find(ctx, result.schedule)?;
-            rows::write(ctx, &BackupResult { node: ctx.own, ..result })
+            let findings = own_result(ctx, result.schedule)?.findings;
+            let mut result = BackupResult { node: ctx.own, findings, ..result };
+            if ctx.intent.rules() < Rules::V17 {
+                result = BackupResult { mark: None, skips_retry: false, ..result };
+            }
+            rows::write(ctx, &result)
+        }
+        BackupCommand::RecordFindings(id, findings) => {
+            check_format(ctx, Rules::V17)?;
+            let result = own_result(ctx, id)?;
+            rows::write(ctx, &BackupResult { findings, ..result })
+        }
+        BackupCommand::KnowSlots(id, slots) => {
+            check_format(ctx, Rules::V17)?;
+            let schedule = find(ctx, id)?;
+            let known_slots = slots.max(schedule.known_slots);
+            rows::edit(ctx, Some(&schedule), &BackupSchedule { known_slots, ..schedule.clone() })
         }
         BackupCommand::RestoreData { kind, new, versions, is_template } => {
             if versions.len() > 1 {
@@ -84,6 +99,9 @@ fn remove_target(ctx: &mut Context, name: &ObjectName) -> Result<(), CommandErro
 fn write_schedule(ctx: &mut Context, spec: BackupSpec, credentials: &Plain) -> Result<(), CommandError> {
     check_target(ctx, &spec.target)?;
     Schedule::parse(&spec.cron, spec.timezone.as_deref())?;
+    if spec.verify_ms.is_some() {
+        check_format(ctx, Rules::V17)?;
+    }
 
     let schedules = &ctx.intent.backups().schedules;
     let before = schedules.get(&spec.name()).cloned();
@@ -91,14 +109,14 @@ fn write_schedule(ctx: &mut Context, spec: BackupSpec, credentials: &Plain) -> R
         Some(current) => {
             let has_same_ticks = current.spec.cron == spec.cron && current.spec.timezone == spec.timezone;
             let since_ms = if has_same_ticks { current.since_ms } else { ctx.now.wall_ms };
-            BackupSchedule { id: current.id, spec, since_ms, requests: next_request(ctx, current) }
+            BackupSchedule { spec, since_ms, requests: next_request(ctx, current), ..*current }
         }
         None if schedules.len() >= BACKUP_SCHEDULES_MAX => {
             return Err(CommandError::TooManyObjects { what: SCHEDULE, max: BACKUP_SCHEDULES_MAX });
         }
         None => {
             let id = ObjectId(hash::id128("backup-schedule", &[&wire::encode(&ctx.intent.next_dot())]));
-            BackupSchedule { id, spec, since_ms: ctx.now.wall_ms, requests: 1 }
+            BackupSchedule { id, spec, since_ms: ctx.now.wall_ms, requests: 1, known_slots: 0 }
         }
     };
 
@@ -156,6 +174,13 @@ fn restore_data(
         objects::update_data(ctx, kind, &new.id, plain)?;
     }
     Ok(())
+}
+
+fn own_result(ctx: &Context, schedule: ObjectId) -> Result<BackupResult, CommandError> {
+    find(ctx, schedule)?;
+
+    let empty = BackupResult::empty(schedule, ctx.own);
+    Ok(ctx.intent.backups().results.get(&empty.name()).cloned().unwrap_or(empty))
 }
 
 fn check_target(ctx: &Context, name: &ObjectName) -> Result<(), CommandError> {

@@ -20,7 +20,7 @@ use crate::id::{NodeId, ObjectId};
 use crate::intent::Intent;
 use crate::intent::key::{Key, Kind};
 use crate::intent::trust::keyring::Wrapped;
-use crate::wire::extension::{Extensible, Field};
+use crate::wire::extension::{Extensible, Field, extension_field};
 
 /// The records of this module. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,6 +50,9 @@ pub struct BackupSchedule {
     pub since_ms: u64,
     /// The number of times that an operator has asked for an immediate backup.
     pub requests: u64,
+    /// For the volume of a slot: the last slot of its service that is not new, or 0 if that is not recorded yet.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub known_slots: u32,
 }
 
 /// The settings of a schedule.
@@ -64,6 +67,9 @@ pub struct BackupSpec {
     pub keep: Retention,
     /// The longest time for which the tasks that write to the volume may be paused.
     pub pause_ms: Option<u64>,
+    /// The time between two verifications. `None` means the default, and 0 means never.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub verify_ms: Option<u64>,
 }
 
 /// The number of backups to keep for each period. If all numbers are 0, no backup is ever removed.
@@ -95,6 +101,39 @@ pub struct BackupResult {
     pub failure: Option<BackupFailure>,
     /// Set if old backups could not be removed after the last success.
     pub cleanup_failure: Option<BackupFailure>,
+    /// The last backup of the cluster's state that this node has begun to upload. A volume stores its marks itself.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub mark: Option<BackupMark>,
+    /// Whether the last run has paused tasks in vain, so that it is not repeated before its next time.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub skips_retry: bool,
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub findings: Findings,
+}
+
+/// The place of a backup in the history of a repository. The data remembers the mark of its last backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupMark {
+    pub branch: String,
+    /// Increases along the branch.
+    pub number: u64,
+    /// Tells apart two backups with the same number.
+    pub token: String,
+}
+
+/// The state in which a node has last found the repository of a schedule.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Findings {
+    /// Orders the findings of all nodes, like [`BackupResult::run`].
+    pub sequence: u64,
+    /// The number of branches between which no operator has chosen.
+    pub branches: u32,
+    /// The time of the last attempt to read a backup back.
+    pub checked_ms: Option<u64>,
+    /// The time of the last attempt that has succeeded.
+    pub verified_ms: Option<u64>,
+    /// The reason why the last attempt has failed.
+    pub error: Option<String>,
 }
 
 /// A complete backup.
@@ -114,18 +153,28 @@ pub struct BackupFailure {
 }
 
 impl Extensible for BackupTarget {}
-impl Extensible for BackupResult {}
+
+impl Extensible for BackupResult {
+    const EXTENSIONS: &'static [Field<Self>] = &[
+        extension_field!(1, since 17, mark),
+        extension_field!(2, since 17, skips_retry),
+        extension_field!(3, since 17, findings),
+    ];
+}
 
 impl Extensible for BackupSchedule {
-    const EXTENSIONS: &'static [Field<Self>] = &[changes_field()];
+    const EXTENSIONS: &'static [Field<Self>] =
+        &[extension_field!(1, since 17, spec.verify_ms), extension_field!(2, since 17, known_slots), changes_field()];
 }
 
 impl Editable for BackupSchedule {
     fn combine(&mut self, other: &Self, combiner: &mut Combiner<'_>) {
-        let Self { id: _, spec, since_ms, requests } = self;
-        let BackupSpec { target: _, volume: _, cron, timezone, keep, pause_ms } = spec;
+        let Self { id: _, spec, since_ms, requests, known_slots } = self;
+        let BackupSpec { target: _, volume: _, cron, timezone, keep, pause_ms, verify_ms } = spec;
 
         *requests = (*requests).max(other.requests);
+        *known_slots = (*known_slots).max(other.known_slots);
+        combiner.value("verify", verify_ms, &other.spec.verify_ms);
         combiner.value("keep", keep, &other.spec.keep);
         combiner.value("pause", pause_ms, &other.spec.pause_ms);
         combiner.value("times", cron, &other.spec.cron);
@@ -190,6 +239,24 @@ impl Row for BackupSchedule {
 }
 
 impl BackupResult {
+    /// Returns the result of a node that has not run the schedule.
+    pub fn empty(schedule: ObjectId, node: NodeId) -> Self {
+        Self {
+            schedule,
+            node,
+            run: 0,
+            requests: 0,
+            started_ms: 0,
+            ended_ms: Some(0),
+            success: None,
+            failure: None,
+            cleanup_failure: None,
+            mark: None,
+            skips_retry: false,
+            findings: Findings::default(),
+        }
+    }
+
     /// Returns `true` if a key names a result of this node.
     pub(crate) fn is_key_of(key: &Key, node: &NodeId) -> bool {
         key.name.split_once('.').is_some_and(|(_, named)| named == node.to_string())

@@ -11,8 +11,8 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_sys::host::DiskSpace;
 use shoal_sys::host_path;
 
-use super::Volumes;
 use super::copies::CopyState;
+use super::{Marks, Volumes};
 
 /// The longest time that a request may spend on measuring volumes.
 const MEASURE_MAX: Duration = Duration::from_secs(60);
@@ -56,6 +56,8 @@ pub struct StoredCopy {
     pub is_local: bool,
     /// The number of standalone containers that refer to the volume.
     pub containers: usize,
+    #[serde(skip_serializing_if = "Marks::is_empty")]
+    pub backups: Marks,
 }
 
 impl Inventory {
@@ -86,6 +88,7 @@ impl Volumes {
                 bytes: disk_usage(&volume.data, deadline),
                 state: self.copy_state(&volume.name),
                 labels: volume.about.labels,
+                backups: volume.about.backups.unwrap_or_default(),
                 is_local: volume.about.is_local,
                 containers: self.references.count(&volume.name),
             };

@@ -1,29 +1,36 @@
-//! Finds the complete backups among the snapshots of a repository.
+//! Finds the complete backups among the snapshots of a repository, and sorts them into branches.
 //!
 //! restic saves a truncated input without an error. A backup therefore has two snapshots: an archive, and a manifest
-//! that is written afterwards and names the archive.
+//! that is written afterwards and names the archive. See `docs/internals/storage.md#branches`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use serde::Deserialize;
-use shoal_api::timestamp::parse_rfc3339;
+use shoal_api::timestamp::{parse_rfc3339, rfc3339};
+use shoal_cluster::hash;
+use shoal_cluster::intent::model::backups::BackupMark;
 use shoal_cluster::intent::model::volume::Identity;
+
+use super::choice::Choice;
+use crate::describe::names::hex;
 
 pub(super) const ARCHIVE: &str = "/archive.tar";
 pub(super) const MANIFEST: &str = "/manifest.json";
 /// The length of restic's short IDs.
 const SHORT_ID_CHARS: usize = 8;
+/// The maximum number of branches that a message describes.
+const DESCRIBED_MAX: usize = 5;
 
 /// An entry in the output of `restic snapshots --json`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Snapshot {
-    id: String,
-    time: String,
-    hostname: String,
-    paths: Vec<String>,
-    tags: Option<Vec<String>>,
+    pub(super) id: String,
+    pub(super) time: String,
+    pub(super) hostname: String,
+    pub(super) paths: Vec<String>,
+    pub(super) tags: Option<Vec<String>>,
 }
 
 /// The source of a backup.
@@ -35,6 +42,15 @@ pub(super) struct Origin {
     pub(super) volume: Identity,
 }
 
+/// The place of a backup among the other backups of its repository.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Position {
+    /// Releases before 0.4.0 wrote no mark. Their backups get the number 0, in one branch for each volume.
+    pub(super) mark: BackupMark,
+    /// For each branch without marks that this branch continues, the [`Backup::unmarked_order`] of its last backup.
+    pub(super) adopted: BTreeMap<String, (u64, u64)>,
+}
+
 /// A complete backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Backup {
@@ -43,48 +59,85 @@ pub(super) struct Backup {
     pub(super) time_ms: u64,
     pub(super) bytes: u64,
     pub(super) origin: Origin,
+    pub(super) position: Position,
+    /// Whether another backup was written with the same branch and number, so that their order is unknown.
+    pub(super) has_twin: bool,
 }
 
 pub(super) struct Catalog {
     snapshots: Vec<Snapshot>,
-    /// Starts with the oldest backup.
-    pub(super) backups: Vec<Backup>,
+    /// The backups of each branch, starting with the oldest. No branch is empty.
+    branches: BTreeMap<String, Vec<Backup>>,
+    /// The IDs of the snapshots that the storage has listed, but not delivered.
+    pub(super) unreadable: Vec<String>,
 }
 
 impl Snapshot {
-    fn tag(&self, name: &str) -> Option<&str> {
-        self.tags.iter().flatten().find_map(|tag| tag.strip_prefix(name)?.strip_prefix('='))
+    pub(super) fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        self.tags.iter().flatten().filter_map(move |tag| tag.strip_prefix(name)?.strip_prefix('='))
     }
 
-    fn number(&self, name: &str) -> Option<u64> {
+    pub(super) fn tag<'a>(&'a self, name: &'a str) -> Option<&'a str> {
+        self.values(name).next()
+    }
+
+    pub(super) fn number(&self, name: &str) -> Option<u64> {
         self.tag(name)?.parse().ok()
     }
 }
 
-impl Origin {
-    /// Returns the tag that distinguishes a volume from earlier volumes with its name.
-    pub(super) fn volume_tag(&self) -> String {
-        format!("created={}", self.volume.since_ms)
-    }
+/// Returns the name of the branch that is derived from a cluster and a number, so that all nodes agree on it.
+pub(super) fn derived_branch(cluster: &str, number: u64) -> String {
+    hex(&hash::digest("backup-branch", &[cluster.as_bytes(), &number.to_be_bytes()])[..6])
+}
 
-    pub(super) fn archive_tags(&self) -> String {
-        format!("{},moves={},node={}", self.volume_tag(), self.volume.moves, self.node)
+impl Position {
+    fn of(archive: &Snapshot, origin: &Origin) -> Self {
+        let (Some(branch), Some(number), Some(token)) =
+            (archive.tag("branch"), archive.number("number"), archive.tag("token"))
+        else {
+            let branch = derived_branch(&origin.cluster, origin.volume.since_ms);
+            return Self { mark: BackupMark { branch, number: 0, token: short(&archive.id) }, ..Self::default() };
+        };
+
+        let adopted = archive.values("adopts").filter_map(|text| {
+            let mut parts = text.split('.');
+            Some((parts.next()?.to_owned(), (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?)))
+        });
+        let mark = BackupMark { branch: branch.to_owned(), number, token: token.to_owned() };
+        Self { mark, adopted: adopted.collect() }
     }
 }
 
 impl Backup {
-    fn of(manifest: &Snapshot, snapshots: &[Snapshot]) -> Option<Self> {
+    fn of(manifest: &Snapshot, archives: &BTreeMap<&str, &Snapshot>) -> Option<Self> {
         let id = manifest.tag("completes").filter(|id| id.len() >= SHORT_ID_CHARS)?;
-        let archive = snapshots.iter().find(|snapshot| snapshot.id.starts_with(id) && snapshot.paths == [ARCHIVE])?;
+        let (_, archive) = archives.range(id..).next().filter(|(found, _)| found.starts_with(id))?;
         let volume = Identity { since_ms: archive.number("created")?, moves: archive.number("moves")? };
+        let origin = Origin { cluster: archive.hostname.clone(), node: archive.tag("node")?.to_owned(), volume };
 
         Some(Self {
             archive: archive.id.clone(),
             manifest: manifest.id.clone(),
             time_ms: parse_rfc3339(&archive.time)?,
             bytes: manifest.number("bytes")?,
-            origin: Origin { cluster: archive.hostname.clone(), node: archive.tag("node")?.to_owned(), volume },
+            position: Position::of(archive, &origin),
+            origin,
+            has_twin: false,
         })
+    }
+
+    pub(super) fn archive_tags(origin: &Origin, position: &Position) -> String {
+        let Identity { since_ms, moves } = origin.volume;
+        let BackupMark { branch, number, token } = &position.mark;
+        let mut tags = vec![format!(
+            "created={since_ms},moves={moves},node={},branch={branch},number={number},token={token}",
+            origin.node
+        )];
+        for (branch, (moves, time_ms)) in &position.adopted {
+            tags.push(format!("adopts={branch}.{moves}.{time_ms}"));
+        }
+        tags.join(",")
     }
 
     pub(super) fn manifest_tags(archive: &str, bytes: u64) -> String {
@@ -92,41 +145,127 @@ impl Backup {
     }
 
     pub(super) fn short_id(&self) -> String {
-        self.archive.chars().take(SHORT_ID_CHARS).collect()
+        short(&self.archive)
+    }
+
+    pub(super) fn mark(&self) -> &BackupMark {
+        &self.position.mark
+    }
+
+    pub(super) fn is_marked(&self) -> bool {
+        self.mark().number > 0
+    }
+
+    /// Orders the backups without marks, for which only the volume's location and the clock are known.
+    pub(super) fn unmarked_order(&self) -> (u64, u64) {
+        (self.origin.volume.moves, self.time_ms)
+    }
+
+    fn describe(&self) -> String {
+        let Origin { cluster, node, .. } = &self.origin;
+        format!("{} ({}, {} bytes, node {node} of {cluster})", self.short_id(), rfc3339(self.time_ms), self.bytes)
     }
 }
 
+pub(super) fn short(id: &str) -> String {
+    id.chars().take(SHORT_ID_CHARS).collect()
+}
+
 impl Catalog {
-    pub(super) fn new(snapshots: Vec<Snapshot>) -> Self {
-        let mut backups: Vec<Backup> = snapshots.iter().filter_map(|one| Backup::of(one, &snapshots)).collect();
-        backups.sort_by_key(|backup| backup.time_ms);
-        Self { snapshots, backups }
+    pub(super) fn new(snapshots: Vec<Snapshot>, unreadable: Vec<String>) -> Self {
+        let archives = snapshots.iter().filter(|snapshot| snapshot.paths == [ARCHIVE]);
+        let archives = archives.map(|snapshot| (snapshot.id.as_str(), snapshot)).collect();
+        let mut backups: Vec<Backup> = snapshots.iter().filter_map(|one| Backup::of(one, &archives)).collect();
+        backups.sort_by_key(|backup| (backup.mark().number, backup.unmarked_order()));
+
+        separate_twins(&mut backups);
+        adopt_unmarked(&mut backups);
+
+        let mut branches: BTreeMap<String, Vec<Backup>> = BTreeMap::new();
+        for backup in backups {
+            branches.entry(backup.mark().branch.clone()).or_default().push(backup);
+        }
+        Self { snapshots, branches, unreadable }
     }
 
-    /// Returns the newest backup that this cluster has made, or else the newest backup of any cluster.
-    pub(super) fn newest(&self, cluster: &str) -> Option<&Backup> {
-        self.backups.iter().rfind(|backup| backup.origin.cluster == cluster).or(self.backups.last())
+    pub(super) fn backups(&self) -> impl Iterator<Item = &Backup> {
+        self.branches.values().flatten()
     }
 
-    /// Returns the newest backup of another cluster, or of another volume with the same name.
-    pub(super) fn newest_unrelated(&self, own: &Origin) -> Option<&Backup> {
-        self.backups.iter().rfind(|Backup { origin, .. }| {
-            origin.cluster != own.cluster || origin.volume.since_ms != own.volume.since_ms
-        })
+    /// Returns the backups of a branch, starting with the oldest.
+    pub(super) fn branch(&self, name: &str) -> &[Backup] {
+        self.branches.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the newest backup of each branch.
+    pub(super) fn tips(&self) -> impl Iterator<Item = &Backup> {
+        self.branches.values().filter_map(|backups| backups.last())
+    }
+
+    /// Returns the newest backup of the branch to which a backup belongs.
+    pub(super) fn tip_of<'a>(&'a self, backup: &'a Backup) -> &'a Backup {
+        self.branch(&backup.mark().branch).last().unwrap_or(backup)
+    }
+
+    pub(super) fn choices(&self) -> impl Iterator<Item = Choice> {
+        self.snapshots.iter().filter_map(Choice::of)
+    }
+
+    /// Returns the newest backup of each branch that no operator has rejected.
+    pub(super) fn open_tips(&self) -> Vec<&Backup> {
+        let rejected = Choice::rejected_in(self);
+        let open: Vec<&Backup> = self.tips().filter(|tip| !rejected.contains(&tip.mark().token)).collect();
+
+        // The chosen branch may have been removed by hand.
+        if open.is_empty() { self.tips().collect() } else { open }
+    }
+
+    /// Fails unless every snapshot was read. Any other snapshot could be the newest, or complete an archive.
+    pub(super) fn check_complete(&self) -> anyhow::Result<()> {
+        let Some(first) = self.unreadable.first() else { return Ok(()) };
+        bail!("{} file(s) in the repository cannot be read, such as snapshots/{first}", self.unreadable.len())
+    }
+
+    /// Returns the backup that a restore takes by default, or `None` if there is no backup.
+    ///
+    /// If the operator has named a `cluster`, the branches of other clusters count only if that cluster has none.
+    ///
+    /// # Errors
+    /// Fails if an operator has to choose.
+    pub(super) fn newest(&self, cluster: Option<&str>) -> anyhow::Result<Option<&Backup>> {
+        self.check_complete()?;
+
+        let is_from_cluster = |tip: &&Backup| {
+            self.branch(&tip.mark().branch).iter().any(|backup| Some(backup.origin.cluster.as_str()) == cluster)
+        };
+        let mut candidates = self.open_tips();
+        if candidates.iter().any(is_from_cluster) {
+            candidates.retain(is_from_cluster);
+        } else {
+            candidates.extend(self.tips().filter(is_from_cluster));
+        }
+
+        if candidates.len() > 1 {
+            let described: Vec<String> = candidates.iter().take(DESCRIBED_MAX).map(|tip| tip.describe()).collect();
+            bail!("the backups have {} branches, which end in {}", candidates.len(), described.join(" and "));
+        }
+        Ok(candidates.pop())
     }
 
     pub(super) fn find(&self, prefix: &str) -> anyhow::Result<&Backup> {
-        let mut matches = self.backups.iter().filter(|backup| backup.archive.starts_with(prefix));
-        let found = matches.next().with_context(|| {
-            format!("there is no complete backup with the ID {prefix:?}: run `shoal backup snapshots` to list them")
-        })?;
+        let mut matches = self.backups().filter(|backup| backup.archive.starts_with(prefix));
+        let Some(found) = matches.next() else {
+            let missing = format!("there is no complete backup with the ID {prefix:?}");
+            self.check_complete().context(missing.clone())?;
+            bail!("{missing}: run `shoal backup snapshots` to list them");
+        };
         ensure!(matches.next().is_none(), "the IDs of several backups start with {prefix:?}: use more characters");
         Ok(found)
     }
 
     /// Returns a backup which shows that the volume has moved on, although its previous node may not know that.
     pub(super) fn successor_of(&self, own: &Origin) -> Option<&Backup> {
-        self.backups.iter().rfind(|Backup { origin, .. }| {
+        self.backups().find(|Backup { origin, .. }| {
             origin.cluster == own.cluster
                 && origin.volume.since_ms == own.volume.since_ms
                 && origin.volume.moves > own.volume.moves
@@ -135,74 +274,39 @@ impl Catalog {
 
     /// Returns this cluster's archives that have no manifest, and its manifests whose archive was removed.
     pub(super) fn leftovers(&self, cluster: &str) -> Vec<&str> {
-        let used: BTreeSet<&String> = self.backups.iter().flat_map(|one| [&one.archive, &one.manifest]).collect();
+        let used: BTreeSet<&String> = self.backups().flat_map(|one| [&one.archive, &one.manifest]).collect();
         let own = self.snapshots.iter().filter(|snapshot| snapshot.hostname == cluster);
         own.filter(|snapshot| !used.contains(&snapshot.id)).map(|snapshot| snapshot.id.as_str()).collect()
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn origin(cluster: &str, since_ms: u64, moves: u64) -> Origin {
-        Origin { cluster: cluster.to_owned(), node: "a".to_owned(), volume: Identity { since_ms, moves } }
+/// Gives a backup its own branch if an earlier one in the list has its place. Its author could not see the other one.
+fn separate_twins(backups: &mut [Backup]) {
+    let mut firsts: BTreeMap<(String, u64), usize> = BTreeMap::new();
+    for index in 0..backups.len() {
+        let BackupMark { branch, number, token } = backups[index].mark().clone();
+        let first = *firsts.entry((branch, number)).or_insert(index);
+        if number > 0 && backups[first].mark().token != token {
+            backups[first].has_twin = true;
+            backups[index].has_twin = true;
+            backups[index].position.mark.branch = token;
+        }
     }
+}
 
-    /// Returns the archive and the manifest of a backup on this day.
-    fn backup(day: u8, origin: &Origin) -> [Snapshot; 2] {
-        let id = format!("archive{day}");
-        let manifest = (format!("manifest{day}"), MANIFEST, Backup::manifest_tags(&id, 1));
-        [(id, ARCHIVE, origin.archive_tags()), manifest].map(|(id, path, tags)| Snapshot {
-            id,
-            time: format!("2026-01-0{day}T03:00:00.123456789+01:00"),
-            hostname: origin.cluster.clone(),
-            paths: vec![path.to_owned()],
-            tags: Some(tags.split(',').map(str::to_owned).collect()),
-        })
-    }
-
-    #[test]
-    fn archive_without_a_manifest_is_no_backup() {
-        let own = origin("own", 1, 0);
-        let [_, expired] = backup(1, &own);
-        let [archive, manifest] = backup(2, &own);
-        let [truncated, _] = backup(3, &own);
-        let [foreign, _] = backup(4, &origin("other", 1, 0));
-        let catalog = Catalog::new(vec![expired, archive, manifest, truncated, foreign]);
-
-        assert_eq!(catalog.newest("own").unwrap().archive, "archive2");
-        assert!(catalog.find("archive3").is_err());
-        assert_eq!(catalog.leftovers("own"), ["manifest1", "archive3"]);
-    }
-
-    #[test]
-    fn own_backups_come_before_newer_backups_of_another_cluster() {
-        let catalog = Catalog::new([backup(2, &origin("other", 1, 0)), backup(1, &origin("own", 1, 0))].concat());
-        assert_eq!(catalog.newest("own").unwrap().archive, "archive1");
-        assert_eq!(catalog.newest("new").unwrap().archive, "archive2");
-        assert!(catalog.find("archive").is_err());
-    }
-
-    #[test]
-    fn backups_of_a_replacement_do_not_hide_the_original() {
-        let first = backup(1, &origin("own", 5, 0));
-        for (later, expected) in [
-            (origin("new", 5, 0), Some("archive1")),
-            (origin("own", 6, 0), Some("archive1")),
-            (origin("own", 5, 1), None),
-        ] {
-            let catalog = Catalog::new([first.clone(), backup(2, &later)].concat());
-            assert_eq!(catalog.newest_unrelated(&later).map(|found| found.archive.as_str()), expected);
+/// Moves the backups without marks into the branch that has continued them.
+fn adopt_unmarked(backups: &mut [Backup]) {
+    let mut adoptions: BTreeMap<String, BTreeMap<(u64, u64), String>> = BTreeMap::new();
+    for backup in backups.iter() {
+        for (unmarked, last) in &backup.position.adopted {
+            adoptions.entry(unmarked.clone()).or_default().entry(*last).or_insert_with(|| backup.mark().branch.clone());
         }
     }
 
-    #[test]
-    fn only_a_previous_node_of_the_same_volume_has_a_successor() {
-        let catalog = Catalog::new(backup(1, &origin("own", 5, 2)).to_vec());
-        assert!(catalog.successor_of(&origin("own", 5, 1)).is_some());
-        for current in [origin("own", 5, 2), origin("own", 4, 0), origin("new", 5, 0)] {
-            assert_eq!(catalog.successor_of(&current), None);
+    for backup in backups.iter_mut().filter(|backup| !backup.is_marked()) {
+        let order = backup.unmarked_order();
+        if let Some((_, branch)) = adoptions.get(&backup.mark().branch).and_then(|all| all.range(order..).next()) {
+            backup.position.mark.branch.clone_from(branch);
         }
     }
 }

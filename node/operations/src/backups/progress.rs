@@ -1,8 +1,9 @@
 //! Reports the steps of a restore to its client.
 
 use shoal_api::backups::RestoreEvent;
-use shoal_api::timestamp::now_ms;
+use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_api::units::size;
+use shoal_cluster::limits::SKEW_MAX_MS;
 use tokio::sync::mpsc;
 
 use super::catalog::Backup;
@@ -13,8 +14,7 @@ pub(super) struct Progress(pub(super) mpsc::UnboundedSender<RestoreEvent>);
 
 impl Progress {
     pub(super) fn begin(&self, object: &str, backup: &Backup) {
-        let age = ago(backup.time_ms, now_ms());
-        self.step(format!("Restoring {object} from snapshot {} ({}, {age})", backup.short_id(), size(backup.bytes)));
+        self.step(format!("Restoring {object} from {}", describe(backup)));
     }
 
     pub(super) fn step(&self, text: String) {
@@ -30,4 +30,11 @@ impl Progress {
         // This fails if the client has disconnected.
         let _ = self.0.send(event);
     }
+}
+
+pub(super) fn describe(backup: &Backup) -> String {
+    let now_ms = now_ms();
+    let is_from_future = backup.time_ms > now_ms + SKEW_MAX_MS;
+    let age = if is_from_future { format!("dated {}", rfc3339(backup.time_ms)) } else { ago(backup.time_ms, now_ms) };
+    format!("snapshot {} ({}, {age})", backup.short_id(), size(backup.bytes))
 }

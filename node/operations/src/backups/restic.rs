@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Seek, Write};
-use std::process::Stdio;
+use std::path::PathBuf;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
@@ -20,10 +21,14 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-/// The time limit of a command that reads or writes a few small files.
+/// A command that reads or writes small files fails if it makes no progress for this long.
 pub(super) const QUICK: Duration = Duration::from_secs(2 * 60);
 /// A transfer fails if it makes no progress for this long.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(20 * 60);
+/// A command makes progress if it reads or writes this much. Retries of a failing request stay below it.
+const PROGRESS_BYTES_MIN: u64 = 64 << 10;
+/// The oldest version of restic that has all the options which shoal uses.
+const VERSION_MIN: [u32; 2] = [0, 14];
 /// The maximum size of the output of a command, except for archives.
 const OUTPUT_BYTES_MAX: u64 = 512 << 20;
 const STDERR_BYTES_MAX: u64 = 64 << 10;
@@ -60,6 +65,8 @@ pub(super) struct Restic {
     pub(super) env: BTreeMap<String, String>,
     /// The ID of the key that the password opens. Trying each other key would take half a second.
     pub(super) key: Option<String>,
+    #[serde(skip)]
+    pub(super) cache: Option<PathBuf>,
 }
 
 /// A running restic, which is killed when this is dropped.
@@ -86,6 +93,12 @@ impl Restic {
     pub(super) async fn query<T: DeserializeOwned>(&self, arguments: &[&str]) -> anyhow::Result<T> {
         let output = self.run(&[&["--no-lock", "--json"], arguments].concat(), &[], QUICK).await?;
         serde_json::from_slice(&output).context("cannot parse the output of restic")
+    }
+
+    /// Fails if this node's restic is too old.
+    pub(super) async fn check_version() -> anyhow::Result<()> {
+        let output = Self::default().run(&["version"], &[], QUICK).await?;
+        check_version(&String::from_utf8_lossy(&output))
     }
 
     /// Sends an archive to a command. Returns the command's output and the size of the archive.
@@ -130,7 +143,11 @@ impl Restic {
         }
 
         tracing::debug!(?arguments, "running restic");
-        command.args(["--no-cache", "--quiet"]).args(arguments).kill_on_drop(true);
+        match &self.cache {
+            Some(directory) => command.arg("--cache-dir").arg(directory),
+            None => command.arg("--no-cache"),
+        };
+        command.arg("--quiet").args(arguments).kill_on_drop(true);
         command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().context("cannot run restic")?;
         if let Some(pid) = child.id() {
@@ -163,14 +180,14 @@ impl Restic {
 }
 
 impl Process {
-    /// Closes the input, and waits for a successful exit.
-    async fn finish(mut self, limit: Duration) -> anyhow::Result<()> {
-        let outcome = match timeout(limit, self.child.wait()).await {
-            Ok(Ok(status)) if status.success() => return Ok(()),
-            Ok(status) => format!("failed ({})", status?),
-            Err(_) => {
+    /// Closes the input, and waits for a successful exit for as long as restic makes progress within `stall_max`.
+    async fn finish(mut self, stall_max: Duration) -> anyhow::Result<()> {
+        let outcome = match self.wait(stall_max).await? {
+            Some(status) if status.success() => return Ok(()),
+            Some(status) => format!("failed ({status})"),
+            None => {
                 self.child.kill().await?;
-                format!("did not finish within {} s", limit.as_secs())
+                format!("made no progress for {} s", stall_max.as_secs())
             }
         };
 
@@ -179,6 +196,27 @@ impl Process {
             Ok(Ok(stderr)) if !stderr.is_empty() => Err(anyhow!("restic {outcome}: {}", self.restic.message(&stderr))),
             _ => Err(anyhow!("restic {outcome}")),
         }
+    }
+
+    /// Returns `None` if restic stalls.
+    async fn wait(&mut self, stall_max: Duration) -> io::Result<Option<ExitStatus>> {
+        loop {
+            let before = self.transferred_bytes();
+            if let Ok(status) = timeout(stall_max, self.child.wait()).await {
+                return status.map(Some);
+            }
+            if self.transferred_bytes() < before + PROGRESS_BYTES_MIN {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Returns how much restic has read and written, including sockets. Most of its commands print no progress.
+    fn transferred_bytes(&self) -> u64 {
+        let counters = self.child.id().and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/io")).ok());
+        let counters = counters.unwrap_or_default();
+        let values = counters.lines().filter_map(|line| line.strip_prefix("rchar: ").or(line.strip_prefix("wchar: ")));
+        values.filter_map(|value| value.parse::<u64>().ok()).sum()
     }
 
     async fn next_piece(mut self) -> anyhow::Result<Option<(Bytes, Self)>> {
@@ -208,6 +246,18 @@ fn read(pipe: Option<impl AsyncRead + Send + Unpin + 'static>, bytes_max: u64) -
     }))
 }
 
+/// Checks output such as `restic 0.14.0 compiled with go1.19.8`. A version that cannot be parsed is accepted.
+fn check_version(output: &str) -> anyhow::Result<()> {
+    let version = output.split_whitespace().nth(1).unwrap_or_default();
+    let numbers: Vec<u32> = version.split('.').take(2).map_while(|number| number.parse().ok()).collect();
+    let [major, minor] = VERSION_MIN;
+    ensure!(
+        numbers.len() < 2 || numbers.as_slice() >= VERSION_MIN.as_slice(),
+        "this node has restic {version}, but backups need {major}.{minor} or later: install a newer version"
+    );
+    Ok(())
+}
+
 /// With `--json`, newer versions of restic also print their errors as JSON.
 fn plain_line(line: &str) -> String {
     #[derive(Deserialize)]
@@ -227,6 +277,27 @@ pub(super) fn password_in(location: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn old_restic_is_rejected() {
+        assert!(check_version("restic 0.12.1 compiled with go1.18").is_err());
+        assert!(check_version("restic 0.9.6").is_err());
+        for output in ["restic 0.14.0 compiled with go1.19.8", "restic 1.0.0-dev", "restic devel"] {
+            assert!(check_version(output).is_ok(), "{output}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_stall_ends_a_command() {
+        for (script, finishes) in
+            [("for _ in $(seq 30); do printf %70000s; sleep 0.1; done", true), ("exec sleep 60", false)]
+        {
+            let child = Command::new("sh").args(["-c", script]).stdout(Stdio::null()).kill_on_drop(true).spawn();
+            let process =
+                Process { child: child.unwrap(), stderr: read(None::<tokio::io::Empty>, 0), restic: Restic::default() };
+            assert_eq!(process.finish(Duration::from_secs(2)).await.is_ok(), finishes, "{script}");
+        }
+    }
 
     #[test]
     fn messages_contain_no_credentials() {

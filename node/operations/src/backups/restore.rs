@@ -1,7 +1,9 @@
 //! Restores a volume or the cluster's state on an operator's request. Nothing else starts a restore.
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use shoal_api::backups::{Restore, RestoreEvent, subject};
+use shoal_api::plan_table;
+use shoal_cluster::intent::model::backups::BackupMark;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{NodeId, Views};
@@ -9,27 +11,27 @@ use shoal_engine::volumes::users;
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
-use super::BackupAccess;
 use super::catalog::Backup;
-use super::progress::Progress;
+use super::inspect::Opened;
+use super::progress::{Progress, describe};
 use super::setup::{check_ready, check_supported, volume_of};
 use super::state::recovery;
-use super::target::Target;
 use super::volume::Destination;
+use super::{BackupAccess, choose, lineage};
 use crate::cluster::{as_user, current_user};
 use crate::describe::names::node_name;
 use crate::volumes::inventories::is_up;
+
+const CHOOSE: &str = "List the backups with `shoal backup snapshots`, and name one with --snapshot.";
 
 /// A restore that has passed its checks.
 struct Checked {
     node: BackupAccess,
     request: Restore,
-    target: Target,
+    source: Opened,
     backup: Backup,
-    /// A backup that the operator may have meant, because the newest one can be of an empty replacement.
-    alternative: Option<Backup>,
-    /// The name under which the volume was backed up, and its destination.
-    volume: Option<(VolumeName, Destination)>,
+    /// `None` for the cluster's state.
+    destination: Option<Destination>,
 }
 
 /// Checks a request, and runs it in the background. Dropping the receiver cancels the restore.
@@ -63,10 +65,11 @@ impl Checked {
         check_ready(cluster)?;
 
         let views = cluster.views();
-        let source = volume_of(&request.selection)?;
-        let target = Target::select(cluster, &views, request.selection.target.as_deref(), source.as_ref())?;
         let mut destination = None;
-        if let Some(source) = &source {
+        if let Some(source) = volume_of(&request.selection)? {
+            let is_whole = request.services.is_empty() && request.stacks.is_empty();
+            ensure!(is_whole, "services and stacks can be selected only in a backup of the cluster state");
+
             let name = VolumeName::new(request.name.as_deref().unwrap_or(source.as_str()))?;
             check_supported(&views, &name)?;
             let at = at.unwrap_or_else(|| choose_node(&views, &name, cluster.about.id));
@@ -75,40 +78,34 @@ impl Checked {
             ensure!(at.is_none() && request.name.is_none(), "a node and a name can be given only for a volume");
         }
 
+        let source = Opened::of(&node, &request.selection).await?;
         let subject = subject(request.selection.volume.as_deref());
-        let catalog = target.repository(source.as_ref()).catalog().await;
-        let catalog = catalog.with_context(|| format!("cannot list the backups of {subject}"))?;
         let backup = match &request.snapshot {
-            Some(prefix) => catalog.find(prefix)?,
-            None => catalog
-                .newest(&node.cluster_id())
-                .with_context(|| format!("{} has no complete backup of {subject}", target.location()))?,
+            Some(prefix) => source.catalog.find(prefix)?,
+            None => source
+                .catalog
+                .newest(None)
+                .map_err(|error| anyhow!("cannot tell which backup of {subject} is the newest: {error}\n{CHOOSE}"))?
+                .with_context(|| format!("{} has no complete backup of {subject}", source.target.location()))?,
         };
-        let alternative =
-            if request.snapshot.is_some() { None } else { catalog.newest_unrelated(&backup.origin).cloned() };
-        Ok(Self { backup: backup.clone(), alternative, volume: source.zip(destination), node, request, target })
+        Ok(Self { backup: backup.clone(), destination, node, request, source })
     }
 
     /// Returns the services that should start.
     async fn run(&self, progress: &Progress) -> anyhow::Result<Vec<String>> {
-        if let Some(other) = &self.alternative {
-            let is_same_cluster = other.origin.cluster == self.backup.origin.cluster;
-            let source = if is_same_cluster { "an earlier volume with this name" } else { "another cluster" };
-            progress.warn(format!(
-                "the repository also has backups from {source}: to restore the last of them, use --snapshot {}",
-                other.short_id()
-            ));
-        }
-
-        let Some((source, destination)) = &self.volume else {
-            progress.begin(&subject(None), &self.backup);
-            return recovery::run(&self.node, &self.target, &self.backup, &self.request, progress).await;
+        let Some(destination) = &self.destination else {
+            return recovery::run(&self.node, &self.source, &self.backup, &self.request, progress).await;
         };
 
         let Destination { name, at, .. } = destination;
         let node = node_name(&self.node.cluster().views(), at);
+        if self.request.is_dry_run {
+            self.show_plan(destination, &node, progress);
+            return Ok(Vec::new());
+        }
+
         progress.begin(&format!("volume {name} on node {node}"), &self.backup);
-        destination.restore(&self.node, &self.target.repository(Some(source)), &self.backup).await?;
+        self.restore_volume(destination, progress).await.inspect_err(|_| self.source.restic.discard_cache())?;
         progress.step(format!("Restored volume {name}"));
 
         let views = self.node.cluster().views();
@@ -124,6 +121,47 @@ impl Checked {
             }
         }
         Ok(starting)
+    }
+
+    fn show_plan(&self, destination: &Destination, node: &str, progress: &Progress) {
+        let action = if destination.replaces_data() { "update" } else { "create" };
+        let note = format!("on node {node}, from {}", describe(&self.backup));
+        progress.step(plan_table::line(action, "volume", destination.name.as_str(), &note));
+
+        for service in users::services(&self.node.cluster().views(), &destination.name) {
+            progress.step(plan_table::line(
+                "update",
+                "service",
+                service.spec.name.as_str(),
+                "stops during the restore",
+            ));
+        }
+    }
+
+    /// Restores a volume. The operator has thereby chosen between the branches of its backups.
+    async fn restore_volume(&self, destination: &Destination, progress: &Progress) -> anyhow::Result<()> {
+        let Opened { target, restic, catalog, schedule } = &self.source;
+        let backup = &self.backup;
+        if self.request.selection.volume.as_deref() != Some(destination.name.as_str()) {
+            return destination.restore(&self.node, restic, backup, None).await;
+        }
+
+        // Older data continues in a new branch, so that the retention keeps the newer backups.
+        let successor = (catalog.tip_of(backup) != backup).then(lineage::random_name);
+        let mark = match &successor {
+            Some(branch) => BackupMark { branch: branch.clone(), ..BackupMark::default() },
+            None => backup.mark().clone(),
+        };
+        destination.restore(&self.node, restic, backup, Some((&target.name, mark))).await?;
+
+        // A cluster without a schedule may be a drill, which must not write to the repository.
+        if schedule.is_some()
+            && let Err(error) =
+                choose::record(&self.node, restic, catalog, backup, successor.as_deref(), *schedule).await
+        {
+            progress.warn(format!("run `shoal backup choose {}` after the next backup: {error:#}", destination.name));
+        }
+        Ok(())
     }
 }
 

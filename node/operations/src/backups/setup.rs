@@ -1,7 +1,7 @@
-//! Adds targets and schedules, and lists the stored backups.
+//! Adds and changes targets and schedules.
 
 use anyhow::{Context, bail, ensure};
-use shoal_api::backups::{AddSchedule, AddTarget, Changed, Selection, ShownSnapshot, subject};
+use shoal_api::backups::{AddSchedule, AddTarget, Changed, Selection, subject};
 use shoal_api::snapshot::PAUSE_MAX;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::backups::{BackupSchedule, BackupSpec};
@@ -14,13 +14,21 @@ use shoal_engine::driver::commands::{Applied, ApplyError};
 use shoal_engine::volumes::inventory::{InventoryRequest, find_restic};
 use shoal_engine::volumes::users;
 
-use super::BackupAccess;
-use super::restic::INSTALL;
+use super::restic::{INSTALL, Restic};
+use super::status::Status;
 use super::target::Target;
+use super::{BackupAccess, slots};
 use crate::cluster::ClusterAccess;
 use crate::describe::backups;
 use crate::describe::names::node_name;
 use crate::volumes::inventories;
+
+const QUOTED_PASSWORD: &str = "the password of these backups starts and ends with a quote, which releases before 0.4.0 \
+                               took from --env-file: shoal adds the quotes, but restic itself needs them too";
+const VERBATIM_VALUES: &str = "these backups open only with the values of --env-file exactly as they are written, with \
+                               any quotes, $ and #, which is how releases before 0.4.0 read the file";
+/// The shortest time between two verifications.
+const VERIFY_MS_MIN: u64 = 1_000;
 
 /// Checks the credentials and stores a target. The schedules of a replaced target get its new credentials.
 pub async fn add_target(node: &BackupAccess, request: AddTarget) -> anyhow::Result<Changed> {
@@ -28,16 +36,24 @@ pub async fn add_target(node: &BackupAccess, request: AddTarget) -> anyhow::Resu
     check_ready(cluster)?;
 
     let force = request.force;
-    let mut target = Target::parse(request)?;
+    let verbatim_env = request.verbatim_env.clone();
+    let given = Target::parse(request)?;
+    let mut target = given.clone();
     let name = target.name.clone();
     ensure!(
         force || cluster.views().backups.targets.get(name.as_str()).is_none(),
         "backup target {name} already exists: use --force to replace its location and credentials"
     );
 
+    Restic::check_version().await?;
     let mut warnings = Vec::new();
-    if target.connect().await? {
+    if target.connect(verbatim_env).await? {
         warnings.push("created a new repository: keep its password outside the cluster, or you cannot restore".into());
+    }
+    if target.has_quoted_password() {
+        warnings.push(QUOTED_PASSWORD.to_owned());
+    } else if !target.has_credentials_of(&given) {
+        warnings.push(VERBATIM_VALUES.to_owned());
     }
     if target.is_path() {
         warnings.push("the repository is a path: mount the same remote storage there on every node".to_owned());
@@ -65,7 +81,11 @@ pub async fn add_schedule(node: &BackupAccess, request: AddSchedule) -> anyhow::
     let cluster = node.cluster();
     check_ready(cluster)?;
 
-    let AddSchedule { selection, cron, timezone, keep, pause_ms } = request;
+    let AddSchedule { selection, cron, timezone, keep, pause_ms, verify_ms } = request;
+    ensure!(
+        verify_ms.is_none_or(|ms| ms == 0 || ms >= VERIFY_MS_MIN),
+        "the time between verifications must be 0, or at least 1 s"
+    );
     Schedule::parse(&cron, timezone.as_deref())?;
     ensure!(
         pause_ms.is_none_or(|ms| (1..=PAUSE_MAX.as_millis()).contains(&u128::from(ms))),
@@ -80,20 +100,31 @@ pub async fn add_schedule(node: &BackupAccess, request: AddSchedule) -> anyhow::
     let mut warnings = check_installed(node, holder).await?;
     warnings.extend(shoal_api::cron::surprise(&cron, timezone.as_deref(), now_ms()));
 
+    if target.has_quoted_password() {
+        warnings.push(QUOTED_PASSWORD.to_owned());
+    }
+
     let credentials = target.prepare(volume.as_ref()).await?;
-    let spec = BackupSpec { target: target.name, volume, cron, timezone, keep, pause_ms };
+    let mut spec = BackupSpec { target: target.name, volume, cron, timezone, keep, pause_ms, verify_ms };
     let name = spec.name();
-    let adds_volume = spec.volume.is_some() && views.backups.schedules.get(&name).is_none();
+    let current = views.backups.schedules.get(&name);
+    spec.verify_ms = verify_ms.or(current.and_then(|current| current.spec.verify_ms));
+
+    let adds_volume = spec.volume.is_some() && current.is_none();
     let applied = cluster.apply(Command::Backup(BackupCommand::WriteSchedule { spec, credentials })).await?;
     if adds_volume {
         warnings.extend(request_state_backups(cluster).await);
+        // A slot that is added right after this command must count as new.
+        if let Err(error) = slots::extend(node).await {
+            warnings.push(format!("cannot schedule the backups of a new slot: {error:#}"));
+        }
     }
     Ok(changed(cluster, applied, warnings, |spec| spec.name() == name))
 }
 
 /// Requests backups of the cluster's state, because a restore finds only the volumes that it lists. Returns a warning
 /// if a schedule was not started. A schedule without times runs only when the operator asks for it.
-async fn request_state_backups(cluster: &ClusterAccess) -> Option<String> {
+pub(super) async fn request_state_backups(cluster: &ClusterAccess) -> Option<String> {
     let schedules: Vec<BackupSchedule> = cluster.views().backups.schedules.iter().cloned().collect();
     let mut is_outdated = false;
     for BackupSchedule { id, spec, .. } in schedules {
@@ -124,28 +155,6 @@ pub async fn apply_to_schedules(
     let subject = subject(selection.volume.as_deref());
     let applied = applied.with_context(|| format!("{subject} has no such schedule: run `shoal backup ls`"))?;
     Ok(changed(cluster, applied, Vec::new(), |spec| selects(selection, spec)))
-}
-
-/// Lists the complete backups in a repository, starting with the oldest.
-pub async fn snapshots(node: &BackupAccess, selection: &Selection) -> anyhow::Result<Vec<ShownSnapshot>> {
-    let cluster = node.cluster();
-    check_ready(cluster)?;
-
-    let volume = volume_of(selection)?;
-    let target = Target::select(cluster, &cluster.views(), selection.target.as_deref(), volume.as_ref())?;
-    let catalog = target.repository(volume.as_ref()).catalog().await;
-    let catalog =
-        catalog.with_context(|| format!("cannot list the backups of {}", subject(selection.volume.as_deref())))?;
-
-    let shown = catalog.backups.into_iter().map(|backup| ShownSnapshot {
-        id: backup.short_id(),
-        time_ms: backup.time_ms,
-        bytes: backup.bytes,
-        is_own_cluster: backup.origin.cluster == node.cluster_id(),
-        node: backup.origin.node,
-        cluster: backup.origin.cluster,
-    });
-    Ok(shown.collect())
 }
 
 /// Checks everything that a command needs before it touches a repository.
@@ -212,7 +221,7 @@ async fn check_installed(node: &BackupAccess, holder: Option<NodeId>) -> anyhow:
     Ok(vec![format!("restic is not installed on {}, where backups would fail: {INSTALL}", lacking.join(", "))])
 }
 
-fn selects(selection: &Selection, spec: &BackupSpec) -> bool {
+pub(super) fn selects(selection: &Selection, spec: &BackupSpec) -> bool {
     selection.volume.as_deref() == spec.volume.as_ref().map(VolumeName::as_str)
         && selection.target.as_deref().is_none_or(|target| target == spec.target.as_str())
 }
@@ -225,6 +234,6 @@ fn changed(
 ) -> Changed {
     let views = cluster.views();
     let schedules = views.backups.schedules.iter().filter(|schedule| is_changed(&schedule.spec));
-    let schedules = schedules.map(|schedule| backups::Status::of(&views, schedule, now_ms()).show()).collect();
+    let schedules = schedules.map(|schedule| backups::show(&Status::of(&views, schedule, now_ms()))).collect();
     Changed { schedules, warnings, stored: applied.into() }
 }

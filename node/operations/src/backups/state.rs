@@ -5,8 +5,11 @@
 
 mod encoding;
 mod nodes;
+mod plan;
 pub(super) mod recovery;
+mod scope;
 mod settings;
+mod sources;
 
 use std::collections::BTreeMap;
 
@@ -15,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::backups::BackupSchedule;
-use shoal_cluster::intent::model::object::{Data, DataKind, Network};
+use shoal_cluster::intent::model::object::{Data, DataKind, Network, ObjectName};
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 
@@ -80,7 +83,7 @@ pub(super) async fn capture(node: &BackupAccess) -> anyhow::Result<Contents> {
     state.omissions = collected.omissions;
 
     let manifest = serde_json::to_vec(&state)?;
-    Ok(Contents { archive: collected.archive, manifest, paused_ms: 0, omissions: state.omissions })
+    Ok(Contents { archive: collected.archive, manifest, omissions: state.omissions })
 }
 
 impl State {
@@ -118,9 +121,18 @@ impl State {
         Ok(state)
     }
 
-    /// A volume with a schedule has a repository, even if its first backup ended after this state was saved.
-    fn has_schedule(&self, volume: &VolumeName) -> bool {
-        self.schedules.iter().any(|schedule| schedule.0.spec.volume.as_ref() == Some(volume))
+    fn specs(&self) -> impl Iterator<Item = &ServiceSpec> {
+        self.services.iter().map(|service| &service.spec.0)
+    }
+
+    /// Returns the targets in which a volume has a repository, even if its first backup ended after this state was saved.
+    fn targets_of<'a>(&'a self, volume: &'a VolumeName) -> impl Iterator<Item = &'a Target> {
+        let schedules = self.schedules.iter().filter(move |schedule| schedule.0.spec.volume.as_ref() == Some(volume));
+        schedules.filter_map(|schedule| self.target(&schedule.0.spec.target))
+    }
+
+    fn target(&self, name: &ObjectName) -> Option<&Target> {
+        self.targets.iter().find(|target| target.name == *name)
     }
 
     fn add_service(&mut self, cluster: &ClusterAccess, views: &Views, service: &Service) -> anyhow::Result<()> {

@@ -3,6 +3,9 @@
 //! The target's password opens every repository. The repository of a volume has a second password for the volume's
 //! node, so a worker can read neither other volumes nor the cluster's secrets.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize};
 use shoal_api::backups::{AddTarget, CREDENTIALS_BYTES_MAX};
@@ -11,6 +14,7 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::io::BackupCommand;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Command, Views, hash};
+use tokio::time::timeout;
 
 use super::restic::{QUICK, Restic, password_in};
 use crate::cluster::ClusterAccess;
@@ -18,6 +22,9 @@ use crate::describe::names::hex;
 
 /// The variables that would override the location or the password.
 const RESERVED_PREFIXES: [&str; 3] = ["RESTIC_REPOSITORY", "RESTIC_PASSWORD", "RESTIC_KEY_HINT"];
+
+/// The time limit for opening a repository that may not be there.
+const PROBE_MAX: Duration = Duration::from_secs(30);
 
 /// A decrypted target. It is stored as JSON.
 #[derive(Clone, Serialize, Deserialize)]
@@ -66,15 +73,70 @@ impl Target {
 
         // A user may have swapped the arguments, so the error must not repeat the name.
         let name = ObjectName::new(&name).ok().context("a target's name may contain letters, digits, _, . and -")?;
-        Ok(Self { name, root: Restic { location: repository, password, env, key: None }, salt: String::new() })
+        Ok(Self {
+            name,
+            root: Restic { location: repository, password, env, ..Restic::default() },
+            salt: String::new(),
+        })
     }
 
     /// Opens or creates the repository of the cluster's state. Returns `true` if it is new.
-    pub(super) async fn connect(&mut self) -> anyhow::Result<bool> {
-        let opened = open_or_create(&self.repository(None)).await;
-        let (config, is_new) = opened.with_context(|| format!("cannot open {}", self.location()))?;
-        self.salt = config.id;
-        Ok(is_new)
+    ///
+    /// Releases before 0.4.0 kept the quotes in a file of variables, so a repository may need them in its password.
+    pub(super) async fn connect(&mut self, verbatim_env: BTreeMap<String, String>) -> anyhow::Result<bool> {
+        let error = match open_or_create(&self.repository(None)).await {
+            Ok((config, is_new)) => {
+                self.salt = config.id;
+                return Ok(is_new);
+            }
+            Err(error) => error.context(format!("cannot open {}", self.location())),
+        };
+
+        for root in self.earlier_readings(verbatim_env) {
+            let earlier = Self { root, ..self.clone() };
+            if let Ok(Ok(Config { id })) = timeout(PROBE_MAX, earlier.repository(None).query(&["cat", "config"])).await
+            {
+                *self = Self { salt: id, ..earlier };
+                return Ok(false);
+            }
+        }
+        Err(error)
+    }
+
+    fn earlier_readings(&self, mut verbatim_env: BTreeMap<String, String>) -> Vec<Restic> {
+        let root = &self.root;
+        let password = verbatim_env.remove("RESTIC_PASSWORD").unwrap_or_else(|| root.password.clone());
+        verbatim_env.retain(|name, _| root.env.contains_key(name));
+
+        let mut readings: Vec<Restic> = Vec::new();
+        let quoted = ['"', '\''].map(|quote| format!("{quote}{}{quote}", root.password));
+        for password in [password.clone()].into_iter().chain(quoted) {
+            if password != root.password && readings.iter().all(|reading| reading.password != password) {
+                readings.push(Restic { password, ..root.clone() });
+            }
+        }
+        if verbatim_env.len() == root.env.len() && verbatim_env != root.env {
+            readings.push(Restic { password, env: verbatim_env, ..root.clone() });
+        }
+        readings
+    }
+
+    /// Returns `true` if the target has these credentials.
+    pub(super) fn has_credentials_of(&self, other: &Self) -> bool {
+        self.root.password == other.root.password && self.root.env == other.root.env
+    }
+
+    pub(super) fn has_quoted_password(&self) -> bool {
+        let password = &self.root.password;
+        ['"', '\'']
+            .into_iter()
+            .any(|quote| password.len() > 1 && password.starts_with(quote) && password.ends_with(quote))
+    }
+
+    /// Fails unless the storage answers soon. Newer versions of restic keep trying for many minutes.
+    pub(super) async fn probe(&self) -> anyhow::Result<()> {
+        let answer = timeout(PROBE_MAX, self.repository(None).query::<Config>(&["cat", "config"])).await;
+        answer.with_context(|| format!("it has not answered within {} s", PROBE_MAX.as_secs()))?.map(drop)
     }
 
     /// Decrypts a target. Without a name, it selects the only target that can have backups of `volume`.

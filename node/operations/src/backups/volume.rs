@@ -6,14 +6,17 @@ use anyhow::{Context, bail, ensure};
 use futures::{StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 use shoal_api::snapshot::SnapshotReport;
+use shoal_cluster::intent::model::backups::BackupMark;
+use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{Command, NodeId, Views};
 use shoal_engine::tasks::{StorageRequest, VolumeRequest};
 use shoal_engine::volumes::inventory::{InventoryRequest, StoredCopy};
-use shoal_engine::volumes::users;
+use shoal_engine::volumes::{Marks, Volume, users};
 
 use super::BackupAccess;
 use super::catalog::Backup;
+use super::lineage::{Memory, WithoutMarks};
 use super::repository::Contents;
 use super::restic::Restic;
 use crate::describe::names::{node_name, service_of};
@@ -21,27 +24,79 @@ use crate::volumes::hold::Hold;
 use crate::volumes::inventories::{self, is_up};
 use crate::volumes::transfer::{self, TransferError};
 
+/// The key of an empty mark, which says that earlier releases may have backed up this copy. No target has this name.
+const ORIGINAL: &str = "(original)";
+
 /// The manifest of a volume's backup.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Manifest {
+pub(super) struct Manifest {
     labels: BTreeMap<String, String>,
+    /// The marks of the volume in all its targets, so that a restored copy continues the backups in each of them.
+    pub(super) marks: Marks,
 }
 
-/// Takes a consistent snapshot. The tasks have resumed when this returns.
-pub(super) async fn capture(node: &BackupAccess, name: &VolumeName, pause_ms: Option<u64>) -> anyhow::Result<Contents> {
-    let volume = node.volumes.volumes.find(name).context("the volume's directory is missing on its node")?;
-    let manifest = serde_json::to_vec(&Manifest { labels: volume.about.labels })?;
+/// A volume of this node that is about to be backed up.
+pub(super) struct Source<'a> {
+    node: &'a BackupAccess,
+    volume: Volume,
+    target: String,
+}
 
-    let request = VolumeRequest::Snapshot { name: name.clone(), pause_ms };
-    let mut archive = transfer::output(transfer::open(node.cluster(), node.cluster().about.id, request).await?).boxed();
-    let report: SnapshotReport = serde_json::from_slice(&archive.try_next().await?.unwrap_or_default())?;
-    ensure!(
-        report.consistent,
-        "tasks write to the volume, and its file system cannot clone it quickly: run `shoal backup schedule --pause \
-         {name}` to pause them while the volume is copied"
-    );
-    Ok(Contents { archive, manifest, paused_ms: report.paused_ms, omissions: Vec::new() })
+impl<'a> Source<'a> {
+    pub(super) fn find(node: &'a BackupAccess, name: &VolumeName, target: &ObjectName) -> anyhow::Result<Self> {
+        let volume = node.volumes.volumes.find(name).context("the volume's directory is missing on its node")?;
+        Ok(Self { node, volume, target: target.to_string() })
+    }
+
+    pub(super) fn memory(&self) -> Memory {
+        let mut marks = self.volume.about.backups.clone().unwrap_or_default();
+
+        // After an upgrade, the first backup to one target must not hide the earlier backups in another target.
+        let is_original = self.volume.about.backups.is_none() || marks.contains_key(ORIGINAL);
+        let without_marks = if is_original { WithoutMarks::SameCopy } else { WithoutMarks::Nothing };
+        Memory { own: marks.remove(&self.target), others: marks.into_values().collect(), without_marks }
+    }
+
+    /// Takes a consistent snapshot, and stores its mark. The tasks have resumed when this returns, with the length of
+    /// their pause in milliseconds.
+    pub(super) async fn capture(self, pause_ms: Option<u64>, mark: &BackupMark) -> anyhow::Result<(Contents, u64)> {
+        let cluster = self.node.cluster();
+        let name = &self.volume.name;
+        let request = VolumeRequest::Snapshot { name: name.clone(), pause_ms };
+        let mut archive = transfer::output(transfer::open(cluster, cluster.about.id, request).await?).boxed();
+        let report: SnapshotReport = serde_json::from_slice(&archive.try_next().await?.unwrap_or_default())?;
+        ensure!(
+            report.consistent,
+            "tasks write to the volume, and its file system cannot clone it quickly: run `shoal backup schedule \
+             --pause {name}` to pause them while the volume is copied"
+        );
+
+        let manifest = Manifest { labels: self.volume.about.labels.clone(), marks: self.store(mark)? };
+        let contents = Contents { archive, manifest: serde_json::to_vec(&manifest)?, omissions: Vec::new() };
+        Ok((contents, report.paused_ms))
+    }
+
+    /// Returns all marks of the volume, including the new one.
+    fn store(&self, mark: &BackupMark) -> anyhow::Result<Marks> {
+        let expected = self.volume.about.backups.as_ref().and_then(|marks| marks.get(&self.target));
+        let mut stored = None;
+        let change = |marks: &mut Option<Marks>| {
+            let marks = marks.get_or_insert_with(|| [(ORIGINAL.to_owned(), BackupMark::default())].into());
+            if marks.get(&self.target) == expected {
+                marks.insert(self.target.clone(), mark.clone());
+                stored = Some(marks.clone());
+            }
+        };
+
+        // A volume on a full disk needs its backup most. Its next backup then starts a branch.
+        if let Err(error) =
+            tokio::task::block_in_place(|| self.node.volumes.volumes.change_marks(&self.volume.name, change))
+        {
+            tracing::warn!(%error, "cannot store the mark of a backup");
+        }
+        stored.context("the volume was replaced during the backup")
+    }
 }
 
 /// A volume that may be replaced by a backup.
@@ -82,10 +137,22 @@ impl Destination {
         Ok(Self { name: name.clone(), at, holder, force })
     }
 
+    pub(super) fn replaces_data(&self) -> bool {
+        self.holder.is_some()
+    }
+
     /// Stops the volume's tasks, replaces its contents atomically, and then records its location.
-    pub(super) async fn restore(&self, node: &BackupAccess, restic: &Restic, backup: &Backup) -> anyhow::Result<()> {
+    ///
+    /// The volume gets a mark for one target, unless it is a copy under another name.
+    pub(super) async fn restore(
+        &self,
+        node: &BackupAccess,
+        restic: &Restic,
+        backup: &Backup,
+        mark: Option<(&ObjectName, BackupMark)>,
+    ) -> anyhow::Result<()> {
         let cluster = node.cluster();
-        let manifest: Manifest = restic.manifest(backup).await?;
+        let mut manifest: Manifest = restic.manifest(backup).await?;
 
         // Dropping the hold starts the tasks again. A hold rejects even stopped standalone containers, so it is taken
         // only if it is needed.
@@ -105,6 +172,11 @@ impl Destination {
         transfer::send(session, restic.archive(backup)?, || self.check_idle(&cluster.views())).await?;
         let request = StorageRequest::Label { name: self.name.clone(), labels: manifest.labels };
         transfer::finish((cluster.task_router)(self.at).storage(request).await?).await?;
+        if let Some((target, mark)) = mark {
+            manifest.marks.remove(ORIGINAL);
+            manifest.marks.insert(target.to_string(), mark);
+            transfer::mark(cluster, self.at, &self.name, manifest.marks).await?;
+        }
 
         if self.holder == Some(self.at) {
             if let Some(hold) = hold {

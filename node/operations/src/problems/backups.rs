@@ -1,20 +1,46 @@
-//! Finds the backups that have failed or are overdue.
+//! Finds the backups that have failed, are overdue, cannot be read or have diverged.
 
-use shoal_api::backups::{BackupState, subject};
+use shoal_api::backups::{BackupState, ShownSchedule, subject};
 use shoal_api::problems::{Problem, ProblemKind};
 use shoal_cluster::Views;
-use shoal_cluster::intent::model::backups::BackupSchedule;
 
 use super::{Fix, problem};
-use crate::describe::backups::{Status, ago};
+use crate::backups::status::Status;
+use crate::describe::backups::{ago, show};
 
 pub(super) fn all(views: &Views, now_ms: u64) -> impl Iterator<Item = Problem> {
-    views.backups.schedules.iter().filter_map(move |schedule| of(views, schedule, now_ms))
+    views.backups.schedules.iter().flat_map(move |schedule| {
+        let status = Status::of(views, schedule, now_ms);
+        let shown = show(&status);
+        [damaged(&shown), diverged(&shown), missing(&status, shown, now_ms)].into_iter().flatten()
+    })
 }
 
-fn of(views: &Views, schedule: &BackupSchedule, now_ms: u64) -> Option<Problem> {
-    let status = Status::of(views, schedule, now_ms);
-    let shown = status.show();
+fn damaged(shown: &ShownSchedule) -> Option<Problem> {
+    let summary = format!("The backup of {} in {} cannot be read back", subject(shown.volume.as_deref()), shown.target);
+    let advice = "Check the repository with `restic check --read-data`, repair or replace it, and verify it again:";
+    let fix = Fix::new(advice, format!("shoal backup verify {}", arguments(shown)));
+    Some(problem(ProblemKind::BackupDamaged, &name(shown), &summary, shown.verify_error.as_ref()?, fix))
+}
+
+fn diverged(shown: &ShownSchedule) -> Option<Problem> {
+    if shown.branches < 2 {
+        return None;
+    }
+
+    let subject = subject(shown.volume.as_deref());
+    let summary = format!("The backups of {subject} in {} have {} branches", shown.target, shown.branches);
+    let cause = "The data does not descend from the newest backup, for example because it was started empty or its \
+                 machine was restored, or another cluster uses this location. All branches are kept, and a restore \
+                 needs --snapshot.";
+    let advice = "Compare the branches with `shoal backup snapshots`. Restore the right one, or keep the current data:";
+    let fix = Fix::new(advice, format!("shoal backup choose {}", arguments(shown)));
+    Some(problem(ProblemKind::BackupDiverged, &name(shown), &summary, cause, fix))
+}
+
+fn missing(status: &Status<'_>, shown: ShownSchedule, now_ms: u64) -> Option<Problem> {
+    let name = name(&shown);
+    let arguments = arguments(&shown);
     let volume = shown.volume.as_deref();
     let target = &shown.target;
     let backup = format!("{} to {target}", subject(volume));
@@ -39,7 +65,6 @@ fn of(views: &Views, schedule: &BackupSchedule, now_ms: u64) -> Option<Problem> 
     };
     let cause = format!("{}; {age}", shown.obstacle.or(cause).unwrap_or_default());
 
-    let arguments = format!("--target {target} {}", volume.unwrap_or("--cluster"));
     let fix = if volume.is_some() && shown.node.is_none() {
         Fix::new("Restore the volume, or remove its schedule:", format!("shoal backup unschedule {arguments}"))
     } else if shown.node.is_none() {
@@ -47,6 +72,14 @@ fn of(views: &Views, schedule: &BackupSchedule, now_ms: u64) -> Option<Problem> 
     } else {
         Fix::new("Fix the cause, and run the backup again:", format!("shoal backup run {arguments}"))
     };
-    let name = volume.map_or_else(|| target.clone(), |volume| format!("{target}/{volume}"));
     Some(problem(kind, &name, &summary, &cause, fix))
+}
+
+fn name(ShownSchedule { target, volume, .. }: &ShownSchedule) -> String {
+    volume.as_ref().map_or_else(|| target.clone(), |volume| format!("{target}/{volume}"))
+}
+
+/// Returns the arguments that select a schedule on the command line.
+fn arguments(shown: &ShownSchedule) -> String {
+    format!("--target {} {}", shown.target, shown.volume.as_deref().unwrap_or("--cluster"))
 }

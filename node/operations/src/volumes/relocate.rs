@@ -22,7 +22,7 @@ use super::hold::{Hold, HoldError};
 use super::inventories::{self, InventoryError, is_supported};
 use super::move_check::CheckedMove;
 use super::move_plan::MovePlan;
-use super::transfer::{TransferError, check_unused, finish, open, output, send};
+use super::transfer::{TransferError, check_unused, finish, mark, open, output, send};
 use crate::describe::names::{node_name, slot_name};
 use crate::drain::is_starting;
 
@@ -157,6 +157,7 @@ impl Move {
                 let request = StorageRequest::Label { name: name.clone(), labels };
                 finish((self.node.cluster.task_router)(plan.to).storage(request).await?).await?;
             }
+            self.copy_marks(name, *from, plan.to).await?;
         }
 
         // The copy may have taken a long time.
@@ -178,6 +179,24 @@ impl Move {
 
         for hold in &mut self.holds {
             hold.commit().await?;
+        }
+        Ok(())
+    }
+
+    /// Lets the new copy continue the backups of the old copy, which may have had another backup during the move.
+    async fn copy_marks(&self, name: &VolumeName, from: NodeId, to: NodeId) -> Result<(), StepError> {
+        let views = self.node.cluster.views();
+        if !is_supported(&views, &from) {
+            return Ok(());
+        }
+
+        let request = InventoryRequest { names: [name.clone()].into(), ..Default::default() };
+        let inventory = inventories::of(&self.node, from, request).await;
+        let mut inventory =
+            inventory.map_err(|reason| StepError::Unchecked { node: node_name(&views, &from), reason })?;
+        let marks = inventory.volumes.remove(name).unwrap_or_default().backups;
+        if !marks.is_empty() {
+            mark(&self.node.cluster, to, name, marks).await?;
         }
         Ok(())
     }

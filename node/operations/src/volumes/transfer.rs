@@ -9,7 +9,10 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::name::Name;
 use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, Views};
-use shoal_engine::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, TaskError, VolumeRequest};
+use shoal_engine::tasks::{
+    PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, StorageRequest, TaskError, VolumeRequest,
+};
+use shoal_engine::volumes::Marks;
 
 use crate::cluster::ClusterAccess;
 use crate::describe::names::{node_name, service_of};
@@ -42,6 +45,17 @@ pub async fn open(cluster: &ClusterAccess, at: NodeId, request: VolumeRequest) -
         return Err(TransferError::EarlierRelease { node: name });
     }
     (cluster.task_router)(at).volume(request).await.map_err(|reason| TransferError::Refused { node: name, reason })
+}
+
+/// Tells the node `at` from which backups its copy of a volume descends, unless its release knows no marks.
+pub async fn mark(cluster: &ClusterAccess, at: NodeId, name: &VolumeName, marks: Marks) -> Result<(), TransferError> {
+    let views = cluster.views();
+    if at != cluster.about.id && views.member(&at).is_none_or(|member| member.meta.rules() < Rules::V17) {
+        return Ok(());
+    }
+
+    let session = (cluster.task_router)(at).storage(StorageRequest::Mark { name: name.clone(), marks }).await;
+    finish(session.map_err(|reason| TransferError::Refused { node: node_name(&views, &at), reason })?).await
 }
 
 /// Sends an archive to an import session. The import is completed only if `confirm` succeeds at the end of the

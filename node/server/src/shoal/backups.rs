@@ -7,14 +7,16 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::IntoResponse;
-use shoal_api::backups::{AddSchedule, AddTarget, BackupList, Changed, Restore, Selection, ShownSnapshot};
+use shoal_api::backups::{
+    AddSchedule, AddTarget, BackupList, Changed, Choose, Restore, Retention, Selection, ShownSnapshot, Verified,
+};
 use shoal_api::status::Stored;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::Command;
 use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::io::BackupCommand;
 use shoal_engine::driver::commands::ApplyError;
-use shoal_operations::backups::{BackupAccess, restore, setup};
+use shoal_operations::backups::{BackupAccess, choose, inspect, restore, setup, verify};
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::backups;
 
@@ -75,12 +77,48 @@ pub(crate) async fn run(State(cluster): State<ClusterAccess>, params: Params) ->
     setup::apply_to_schedules(&cluster, &selection(&params)?, BackupCommand::Run).await.map(Json).map_err(refused)
 }
 
-/// `GET /shoal/backups/snapshots?volume=NAME&target=NAME`
+/// `GET /shoal/backups/snapshots?volume=NAME&target=NAME`, optionally with a retention such as `&last=3&daily=7`
 pub(crate) async fn snapshots(
     State(node): State<BackupAccess>,
     params: Params,
 ) -> Result<Json<Vec<ShownSnapshot>>, ApiError> {
-    setup::snapshots(&node, &selection(&params)?).await.map(Json).map_err(refused)
+    let count = |period| match params.text(period) {
+        Some(_) => params.number(period).map(|count| u32::try_from(count).unwrap_or(u32::MAX)),
+        None => Ok(0),
+    };
+    let keep = Retention {
+        last: count("last")?,
+        hourly: count("hourly")?,
+        daily: count("daily")?,
+        weekly: count("weekly")?,
+        monthly: count("monthly")?,
+        yearly: count("yearly")?,
+    };
+    inspect::snapshots(&node, &selection(&params)?, keep).await.map(Json).map_err(refused)
+}
+
+/// `POST /shoal/backups/verify?volume=NAME&target=NAME`: responds when the backups have been read.
+pub(crate) async fn verify(State(node): State<BackupAccess>, params: Params) -> Result<Json<Vec<Verified>>, ApiError> {
+    verify::selected(&node, &selection(&params)?).await.map(Json).map_err(refused)
+}
+
+/// `POST /shoal/backups/choose?volume=NAME&target=NAME`
+pub(crate) async fn choose(
+    State(node): State<BackupAccess>,
+    params: Params,
+    Parsed(request): Parsed<Choose>,
+) -> Result<Json<Choose>, ApiError> {
+    let chosen = choose::branch(&node, &selection(&params)?, request.snapshot).await.map_err(refused)?;
+    Ok(Json(Choose { snapshot: Some(chosen) }))
+}
+
+/// `POST /shoal/backups/restore-plan?volume=NAME&target=NAME`: like a restore, but changes nothing.
+pub(crate) async fn plan_restore(
+    node: State<BackupAccess>,
+    params: Params,
+    Parsed(request): Parsed<Restore>,
+) -> Result<impl IntoResponse, ApiError> {
+    restore(node, params, Parsed(Restore { is_dry_run: true, ..request })).await
 }
 
 /// `POST /shoal/backups/restore?volume=NAME&target=NAME`: reports its progress as JSON lines.

@@ -102,7 +102,7 @@ impl VolumeTemplate {
     }
 
     /// Returns the name of a slot's volume, or `None` if the template does not contain the slot.
-    fn of_slot(&self, slot: u32) -> Option<VolumeName> {
+    pub(super) fn of_slot(&self, slot: u32) -> Option<VolumeName> {
         self.is_per_slot().then(|| VolumeName::new(&self.render(&slot.to_string(), "", "")).ok())?
     }
 

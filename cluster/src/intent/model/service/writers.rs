@@ -2,6 +2,8 @@
 //!
 //! See `docs/internals/rollouts.md#single-writer-moves`.
 
+use alloc::collections::BTreeSet;
+use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -10,7 +12,7 @@ use super::{PARTITION_LABEL, ServiceSpec, TaskSpec};
 use crate::intent::model::update::UpdateOrder;
 
 /// Data that outlives the tasks that write to it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Storage {
     Volume(VolumeName),
     /// A path on the host, or the device of a share, which volumes with different names can have in common.
@@ -36,6 +38,14 @@ impl TaskSpec {
         written
     }
 
+    /// Returns the first mounted volume whose data is outside the cluster, on a share or with a plugin.
+    pub fn external_volume(&self) -> Option<&VolumeName> {
+        let container = &self.container;
+        container
+            .named_volumes()
+            .find(|name| container.volume_options.contains_key(*name) || container.driver_of(name).is_some())
+    }
+
     /// Returns `true` if a mount is a writable volume whose data other nodes can also mount.
     ///
     /// This includes the volumes of all plugins, because intent does not record their scope.
@@ -47,6 +57,30 @@ impl TaskSpec {
 }
 
 impl ServiceSpec {
+    /// Returns the name of a volume, share or host path to which both services can write.
+    pub fn storage_shared_with(&self, other: &Self) -> Option<String> {
+        let theirs = other.written_by_slots();
+        let shared = self.written_by_slots().into_iter().find(|storage| theirs.contains(storage))?;
+        Some(match shared {
+            Storage::Volume(name) => format!("volume {name}"),
+            Storage::Path(path) => path,
+        })
+    }
+
+    /// Like [`TaskSpec::written_storage`], but also has the volume of each slot.
+    fn written_by_slots(&self) -> BTreeSet<Storage> {
+        let mut written = BTreeSet::new();
+        for storage in self.task.written_storage() {
+            if let Storage::Volume(name) = &storage
+                && let Some(template) = self.task.container.varying_template(name)
+            {
+                written.extend((1..=self.replicas).filter_map(|slot| template.of_slot(slot)).map(Storage::Volume));
+            }
+            written.insert(storage);
+        }
+        written
+    }
+
     /// Returns `true` if the service stops a task before it starts the task's replacement.
     pub fn stops_first(&self) -> bool {
         self.update.order == UpdateOrder::StopFirst && !self.mode.is_global()

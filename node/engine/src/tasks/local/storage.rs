@@ -33,6 +33,10 @@ pub(super) fn open(volumes: Arc<Volumes>, holds: Option<Holds>, request: Storage
             StorageRequest::Label { name, labels } => {
                 tokio::task::block_in_place(|| volumes.set_labels(&name, labels)).map_err(Into::into)
             }
+            StorageRequest::Mark { name, marks } => {
+                tokio::task::block_in_place(|| volumes.change_marks(&name, |old| *old = Some(marks)))
+                    .map_err(Into::into)
+            }
         };
 
         // The requester may have disconnected.

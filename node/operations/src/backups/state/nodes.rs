@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::membership::member::Member;
 use shoal_cluster::{NodeId, Views};
 
@@ -14,13 +15,16 @@ pub(super) struct SavedNode {
     pub(super) name: String,
     is_manager: bool,
     pub(super) labels: BTreeMap<String, String>,
+    #[serde(default)]
+    pub(super) availability: Availability,
 }
 
 impl SavedNode {
     pub(super) fn of(views: &Views, member: &Member) -> Self {
-        let mut labels = views.nodes.get(&member.id).map(|node| node.spec.labels.clone()).unwrap_or_default();
+        let NodeSpec { availability, mut labels } =
+            views.nodes.get(&member.id).map(|node| node.spec.clone()).unwrap_or_default();
         labels.remove(SSH_LABEL);
-        Self { name: member.meta.name.to_string(), is_manager: views.is_manager(&member.id), labels }
+        Self { name: member.meta.name.to_string(), is_manager: views.is_manager(&member.id), labels, availability }
     }
 }
 
@@ -55,7 +59,7 @@ mod tests {
     use super::*;
 
     fn named(name: &str, is_manager: bool) -> SavedNode {
-        SavedNode { name: name.to_owned(), is_manager, labels: BTreeMap::new() }
+        SavedNode { name: name.to_owned(), is_manager, labels: BTreeMap::new(), availability: Availability::default() }
     }
 
     #[test]

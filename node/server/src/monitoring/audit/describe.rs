@@ -114,6 +114,8 @@ fn describe_backup(method: &Method, path: &str, volume: Option<&String>) -> Desc
         ("targets", name) => ("target rm", if name.contains([':', '%']) { "(invalid name)" } else { name }),
         ("schedules", _) if method == Method::DELETE => ("unschedule", subject),
         ("schedules", _) => ("schedule", subject),
+        ("restore-part", _) => ("restore", subject),
+        ("restore-plan", _) => ("restore --dry-run", subject),
         (verb, _) => (verb, subject),
     };
     Described { action: format!("backup {verb}"), target: target.to_owned() }

@@ -1,0 +1,62 @@
+//! Gives restic a cache for each repository, so that a backup does not read the files of all earlier backups.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use shoal_cluster::hash;
+use shoal_sys::host::DiskSpace;
+
+use super::BackupAccess;
+use super::restic::Restic;
+use crate::describe::names::hex;
+
+/// The folder in the data directory.
+const FOLDER: &str = "backup-cache";
+/// restic fails if it cannot write to its cache, and a node with a full disk needs its backups most.
+const FREE_BYTES_MIN: u64 = 1 << 30;
+const UNUSED_MAX: Duration = Duration::from_secs(40 * 24 * 3_600);
+
+impl BackupAccess {
+    /// Returns a repository with its cache, if the disk has room for that.
+    pub(super) fn cached(&self, restic: Restic) -> Restic {
+        let volumes = self.volumes.volumes.directory();
+        let folder = volumes.with_file_name(FOLDER);
+        let directory = folder.join(hex(&hash::digest("backup-cache", &[restic.location.as_bytes()])[..16]));
+
+        let has_room =
+            DiskSpace::of(shoal_sys::file::parent(volumes)).is_some_and(|space| space.free_bytes >= FREE_BYTES_MIN);
+        let is_usable = has_room && touch(&directory).is_ok();
+        remove_unused(&folder, if has_room { UNUSED_MAX } else { Duration::ZERO });
+        Restic { cache: is_usable.then_some(directory), ..restic }
+    }
+}
+
+impl Restic {
+    /// Empties the cache after a failure, because restic can keep a damaged read in it.
+    pub(super) fn discard_cache(&self) {
+        if let Some(directory) = &self.cache {
+            remove(directory);
+        }
+    }
+}
+
+fn touch(directory: &Path) -> std::io::Result<()> {
+    fs::create_dir_all(directory)?;
+    File::open(directory)?.set_modified(SystemTime::now())
+}
+
+fn remove_unused(folder: &Path, unused_max: Duration) {
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        let unused = entry.metadata().and_then(|metadata| metadata.modified()).ok().and_then(|at| at.elapsed().ok());
+        if unused.is_some_and(|unused| unused >= unused_max) {
+            remove(&entry.path());
+        }
+    }
+}
+
+fn remove(directory: &Path) {
+    if let Err(error) = tokio::task::block_in_place(|| fs::remove_dir_all(directory)) {
+        tracing::debug!(%error, "cannot remove a cache of restic");
+    }
+}

@@ -1,0 +1,96 @@
+//! Decides which branch a new backup continues. See `docs/internals/storage.md#branches`.
+
+use std::collections::BTreeSet;
+
+use shoal_cluster::intent::model::backups::BackupMark;
+use shoal_sys::random::random;
+
+use super::catalog::{Backup, Catalog, Origin, Position, derived_branch};
+use crate::describe::names::hex;
+
+/// What a volume, or the cluster's state, remembers about its backups.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Memory {
+    /// The last mark for this target. It can name a branch that has no backup yet.
+    pub(super) own: Option<BackupMark>,
+    /// The other marks, because a target can be renamed, and each manager has its own mark.
+    pub(super) others: Vec<BackupMark>,
+    pub(super) without_marks: WithoutMarks,
+}
+
+/// The backups from which data descends although it has no mark of them.
+#[derive(Clone, Debug, Default)]
+pub(super) enum WithoutMarks {
+    #[default]
+    Nothing,
+    /// The unmarked backups that were made of this volume at its present location.
+    SameCopy,
+    /// The backups with these short IDs.
+    Listed(BTreeSet<String>),
+    /// All backups of this cluster, whose schedule is new and has no record of them.
+    SameCluster,
+}
+
+pub(super) fn random_name() -> String {
+    hex(&random::<6>())
+}
+
+/// Returns the first branch of a cluster's state. A restore names it before the cluster has made a backup.
+pub(super) fn first_branch(cluster: &str) -> String {
+    derived_branch(cluster, u64::MAX)
+}
+
+/// Returns `true` if data with this mark includes the newest backup of a branch.
+pub(super) fn covers(mark: &BackupMark, tip: &Backup) -> bool {
+    let newest = tip.mark();
+    mark.token == newest.token || (mark.branch == newest.branch && mark.number > newest.number)
+}
+
+impl Memory {
+    fn marks(&self) -> impl Iterator<Item = &BackupMark> {
+        self.own.iter().chain(&self.others)
+    }
+
+    fn descends_from(&self, tip: &Backup, origin: &Origin) -> bool {
+        self.marks().any(|mark| covers(mark, tip))
+            || match &self.without_marks {
+                WithoutMarks::Nothing => false,
+                WithoutMarks::SameCopy => !tip.is_marked() && tip.origin == *origin,
+                WithoutMarks::Listed(ids) => ids.contains(&tip.short_id()),
+                WithoutMarks::SameCluster => tip.origin.cluster == origin.cluster,
+            }
+    }
+
+    /// Returns the newest backup of the data's own branch, if the backup at `next` leaves that branch.
+    pub(super) fn left_behind<'a>(&self, catalog: &'a Catalog, next: &Position) -> Option<&'a Backup> {
+        let own = self.own.as_ref().filter(|own| own.branch != next.mark.branch)?;
+        catalog.branch(&own.branch).last().filter(|tip| !covers(own, tip))
+    }
+
+    /// Returns the position of the next backup. It gets the branch `fresh` if it continues no other.
+    pub(super) fn next(&self, catalog: &Catalog, origin: &Origin, fresh: String) -> Position {
+        let open = catalog.open_tips();
+        let ancestors = catalog.tips().filter(|tip| self.descends_from(tip, origin));
+        let (marked, unmarked): (Vec<&Backup>, Vec<&Backup>) = ancestors.partition(|tip| tip.is_marked());
+
+        let mut position = match marked.into_iter().max_by_key(|tip| (open.contains(tip), tip.mark().number)) {
+            Some(parent) => parent.position.clone(),
+            None => {
+                let pending = self.own.iter().map(|mark| mark.branch.clone());
+                let mut names = pending.chain([fresh]);
+                let branch = names.find(|name| catalog.branch(name).is_empty()).unwrap_or_else(random_name);
+                Position { mark: BackupMark { branch, ..BackupMark::default() }, ..Position::default() }
+            }
+        };
+        position.adopted.extend(unmarked.iter().map(|tip| (tip.mark().branch.clone(), tip.unmarked_order())));
+
+        // An upload that has failed leaves its number free, unless its backup may be among the unreadable files.
+        if !catalog.unreadable.is_empty() {
+            let own = self.marks().filter(|mark| mark.branch == position.mark.branch);
+            position.mark.number = own.map(|mark| mark.number).fold(position.mark.number, u64::max);
+        }
+        position.mark.number = position.mark.number.saturating_add(1);
+        position.mark.token = random_name();
+        position
+    }
+}

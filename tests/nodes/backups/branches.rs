@@ -1,0 +1,128 @@
+//! Tests which backup is the newest, and that no other backup is removed in its place.
+
+use anyhow::{Result, ensure};
+
+use super::site::{MANAGER, Site, WORKER};
+use crate::support::harness::{self, named_by_function};
+use crate::support::until;
+
+pub(super) const STEPS: &[(&str, harness::Test<Site>)] = named_by_function![
+    quotes_are_no_part_of_the_password,
+    backup_from_the_future_expires,
+    unreadable_file_removes_nothing,
+    moved_volume_continues_its_branch,
+    empty_volume_starts_a_branch,
+    older_disk_starts_a_branch,
+    damaged_pack_fails_the_verification,
+];
+
+const RUN: &str = "shoal backup run data";
+const PROBLEMS: &str = "shoal status --json";
+
+fn assert_not_diverged(site: &Site) -> Result<()> {
+    until("the backups have one branch", || {
+        let status = site.run(PROBLEMS)?;
+        ensure!(!status.contains("backup-diverged"), "{status}");
+        Ok(())
+    })
+}
+
+fn quotes_are_no_part_of_the_password(site: &mut Site) -> Result<()> {
+    let printed = site.run(
+        r#"echo "export RESTIC_PASSWORD='right' # the password" > restic.env
+        shoal backup target add --env-file restic.env offsite $STORAGE
+        RESTIC_PASSWORD=right restic --no-cache -r $STORAGE/cluster cat config
+        RESTIC_PASSWORD='"right"' restic --no-cache -r $STORAGE/old/cluster init
+        echo right | shoal backup target add --password-file - old $STORAGE/old
+        shoal backup target rm old"#,
+    )?;
+    ensure!(printed.matches("ends with a quote").count() == 1, "{printed}");
+    Ok(())
+}
+
+fn backup_from_the_future_expires(site: &mut Site) -> Result<()> {
+    site.install_restic(WORKER)?;
+    site.set_fault(WORKER, "future")?;
+    site.shows("shoal backup schedule --cron @never --keep-last 1 --pause data", "replace the default")?;
+    let future = site.snapshots()?;
+    site.set_fault(WORKER, "")?;
+
+    site.run(RUN)?;
+    let kept = site.snapshots()?;
+    ensure!(kept.len() == 1 && kept != future, "{kept:?}");
+    Ok(())
+}
+
+fn unreadable_file_removes_nothing(site: &mut Site) -> Result<()> {
+    site.run(
+        "rm -rf ../*/data/backup-cache; file=$(ls -t $STORAGE/volume-data/snapshots/* | head -1)
+        echo $file > damaged; cp $file intact; : > $file",
+    )?;
+    let printed = site.run(RUN)?;
+    ensure!(printed.contains("cannot be read"), "{printed}");
+    site.fails(MANAGER, "shoal backup restore --name copy data", "cannot be read")?;
+
+    site.run("cp intact $(cat damaged)")?;
+    ensure!(site.snapshots()?.len() == 2);
+    let printed = site.run("shoal backup schedule --dry-run --keep-last 2 data")?;
+    ensure!(printed.contains("removes 1 of the 2 backups"), "{printed}");
+    Ok(())
+}
+
+fn moved_volume_continues_its_branch(site: &mut Site) -> Result<()> {
+    site.write(WORKER, "orders")?;
+    site.run(&format!("shoal volume move data node1; {RUN}"))?;
+    ensure!(site.snapshots()?.len() == 1);
+    Ok(())
+}
+
+fn empty_volume_starts_a_branch(site: &mut Site) -> Result<()> {
+    let real = site.snapshots()?.remove(0);
+    site.run("shoal volume place --force data node2")?;
+    site.shows("shoal service ps --format '{{.Node}} {{.CurrentState}}' db", "node2 Running")?;
+    site.run(&format!("{RUN}; {RUN}"))?;
+    site.alerts.expect("backup-diverged offsite/data", &["firing"])?;
+    site.fails(MANAGER, "shoal backup restore --force data", &real)?;
+
+    site.run(&format!("shoal backup restore --force --timeout 90s --snapshot {real} data"))?;
+    site.has(WORKER, "data", "orders")?;
+    assert_not_diverged(site)?;
+
+    // The restored data continues its branch, and the branch of the empty volume keeps its last backup.
+    ensure!(!site.run(RUN)?.contains("branches"));
+    let kept = site.snapshots()?;
+    ensure!(kept.len() == 2 && !kept.contains(&real), "{kept:?}");
+    Ok(())
+}
+
+fn older_disk_starts_a_branch(site: &mut Site) -> Result<()> {
+    site.on(WORKER, "cp -a data/volumes/data earlier")?;
+    site.write(WORKER, "later")?;
+    site.run(RUN)?;
+    site.on(WORKER, "cp -a earlier/. data/volumes/data")?;
+
+    ensure!(site.run(RUN)?.contains("2 branches"));
+    site.shows(PROBLEMS, "shoal backup choose --target offsite data")?;
+    site.run("shoal backup choose data")?;
+    assert_not_diverged(site)?;
+
+    site.run("shoal backup restore --name copy --node node1 data")?;
+    site.has(MANAGER, "copy", "orders")?;
+    ensure!(site.snapshots()?.len() == 3);
+    Ok(())
+}
+
+fn damaged_pack_fails_the_verification(site: &mut Site) -> Result<()> {
+    site.write(WORKER, "last")?;
+    site.run(&format!("{RUN}; shoal backup verify data"))?;
+    site.shows("shoal backup ls --format '{{.Verified}}'", " ago")?;
+
+    site.run(
+        "pack=$(find $STORAGE/volume-data/data -size +1M -printf '%T@ %p\\n' | sort -n | tail -1 | cut -d ' ' -f 2)
+        printf damage | dd of=$pack bs=1 seek=100000 conv=notrunc
+        shoal backup schedule --detach --keep-all --verify-every 1s data",
+    )?;
+    site.alerts.expect("backup-damaged offsite/data", &["firing"])?;
+    site.dashboard_shows("volumes", "Not readable")?;
+    site.fails(MANAGER, "shoal backup verify data", "cannot read snapshot")
+}
