@@ -50,4 +50,5 @@ def main() -> None:
     path.unlink()
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -16,7 +16,7 @@ pub(super) struct Command {
 }
 
 /// New commands go to the end, which keeps the existing cases of the grid.
-pub(super) const COMMANDS: [Command; 17] = [
+pub(super) const COMMANDS: [Command; 18] = [
     Command { name: "deploy", run: World::deploy },
     Command { name: "update", run: update_with_docker },
     Command { name: "crash", run: deploy_crashing_release },
@@ -34,6 +34,7 @@ pub(super) const COMMANDS: [Command; 17] = [
     Command { name: "leave", run: drain_and_leave },
     Command { name: "node-rm", run: remove_dead_node },
     Command { name: "exit", run: deploy_exiting_release },
+    Command { name: "undelete", run: restore_removed_service },
 ];
 
 /// The update keeps the settings of an unfinished update, so it may wait at a canary.
@@ -114,6 +115,20 @@ fn back_up(world: &mut World) -> Result<()> {
 
 pub(super) fn restore_rows(world: &mut World) -> Result<()> {
     world.require_if(world.is_well(), &format!("shoal backup restore --force {VOLUME}"), Request::RestoreRows).map(drop)
+}
+
+/// Removes the database's service by mistake, and brings it back from the backup of the cluster.
+fn restore_removed_service(world: &mut World) -> Result<()> {
+    let service = Role::Database.service();
+    let backups = world.terminal()?.ask("shoal backup snapshots --quiet --cluster")?;
+    let backup = backups.lines().last().unwrap_or_default();
+    world.require(&format!("shoal service rm {service}"), Request::Other)?;
+
+    let line = format!("shoal backup restore --cluster --detach --snapshot {backup} --service {service}");
+    if !world.require_if(world.is_well(), &line, Request::Other)? {
+        world.postponed = Some(line);
+    }
+    Ok(())
 }
 
 fn start_database_empty(world: &mut World) -> Result<()> {

@@ -6,7 +6,7 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 
-use super::application::{BACKUPS_KEPT, SITE, SPARE_SECRET};
+use super::application::{BACKUPS_KEPT, SITE, SPARE_SECRET, VOLUME};
 use super::checker::{self, Rule};
 use super::commands;
 use super::history::{Event, Moment, Observation, Request, Role, Task};
@@ -25,6 +25,9 @@ pub(super) fn run(world: &mut World) -> Result<()> {
     world.wait_for_agreement(FIRST);
     if world.has_lost_database {
         commands::restore_rows(world)?;
+    }
+    if let Some(line) = world.postponed.take() {
+        world.require(&line, Request::Other)?;
     }
     settle(world, Moment::Healed)?;
     world.record_backups()?;
@@ -65,7 +68,7 @@ fn keep_backing_up(world: &mut World) -> Result<()> {
     if !recent.any(|(_, command)| command.request == Request::BackUpCluster && command.has_succeeded) {
         world.back_up_cluster()?;
     }
-    Ok(())
+    world.require(&format!("shoal backup verify --cluster {VOLUME}"), Request::Other).map(drop)
 }
 
 fn start_images(world: &World) {

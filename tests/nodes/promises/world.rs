@@ -48,6 +48,8 @@ pub(super) struct World {
     pub(super) has_unfinished_update: bool,
     /// Whether the machine with the database is gone, so that the operator must restore the volume.
     pub(super) has_lost_database: bool,
+    /// A command that was refused during the fault, and that the operator repeats afterwards.
+    pub(super) postponed: Option<String>,
     /// The number of web tasks that the operator's side must run while the fault lasts.
     pub(super) tasks_during_fault: usize,
     /// The ID of each release's image.
@@ -78,6 +80,7 @@ impl World {
             deployment: None,
             has_unfinished_update: false,
             has_lost_database: false,
+            postponed: None,
             tasks_during_fault: REPLICAS as usize,
             images: BTreeMap::new(),
             last_number: 0,
