@@ -8,6 +8,7 @@ use super::application::VOLUME;
 use super::history::{Event, Request};
 use super::machines::{Link, Power};
 use super::operator::PATIENT_SECONDS;
+use super::states;
 use super::world::{FIRST, Step, World};
 use crate::support::registry::Registry;
 use crate::support::skip;
@@ -161,6 +162,12 @@ fn fail_read(world: &mut World) -> Result<()> {
 }
 
 fn back_up_and_repair_storage(world: &mut World) -> Result<()> {
+    // The previous release removes the backup that it cannot read.
+    if world.machines.host(world.last).program != world.program {
+        states::finish_upgrade(world)?;
+        world.wait_for_agreement(FIRST);
+    }
+
     world.back_up_rows()?;
     world.history.note("the backup storage works again".to_owned());
     world.storage.repair()

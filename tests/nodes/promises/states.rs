@@ -95,7 +95,7 @@ fn bring_back_lost_node(world: &mut World) -> Result<()> {
 }
 
 /// The probes judge the binary under test, because the faults of a released binary cannot be fixed.
-fn finish_upgrade(world: &mut World) -> Result<()> {
+pub(super) fn finish_upgrade(world: &mut World) -> Result<()> {
     if world.machines.power(world.last) == Power::On {
         world.wait_for_agreement(FIRST);
         world.history.note(format!("{} is upgraded", world.machines.name(world.last)));
