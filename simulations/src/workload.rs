@@ -93,6 +93,8 @@ pub(crate) struct Ledger {
     pub(crate) revoked: BTreeMap<Key, Context>,
     /// The stored writes that have overwritten each acknowledged write, directly or through one another.
     pub(crate) successors: BTreeMap<(Actor, u64), Vec<Dot>>,
+    /// The spec that each acknowledged write of a node has changed.
+    pub(crate) specs_before: BTreeMap<(Actor, u64), NodeSpec>,
     /// The manager terms that the first node revoked.
     pub(crate) revocations: Vec<trust::Revocation>,
     /// Whether a machine has lost its log, with its disk or because it has joined again as a new node.
@@ -250,6 +252,7 @@ pub(crate) fn update_node(world: &mut World, node: usize, at: usize, roll: u64) 
     let idle = wanted.values().filter(|node| node.spec.availability != Availability::Active).count();
     let (version, mut spec) =
         wanted.get(&id).map_or((0, NodeSpec::default()), |current| (current.index, current.spec.clone()));
+    let before = spec.clone();
     match roll % 5 {
         0 if idle < most => spec.availability = Availability::Drain,
         1 if idle < most => spec.availability = Availability::Pause,
@@ -264,7 +267,9 @@ pub(crate) fn update_node(world: &mut World, node: usize, at: usize, roll: u64) 
         None | Some(Err(CommandError::NoSuchNode(_) | CommandError::NodeRemoved(_))) => {}
         Some(Ok(_)) => {
             world.count("writes of nodes");
-            track_write(world, at, &Key::node(&id));
+            if let Some(Version { dot, .. }) = track_write(world, at, &Key::node(&id)) {
+                world.ledger.specs_before.entry((dot.actor, dot.counter)).or_insert(before);
+            }
         }
         Some(Err(error)) => world.ledger.violations.push(refused(at, &error)),
     }

@@ -9,7 +9,7 @@ use shoal_cluster::crdt::{Actor, Context, Dot, Version};
 use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::conflict::Conflict;
 use shoal_cluster::intent::key::{Key, Kind};
-use shoal_cluster::intent::model::node::NodeIntent;
+use shoal_cluster::intent::model::node::{NodeIntent, NodeSpec};
 use shoal_cluster::intent::model::volume::Claim;
 use shoal_cluster::record::Record;
 use shoal_cluster::{Cluster, NodeId, wire};
@@ -128,10 +128,10 @@ fn contradict(world: &World, key: &Key, one: &Version, other: &Version) -> bool 
             labels[0] != labels[1]
                 && [one, other].iter().all(|it| world.ledger.written.contains(&(key.clone(), it.dot)))
         }
-        // From format 17, node specs record their changes in an extension field, and are merged.
+        // From format 17, node specs record their changes in an extension field, and only some changes conflict.
         Some(Kind::Node) => {
             let specs = [one, other].map(|it| Some(wire::decode::<NodeIntent>(it.value.as_ref()?).ok()?.spec));
-            specs.iter().all(Option::is_some) && specs[0] != specs[1]
+            (specs.iter().all(Option::is_some) && specs[0] != specs[1]) || change_one_setting(world, one, other)
         }
         // Each creation has its own write label. Writes to the same object may be merged.
         Some(Kind::Secret | Kind::Config) => {
@@ -141,4 +141,18 @@ fn contradict(world: &World, key: &Key, one: &Version, other: &Version) -> bool 
         }
         _ => one.value != other.value,
     }
+}
+
+/// Returns `true` if two acknowledged writes have changed the same setting of a node to different values.
+fn change_one_setting(world: &World, one: &Version, other: &Version) -> bool {
+    let change = |version: &Version| {
+        let (node, _) = wire::extension::decode::<NodeIntent>(version.value.as_ref()?).ok()?;
+        Some((world.ledger.specs_before.get(&(version.dot.actor, version.dot.counter))?, node.spec))
+    };
+    let (Some(one), Some(other)) = (change(one), change(other)) else { return false };
+
+    // The workload sets only one label.
+    let differences = |a: &NodeSpec, b: &NodeSpec| [a.availability != b.availability, a.labels != b.labels];
+    let required = [differences(one.0, &one.1), differences(other.0, &other.1), differences(&one.1, &other.1)];
+    (0..2).any(|setting| required.iter().all(|differs| differs[setting]))
 }
