@@ -103,6 +103,15 @@ pub struct About {
 /// the contents, so that both go back together if the disk does.
 pub type Marks = BTreeMap<String, BackupMark>;
 
+/// The key of the mark for the backups of earlier releases. No target has this name.
+pub const UNMARKED: &str = "(unmarked)";
+
+/// Returns the marks of a volume that only earlier releases have backed up. Its contents descend from the backups that
+/// were made since it was assigned to a node for the `moves`th time.
+pub fn first_marks(moves: u64) -> Marks {
+    [(UNMARKED.to_owned(), BackupMark { number: moves, ..BackupMark::default() })].into()
+}
+
 impl About {
     /// Returns the metadata of a volume that is created now.
     pub fn new(labels: BTreeMap<String, String>) -> Self {

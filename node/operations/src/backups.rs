@@ -19,6 +19,7 @@ pub mod setup;
 mod slots;
 mod state;
 pub mod status;
+pub mod summary;
 mod target;
 #[cfg(test)]
 mod tests;
@@ -40,7 +41,7 @@ use crate::describe::names::hex;
 use crate::volumes::VolumeAccess;
 
 /// The maximum length of a recorded error.
-pub const ERROR_BYTES_MAX: usize = 1_000;
+const ERROR_BYTES_MAX: usize = 1_000;
 
 /// The parts of this node that backups read and that restores write. Cheap to clone.
 #[derive(Clone)]

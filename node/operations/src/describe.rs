@@ -3,7 +3,6 @@
 //! Responses, problems and events share these functions, so that they all describe an object in the same words.
 
 pub mod attempts;
-pub mod backups;
 pub mod ca;
 pub mod conditions;
 pub mod failover;

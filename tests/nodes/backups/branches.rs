@@ -13,6 +13,7 @@ pub(super) const STEPS: &[(&str, harness::Test<Site>)] = named_by_function![
     moved_volume_continues_its_branch,
     empty_volume_starts_a_branch,
     older_disk_starts_a_branch,
+    restore_ends_a_running_backup,
     damaged_pack_fails_the_verification,
 ];
 
@@ -112,6 +113,20 @@ fn older_disk_starts_a_branch(site: &mut Site) -> Result<()> {
     Ok(())
 }
 
+fn restore_ends_a_running_backup(site: &mut Site) -> Result<()> {
+    let before = site.snapshots()?;
+    site.write(WORKER, "corrupt")?;
+    site.set_fault(WORKER, "stall")?;
+    site.run("shoal backup run --detach data")?;
+    site.wait_for_stall(WORKER)?;
+
+    site.run("shoal backup restore --force --timeout 90s data")?;
+    site.set_fault(WORKER, "")?;
+    site.shows("shoal backup ls --format '{{.Error}}'", "replaced or moved during the backup")?;
+    ensure!(site.snapshots()? == before);
+    Ok(())
+}
+
 fn damaged_pack_fails_the_verification(site: &mut Site) -> Result<()> {
     site.write(WORKER, "last")?;
     site.run(&format!("{RUN}; shoal backup verify data"))?;
@@ -124,5 +139,10 @@ fn damaged_pack_fails_the_verification(site: &mut Site) -> Result<()> {
     )?;
     site.alerts.expect("backup-damaged offsite/data", &["firing"])?;
     site.dashboard_shows("volumes", "Not readable")?;
-    site.fails(MANAGER, "shoal backup verify data", "cannot read snapshot")
+    site.fails(MANAGER, "shoal backup verify data", "cannot read snapshot")?;
+
+    let before = site.snapshots()?.len();
+    ensure!(site.run("shoal backup schedule --keep-last 1 --verify-every 0 data")?.contains("verification has failed"));
+    ensure!(site.snapshots()?.len() == before + 1, "a backup was removed although the newer ones are damaged");
+    Ok(())
 }

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use shoal_api::backups::{BackupList, Retention, Selection, ShownSchedule, ShownSnapshot, periods};
+use shoal_api::backups::{BackupList, BackupState, Retention, Selection, ShownSchedule, ShownSnapshot, periods};
 use shoal_api::timestamp::rfc3339;
 use shoal_api::units::size;
 use shoal_client::Client;
@@ -96,7 +96,12 @@ fn schedule_row(schedule: &ShownSchedule, shortens: bool) -> [String; 11] {
         schedule.target.clone(),
         schedule.node.clone().unwrap_or_default(),
         times(schedule),
-        schedule.state.word().to_owned(),
+        if schedule.verify_error.is_some() && schedule.state == BackupState::Ok {
+            "damaged"
+        } else {
+            schedule.state.word()
+        }
+        .to_owned(),
         success.map_or_else(|| "never".to_owned(), |success| ago(Some(&rfc3339(success.started_ms)))),
         schedule.verified_ms.map_or_else(|| "never".to_owned(), |time_ms| ago(Some(&rfc3339(time_ms)))),
         success.map(|success| size(success.bytes)).unwrap_or_default(),

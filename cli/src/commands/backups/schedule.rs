@@ -184,7 +184,7 @@ async fn preview(request: &AddSchedule, is_new: bool, client: &Client, output: &
     let expiring: Vec<_> = snapshots.iter().filter(|snapshot| snapshot.would_expire).collect();
     if let (Some(first), Some(last)) = (expiring.first(), expiring.last()) {
         output.warning(format!(
-            "keeping {} removes {} of the {} backups of {subject}, between {} and {}",
+            "after the next backup, keeping {} removes {} of the {} backups of {subject}, dated {} to {}",
             list::retention(request.keep),
             expiring.len(),
             snapshots.len(),

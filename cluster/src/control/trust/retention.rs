@@ -51,7 +51,7 @@ impl Retention {
     }
 }
 
-/// Returns `true` if a manager may have written services that this node does not know. A majority is not enough to rule
+/// Returns `true` if a manager may have written services that this node does not know. A majority does not rule
 /// that out, because the other managers accept writes too.
 pub(crate) fn may_lack_services(ctx: &Context) -> bool {
     ctx.knowledge().doubt(Step::Irreversible).is_some()

@@ -56,8 +56,9 @@ pub struct StoredCopy {
     pub is_local: bool,
     /// The number of standalone containers that refer to the volume.
     pub containers: usize,
-    #[serde(skip_serializing_if = "Marks::is_empty")]
-    pub backups: Marks,
+    /// See [`About::backups`](super::About::backups).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backups: Option<Marks>,
 }
 
 impl Inventory {
@@ -88,7 +89,7 @@ impl Volumes {
                 bytes: disk_usage(&volume.data, deadline),
                 state: self.copy_state(&volume.name),
                 labels: volume.about.labels,
-                backups: volume.about.backups.unwrap_or_default(),
+                backups: volume.about.backups,
                 is_local: volume.about.is_local,
                 containers: self.references.count(&volume.name),
             };

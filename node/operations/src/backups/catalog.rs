@@ -161,7 +161,7 @@ impl Backup {
         (self.origin.volume.moves, self.time_ms)
     }
 
-    fn describe(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         let Origin { cluster, node, .. } = &self.origin;
         format!("{} ({}, {} bytes, node {node} of {cluster})", self.short_id(), rfc3339(self.time_ms), self.bytes)
     }
@@ -213,10 +213,14 @@ impl Catalog {
 
     /// Returns the newest backup of each branch that no operator has rejected.
     pub(super) fn open_tips(&self) -> Vec<&Backup> {
-        let rejected = Choice::rejected_in(self);
-        let open: Vec<&Backup> = self.tips().filter(|tip| !rejected.contains(&tip.mark().token)).collect();
+        let mut open: Vec<&Backup> = Vec::new();
+        for choice in Choice::current(self) {
+            open.extend(choice.open_tips(self));
+        }
+        open.sort_by_key(|backup| &backup.archive);
+        open.dedup();
 
-        // The chosen branch may have been removed by hand.
+        // There may be no choice, or the chosen branch may have been removed by hand.
         if open.is_empty() { self.tips().collect() } else { open }
     }
 
@@ -250,6 +254,20 @@ impl Catalog {
             bail!("the backups have {} branches, which end in {}", candidates.len(), described.join(" and "));
         }
         Ok(candidates.pop())
+    }
+
+    /// Like [`Self::newest`], for a restore in the cluster `own`.
+    ///
+    /// A cluster that has its own backups takes no other cluster's backup by itself. The other cluster may be a copy
+    /// that has continued its branch, or may have chosen for itself.
+    pub(super) fn newest_for(&self, own: &str) -> anyhow::Result<Option<&Backup>> {
+        let newest = self.newest(None)?;
+        if let Some(foreign) = newest.filter(|newest| newest.origin.cluster != own)
+            && self.backups().any(|backup| backup.origin.cluster == own)
+        {
+            bail!("this cluster has its own backups, but another cluster has made {}", foreign.describe());
+        }
+        Ok(newest)
     }
 
     pub(super) fn find(&self, prefix: &str) -> anyhow::Result<&Backup> {

@@ -16,8 +16,17 @@ pub(super) struct Choice {
     number: u64,
     /// The tokens of the newest backups of the other branches. A branch that grows afterwards is open again.
     rejected: BTreeSet<String>,
-    /// The token of the chosen branch's newest backup, and the branch that replaces it once that has a backup.
-    successor: Option<(String, String)>,
+    successor: Option<Successor>,
+}
+
+/// A restore that continues a backup in a new branch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Successor {
+    branch: String,
+    /// The token of the restored backup, which counts as the newest until the new branch has a backup.
+    restored: String,
+    /// The token of the newest backup in the branch of the restored backup.
+    tip: String,
 }
 
 impl Choice {
@@ -30,7 +39,11 @@ impl Choice {
         Self {
             number: catalog.choices().map(|choice| choice.number).max().unwrap_or(0).saturating_add(1),
             rejected: others.map(|other| other.token.clone()).collect(),
-            successor: successor.map(|branch| (chosen.token.clone(), branch.to_owned())),
+            successor: successor.map(|branch| Successor {
+                branch: branch.to_owned(),
+                restored: backup.mark().token.clone(),
+                tip: chosen.token.clone(),
+            }),
         }
     }
 
@@ -39,34 +52,41 @@ impl Choice {
             return None;
         }
 
-        let successor = snapshot.tag("successor").and_then(|text| text.split_once('.'));
+        let successor = snapshot.tag("successor").and_then(|text| {
+            let mut parts = text.split('.').map(str::to_owned);
+            Some(Successor { branch: parts.next()?, restored: parts.next()?, tip: parts.next()? })
+        });
         Some(Self {
             number: snapshot.number("choice")?,
             rejected: snapshot.values("rejects").map(str::to_owned).collect(),
-            successor: successor.map(|(token, branch)| (token.to_owned(), branch.to_owned())),
+            successor,
         })
     }
 
     pub(super) fn tags(&self) -> String {
         let mut tags = vec![format!("choice={}", self.number)];
         tags.extend(self.rejected.iter().map(|token| format!("rejects={token}")));
-        tags.extend(self.successor.iter().map(|(token, branch)| format!("successor={token}.{branch}")));
+        if let Some(Successor { branch, restored, tip }) = &self.successor {
+            tags.push(format!("successor={branch}.{restored}.{tip}"));
+        }
         tags.join(",")
     }
 
-    /// Returns the tokens that the last choice has rejected. Concurrent choices reject only what they agree on.
-    pub(super) fn rejected_in(catalog: &Catalog) -> BTreeSet<String> {
-        let last = catalog.choices().map(|choice| choice.number).max();
-        let current = catalog.choices().filter(|choice| Some(choice.number) == last);
-
-        let rejections = current.map(|Self { mut rejected, successor, .. }| {
-            if let Some((token, branch)) = successor
-                && !catalog.branch(&branch).is_empty()
-            {
-                rejected.insert(token);
+    /// Returns the backup that counts as the newest of each branch which this choice has not rejected.
+    pub(super) fn open_tips<'a>(&self, catalog: &'a Catalog) -> impl Iterator<Item = &'a Backup> {
+        let open = catalog.tips().filter(|tip| !self.rejected.contains(&tip.mark().token));
+        open.filter_map(|tip| match &self.successor {
+            Some(successor) if successor.tip == tip.mark().token => {
+                let restored = catalog.backups().find(|backup| backup.mark().token == successor.restored);
+                catalog.branch(&successor.branch).is_empty().then(|| restored.unwrap_or(tip))
             }
-            rejected
-        });
-        rejections.reduce(|one, other| &one & &other).unwrap_or_default()
+            Some(_) | None => Some(tip),
+        })
+    }
+
+    /// Returns the choice that applies, or several that were made at the same time.
+    pub(super) fn current(catalog: &Catalog) -> Vec<Self> {
+        let last = catalog.choices().map(|choice| choice.number).max();
+        catalog.choices().filter(|choice| Some(choice.number) == last).collect()
     }
 }

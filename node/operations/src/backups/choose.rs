@@ -1,13 +1,17 @@
 //! Records an operator's choice between the branches of a repository.
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use shoal_api::backups::Selection;
 use shoal_cluster::ObjectId;
+use shoal_cluster::intent::model::service::container::VolumeName;
 
 use super::catalog::{Backup, Catalog};
 use super::choice::Choice;
 use super::inspect::Opened;
+use super::lineage::covers;
 use super::restic::Restic;
+use super::setup::volume_of;
+use super::volume::copy_on;
 use super::{BackupAccess, findings};
 
 /// Chooses the branch of a backup, or else of the schedule's last backup. Returns the ID of its newest backup.
@@ -16,10 +20,29 @@ pub async fn branch(node: &BackupAccess, selection: &Selection, snapshot: Option
     catalog.check_complete()?;
 
     let last = schedule.and_then(|schedule| node.last_snapshot(schedule));
+    let means_current_data = snapshot.is_none();
     let id = snapshot.or(last).context("no schedule has made a backup yet: name a backup with --snapshot")?;
     let backup = catalog.find(&id)?;
+    if means_current_data && let Some(name) = volume_of(selection)? {
+        check_descends(node, &name, catalog.tip_of(backup)).await?;
+    }
+
     record(node, &restic, &catalog, backup, None, schedule).await?;
     Ok(catalog.tip_of(backup).short_id())
+}
+
+/// Fails if a volume was replaced since its last backup, so that its data has no branch yet.
+async fn check_descends(node: &BackupAccess, name: &VolumeName, tip: &Backup) -> anyhow::Result<()> {
+    let holder = node.cluster().views().volumes.get(name).copied();
+    let holder = holder.with_context(|| format!("the cluster has no volume {name}: name a backup with --snapshot"))?;
+    let marks = copy_on(node, name, holder).await?.backups.unwrap_or_default();
+
+    ensure!(
+        !tip.is_marked() || marks.values().any(|mark| covers(mark, tip)),
+        "the current data of volume {name} has no backup yet: run `shoal backup run {name}` first, or name a backup \
+         with --snapshot"
+    );
+    Ok(())
 }
 
 /// Stores a choice, unless there is nothing to choose, and ends the problem of the schedule. See [`Choice::new`].

@@ -23,8 +23,8 @@ pub(super) struct Memory {
 pub(super) enum WithoutMarks {
     #[default]
     Nothing,
-    /// The unmarked backups that were made of this volume at its present location.
-    SameCopy,
+    /// The unmarked backups that were made of this volume since it had this number of moves.
+    SinceMove(u64),
     /// The backups with these short IDs.
     Listed(BTreeSet<String>),
     /// All backups of this cluster, whose schedule is new and has no record of them.
@@ -55,7 +55,11 @@ impl Memory {
         self.marks().any(|mark| covers(mark, tip))
             || match &self.without_marks {
                 WithoutMarks::Nothing => false,
-                WithoutMarks::SameCopy => !tip.is_marked() && tip.origin == *origin,
+                WithoutMarks::SinceMove(moves) => {
+                    let Origin { cluster, volume, .. } = &tip.origin;
+                    let is_same_volume = *cluster == origin.cluster && volume.since_ms == origin.volume.since_ms;
+                    !tip.is_marked() && is_same_volume && (*moves..=origin.volume.moves).contains(&volume.moves)
+                }
                 WithoutMarks::Listed(ids) => ids.contains(&tip.short_id()),
                 WithoutMarks::SameCluster => tip.origin.cluster == origin.cluster,
             }

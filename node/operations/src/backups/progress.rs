@@ -7,7 +7,7 @@ use shoal_cluster::limits::SKEW_MAX_MS;
 use tokio::sync::mpsc;
 
 use super::catalog::Backup;
-use crate::describe::backups::ago;
+use super::summary::ago;
 
 /// A restore sends at most a few events for each object, and must not wait for a slow client while tasks are stopped.
 pub(super) struct Progress(pub(super) mpsc::UnboundedSender<RestoreEvent>);

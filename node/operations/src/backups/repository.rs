@@ -84,17 +84,19 @@ impl Restic {
         Ok(ids.map(str::to_owned).collect())
     }
 
-    /// Saves an archive and then its manifest.
+    /// Saves an archive and then its manifest. The backup stays incomplete if `confirm` fails between the two.
     pub(super) async fn save(
         &self,
         origin: &Origin,
         position: &Position,
         archive: Archive,
         manifest: &[u8],
+        confirm: impl FnOnce() -> anyhow::Result<()>,
     ) -> anyhow::Result<Saved> {
         let tags = Backup::archive_tags(origin, position);
         let (output, bytes) = self.upload(&backup_arguments(&origin.cluster, ARCHIVE, &tags), archive).await?;
         let archive = snapshot_id(&output)?;
+        confirm()?;
 
         let tags = Backup::manifest_tags(&archive, bytes);
         let output = self.run(&backup_arguments(&origin.cluster, MANIFEST, &tags), manifest, STALL_MAX).await?;

@@ -1,13 +1,13 @@
 //! Restores a volume or the cluster's state on an operator's request. Nothing else starts a restore.
 
 use anyhow::{Context, anyhow, ensure};
-use shoal_api::backups::{Restore, RestoreEvent, subject};
+use shoal_api::backups::{Restore, RestoreEvent, Selection, subject};
 use shoal_api::plan_table;
 use shoal_cluster::intent::model::backups::BackupMark;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{NodeId, Views};
-use shoal_engine::volumes::users;
+use shoal_engine::volumes::{Marks, users};
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
@@ -23,6 +23,8 @@ use crate::describe::names::node_name;
 use crate::volumes::inventories::is_up;
 
 const CHOOSE: &str = "List the backups with `shoal backup snapshots`, and name one with --snapshot.";
+
+const DAMAGED: &str = "If the backup is damaged, choose an earlier one with --snapshot.";
 
 /// A restore that has passed its checks.
 struct Checked {
@@ -84,7 +86,7 @@ impl Checked {
             Some(prefix) => source.catalog.find(prefix)?,
             None => source
                 .catalog
-                .newest(None)
+                .newest_for(&node.cluster_id())
                 .map_err(|error| anyhow!("cannot tell which backup of {subject} is the newest: {error}\n{CHOOSE}"))?
                 .with_context(|| format!("{} has no complete backup of {subject}", source.target.location()))?,
         };
@@ -105,7 +107,10 @@ impl Checked {
         }
 
         progress.begin(&format!("volume {name} on node {node}"), &self.backup);
-        self.restore_volume(destination, progress).await.inspect_err(|_| self.source.restic.discard_cache())?;
+        let restored = self.restore_volume(destination, progress).await;
+        restored
+            .inspect_err(|_| self.source.restic.discard_cache())
+            .map_err(|error| anyhow!("{error:#}\n{DAMAGED}"))?;
         progress.step(format!("Restored volume {name}"));
 
         let views = self.node.cluster().views();
@@ -146,22 +151,48 @@ impl Checked {
             return destination.restore(&self.node, restic, backup, None).await;
         }
 
-        // Older data continues in a new branch, so that the retention keeps the newer backups.
+        // Older data continues in a new branch in every target, so that the retention keeps the newer backups.
         let successor = (catalog.tip_of(backup) != backup).then(lineage::random_name);
-        let mark = match &successor {
-            Some(branch) => BackupMark { branch: branch.clone(), ..BackupMark::default() },
-            None => backup.mark().clone(),
-        };
-        destination.restore(&self.node, restic, backup, Some((&target.name, mark))).await?;
+        let mut marks = Marks::from([(target.name.to_string(), backup.mark().clone())]);
+        let mut others = Vec::new();
+        if let Some(branch) = &successor {
+            let views = self.node.cluster().views();
+            let schedules = views.backups.schedules.iter().map(|schedule| &schedule.spec);
+            let specs = schedules.filter(|spec| spec.volume.as_ref() == Some(&destination.name));
+            others.extend(specs.map(|spec| spec.target.to_string()).filter(|name| name != target.name.as_str()));
+
+            let names = others.iter().cloned().chain([target.name.to_string()]);
+            marks.extend(names.map(|name| (name, BackupMark { branch: branch.clone(), ..BackupMark::default() })));
+        }
+        destination.restore(&self.node, restic, backup, Some(marks)).await?;
 
         // A cluster without a schedule may be a drill, which must not write to the repository.
-        if schedule.is_some()
-            && let Err(error) =
-                choose::record(&self.node, restic, catalog, backup, successor.as_deref(), *schedule).await
-        {
-            progress.warn(format!("run `shoal backup choose {}` after the next backup: {error:#}", destination.name));
+        let mut results = Vec::new();
+        if schedule.is_some() {
+            results.push(choose::record(&self.node, restic, catalog, backup, successor.as_deref(), *schedule).await);
+        }
+        for name in &others {
+            results.push(self.follow_in(name, successor.as_deref()).await);
+        }
+
+        let name = &destination.name;
+        for error in results.into_iter().filter_map(Result::err) {
+            progress.warn(format!("run `shoal backup choose {name}` after the next backup: {error:#}"));
+        }
+        if !others.is_empty() {
+            let others = others.join(", ");
+            progress
+                .warn(format!("the newest backup in {others} has the replaced data: run `shoal backup run {name}`"));
         }
         Ok(())
+    }
+
+    /// Records in another target that the volume continues in a new branch.
+    async fn follow_in(&self, target: &str, successor: Option<&str>) -> anyhow::Result<()> {
+        let selection = Selection { target: Some(target.to_owned()), ..self.request.selection.clone() };
+        let Opened { restic, catalog, schedule, .. } = Opened::of(&self.node, &selection).await?;
+        let Some(newest) = catalog.newest(None)? else { return Ok(()) };
+        choose::record(&self.node, &restic, &catalog, newest, successor, schedule).await
     }
 }
 

@@ -16,7 +16,8 @@ use super::repository::{Contents, Saved};
 use super::restic::Restic;
 use super::retention::{self, Policy};
 use super::status::Status;
-use super::{BackupAccess, findings, state, volume};
+use super::volume::Source;
+use super::{BackupAccess, findings, state};
 
 /// A run is not retried after it has paused tasks for longer than this.
 const HARMLESS_PAUSE_MS: u64 = 1_000;
@@ -30,6 +31,10 @@ pub(super) struct Run {
     requests: u64,
     result: BackupResult,
     paused_ms: u64,
+    /// What the cluster's state remembered before this run began to change its result.
+    memory_of_state: Memory,
+    /// The volume, once it has been captured.
+    source: Option<Source>,
 }
 
 impl Run {
@@ -64,6 +69,8 @@ impl Run {
             origin: Origin { cluster: node.cluster_id(), node: about.name.to_string(), volume },
             result,
             paused_ms: 0,
+            memory_of_state: status.memory(about.id),
+            source: None,
         })
     }
 
@@ -102,7 +109,7 @@ impl Run {
         }
 
         let (position, Contents { archive, manifest, omissions }) = self.capture(&catalog).await?;
-        let saved = self.restic.save(&self.origin, &position, archive, &manifest).await;
+        let saved = self.restic.save(&self.origin, &position, archive, &manifest, || self.check_current()).await;
         let saved = saved.inspect_err(|_| self.restic.discard_cache())?;
         let snapshot = short(&saved.ids[0]);
         ensure!(omissions.is_empty(), "snapshot {snapshot} lacks {}", omissions.join(", "));
@@ -127,15 +134,14 @@ impl Run {
     async fn capture(&mut self, catalog: &Catalog) -> anyhow::Result<(Position, Contents)> {
         let Some(name) = self.spec.volume.clone() else {
             let fresh = lineage::first_branch(&self.origin.cluster);
-            let position = self.position(&self.memory_of_state(), catalog, fresh)?;
+            let position = self.position(&self.memory_of_state.clone(), catalog, fresh)?;
             let contents = state::capture(&self.node).await?;
             self.result.mark = Some(position.mark.clone());
             record(&self.node, &self.result).await;
             return Ok((position, contents));
         };
 
-        let node = self.node.clone();
-        let source = volume::Source::find(&node, &name, &self.spec.target)?;
+        let mut source = Source::find(&self.node, &name, self.origin.volume, &self.spec.target)?;
         let position = self.position(&source.memory(), catalog, lineage::random_name())?;
 
         // A copy that has failed has usually used up its pause, and would do so again.
@@ -143,6 +149,7 @@ impl Run {
         let (contents, paused_ms) = source.capture(self.spec.pause_ms, &position.mark).await?;
         self.result.skips_retry = paused_ms > HARMLESS_PAUSE_MS;
         self.paused_ms = paused_ms;
+        self.source = Some(source);
         Ok((position, contents))
     }
 
@@ -167,18 +174,16 @@ impl Run {
         Ok(position)
     }
 
-    fn memory_of_state(&self) -> Memory {
-        let views = self.node.cluster().views();
-        let schedule = views.backups.schedules.iter().find(|schedule| schedule.id == self.result.schedule);
-        schedule.map(|schedule| Status::of(&views, schedule, now_ms()).memory(self.result.node)).unwrap_or_default()
+    fn check_current(&self) -> anyhow::Result<()> {
+        self.source.as_ref().map_or(Ok(()), Source::check_current)
     }
 
     /// Records the branches, and applies the retention or says why that has to wait for a later run.
     async fn clean_up(&self, before: Catalog, position: &Position, saved: &Saved) -> anyhow::Result<()> {
         let keep = retention(&self.node.cluster().views(), self.result.schedule);
-        let removes = keep.is_ok_and(|keep| keep != Retention::default());
+        let removes = keep.as_ref().is_ok_and(|keep| *keep != Retention::default());
 
-        // The upload may have taken hours. The earlier list is enough if this backup has only continued its one branch.
+        // The upload may have taken hours. The earlier list is enough if this backup has continued the only branch.
         let is_plain = before.tips().all(|tip| tip.mark().branch == position.mark.branch);
         let catalog = if removes || !is_plain { self.restic.catalog().await? } else { before };
         findings::record_branches(&self.node, self.result.schedule, &catalog).await;
@@ -186,6 +191,7 @@ impl Run {
         let keep = keep.context("they are kept until a later backup")?;
         if removes {
             catalog.check_complete()?;
+            self.check_current()?;
             let branch = &catalog.find(&saved.ids[0])?.mark().branch;
             let policy = Policy { keep, now_ms: now_ms(), has_next: false };
             let expired: Vec<&Backup> = retention::expired(&catalog, branch, &self.origin.cluster, policy).collect();
@@ -207,7 +213,7 @@ impl Run {
         let catalog = self.restic.catalog().await?;
         let mut expired = Vec::new();
         if let Some(name) = &self.spec.volume {
-            let memory = volume::Source::find(&self.node, name, &self.spec.target)?.memory();
+            let memory = Source::find(&self.node, name, self.origin.volume, &self.spec.target)?.memory();
             let branch = memory.next(&catalog, &self.origin, lineage::random_name()).mark.branch;
             let policy = Policy { keep, now_ms: now_ms(), has_next: false };
             expired.extend(retention::expired(&catalog, &branch, &self.origin.cluster, policy));
@@ -223,14 +229,31 @@ impl Run {
 /// Returns the retention that this node may apply now. A run can take hours, so its own copy may be outdated.
 ///
 /// A node in doubt may have missed a longer retention, or have given its backups wrong times.
-fn retention(views: &Views, schedule: ObjectId) -> Result<Retention, Doubt> {
+fn retention(views: &Views, schedule: ObjectId) -> Result<Retention, Obstacle> {
     let current = views.backups.schedules.iter().find(|current| current.id == schedule);
-    let keep = current.map(|current| current.spec.keep).unwrap_or_default();
+    let Some(current) = current.filter(|current| current.spec.keep != Retention::default()) else {
+        return Ok(Retention::default());
+    };
+
+    let keep = current.spec.keep;
     let has_periods = keep != Retention { last: keep.last, ..Retention::default() };
-    match views.knowledge.doubt(if has_periods { Step::ByClock } else { Step::Irreversible }) {
-        Some(doubt) if keep != Retention::default() => Err(doubt),
-        _ => Ok(keep),
+    if let Some(doubt) = views.knowledge.doubt(if has_periods { Step::ByClock } else { Step::Irreversible }) {
+        return Err(Obstacle::Doubt(doubt));
     }
+    if Status::of(views, current, now_ms()).findings().error.is_some() {
+        return Err(Obstacle::Damaged);
+    }
+    Ok(keep)
+}
+
+/// The reason why no backup may be removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+enum Obstacle {
+    #[error(transparent)]
+    Doubt(Doubt),
+    /// New backups reuse the damaged pieces, so an older backup may be the only intact one.
+    #[error("the last verification has failed, so new backups may be damaged too")]
+    Damaged,
 }
 
 /// Records the failure of a run that a previous daemon has started.
@@ -281,10 +304,10 @@ mod tests {
         assert_eq!(retention(&views, id), Ok(keep));
 
         views.knowledge.standing = Standing::Minority;
-        assert_eq!(retention(&views, id), Err(Doubt::NoMajority));
+        assert_eq!(retention(&views, id), Err(Obstacle::Doubt(Doubt::NoMajority)));
 
         views.knowledge.standing = Standing::TakenOver;
         views.knowledge.clock_check = ClockCheck::Ahead;
-        assert_eq!(retention(&views, id), Err(Doubt::ClockDisagrees));
+        assert_eq!(retention(&views, id), Err(Obstacle::Doubt(Doubt::ClockDisagrees)));
     }
 }

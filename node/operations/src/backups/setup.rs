@@ -17,9 +17,8 @@ use shoal_engine::volumes::users;
 use super::restic::{INSTALL, Restic};
 use super::status::Status;
 use super::target::Target;
-use super::{BackupAccess, slots};
+use super::{BackupAccess, slots, summary};
 use crate::cluster::ClusterAccess;
-use crate::describe::backups;
 use crate::describe::names::node_name;
 use crate::volumes::inventories;
 
@@ -234,6 +233,6 @@ fn changed(
 ) -> Changed {
     let views = cluster.views();
     let schedules = views.backups.schedules.iter().filter(|schedule| is_changed(&schedule.spec));
-    let schedules = schedules.map(|schedule| backups::show(&Status::of(&views, schedule, now_ms()))).collect();
+    let schedules = schedules.map(|schedule| summary::show(&Status::of(&views, schedule, now_ms()))).collect();
     Changed { schedules, warnings, stored: applied.into() }
 }

@@ -28,9 +28,9 @@ use self::settings::Settings;
 use super::BackupAccess;
 use super::images::{self, SavedImage};
 use super::repository::Contents;
+use super::summary::last_of_volume;
 use super::target::Target;
 use crate::cluster::ClusterAccess;
-use crate::describe::backups::last_of_volume;
 use crate::describe::names::node_name;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -125,7 +125,7 @@ impl State {
         self.services.iter().map(|service| &service.spec.0)
     }
 
-    /// Returns the targets in which a volume has a repository, even if its first backup ended after this state was saved.
+    /// Returns the targets in which a volume has a repository, even if this state knows no backup of it.
     fn targets_of<'a>(&'a self, volume: &'a VolumeName) -> impl Iterator<Item = &'a Target> {
         let schedules = self.schedules.iter().filter(move |schedule| schedule.0.spec.volume.as_ref() == Some(volume));
         schedules.filter_map(|schedule| self.target(&schedule.0.spec.target))

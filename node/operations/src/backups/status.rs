@@ -206,7 +206,7 @@ mod tests {
     use shoal_engine::testing::cluster::{node, views};
 
     use super::*;
-    use crate::describe::backups::{last_of_volume, list};
+    use crate::backups::summary::{last_of_volume, list};
 
     /// Returns the state and the time of the next run.
     fn status(holder: u8, results: &[BackupResult], now_ms: u64) -> (BackupState, u64) {
@@ -324,7 +324,7 @@ mod tests {
 
         assert_eq!(Status::of(&views, &of_volume, 1).runner(), Some(node(1)));
         assert_eq!(Status::of(&views, &schedule, 1).runner(), None);
-        let shown = crate::describe::backups::show(&Status::of(&views, &schedule, 1));
+        let shown = crate::backups::summary::show(&Status::of(&views, &schedule, 1));
         assert!(shown.obstacle.unwrap().contains("shoal failover now"));
 
         views.failovers.insert(node(2), Failover { standing: Standing::TakenOver, ..Failover::default() });

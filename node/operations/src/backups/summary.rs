@@ -10,9 +10,9 @@ use shoal_cluster::intent::model::backups::{BackupFailure, BackupSchedule};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::container::VolumeName;
 
-use super::names::node_name;
-use crate::backups::ERROR_BYTES_MAX;
-use crate::backups::status::Status;
+use super::ERROR_BYTES_MAX;
+use super::status::Status;
+use crate::describe::names::node_name;
 use crate::volumes::inventories::is_up;
 
 const NO_CURRENT_MANAGER: &str = "no manager has caught up with a majority of the nodes, so the cluster state may be \

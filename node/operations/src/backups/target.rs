@@ -94,8 +94,7 @@ impl Target {
 
         for root in self.earlier_readings(verbatim_env) {
             let earlier = Self { root, ..self.clone() };
-            if let Ok(Ok(Config { id })) = timeout(PROBE_MAX, earlier.repository(None).query(&["cat", "config"])).await
-            {
+            if let Ok(Config { id }) = open(&earlier.repository(None)).await {
                 *self = Self { salt: id, ..earlier };
                 return Ok(false);
             }
@@ -133,10 +132,9 @@ impl Target {
             .any(|quote| password.len() > 1 && password.starts_with(quote) && password.ends_with(quote))
     }
 
-    /// Fails unless the storage answers soon. Newer versions of restic keep trying for many minutes.
+    /// Fails unless the storage answers soon.
     pub(super) async fn probe(&self) -> anyhow::Result<()> {
-        let answer = timeout(PROBE_MAX, self.repository(None).query::<Config>(&["cat", "config"])).await;
-        answer.with_context(|| format!("it has not answered within {} s", PROBE_MAX.as_secs()))?.map(drop)
+        open(&self.repository(None)).await.map(drop)
     }
 
     /// Decrypts a target. Without a name, it selects the only target that can have backups of `volume`.
@@ -222,9 +220,15 @@ impl Target {
     }
 }
 
+/// Newer versions of restic keep trying for many minutes if the storage or its bucket is missing.
+async fn open(restic: &Restic) -> anyhow::Result<Config> {
+    let answer = timeout(PROBE_MAX, restic.query(&["cat", "config"])).await;
+    answer.with_context(|| format!("the storage has not answered within {} s", PROBE_MAX.as_secs()))?
+}
+
 /// Also returns `true` if the repository is new. restic never initialises an existing repository again.
 async fn open_or_create(restic: &Restic) -> anyhow::Result<(Config, bool)> {
-    let not_opened = match restic.query(&["cat", "config"]).await {
+    let not_opened = match open(restic).await {
         Ok(config) => return Ok((config, false)),
         Err(error) => error,
     };

@@ -164,7 +164,7 @@ fn restored_older_backup_continues_in_its_successor() {
     repository.back_up_unmarked("a", 0);
     repository.back_up_unmarked("b", 0);
     repository.choose("a", Some("next"));
-    repository.assert_has("a b", Some("b"));
+    repository.assert_has("a b", Some("a"));
 
     let mark = BackupMark { branch: "next".to_owned(), ..BackupMark::default() };
     repository.back_up("c", &Memory { own: Some(mark), ..Memory::default() });
@@ -207,7 +207,7 @@ fn upgraded_volume_continues_its_unmarked_backups() {
     let mut repository = Repository::default();
     repository.back_up_unmarked("a", 0);
     repository.back_up_unmarked("b", 0);
-    let memory = repository.back_up("c", &Memory { without_marks: WithoutMarks::SameCopy, ..Memory::default() });
+    let memory = repository.back_up("c", &Memory { without_marks: WithoutMarks::SinceMove(0), ..Memory::default() });
     repository.assert_has("c", Some("c"));
 
     // The node is downgraded for a day.
@@ -218,10 +218,21 @@ fn upgraded_volume_continues_its_unmarked_backups() {
 }
 
 #[test]
+fn moved_volume_continues_only_its_own_unmarked_backups() {
+    let mut repository = Repository::default();
+    repository.back_up_unmarked("a", 1);
+    for (since_move, is_adopted) in [(1, true), (2, false)] {
+        let memory = Memory { without_marks: WithoutMarks::SinceMove(since_move), ..Memory::default() };
+        let next = memory.next(&repository.catalog(), &origin("own", 2), random_name());
+        assert_eq!(next.adopted.is_empty(), !is_adopted);
+    }
+}
+
+#[test]
 fn empty_replacement_does_not_continue_unmarked_backups() {
     let mut repository = Repository::default();
     repository.back_up_unmarked("a", 1);
-    repository.back_up("b", &Memory { without_marks: WithoutMarks::SameCopy, ..Memory::default() });
+    repository.back_up("b", &Memory { without_marks: WithoutMarks::SinceMove(0), ..Memory::default() });
     repository.assert_has("a b", None);
 
     let catalog = repository.catalog();
@@ -239,4 +250,6 @@ fn restore_of_one_cluster_takes_no_volume_of_another() {
 
     repository.choose("staging", None);
     assert!(repository.catalog().newest(Some("own")).is_err());
+    assert!(repository.catalog().newest_for("own").is_err());
+    assert_eq!(repository.catalog().newest_for("new").unwrap().map(name).as_deref(), Some("staging"));
 }

@@ -76,14 +76,19 @@ async fn verify(node: &BackupAccess, schedule: Option<ObjectId>, restic: &Restic
 async fn read_newest(node: &BackupAccess, schedule: Option<ObjectId>, restic: &Restic) -> anyhow::Result<Vec<Backup>> {
     let catalog = restic.catalog().await.context("cannot open the repository")?;
     catalog.check_complete()?;
+    let mut newest = catalog.open_tips();
     if let Some(schedule) = schedule {
         findings::record_branches(node, schedule, &catalog).await;
+
+        // Another cluster may have continued the branch.
         if let Some(last) = node.last_snapshot(schedule) {
-            catalog.find(&last).context("the last backup is missing")?;
+            let last = catalog.find(&last).context("the last backup is missing")?;
+            if newest.iter().all(|backup| backup.origin.cluster != last.origin.cluster) {
+                newest.push(last);
+            }
         }
     }
 
-    let newest = catalog.open_tips();
     ensure!(!newest.is_empty(), "the repository has no complete backup");
     for backup in &newest {
         restic.read_back(backup).await.with_context(|| format!("cannot read snapshot {}", backup.short_id()))?;

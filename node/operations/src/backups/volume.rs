@@ -9,10 +9,11 @@ use shoal_api::snapshot::SnapshotReport;
 use shoal_cluster::intent::model::backups::BackupMark;
 use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::intent::model::volume::Identity;
 use shoal_cluster::{Command, NodeId, Views};
 use shoal_engine::tasks::{StorageRequest, VolumeRequest};
 use shoal_engine::volumes::inventory::{InventoryRequest, StoredCopy};
-use shoal_engine::volumes::{Marks, Volume, users};
+use shoal_engine::volumes::{Marks, UNMARKED, Volume, first_marks, users};
 
 use super::BackupAccess;
 use super::catalog::Backup;
@@ -24,8 +25,7 @@ use crate::volumes::hold::Hold;
 use crate::volumes::inventories::{self, is_up};
 use crate::volumes::transfer::{self, TransferError};
 
-/// The key of an empty mark, which says that earlier releases may have backed up this copy. No target has this name.
-const ORIGINAL: &str = "(original)";
+const REPLACED: &str = "the volume was replaced or moved during the backup";
 
 /// The manifest of a volume's backup.
 #[derive(Default, Serialize, Deserialize)]
@@ -36,31 +36,42 @@ pub(super) struct Manifest {
     pub(super) marks: Marks,
 }
 
-/// A volume of this node that is about to be backed up.
-pub(super) struct Source<'a> {
-    node: &'a BackupAccess,
+/// A volume of this node that is being backed up.
+pub(super) struct Source {
+    node: BackupAccess,
     volume: Volume,
+    identity: Identity,
     target: String,
+    /// The mark for the target that the volume has unless its contents were replaced.
+    expected: Option<BackupMark>,
 }
 
-impl<'a> Source<'a> {
-    pub(super) fn find(node: &'a BackupAccess, name: &VolumeName, target: &ObjectName) -> anyhow::Result<Self> {
+impl Source {
+    pub(super) fn find(
+        node: &BackupAccess,
+        name: &VolumeName,
+        identity: Identity,
+        target: &ObjectName,
+    ) -> anyhow::Result<Self> {
         let volume = node.volumes.volumes.find(name).context("the volume's directory is missing on its node")?;
-        Ok(Self { node, volume, target: target.to_string() })
+        let expected = volume.about.backups.as_ref().and_then(|marks| marks.get(target.as_str())).cloned();
+        Ok(Self { node: node.clone(), volume, identity, target: target.to_string(), expected })
     }
 
     pub(super) fn memory(&self) -> Memory {
-        let mut marks = self.volume.about.backups.clone().unwrap_or_default();
-
-        // After an upgrade, the first backup to one target must not hide the earlier backups in another target.
-        let is_original = self.volume.about.backups.is_none() || marks.contains_key(ORIGINAL);
-        let without_marks = if is_original { WithoutMarks::SameCopy } else { WithoutMarks::Nothing };
+        let mut marks = self.volume.about.backups.clone().unwrap_or_else(|| first_marks(self.identity.moves));
+        let without_marks =
+            marks.remove(UNMARKED).map(|first| WithoutMarks::SinceMove(first.number)).unwrap_or_default();
         Memory { own: marks.remove(&self.target), others: marks.into_values().collect(), without_marks }
     }
 
     /// Takes a consistent snapshot, and stores its mark. The tasks have resumed when this returns, with the length of
     /// their pause in milliseconds.
-    pub(super) async fn capture(self, pause_ms: Option<u64>, mark: &BackupMark) -> anyhow::Result<(Contents, u64)> {
+    pub(super) async fn capture(
+        &mut self,
+        pause_ms: Option<u64>,
+        mark: &BackupMark,
+    ) -> anyhow::Result<(Contents, u64)> {
         let cluster = self.node.cluster();
         let name = &self.volume.name;
         let request = VolumeRequest::Snapshot { name: name.clone(), pause_ms };
@@ -77,25 +88,33 @@ impl<'a> Source<'a> {
         Ok((contents, report.paused_ms))
     }
 
+    /// Fails if the volume was restored, imported or placed elsewhere since it was captured. The captured data would
+    /// then become the newest backup, although the operator has just replaced it.
+    pub(super) fn check_current(&self) -> anyhow::Result<()> {
+        let name = &self.volume.name;
+        let marks = self.node.volumes.volumes.find(name).and_then(|volume| volume.about.backups).unwrap_or_default();
+        let is_here = self.node.cluster().views().volumes.get(name) == Some(&self.node.cluster().about.id);
+        ensure!(is_here && marks.get(&self.target) == self.expected.as_ref(), REPLACED);
+        Ok(())
+    }
+
     /// Returns all marks of the volume, including the new one.
-    fn store(&self, mark: &BackupMark) -> anyhow::Result<Marks> {
-        let expected = self.volume.about.backups.as_ref().and_then(|marks| marks.get(&self.target));
+    fn store(&mut self, mark: &BackupMark) -> anyhow::Result<Marks> {
         let mut stored = None;
         let change = |marks: &mut Option<Marks>| {
-            let marks = marks.get_or_insert_with(|| [(ORIGINAL.to_owned(), BackupMark::default())].into());
-            if marks.get(&self.target) == expected {
+            let marks = marks.get_or_insert_with(|| first_marks(self.identity.moves));
+            if marks.get(&self.target) == self.expected.as_ref() {
                 marks.insert(self.target.clone(), mark.clone());
                 stored = Some(marks.clone());
             }
         };
 
-        // A volume on a full disk needs its backup most. Its next backup then starts a branch.
-        if let Err(error) =
-            tokio::task::block_in_place(|| self.node.volumes.volumes.change_marks(&self.volume.name, change))
-        {
-            tracing::warn!(%error, "cannot store the mark of a backup");
+        match tokio::task::block_in_place(|| self.node.volumes.volumes.change_marks(&self.volume.name, change)) {
+            Ok(()) => self.expected = Some(mark.clone()),
+            // A volume on a full disk needs its backup most. Its next backup then starts a branch.
+            Err(error) => tracing::warn!(%error, "cannot store the mark of a backup"),
         }
-        stored.context("the volume was replaced during the backup")
+        stored.context(REPLACED)
     }
 }
 
@@ -143,13 +162,13 @@ impl Destination {
 
     /// Stops the volume's tasks, replaces its contents atomically, and then records its location.
     ///
-    /// The volume gets a mark for one target, unless it is a copy under another name.
+    /// The volume gets `marks`, and the backup's marks for the other targets. A copy under another name gets none.
     pub(super) async fn restore(
         &self,
         node: &BackupAccess,
         restic: &Restic,
         backup: &Backup,
-        mark: Option<(&ObjectName, BackupMark)>,
+        marks: Option<Marks>,
     ) -> anyhow::Result<()> {
         let cluster = node.cluster();
         let mut manifest: Manifest = restic.manifest(backup).await?;
@@ -172,9 +191,9 @@ impl Destination {
         transfer::send(session, restic.archive(backup)?, || self.check_idle(&cluster.views())).await?;
         let request = StorageRequest::Label { name: self.name.clone(), labels: manifest.labels };
         transfer::finish((cluster.task_router)(self.at).storage(request).await?).await?;
-        if let Some((target, mark)) = mark {
-            manifest.marks.remove(ORIGINAL);
-            manifest.marks.insert(target.to_string(), mark);
+        if let Some(marks) = marks {
+            manifest.marks.remove(UNMARKED);
+            manifest.marks.extend(marks);
             transfer::mark(cluster, self.at, &self.name, manifest.marks).await?;
         }
 
@@ -209,7 +228,7 @@ impl Destination {
     }
 }
 
-async fn copy_on(node: &BackupAccess, name: &VolumeName, at: NodeId) -> anyhow::Result<StoredCopy> {
+pub(super) async fn copy_on(node: &BackupAccess, name: &VolumeName, at: NodeId) -> anyhow::Result<StoredCopy> {
     let request = InventoryRequest { names: [name.clone()].into(), ..InventoryRequest::default() };
     let inventory = inventories::of(&node.volumes, at, request).await;
     let inventory =

@@ -6,7 +6,7 @@ use shoal_cluster::Views;
 
 use super::{Fix, problem};
 use crate::backups::status::Status;
-use crate::describe::backups::{ago, show};
+use crate::backups::summary::{ago, show};
 
 pub(super) fn all(views: &Views, now_ms: u64) -> impl Iterator<Item = Problem> {
     views.backups.schedules.iter().flat_map(move |schedule| {

@@ -9,9 +9,10 @@ use shoal_cluster::plan::placement::Obstacles;
 use shoal_cluster::reports::attempts::Attempts;
 
 use super::{Fix, problem, quoted};
+use crate::backups::summary as backups;
 use crate::describe::names::node_name;
 use crate::describe::pending::{self, PendingReasons};
-use crate::describe::{backups, tasks};
+use crate::describe::tasks;
 
 /// Reports a slot without a node, in the cases in which no task of a service is missing.
 pub(super) fn blocked(views: &Views, reasons: &mut PendingReasons<'_>, service: &Service) -> Option<Problem> {

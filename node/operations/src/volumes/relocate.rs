@@ -12,6 +12,7 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{Command, NodeId, Views};
 use shoal_engine::driver::commands::ApplyError;
 use shoal_engine::tasks::{StorageRequest, TaskError, VolumeRequest};
+use shoal_engine::volumes::first_marks;
 use shoal_engine::volumes::inventory::InventoryRequest;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -194,8 +195,9 @@ impl Move {
         let inventory = inventories::of(&self.node, from, request).await;
         let mut inventory =
             inventory.map_err(|reason| StepError::Unchecked { node: node_name(&views, &from), reason })?;
-        let marks = inventory.volumes.remove(name).unwrap_or_default().backups;
-        if !marks.is_empty() {
+        let stored = inventory.volumes.remove(name).and_then(|copy| copy.backups);
+        let first = views.backed_up_volumes.get(name).map(|identity| first_marks(identity.moves));
+        if let Some(marks) = stored.or(first) {
             mark(&self.node.cluster, to, name, marks).await?;
         }
         Ok(())

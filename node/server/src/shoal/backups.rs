@@ -16,9 +16,9 @@ use shoal_cluster::Command;
 use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::io::BackupCommand;
 use shoal_engine::driver::commands::ApplyError;
+use shoal_operations::backups::summary as backups;
 use shoal_operations::backups::{BackupAccess, choose, inspect, restore, setup, verify};
 use shoal_operations::cluster::ClusterAccess;
-use shoal_operations::describe::backups;
 
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;

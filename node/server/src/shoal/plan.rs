@@ -11,9 +11,10 @@ use shoal_cluster::plan::forecast::{Change, Forecast, Move};
 use shoal_cluster::plan::placement::{Assignments, Inputs, Placement, Why};
 use shoal_cluster::plan::volumes::VolumeAffinity;
 use shoal_cluster::{NodeId, ServiceId, Views};
+use shoal_operations::backups::summary as backups;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::names::{hex, service_name};
-use shoal_operations::describe::{attempts, backups, conditions, pending, ports, waits};
+use shoal_operations::describe::{attempts, conditions, pending, ports, waits};
 
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::Params;

@@ -24,7 +24,7 @@ use super::sources::{Found, Sources};
 use super::{SavedData, SavedService, SavedVolume, State};
 use crate::backups::BackupAccess;
 use crate::backups::progress::{Progress, describe};
-use crate::backups::volume::Destination;
+use crate::backups::volume::{Destination, copy_on};
 use crate::describe::names::node_name;
 use crate::describe::waits;
 use crate::volumes::inventories::is_up;
@@ -133,8 +133,9 @@ impl<'a> Planner<'a> {
             }
         }
 
-        let services = state.services.iter().filter(|service| self.scope.has_service(&service.spec.0));
-        steps.extend(services.map(|service| self.service(service, &missing)));
+        for service in state.services.iter().filter(|service| self.scope.has_service(&service.spec.0)) {
+            steps.push(self.service(service, &missing).await);
+        }
 
         if has_settings && !request.drill {
             steps.extend(state.settings.alerts(views));
@@ -257,14 +258,14 @@ impl<'a> Planner<'a> {
         Ok(Step::new("volume", name, Action::Volume(destination, Box::new(found))).with_note(note))
     }
 
-    fn service(&self, service: &'a SavedService, missing: &BTreeSet<&VolumeName>) -> Step<'a> {
+    async fn service(&self, service: &'a SavedService, missing: &BTreeSet<&VolumeName>) -> Step<'a> {
         let spec = &service.spec.0;
         let step = |action| Step::new("service", &spec.name, action);
         if self.views.services.iter().any(|existing| existing.spec.name.folded() == spec.name.folded()) {
             return step(Action::Leave);
         }
 
-        if let Some(reason) = self.reason_to_skip(spec) {
+        if let Some(reason) = self.reason_to_skip(spec).await {
             let is_named = self.request.services.iter().any(|name| name == spec.name.as_str());
             return step(if is_named { Action::Fail } else { Action::Skip }).with_note(reason);
         }
@@ -277,20 +278,35 @@ impl<'a> Planner<'a> {
         step(Action::Service(service)).with_note(note)
     }
 
-    fn reason_to_skip(&self, spec: &ServiceSpec) -> Option<String> {
+    async fn reason_to_skip(&self, spec: &ServiceSpec) -> Option<String> {
         if spec.mode.is_job() && !matches!(Schedule::of(spec), Ok(Some(_))) {
             return Some("the job would run again".to_owned());
         }
 
-        let mut external = self.state.settings.external_volumes().filter(|name| scope::mounts(spec, name));
+        let external = self.state.settings.external_volumes().find(|name| scope::mounts(spec, name));
         if self.request.drill
-            && let Some(name) = spec.task.external_volume().or(external.next())
+            && let Some(name) = spec.task.external_volume().or(external)
         {
             return Some(format!(
                 "it mounts {name}, and a drill must not use the original cluster's shares or plugins"
             ));
         }
-        second_writer(self.state, self.views, spec)
+        match second_writer(self.state, self.views, spec) {
+            None if !self.request.force => self.container_on_volume(spec).await,
+            reason => reason,
+        }
+    }
+
+    /// Backups do not record standalone containers, so such a container may have replaced the service or not.
+    async fn container_on_volume(&self, spec: &ServiceSpec) -> Option<String> {
+        for (name, holder) in self.views.volumes.iter().filter(|(name, _)| spec.mounts_volume(name)) {
+            if copy_on(self.node, name, *holder).await.is_ok_and(|copy| copy.containers > 0) {
+                return Some(format!(
+                    "a standalone container mounts volume {name}: use --force if two writers are safe"
+                ));
+            }
+        }
+        None
     }
 
     /// The state comes last, so that its first backup has the schedules of the volumes.

@@ -19,9 +19,9 @@ use super::{SavedService, State};
 use crate::backups::catalog::Backup;
 use crate::backups::inspect::Opened;
 use crate::backups::progress::{Progress, describe};
+use crate::backups::summary::ago;
 use crate::backups::target::Target;
 use crate::backups::{BackupAccess, choose, images, lineage};
-use crate::describe::backups::ago;
 use crate::describe::names::node_name;
 
 struct Recovery<'a> {
@@ -119,7 +119,8 @@ impl Recovery<'_> {
                 let node = node_name(&self.node.cluster().views(), &destination.at);
                 self.progress.begin(&format!("{object} on node {node}"), &backup);
 
-                let restored = destination.restore(self.node, &restic, &backup, Some((&target, backup.mark().clone())));
+                let marks = [(target.to_string(), backup.mark().clone())].into();
+                let restored = destination.restore(self.node, &restic, &backup, Some(marks));
                 restored.await.inspect_err(|_| restic.discard_cache())
             }
             Action::Service(service) => {

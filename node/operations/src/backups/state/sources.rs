@@ -83,8 +83,9 @@ impl<'a> Sources<'a> {
                 }
             };
 
-            let backup =
-                catalog.newest(Some(self.origin)).map_err(|error| anyhow!("{error}: {}", restore_singly(name)))?;
+            let is_own_state = self.origin == self.node.cluster_id();
+            let backup = if is_own_state { catalog.newest_for(self.origin) } else { catalog.newest(Some(self.origin)) };
+            let backup = backup.map_err(|error| anyhow!("{error}: {}", restore_singly(name)))?;
             if let Some(backup) = backup.cloned() {
                 let found = Found { target: target.name.clone(), restic, backup };
                 newest = Some(match newest {

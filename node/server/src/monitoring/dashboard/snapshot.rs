@@ -21,9 +21,10 @@ use shoal_dashboard::snapshot as shown;
 use shoal_dashboard::snapshot::{Snapshot, State};
 use shoal_engine::network::containers::built_in_id;
 use shoal_engine::network::ports;
+use shoal_operations::backups::summary as backups;
 use shoal_operations::describe::names::image_text;
 use shoal_operations::describe::pending::PendingReasons;
-use shoal_operations::describe::{backups, conditions, jobs, rollouts, schedules, tasks};
+use shoal_operations::describe::{conditions, jobs, rollouts, schedules, tasks};
 use shoal_operations::monitoring::MonitoringAccess;
 use shoal_operations::problems;
 

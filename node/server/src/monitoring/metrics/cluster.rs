@@ -9,8 +9,9 @@ use shoal_cluster::Views;
 use shoal_cluster::intent::model::runs::Outcome;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::membership::member::{Member, MemberState};
+use shoal_operations::backups::summary as backups;
 use shoal_operations::cluster::ClusterAccess;
-use shoal_operations::describe::{backups, ca, tasks};
+use shoal_operations::describe::{ca, tasks};
 use shoal_operations::problems;
 
 use super::families::{Families, Value};
