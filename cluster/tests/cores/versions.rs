@@ -235,6 +235,25 @@ fn stack_rollback_keeps_a_later_rotation() {
 }
 
 #[test]
+fn stack_rollback_keeps_a_rotation_from_a_stale_manager() {
+    let mut world = world(3);
+    world.apply(0, Command::CreateService(with_ports("web", &[81]))).unwrap();
+    world.run(Duration::from_secs(30));
+    world.side.insert(2);
+    for number in [1, 2] {
+        world.apply(0, within(number, replace(number as u8))).unwrap();
+        world.run(Duration::from_secs(30));
+    }
+    world.apply(2, replace(3)).unwrap();
+    world.heal();
+    world.run(Duration::from_secs(60));
+
+    world.apply(0, Command::RollbackStack(deployment(2))).unwrap();
+    assert_eq!(secrets(&world, "web")[0], 3);
+    assert!(world.core(0).intent().encrypted().outdated(&service(&world, "web").spec.task).is_empty());
+}
+
+#[test]
 fn placement_follows_the_architecture_of_each_version() {
     let mut world = world(1);
     let for_architecture = |architecture: &str| {

@@ -134,6 +134,13 @@ impl Encrypted {
         has_successor && self.current(&content.id).is_some_and(|current| current.parts != content.parts)
     }
 
+    /// Returns the version that an operator has written on one side of a partition, while the other side wrote versions
+    /// that the operator could not mark as replaced.
+    pub(crate) fn concurrent_replacement(&self, id: &ObjectId) -> Option<ContentRef> {
+        let is_replacement = |parts: &&ObjectId| self.records_of(*id).any(|version| version.successor == Some(**parts));
+        self.rivals.get(id)?.iter().filter(is_replacement).find_map(|parts| self.stored(id, parts))
+    }
+
     /// Returns the secrets of which a task spec mounts a version that [is replaced](Self::is_replaced).
     pub(crate) fn replaced_secrets(&self, task: &TaskSpec) -> BTreeSet<ObjectId> {
         let secrets = task.container.files.iter().filter(|file| file.kind == DataKind::Secret);

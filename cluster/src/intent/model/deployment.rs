@@ -171,6 +171,9 @@ impl Undo {
 
 /// Returns `true` if an operator has replaced a version of a secret or config since the deployment with these changes.
 pub fn is_replaced_since(encrypted: &Encrypted, content: &ContentRef, changes: &[&Undo]) -> bool {
+    if encrypted.concurrent_replacement(&content.id).is_some_and(|replacement| replacement != *content) {
+        return true;
+    }
     if changes.iter().all(|undo| undo.has_marks) || encrypted.is_replaced(content) {
         return encrypted.is_replaced(content);
     }
@@ -183,7 +186,8 @@ pub fn is_replaced_since(encrypted: &Encrypted, content: &ContentRef, changes: &
 
 /// Returns the version that the rollback of a deployment restores in place of `content`.
 fn after_rotation(encrypted: &Encrypted, content: ContentRef, changes: &[&Undo]) -> ContentRef {
-    match encrypted.current(&content.id).and_then(|current| encrypted.record(&current.parts)) {
+    let newest = encrypted.concurrent_replacement(&content.id).or_else(|| encrypted.current(&content.id));
+    match newest.and_then(|current| encrypted.record(&current.parts)) {
         Some(current) if current.kind == DataKind::Secret && is_replaced_since(encrypted, &content, changes) => {
             current.content
         }

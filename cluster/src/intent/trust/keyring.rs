@@ -113,6 +113,8 @@ pub struct Wrapped {
 pub struct Encrypted {
     parts: Arc<BTreeMap<(ObjectId, u8), Arc<Part>>>,
     contents: Arc<BTreeMap<ObjectId, Content>>,
+    /// The parts of all concurrent writes, for each secret or config that has several.
+    pub(crate) rivals: Arc<BTreeMap<ObjectId, Vec<ObjectId>>>,
     handed: Arc<BTreeMap<Recipient, Arc<Handed>>>,
     pub versions: Table<ContentVersion>,
 }
@@ -249,6 +251,9 @@ impl Encrypted {
         let Some(id) = ObjectId::parse(&key.name) else { return };
         let latest = values::<Content>(register.versions()).rev().max_by_key(|content| content.revision);
         set(Arc::make_mut(&mut self.contents), id, latest);
+
+        let parts: Vec<ObjectId> = values::<Content>(register.versions()).map(|content| content.parts).collect();
+        set(Arc::make_mut(&mut self.rivals), id, (parts.len() > 1).then_some(parts));
     }
 
     /// A key wins over its concurrent withdrawal. A manager withdraws it again later if the node no longer needs it.
