@@ -43,7 +43,7 @@ class Storage(BaseHTTPRequestHandler):
         time.sleep(READ_SECONDS)
         path = self.location()
         if self.path.endswith("/"):
-            entries = os.scandir(path) if path.is_dir() else []
+            entries = list(os.scandir(path)) if path.is_dir() else []
             self.respond(200, json.dumps([{"name": one.name, "size": one.stat().st_size} for one in entries]).encode())
         elif not path.is_file():
             self.respond(404)

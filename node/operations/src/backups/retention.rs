@@ -28,7 +28,10 @@ pub(super) fn expired<'a>(
         times.push(policy.now_ms);
     }
 
-    let kept = kept(&times, policy.keep, policy.now_ms);
+    // Nothing proves that the data descends from the last unmarked backup, so it stays like the end of a branch.
+    let mut kept = kept(&times, policy.keep, policy.now_ms);
+    kept.extend(own.iter().rposition(|backup| !backup.is_marked()));
+
     let expired = own.into_iter().enumerate().filter(move |(index, backup)| !kept.contains(index) && !backup.has_twin);
     expired.map(|(_, backup)| backup)
 }

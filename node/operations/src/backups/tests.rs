@@ -208,13 +208,13 @@ fn upgraded_volume_continues_its_unmarked_backups() {
     repository.back_up_unmarked("a", 0);
     repository.back_up_unmarked("b", 0);
     let memory = repository.back_up("c", &Memory { without_marks: WithoutMarks::SinceMove(0), ..Memory::default() });
-    repository.assert_has("c", Some("c"));
+    repository.assert_has("b c", Some("c"));
 
     // The node is downgraded for a day.
     repository.back_up_unmarked("d", 0);
-    repository.assert_has("c d", None);
+    repository.assert_has("b c d", None);
     repository.back_up("e", &memory);
-    repository.assert_has("e", Some("e"));
+    repository.assert_has("d e", Some("e"));
 }
 
 #[test]
