@@ -288,7 +288,7 @@ impl Cluster {
             Input::HostAddresses(addresses) => ctx.reports.report_host_addresses(addresses),
             Input::Symptoms(symptoms) => ctx.reports.report_symptoms(symptoms),
             Input::Plugins(plugins) => ctx.reports.report_plugins(plugins),
-            Input::AnonymousData(services) => ctx.reports.report_anonymous_data(services),
+            Input::AnonymousData(services) => self.stability_controller.anonymous_data = services,
             Input::Containers(requests) => self.task_controller.set_containers(requests),
             Input::Timeout => {
                 ctx.membership.timeout(ctx.now.mono);

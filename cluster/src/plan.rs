@@ -164,15 +164,17 @@ impl Plan {
 
     /// Returns the generic resources and shared ports that a service needs, or `None` if it needs none.
     pub fn exclusive(&self, service: &ServiceId) -> Option<&Exclusive> {
+        Some(&self.service_input(service)?.exclusive).filter(|needs| !needs.is_empty())
+    }
+
+    fn service_input(&self, service: &ServiceId) -> Option<&ServiceInput> {
         let services = &self.inputs().services;
-        let index = services.binary_search_by_key(service, |service| service.id).ok()?;
-        Some(&services[index].exclusive).filter(|needs| !needs.is_empty())
+        services.binary_search_by_key(service, |service| service.id).ok().map(|index| &services[index])
     }
 
     /// Returns `true` if the running slots of a service stay on their nodes.
     pub(crate) fn pins(&self, service: &Service) -> bool {
-        is_pinned(service, self.rules())
-            || (service.spec.mode == Mode::Replicated && self.exclusive(&service.id).is_some())
+        service.spec.is_pinned() || self.service_input(&service.id).is_some_and(|input| input.pinned)
     }
 
     /// Returns `true` if a slot of the service stays on its node between two tasks.
@@ -200,12 +202,6 @@ impl Plan {
 
 /// The newest version of the planning rules that this release implements.
 pub const VERSION: u16 = FORMAT;
-
-/// Returns `true` if a service's label or its anonymous volumes turn rebalancing off.
-fn is_pinned(service: &Service, rules: Rules) -> bool {
-    let keeps_data = rules >= Rules::V16 && !mutation::on(Mutation::AnonymousDataMoved);
-    service.spec.is_pinned() || (keeps_data && service.spec.has_anonymous_data())
-}
 
 /// Computes the plan from scratch. `shoal` is the fingerprint of the cluster's CA.
 pub fn plan(shoal: &[u8; 32], intent: &Intent, membership: &Membership, reports: &Reports) -> Plan {
@@ -251,7 +247,7 @@ fn follow_services(
     let tasks_per_node_max = inputs::tasks_per_node_max(rules);
     let mut services = inputs::with_avoided_nodes(services, &nodes, rules, reports, plugins.missing(intent, &nodes));
     if rules >= Rules::V16 {
-        inputs::mark_anonymous_data(&mut services, &nodes, intent, reports);
+        inputs::mark_not_rebalanced(&mut services, &nodes, intent, reports);
     }
 
     let recovery =

@@ -21,7 +21,7 @@ pub enum Rules {
     /// Adds volume identities, reservations per revision, the merging of concurrent service updates and witnesses of
     /// revocations. Nodes report their standing and forget removed nodes. Anonymous volumes pin their slots.
     V16 = 16,
-    /// The rules of the next release, which are so far the same as in format 16.
+    /// Writable bind mounts pin their slots, and tasks that need their host are not rebalanced.
     V17 = 17,
 }
 

@@ -169,6 +169,7 @@ pub(crate) fn write(world: &mut World, service: u64, node: usize, roll: u64) {
     if world.options.shares {
         volumes::draw_share(&mut command, roll);
     }
+    volumes::allow_moves(&mut command);
     if world.options.schedules {
         schedules::draw(&mut command, roll);
     }

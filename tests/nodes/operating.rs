@@ -143,7 +143,7 @@ fn slots_avoid_node_with_missing_path(hosts: &mut Hosts) -> Result<()> {
 
     check_node3_avoided_until(
         hosts,
-        &format!("--mount type=bind,src={},dst=/www", path.display()),
+        &format!("--rebalance on --mount type=bind,src={},dst=/www", path.display()),
         "www is missing",
         fix,
     )?;

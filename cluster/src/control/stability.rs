@@ -2,12 +2,15 @@
 //!
 //! See `docs/internals/placement.md#stable-and-settled-nodes`.
 
+use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 
 use super::Context;
 use super::absence::Absence;
 use crate::clock::Instant;
-use crate::id::NodeId;
+use crate::id::{NodeId, ServiceId};
+use crate::intent::model::service::mobility::Mobility;
 use crate::plan::placement::{Inputs, ServiceInput};
 use crate::reports::stability::Stability;
 use crate::rules::Rules;
@@ -38,6 +41,8 @@ pub(crate) struct StabilityController {
     may_even_out: bool,
     /// The inputs of placement in the last turn, which at first are the inputs that were restored from disk.
     inputs: Arc<Inputs>,
+    /// The services whose tasks have anonymous volumes on this node.
+    pub(crate) anonymous_data: BTreeSet<ServiceId>,
 }
 
 impl StabilityController {
@@ -55,17 +60,36 @@ impl StabilityController {
             is_minority: false,
             may_even_out: false,
             inputs: ctx.plan.inputs().clone(),
+            anonymous_data: BTreeSet::new(),
         }
     }
 
-    /// Updates the stability in this node's report. Returns `true` if it has changed.
+    /// Updates the stability and the staying services in this node's report. Returns `true` if either has changed.
     ///
     /// The controller has no timer, because the probes of the membership protocol cause several turns per second.
     pub(crate) fn reconcile(&mut self, ctx: &mut Context, plan_changed: bool) -> bool {
         self.absence.is_pending |= !self.was_stable && ctx.membership.was_down_before_start();
+        // Reports arrive in order, so no node sees this node as stable without knowing which services must stay.
+        let services_changed = self.report_staying_services(ctx);
         let is_changed = ctx.is_ready() && self.update_report(ctx, plan_changed);
         self.absence.persist(ctx);
-        is_changed
+        is_changed || services_changed
+    }
+
+    /// Reports the services that must not be rebalanced, as far as the plan cannot derive them from intent.
+    ///
+    /// The rules of format 16 ignore what a task needs of its host, but obey this report from any node. One upgraded
+    /// node therefore protects the tasks of all nodes, and all releases still compute the same plan.
+    fn report_staying_services(&self, ctx: &mut Context) -> bool {
+        let mut services = Vec::from_iter(self.anonymous_data.iter().copied());
+        if ctx.intent.rules() == Rules::V16 {
+            // Data comes first, because the report has a limit.
+            for mobility in [Mobility::LeavesData, Mobility::NeedsHost] {
+                let found = ctx.intent.services().filter(|it| it.mobility(ctx.intent.verdict(it)) == mobility);
+                services.extend(found.map(|service| service.id));
+            }
+        }
+        ctx.reports.report_anonymous_data(services)
     }
 
     fn update_report(&mut self, ctx: &mut Context, plan_changed: bool) -> bool {
@@ -150,7 +174,7 @@ fn have_services_changed(own: NodeId, before: &Inputs, now: &Inputs) -> bool {
         let requirements = ServiceInput {
             avoided: Default::default(),
             bindings: Default::default(),
-            has_anonymous_data: false,
+            not_rebalanced: false,
             ..service.clone()
         };
         service.job.is_none().then_some(requirements)

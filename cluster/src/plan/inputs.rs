@@ -10,6 +10,7 @@ use super::volumes::{self, Affinities};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
 use crate::intent::model::node::Availability;
+use crate::intent::model::service::mobility::Mobility;
 use crate::intent::model::service::{Mode, REBALANCE_LABEL, Service, ServiceSpec};
 use crate::limits::PLACED_PER_NODE_MAX;
 use crate::membership::Membership;
@@ -42,8 +43,9 @@ pub(super) fn nodes(before: &[Arc<NodeInput>], intent: &Intent, membership: &Mem
     nodes.collect()
 }
 
-/// Marks the services that have anonymous volumes on one of these nodes, unless their label decides on rebalancing.
-pub(super) fn mark_anonymous_data(
+/// Marks the services that need their hosts or that one of these nodes reports, unless their label decides on
+/// rebalancing.
+pub(super) fn mark_not_rebalanced(
     services: &mut Arc<Vec<ServiceInput>>,
     nodes: &[Arc<NodeInput>],
     intent: &Intent,
@@ -53,11 +55,14 @@ pub(super) fn mark_anonymous_data(
     let reported: BTreeSet<&ServiceId> = reports.flat_map(|report| &report.anonymous_data).collect();
 
     for index in 0..services.len() {
-        let id = &services[index].id;
-        let has_data = reported.contains(id)
-            && intent.service(id).is_some_and(|service| !service.spec.labels.contains_key(REBALANCE_LABEL));
-        if services[index].has_anonymous_data != has_data {
-            Arc::make_mut(services)[index].has_anonymous_data = has_data;
+        let Some(service) = intent.service(&services[index].id) else { continue };
+        let is_reported = reported.contains(&service.id) && !service.spec.labels.contains_key(REBALANCE_LABEL);
+        let needs_host =
+            intent.rules() >= Rules::V17 && service.mobility(intent.verdict(service)) == Mobility::NeedsHost;
+
+        let not_rebalanced = is_reported || needs_host;
+        if services[index].not_rebalanced != not_rebalanced {
+            Arc::make_mut(services)[index].not_rebalanced = not_rebalanced;
         }
     }
 }
@@ -182,7 +187,7 @@ pub(super) fn service_input(
         replicas_per_node_max: if is_one_per_node { 1 } else { placement.replicas_per_node_max },
         pinned,
         moves_max: super::locations::moves_max(intent, service).filter(|_| !pinned),
-        has_anonymous_data: false,
+        not_rebalanced: false,
         avoided: BTreeSet::new(),
         bindings: BTreeMap::new(),
         exclusive,
@@ -202,8 +207,16 @@ pub(super) fn job(intent: &Intent, service: &Service) -> Option<Job> {
     service.spec.mode.is_job().then(|| Job { slots: service.spec.replicas, done: intent.completed(service) })
 }
 
+/// Returns `true` if a service's label or its data pin its slots.
 fn is_pinned(intent: &Intent, service: &Service) -> bool {
-    super::is_pinned(service, intent.rules()) && !mutation::on(Mutation::RebalanceForced)
+    let leaves_data = if intent.rules() >= Rules::V17 {
+        service.mobility(intent.verdict(service)) == Mobility::LeavesData
+    } else {
+        intent.rules() >= Rules::V16 && service.spec.has_anonymous_data()
+    };
+
+    let keeps_data = leaves_data && !mutation::on(Mutation::AnonymousDataMoved);
+    (service.spec.is_pinned() || keeps_data) && !mutation::on(Mutation::RebalanceForced)
 }
 
 pub(super) fn node_input(member: &Member, intent: &Intent) -> NodeInput {

@@ -1,8 +1,10 @@
 //! Reports the services whose tasks have anonymous volumes on a node, so that rebalancing leaves them alone.
 //!
-//! The service spec does not show the volumes that an image declares. Only a node that has the image knows them.
+//! The service spec does not show the volumes that an image declares. Only a node that has the image knows them. In
+//! format 16, the same item also lists the services that need their hosts.
 
 use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
 
 use super::Reports;
 use super::item::{Item, ItemKey};
@@ -14,20 +16,22 @@ use crate::wire;
 const SERVICES_MAX: usize = ITEM_BYTES_MAX / size_of::<ServiceId>() - 1;
 
 impl Reports {
-    pub(crate) fn report_anonymous_data(&mut self, services: BTreeSet<ServiceId>) {
+    /// Reports the first of these services that fit. Returns `true` if the report has changed.
+    pub(crate) fn report_anonymous_data(&mut self, services: Vec<ServiceId>) -> bool {
         let services: BTreeSet<_> = services.into_iter().take(SERVICES_MAX).collect();
+        if self.of(&self.own).is_some_and(|own| own.anonymous_data == services) {
+            return false;
+        }
 
         let own = self.own();
-        let effect = if own.anonymous_data == services {
-            None
-        } else if services.is_empty() {
+        let effect = if services.is_empty() {
             own.withdraw(&ItemKey::AnonymousData)
         } else {
             Some(own.put(&Item::make(0, &ItemKey::AnonymousData, Some(wire::encode(&services)))))
         };
 
-        if let Some(effect) = effect {
-            self.count_change(self.own, effect);
-        }
+        let Some(effect) = effect else { return false };
+        self.count_change(self.own, effect);
+        true
     }
 }

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::support::{World, node_id, spec};
-use shoal_cluster::intent::model::constraint::Constraint;
+use shoal_cluster::intent::model::constraint::{Constraint, Spread};
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};
+use shoal_cluster::intent::model::service::container::{Mount, MountSource};
+use shoal_cluster::intent::model::service::network::{Port, Protocol, PublishMode};
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, Input, Receipt, ServiceId, TaskId};
@@ -275,4 +277,116 @@ fn tasks_with_volumes_of_their_image_are_not_rebalanced() {
     world.apply(0, Command::UpdateService { id: service.id, version: service.index, spec: service.spec }).unwrap();
     world.run(SETTLE);
     assert!(!tasks(&world, &[2]).is_empty());
+}
+
+fn with_bind_mount(name: &str, replicas: u32, read_only: bool) -> ServiceSpec {
+    let mut spec = spec(name, replicas);
+    let source = MountSource::Bind(format!("/srv/{name}"));
+    spec.task.container.mounts.push(Mount { target: "/data".to_owned(), read_only, source });
+    spec
+}
+
+fn tasks_of(world: &World, services: &[ServiceId]) -> BTreeSet<TaskId> {
+    world.all_containers().filter(|order| services.contains(&order.service)).map(|order| order.id).collect()
+}
+
+/// Creates services while node 2 is away, and checks that only those which may move get a task on it afterwards.
+fn only_free_tasks_move(mut world: World, arrive: impl FnOnce(&mut World)) {
+    let mut allowed = with_bind_mount("allowed", 6, false);
+    allowed.labels.insert("shoal.rebalance".to_owned(), "on".to_owned());
+    let mut device = spec("device", 6);
+    device.task.labels.insert("shoal.devices".to_owned(), "/dev/ttyUSB0".to_owned());
+    let mut specs = vec![with_bind_mount("db", 6, false), with_bind_mount("site", 6, true), device];
+    for number in 0..8 {
+        let mut proxy = spec(&format!("proxy{number}"), 1);
+        let published = 8000 + number;
+        proxy.endpoint.ports =
+            vec![Port { name: String::new(), protocol: Protocol::Tcp, target: 80, published, mode: PublishMode::Host }];
+        specs.push(proxy);
+    }
+
+    let mut create = |mut spec: ServiceSpec| {
+        spec.placement.spread = vec![Spread::parse("node.labels.zone").unwrap()];
+        let Ok(Receipt::Service { id, .. }) = world.apply(0, Command::CreateService(spec)) else { panic!("refused") };
+        id
+    };
+    let staying: Vec<ServiceId> = specs.into_iter().map(&mut create).collect();
+    let free = [spec("plain", 6), allowed].map(create);
+    world.run(SETTLE);
+    let before = tasks_of(&world, &staying);
+    let on_third = free.map(|service| spread(&world, service)[2]);
+    assert_eq!(before.len(), 26);
+
+    arrive(&mut world);
+    world.run(2 * SETTLE);
+    assert_eq!(tasks_of(&world, &staying), before);
+    for (service, before) in free.into_iter().zip(on_third) {
+        assert!(spread(&world, service)[2] > before, "{:?}", spread(&world, service));
+    }
+    assert!(world.agreed());
+}
+
+#[test]
+fn tasks_that_use_their_host_stay_when_a_node_joins() {
+    let mut world = World::tuned(3, |config| config.meta.wire_version = FORMAT);
+    world.side = BTreeSet::from([2]);
+    world.crash(2);
+    world.run(SETTLE);
+    assert_eq!(world.core(0).intent().format(), FORMAT);
+
+    only_free_tasks_move(world, |world| {
+        world.side.clear();
+        world.start(2);
+    });
+}
+
+#[test]
+fn tasks_that_use_their_host_stay_when_a_node_returns() {
+    let mut world = World::newest(3);
+    lose_node_for_good(&mut world);
+    only_free_tasks_move(world, |world| world.start(2));
+}
+
+#[test]
+fn tasks_that_use_their_host_stay_when_a_drain_ends() {
+    let mut world = World::newest(3);
+    set_availability(&mut world, 2, Availability::Drain);
+    only_free_tasks_move(world, |world| set_availability(world, 2, Availability::Active));
+}
+
+#[test]
+fn tasks_that_use_their_host_stay_when_a_label_changes() {
+    // Node 2 becomes a zone of its own, to which half of each service's slots belong.
+    only_free_tasks_move(World::newest(3), |world| {
+        let spec = NodeSpec { labels: [("zone".to_owned(), "south".to_owned())].into(), ..NodeSpec::default() };
+        world.apply(0, Command::UpdateNode { node: node_id(2), version: 0, spec }).unwrap();
+    });
+}
+
+#[test]
+fn format_16_keeps_tasks_by_a_report_that_its_release_obeys() {
+    let mut world = World::tuned(3, |config| config.meta.wire_version = 16);
+    world.run_until("the format is raised", |world| world.agreed() && world.core(0).intent().format() == 16);
+    set_availability(&mut world, 2, Availability::Drain);
+
+    only_free_tasks_move(world, |world| {
+        // Release 0.3.0 pins none of these slots. The node that has no tasks reports the services, too.
+        assert!(world.core(0).plan().inputs().pinned.is_empty());
+        assert_eq!(world.core(0).reports().of(&node_id(2)).unwrap().anonymous_data.len(), 11);
+        set_availability(world, 2, Availability::Active);
+    });
+}
+
+#[test]
+fn task_with_data_keeps_its_slot_after_a_partition() {
+    let mut world = World::newest(3);
+    let db = create(&mut world, with_bind_mount("db", 1, false));
+    let original = tasks_of(&world, &[db]);
+
+    world.side = spread(&world, db).iter().position(|count| *count == 1).into_iter().collect();
+    world.run_until("the majority starts a replacement", |world| tasks_of(world, &[db]).len() == 2);
+    world.run(SETTLE);
+    world.heal();
+    world.run(SETTLE);
+    assert_eq!(tasks_of(&world, &[db]), original);
 }

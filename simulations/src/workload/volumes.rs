@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use shoal_cluster::intent::key::Key;
-use shoal_cluster::intent::model::service::PARTITION_LABEL;
-use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName, VolumeOptions};
 use shoal_cluster::intent::model::service::volume_template::VolumeTemplate;
+use shoal_cluster::intent::model::service::{PARTITION_LABEL, REBALANCE_LABEL, ServiceSpec};
 use shoal_cluster::seed::Stream;
 use shoal_cluster::{Command, CommandError};
 
@@ -84,6 +83,14 @@ pub(super) fn draw_share(command: &mut Command, roll: u64) {
     mounts.retain(|mount| *mount != share);
     if random.below(3) > 0 {
         mounts.push(share);
+    }
+}
+
+/// Lets the services with shared directories be rebalanced unless they are pinned, so that their writers move often.
+pub(super) fn allow_moves(command: &mut Command) {
+    let (Command::CreateService(spec) | Command::UpdateService { spec, .. }) = command else { return };
+    if spec.task.external_volume().is_some() || !spec.task.written_host_paths().is_empty() {
+        spec.labels.entry(REBALANCE_LABEL.to_owned()).or_insert_with(|| "on".to_owned());
     }
 }
 

@@ -37,6 +37,9 @@ impl Site {
             mounts += &format!(" --mount type=bind,ro,src={0},dst={0}", directory.display());
         }
 
+        // All hosts have these paths.
+        mounts += " --rebalance on";
+
         let site = Self { client, hosts, mounts };
         let image = tools::archive(&site.hosts.path(""), "base:1", &json!({}))?;
         site.ok(&format!("image load {}", image.display()))?;

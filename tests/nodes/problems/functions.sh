@@ -16,8 +16,9 @@ retry() {
     return 1
 }
 
+# All hosts share the directory of the faults, so a task that moves leaves no data behind.
 app() {
-    shoal service create --quiet --name "$NAME" --mount "type=bind,src=$PWD,dst=/faults" "$@" \
+    shoal service create --quiet --name "$NAME" --mount "type=bind,src=$PWD,dst=/faults" --rebalance on "$@" \
         127.0.0.1:9/app:1 perl /app.pl
 }
 job() { app --mode replicated-job --env JOB=1 --restart-delay 1s "$@"; }

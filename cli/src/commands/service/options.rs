@@ -261,7 +261,7 @@ pub(in crate::commands) struct PolicyArgs {
     /// Behavior during a network partition. By default, only jobs and writers to shares need a majority.
     #[arg(long, value_enum)]
     partition: Option<Partition>,
-    /// Move running tasks when nodes join or return [default: on, or off with anonymous volumes].
+    /// Move running tasks when nodes join or return [default: on, or off if the tasks use their host].
     #[arg(long, value_enum)]
     rebalance: Option<Rebalance>,
 }

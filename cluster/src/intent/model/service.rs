@@ -28,6 +28,7 @@ pub mod health;
 pub mod host_network;
 pub mod https;
 pub(crate) mod merge;
+pub(crate) mod mobility;
 pub mod network;
 pub(crate) mod port_ranges;
 pub mod runtime;
@@ -48,7 +49,7 @@ const FENCED: &str = "fenced";
 pub const STOP_DELAY_LABEL: &str = "shoal.stop-delay";
 /// The service label that controls whether running slots move when nodes join or return, or to make room for others.
 pub const REBALANCE_LABEL: &str = "shoal.rebalance";
-/// The default value of [`REBALANCE_LABEL`]: slots may move.
+/// The value of [`REBALANCE_LABEL`] with which slots move even if their tasks use data or devices of their host.
 const ON: &str = "on";
 /// The value of [`REBALANCE_LABEL`] that pins slots to their nodes for as long as possible.
 const OFF: &str = "off";
@@ -270,12 +271,14 @@ impl ServiceSpec {
         self.mode == Mode::Replicated && self.labels.get(REBALANCE_LABEL).is_some_and(|value| value == OFF)
     }
 
+    /// Returns `true` if the operator has declared that the tasks can move without harm.
+    pub fn allows_moves(&self) -> bool {
+        self.labels.get(REBALANCE_LABEL).is_some_and(|value| value == ON)
+    }
+
     /// Returns `true` if a move would restart the tasks on empty volumes, and the operator has not allowed that.
     pub(crate) fn has_anonymous_data(&self) -> bool {
-        let mut mounts = self.task.container.mounts.iter();
-        self.mode == Mode::Replicated
-            && !self.labels.contains_key(REBALANCE_LABEL)
-            && mounts.any(|mount| matches!(mount.source, container::MountSource::Volume { name: None, .. }))
+        self.mode == Mode::Replicated && !self.labels.contains_key(REBALANCE_LABEL) && self.task.has_anonymous_volume()
     }
 
     /// Validates the spec, including that it is small enough to be stored in one entry.

@@ -81,8 +81,8 @@ pub struct ServiceInput {
     /// The number of slots that rebalancing may move at the same time. `None` if placement ignores the service's
     /// [`Inputs::locations`].
     pub moves_max: Option<u32>,
-    /// Whether a node reports that a task has anonymous volumes, which rebalancing would discard.
-    pub has_anonymous_data: bool,
+    /// Whether no move for balance may begin, because the tasks need their hosts or have volumes of their image.
+    pub not_rebalanced: bool,
     /// The nodes that cannot start the service's tasks and therefore get no slots. Running tasks may continue there.
     pub avoided: BTreeSet<NodeId>,
     /// The bindings of the slots that have their own volumes, by slot number. In a job, they are by runner.
@@ -107,7 +107,7 @@ impl ServiceInput {
             replicas_per_node_max: 0,
             pinned: false,
             moves_max: None,
-            has_anonymous_data: false,
+            not_rebalanced: false,
             avoided: BTreeSet::new(),
             bindings: BTreeMap::new(),
             exclusive: Exclusive::default(),

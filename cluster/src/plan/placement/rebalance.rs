@@ -104,7 +104,7 @@ impl<'a> Search<'a> {
         let inputs = &self.layout.target.inputs;
         (0..inputs.services.len())
             .filter(|service| inputs.services[*service].moves_max.is_some())
-            .filter(|service| !inputs.services[*service].has_anonymous_data)
+            .filter(|service| !inputs.services[*service].not_rebalanced)
             .filter(|service| self.layout.surpluses(*service).next().is_some())
             .collect()
     }

@@ -19,6 +19,9 @@ pub(crate) enum Storage {
     Path(String),
 }
 
+/// The directories of a host that hold no lasting data.
+const VOLATILE: [&str; 5] = ["/dev", "/proc", "/run", "/sys", "/var/run"];
+
 impl TaskSpec {
     /// Returns the storage that the task can write to.
     pub(crate) fn written_storage(&self) -> Vec<Storage> {
@@ -36,6 +39,25 @@ impl TaskSpec {
             }
         }
         written
+    }
+
+    /// Returns the paths on its host in which the task can keep data. Other nodes have that data only if the operator
+    /// has mounted a network file system there, which shoal cannot see.
+    pub fn written_host_paths(&self) -> BTreeSet<String> {
+        let mut paths = BTreeSet::new();
+        for storage in self.written_storage() {
+            let Storage::Path(path) = storage else { continue };
+            // The list has no trailing slashes.
+            let path = if path.is_empty() { String::from("/") } else { path };
+
+            // Shares on a server have devices such as `:/export` and `//server/share`.
+            let is_on_host = path.starts_with('/') && !path.starts_with("//");
+            let mut below_volatile = VOLATILE.iter().filter_map(|directory| path.strip_prefix(directory));
+            if is_on_host && !below_volatile.any(|rest| rest.is_empty() || rest.starts_with('/')) {
+                paths.insert(path);
+            }
+        }
+        paths
     }
 
     /// Returns the first mounted volume whose data is outside the cluster, on a share or with a plugin.
