@@ -30,6 +30,8 @@ pub enum ProblemKind {
     NodeRemoved,
     /// The reporting node waits for the state that its damaged log has lost.
     StateDamaged,
+    /// The last manager has left the cluster.
+    NoManager,
     NodeDown,
     /// The reporting node cannot reach a majority of the cluster.
     NoMajority,
@@ -52,6 +54,8 @@ pub enum ProblemKind {
     ContainerUnhealthy,
     /// Two nodes have each created a volume with the same name.
     VolumeDiverged,
+    /// A task has moved away from the node on which it wrote to a bind mount.
+    DataLeftBehind,
     FailoverWaiting,
     /// No node can take a task of a job, of a global service, or of a service whose old tasks still run.
     PlacementBlocked,
@@ -117,9 +121,10 @@ impl Problem {
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 43] = [
+    pub const ALL: [Self; 45] = [
         Self::NodeRemoved,
         Self::StateDamaged,
+        Self::NoManager,
         Self::NodeDown,
         Self::NoMajority,
         Self::ServiceDegraded,
@@ -134,6 +139,7 @@ impl ProblemKind {
         Self::ContainerRestarting,
         Self::ContainerUnhealthy,
         Self::VolumeDiverged,
+        Self::DataLeftBehind,
         Self::FailoverWaiting,
         Self::PlacementBlocked,
         Self::UpdatePaused,
@@ -168,6 +174,7 @@ impl ProblemKind {
         match self {
             Self::NodeRemoved => "node-removed",
             Self::StateDamaged => "state-damaged",
+            Self::NoManager => "no-manager",
             Self::NodeDown => "node-down",
             Self::NoMajority => "no-majority",
             Self::ServiceDegraded => "service-degraded",
@@ -182,6 +189,7 @@ impl ProblemKind {
             Self::ContainerRestarting => "container-restarting",
             Self::ContainerUnhealthy => "container-unhealthy",
             Self::VolumeDiverged => "volume-diverged",
+            Self::DataLeftBehind => "data-left-behind",
             Self::FailoverWaiting => "failover-waiting",
             Self::PlacementBlocked => "placement-blocked",
             Self::UpdatePaused => "update-paused",
@@ -221,6 +229,7 @@ impl ProblemKind {
             | Self::RouteFailing
             | Self::ObjectMissing
             | Self::JobFailed
+            | Self::DataLeftBehind
             | Self::PlacementBlocked
             | Self::UpdatePaused
             | Self::UpdateRolledBack
@@ -245,6 +254,7 @@ impl ProblemKind {
             Self::HttpsCertificateMissing | Self::HttpsCertificateExpiring => SubjectKind::Host,
             Self::VolumeDiverged | Self::WriteConflict | Self::WriteDiscarded => SubjectKind::Conflict,
             Self::NoMajority
+            | Self::NoManager
             | Self::FailoverWaiting
             | Self::BackupFailed
             | Self::BackupOverdue

@@ -90,6 +90,8 @@ pub struct DrainStatus {
     pub drained: bool,
     /// The services with tasks that cannot run while the node is drained.
     pub blocked: Vec<BlockedService>,
+    /// Describes each task that moves away from its data in a bind mount.
+    pub left_behind: Vec<String>,
     /// The slots that still have a task on the node, such as `web.1`.
     pub running: Vec<String>,
     /// The slots that have left the node and do not run on their new node yet.

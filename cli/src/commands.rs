@@ -289,8 +289,8 @@ pub enum ClientCommand {
     ///
     /// The tasks of this node move to other nodes, and the node's identity is deleted.
     Leave {
-        /// Do not prompt for confirmation. Leave even if no other node is up, which deletes the last copy of the
-        /// cluster state.
+        /// Do not prompt for confirmation. Leave even if no other manager is up, which can leave the cluster
+        /// without a manager for good.
         #[arg(short, long)]
         force: bool,
     },

@@ -225,6 +225,7 @@ async fn confirmation(context: &Context<'_>, request: &Request<'_>) -> Result<Co
             let status = api.drain_status(id).await?;
             page.warnings =
                 status.blocked.iter().map(BlockedService::describe).map(|text| capitalised(&text)).collect();
+            page.warnings.extend(status.left_behind.iter().cloned());
             format!("The node stops accepting tasks, and gives up its {}.", counted(status.running.len(), "task"))
         }
         Action::Activate => "The node accepts tasks again, and some tasks may move to it.".to_owned(),

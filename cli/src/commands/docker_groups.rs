@@ -74,7 +74,7 @@ pub enum SwarmCommand {
     JoinToken(join_token::JoinTokenArgs),
     /// Leave the cluster permanently.
     Leave {
-        /// Do not prompt for confirmation, and leave even if no other node is up.
+        /// Do not prompt for confirmation, and leave even if no other manager is up.
         #[arg(short, long)]
         force: bool,
     },

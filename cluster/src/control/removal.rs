@@ -15,7 +15,7 @@ use crate::gossip::message::{Message, Push};
 use crate::id::NodeId;
 use crate::intent::key::Kind;
 use crate::intent::model::node::NodeIntent;
-use crate::io::{CommandError, Event, Receipt};
+use crate::io::{CommandError, Event, Receipt, TrustError};
 use crate::limits::BATCH_BYTES_MAX;
 use crate::membership::member::{Member, MemberState};
 use crate::mutation::{self, Mutation};
@@ -39,12 +39,21 @@ pub(super) fn remove_node(ctx: &mut Context, node: NodeId, force: bool) -> Resul
         // An older release would keep treating the node as a member.
         upgrade::check_format(ctx, Rules::V5)?;
     }
+    // This manager may be leaving, and was allowed to do so because of the node that it is now asked to remove.
+    if staying_managers(ctx).eq([node]) {
+        return Err(TrustError::LastManager.into());
+    }
 
     roles::revoke(ctx, node, if force { Reason::Distrusted } else { Reason::Removed })?;
     let entry = ctx.intent.remove_node(ctx.now.wall_ms, node);
     ctx.publish(entry);
     ctx.membership.remove(ctx.now.mono, node);
     Ok(Receipt::Done)
+}
+
+/// Returns the managers that are up and are not handing over their tasks, which precedes a permanent leave.
+pub(super) fn staying_managers(ctx: &Context) -> impl Iterator<Item = NodeId> {
+    ctx.active_managers().filter(|manager| !ctx.membership.members()[manager].meta.leaving)
 }
 
 /// Leaves the cluster permanently. This node cannot rejoin, and another node may use its name.

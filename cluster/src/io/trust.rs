@@ -61,7 +61,7 @@ pub enum TrustCommand {
 pub enum TrustError {
     #[error("the token is wrong, was rotated or has expired")]
     WrongToken,
-    /// No node could change the cluster after the demotion. The message starts with Docker's wording.
+    /// No node could change the cluster after the demotion or removal. The message starts with Docker's wording.
     #[error(
         "attempting to demote the last manager of the swarm that is up: start another manager, or promote a node with \
          `shoal node promote`"

@@ -106,6 +106,20 @@ fn mutual_demotion_keeps_the_first_manager() {
 }
 
 #[test]
+fn manager_that_is_leaving_does_not_replace_the_last_manager() {
+    let mut world = world(2);
+    world.apply(0, Command::HandOver).unwrap();
+    world.run(Duration::from_secs(5));
+
+    let last = Err(TrustError::LastManager.into());
+    for at in 0..2 {
+        assert_eq!(trust(&mut world, at, TrustCommand::Demote(node_id(1))), last);
+    }
+    assert_eq!(world.apply(0, Command::RemoveNode { node: node_id(1), force: true }).map(drop), last);
+    world.apply(1, Command::RemoveNode { node: node_id(0), force: true }).unwrap();
+}
+
+#[test]
 fn demoted_manager_cannot_promote() {
     let mut world = world(4);
     world.apply(2, Command::CreateService(spec("early", 1))).unwrap();

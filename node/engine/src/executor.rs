@@ -53,6 +53,7 @@ pub use self::end::UNHEALTHY;
 use self::end::{is_exit_known, supervise};
 use self::files::TaskFiles;
 use self::health::HealthStates;
+pub use self::history::INTERRUPTED;
 use self::listening::Observer;
 pub use self::options::{check, host_paths};
 use self::retry::retry;

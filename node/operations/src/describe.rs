@@ -6,6 +6,7 @@ pub mod attempts;
 pub mod ca;
 pub mod conditions;
 pub mod failover;
+pub mod host_data;
 pub mod jobs;
 pub mod names;
 pub mod pending;

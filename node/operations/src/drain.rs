@@ -15,17 +15,19 @@ use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_engine::images::copies;
 use tokio::task::JoinError;
 
+use crate::describe::host_data;
 use crate::describe::names::{node_name, slot_name};
 
 type Slot = (ServiceId, u32);
 
-/// Returns a warning for each service that loses tasks while a node is drained.
+/// Returns a warning for each service that loses tasks or leaves data behind while a node is drained.
 pub async fn warnings(views: Arc<Views>, id: NodeId) -> Result<Vec<String>, JoinError> {
     let status = status(views, id).await?;
     let mut warnings: Vec<String> = status.blocked.iter().map(BlockedService::describe).collect();
     if status.blocked.iter().any(|blocked| !blocked.volumes.is_empty()) {
         warnings.push(format!("to move the volumes, run `shoal node drain --move-volumes {}`", status.node));
     }
+    warnings.extend(status.left_behind);
     Ok(warnings)
 }
 
@@ -50,12 +52,14 @@ fn status_of(views: &Views, id: NodeId) -> DrainStatus {
     let stopped = tasks().filter(|task| task.report.state == TaskState::Shutdown).map(slot_of);
     let affected: BTreeSet<Slot> = live.iter().copied().chain(stopped).collect();
 
+    let forecast = Forecast::of(Inputs::clone(&views.inputs), &[Change::Drain(id)]);
     let is_moving = |slot: &&Slot| views.assignments.get(slot).is_some_and(|at| is_starting(views, slot, *at));
     DrainStatus {
         node: node_name(views, &id),
         up: is_up(views, &id),
         drained: views.nodes.get(&id).is_some_and(|node| node.spec.availability == Availability::Drain),
-        blocked: blocked(views, id, &affected),
+        blocked: blocked(views, &forecast, id, &affected),
+        left_behind: left_behind(views, &forecast, id, &live),
         running: live.iter().map(|slot| slot_name(views, slot)).collect(),
         starting: affected.iter().filter(is_moving).map(|slot| slot_name(views, slot)).collect(),
         images: copies::moving(views, &id),
@@ -63,8 +67,7 @@ fn status_of(views: &Views, id: NodeId) -> DrainStatus {
 }
 
 /// Returns the services that have slots without a node once the node `id` is drained, because of that drain.
-fn blocked(views: &Views, id: NodeId, affected: &BTreeSet<Slot>) -> Vec<BlockedService> {
-    let forecast = Forecast::of(Inputs::clone(&views.inputs), &[Change::Drain(id)]);
+fn blocked(views: &Views, forecast: &Forecast, id: NodeId, affected: &BTreeSet<Slot>) -> Vec<BlockedService> {
     let before = forecast.before.assignments();
     let after = forecast.after.assignments();
 
@@ -103,6 +106,23 @@ fn blocked(views: &Views, id: NodeId, affected: &BTreeSet<Slot>) -> Vec<BlockedS
     blocked
 }
 
+/// Describes the slots with a live task on the node `id` that move away from their data in a bind mount.
+fn left_behind(views: &Views, forecast: &Forecast, id: NodeId, live: &BTreeSet<Slot>) -> Vec<String> {
+    let after = forecast.after.assignments();
+
+    let mut described = Vec::new();
+    for service in replicated(views) {
+        for slot in live.range((service.id, 0)..=(service.id, u32::MAX)) {
+            if let Some(to) = after.get(slot)
+                && let Some(data) = host_data::left_behind(views, service, slot.1, &id)
+            {
+                described.push(format!("{} moves to {}, but {data}", slot_name(views, slot), node_name(views, to)));
+            }
+        }
+    }
+    described
+}
+
 fn replicated(views: &Views) -> impl Iterator<Item = &Service> {
     views.services.iter().filter(|service| service.spec.mode == Mode::Replicated)
 }
@@ -118,7 +138,7 @@ fn is_up(views: &Views, id: &NodeId) -> bool {
 #[cfg(test)]
 mod tests {
     use shoal_cluster::intent::model::constraint::Constraint;
-    use shoal_cluster::intent::model::service::container::{Mount, VolumeName};
+    use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
     use shoal_cluster::plan::placement::{Placement, ServiceInput};
     use shoal_engine::testing::cluster::{node, node_input, views};
 
@@ -146,6 +166,20 @@ mod tests {
 
         let constrained: Vec<String> = described(cluster(vec![Constraint::parse("node.hostname==node-a").unwrap()]));
         assert!(constrained[1].contains("service web cannot move") && constrained[1].contains("node.hostname"));
+    }
+
+    #[test]
+    fn forecast_names_the_bind_mounts_that_tasks_move_away_from() {
+        let left_behind = |constraints| {
+            let mut views = cluster(constraints);
+            let source = MountSource::Bind("/srv/web".to_owned());
+            let mount = Mount { target: "/data".to_owned(), read_only: false, source };
+            views.services[1].spec.task.container.mounts = vec![mount];
+            status_of(&views, node(1)).left_behind
+        };
+
+        assert_eq!(left_behind(Vec::new()), ["web.1 moves to node-b, but its data in /srv/web stays on node-a"]);
+        assert!(left_behind(vec![Constraint::node(&node(1))]).is_empty(), "a task that cannot move leaves nothing");
     }
 
     #[test]

@@ -6,7 +6,9 @@ mod backups;
 mod certificates;
 mod conflicts;
 mod endpoints;
+mod host_data;
 mod jobs;
+mod managers;
 mod nodes;
 mod objects;
 mod placement;
@@ -62,6 +64,7 @@ pub fn current(cluster: &ClusterAccess, views: &Views) -> Vec<Problem> {
 fn of_cluster(views: &Views, now_ms: u64) -> Vec<Problem> {
     let mut problems = nodes::all(views);
     problems.extend(standing::failover_waiting(views));
+    problems.extend(managers::none_left(views));
     problems.extend(certificates::all(views, now_ms));
     problems.extend(conflicts::all(views));
     problems.extend(backups::all(views, now_ms));
@@ -75,6 +78,7 @@ fn of_cluster(views: &Views, now_ms: u64) -> Vec<Problem> {
             let mut found = services::of(views, &mut reasons, service, now_ms);
             found.extend(endpoints::of(views, service, now_ms));
             found.extend(rollouts::of(views, service, now_ms));
+            found.extend(host_data::left_behind(views, service));
             found
         };
         found.extend(objects::of(views, service));

@@ -18,6 +18,20 @@ const CASES: &[Case] = &[
         ..DEFAULTS
     },
     Case {
+        name: "orders",
+        setup: "app --constraint node.hostname==node3; update --constraint-rm node.hostname==node3 --rebalance off",
+        breakage: "shoal plan --drain node3 | grep 'orders.1: node3 .* stays on node3' &&
+                   shoal node drain node3 2>&1 | grep 'orders.1 moves to node., but its data in .* stays on node3'",
+        code: "data-left-behind",
+        says: &["has also run on node3"],
+        advice: Reveals {
+            text: "node3",
+            repair: "shoal node update --availability active node3; update --constraint-add node.hostname==node3",
+        },
+        finally: "shoal service rm $NAME",
+        ..DEFAULTS
+    },
+    Case {
         name: "full",
         node: 3,
         // Otherwise the node could free enough space by removing its spare images.

@@ -44,6 +44,9 @@ pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) 
     for blocked in &status.blocked {
         output.note(&format!("While {} is drained, {}", status.node, blocked.describe()));
     }
+    for warning in &status.left_behind {
+        output.warning(warning);
+    }
 
     let moves = choose_moves(args, &status, client, output).await?;
     let stopping = stopping(&status.blocked, &moves);

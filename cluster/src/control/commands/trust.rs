@@ -3,10 +3,10 @@
 use alloc::vec::Vec;
 use core::iter;
 
-use crate::control::Context;
 use crate::control::trust::certificates::{self, Issuer};
 use crate::control::trust::{keys, roles, write_item};
 use crate::control::upgrade::check_format;
+use crate::control::{Context, removal};
 use crate::id::NodeId;
 use crate::intent::key::{Key, Kind};
 use crate::intent::trust::credentials::{Item, REQUEST, Root, Token, UNLOCK};
@@ -81,7 +81,7 @@ fn check_member(ctx: &Context, node: NodeId) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Demotes a manager, provided that another manager is up and can decrypt the root key.
+/// Demotes a manager, provided that another manager is up, is not leaving and can decrypt the root key.
 fn demote(ctx: &mut Context, node: NodeId) -> Result<(), CommandError> {
     check_member(ctx, node)?;
 
@@ -89,7 +89,7 @@ fn demote(ctx: &mut Context, node: NodeId) -> Result<(), CommandError> {
     let has_keys = |manager: NodeId| {
         manager == ctx.own || root.is_none_or(|root| ctx.intent.encrypted().sealed(&root.key.ring, &manager).is_some())
     };
-    if !ctx.active_managers().any(|manager| manager != node && has_keys(manager)) {
+    if !removal::staying_managers(ctx).any(|manager| manager != node && has_keys(manager)) {
         return Err(TrustError::LastManager.into());
     }
 

@@ -11,7 +11,7 @@ use super::Executor;
 use super::end::{describe_exit, is_exit_known};
 
 /// The error of a task that was running when its machine stopped.
-const INTERRUPTED: &str = "task: interrupted: its node lost power or rebooted, or its shim was killed";
+pub const INTERRUPTED: &str = "task: interrupted: its node lost power or rebooted, or its shim was killed";
 
 /// The exit codes after SIGKILL and SIGTERM.
 const STOPPED_CODES: [i32; 2] = [137, 143];

@@ -14,7 +14,7 @@ use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_operations::backups::summary as backups;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::names::{hex, service_name};
-use shoal_operations::describe::{attempts, conditions, pending, ports, waits};
+use shoal_operations::describe::{attempts, conditions, host_data, pending, ports, waits};
 
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::Params;
@@ -151,13 +151,16 @@ fn missing_data_note(views: &Views, service: &Service, slot: u32) -> String {
     notes.join("; ")
 }
 
-/// Returns a suffix with the age of the backup of each volume that a slot would lose.
+/// Returns a suffix with the data that a slot would leave behind, or the age of the backup of each volume that it would
+/// lose.
 fn loss_note(views: &Views, moved: &Move, changes: &[Change]) -> String {
     let (id, slot) = moved.slot;
+    let Some(service) = views.services.iter().find(|service| service.id == id) else { return String::new() };
+
     let mut notes = vec![String::new()];
-    if moved.to.is_none()
-        && let Some(service) = views.services.iter().find(|service| service.id == id)
-    {
+    if moved.to.is_some() {
+        notes.extend(moved.from.and_then(|from| host_data::left_behind(views, service, slot, &from)));
+    } else {
         for volume in service.effective(views.verdict(&id)).1.container.volumes_of_slot(slot) {
             let holder = views.volumes.get(&volume);
             if changes.iter().any(|change| matches!(change, Change::Fail(node) if Some(node) == holder)) {

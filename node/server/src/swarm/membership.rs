@@ -19,6 +19,7 @@ use shoal_engine::images::retention::Need;
 use shoal_mesh::identity::Token;
 use shoal_mesh::identity::admission::DEFAULT_PORT;
 use shoal_operations::cluster::ClusterAccess;
+use shoal_operations::managers;
 use shoal_operations::membership::{Endpoints, JoinRequest, MembershipState};
 use shoal_sys::host;
 use tokio::sync::oneshot;
@@ -135,14 +136,10 @@ pub(crate) async fn leave(State(cluster): State<ClusterAccess>, params: Params) 
         return Err(ApiError::Unavailable("This node is not part of a swarm".to_owned()));
     };
 
-    let others_are_up =
-        cluster.views().members.iter().any(|member| member.id != cluster.about.id && member.state.is_up());
-    if !others_are_up && !cluster.is_removed() && cluster.check_manager().is_ok() && !params.flag("force") {
-        return Err(ApiError::Unavailable(
-            "no other node of this cluster is up: leaving could lose its services, secrets and configs. Start another \
-             node, or use `--force` to suppress this message."
-                .to_owned(),
-        ));
+    if !params.flag("force")
+        && let Some(risk) = managers::leave_risk(&cluster.views(), &cluster.about.id)
+    {
+        return Err(ApiError::Unavailable(format!("{risk}, or use `--force` to suppress this message.")));
     }
 
     // The views no longer list the images of a node that has left.
@@ -157,7 +154,10 @@ pub(crate) async fn leave(State(cluster): State<ClusterAccess>, params: Params) 
     let views = cluster.views();
     let has_others = views.members.iter().any(|member| member.id != own && !views.removed.contains_key(&member.id));
     let lost = if has_others { copies::lost_with(&views, &own, &held, Need::Stored) } else { Vec::new() };
-    let warnings = Vec::from_iter(nodes::describe_lost_images(&lost));
+    let mut warnings = Vec::from_iter(nodes::describe_lost_images(&lost));
+    if has_others && !managers::has_manager(&views) {
+        warnings.push("the remaining nodes have no manager, so nobody can change their cluster again".to_owned());
+    }
     for warning in &warnings {
         tracing::warn!("this node has left the cluster, but {warning}");
     }

@@ -1,5 +1,7 @@
 //! Handles `/nodes`, which presents cluster members as Docker nodes.
 
+use std::collections::BTreeSet;
+
 use axum::extract::State;
 use axum::{Extension, Json};
 use bollard::models::{
@@ -20,8 +22,8 @@ use shoal_engine::images::copies;
 use shoal_engine::images::retention::Need;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::names::node_name;
-use shoal_operations::describe::{conditions, plugins};
-use shoal_operations::drain;
+use shoal_operations::describe::{conditions, host_data, plugins};
+use shoal_operations::{drain, managers};
 
 use super::trust;
 use crate::http::audit::Changes;
@@ -186,11 +188,29 @@ pub(crate) async fn data(
     let id = lookup::node(&views, cluster.about.id, &id)?.id;
 
     let mut warnings = Vec::from_iter(volumes_lost(&views, &id));
+    warnings.extend(host_data_lost(&views, &id));
     // A node asks about itself before it leaves, which moves its images.
     if id != cluster.about.id {
         warnings.extend(images_lost(&views, &id, Need::Previous));
+    } else if !warnings.is_empty() {
+        // The `--force` that skips the question about the data also overrides this check.
+        warnings.extend(managers::leave_risk(&views, &id).map(|risk| risk.to_string()));
     }
     Ok(Json((!warnings.is_empty()).then(|| warnings.join(". Also, "))))
+}
+
+/// Returns a warning that lists the bind mounts in which tasks have kept data on a node.
+fn host_data_lost(views: &Views, node: &NodeId) -> Option<String> {
+    let mut described = Vec::new();
+    for service in views.services.iter() {
+        let tasks = views.tasks_of(&service.id).iter().filter(|task| task.node == *node);
+        let written = tasks.flat_map(|task| host_data::written_on(views, service, task.report.slot, node));
+        for path in written.collect::<BTreeSet<_>>() {
+            described.push(format!("{path} ({})", service.spec.name));
+        }
+    }
+    (!described.is_empty())
+        .then(|| format!("the data in these bind mounts stays on that node: {}", described.join(", ")))
 }
 
 /// Returns a warning that lists the needed images which only this member has.

@@ -188,6 +188,12 @@ async fn last_copy_of_an_image_is_listed_before_a_removal() {
 
 #[tokio::test]
 async fn last_manager_needs_force_to_leave() {
+    let mut with_worker = views();
+    Arc::make_mut(&mut with_worker.members[1].meta).role = shoal_cluster::membership::member::Role::Worker;
+    let (status, body) = ask(&TestCluster::with(with_worker), Method::POST, "/swarm/leave", "").await;
+    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
+    assert!(body["message"].as_str().unwrap().contains("the last manager"), "{body}");
+
     let mut views = views();
     views.members.truncate(1);
     let (status, body) = ask(&TestCluster::with(views), Method::POST, "/swarm/leave", "").await;
