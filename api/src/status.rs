@@ -112,6 +112,9 @@ pub struct TakenOver {
     pub nodes: Vec<String>,
     /// The fenced services, which still need a majority.
     pub fenced: Vec<String>,
+    /// Whether the node cannot store the confirmation, because the cluster still uses a format before 17.
+    #[serde(default)]
+    pub ends_at_restart: bool,
 }
 
 /// The body of `/shoal/failover/delay`: how long a node must be down before its tasks are replaced.

@@ -143,6 +143,8 @@ pub struct Agent {
     removed_writers: RemovedWriters,
     start_failures: StartFailures,
     takeover: Takeover,
+    /// The slots that this node ran until it shut down. A shutdown removes the containers, so nothing else shows that.
+    pub(crate) stopped_slots: BTreeSet<Slot>,
     /// The volumes that no task may use at the moment. See [`held`].
     held_volumes: BTreeSet<VolumeName>,
     actions: VecDeque<AgentAction>,
@@ -175,6 +177,7 @@ impl Agent {
             removed_writers: RemovedWriters::default(),
             start_failures: StartFailures::default(),
             takeover: Takeover::default(),
+            stopped_slots: BTreeSet::new(),
             held_volumes: BTreeSet::new(),
             actions: VecDeque::new(),
         }
@@ -196,6 +199,7 @@ impl Agent {
                 }
             }
             TaskEvent::ShuttingDown => {
+                self.remember_own_slots();
                 for id in self.live().into_values().flatten() {
                     self.advance(now, id, TaskState::Stopping);
                 }

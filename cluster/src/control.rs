@@ -5,6 +5,7 @@
 
 pub(crate) mod absence;
 pub(crate) mod commands;
+pub(crate) mod confirmation;
 mod context;
 pub(crate) mod finished;
 pub(crate) mod forgetting;

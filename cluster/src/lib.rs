@@ -45,6 +45,7 @@ use core::time::Duration;
 
 use crate::agent::Agent;
 use crate::control::absence::Absence;
+use crate::control::confirmation::Confirmation;
 use crate::control::finished::FinishedSlots;
 use crate::control::forgetting::ForgettingController;
 use crate::control::planning::{PlanController, PlanUpdate};
@@ -186,6 +187,8 @@ impl Cluster {
         let previous_address = restored.members.get(&own).map(|member| member.meta.gossip);
         let moved_from = previous_address.filter(|address| *address != config.meta.gossip);
         let absence = Absence::restore(&own, &config.meta, &restored, &intent);
+        let confirmation = Confirmation::restore(core::mem::take(&mut restored.confirmed_off), now.mono);
+        let stopped_slots = core::mem::take(&mut restored.stopped_slots);
         let membership = members::restore(actor, &config, stream("membership"), now.mono, restored);
 
         let contacts = config.contacts.iter().map(|(id, _)| id);
@@ -236,7 +239,7 @@ impl Cluster {
             epoch,
             moved_from,
             plan_controller: PlanController::new(now.mono),
-            task_controller: TaskController::new(agent),
+            task_controller: TaskController::new(agent, stopped_slots),
             stability_controller: StabilityController::new(&ctx, absence),
             recovery_controller: RecoveryController::default(),
             rollout_controller: RolloutController::default(),
@@ -244,7 +247,7 @@ impl Cluster {
             format_controller: FormatController::default(),
             volume_controller: VolumeController::default(),
             trust_controller: TrustController::new(&ctx.intent),
-            standing_controller: StandingController::new(now.mono),
+            standing_controller: StandingController::new(now.mono, confirmation),
             forgetting_controller: ForgettingController::default(),
             finished_slots: FinishedSlots::default(),
             salvage,
@@ -309,7 +312,7 @@ impl Cluster {
         let commands::Outcome { receipt, effect } = commands::run(&mut self.ctx, command)?;
         match effect {
             Some(commands::Effect::HoldVolumes(names)) => self.task_controller.hold_volumes(names),
-            Some(commands::Effect::TakeOver) => self.standing_controller.take_over(&self.ctx),
+            Some(commands::Effect::TakeOver) => self.standing_controller.confirmation.confirm(&self.ctx),
             Some(commands::Effect::Salvage) => self.end_recovery(),
             None => {}
         }
@@ -410,6 +413,8 @@ impl Cluster {
         let Context { own, intent, membership, reports, .. } = &self.ctx;
         let mut records = record::snapshot(self.epoch, membership.members().values(), intent, reports.of(own));
         records.extend(self.stability_controller.absence.record().map(|record| record.encode()));
+        records.extend(self.standing_controller.confirmation.record().map(|record| record.encode()));
+        records.extend(self.task_controller.record().map(|record| record.encode()));
         records.extend(self.finished_slots.records().map(|record| record.encode()));
         records
     }

@@ -3,12 +3,12 @@
 //! Entries are persisted before the version vector that covers them. The vector on disk therefore never claims a write
 //! that is missing, no matter when the node was interrupted.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use crate::RestoreError;
 use crate::crdt::{Actor, Context, Dot};
-use crate::id::NodeId;
+use crate::id::{NodeId, ServiceId};
 use crate::intent::key::{Key, Kind};
 use crate::intent::{Entry, Intent};
 use crate::limits::RECORD_BYTES_MAX;
@@ -40,6 +40,10 @@ pub enum Record {
     Attempts(AttemptsKey, Option<Attempts>),
     /// Kind 9. Whether this node is new or has been away, and has yet to get its share of the tasks.
     Absence(bool),
+    /// Kind 10. The members that an operator has confirmed to be off, each with the epoch of its last start.
+    ConfirmedOff(BTreeMap<NodeId, u64>),
+    /// Kind 11. The slots whose tasks this node stopped when it shut down, because no other node had taken them over.
+    StoppedSlots(BTreeSet<(ServiceId, u32)>),
 }
 
 impl Record {
@@ -53,6 +57,8 @@ impl Record {
             Self::Gone(dots) => wire::encode_envelope(6, dots),
             Self::Attempts(key, attempts) => wire::encode_envelope(7, &(key, attempts)),
             Self::Absence(is_pending) => wire::encode_envelope(9, is_pending),
+            Self::ConfirmedOff(members) => wire::encode_envelope(10, members),
+            Self::StoppedSlots(slots) => wire::encode_envelope(11, slots),
         }
     }
 
@@ -82,6 +88,8 @@ impl Record {
                 Self::Attempts(key, attempts)
             }
             9 => Self::Absence(envelope.read()?),
+            10 => Self::ConfirmedOff(envelope.read()?),
+            11 => Self::StoppedSlots(envelope.read()?),
             _ => return Ok(None),
         }))
     }
@@ -132,6 +140,10 @@ pub struct Restored {
     pub members: BTreeMap<NodeId, Member>,
     /// The value of the latest [`Record::Absence`].
     pub was_absent: bool,
+    /// The value of the latest [`Record::ConfirmedOff`].
+    pub confirmed_off: BTreeMap<NodeId, u64>,
+    /// The value of the latest [`Record::StoppedSlots`].
+    pub stopped_slots: BTreeSet<(ServiceId, u32)>,
 }
 
 impl Restored {
@@ -158,6 +170,8 @@ impl Restored {
                 self.attempts.remove(&key);
             }
             Record::Absence(is_pending) => self.was_absent = is_pending,
+            Record::ConfirmedOff(members) => self.confirmed_off = members,
+            Record::StoppedSlots(slots) => self.stopped_slots = slots,
         }
     }
 

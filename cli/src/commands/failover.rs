@@ -17,7 +17,7 @@ pub enum FailoverCommand {
     ///
     /// A node without a majority cannot tell whether the others have failed or are only disconnected. If they are
     /// still running, this command makes jobs run twice and gives shared volumes a second writer. It applies until
-    /// the missing nodes return, another node fails, or this daemon restarts.
+    /// the missing nodes return, also after a restart of this node, but not while another node is down.
     #[command(after_help = examples::FAILOVER_NOW)]
     Now,
     /// Show or set how long a node must be down before its tasks are replaced.
@@ -38,7 +38,7 @@ pub(super) async fn run(command: FailoverCommand, client: &Client, output: &mut 
 }
 
 async fn take_over(client: &Client, output: &mut Output) -> anyhow::Result<()> {
-    let TakenOver { nodes, fenced } = client.fail_over().await?;
+    let TakenOver { nodes, fenced, ends_at_restart } = client.fail_over().await?;
     if nodes.is_empty() {
         output.line("All nodes are up, so there is nothing to take over.")?;
         return Ok(());
@@ -47,6 +47,11 @@ async fn take_over(client: &Client, output: &mut Output) -> anyhow::Result<()> {
     output.line(&format!("Taking over the work of {}.", nodes.join(", ")))?;
     if !fenced.is_empty() {
         output.warning(format!("these fenced services still wait for a majority: {}", fenced.join(", ")));
+    }
+    if ends_at_restart {
+        output.warning(
+            "the cluster's upgrade is not finished, so repeat this command after a restart of this node".to_owned(),
+        );
     }
     Ok(())
 }

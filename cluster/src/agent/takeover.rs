@@ -39,6 +39,7 @@ pub(super) struct Takeover {
     known_at_start: BTreeSet<ServiceId>,
     /// Whether this daemon has had a majority. Its tasks from before the boot then no longer show what is its own.
     had_majority: bool,
+    is_shutting_down: bool,
     /// The slots that have had a live task under this daemon, and have stayed on this node since.
     pub(super) resident: BTreeSet<Slot>,
     /// The slots that move here from a node on the same side of a partition.
@@ -82,6 +83,9 @@ impl Agent {
         }
 
         if !cluster.reports.standing(&self.own).is_isolated() {
+            if !self.takeover.had_majority && !self.takeover.is_shutting_down {
+                self.stopped_slots.clear();
+            }
             self.takeover.had_majority = true;
             self.takeover.inherited = None;
             self.takeover.handed_over.clear();
@@ -182,7 +186,20 @@ impl Agent {
     /// Returns `true` if this node has had a task in the slot, and did not hand the slot over.
     fn ran_here_last(&self, slot: Slot) -> bool {
         let last = self.tasks.values().filter(|task| task.slot() == slot).max_by_key(|task| task.number);
-        last.is_some_and(|task| task.report.state != TaskState::Shutdown)
+        last.map_or(self.stopped_slots.contains(&slot), |task| task.report.state != TaskState::Shutdown)
+    }
+
+    /// Records the slots that no other node has taken over, before a shutdown stops their tasks.
+    pub(super) fn remember_own_slots(&mut self) {
+        self.takeover.is_shutting_down = true;
+
+        // A node that has had no majority since its boot may still be waiting to start its earlier tasks again.
+        for task in self.tasks.values() {
+            let is_waiting = !self.takeover.had_majority && task.report.state == TaskState::Failed;
+            if task.report.state < TaskState::Stopping || is_waiting {
+                self.stopped_slots.insert(task.slot());
+            }
+        }
     }
 
     fn delayed_slots(&self, now: Now, cluster: StateRef<'_>) -> BTreeSet<Slot> {

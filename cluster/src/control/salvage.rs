@@ -51,6 +51,8 @@ impl Salvage {
                 _ if !found.is_verified => {}
                 // The vector claims the lost writes too, and peers would conclude that they were removed.
                 Ok(Record::Vector(_)) | Err(_) => {}
+                // The record that ended the confirmation may be lost.
+                Ok(Record::ConfirmedOff(_)) => {}
                 Ok(Record::Gone(writes)) => {
                     salvage.gone.extend(writes.into_iter().map(|(_, dot)| (dot.actor, dot.counter)))
                 }

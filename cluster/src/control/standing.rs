@@ -5,9 +5,10 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::Context;
+use super::confirmation::Confirmation;
 use crate::clock::Instant;
 use crate::id::NodeId;
-use crate::membership::member::{Member, MemberState};
+use crate::membership::member::MemberState;
 use crate::mutation::{self, Mutation};
 use crate::reports::standing::Standing;
 use crate::rules::Rules;
@@ -20,8 +21,7 @@ pub(crate) struct StandingController {
     pub(crate) is_link_down: bool,
     /// When the node started or its link came up. `None` once it has caught up or has stopped waiting.
     unsynced_since: Option<Instant>,
-    /// The members that an operator has confirmed to be off, and that have not returned since.
-    confirmed_off: BTreeSet<NodeId>,
+    pub(crate) confirmation: Confirmation,
     /// The members that this node reached when it last lacked a majority.
     side: BTreeSet<NodeId>,
     /// When members began to return, with which this node has yet to catch up.
@@ -29,20 +29,8 @@ pub(crate) struct StandingController {
 }
 
 impl StandingController {
-    pub(crate) fn new(now: Instant) -> Self {
-        Self {
-            is_link_down: false,
-            unsynced_since: Some(now),
-            confirmed_off: BTreeSet::new(),
-            side: BTreeSet::new(),
-            rejoined_at: None,
-        }
-    }
-
-    /// Records an operator's confirmation that the members which do not respond now are off.
-    pub(crate) fn take_over(&mut self, ctx: &Context) {
-        let missing = ctx.membership.insiders().filter(|member| !responds(ctx, member));
-        self.confirmed_off = missing.map(|member| member.id).collect();
+    pub(crate) fn new(now: Instant, confirmation: Confirmation) -> Self {
+        Self { is_link_down: false, unsynced_since: Some(now), confirmation, side: BTreeSet::new(), rejoined_at: None }
     }
 
     /// Updates the standing in this node's report. Returns `true` if it has changed.
@@ -67,7 +55,7 @@ impl StandingController {
     }
 
     fn next(&mut self, ctx: &mut Context) -> Standing {
-        if self.is_confirmation_valid(ctx) {
+        if self.confirmation.update(ctx, self.is_link_down) {
             return Standing::TakenOver;
         }
         if ctx.membership.insiders().nth(1).is_none() {
@@ -87,25 +75,6 @@ impl StandingController {
         self.rejoined_at = None;
         self.side = reached(ctx).collect();
         self.without_majority(ctx)
-    }
-
-    /// A confirmation ends when all its members have returned, or when any other member fails.
-    fn is_confirmation_valid(&mut self, ctx: &Context) -> bool {
-        if self.confirmed_off.is_empty() {
-            return false;
-        }
-
-        let mut still_off = BTreeSet::new();
-        for member in ctx.membership.insiders().filter(|member| !responds(ctx, member)) {
-            if self.confirmed_off.contains(&member.id) {
-                still_off.insert(member.id);
-            } else if member.state == MemberState::Down {
-                still_off.clear();
-                break;
-            }
-        }
-        self.confirmed_off = still_off;
-        !self.confirmed_off.is_empty()
     }
 
     fn has_majority(&self, ctx: &Context) -> bool {
@@ -169,10 +138,6 @@ impl StandingController {
 /// Returns the other members that are up and whose report has arrived. Reports are not stored on disk.
 fn reached(ctx: &Context) -> impl Iterator<Item = NodeId> {
     ctx.membership.others_up().iter().copied().filter(|node| ctx.reports.of(node).is_some())
-}
-
-fn responds(ctx: &Context, member: &Member) -> bool {
-    member.state == MemberState::Alive && ctx.reports.of(&member.id).is_some()
 }
 
 /// Returns the other managers that are up and report this standing.

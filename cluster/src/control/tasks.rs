@@ -6,12 +6,13 @@ use alloc::vec::Vec;
 use super::Context;
 use crate::agent::{Agent, AgentAction};
 use crate::clock::{Instant, Now};
-use crate::id::TaskId;
+use crate::id::{ServiceId, TaskId};
 use crate::intent::model::service::container::VolumeName;
 use crate::io::{Action, TaskCommand, TaskEvent, TaskOrder};
 use crate::plan::placement::Assignments;
 use crate::record::Record;
 use crate::reports::containers::ContainerRequest;
+use crate::rules::Rules;
 
 #[derive(Debug)]
 pub(crate) struct TaskController {
@@ -20,12 +21,20 @@ pub(crate) struct TaskController {
     reconcile_due: bool,
     /// The tasks that were started or stopped in this turn, with the assignments at that moment.
     pub(crate) decisions: Vec<(TaskId, Assignments)>,
+    /// The value of [`Record::StoppedSlots`] on disk.
+    persisted_slots: BTreeSet<(ServiceId, u32)>,
 }
 
 impl TaskController {
     /// Creates a controller whose agent first reconciles when this node has caught up with the cluster.
-    pub(crate) fn new(agent: Agent) -> Self {
-        Self { agent, reconcile_due: true, decisions: Vec::new() }
+    pub(crate) fn new(mut agent: Agent, stopped_slots: BTreeSet<(ServiceId, u32)>) -> Self {
+        agent.stopped_slots.clone_from(&stopped_slots);
+        Self { agent, reconcile_due: true, decisions: Vec::new(), persisted_slots: stopped_slots }
+    }
+
+    /// Returns the record that a snapshot of the node's state must include.
+    pub(crate) fn record(&self) -> Option<Record> {
+        (!self.persisted_slots.is_empty()).then(|| Record::StoppedSlots(self.persisted_slots.clone()))
     }
 
     /// Treats the current services as if they had been on disk when the node started.
@@ -103,6 +112,12 @@ impl TaskController {
         }
         if let Some(containers) = self.agent.containers.poll() {
             ctx.reports.report_containers(&containers);
+        }
+
+        // Earlier releases reject the record, so it is written only once the cluster can no longer return to them.
+        if self.agent.stopped_slots != self.persisted_slots && ctx.intent.rules() >= Rules::V17 {
+            self.persisted_slots.clone_from(&self.agent.stopped_slots);
+            ctx.outbox.persist(&Record::StoppedSlots(self.persisted_slots.clone()));
         }
     }
 

@@ -425,6 +425,8 @@ fn records_and_values() -> Vec<(&'static str, Vec<u8>)> {
         ("record collected", Record::Collected(vec![(actor(), 6)]).encode()),
         ("record gone", Record::Gone(vec![(entry().key, entry().version.dot)]).encode()),
         ("record absence", Record::Absence(true).encode()),
+        ("record confirmed off", Record::ConfirmedOff([(NodeId([0x11; 32]), 3)].into()).encode()),
+        ("record stopped slots", Record::StoppedSlots([(shoal_cluster::ServiceId([0x22; 16]), 3)].into()).encode()),
         ("record attempts", Record::Attempts(attempts().0, Some(attempts().1)).encode()),
         ("record member", Record::Member(member()).encode()),
         ("service", wire::encode(&service())),

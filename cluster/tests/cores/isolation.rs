@@ -5,6 +5,7 @@ use std::time::Duration;
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::intent::model::service::{Mode, PARTITION_LABEL, RestartCondition, ServiceSpec};
 use shoal_cluster::intent::model::verbatim::HEARTBEAT;
+use shoal_cluster::reports::standing::Standing;
 use shoal_cluster::{Command, Input, TaskEvent};
 
 use crate::support::{World, node_id, spec};
@@ -129,4 +130,112 @@ fn slot_that_has_moved_away_is_no_longer_the_nodes_own() {
     world.side.insert(first);
     world.input(first, Input::LinkDown(true));
     assert_eq!(tasks_after(&mut world, first, MINUTE), 0);
+}
+
+/// Stops a node in order, as a reboot does.
+fn shut_down(world: &mut World, node: usize) {
+    world.apply(node, Command::HandOver).unwrap();
+    world.run(MINUTE / 2);
+    world.input(node, Input::Task(TaskEvent::ShuttingDown));
+    world.apply(node, Command::Leave).unwrap();
+    world.run(Duration::from_secs(1));
+    world.compact(node);
+    cut_power(world, node);
+}
+
+fn cut_power(world: &mut World, node: usize) {
+    world.crash(node);
+    world.nodes[node].containers.clear();
+}
+
+#[test]
+fn last_node_starts_its_own_tasks_after_an_orderly_reboot() {
+    let (mut world, last) = cluster(2, spec("web", 1));
+    cut_power(&mut world, 1 - last);
+    assert_eq!(tasks_after(&mut world, last, MINUTE), 1);
+
+    shut_down(&mut world, last);
+    world.start(last);
+    world.input(last, Input::Task(TaskEvent::ShuttingDown));
+    cut_power(&mut world, last);
+    world.start(last);
+    assert_eq!(tasks_after(&mut world, last, Duration::from_secs(40)), 1);
+}
+
+#[test]
+fn slot_that_was_handed_over_in_a_shutdown_is_not_the_nodes_own() {
+    let (mut world, idle) = cluster(2, spec("web", 1));
+    let first = 1 - idle;
+    shut_down(&mut world, first);
+    assert_eq!(world.nodes[idle].containers.len(), 1);
+
+    world.side.insert(first);
+    world.start(first);
+    assert_eq!(tasks_after(&mut world, first, 2 * MINUTE), 0);
+}
+
+/// Returns a cluster in which only the first `left` nodes run, and the first has taken over.
+fn taken_over(count: usize, left: usize) -> World {
+    let (mut world, _) = cluster(count, job());
+    for node in left..count {
+        cut_power(&mut world, node);
+    }
+    world.run(MINUTE);
+    world.apply(0, Command::TakeOver).unwrap();
+    assert_eq!(standing_after(&mut world, MINUTE), Standing::TakenOver);
+    world
+}
+
+fn standing_after(world: &mut World, time: Duration) -> Standing {
+    world.run(time);
+    world.views(0).standing
+}
+
+#[test]
+fn request_survives_restarts() {
+    let mut world = taken_over(2, 1);
+    for _ in 0..2 {
+        cut_power(&mut world, 0);
+        world.start(0);
+        assert_eq!(tasks_after(&mut world, 0, Duration::from_secs(20)), 0, "the other node may be back");
+        assert_eq!(tasks_after(&mut world, 0, MINUTE), 1);
+        world.compact(0);
+    }
+}
+
+#[test]
+fn stored_request_waits_for_the_link() {
+    let mut world = taken_over(2, 1);
+    cut_power(&mut world, 0);
+    world.start(0);
+    world.input(0, Input::LinkDown(true));
+    assert_eq!(standing_after(&mut world, 10 * MINUTE), Standing::LinkDown);
+
+    world.input(0, Input::LinkDown(false));
+    assert_eq!(standing_after(&mut world, Duration::from_secs(20)), Standing::Unsynced);
+    assert_eq!(standing_after(&mut world, MINUTE), Standing::TakenOver);
+}
+
+#[test]
+fn stored_request_ends_when_the_node_has_returned() {
+    let mut world = taken_over(2, 1);
+    cut_power(&mut world, 0);
+    world.start(1);
+    world.start(0);
+    assert_eq!(standing_after(&mut world, Duration::from_secs(20)), Standing::Majority);
+
+    world.side.insert(0);
+    cut_power(&mut world, 0);
+    world.start(0);
+    assert_eq!(standing_after(&mut world, 10 * MINUTE), Standing::Minority);
+}
+
+#[test]
+fn request_is_suspended_while_another_node_is_down() {
+    let mut world = taken_over(4, 2);
+    cut_power(&mut world, 1);
+    assert_eq!(standing_after(&mut world, 2 * MINUTE), Standing::Minority);
+
+    world.start(1);
+    assert_eq!(standing_after(&mut world, 2 * MINUTE), Standing::TakenOver);
 }

@@ -221,7 +221,9 @@ pub(crate) fn durable(core: &Cluster, disk: &Disk, key: &Key) -> Result<(), Stri
                 | Record::Collected(_)
                 | Record::Gone(_)
                 | Record::Attempts(..)
-                | Record::Absence(_),
+                | Record::Absence(_)
+                | Record::ConfirmedOff(_)
+                | Record::StoppedSlots(_),
             )
             | Err(_) => false,
         });

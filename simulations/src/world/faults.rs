@@ -468,7 +468,9 @@ fn last_counter(records: &[Vec<u8>], actor: Actor) -> u64 {
         | Record::Collected(_)
         | Record::Gone(_)
         | Record::Attempts(..)
-        | Record::Absence(_) => None,
+        | Record::Absence(_)
+        | Record::ConfirmedOff(_)
+        | Record::StoppedSlots(_) => None,
     });
     counters.max().unwrap_or(0)
 }
