@@ -9,5 +9,5 @@ pub use self::bridge::Bridge;
 pub use self::link::{Address, Link, Uplink, repair_links, update_links};
 pub use crate::firewall::local::{BridgePolicy, LocalFirewall, LocalPolicy, PortForward, RulesError};
 pub use crate::link::notifications::{Changed, HostWatcher};
-pub use crate::link::routing::host_subnets;
+pub use crate::link::routing::{host_subnets, uplinks};
 pub use crate::link::veth::RESOLVER;

@@ -114,7 +114,7 @@ fn host_routes() -> Vec<HostRoute> {
 }
 
 /// Returns the interfaces that have an IPv4 default route or a route to one of these addresses.
-pub(crate) fn uplinks(addresses: &[IpAddr]) -> BTreeSet<String> {
+pub fn uplinks(addresses: &[IpAddr]) -> BTreeSet<String> {
     let mut interfaces = BTreeSet::new();
     for HostRoute { network, interface, .. } in main_table() {
         if network.prefix_len() == 0 || addresses.iter().any(|address| IpNet::V4(network).contains(address)) {

@@ -17,6 +17,7 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     failover_delay_follows_the_heartbeat,
     tasks_without_room_still_count_as_running,
     node_without_a_link_takes_over_only_on_request,
+    node_with_another_way_to_its_clients_takes_over,
 ];
 
 /// Much longer than the detection of a failed node takes.
@@ -92,6 +93,23 @@ fn node_without_a_link_takes_over_only_on_request(hosts: &mut Hosts) -> Result<(
 
     third.ok("failover now")?;
     wait_for_output(third, "shoal service ls", &["3/3"])?;
+    let status = third.ok("status")?;
+    ensure!(!status.contains("no-majority") && !status.contains("disconnected"), "{status}");
+    hosts.set_link(2, "up")?;
+    hosts.settle("web", 3).map(drop)
+}
+
+/// This is what a machine on a direct cable sees when the other machine fails.
+fn node_with_another_way_to_its_clients_takes_over(hosts: &mut Hosts) -> Result<()> {
+    let third = &hosts.hosts[2];
+    third.shell(
+        "ip link add eth1 type veth peer name router && ip link set router up && ip link set eth1 up && \
+         ip address add 192.0.2.3/24 dev eth1 && ip route replace default via 192.0.2.200",
+    )?;
+    hosts.set_link(2, "down")?;
+    wait_for_output(third, "shoal node ls --format {{.Status}} | grep -c Down", &["2\n"])?;
+    wait_for_output(third, "shoal ps --quiet | wc -l", &["3\n"])?;
+
     hosts.set_link(2, "up")?;
     hosts.settle("web", 3).map(drop)
 }
