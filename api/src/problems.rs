@@ -21,6 +21,9 @@ pub struct Problem {
     pub advice: String,
     /// The command that fixes the problem, or else the command that shows its details.
     pub command: String,
+    /// The problems that this one causes, such as the missing tasks of a node that is down.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub effects: Vec<Problem>,
 }
 
 /// The kinds of problems, starting with the critical kinds. Each needs an entry in the troubleshooting guide.
@@ -110,6 +113,11 @@ pub enum SubjectKind {
 }
 
 impl Problem {
+    /// Returns this problem, followed by its effects.
+    pub fn with_effects(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.effects)
+    }
+
     /// Returns the advice, followed by the command.
     pub fn next_step(&self) -> String {
         format!("{} `{}`", self.advice, self.command)

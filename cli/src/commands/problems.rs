@@ -1,5 +1,7 @@
 //! Prints the list of problems for `status`, `doctor` and `why`.
 
+use std::collections::BTreeSet;
+
 use shoal_api::problems::{Problem, ProblemKind};
 use shoal_api::status::Status;
 use shoal_client::Client;
@@ -22,6 +24,7 @@ pub(super) async fn of_status(client: &Client, status: &Status) -> anyhow::Resul
             cause: String::new(),
             advice: String::new(),
             command: String::new(),
+            effects: Vec::new(),
         });
     }
     Ok(problems)
@@ -42,7 +45,7 @@ pub(super) async fn print_about(
     subjects: &[impl AsRef<str>],
 ) -> anyhow::Result<()> {
     for problem in fetch(client).await? {
-        if subjects.iter().any(|subject| subject.as_ref() == problem.subject) {
+        if problem.with_effects().any(|it| subjects.iter().any(|subject| subject.as_ref() == it.subject)) {
             output.lines(&paragraph(&problem))?;
         }
     }
@@ -69,6 +72,17 @@ fn paragraph(problem: &Problem) -> Vec<String> {
     }
     if !problem.command.is_empty() {
         lines.push(format!("  {}", problem.next_step()));
+    }
+
+    if !problem.effects.is_empty() {
+        lines.push("  As a result:".to_owned());
+    }
+    let mut commands = BTreeSet::from([&problem.command]);
+    for effect in &problem.effects {
+        lines.push(format!("  - {}: {}", effect.summary, effect.cause));
+        if commands.insert(&effect.command) {
+            lines.push(format!("    {}", effect.next_step()));
+        }
     }
     lines
 }

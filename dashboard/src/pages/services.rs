@@ -128,7 +128,13 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Content, C
         service,
         badge: Badge::of_service(service),
         actions: if context.may_change(service.stack.as_deref()) { actions::offered(service) } else { Vec::new() },
-        problems: Problems::new(snapshot.problems.iter().filter(|problem| service.is_affected_by(problem))),
+        problems: Problems::new(
+            snapshot
+                .problems
+                .iter()
+                .flat_map(|problem| problem.with_effects())
+                .filter(|problem| service.is_affected_by(problem)),
+        ),
         probe: context.measurements.probe.as_ref(),
         progress,
         rollout_percent: open_rollout.map(|rollout| 100 * u64::from(rollout.updated) / u64::from(rollout.total.max(1))),

@@ -5,6 +5,7 @@
 mod backups;
 mod certificates;
 mod conflicts;
+mod effects;
 mod endpoints;
 mod jobs;
 mod nodes;
@@ -55,7 +56,7 @@ impl Fix {
 pub fn current(cluster: &ClusterAccess, views: &Views) -> Vec<Problem> {
     let mut problems = of_cluster(views, now_ms());
     problems.extend(standing::of_own_node(views, &cluster.about, now_ms()));
-    in_order(problems)
+    effects::group(views, in_order(problems), now_ms())
 }
 
 /// Returns the problems that do not depend on the node which is asked.
@@ -90,8 +91,8 @@ fn in_order(mut problems: Vec<Problem>) -> Vec<Problem> {
     problems
 }
 
-/// Returns `true` if a problem cannot be observed, because its node is down or its service has a worse problem. Such a
-/// problem is not resolved.
+/// Returns `true` if a problem cannot be observed, because its node is down or its service has a worse problem, or if
+/// it is the effect of another problem. Such a problem is not resolved.
 pub fn is_hidden(views: &Views, problems: &[Problem], code: &str, subject: &str) -> bool {
     use ProblemKind::{CrashLoop, OutOfMemory, PlacementBlocked, PortNotListening, RouteFailing, ServiceDegraded};
 
@@ -99,6 +100,11 @@ pub fn is_hidden(views: &Views, problems: &[Problem], code: &str, subject: &str)
     let Some(kind) = ProblemKind::ALL.into_iter().find(|kind| kind.word() == code) else {
         return views.members.iter().any(|member| member.meta.wire_version > shoal_cluster::wire::extension::FORMAT);
     };
+
+    let mut effects = problems.iter().flat_map(|problem| &problem.effects);
+    if effects.any(|effect| effect.kind == kind && effect.subject == subject) {
+        return true;
+    }
 
     let worse: &[ProblemKind] = match kind {
         ProblemKind::NodeDown => return false,
@@ -112,7 +118,10 @@ pub fn is_hidden(views: &Views, problems: &[Problem], code: &str, subject: &str)
     match kind.subject_kind() {
         SubjectKind::Node => is_down(views, subject),
         SubjectKind::Container => subject.split_once('/').is_some_and(|(node, _)| is_down(views, node)),
-        _ => problems.iter().any(|problem| worse.contains(&problem.kind) && problem.subject == subject),
+        _ => problems
+            .iter()
+            .flat_map(Problem::with_effects)
+            .any(|problem| worse.contains(&problem.kind) && problem.subject == subject),
     }
 }
 
@@ -130,6 +139,7 @@ fn problem(kind: ProblemKind, subject: &str, summary: &str, cause: &str, fix: Fi
         cause: escape::short_line(cause, CAUSE_BYTES_MAX),
         advice: fix.advice,
         command: escape::line(&fix.command),
+        effects: Vec::new(),
     }
 }
 

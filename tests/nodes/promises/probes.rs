@@ -143,7 +143,9 @@ fn observe(world: &World, moment: Moment) -> Result<Observation> {
 
     let status = world.status_of(world.operator)?;
     let problems = status["problems"].as_array().context("expected a list of problems")?;
-    let problems = problems.iter().filter_map(|problem| problem["summary"].as_str()).map(str::to_owned).collect();
+    let effects = problems.iter().filter_map(|problem| problem["effects"].as_array()).flatten();
+    let problems =
+        problems.iter().chain(effects).filter_map(|problem| problem["summary"].as_str()).map(str::to_owned).collect();
     let label =
         terminal.ask(&format!("shoal service inspect --format {{{{.Spec.Labels.release}}}} {}", Role::Web.service()));
 

@@ -1,8 +1,10 @@
 //! Finds the backups that have failed, are overdue, cannot be read or have diverged.
 
+use std::collections::BTreeMap;
+
 use shoal_api::backups::{BackupState, ShownSchedule, subject};
 use shoal_api::problems::{Problem, ProblemKind};
-use shoal_cluster::Views;
+use shoal_cluster::{NodeId, Views};
 
 use super::{Fix, problem};
 use crate::backups::status::Status;
@@ -14,6 +16,16 @@ pub(super) fn all(views: &Views, now_ms: u64) -> impl Iterator<Item = Problem> {
         let shown = show(&status);
         [damaged(&shown), diverged(&shown), missing(&status, shown, now_ms)].into_iter().flatten()
     })
+}
+
+/// Returns the node that has the volume of each schedule, by the subject of the schedule's problems.
+pub(super) fn volume_holders(views: &Views, now_ms: u64) -> BTreeMap<String, NodeId> {
+    let holders = views.backups.schedules.iter().filter_map(|schedule| {
+        let shown = show(&Status::of(views, schedule, now_ms));
+        let holder = views.volumes.get(&shown.volume.as_deref()?.parse().ok()?)?;
+        Some((name(&shown), *holder))
+    });
+    holders.collect()
 }
 
 fn damaged(shown: &ShownSchedule) -> Option<Problem> {

@@ -4,6 +4,7 @@ use shoal_api::problems::{Problem, ProblemKind};
 use shoal_cluster::Views;
 use shoal_cluster::limits::IMAGES_PER_NODE_MAX;
 use shoal_cluster::membership::member::{Member, MemberState};
+use shoal_cluster::reports::standing::Standing;
 use shoal_cluster::reports::symptoms::Symptom;
 use shoal_engine::diagnostics::conditions::kind::{Condition, ConditionKind};
 use shoal_mesh::transport::duplicates::DUPLICATE_ADVICE;
@@ -36,9 +37,11 @@ pub(super) fn all(views: &Views) -> Vec<Problem> {
 
 fn down(views: &Views, member: &Member) -> Problem {
     let name = member.meta.name.as_str();
+    let is_confirmed = views.failovers.values().any(|it| it.standing == Standing::TakenOver);
+    let may_be_disconnected = !views.majority && !is_confirmed;
     let cause = if member.state == MemberState::Left {
         "Its daemon was stopped.".to_owned()
-    } else if views.majority {
+    } else if !may_be_disconnected {
         format!("It does not respond at {}.", member.meta.gossip)
     } else {
         format!(
@@ -48,7 +51,7 @@ fn down(views: &Views, member: &Member) -> Problem {
         )
     };
 
-    let fix = if !views.majority || views.standing.is_isolated() {
+    let fix = if may_be_disconnected || views.standing.is_isolated() {
         Fix::new("Check the network of the reporting node, and list the nodes that it can reach:", "shoal node ls")
     } else if views.volumes.values().any(|holder| *holder == member.id) {
         let advice = "Start shoal on that machine, or restore its backup. Do not remove the node while you need its \

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use shoal_api::problems::{Problem, ProblemKind};
 use shoal_cluster::membership::member::MemberState;
+use shoal_cluster::reports::standing::Standing;
 use shoal_cluster::{CommandError, Views};
 use shoal_engine::driver::commands::out_of_date;
 
@@ -29,6 +30,10 @@ pub(super) fn of_own_node(views: &Views, about: &NodeInfo, now_ms: u64) -> Optio
         let cause = "the node starts and stops no tasks until another node has sent it the state";
         let advice = "Start the other managers, or restore a backup. Otherwise continue with the readable part:";
         return Some(problem(ProblemKind::StateDamaged, name, &summary, cause, Fix::new(advice, "shoal node salvage")));
+    }
+
+    if views.standing == Standing::TakenOver {
+        return None;
     }
 
     let mut causes = Vec::from_iter(out_of_date(views.standing));

@@ -20,6 +20,7 @@ use shoal_cluster::intent::trust::keyring::Content;
 use shoal_cluster::plan::placement::{Inputs, Job, Placement, ServiceInput};
 use shoal_cluster::reports::attempts::{Attempts, Next};
 use shoal_cluster::reports::condition::NodeCondition;
+use shoal_cluster::reports::standing::{Failover, Standing};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::view::RolloutView;
@@ -308,4 +309,38 @@ fn removed_secret_and_removed_network_are_problems() {
     mount_key(&mut views, DataKind::Secret);
     let expected = "shoal secret create key FILE && shoal service update --secret-rm key --secret-add key web";
     assert_eq!(command_for(&views, ProblemKind::ObjectMissing).unwrap(), expected);
+}
+
+/// Returns the code of each problem, followed by the subjects of its effects.
+fn grouped(views: &Views) -> Vec<String> {
+    let problems = effects::group(views, of_cluster(views, NOW_MS), NOW_MS);
+    let describe = |problem: &Problem| {
+        let effects = problem.effects.iter().map(|effect| format!(" {}", effect.subject));
+        format!("{}{}", problem.kind.word(), String::from_iter(effects))
+    };
+    problems.iter().map(describe).collect()
+}
+
+#[test]
+fn dead_node_is_one_problem_with_its_effects() {
+    let mut views = views();
+    assert_eq!(grouped(&views), ["node-down", "service-degraded", "service-degraded"], "both services may start");
+
+    let waiting = Failover { standing: Standing::Minority, waiting: [views.services[1].id].into() };
+    views.failovers = [(node(1), waiting.clone()), (node(2), waiting)].into();
+    assert_eq!(grouped(&views), ["node-down web cluster", "service-degraded"]);
+
+    let problems = effects::group(&views, of_cluster(&views, NOW_MS), NOW_MS);
+    assert!(problems[0].cause.ends_with("Affected services: web."), "{}", problems[0].cause);
+    assert!(is_hidden(&views, &problems, "service-degraded", "web"), "an earlier alert must not be resolved");
+}
+
+#[test]
+fn confirmed_failover_leaves_no_doubt_about_the_network() {
+    let mut views = Views { majority: false, ..views() };
+    views.failovers.insert(node(1), Failover { standing: Standing::TakenOver, ..Failover::default() });
+
+    let problem = of_cluster(&views, NOW_MS).remove(0);
+    assert!(!problem.cause.contains("minority"));
+    assert_eq!(problem.command, "shoal node rm node-c");
 }

@@ -64,7 +64,12 @@ pub async fn status(State(node): State<MonitoringAccess>, RawQuery(query): RawQu
     Json(Status {
         shoal: shoal_mesh::identity::short(&about.shoal),
         agreed: agreed(&views, about),
-        warnings: problems.iter().map(as_warning).chain(notes.iter().cloned()).collect(),
+        warnings: problems
+            .iter()
+            .flat_map(Problem::with_effects)
+            .map(as_warning)
+            .chain(notes.iter().cloned())
+            .collect(),
         problems: Some(problems),
         notes,
         node: own(&views, &node.cluster),

@@ -48,8 +48,15 @@ impl Managers {
     fn run(&mut self, has_problem: bool, seconds: u64) {
         let text = || "db".to_owned();
         let kind = ProblemKind::ServiceDegraded;
-        let problem =
-            Problem { kind, subject: text(), summary: text(), cause: text(), advice: text(), command: text() };
+        let problem = Problem {
+            kind,
+            subject: text(),
+            summary: text(),
+            cause: text(),
+            advice: text(),
+            command: text(),
+            effects: Vec::new(),
+        };
         self.problems = has_problem.then_some(problem).into_iter().collect();
 
         for _ in 0..seconds {

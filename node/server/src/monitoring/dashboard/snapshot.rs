@@ -67,7 +67,8 @@ pub(super) fn of(node: &MonitoringAccess, views: &Views) -> Snapshot {
     };
 
     for service in &mut snapshot.services {
-        let own = snapshot.problems.iter().filter(|problem| service.is_affected_by(problem));
+        let all = snapshot.problems.iter().flat_map(|problem| problem.with_effects());
+        let own = all.filter(|problem| service.is_affected_by(problem));
         service.problem = own.map(|problem| problem.kind).min();
     }
     snapshot

@@ -34,7 +34,9 @@ pub(super) fn add(families: &mut Families, cluster: &ClusterAccess, views: &View
         expiry.with([("certificate", "node")], Value::from_ms(until_ms));
     }
 
-    let problems = problems::current(cluster, views);
+    // Effects keep their own series, so that a rule can select the problems of one service.
+    let grouped = problems::current(cluster, views);
+    let problems: Vec<_> = grouped.iter().flat_map(|problem| problem.with_effects()).collect();
     let family = families.gauge("problem", "A current problem. These are the problems that cause alerts.");
     for problem in &problems {
         family.with([("kind", problem.kind.word()), ("subject", &problem.subject)], true);

@@ -1,0 +1,125 @@
+//! Lists the problems that a missing node causes under that node's problem, so that one failure is one problem.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_api::escape;
+use shoal_api::problems::{Problem, ProblemKind, SubjectKind};
+use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::reports::attempts::Attempts;
+use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::{NodeId, Views};
+
+use super::{CAUSE_BYTES_MAX, backups};
+use crate::describe::tasks;
+
+/// Moves each problem that a missing node explains into the effects of that node's problem.
+pub(super) fn group(views: &Views, problems: Vec<Problem>, now_ms: u64) -> Vec<Problem> {
+    let missing = views.listed().filter(|member| !member.state.is_up() && !views.removed.contains_key(&member.id));
+    let missing: BTreeMap<NodeId, &str> = missing.map(|member| (member.id, member.meta.name.as_str())).collect();
+    if missing.is_empty() {
+        return problems;
+    }
+
+    let causes = Causes {
+        views,
+        services: views.services.iter().map(|service| (service.spec.name.as_str(), service)).collect(),
+        backed_up: backups::volume_holders(views, now_ms),
+        missing,
+    };
+    let mut grouped: Vec<Problem> = Vec::new();
+    for problem in problems {
+        // The list is ordered by kind, so the problem of a node comes before its effects.
+        let node = causes.of(&problem).and_then(|node| causes.missing.get(&node));
+        let cause =
+            node.and_then(|node| grouped.iter_mut().find(|it| it.kind == ProblemKind::NodeDown && it.subject == *node));
+        match cause {
+            Some(cause) => cause.effects.push(problem),
+            None => grouped.push(problem),
+        }
+    }
+
+    for problem in &mut grouped {
+        mention_effects(problem);
+    }
+    grouped
+}
+
+/// Adds the essentials of the effects to the problem's own texts, which are all that an alert shows.
+fn mention_effects(problem: &mut Problem) {
+    if let Some(isolation) = problem.effects.iter().find(|effect| effect.kind == ProblemKind::NoMajority) {
+        problem.advice.clone_from(&isolation.advice);
+        problem.command.clone_from(&isolation.command);
+    }
+
+    let services = problem.effects.iter().filter(|effect| effect.kind.subject_kind() == SubjectKind::Service);
+    let names: BTreeSet<&str> = services.map(|effect| effect.subject.as_str()).collect();
+    if !names.is_empty() {
+        let cause = format!("{} Affected services: {}.", problem.cause, Vec::from_iter(names).join(", "));
+        problem.cause = escape::short_line(&cause, CAUSE_BYTES_MAX);
+    }
+}
+
+struct Causes<'a> {
+    views: &'a Views,
+    /// The nodes that are down, with their names.
+    missing: BTreeMap<NodeId, &'a str>,
+    services: BTreeMap<&'a str, &'a Service>,
+    /// The node that has the volume of each backup schedule, by the subject of the schedule's problems.
+    backed_up: BTreeMap<String, NodeId>,
+}
+
+impl Causes<'_> {
+    /// Returns the node whose failure would explain a problem.
+    fn of(&self, problem: &Problem) -> Option<NodeId> {
+        match problem.kind {
+            ProblemKind::NoMajority | ProblemKind::FailoverWaiting => self.only_missing(),
+            ProblemKind::JobMissed if self.views.standing.is_isolated() => self.only_missing(),
+            ProblemKind::ServiceDegraded | ProblemKind::PlacementBlocked => {
+                self.of_service(self.services.get(problem.subject.as_str())?)
+            }
+            ProblemKind::BackupOverdue => self.backed_up.get(&problem.subject).copied(),
+            _ => None,
+        }
+    }
+
+    fn only_missing(&self) -> Option<NodeId> {
+        if self.missing.len() == 1 { self.missing.keys().next().copied() } else { None }
+    }
+
+    /// Returns a missing node, if missing nodes explain every slot of the service that has no running task.
+    fn of_service(&self, service: &Service) -> Option<NodeId> {
+        let views = self.views;
+        let mut running = BTreeSet::new();
+        let mut lost = BTreeMap::new();
+        for task in views.tasks_of(&service.id) {
+            if self.missing.contains_key(&task.node) {
+                lost.insert(task.report.slot, task.node);
+            } else if task.report.state == TaskState::Running {
+                running.insert(task.report.slot);
+            }
+        }
+
+        let (_, spec) = service.effective(views.verdict(&service.id));
+        let mut found = None;
+        for slot in tasks::numbers(views, service).into_iter().filter(|slot| !running.contains(slot)) {
+            if views.attempts.get(&(service.id, slot)).is_some_and(Attempts::is_over) {
+                return None;
+            }
+
+            let last_node = lost.get(&slot).copied();
+            let node = match views.assignments.get(&(service.id, slot)) {
+                Some(node) if views.failovers.get(node).is_some_and(|it| it.waiting.contains(&service.id)) => {
+                    last_node.or_else(|| self.only_missing())
+                }
+                // The slot has a node that may start it, so something else is wrong.
+                Some(_) => None,
+                None => {
+                    let mut holders = spec.container.volumes_of_slot(slot).filter_map(|it| views.volumes.get(&it));
+                    holders.find(|holder| self.missing.contains_key(holder)).copied().or(last_node)
+                }
+            };
+            found = found.or(Some(node?));
+        }
+        found
+    }
+}
