@@ -46,6 +46,8 @@ pub enum CertificateState {
     /// The certificate expires soon, and shoal does not renew it.
     Expiring,
     Expired,
+    /// The validity starts in the future, so clients reject the certificate.
+    NotYetValid,
     /// No service has a host name that the secret is used for.
     Unused,
     /// The secret is not a valid certificate.
@@ -145,6 +147,7 @@ impl CertificateState {
             Self::RenewalFailing => "renewal failing",
             Self::Expiring => "expiring",
             Self::Expired => "expired",
+            Self::NotYetValid => "not yet valid",
             Self::Unused => "unused",
             Self::Invalid => "invalid",
             Self::Missing => "missing",

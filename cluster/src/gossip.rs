@@ -87,6 +87,8 @@ struct Hashed {
 pub(crate) struct Replica<'a> {
     pub(crate) own: NodeId,
     pub(crate) now: Now,
+    /// Whether the wall clock has not jumped, and agrees with the other nodes.
+    pub(crate) trusts_clock: bool,
     pub(crate) config: &'a Config,
     pub(crate) intent: &'a mut Intent,
     pub(crate) membership: &'a Membership,

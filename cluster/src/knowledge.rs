@@ -1,7 +1,7 @@
 //! Decides whether this node knows enough to take a step that cannot be undone.
 //!
 //! Everything that deletes or undoes something by itself asks [`Knowledge::doubt`] first. See
-//! `docs/internals/membership.md#who-may-decide`.
+//! `docs/internals/membership.md#who-may-decide` and `docs/internals/clocks.md`.
 
 use core::time::Duration;
 
@@ -11,6 +11,11 @@ use crate::reports::standing::Standing;
 
 /// How long a node distrusts its wall clock after a jump, unless the clock jumps back.
 const JUMP_DOUBT: Duration = Duration::from_secs(10 * 60);
+/// How long [`Step::Timed`] waits after a jump. In this time, the node compares its clock with other nodes again.
+const JUMP_WAIT: Duration = Duration::from_secs(30);
+/// How long [`Step::Timed`] waits for the clocks to agree. Two nodes cannot tell which of their clocks is wrong, and
+/// must not let their certificates expire because of that.
+const DISAGREEMENT_WAIT: Duration = Duration::from_secs(10 * 60);
 
 /// The facts from which a node decides whether it may take a step that cannot be undone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,9 +25,11 @@ pub struct Knowledge {
     pub standing: Standing,
     pub has_clock_jumped: bool,
     pub clock_check: ClockCheck,
+    /// Whether the jump or the disagreement is so recent that [`Step::Timed`] still waits for it to end.
+    pub is_clock_settling: bool,
 }
 
-/// A step that cannot be undone.
+/// A step that does harm if the node's knowledge is wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// The step follows from the replicated state alone, as the verdict on an update does.
@@ -31,6 +38,9 @@ pub enum Step {
     ///
     /// Views show a jump a moment after it has happened. Do not trust a reading of the clock that is newer than them.
     ByClock,
+    /// The wall clock starts the step or dates its result, but the cluster cannot do without it. Examples are the run
+    /// of a job and the renewal of a certificate. The step needs no majority, and waits only for a limited time.
+    Timed,
 }
 
 /// The reason why a node must not take a step.
@@ -61,24 +71,51 @@ pub enum ClockCheck {
     Behind,
 }
 
+impl ClockCheck {
+    pub fn disagrees(self) -> bool {
+        matches!(self, Self::Ahead | Self::Behind)
+    }
+}
+
+/// Returns `true` if a stored time is too far in the future for a normal difference between clocks. Either that time
+/// or this node's clock is wrong, so nothing may wait for it.
+pub fn is_in_future(time_ms: u64, now_ms: u64) -> bool {
+    time_ms > now_ms.saturating_add(SKEW_MAX_MS)
+}
+
 impl Knowledge {
     /// Returns the reason why this node must not take a step now, or `None` if it may.
     pub fn doubt(&self, step: Step) -> Option<Doubt> {
+        match step {
+            Step::Irreversible => self.doubt_about_state(),
+            Step::ByClock => self.doubt_about_state().or(self.doubt_about_clock()),
+            Step::Timed if self.is_clock_settling => self.doubt_about_clock(),
+            Step::Timed => None,
+        }
+    }
+
+    /// Returns the time by which records are deleted for their age. In doubt it is 0, so that nothing has expired.
+    pub fn expiry_ms(&self, now_ms: u64) -> u64 {
+        if self.doubt(Step::ByClock).is_none() { now_ms } else { 0 }
+    }
+
+    fn doubt_about_state(&self) -> Option<Doubt> {
         if self.is_catching_up {
             return Some(Doubt::CatchingUp);
         }
         match self.standing {
-            Standing::Majority | Standing::TakenOver => {}
-            Standing::Unsynced => return Some(Doubt::CatchingUp),
-            Standing::Minority | Standing::NoManager | Standing::LinkDown => return Some(Doubt::NoMajority),
+            Standing::Majority | Standing::TakenOver => None,
+            Standing::Unsynced => Some(Doubt::CatchingUp),
+            Standing::Minority | Standing::NoManager | Standing::LinkDown => Some(Doubt::NoMajority),
         }
+    }
 
-        match (step, self.clock_check) {
-            (Step::Irreversible, _) => None,
-            (Step::ByClock, _) if self.has_clock_jumped => Some(Doubt::ClockJumped),
-            (Step::ByClock, ClockCheck::Pending) => Some(Doubt::ClockUnchecked),
-            (Step::ByClock, ClockCheck::Ahead | ClockCheck::Behind) => Some(Doubt::ClockDisagrees),
-            (Step::ByClock, ClockCheck::Agrees) => None,
+    pub(crate) fn doubt_about_clock(&self) -> Option<Doubt> {
+        match self.clock_check {
+            _ if self.has_clock_jumped => Some(Doubt::ClockJumped),
+            ClockCheck::Pending => Some(Doubt::ClockUnchecked),
+            ClockCheck::Ahead | ClockCheck::Behind => Some(Doubt::ClockDisagrees),
+            ClockCheck::Agrees => None,
         }
     }
 }
@@ -93,11 +130,13 @@ pub(crate) struct ClockWatch {
     last: Now,
     /// The time of the last jump, while the wall clock differs from the trusted reading.
     jumped_at: Option<Instant>,
+    /// The time of the last reading at which the clocks agreed, or else of the first reading.
+    agreed_at: Instant,
 }
 
 impl ClockWatch {
     pub(crate) fn new(now: Now) -> Self {
-        Self { check: ClockCheck::Agrees, trusted: now, last: now, jumped_at: None }
+        Self { check: ClockCheck::Agrees, trusted: now, last: now, jumped_at: None, agreed_at: now.mono }
     }
 
     pub(crate) fn observe(&mut self, now: Now) {
@@ -108,6 +147,9 @@ impl ClockWatch {
         }
         self.jumped_at.take_if(|jumped_at| now.mono.since(*jumped_at) >= JUMP_DOUBT);
 
+        if self.check == ClockCheck::Agrees {
+            self.agreed_at = now.mono;
+        }
         self.last = now;
         if self.jumped_at.is_none() {
             self.trusted = now;
@@ -116,6 +158,12 @@ impl ClockWatch {
 
     pub(crate) fn has_jumped(&self) -> bool {
         self.jumped_at.is_some()
+    }
+
+    pub(crate) fn is_settling(&self) -> bool {
+        let now = self.last.mono;
+        self.jumped_at.is_some_and(|jumped_at| now.since(jumped_at) < JUMP_WAIT)
+            || (self.check != ClockCheck::Agrees && now.since(self.agreed_at) < DISAGREEMENT_WAIT)
     }
 }
 
@@ -154,6 +202,19 @@ mod tests {
     }
 
     #[test]
+    fn timed_steps_wait_only_for_a_limited_time() {
+        let mut watch = ClockWatch::new(at(0, DAY_S));
+        let is_settling = |watch: &mut ClockWatch, mono_s: u64| {
+            watch.observe(at(mono_s, 2 * DAY_S + mono_s));
+            watch.is_settling()
+        };
+        assert_eq!([1, 30, 31].map(|mono_s| is_settling(&mut watch, mono_s)), [true, true, false]);
+
+        watch.check = ClockCheck::Ahead;
+        assert_eq!([32, 630, 631].map(|mono_s| is_settling(&mut watch, mono_s)), [true, true, false]);
+    }
+
+    #[test]
     fn wrong_clock_blocks_only_steps_that_depend_on_it() {
         let ahead = Knowledge { clock_check: ClockCheck::Ahead, ..Knowledge::default() };
         assert_eq!(ahead.doubt(Step::Irreversible), None);
@@ -165,6 +226,7 @@ mod tests {
         let minority = Knowledge { standing: Standing::Minority, ..Knowledge::default() };
         let confirmed = Knowledge { standing: Standing::TakenOver, ..minority };
         assert_eq!(minority.doubt(Step::Irreversible), Some(Doubt::NoMajority));
+        assert_eq!(minority.doubt(Step::Timed), None);
         assert_eq!(confirmed.doubt(Step::ByClock), None);
         assert_eq!(Knowledge { is_catching_up: true, ..confirmed }.doubt(Step::ByClock), Some(Doubt::CatchingUp));
     }

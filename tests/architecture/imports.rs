@@ -121,6 +121,7 @@ const CORE_LAYERS: [(&str, &[&str]); 5] = [
 const ENGINE_LAYERS: &[&str] = &[
     "store",
     "telemetry",
+    "clock",
     "retention",
     "log_archive",
     "events",

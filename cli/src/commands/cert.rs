@@ -171,6 +171,7 @@ pub(super) fn explanation(shown: &ShownCertificate) -> Vec<String> {
     let mut lines = vec![match shown.state {
         CertificateState::Missing | CertificateState::Ordering => format!("{host} has no certificate"),
         CertificateState::Expired => format!("{host} has a certificate from {issuer} that expired at {until} UTC"),
+        CertificateState::NotYetValid => format!("{host} has a certificate from {issuer} that is not yet valid"),
         _ => format!("{host} has a certificate from {issuer} that expires at {until} UTC"),
     }];
 

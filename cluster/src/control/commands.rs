@@ -30,7 +30,8 @@ use crate::intent::key::Key;
 use crate::intent::model::deployment::Deployment;
 use crate::intent::model::node::NodeSpec;
 use crate::intent::model::service::container::VolumeName;
-use crate::io::{Command, CommandError, Receipt};
+use crate::io::{Command, CommandError, MonitoringCommand, Receipt, TrustCommand};
+use crate::knowledge::{Doubt, Step};
 use crate::mutation::{self, Mutation};
 use crate::rules::Rules;
 
@@ -50,6 +51,18 @@ pub(crate) enum Effect {
 impl From<Effect> for Outcome {
     fn from(effect: Effect) -> Self {
         Self { receipt: Receipt::Done, effect: Some(effect) }
+    }
+}
+
+/// Rejects a credential with a limited lifetime, which would be valid for too long by the error of the clock.
+fn check_clock(ctx: &Context, command: &Command) -> Result<(), CommandError> {
+    let expires = matches!(command, Command::Trust(TrustCommand::AddToken { valid_ms: Some(_), .. }))
+        || matches!(command, Command::Monitoring(MonitoringCommand::AddGrant(grant)) if grant.until_ms.is_some());
+
+    match ctx.knowledge().doubt(Step::Timed) {
+        // A script that has just started the daemon must not fail.
+        Some(doubt) if expires && doubt != Doubt::ClockUnchecked => Err(CommandError::ClockInDoubt(doubt)),
+        Some(_) | None => Ok(()),
     }
 }
 
@@ -74,6 +87,7 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Outcome, Comman
     if ctx.intent.signatory().is_none() && !command.is_allowed_on_workers() {
         return Err(CommandError::NotManager);
     }
+    check_clock(ctx, &command)?;
 
     let receipt = match command {
         Command::HoldVolumes(names) => return Ok(Effect::HoldVolumes(names).into()),

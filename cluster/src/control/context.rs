@@ -17,6 +17,7 @@ use crate::outbox::Outbox;
 use crate::plan::{self, Plan, StateRef};
 use crate::reports::Reports;
 use crate::reports::standing::Standing;
+use crate::rules::Rules;
 
 /// This node's replicated state, the plan derived from it, and the means to publish changes.
 #[derive(Debug)]
@@ -51,6 +52,7 @@ impl Context {
         let mut replica = Replica {
             own: self.own,
             now: self.now,
+            trusts_clock: self.knowledge().doubt_about_clock().is_none(),
             config: &self.config,
             intent: &mut self.intent,
             membership: &self.membership,
@@ -116,7 +118,18 @@ impl Context {
             standing: self.standing(),
             has_clock_jumped: self.clock.has_jumped(),
             clock_check: self.clock.check,
+            is_clock_settling: self.clock.is_settling(),
         }
+    }
+
+    /// Returns the time by which records are deleted for their age.
+    pub(crate) fn expiry_ms(&self) -> u64 {
+        self.knowledge().expiry_ms(self.now.wall_ms)
+    }
+
+    /// Tells the other nodes whether this node's clock disagrees with theirs.
+    pub(crate) fn report_clock(&mut self) {
+        self.reports.report_clock(self.clock.check.disagrees() && self.intent.rules() >= Rules::V17);
     }
 
     /// Returns `true` if this node was removed from the cluster or has left it permanently.
@@ -154,7 +167,7 @@ impl Context {
     }
 
     /// Like [`Self::responsible_manager`], but passes over the managers that cannot make the write.
-    pub(crate) fn responsible_manager_among(&self, subject: u64, is_able: fn(&Member) -> bool) -> Option<NodeId> {
+    pub(crate) fn responsible_manager_among(&self, subject: u64, is_able: impl Fn(&Member) -> bool) -> Option<NodeId> {
         // All releases must choose the same manager, so the label of this hash cannot change.
         let rank = |node: &NodeId| (hash::rank64("judge", &[&subject.to_be_bytes(), &node.0]), *node);
         let able =

@@ -45,13 +45,15 @@ impl ForgettingController {
         self.next_check = ctx.now.mono + CHECK_INTERVAL;
 
         self.noticed.retain(|node, _| ctx.intent.out().contains_key(node));
+        let trusts_clock = ctx.knowledge().doubt_about_clock().is_none();
+        let horizon = ctx.config.tombstone_horizon;
         let mut stopped = BTreeSet::new();
         let mut expired = BTreeSet::new();
         for node in ctx.intent.out().keys() {
             let age = ctx.now.mono.since(*self.noticed.entry(*node).or_insert(ctx.now.mono));
             if age >= STOP_TIME {
                 stopped.insert(*node);
-                if age.max(age_of_removal(ctx, node)) >= ctx.config.tombstone_horizon {
+                if age >= horizon || (trusts_clock && age_of_removal(ctx, node) >= horizon) {
                     expired.insert(*node);
                 }
             }

@@ -16,6 +16,7 @@ use crate::intent::model::runs::{Run, Runs, Scheduled};
 use crate::intent::model::schedule::{Due, Overlap, Schedule};
 use crate::intent::model::service::Service;
 use crate::io::{CommandError, Event, Receipt};
+use crate::knowledge::Step;
 use crate::mutation::{self, Mutation};
 use crate::plan;
 use crate::plan::runs::{has_live_task, outcome};
@@ -28,7 +29,7 @@ const LATE: Duration = Duration::from_secs(5);
 
 /// If the handled ticks are further than this in the future, they came from a wrong clock, and the schedule continues
 /// from the current time. After a smaller step backwards the schedule waits, so that no tick is repeated.
-const CLOCK_STEP_MAX_MS: u64 = 3 * 60 * 60 * 1_000;
+const CLOCK_STEP_MAX_MS: u64 = 3 * 60 * 1_000;
 
 /// How long the runs of an unknown job are kept. The job's own entry may still be in transit.
 const ORPHAN_GRACE: Duration = Duration::from_secs(60);
@@ -92,6 +93,7 @@ impl ScheduleController {
     fn advance_jobs(&mut self, ctx: &mut Context) {
         let mut previous = core::mem::take(&mut self.timers);
         let mut writes = Vec::new();
+        let trusts_clock = trusts_clock(ctx);
 
         for (job, scheduled) in ctx.intent.scheduled_jobs() {
             let is_fenced_off = job.spec.is_fenced() && !ctx.membership.has_majority();
@@ -103,7 +105,7 @@ impl ScheduleController {
             let known = previous.remove(&job.id).filter(|timer| timer.source == source);
             let mut timer = known.unwrap_or_else(|| Timer::new(job, source));
 
-            let is_due = may_start_ticks(ctx, job) && timer.is_due(ctx.now);
+            let is_due = trusts_clock && may_start_ticks(ctx, job) && timer.is_due(ctx.now);
             let has_work = is_due || scheduled.runs.open().is_some() || is_ahead(scheduled, ctx.now);
             if has_work && is_responsible(ctx, &job.id) {
                 let (runs, event) = advance(ctx, job, scheduled, timer.schedule.as_ref().filter(|_| is_due));
@@ -179,7 +181,7 @@ pub(super) fn run_now(ctx: &mut Context, id: &ServiceId) -> Result<Receipt, Comm
 /// Returns the next value of a job's register. `schedule` is `None` unless a tick is due.
 fn advance(ctx: &Context, job: &Service, scheduled: &Scheduled, schedule: Option<&Schedule>) -> (Runs, Option<Event>) {
     let mut runs = with_outcome(ctx, job, scheduled);
-    if is_ahead(scheduled, ctx.now) {
+    if is_ahead(scheduled, ctx.now) && trusts_clock(ctx) {
         return (Runs { handled_ms: ctx.now.wall_ms, since_ms: scheduled.since_ms, ..runs }, None);
     }
     let Some(schedule) = schedule else { return (runs, None) };
@@ -262,8 +264,15 @@ fn is_ahead(scheduled: &Scheduled, now: Now) -> bool {
     scheduled.handled_ms().saturating_sub(now.wall_ms) > CLOCK_STEP_MAX_MS
 }
 
+fn trusts_clock(ctx: &Context) -> bool {
+    ctx.knowledge().doubt(Step::Timed).is_none()
+}
+
+/// A manager whose clock is wrong is responsible only if all managers' clocks are wrong.
 fn is_responsible(ctx: &Context, job: &ServiceId) -> bool {
-    ctx.responsible_manager(hash::rank64("schedule", &[&job.0])) == Some(ctx.own)
+    let subject = hash::rank64("schedule", &[&job.0]);
+    let preferred = ctx.responsible_manager_among(subject, |member| !ctx.reports.has_wrong_clock(&member.id));
+    preferred.or_else(|| ctx.responsible_manager(subject)) == Some(ctx.own)
 }
 
 fn next_second(now: Now) -> Instant {

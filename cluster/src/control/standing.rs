@@ -53,6 +53,7 @@ impl StandingController {
             return false;
         }
 
+        ctx.report_clock();
         let standing = self.next(ctx);
         if !standing.is_isolated() {
             self.unsynced_since = None;

@@ -64,8 +64,7 @@ pub(super) fn permitted(ctx: &Context, ruling: Ruling) -> Option<Ruling> {
 
 /// Returns `true` if this node may promote a canary by itself, which exposes all slots.
 pub(super) fn may_promote(ctx: &Context, service: &Service) -> bool {
-    // The hold time is measured on one clock, so only a jump of that clock matters.
-    authority(ctx, service) > Authority::CutOff && !ctx.knowledge().has_clock_jumped
+    authority(ctx, service) > Authority::CutOff
 }
 
 /// Returns the verdicts that resume the rollouts which a cut-off manager has paused.

@@ -124,7 +124,8 @@ impl Gossip {
         }
 
         let horizon_ms = u64::try_from(horizon.as_millis()).unwrap_or(u64::MAX);
-        if let Some(collected) = replica.intent.collect(upto, aged, now.wall_ms.saturating_sub(horizon_ms)) {
+        let before_ms = if replica.trusts_clock { now.wall_ms.saturating_sub(horizon_ms) } else { 0 };
+        if let Some(collected) = replica.intent.collect(upto, aged, before_ms) {
             replica.outbox.persist(&Record::Collected(collected.iter().collect()));
         }
     }

@@ -8,6 +8,7 @@ use crate::intent::model::node::NodeSpecError;
 use crate::intent::model::object::ObjectName;
 use crate::intent::model::service::SpecError;
 use crate::intent::model::service::container::VolumeName;
+use crate::knowledge::Doubt;
 use crate::name::Name;
 use crate::plan::https::HttpsError;
 use crate::plan::ports::PortError;
@@ -154,6 +155,8 @@ pub enum CommandError {
     NotScheduled(Name),
     #[error("service {0} has no canary to promote: run `shoal service history {0}` to see its last update")]
     NoCanary(Name),
+    #[error("cannot set an expiry time, because {0}: check the clock with `timedatectl`, and try again in a minute")]
+    ClockInDoubt(Doubt),
     #[error(
         "the previous run of job {0} has not ended: check it with `shoal service ps {0}`, or let new runs stop it with \
          `shoal service update --schedule-overlap replace {0}`"

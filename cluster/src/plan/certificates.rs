@@ -18,11 +18,13 @@ pub use self::rate_limits::Limit;
 use super::https::Https;
 use crate::id::NodeId;
 use crate::intent::key::Key;
+use crate::intent::model::certificates::zones::INTERNAL_DIRECTORY;
 use crate::intent::model::certificates::{
     AcmeSettings, Certificate, Certificates, Challenge, Order, Source, SuggestedRenewal, is_certificate,
 };
 use crate::intent::model::object::{DataSpec, Objects};
 use crate::intent::model::table::Row;
+use crate::knowledge::is_in_future;
 use crate::rules::Rules;
 
 const SECOND_MS: u64 = 1_000;
@@ -31,6 +33,8 @@ const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 const WEEK_MS: u64 = 7 * DAY_MS;
 
+/// The lifetime of a certificate from the internal CA, unless it is [provisional](Schedule::provisional_until_ms).
+pub const INTERNAL_LIFETIME_MS: u64 = 90 * DAY_MS;
 /// The longest time that one attempt may take.
 pub const ATTEMPT_MS_MAX: u64 = 3 * MINUTE_MS;
 /// An attempt without a write for this long is taken over, even if its manager is up.
@@ -53,6 +57,8 @@ pub struct Schedule<'a> {
     pub https: &'a Https,
     pub rules: Rules,
     pub now_ms: u64,
+    /// Whether this node may take [timed steps](crate::knowledge::Step::Timed).
+    pub trusts_clock: bool,
 }
 
 impl<'a> Schedule<'a> {
@@ -67,7 +73,7 @@ impl<'a> Schedule<'a> {
         let wildcard = host.split_once('.').and_then(|(_, parent)| self.records.issued(&format!("*.{parent}")));
 
         let preferred_last = if self.ordered_name(host) == host { [wildcard, exact] } else { [exact, wildcard] };
-        preferred_last.into_iter().flatten().max_by_key(|certificate| certificate.until_ms > self.now_ms)
+        preferred_last.into_iter().flatten().max_by_key(|certificate| certificate.is_valid_at(self.now_ms))
     }
 
     /// Prefers a valid certificate, then an exact name, then the latest expiry.
@@ -97,11 +103,31 @@ impl<'a> Schedule<'a> {
             order.succeeded_elsewhere(*received_ms);
         }
 
+        order.redate(self.now_ms);
+
         let uses_dns = self.method(host) == Ok(Method::Dns);
         if self.settings.is_enabled && uses_dns != (order.challenge == Challenge::Dns) {
             order.switch_to(if uses_dns { Challenge::Dns } else { Challenge::Http });
         }
         order
+    }
+
+    /// Returns `true` if the stored record of an order has times from a wrong clock. [`Self::order`] corrects them,
+    /// but its delays only start to run when that record is written.
+    pub fn is_misdated(&self, order: &Order) -> bool {
+        let Some(stored) = self.records.order(&order.directory, &order.host) else { return false };
+        let mut corrected = stored.clone();
+        corrected.redate(self.now_ms);
+        is_in_future(stored.write.at_ms, self.now_ms) || corrected != *stored
+    }
+
+    /// Returns the end of the host's certificate if that certificate is not valid yet.
+    ///
+    /// Either the certificate or this node's clock is wrong, and a lone node cannot tell which. The internal CA
+    /// therefore replaces it with a *provisional* certificate, which lasts as long and so is valid in both cases.
+    pub fn provisional_until_ms(&self, host: &str) -> Option<u64> {
+        let certificate = self.current(host)?;
+        is_in_future(certificate.from_ms, self.now_ms).then_some(certificate.until_ms)
     }
 
     /// Returns `true` if a host's certificate should have been renewed a while ago, which is 3 days out of 90.
@@ -127,15 +153,17 @@ impl<'a> Schedule<'a> {
         };
 
         let wanted = NextAttempt { at_ms: wanted_ms, limit: None };
-        let at_least_ms = wanted_ms.max(self.now_ms);
-        let limit = rate_limits::latest(self.records, order, current, at_least_ms);
+        let limit = rate_limits::latest(self.records, order, current, self.now_ms);
+        let limit = limit.filter(|(end_ms, _)| *end_ms > wanted_ms.max(self.now_ms));
         Some(limit.map_or(wanted, |(at_ms, limit)| NextAttempt { at_ms, limit: Some(limit) }))
     }
 
     /// Returns the manager that must run an attempt now. `managers` are the managers that are up.
     pub fn due_on(&self, order: &Order, managers: &BTreeSet<NodeId>) -> Option<NodeId> {
         let is_due = self.next_attempt(order)?.at_ms <= self.now_ms;
-        self.manager(order, managers).filter(|_| is_due)
+        // A wrong clock must not replace a certificate that works, but a host without one has nothing to lose.
+        let may_start = self.trusts_clock || self.serving(&order.host).is_none();
+        if is_due && may_start { self.manager(order, managers) } else { None }
     }
 
     /// Returns the manager that is responsible for a host.
@@ -167,19 +195,28 @@ impl<'a> Schedule<'a> {
     /// A certificate is renewed when its CA suggests, or else after two thirds of its lifetime.
     ///
     /// It is also kept for a part of its lifetime after it was received. Otherwise a manager whose clock is far ahead,
-    /// or a CA that always suggests the past, would cause one order after another.
+    /// or a CA that always suggests the past or issues for the future, would cause one order after another.
     fn renewal_ms(&self, certificate: &Certificate) -> u64 {
         let lifetime_ms = certificate.lifetime_ms();
         let usual_ms = certificate.until_ms - lifetime_ms / 3;
-        let Source::Acme { host, received_ms, .. } = &certificate.source else { return usual_ms };
+        let Source::Acme { host, directory, received_ms, .. } = &certificate.source else { return usual_ms };
+        let received_ms = if is_in_future(*received_ms, self.now_ms) { 0 } else { *received_ms };
 
-        let (wanted_ms, kept_ms) = match self.records.renewals.get(host) {
-            Some(renewal) if renewal.contents == certificate.contents && *received_ms < usual_ms => {
-                (time_within(renewal).min(certificate.until_ms - lifetime_ms / 10), lifetime_ms / 1_000)
+        let is_provisional = directory.starts_with(INTERNAL_DIRECTORY) && lifetime_ms > INTERNAL_LIFETIME_MS;
+        if is_provisional || is_in_future(certificate.from_ms, self.now_ms) {
+            return received_ms.saturating_add(DAY_MS);
+        }
+
+        let latest_ms = certificate.until_ms - lifetime_ms / 10;
+        let kept_ms = received_ms.saturating_add(lifetime_ms / 3);
+        let wanted_ms = match self.records.renewals.get(host) {
+            _ if received_ms >= usual_ms => kept_ms,
+            Some(renewal) if renewal.contents == certificate.contents => {
+                time_within(renewal).min(latest_ms).max(received_ms + lifetime_ms / 1_000)
             }
-            _ => (usual_ms, lifetime_ms / 3),
+            Some(_) | None => usual_ms.max(kept_ms).min(latest_ms),
         };
-        wanted_ms.max(received_ms.saturating_add(kept_ms.max(SECOND_MS)))
+        wanted_ms.max(received_ms.saturating_add(SECOND_MS))
     }
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::Reports;
 use super::item::{Item, ItemKey};
 use crate::id::{NodeId, ServiceId};
-use crate::wire::extension::{self, Extensible};
+use crate::wire::extension::{self, Extensible, Field, extension_field};
 
 /// The maximum number of waiting services that a node lists.
 const WAITING_MAX: usize = 200;
@@ -44,14 +44,30 @@ pub struct Failover {
     pub standing: Standing,
     /// The services with slots that the node does not start yet, because of its standing or the failover delay.
     pub waiting: BTreeSet<ServiceId>,
+    /// Whether the node's clock disagrees with the other nodes. Another manager then does the work that depends on it.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub has_wrong_clock: bool,
 }
 
-impl Extensible for Failover {}
+impl Extensible for Failover {
+    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 17, has_wrong_clock)];
+}
 
 impl Reports {
     /// Returns the standing that a node has last reported.
     pub fn standing(&self, node: &NodeId) -> Standing {
         self.of(node).and_then(|report| report.failover.as_ref()).map_or(Standing::Majority, |it| it.standing)
+    }
+
+    pub(crate) fn has_wrong_clock(&self, node: &NodeId) -> bool {
+        self.of(node).and_then(|report| report.failover.as_ref()).is_some_and(|failover| failover.has_wrong_clock)
+    }
+
+    pub(crate) fn report_clock(&mut self, has_wrong_clock: bool) {
+        if has_wrong_clock != self.has_wrong_clock(&self.own) {
+            let reported = self.own().failover.clone().unwrap_or_default();
+            self.report_failover(&Failover { has_wrong_clock, ..reported });
+        }
     }
 
     pub(crate) fn report_standing(&mut self, standing: Standing) {
@@ -61,7 +77,8 @@ impl Reports {
 
     pub(crate) fn report_waiting(&mut self, services: &BTreeSet<ServiceId>) {
         let waiting = services.iter().take(WAITING_MAX).copied().collect();
-        self.report_failover(&Failover { standing: self.standing(&self.own), waiting });
+        let reported = self.own().failover.clone().unwrap_or_default();
+        self.report_failover(&Failover { waiting, ..reported });
     }
 
     fn report_failover(&mut self, failover: &Failover) {

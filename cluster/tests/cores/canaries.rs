@@ -198,6 +198,16 @@ fn canary_that_crashes_late_needs_another_hold_time() {
 }
 
 #[test]
+fn jump_of_the_clock_does_not_shorten_the_hold() {
+    let mut world = holding(web(AUTOMATIC));
+    let phase = judge(&mut world, 0, GOOD);
+    for error_ms in [3_600_000, -3_600_000, 0] {
+        world.clock_error_ms = error_ms;
+        assert_eq!(judge(&mut world, 0, GOOD), phase);
+    }
+}
+
+#[test]
 fn early_failure_of_a_canary_is_never_tolerated() {
     let mut spec = web(MANUAL);
     spec.update.failure_action = FailureAction::Continue;

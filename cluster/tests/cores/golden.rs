@@ -877,7 +877,7 @@ fn format_16_vectors() -> Vec<(&'static str, Vec<u8>)> {
         retry_after_ms: 3,
     };
     let symptoms = [Symptom::PortsClosed, Symptom::OomKills(updated.id), Symptom::ContainerUnhealthy("a".into())];
-    let failover = Failover { standing: Standing::LinkDown, waiting: [updated.id].into() };
+    let failover = Failover { standing: Standing::LinkDown, waiting: [updated.id].into(), has_wrong_clock: false };
     let network = object("back", NetworkSpec { attachable: true, ..NetworkSpec::default() });
     let basis = Basis { authority: Authority::Operator, version: 7 };
     let rotated = Service { kept_secrets: [ObjectId([0x56; 16])].into(), ..service() };
@@ -891,6 +891,7 @@ fn format_16_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value retry after", extension::encode(&delivery)),
         ("value symptoms", wire::encode(&symptoms)),
         ("value failover", extension::encode(&failover)),
+        ("value wrong clock", extension::encode(&Failover { has_wrong_clock: true, ..Failover::default() })),
         ("value reserved before", extension::encode(&raised).split_off(wire::encode(&raised).len())),
         ("value volume identity", extension::encode(&claim)),
         ("value changes", extension::encode(&updated).split_off(wire::encode(&updated).len())),

@@ -7,6 +7,7 @@ mod authority;
 mod backups;
 mod canaries;
 mod certificate_keys;
+mod clocks;
 mod cluster;
 mod conditions;
 mod durability;

@@ -8,10 +8,12 @@ use shoal_cluster::intent::model::runs::{Outcome, Run};
 use shoal_cluster::intent::model::schedule::{OVERLAP_LABEL, SCHEDULE_LABEL};
 use shoal_cluster::intent::model::service::container::{Mount, VolumeName};
 use shoal_cluster::intent::model::service::{Mode, RestartCondition, Service, ServiceSpec};
+use shoal_cluster::knowledge::ClockCheck;
 use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, CommandError, Event, Input, Now, TaskEvent, TaskOrder};
 
 const MINUTE_MS: u64 = 60_000;
+const YEAR_MS: i64 = 365 * 24 * 3_600_000;
 
 fn every_minute(overlap: &str) -> ServiceSpec {
     let mut spec = spec("backup", 1);
@@ -214,6 +216,54 @@ fn schedule_recovers_from_a_clock_in_the_future() {
     world.nodes[0].core.as_mut().unwrap().apply(future, Command::CreateService(every_minute("skip"))).unwrap();
 
     tick(&mut world);
+    assert_eq!(finish(&mut world, 0), 1);
+}
+
+#[test]
+fn short_jump_starts_no_run() {
+    let mut world = with_job(1, every_minute("skip"));
+    tick(&mut world);
+    finish(&mut world, 0);
+    let before = job(&world, 0).scheduled;
+
+    for error_ms in [YEAR_MS, 0, -YEAR_MS, 0] {
+        world.clock_error_ms = error_ms;
+        wait(&mut world, 10);
+        assert_eq!(job(&world, 0).scheduled, before);
+    }
+}
+
+#[test]
+fn lone_node_follows_a_clock_that_stays() {
+    let mut world = with_job(1, every_minute("skip"));
+    for error_ms in [2 * 60 * MINUTE_MS as i64, 0] {
+        world.clock_error_ms = error_ms;
+        wait(&mut world, 100);
+        assert_eq!(finish(&mut world, 0), 1, "{error_ms}");
+    }
+}
+
+#[test]
+fn manager_with_a_wrong_clock_hands_over_its_jobs() {
+    for wrong in 0..3 {
+        let mut world = with_job(3, every_minute("skip"));
+        world.input(wrong, Input::ClockCheck(ClockCheck::Ahead));
+        tick(&mut world);
+
+        assert_eq!(finish(&mut world, 0), 1);
+        assert!(!world.nodes[wrong].events.iter().any(|event| matches!(event, Event::RunStarted { .. })));
+    }
+}
+
+#[test]
+fn two_managers_that_disagree_go_on_after_ten_minutes() {
+    let mut world = with_job(2, every_minute("skip"));
+    world.input(0, Input::ClockCheck(ClockCheck::Ahead));
+    world.input(1, Input::ClockCheck(ClockCheck::Behind));
+
+    wait(&mut world, 590);
+    assert_eq!(tasks(&world), []);
+    wait(&mut world, 20);
     assert_eq!(finish(&mut world, 0), 1);
 }
 

@@ -4,6 +4,7 @@
 
 #![allow(unreachable_pub, reason = "`pub` marks the items that a module offers to the other modules")]
 
+pub mod clock;
 pub mod container;
 pub mod diagnostics;
 pub mod driver;

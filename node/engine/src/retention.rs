@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use shoal_cluster::Views;
 use shoal_cluster::knowledge::Step;
 use tokio::sync::watch;
+
+use crate::clock::CheckedClock;
 
 /// The time between two checks of the limits.
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
@@ -14,36 +16,23 @@ pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// A disk that something else has filled must not erase all evidence of that, so this much is always kept.
 const KEPT_BYTES_MIN: u64 = 16 << 20;
 
-/// A larger difference between the progress of the wall clock and the monotonic clock is a jump.
-const DRIFT_MAX: Duration = Duration::from_secs(5);
-
 /// The wall clock by which files expire.
 #[derive(Debug)]
 pub struct ExpiryClock {
     /// `None` on a node that is not in a cluster, and so has no other clock to compare.
     views: Option<watch::Receiver<Arc<Views>>>,
-    last_wall: SystemTime,
-    last_monotonic: Instant,
+    clock: CheckedClock,
 }
 
 impl ExpiryClock {
     pub fn new(views: Option<watch::Receiver<Arc<Views>>>) -> Self {
-        Self { views, last_wall: SystemTime::now(), last_monotonic: Instant::now() }
+        Self { views, clock: CheckedClock::default() }
     }
 
     /// Returns the time, or `None` if this node must not delete anything by its age now.
     pub(crate) fn now(&mut self) -> Option<SystemTime> {
-        self.check(SystemTime::now(), Instant::now())
-    }
-
-    fn check(&mut self, wall: SystemTime, monotonic: Instant) -> Option<SystemTime> {
-        // The views show a jump only a moment after it has happened.
-        let has_jumped = wall > self.last_wall + monotonic.duration_since(self.last_monotonic) + DRIFT_MAX;
-        self.last_wall = wall;
-        self.last_monotonic = monotonic;
-
-        let doubt = self.views.as_ref().and_then(|views| views.borrow().knowledge.doubt(Step::ByClock));
-        (!has_jumped && doubt.is_none()).then_some(wall)
+        let knowledge = self.views.as_ref().map(|views| views.borrow().knowledge).unwrap_or_default();
+        self.clock.read(knowledge, Step::ByClock)
     }
 }
 
@@ -141,21 +130,12 @@ mod tests {
     }
 
     #[test]
-    fn clock_is_not_trusted_after_a_jump_or_in_doubt() {
+    fn clock_is_not_trusted_in_doubt() {
         let (sender, views) = watch::channel(Arc::new(crate::testing::views()));
         let mut clock = ExpiryClock::new(Some(views));
-        let wall = clock.last_wall;
-        let monotonic = clock.last_monotonic;
-        let mut is_trusted = |elapsed_s, wall_s| {
-            clock.check(wall + Duration::from_secs(wall_s), monotonic + Duration::from_secs(elapsed_s)).is_some()
-        };
-
-        assert!(is_trusted(10, 10));
-        assert!(!is_trusted(20, 9_020), "the views do not show the jump yet");
+        assert!(clock.now().is_some());
         sender.send_modify(|views| Arc::make_mut(views).knowledge.has_clock_jumped = true);
-        assert!(!is_trusted(30, 9_030));
-        sender.send_modify(|views| Arc::make_mut(views).knowledge.has_clock_jumped = false);
-        assert!(is_trusted(40, 40));
+        assert_eq!(clock.now(), None);
     }
 
     #[test]

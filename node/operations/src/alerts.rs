@@ -15,6 +15,7 @@ use shoal_cluster::intent::model::monitoring::SentAlert;
 use shoal_cluster::membership::member::Role;
 use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, MonitoringCommand, NodeId, ObjectId, Views};
+use shoal_engine::clock::prefer_right_clocks;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tracing::Instrument;
@@ -74,9 +75,9 @@ pub async fn send(cluster: ClusterAccess) {
 
 fn managers(views: &Views) -> BTreeSet<NodeId> {
     let able = views.members.iter().filter(|member| member.state.is_up() && member.meta.rules() >= Rules::V15);
-    able.filter(|member| member.meta.role == Role::Manager && !views.removed.contains_key(&member.id))
-        .map(|member| member.id)
-        .collect()
+    let managers = able.filter(|member| member.meta.role == Role::Manager && !views.removed.contains_key(&member.id));
+    // By a wrong clock, certificates have expired and backups are overdue.
+    prefer_right_clocks(views, managers.map(|member| member.id))
 }
 
 async fn deliver(

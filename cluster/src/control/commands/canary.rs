@@ -8,6 +8,7 @@ use crate::intent::model::canary::{Phase, Policy};
 use crate::intent::model::service::ServiceSpec;
 use crate::intent::model::update::{Ruling, Verdict};
 use crate::io::{CommandError, Receipt};
+use crate::knowledge::{Doubt, Step};
 use crate::plan::canary::{Evidence, next_phase};
 use crate::rules::Rules;
 
@@ -42,6 +43,7 @@ pub(super) fn judge(ctx: &mut Context, id: ServiceId, rollout: RolloutId, eviden
     {
         let phase = next_phase(service, &canary, evidence, ctx.state(), ctx.now.wall_ms);
         if phase != canary.phase
+            && (matches!(phase, Phase::Rejected(_)) || can_time_hold(ctx, canary.phase))
             && (phase != Phase::Promoted || verdicts::may_promote(ctx, service))
             && let Some(ruling) = verdicts::permitted(ctx, ruling(id, rollout, phase))
         {
@@ -49,6 +51,16 @@ pub(super) fn judge(ctx: &mut Context, id: ServiceId, rollout: RolloutId, eviden
         }
     }
     Receipt::Done
+}
+
+/// A hold is measured on one clock, so only a jump of that clock matters. A start that is dated during a jump to the
+/// past would end the hold as soon as the clock returns.
+fn can_time_hold(ctx: &Context, phase: Phase) -> bool {
+    let knowledge = ctx.knowledge();
+    match phase.since_ms() {
+        Some(_) => !knowledge.has_clock_jumped,
+        None => knowledge.doubt(Step::Timed) != Some(Doubt::ClockJumped),
+    }
 }
 
 fn ruling(service: ServiceId, rollout: RolloutId, canary: Phase) -> Ruling {

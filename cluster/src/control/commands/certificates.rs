@@ -141,7 +141,7 @@ fn store(ctx: &mut Context, certificate: &Certificate, pem: &Plain) -> Result<()
 fn remove_unneeded(ctx: &mut Context) {
     let https = Https::of(ctx.intent.services());
     let secrets = ctx.intent.data(DataKind::Secret);
-    let unneeded = Unneeded::find(ctx.intent.certificates(), &https, secrets, ctx.now.wall_ms);
+    let unneeded = Unneeded::find(ctx.intent.certificates(), &https, secrets, ctx.expiry_ms());
 
     for key in unneeded.0 {
         let contents = issued_contents(ctx, &key);

@@ -102,7 +102,7 @@ fn record_delivery(
 fn remove_unneeded(ctx: &mut Context) {
     let monitoring = ctx.intent.monitoring().clone();
     let exists = |id: &ObjectId| monitoring.receivers.iter().any(|receiver| receiver.id == *id);
-    let oldest_ms = ctx.now.wall_ms.saturating_sub(RESOLVED_KEPT_MS);
+    let oldest_ms = ctx.expiry_ms().saturating_sub(RESOLVED_KEPT_MS);
     let is_old = |alert: &SentAlert| alert.is_resolved && alert.sent_ms < oldest_ms;
 
     rows::remove(ctx, &monitoring.deliveries, |delivery| !exists(&delivery.receiver));
@@ -118,9 +118,9 @@ fn add_login(ctx: &mut Context, login: &Login) -> Result<(), CommandError> {
     let logins = ctx.intent.monitoring().logins.clone();
     let first = logins.iter().min_by_key(|old| (old.grant != login.grant, old.until_ms));
     let first = if logins.len() >= LOGINS_MAX { first.map(Row::name) } else { None };
-    let now_ms = ctx.now.wall_ms;
+    let expiry_ms = ctx.expiry_ms();
 
     rows::write(ctx, login)?;
-    rows::remove(ctx, &logins, |old| old.until_ms <= now_ms || Some(old.name()) == first);
+    rows::remove(ctx, &logins, |old| old.until_ms <= expiry_ms || Some(old.name()) == first);
     Ok(())
 }

@@ -10,6 +10,7 @@ use crate::id::{NodeId, ObjectId};
 use crate::intent::key::{Key, Kind};
 use crate::intent::trust::credentials::{Certificate, Item, Root, Shown, Token};
 use crate::io::Event;
+use crate::knowledge::Step;
 use crate::mutation::{self, Mutation};
 use crate::plan;
 use crate::signer::vault::{Plain, Subject};
@@ -111,14 +112,15 @@ pub(super) fn maintain(ctx: &mut Context, authenticated: &BTreeSet<NodeId>, cont
     }
 
     for token in trust.tokens() {
-        if token.secret.is_none() && !trust.is_valid(token, ctx.now.wall_ms) {
+        if token.secret.is_none() && !trust.is_valid(token, ctx.expiry_ms()) {
             ctx.delete(Item::Token(token.clone()).key());
         }
     }
 }
 
 fn needs_renewal(ctx: &Context, certificate: &Certificate, root: ObjectId, lifetime_ms: u64) -> bool {
-    let expires_soon = ctx.now.wall_ms >= certificate.until_ms.saturating_sub(lifetime_ms / 3);
+    let expires_soon = ctx.now.wall_ms >= certificate.until_ms.saturating_sub(lifetime_ms / 3)
+        && ctx.knowledge().doubt(Step::Timed).is_none();
     let lifetime_changed = certificate.until_ms.saturating_sub(certificate.issued_ms) != lifetime_ms;
     let role_changed = certificate.manager != is_manager(ctx, certificate.node);
 

@@ -5,7 +5,8 @@
 use alloc::string::String;
 
 use super::{DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS, Schedule, WEEK_MS};
-use crate::intent::model::certificates::{Challenge, OpenOrder, Order};
+use crate::intent::model::certificates::{Challenge, History, OpenOrder, Order};
+use crate::knowledge::is_in_future;
 
 /// The delay after each consecutive failure. The last delay repeats. The second attempt tries the other challenge.
 const BACK_OFF_MS: [u64; 9] =
@@ -115,6 +116,27 @@ impl Order {
     pub fn opened(&mut self, open: OpenOrder, now_ms: u64) {
         self.open = Some(open);
         self.history.failed_ms.push(now_ms);
+    }
+
+    /// Moves the times that a wrong clock has written to the present, and limits each delay to its longest value.
+    ///
+    /// The delays keep their length, or two managers whose clocks differ would retry in turn without a pause.
+    pub(super) fn redate(&mut self, now_ms: u64) {
+        let error_ms = if is_in_future(self.write.at_ms, now_ms) { self.write.at_ms - now_ms } else { 0 };
+        for (end_ms, longest_ms) in [(&mut self.next_ms, DAY_MS), (&mut self.retry_after_ms, WEEK_MS)] {
+            let latest_ms = now_ms.saturating_add(longest_ms);
+            *end_ms = end_ms.saturating_sub(error_ms);
+            if is_in_future(*end_ms, latest_ms) {
+                *end_ms = latest_ms;
+            }
+        }
+
+        let History { ordered_ms, failed_ms, issued_ms, first_issued_ms } = &mut self.history;
+        for at_ms in ordered_ms.iter_mut().chain(failed_ms).chain(issued_ms).chain(first_issued_ms) {
+            if is_in_future(*at_ms, now_ms) {
+                *at_ms = now_ms;
+            }
+        }
     }
 
     /// Ends an attempt whose certificate has been stored.

@@ -8,6 +8,7 @@ use core::fmt;
 use super::method::server_of;
 use super::{DAY_MS, HOUR_MS, WEEK_MS};
 use crate::intent::model::certificates::{Certificate, Certificates, LETS_ENCRYPT, Order};
+use crate::knowledge::is_in_future;
 
 /// Failed validations of one host in an hour. Let's Encrypt allows 5.
 const FAILED_MAX: usize = 4;
@@ -44,18 +45,22 @@ impl fmt::Display for Limit {
     }
 }
 
-/// Returns the limit that ends last, with its end, if that is later than `at_ms`.
+/// Returns the limit that ends last, with its end.
+///
+/// Times from a wrong clock are ignored in the records of other hosts, because nothing corrects those of unused hosts.
 pub(super) fn latest(
     records: &Certificates,
     order: &Order,
     current: Option<&Certificate>,
-    at_ms: u64,
+    now_ms: u64,
 ) -> Option<(u64, Limit)> {
     let mut ends = Vec::from([(order.retry_after_ms, Limit::RetryAfter)]);
     let history = &order.history;
     let of_ca = records.orders.iter().filter(|other| other.directory == order.directory);
+    let of_ca = of_ca.filter(|other| !is_in_future(other.write.at_ms, now_ms));
 
     let pausing = of_ca.clone().filter(|other| other.pauses_all);
+    let pausing = pausing.filter(|other| !is_in_future(other.retry_after_ms, now_ms.saturating_add(WEEK_MS)));
     ends.extend(pausing.map(|other| (other.retry_after_ms, Limit::RetryAfter)));
 
     // An open order has already been counted.
@@ -83,7 +88,7 @@ pub(super) fn latest(
         }
     }
 
-    ends.into_iter().max().filter(|(end_ms, _)| *end_ms > at_ms)
+    ends.into_iter().max()
 }
 
 /// Returns the time from which the last `window_ms` contain fewer than `max` events.

@@ -1,3 +1,4 @@
+mod clocks;
 mod methods;
 
 use alloc::collections::BTreeMap;
@@ -73,6 +74,7 @@ impl World {
             https: &self.https,
             rules: self.rules,
             now_ms: self.now_ms,
+            trusts_clock: true,
         })
     }
 

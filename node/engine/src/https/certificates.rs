@@ -24,6 +24,7 @@ use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::certificates::AcmeAccount;
 use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::intent::trust::keyring::Wrapped;
+use shoal_cluster::knowledge::Step;
 use shoal_cluster::plan::certificates::Schedule;
 use shoal_cluster::rules::Rules;
 use shoal_cluster::signer::Signer;
@@ -34,6 +35,7 @@ use shoal_sys::supervisor;
 use tokio::sync::{Mutex, mpsc, watch};
 
 use self::stop::{Stop, temporary};
+use crate::clock::prefer_right_clocks;
 use crate::driver::commands::{self, ApplyError, CommandRequest};
 
 /// Starts managing certificates. The first value of the channel already has the stored certificates.
@@ -101,14 +103,15 @@ pub fn with_schedule<T>(views: &Views, evaluate: impl FnOnce(Schedule<'_>) -> T)
         https: &views.https,
         rules: views.upgrade.rules(),
         now_ms: now_ms(),
+        trusts_clock: views.knowledge.doubt(Step::Timed).is_none(),
     })
 }
 
-/// Returns the managers that are up and can order certificates.
+/// Returns the managers that are up and can order certificates. A wrong clock excludes a manager, unless all have one.
 pub fn managers(views: &Views) -> BTreeSet<NodeId> {
     let up = views.members.iter().filter(|member| member.state.is_up());
     let able = up.filter(|member| member.meta.rules() >= Rules::V15);
-    able.map(|member| member.id).filter(|id| views.is_manager(id)).collect()
+    prefer_right_clocks(views, able.map(|member| member.id).filter(|id| views.is_manager(id)))
 }
 
 fn usable_account(views: &Views) -> Option<&AcmeAccount> {

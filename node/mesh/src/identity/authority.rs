@@ -65,8 +65,10 @@ pub(super) fn generate_root(pool: Pool) -> Result<(CertificateDer<'static>, KeyP
     }
 
     let now = date_time_ymd(1970, 1, 1) + Duration::from_secs(since_epoch().as_secs());
-    params.not_before = now - BACKDATED;
-    params.not_after = now + ROOT_VALID;
+    // The root must stay valid when a wrong clock is corrected. No correct clock is earlier than this date.
+    let earliest = date_time_ymd(2026, 1, 1);
+    params.not_before = now.min(earliest) - BACKDATED;
+    params.not_after = now.max(earliest) + ROOT_VALID;
     params.serial_number = Some(serial());
     Ok((params.self_signed(&key)?.der().clone(), key))
 }

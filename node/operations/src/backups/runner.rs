@@ -8,6 +8,7 @@ use shoal_cluster::intent::model::backups::{BackupResult, BackupSchedule};
 use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::knowledge::Step;
 use shoal_cluster::{ObjectId, Views};
+use shoal_engine::clock::CheckedClock;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument;
 
@@ -32,6 +33,7 @@ pub async fn run(node: BackupAccess) {
 async fn run_schedules(node: &BackupAccess) {
     let own = node.cluster().about.id;
     let mut jobs: BTreeMap<ObjectName, Job> = BTreeMap::new();
+    let mut clock = CheckedClock::default();
 
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -48,7 +50,7 @@ async fn run_schedules(node: &BackupAccess) {
             continue;
         }
 
-        for (work, schedule) in due(node, &views) {
+        for (work, schedule) in due(node, &views, &mut clock) {
             if !jobs.contains_key(&schedule.spec.target)
                 && let Some(task) = start(node, &views, schedule, work)
             {
@@ -73,9 +75,10 @@ fn interrupted(node: &BackupAccess, views: &Views, jobs: &BTreeMap<ObjectName, J
 }
 
 /// Returns the work that is due on this node. Backups come first, starting with the one that has waited the longest.
-fn due<'a>(node: &BackupAccess, views: &'a Views) -> Vec<(Work, &'a BackupSchedule)> {
+fn due<'a>(node: &BackupAccess, views: &'a Views, clock: &mut CheckedClock) -> Vec<(Work, &'a BackupSchedule)> {
     let own = node.cluster().about.id;
     let now_ms = now_ms();
+    let trusts_clock = clock.read(views.knowledge, Step::Timed).is_some();
     let mut due = Vec::new();
     for schedule in views.backups.schedules.iter().filter(|schedule| views.encrypted.opens(&schedule.id, &own)) {
         // Only this node has the data of its volumes, but other nodes may have a newer state of the cluster.
@@ -84,7 +87,9 @@ fn due<'a>(node: &BackupAccess, views: &'a Views) -> Vec<(Work, &'a BackupSchedu
         }
 
         let status = Status::of(views, schedule, now_ms);
-        if let Some(work) = status.due_on(own) {
+        if let Some(work) = status.due_on(own)
+            && (trusts_clock || status.is_due_at_any_time())
+        {
             due.push((work, status.last().map(|last| last.started_ms), schedule));
         }
     }

@@ -125,14 +125,21 @@ impl<'a> Status<'a> {
         })
     }
 
+    /// Returns `true` if a run is due for a reason other than the clock: it is the first, was requested or was lost.
+    pub(super) fn is_due_at_any_time(&self) -> bool {
+        self.last().is_none_or(|last| {
+            let was_lost = last.ended_ms.is_none() && !self.is_running();
+            was_lost || last.requests < self.schedule.requests
+        })
+    }
+
     /// Returns the time at which the next run should start. It is in the past if a run is due.
     pub fn next_ms(&self) -> Option<u64> {
-        let Some(last) = self.last() else { return Some(self.now_ms) };
-        let was_lost = last.ended_ms.is_none() && !self.is_running();
-        if was_lost || last.requests < self.schedule.requests {
+        if self.is_due_at_any_time() {
             return Some(self.now_ms);
         }
 
+        let last = self.last()?;
         let retry_ms = last.failure.as_ref().zip(last.ended_ms).map(|(failure, ended_ms)| {
             let attempt = (failure.in_a_row as usize).clamp(1, RETRY_DELAYS_MS.len());
             self.plausible(ended_ms) + RETRY_DELAYS_MS[attempt - 1]
@@ -306,7 +313,7 @@ mod tests {
     fn backup_of_an_earlier_volume_does_not_count() {
         let volume = VolumeName::new("data").unwrap();
         let mut views = scheduled(1, &[success(1, 5)]);
-        for (since_ms, counts) in [(4, true), (6, false)] {
+        for (since_ms, counts) in [(4, true), (6, false), (DAY_MS, true)] {
             views.backed_up_volumes.insert(volume.clone(), Identity { since_ms, moves: 0 });
             assert_eq!(last_of_volume(&views, &volume, 9).is_some(), counts);
         }

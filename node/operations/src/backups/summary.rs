@@ -9,6 +9,7 @@ use shoal_cluster::Views;
 use shoal_cluster::intent::model::backups::{BackupFailure, BackupSchedule};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::knowledge::is_in_future;
 
 use super::ERROR_BYTES_MAX;
 use super::status::Status;
@@ -73,6 +74,7 @@ pub fn list(views: &Views, now_ms: u64) -> BackupList {
 pub fn last_of_volume<'a>(views: &'a Views, volume: &VolumeName, now_ms: u64) -> Option<(u64, &'a BackupSchedule)> {
     // A schedule outlives its volume, so an older backup belongs to an earlier volume with this name.
     let created_ms = views.backed_up_volumes.get(volume).map_or(0, |identity| identity.since_ms);
+    let created_ms = if is_in_future(created_ms, now_ms) { 0 } else { created_ms };
     schedules_of(views, volume)
         .filter_map(|schedule| Some((Status::of(views, schedule, now_ms).last_success()?.started_ms, schedule)))
         .filter(|(started_ms, _)| *started_ms >= created_ms)

@@ -50,6 +50,9 @@ fn of_host(shown: &ShownCertificate) -> Option<Problem> {
         CertificateState::Expired => {
             (ProblemKind::HttpsCertificateMissing, format!("The certificate for {host} expired at {until}"))
         }
+        CertificateState::NotYetValid => {
+            (ProblemKind::HttpsCertificateMissing, format!("The certificate for {host} is not yet valid"))
+        }
         CertificateState::RenewalFailing => (
             ProblemKind::HttpsCertificateExpiring,
             format!("The certificate for {host} cannot be renewed, and expires at {until}"),

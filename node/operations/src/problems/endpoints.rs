@@ -96,7 +96,7 @@ fn not_listening(views: &Views, service: &Service, now_ms: u64) -> Option<Proble
             };
 
             // A task of an earlier revision gets its traffic on the ports of that revision.
-            let is_due = task.report.revision == revision && now_ms.saturating_sub(task.report.since_ms) > grace_ms;
+            let is_due = task.report.revision == revision && now_ms.abs_diff(task.report.since_ms) > grace_ms;
             if is_due && !entrance.is_served_by(listeners) {
                 let fix = match only_unused_port(&entrances, entrance, listeners) {
                     Some(port) if !is_served => retarget(service, entrance, port),

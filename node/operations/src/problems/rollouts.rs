@@ -37,7 +37,7 @@ fn paused(views: &Views, service: &Service, rollout: &RolloutView) -> Problem {
 }
 
 fn rolled_back(views: &Views, service: &Service, rollout: &RolloutView, now_ms: u64) -> Option<Problem> {
-    if rollout.written_since || now_ms.saturating_sub(rollout.ruled_ms?) > ROLLBACK_SHOWN_MS {
+    if rollout.written_since || now_ms.abs_diff(rollout.ruled_ms?) > ROLLBACK_SHOWN_MS {
         return None;
     }
 

@@ -161,6 +161,7 @@ fn apply_status(error: &ApplyError) -> StatusCode {
             CommandError::NotManager
             | CommandError::Removed
             | CommandError::StateDamaged
+            | CommandError::ClockInDoubt(_)
             | CommandError::Trust(TrustError::NoKeys | TrustError::NoRootKey)
             | CommandError::FormatBehind { .. }
             | CommandError::FormatNewer { .. } => StatusCode::SERVICE_UNAVAILABLE,

@@ -109,7 +109,8 @@ impl Attempt {
         let key =
             self.node.unwrap(&views, &root.key).ok_or_else(|| temporary("cannot decrypt the internal CA's key"))?;
 
-        let pem = internal::issue(&root.certificate_pem, &key, &self.record.host);
+        let until_ms = with_schedule(&views, |schedule| schedule.provisional_until_ms(&self.record.host));
+        let pem = internal::issue(&root.certificate_pem, &key, &self.record.host, until_ms);
         self.store(pem.map_err(|error| refused(format!("the internal CA cannot sign: {error}")))?).await
     }
 

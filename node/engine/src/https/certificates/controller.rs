@@ -10,7 +10,8 @@ use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::certificates::zones::INTERNAL_DIRECTORY;
 use shoal_cluster::intent::model::certificates::{Certificate, Certificates, Order, Source, is_certificate};
 use shoal_cluster::intent::model::object::Data;
-use shoal_cluster::plan::certificates::Unneeded;
+use shoal_cluster::knowledge::Step;
+use shoal_cluster::plan::certificates::{Schedule, Unneeded};
 use shoal_cluster::rules::Rules;
 use shoal_cluster::{CertificateCommand, Views};
 use tokio::task::JoinHandle;
@@ -20,6 +21,7 @@ use super::attempt::Attempt;
 use super::bundle::Bundle;
 use super::maintenance::Maintenance;
 use super::{LocalNode, internal, managers, with_schedule};
+use crate::clock::CheckedClock;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// A longer gap between two checks means that this process was suspended, and that its views are out of date.
@@ -37,6 +39,7 @@ const SECRET_ARRIVAL_MS: u64 = 60_000;
 struct Controller {
     node: LocalNode,
     started: Instant,
+    clock: CheckedClock,
     /// The running attempt or maintenance of each host or directory.
     jobs: BTreeMap<String, JoinHandle<()>>,
     /// The time before which each recent piece of maintenance is not repeated.
@@ -44,7 +47,13 @@ struct Controller {
 }
 
 pub(super) async fn run(node: LocalNode) {
-    let mut controller = Controller { node, started: Instant::now(), jobs: BTreeMap::new(), repeat_at: Arc::default() };
+    let mut controller = Controller {
+        node,
+        started: Instant::now(),
+        clock: CheckedClock::default(),
+        jobs: BTreeMap::new(),
+        repeat_at: Arc::default(),
+    };
     let mut known = managers(&controller.node.views());
 
     while controller.node.views.has_changed().is_ok() {
@@ -86,7 +95,8 @@ impl Controller {
             for certificate in unread.iter().flatten() {
                 self.apply(CertificateCommand::Describe(Box::new(certificate.clone()))).await;
             }
-            if !Unneeded::find(&views.certificates, &views.https, &views.secrets, now_ms()).0.is_empty() {
+            let expiry_ms = views.knowledge.expiry_ms(now_ms());
+            if !Unneeded::find(&views.certificates, &views.https, &views.secrets, expiry_ms).0.is_empty() {
                 self.apply(CertificateCommand::RemoveUnneeded).await;
             }
         }
@@ -141,6 +151,9 @@ impl Controller {
         let own = self.node.own;
         let managers = managers(views);
         let (due, maintenance) = with_schedule(views, |schedule| {
+            // The schedule has already read the time, so this check covers that reading.
+            let trusts_clock = self.clock.read(views.knowledge, Step::Timed).is_some();
+            let schedule = Schedule { trusts_clock, ..schedule };
             let idle = views.https.hosts().filter(|host| !self.jobs.contains_key(*host));
             let orders: Vec<Order> = idle.map(|host| schedule.order(host)).collect();
 

@@ -24,6 +24,7 @@ pub(super) enum Maintenance {
     UpdateAccount(AcmeSettings),
     Withdraw(Box<TxtRecord>),
     Recheck(Box<Order>),
+    Redate(Box<Order>),
     CheckRenewal { host: String, contents: ObjectId },
 }
 
@@ -39,12 +40,19 @@ impl Maintenance {
         }
 
         for record in views.certificates.txt_records.iter() {
-            if schedule.is_obsolete(record) && schedule.manager(&schedule.order(&record.host), &managers) == Some(own) {
+            if schedule.trusts_clock
+                && schedule.is_obsolete(record)
+                && schedule.manager(&schedule.order(&record.host), &managers) == Some(own)
+            {
                 found.push(Self::Withdraw(Box::new(record.clone())));
             }
         }
 
         for order in orders.iter().filter(|order| schedule.manager(order, &managers) == Some(own)) {
+            if schedule.trusts_clock && schedule.is_misdated(order) {
+                found.push(Self::Redate(Box::new(order.clone())));
+            }
+
             let method = schedule.method(&order.host);
             if order.is_running || method == Ok(Method::InternalCa) || schedule.next_attempt(order).is_none() {
                 continue;
@@ -68,7 +76,7 @@ impl Maintenance {
         match self {
             Self::UpdateAccount(settings) => &settings.directory,
             Self::Withdraw(record) => &record.host,
-            Self::Recheck(order) => &order.host,
+            Self::Recheck(order) | Self::Redate(order) => &order.host,
             Self::CheckRenewal { host, .. } => host,
         }
     }
@@ -79,6 +87,7 @@ impl Maintenance {
             Self::UpdateAccount(settings) => format!("account {} {:?}", settings.directory, settings.email),
             Self::Withdraw(record) => format!("withdraw {} {}", record.name, record.value),
             Self::Recheck(order) => format!("recheck {}", order.host),
+            Self::Redate(order) => format!("redate {}", order.host),
             Self::CheckRenewal { contents, .. } => format!("renewal {contents}"),
         }
     }
@@ -91,6 +100,7 @@ impl Maintenance {
                 ("remove a TXT record", RETRY, txt::withdraw(node, record).await.map(|()| Duration::ZERO))
             }
             Self::Recheck(order) => ("check DNS and port 80", RECHECK, recheck(node, order.clone()).await),
+            Self::Redate(order) => ("correct the times of an order", RECHECK, redate(node, order.clone()).await),
             Self::CheckRenewal { host, contents } => {
                 ("get renewal information", RENEWAL_RETRY, renewal::check(node, host, *contents).await)
             }
@@ -129,6 +139,12 @@ async fn update_account(node: &LocalNode, settings: &AcmeSettings) -> Result<Dur
     let client = Client::new(settings).await?;
     Accounts { node, client: &client, settings }.update().await?;
     Ok(Duration::from_secs(1))
+}
+
+/// Stores an order whose times the schedule has corrected.
+async fn redate(node: &LocalNode, order: Box<Order>) -> Result<Duration, Stop> {
+    node.apply(CertificateCommand::WriteOrder { order, key: None }).await?;
+    Ok(RECHECK)
 }
 
 /// Checks DNS and port 80 again. Only the end of the problem is written, because its description can vary.

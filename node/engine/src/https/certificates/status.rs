@@ -3,6 +3,7 @@
 use shoal_api::certificates::{CertificateState, ShownCertificate};
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::certificates::{Certificate, Source};
+use shoal_cluster::knowledge::is_in_future;
 use shoal_cluster::plan::certificates::{Method, Schedule};
 
 use super::maintenance::outdated_accounts;
@@ -105,10 +106,36 @@ fn of_certificate(certificate: Option<&Certificate>, now_ms: u64) -> ShownCertif
     }
 
     let state = match certificate.until_ms.saturating_sub(now_ms) {
+        _ if is_in_future(certificate.from_ms, now_ms) => CertificateState::NotYetValid,
         0 => CertificateState::Expired,
         left_ms if left_ms < (certificate.lifetime_ms() / 3).min(EXPIRING_MS_MAX) => CertificateState::Expiring,
         _ => CertificateState::Valid,
     };
     let issuer = Some(certificate.issuer.clone());
     ShownCertificate { state, secret, issuer, until_ms: Some(certificate.until_ms), ..ShownCertificate::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_cluster::ObjectId;
+    use shoal_cluster::intent::model::object::ObjectName;
+
+    use super::*;
+
+    #[test]
+    fn certificate_is_not_valid_before_its_start() {
+        let contents = ObjectId([1; 16]);
+        let source = Source::Secret { name: ObjectName::new("site").unwrap(), parts: contents, error: None };
+        let certificate = Certificate {
+            source,
+            contents,
+            names: Vec::new(),
+            issuer: String::new(),
+            from_ms: 1 << 30,
+            until_ms: 1 << 40,
+        };
+
+        assert_eq!(of_certificate(Some(&certificate), 1).state, CertificateState::NotYetValid);
+        assert_eq!(of_certificate(Some(&certificate), 1 << 30).state, CertificateState::Valid);
+    }
 }

@@ -8,10 +8,12 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use shoal_api::resources::NodeResources;
 use shoal_api::timestamp::now_ms;
+use shoal_cluster::knowledge::Step;
 use shoal_cluster::membership::member::Role;
 use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, Views};
 use shoal_dashboard::history::{History, Load, Sample, Subject, Traffic};
+use shoal_engine::clock::CheckedClock;
 use shoal_engine::monitoring::queries::{Queries, Query};
 use shoal_engine::monitoring::resources::{self, NodeUsage};
 use shoal_engine::monitoring::traffic::{self, ClusterTraffic, Counts, Meter};
@@ -42,6 +44,7 @@ pub(super) async fn run(backend: NodeBackend, history: History) {
     let mut counters = Counters::default();
     let mut pause = START_DELAY;
     let mut has_failed = false;
+    let mut clock = CheckedClock::default();
 
     loop {
         tokio::time::sleep(pause).await;
@@ -53,6 +56,12 @@ pub(super) async fn run(backend: NodeBackend, history: History) {
         };
 
         let views = queries.views.borrow().clone();
+        // A sample with a wrong time would overwrite other samples, and expire the charts of removed subjects.
+        if clock.read(views.knowledge, Step::Timed).is_none() {
+            pause = START_DELAY;
+            continue;
+        }
+
         let managers =
             views.listed().filter(|member| member.state.is_up() && member.meta.role == Role::Manager).count();
         pause = (INTERVAL * managers.div_ceil(MANAGERS_PER_INTERVAL) as u32).clamp(INTERVAL, INTERVAL_MAX);
