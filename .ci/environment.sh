@@ -49,7 +49,7 @@ check_parts() {
 long_tests() {
     # These tests take a minute or more.
     printf '%s\n' programs::ansible fenced_service_runs_on_majority_only later_duplicate_node_runs_nothing
-    printf '%s\n' five_nodes_upgrade_and_reboot dns_01_survives_a_kill_after_each_step
+    printf '%s\n' five_nodes_upgrade_and_reboot dns_01_survives_a_kill_after_each_step clock_steps_change_nothing
     # `.ci/simulations` runs all cases of these tests, with optimisation.
     echo _despite_failures
     # Most repetitions of the engine tests on a manager and on a worker.

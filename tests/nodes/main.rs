@@ -7,6 +7,7 @@ mod admission;
 mod backups;
 mod certificates;
 mod clients;
+mod clocks;
 mod cluster;
 mod dashboard;
 mod demo;
@@ -80,6 +81,7 @@ fn main() -> Result<ExitCode> {
         Suite::new("operating/boot", operating::boot::tests()),
         Suite::new("operating/daemon", operating::daemon::tests()),
         Suite::new("cluster/one", cluster::tests_on_one_node()),
+        Suite::new("clocks", clocks::tests()),
         Suite::new("backups", backups::tests()),
         Suite::new("deployments", deployments::tests()),
         Suite::new("trust", trust::tests()),

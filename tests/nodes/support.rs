@@ -56,6 +56,12 @@ pub(crate) fn require_tool(path: &str) -> Result<PathBuf> {
     Ok(tool(path))
 }
 
+/// Returns the path of libfaketime, or skips the test if it is not installed.
+pub(crate) fn find_libfaketime() -> Result<PathBuf> {
+    let library = PathBuf::from(format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH));
+    if library.exists() { Ok(library) } else { skip("faketime is not installed") }
+}
+
 /// Runs the program and waits until it exits.
 pub(crate) fn shoal(arguments: &[&str]) -> Result<Output> {
     Ok(Command::new(PROGRAM).args(arguments).stdin(Stdio::null()).output()?)

@@ -13,7 +13,7 @@ use super::history::{Event, History};
 use super::storage;
 use crate::support::hosts::{Host, Hosts};
 use crate::support::power::{self, Disk};
-use crate::support::{IMAGE_HIGH_WATER, skip, until};
+use crate::support::{IMAGE_HIGH_WATER, find_libfaketime, until};
 
 const DISK_MEGABYTES: usize = 128;
 /// libfaketime reads the offset of a clock again after this many seconds.
@@ -328,9 +328,4 @@ impl Machines {
         }
         Ok(())
     }
-}
-
-fn find_libfaketime() -> Result<PathBuf> {
-    let library = PathBuf::from(format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", env::consts::ARCH));
-    if library.exists() { Ok(library) } else { skip("faketime is not installed") }
 }
