@@ -80,8 +80,11 @@ pub struct Store {
     header: Header,
     /// Length of the log in bytes.
     length: usize,
-    /// Length of the log in bytes when it was opened or last rewritten.
+    /// Length of the log in bytes after the last rewrite, or 0 if this daemon has not rewritten it. The length at the
+    /// start says nothing about the size of the state: with it, each restart would postpone the next rewrite.
     snapshot: usize,
+    /// Whether the version digit on the disk is damaged. The next rewrite repairs it.
+    has_damaged_version: bool,
     /// Whether the last preallocation failed because the disk is full.
     is_full: bool,
     failed: bool,
@@ -101,9 +104,10 @@ impl Store {
         let log_path = folder.join("log");
         let epoch_path = folder.join("epoch");
         if log_path.exists() || folder.join(length::FILE).exists() {
-            if let Some(IntactLog { header, scan, file_bytes }) = read_intact(&log_path, owner)? {
+            if let Some(IntactLog { header, scan, file_bytes, has_damaged_version }) = read_intact(&log_path, owner)? {
                 let file = open_for_append(&log_path, scan.end, file_bytes)?;
-                return Ok((Self::new(log_path, epoch_path, file, header, scan.end), scan.records));
+                let store = Self::new(log_path, epoch_path, file, header, scan.end);
+                return Ok((Self { has_damaged_version, ..store }, scan.records));
             }
 
             error!(path = %log_path.display(), "the state log is damaged, so this node fetches the state from its peers: check the disk for errors");
@@ -140,7 +144,8 @@ impl Store {
             file,
             header,
             length,
-            snapshot: length,
+            snapshot: 0,
+            has_damaged_version: false,
             is_full: false,
             failed: false,
             is_recovering,
@@ -211,9 +216,9 @@ impl Store {
         Ok(())
     }
 
-    /// Returns `true` if the log has grown enough that the caller should call [`Store::rewrite`].
+    /// Returns `true` if the caller should call [`Store::rewrite`], because the log has grown or needs a repair.
     pub fn should_rewrite(&self) -> bool {
-        self.length > REWRITE_BYTES_MIN.max(self.snapshot.saturating_mul(REWRITE_FACTOR))
+        self.has_damaged_version || self.length > REWRITE_BYTES_MIN.max(self.snapshot.saturating_mul(REWRITE_FACTOR))
     }
 
     /// Atomically replaces all records with `records`. After a crash the log holds either the old or the new records.
@@ -222,6 +227,8 @@ impl Store {
     /// when it has doubled.
     pub fn rewrite<R: AsRef<[u8]>>(&mut self, records: &[R]) -> Result<bool, StoreError> {
         self.check_usable(records, usize::MAX)?;
+        // The log stays readable with the damage, so a full disk must not cause an attempt after every write.
+        self.has_damaged_version = false;
 
         let header = Header { salt: salt(), owner: self.header.owner };
         let mut bytes = header.encode();
@@ -354,15 +361,20 @@ struct IntactLog {
     header: Header,
     scan: log::Scan,
     file_bytes: usize,
+    has_damaged_version: bool,
 }
 
 /// Reads the log. Returns `None` if acknowledged data is damaged or missing.
 fn read_intact(path: &Path, owner: [u8; 32]) -> Result<Option<IntactLog>, StoreError> {
-    let bytes = match damage::read_from_disk(path) {
+    let mut bytes = match damage::read_from_disk(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound || damage::is_bad_block(&error) => return Ok(None),
         Err(source) => return Err(StoreError::Read { path: path.to_owned(), source }),
     };
+    let has_damaged_version = log::repair_version(&mut bytes);
+    if has_damaged_version {
+        warn!(path = %path.display(), "the version digit of the state log is damaged: check the disk for errors");
+    }
     if let Some(version) = Header::other_version(&bytes) {
         return Err(StoreError::OtherVersion { path: path.to_owned(), version });
     }
@@ -379,7 +391,7 @@ fn read_intact(path: &Path, owner: [u8; 32]) -> Result<Option<IntactLog>, StoreE
     if !damage::resembles(&header.owner, &owner) {
         return Err(StoreError::OtherCluster { path: path.to_owned() });
     }
-    Ok(Some(IntactLog { header: Header { owner, ..header }, scan, file_bytes: bytes.len() }))
+    Ok(Some(IntactLog { header: Header { owner, ..header }, scan, file_bytes: bytes.len(), has_damaged_version }))
 }
 
 /// Starts a recovery. The log of an unfinished recovery has nothing that its damaged log and the peers lack.

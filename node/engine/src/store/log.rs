@@ -7,9 +7,12 @@
 use sha2::{Digest, Sha256};
 
 /// The first bytes of every log. The digit is the format version.
+///
+/// No checksum covers the digit. A new version must therefore compute its checksums differently, for example by
+/// including its digit, or [`repair_version`] in the earlier releases takes its logs for damaged logs of version 1.
 pub const MAGIC: &[u8; 16] = b"shoal log, v.1\n\0";
 /// Offset of the version digit in [`MAGIC`].
-const VERSION_AT: usize = 13;
+pub const VERSION_AT: usize = 13;
 /// Size of the header: magic, salt and owner.
 pub const HEADER_BYTES: usize = 16 + SALT_BYTES + 32;
 /// Size of a file's random salt.
@@ -21,6 +24,8 @@ pub const FRAME_OVERHEAD_BYTES: usize = 4 + 4 + CHECK_BYTES;
 
 const FRAME_MARK: &[u8; 4] = b"\xf5shl";
 const CHECK_BYTES: usize = 16;
+
+const _: () = assert!(MAGIC[VERSION_AT] == b'1', "a new version must also change the checksum: see `MAGIC`");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
@@ -68,6 +73,27 @@ impl Header {
         let (owner, _) = rest.split_first_chunk::<32>()?;
         Some(Self { salt: *salt, owner: *owner })
     }
+}
+
+/// Corrects the version digit if the checksums prove that the log has version 1. Returns `true` if the digit was wrong.
+pub fn repair_version(bytes: &mut [u8]) -> bool {
+    let Some(mut start) = bytes.first_chunk::<HEADER_BYTES>().copied() else { return false };
+    if start[VERSION_AT] == MAGIC[VERSION_AT] {
+        return false;
+    }
+    start[VERSION_AT] = MAGIC[VERSION_AT];
+    let Some(header) = Header::decode(&start) else { return false };
+
+    let is_version_1 = match scan(bytes, &header.salt) {
+        // An end that looks torn may be the frames that a newer release has appended to an old log.
+        Ok(scan) => scan.end == bytes.len() && scan.end > HEADER_BYTES,
+        // There is more damage, but a frame of version 1 follows it.
+        Err(Damage { .. }) => true,
+    };
+    if is_version_1 {
+        bytes[VERSION_AT] = MAGIC[VERSION_AT];
+    }
+    is_version_1
 }
 
 /// Appends a frame with `records` to `out`. `base` is the file offset at which `out` will be written.

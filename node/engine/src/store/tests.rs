@@ -84,7 +84,14 @@ fn truncated_log_opens_and_accepts_writes() {
 #[test]
 fn damaged_log_is_kept_until_the_node_has_recovered() {
     type Damage = fn(&mut Vec<u8>);
-    let damages: [(Damage, usize); 6] = [
+    let damages: [(Damage, usize); 7] = [
+        (
+            |bytes| {
+                bytes[log::VERSION_AT] = b'3';
+                bytes[log::HEADER_BYTES + 30] ^= 4;
+            },
+            3,
+        ),
         (|bytes| bytes[0] ^= 4, 5),
         (|bytes| bytes[log::MAGIC.len()] ^= 4, 0),
         (|bytes| bytes[log::HEADER_BYTES + 30] ^= 4, 3),
@@ -129,15 +136,44 @@ fn erasure_during_a_recovery_deletes_the_damaged_log_afterwards() {
 
 #[test]
 fn newer_log_version_is_rejected() {
-    let folder = tempfile::tempdir().expect("tempdir");
-    filled(folder.path());
-    let log = folder.path().join("state/log");
-    let bytes = [b"shoal log, v.2\n\0", &fs::read(&log).expect("read")[16..]].concat();
-    fs::write(&log, &bytes).expect("write");
+    // The checksums of another version differ, as they do with another salt. It may keep the old frames.
+    for (keeps_old_frames, new_frames) in [(false, 0), (false, 2), (true, 2)] {
+        let folder = tempfile::tempdir().unwrap();
+        filled(folder.path());
+        let log = folder.path().join("state/log");
+        let mut bytes = fs::read(&log).unwrap();
+        bytes[log::VERSION_AT] = b'2';
+        if !keeps_old_frames {
+            bytes.truncate(log::HEADER_BYTES);
+        }
+        for _ in 0..new_frames {
+            log::encode_frame(&mut bytes, 0, &[2; log::SALT_BYTES], &["newer"]);
+        }
+        fs::write(&log, &bytes).unwrap();
 
-    let error = reopen(folder.path()).1.expect_err("the version is unknown");
-    assert!(error.to_string().contains("is a log of version 2, and shoal"), "{error}");
-    assert_eq!(fs::read(&log).expect("read"), bytes);
+        let error = reopen(folder.path()).1.expect_err("the version is unknown");
+        assert!(error.to_string().contains("is a log of version 2, and shoal"), "{error}");
+        assert_eq!(fs::read(&log).unwrap(), bytes);
+    }
+}
+
+#[test]
+fn damaged_version_digit_loses_nothing_and_is_repaired() {
+    for bit in 0..8 {
+        let folder = tempfile::tempdir().unwrap();
+        let written = filled(folder.path());
+        let log = folder.path().join("state/log");
+        let mut bytes = fs::read(&log).unwrap();
+        bytes[log::VERSION_AT] ^= 1 << bit;
+        fs::write(&log, &bytes).unwrap();
+
+        let (mut store, records) = reopen(folder.path()).1.unwrap();
+        assert_eq!(records, written);
+        assert_eq!(fs::read(&log).unwrap(), bytes, "the core may still reject the records");
+
+        assert!(store.should_rewrite() && store.rewrite(&records).unwrap() && !store.should_rewrite());
+        assert!(fs::read(&log).unwrap().starts_with(log::MAGIC));
+    }
 }
 
 #[test]
@@ -214,6 +250,21 @@ fn large_log_is_rewritten() {
     assert_eq!(records.len(), 6);
     assert_eq!(records[4], vec![4; 600 << 10]);
     assert_eq!(records[5], b"after");
+}
+
+#[test]
+fn restarts_do_not_postpone_the_rewrite() {
+    let folder = tempfile::tempdir().unwrap();
+    let state = [vec![7; REWRITE_BYTES_MIN / 4]];
+
+    for start in 0..12 {
+        let (mut store, _) = reopen(folder.path()).1.unwrap();
+        store.append(&state).unwrap();
+        if store.should_rewrite() {
+            store.rewrite(&state).unwrap();
+        }
+        assert!(store.length <= REWRITE_BYTES_MIN, "{} bytes after start {start}", store.length);
+    }
 }
 
 #[test]
