@@ -1,13 +1,17 @@
 //! Tracks which tombstones each member knows, to decide which tombstones can be collected.
 //!
 //! A member that has been down for longer than the tombstone horizon does not delay collection. It learns about the
-//! removals when it returns. This state is lost on a restart, which only postpones collection.
+//! removals when it returns. This state is lost on a restart, so a node that restarts regularly never sees such a
+//! long absence. The number of tombstones that wait for an absent member therefore has a limit too.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;
 
 use crate::clock::Instant;
 use crate::id::NodeId;
+
+/// The maximum number of old tombstones that are kept for a member that is down.
+const KEPT_FOR_ABSENT_MAX: u64 = 1_000;
 
 /// The tombstones that other members have acknowledged. Tombstones are identified by their local sequence numbers.
 #[derive(Clone, Debug, Default)]
@@ -51,8 +55,10 @@ impl Acknowledged {
             if !is_up {
                 down_since.insert(member, since);
             }
-            if is_up || now.since(since) < horizon {
+            if is_up {
                 least = least.min(self.of(&member));
+            } else if now.since(since) < horizon {
+                least = least.min(self.of(&member).max(last.saturating_sub(KEPT_FOR_ABSENT_MAX)));
             }
         }
 
@@ -91,6 +97,16 @@ mod tests {
         let checks = [(9, 3), (10, 4), (11, 5), (12, 5), (14, 6), (17, 6)];
         let aged = checks.map(|(days, last)| acknowledged.aged(at(days), day * 3, last));
         assert_eq!(aged, [0, 0, 0, 3, 3, 5]);
+    }
+
+    #[test]
+    fn restarted_node_keeps_a_limited_number_for_an_absent_member() {
+        let last = KEPT_FOR_ABSENT_MAX + 7;
+        for (is_up, expected) in [(true, 0), (false, 7)] {
+            let members = [(NodeId([1; 32]), is_up)].into_iter();
+            let upto = Acknowledged::default().by_all(Instant::default(), Duration::from_secs(60), last, members);
+            assert_eq!(upto, expected);
+        }
     }
 
     #[test]
