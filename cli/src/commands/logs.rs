@@ -198,11 +198,14 @@ struct TaskNames<'a> {
     args: &'a TaskLogsArgs,
     client: &'a Client,
     names: BTreeMap<String, String>,
+    /// The names of nodes and services by ID. The thousands of runs of a job share them.
+    nodes: BTreeMap<String, String>,
+    services: BTreeMap<String, String>,
 }
 
 impl<'a> TaskNames<'a> {
     fn new(args: &'a TaskLogsArgs, client: &'a Client) -> Self {
-        Self { args, client, names: BTreeMap::new() }
+        Self { args, client, names: BTreeMap::new(), nodes: BTreeMap::new(), services: BTreeMap::new() }
     }
 
     /// Prints a line of a service's log, with the name of its task in place of its labels.
@@ -240,12 +243,8 @@ impl<'a> TaskNames<'a> {
             return Ok(name.clone());
         }
 
-        let node_id = label("com.docker.swarm.node.id").unwrap_or_default();
-        let service_id = label("com.docker.swarm.service.id").unwrap_or_default();
-        let node = self.client.node(&node_id).await.ok();
-        let node = node.and_then(|node| node.description?.hostname).unwrap_or(node_id);
-        let service = self.client.service(&service_id).await.ok();
-        let service = service.and_then(|service| service.spec?.name).unwrap_or(service_id);
+        let node = self.node_name(label("com.docker.swarm.node.id").unwrap_or_default()).await;
+        let service = self.service_name(label("com.docker.swarm.service.id").unwrap_or_default()).await;
         let slot = self.client.task(&task).await.ok().and_then(|task| task.slot);
         let slot = slot.map_or_else(|| node.clone(), |slot| slot.to_string());
 
@@ -254,6 +253,24 @@ impl<'a> TaskNames<'a> {
         let name = format!("{service}.{slot}{id}@{node}");
         self.names.insert(task, name.clone());
         Ok(name)
+    }
+
+    async fn node_name(&mut self, id: String) -> String {
+        if !self.nodes.contains_key(&id)
+            && let Some(name) = self.client.node(&id).await.ok().and_then(|node| node.description?.hostname)
+        {
+            self.nodes.insert(id.clone(), name);
+        }
+        self.nodes.get(&id).cloned().unwrap_or(id)
+    }
+
+    async fn service_name(&mut self, id: String) -> String {
+        if !self.services.contains_key(&id)
+            && let Some(name) = self.client.service(&id).await.ok().and_then(|service| service.spec?.name)
+        {
+            self.services.insert(id.clone(), name);
+        }
+        self.services.get(&id).cloned().unwrap_or(id)
     }
 }
 

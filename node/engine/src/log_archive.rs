@@ -9,6 +9,7 @@ mod tests;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -16,9 +17,10 @@ use std::{fs, io};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use shoal_cluster::address::Addresses;
+use shoal_cluster::id::ID_TEXT_LENGTH;
 use shoal_cluster::reports::task::TaskReport;
 use shoal_cluster::view::TaskView;
-use shoal_cluster::{NodeId, ServiceId, TaskId, TaskOutcome};
+use shoal_cluster::{NodeId, ObjectId, ServiceId, TaskId, TaskOutcome};
 use shoal_containers::log::stored::{self, Segment};
 use shoal_sys::file;
 
@@ -101,17 +103,26 @@ impl TimeRange {
 }
 
 impl Selection {
-    fn contains(&self, entry: &Entry) -> bool {
-        self.services.as_ref().is_none_or(|services| services.contains(&entry.task.service))
-            && self.id_prefix.as_ref().is_none_or(|prefix| entry.name.starts_with(prefix))
-            && self.lines.as_ref().is_none_or(|range| range.overlaps(&entry.task))
+    /// Returns the IDs that start with the prefix, or `None` if there are none.
+    ///
+    /// IDs have a fixed length, so their texts have the same order as their numbers.
+    fn ids(&self) -> Option<RangeInclusive<TaskId>> {
+        let prefix = self.id_prefix.as_deref().unwrap_or_default();
+        let first = ObjectId::parse(&format!("{prefix:0<ID_TEXT_LENGTH$}"))?;
+        // The largest text of this length needs more than 128 bits.
+        let last = ObjectId::parse(&format!("{prefix:z<ID_TEXT_LENGTH$}")).map_or([u8::MAX; 16], |id| id.0);
+        Some(TaskId(first.0)..=TaskId(last))
+    }
+
+    /// Checks everything except the ID.
+    fn contains(&self, task: &ArchivedTask) -> bool {
+        self.services.as_ref().is_none_or(|services| services.contains(&task.service))
+            && self.lines.as_ref().is_none_or(|range| range.overlaps(task))
     }
 }
 
 #[derive(Clone, Debug)]
 struct Entry {
-    /// The task's ID as text.
-    name: String,
     task: ArchivedTask,
     record_bytes: usize,
     /// The log files, oldest first.
@@ -132,13 +143,7 @@ impl Entry {
         if !directory.ends_with(task.id.to_string()) {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        Ok(Self {
-            name: task.id.to_string(),
-            task,
-            record_bytes: record.len(),
-            files: stored::files(directory),
-            is_substitute: false,
-        })
+        Ok(Self { task, record_bytes: record.len(), files: stored::files(directory), is_substitute: false })
     }
 }
 
@@ -185,8 +190,10 @@ impl LogArchive {
 
     /// Returns the selected tasks, newest first.
     pub fn list(&self, selection: &Selection) -> Vec<ArchivedTask> {
-        let mut entries: Vec<Arc<Entry>> =
-            self.entries.lock().values().filter(|entry| selection.contains(entry)).cloned().collect();
+        // Clients look up the task of each log line, so a lookup by ID must not visit the other tasks.
+        let Some(ids) = selection.ids() else { return Vec::new() };
+        let mut entries: Vec<Arc<Entry>> = self.entries.lock().range(ids).map(|(_, entry)| Arc::clone(entry)).collect();
+        entries.retain(|entry| selection.contains(&entry.task));
         entries.sort_by_key(|entry| Reverse(entry.task.outcome.since_ms));
 
         let mut tasks = Vec::new();

@@ -64,7 +64,7 @@ pub(super) fn substitute(directory: &Path) -> Option<Entry> {
     };
 
     let record_bytes = serde_json::to_vec(&task).ok()?.len();
-    Some(Entry { name: id.to_string(), task, record_bytes, files, is_substitute: true })
+    Some(Entry { task, record_bytes, files, is_substitute: true })
 }
 
 /// Removes a directory that is known to contain no log. The next daemon repeats a removal that fails.

@@ -41,6 +41,23 @@ fn numbers(archive: &LogArchive, selection: &Selection) -> Vec<u8> {
 }
 
 #[test]
+fn id_prefix_selects_exactly_its_range() {
+    let ids = [0, 1, 2, 100, 254, 255].map(|number| TaskId([number; 16]));
+    let mut prefixes = ["z", "F", "ä", "-", &"0".repeat(26)].map(str::to_owned).to_vec();
+    for id in ids {
+        prefixes.extend((0..=ID_TEXT_LENGTH).map(|length| id.to_string()[..length].to_owned()));
+    }
+
+    for prefix in prefixes {
+        let range = Selection { id_prefix: Some(prefix.clone()), ..Selection::default() }.ids();
+        for id in ids {
+            let is_selected = range.as_ref().is_some_and(|range| range.contains(&id));
+            assert_eq!(is_selected, id.to_string().starts_with(&prefix), "{id} and {prefix:?}");
+        }
+    }
+}
+
+#[test]
 fn crash_loop_keeps_its_first_crash_and_spares_other_services() {
     let top = tempfile::tempdir().unwrap();
     let archive = LogArchive::open(top.path().to_owned(), RETENTION);
