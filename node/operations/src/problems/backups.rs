@@ -21,9 +21,8 @@ pub(super) fn all(views: &Views, now_ms: u64) -> impl Iterator<Item = Problem> {
 /// Returns the node that has the volume of each schedule, by the subject of the schedule's problems.
 pub(super) fn volume_holders(views: &Views, now_ms: u64) -> BTreeMap<String, NodeId> {
     let holders = views.backups.schedules.iter().filter_map(|schedule| {
-        let shown = show(&Status::of(views, schedule, now_ms));
-        let holder = views.volumes.get(&shown.volume.as_deref()?.parse().ok()?)?;
-        Some((name(&shown), *holder))
+        let holder = views.volumes.get(schedule.spec.volume.as_ref()?)?;
+        Some((name(&show(&Status::of(views, schedule, now_ms))), *holder))
     });
     holders.collect()
 }

@@ -326,7 +326,8 @@ fn dead_node_is_one_problem_with_its_effects() {
     let mut views = views();
     assert_eq!(grouped(&views), ["node-down", "service-degraded", "service-degraded"], "both services may start");
 
-    let waiting = Failover { standing: Standing::Minority, waiting: [views.services[1].id].into() };
+    let waiting =
+        Failover { standing: Standing::Minority, waiting: [views.services[1].id].into(), ..Failover::default() };
     views.failovers = [(node(1), waiting.clone()), (node(2), waiting)].into();
     assert_eq!(grouped(&views), ["node-down web cluster", "service-degraded"]);
 
