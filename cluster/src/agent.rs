@@ -50,6 +50,7 @@ mod restart;
 mod rolling;
 mod room;
 mod servers;
+mod shares;
 mod single_writer;
 mod start_failures;
 mod takeover;
@@ -65,6 +66,7 @@ use preparation::Preparation;
 use removed_writers::RemovedWriters;
 use restart::Restart;
 use rolling::Goals;
+use shares::Shares;
 use single_writer::SingleWriter;
 use start_failures::StartFailures;
 use takeover::Takeover;
@@ -139,6 +141,7 @@ pub struct Agent {
     awaited: BTreeSet<NodeId>,
     preparations: BTreeMap<Slot, Preparation>,
     fence: Fence,
+    shares: Shares,
     single_writer: SingleWriter,
     removed_writers: RemovedWriters,
     start_failures: StartFailures,
@@ -171,6 +174,7 @@ impl Agent {
             awaited: BTreeSet::new(),
             preparations: BTreeMap::new(),
             fence: Fence::default(),
+            shares: Shares::default(),
             single_writer: SingleWriter::default(),
             removed_writers: RemovedWriters::default(),
             start_failures: StartFailures::default(),
@@ -232,6 +236,7 @@ impl Agent {
         self.watch_writers(now, cluster, &mut goals);
 
         self.removed_writers.update(now, cluster);
+        self.stop_outnumbered_writers(now, cluster);
         self.stop_held(now, cluster);
         self.stop_unwanted(now, cluster, block, &mut goals);
         self.replace_outdated(now, cluster, block, &mut goals);
@@ -326,6 +331,10 @@ impl Agent {
         // A task with a health check may exit before it has reached the running state.
         if exit_code.is_some() && !task.has_run() {
             self.start_failures.clear(&task);
+        }
+        // The task's lease may have expired while this daemon was hung, and another node may have replaced the task.
+        if task.has_lease {
+            self.single_writer.confirm_again(now, task.slot());
         }
 
         match &mut self.early {

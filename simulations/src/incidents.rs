@@ -29,7 +29,7 @@ use crate::parallel;
 
 type Incident = fn(&mut Site) -> Result<(), Harm>;
 
-const INCIDENTS: [(&str, Incident); 24] = [
+const INCIDENTS: [(&str, Incident); 25] = [
     ("a node is drained while clients use it", drain_under_load),
     ("a stale manager deploys a database again", stale_deployment),
     ("a node returns with a volume that nobody knew", forgotten_volume),
@@ -44,6 +44,7 @@ const INCIDENTS: [(&str, Incident); 24] = [
     ("a manager loses its link", isolation::lost_link),
     ("a worker is cut off", isolation::isolated_worker),
     ("a manager is cut off from jobs and a share", isolation::isolated_manager),
+    ("a writer on a share is cut off", isolation::isolated_writer),
     ("one manager survives", isolation::last_manager),
     ("all nodes boot one after another", isolation::staggered_boot),
     ("a machine freezes within the failover delay", isolation::short_freeze),

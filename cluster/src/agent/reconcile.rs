@@ -474,7 +474,7 @@ impl Agent {
 }
 
 /// Returns the task spec of a revision, if the service still has it.
-fn task_spec(service: &Service, revision: u64) -> Option<&TaskSpec> {
+pub(super) fn task_spec(service: &Service, revision: u64) -> Option<&TaskSpec> {
     let earlier = || service.history.iter().find(|kept| kept.revision == revision).map(|kept| &kept.spec.task);
     if service.revision == revision { Some(&service.spec.task) } else { earlier() }
 }

@@ -2,7 +2,7 @@
 //!
 //! The rule applies to the services that [`applies_to`] selects. The old node stops its task without waiting for a
 //! successor, and the new node starts a task only after the old task has exited. A task that writes to a share is
-//! also waited for when its node is down, until its lease has expired. Only a fenced service is safe in a partition.
+//! also waited for when its node is down, until that node has had time to stop it ([`super::shares`]).
 //! See `docs/internals/rollouts.md#single-writer-moves`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -13,6 +13,7 @@ use super::handover::Decision;
 use super::preparation::awaits_preparation;
 use super::rolling::{Goals, wake};
 use super::room::is_crowded;
+use super::takeover::is_taken_over;
 use super::task::Task;
 use super::{Agent, Slot, fence};
 use crate::clock::{Instant, Now};
@@ -20,6 +21,7 @@ use crate::id::{NodeId, ServiceId};
 use crate::intent::model::service::container::{Mount, MountSource};
 use crate::intent::model::service::{Service, TaskSpec};
 use crate::io::DRAIN;
+use crate::limits::FENCE;
 use crate::membership::member::{Member, MemberState};
 use crate::mutation::{self, Mutation};
 use crate::plan::StateRef;
@@ -39,7 +41,11 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a member must be down before its task on a share is replaced, in addition to the stop grace period and
-/// [`SETTLE_DELAY`]. The task's shim stops the task 20 s after the daemon last renewed its lease.
+/// [`SETTLE_DELAY`]. The member may be cut off, and then needs as long as for a fenced task.
+const PARTITION_WAIT: Duration = FENCE.saturating_sub(SETTLE_DELAY);
+
+/// Replaces [`PARTITION_WAIT`] if an operator has confirmed that the member is off, which may be true of its daemon
+/// only. The task's shim stops the task 20 s after the daemon last renewed its lease.
 const LEASE_EXPIRY: Duration = Duration::from_secs(22);
 
 /// How often a waiting slot is checked. Confirmations and the exits of remote tasks do not wake the agent.
@@ -57,6 +63,25 @@ pub(super) struct SingleWriter {
     pub(super) unconfirmed: BTreeSet<NodeId>,
     /// Whether the cluster has another member that could take over a slot.
     pub(super) has_peers: bool,
+    was_isolated: bool,
+    /// When this node last regained the majority.
+    rejoined_at: Option<Instant>,
+}
+
+impl SingleWriter {
+    /// Makes a slot's next task wait as if the slot had just been assigned to this node.
+    pub(super) fn arrive_again(&mut self, now: Now, slot: Slot) {
+        if let Some(arrival) = self.arrivals.get_mut(&slot) {
+            *arrival = Arrival::Settling { until: now.mono + SETTLE_DELAY };
+        }
+    }
+
+    /// Makes a slot's next task wait until the other nodes have confirmed their reports once more.
+    pub(super) fn confirm_again(&mut self, now: Now, slot: Slot) {
+        if let Some(arrival @ Arrival::Confirmed) = self.arrivals.get_mut(&slot) {
+            *arrival = Arrival::Settling { until: now.mono };
+        }
+    }
 }
 
 /// How far this node has come in taking over a slot.
@@ -125,6 +150,11 @@ impl Agent {
         let state = &mut self.single_writer;
         state.unconfirmed.clear();
         state.has_peers = cluster.membership.insiders().nth(1).is_some();
+
+        let is_isolated = cluster.reports.standing(&self.own).is_isolated();
+        if core::mem::replace(&mut state.was_isolated, is_isolated) && !is_isolated {
+            state.rejoined_at = Some(now.mono);
+        }
 
         state.arrivals.retain(|slot, _| assignments.get(slot) == Some(&self.own));
         for slot in assignments.of(&self.own) {
@@ -229,9 +259,9 @@ impl Agent {
         }
 
         let guards_share = startable_specs(goal).any(|task| service.spec.guards_share(task));
-        if guards_share && self.has_absent_writer(now, cluster, slot, goal) {
+        if guards_share && self.has_absent_writer(now, cluster, slot, service, goal) {
             // If the absent node returns, it must confirm its report again.
-            self.single_writer.arrivals.insert(slot, Arrival::Settling { until: now.mono + SETTLE_DELAY });
+            self.single_writer.arrive_again(now, slot);
         }
 
         let is_free = self.has_recent_reports(now, cluster, slot) && !self.has_remote_writer(now, cluster, slot, goal);
@@ -266,9 +296,30 @@ impl Agent {
         matches!(arrival, Arrival::Confirmed)
     }
 
-    /// Returns `true` if a node that is not up may have a task in the slot whose lease has not expired yet.
-    fn has_absent_writer(&self, now: Now, cluster: StateRef<'_>, slot: Slot, goal: &Goal<'_>) -> bool {
-        let stop_time = LEASE_EXPIRY + stop_grace(goal);
+    /// Returns `true` if a node that is not up may have a task in the slot, and has not had time to stop it.
+    fn has_absent_writer(
+        &self,
+        now: Now,
+        cluster: StateRef<'_>,
+        slot: Slot,
+        service: &Service,
+        goal: &Goal<'_>,
+    ) -> bool {
+        let are_off = is_taken_over(cluster);
+        let stop_time = if are_off { LEASE_EXPIRY } else { PARTITION_WAIT } + stop_grace(goal);
+
+        // Reports do not show whether a member that is only cut off has started a task since. Such a member may also
+        // have had enough peers to keep its task until this side gained the majority.
+        let is_new_here = !self.takeover.resident.contains(&slot) && !self.has_own_volume(cluster, service, slot.1);
+        if is_new_here && !are_off {
+            let down = peers(cluster).filter(|peer| peer.state == MemberState::Down);
+            let last_failure = down.filter_map(|peer| self.fence.away_since(&peer.id)).max();
+            let since = last_failure.map(|failed| self.single_writer.rejoined_at.map_or(failed, |at| at.max(failed)));
+            if since.is_some_and(|since| now.mono.since(since) < stop_time) {
+                return true;
+            }
+        }
+
         let failed_recently = |peer: &&Member| {
             let left = peer.state == MemberState::Left && peer.meta.leaving;
             !left && self.fence.away_since(&peer.id).is_some_and(|since| now.mono.since(since) < stop_time)

@@ -58,6 +58,14 @@ struct Inherited {
     revision: u64,
 }
 
+impl Takeover {
+    /// Forgets that a slot belongs to this side of a partition.
+    pub(super) fn give_up(&mut self, slot: Slot) {
+        self.resident.remove(&slot);
+        self.handed_over.remove(&slot);
+    }
+}
+
 impl Agent {
     /// Records the current services, to distinguish them from those that operators write on this side later.
     pub(crate) fn inherit(&mut self, intent: &Intent) {
@@ -76,7 +84,9 @@ impl Agent {
             slots.retain(|slot| cluster.plan.assignments.get(slot) == Some(&self.own));
         }
         for (id, task) in &self.tasks {
-            if !task.report.state.is_final() && !self.already_exited.contains(id) {
+            // A task that only prepares, or that has given up its slot, does not make the slot this node's own.
+            let holds_slot = !task.report.state.is_final() && !task.is_preparation && task.stop_reason.is_none();
+            if holds_slot && !self.already_exited.contains(id) {
                 self.takeover.resident.insert(task.slot());
             }
         }
@@ -110,9 +120,10 @@ impl Agent {
         task: &TaskSpec,
     ) -> bool {
         let Takeover { resident, handed_over, delayed, .. } = &self.takeover;
-        let may_start = resident.contains(&slot)
+        let is_allowed = resident.contains(&slot)
             || handed_over.contains(&slot)
             || (!delayed.contains(&slot) && self.is_allowed_by_standing(now, cluster, service, slot, task));
+        let may_start = is_allowed && !self.may_write_on_other_side(cluster, service, slot, task);
 
         if !may_start {
             self.takeover.waiting.insert(service.id);
@@ -235,7 +246,7 @@ fn is_on_this_side(cluster: StateRef<'_>, node: &NodeId) -> bool {
 }
 
 /// Returns `true` if an operator has confirmed on a manager that the missing members are off.
-fn is_taken_over(cluster: StateRef<'_>) -> bool {
+pub(super) fn is_taken_over(cluster: StateRef<'_>) -> bool {
     let up = cluster.membership.members().values().filter(|member| member.state.is_up());
     let mut trusted = up.filter(|it| it.id == cluster.membership.own().id || plan::manages(cluster.intent, it));
     trusted.any(|member| cluster.reports.standing(&member.id) == Standing::TakenOver)

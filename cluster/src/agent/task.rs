@@ -28,6 +28,10 @@ pub(super) struct Task {
     /// The named volumes of this node that the task mounts.
     pub(super) volumes: Vec<VolumeName>,
     pub(super) written: Vec<Storage>,
+    /// Whether the task stops by itself when the daemon is silent.
+    pub(super) has_lease: bool,
+    /// Why the agent has stopped the task, if users would not expect the stop.
+    pub(super) stop_reason: Option<&'static str>,
     /// The generic resources that the task holds until it has finished.
     pub(super) resources: Supplies,
     /// Increases with each task since the daemon started.
@@ -78,6 +82,8 @@ impl Task {
             is_preparation: false,
             volumes: order.spec.container.volumes().cloned().collect(),
             written: order.spec.written_storage(),
+            has_lease: order.fenced,
+            stop_reason: None,
             resources: order.resources.clone(),
             number,
             trial: None,
@@ -133,6 +139,11 @@ impl Task {
         };
         if self.report.error.is_empty() && state == TaskState::Failed {
             self.report.error = "task: ended by a signal, or never started".into();
+        }
+        if let Some(reason) = self.stop_reason
+            && state == TaskState::Shutdown
+        {
+            self.report.error = reason.into();
         }
 
         self.signs.set_listening(now.mono, false);

@@ -8,7 +8,7 @@
 use alloc::sync::Arc;
 
 use super::Membership;
-use super::member::MemberState;
+use super::member::{Member, MemberState};
 use super::probe::Cause;
 use crate::clock::Instant;
 
@@ -46,12 +46,33 @@ impl Membership {
         let mut alive = 0;
         for member in self.members.values().filter(|member| member.meta.counts && member.state != MemberState::Left) {
             all += 1;
-            if member.state == MemberState::Alive && !self.unconfirmed.contains(&member.id) {
+            if self.responds(member) {
                 alive += 1;
             }
         }
 
         2 * alive > all
+    }
+
+    /// Returns `true` if this node has no majority, and the members that it does not reach could have one.
+    ///
+    /// In a tie, such as one node of two, neither side is outnumbered. Missing members are counted even if they have
+    /// shut down or did not count yet, because they may have returned or begun to count on the other side.
+    pub(crate) fn is_outnumbered(&self) -> bool {
+        let missing = self.insiders().filter(|member| !self.responds(member)).count();
+        if missing == 0 || self.has_majority() {
+            return false;
+        }
+
+        if self.is_cut_off() {
+            // The members that still appear to be alive may only be waiting for their probe.
+            return self.insiders().count() > 2;
+        }
+        missing > self.insiders().filter(|member| member.meta.counts && self.responds(member)).count()
+    }
+
+    fn responds(&self, member: &Member) -> bool {
+        member.state == MemberState::Alive && !self.unconfirmed.contains(&member.id)
     }
 
     /// Returns `true` if recent probes suggest that this node itself is slow or badly connected.

@@ -1,5 +1,7 @@
 //! Tests what nodes without a majority start. The simulator's incidents cover larger clusters.
 
+mod shares;
+
 use std::time::Duration;
 
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};

@@ -11,6 +11,7 @@
 //! - unassigned slots, and slots whose node still runs a task of an unassigned slot
 //! - slots that have no attempts left, or that have a bad image
 //! - slots of fenced services, which stop before they start elsewhere
+//! - slots that write to a share, on a node without a majority
 //! - slots of jobs and global services
 //!
 //! A single-writer slot ([`super::writers`]) may be empty only while it moves. Unless its node is drained or leaving,
@@ -98,6 +99,7 @@ impl Available {
         };
         if Exception::AvailableRelease.when(is_allowed_for_release)
             || core.is_some_and(|core| is_excused(core, nodes, slot))
+            || nodes[node].core().is_some_and(|core| writers::yields_share(core, order))
         {
             self.missing.insert(slot);
             return Ok(());

@@ -148,8 +148,9 @@ impl Watch {
             drift.reassigned.insert(slot);
         }
 
-        // A fenced task stops before its successor starts, and whenever its node loses the majority.
-        if self.fenced.contains(&order.service) {
+        // A fenced task stops before its successor starts, and whenever its node loses the majority. A writer to a
+        // share may stop then too.
+        if self.fenced.contains(&order.service) || writers::yields_share(core, order) {
             return Ok(());
         }
 

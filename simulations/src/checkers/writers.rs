@@ -75,6 +75,12 @@ pub(super) fn stops_first(core: &Cluster, id: &ServiceId) -> bool {
     writes && spec.update.order == UpdateOrder::StopFirst && !spec.mode.is_global() && !spec.is_fenced()
 }
 
+/// Returns `true` if a node may stop this task because the other side of a partition could replace it.
+pub(super) fn yields_share(core: &Cluster, order: &TaskOrder) -> bool {
+    let service = core.intent().service(&order.service);
+    service.is_some_and(|service| service.spec.guards_share(&order.spec)) && !core.membership().has_majority()
+}
+
 /// Returns `true` if a task has a writable share or bind mount. The workload never mounts sockets.
 fn writes_data(task: &TaskSpec) -> bool {
     let mut writable = task.container.mounts.iter().filter(|mount| !mount.read_only);

@@ -89,6 +89,39 @@ pub(super) fn isolated_manager(site: &mut Site) -> Result<(), Harm> {
     site.recover()
 }
 
+/// The link fails in one direction or in both, for times that end at any stage of the failover.
+pub(super) fn isolated_writer(site: &mut Site) -> Result<(), Harm> {
+    deploy(site, site.machines[0], &share_writer())?;
+
+    for _ in 0..3 {
+        let writer = site.model.running("writer", 1)?[0].0;
+        let directions = site.random.below(3);
+        for _ in 0..=site.random.below(3) {
+            for other in site.machines.iter().filter(|other| **other != writer) {
+                if directions != 0 {
+                    site.world.network.cut(writer, *other);
+                }
+                if directions != 1 {
+                    site.world.network.cut(*other, writer);
+                }
+            }
+            let outage = 5 + site.random.below(60);
+            site.wait(outage)?;
+
+            site.world.network.join();
+            let respite = site.random.below(4);
+            site.wait(respite)?;
+        }
+        site.wait(90)?;
+    }
+
+    // The majority takes over by itself.
+    let writer = site.model.running("writer", 1)?[0].0;
+    site.world.network.split([writer].into());
+    site.wait(90)?;
+    site.model.running("writer", 1).map(drop)
+}
+
 /// Promise 1 must hold too.
 pub(super) fn last_manager(site: &mut Site) -> Result<(), Harm> {
     let last = site.machines[0];

@@ -18,7 +18,7 @@ pub(crate) fn killed_daemon_leaves_one_writer(hosts: &mut Hosts) -> Result<()> {
     let options = "--constraint node.hostname!=node1 --stop-grace-period 1s --update-monitor 100ms";
     let create = format!("shoal service create -q --name ledger {options} --mount source=ledger,target=/d box:1");
     let printed = shell(first, &format!("{create} sh -c '{script}'"))?;
-    ensure!(printed.contains("two tasks of ledger can write to volume ledger"), "{printed}");
+    ensure!(!printed.contains("two tasks of ledger"), "{printed}");
 
     let node = first.ok("service ps --format {{.Node}} ledger")?;
     let owner = if node.contains("node2") { 1 } else { 2 };

@@ -219,20 +219,27 @@ fn down_and_older_nodes_are_not_waited_for() {
 }
 
 #[test]
-fn share_waits_for_the_lease_of_a_down_node() {
-    let mut world = after_failure(database_on_share(), TaskState::Running);
-    world.pass(SECOND * 21 + GRACE);
-    assert!(world.started.is_empty());
+fn share_waits_until_a_down_node_has_stopped_writing() {
+    // A node that is only cut off can restart a task that has exited.
+    for state in [TaskState::Running, TaskState::Failed] {
+        let mut world = after_failure(database_on_share(), state);
+        world.pass(SECOND * 32 + GRACE);
+        assert!(world.started.is_empty(), "{state:?}");
 
-    world.pass(SECOND * 3);
-    assert_eq!(world.running(), [(1, 1)]);
-    assert!(world.started[0].fenced, "the task has a lease");
+        world.pass(SECOND * 3);
+        assert_eq!(world.running(), [(1, 1)]);
+        assert!(world.started[0].fenced, "the task has a lease");
+    }
 }
 
 #[test]
-fn share_does_not_wait_for_an_exited_task() {
-    let mut world = after_failure(database_on_share(), TaskState::Shutdown);
-    world.pass(SECOND * 2);
+fn share_is_not_restarted_on_old_reports() {
+    let mut world = running_here(database_on_share());
+    world.end(world.the_running(), 1);
+    world.pass(SECOND * 5);
+    assert_eq!(world.running(), []);
+
+    world.confirm_arrivals();
     assert_eq!(world.running(), [(1, 1)]);
 }
 

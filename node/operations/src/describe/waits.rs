@@ -24,7 +24,12 @@ pub fn fence_of(views: &Views, service: &Service) -> Option<&'static str> {
     let down = || views.members.iter().any(|member| member.state == MemberState::Down);
     if !service.spec.is_fenced() {
         let is_guarded = service.spec.guards_share(&service.spec.task) && down();
-        return is_guarded.then_some("waits until a down node has had time to stop writing to the share");
+        return is_guarded.then_some(if views.standing.is_isolated() {
+            "a writer to a share needs a majority of the members; if the missing nodes are off, run \
+             `shoal failover now`"
+        } else {
+            "waits until a down node has had time to stop writing to the share"
+        });
     }
     if !views.majority {
         return Some("fenced: this side has no majority of the members");

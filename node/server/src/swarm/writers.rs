@@ -17,8 +17,6 @@ enum Overlap {
     Replicas(String),
     /// An update starts the new task next to the old task.
     StartFirst(String),
-    /// Both sides of a partition mount the share.
-    Share(String),
     /// The host path may be on a shared file system.
     Bind(String),
 }
@@ -40,10 +38,6 @@ pub(crate) fn warning(spec: &ServiceSpec, previous: Option<&ServiceSpec>) -> Opt
         Overlap::StartFirst(volume) => format!(
             "during an update, two tasks of {name} write to volume {volume}: use the update order stop-first if the \
              application does not support this"
-        ),
-        Overlap::Share(volume) => format!(
-            "two tasks of {name} can write to volume {volume} during a network partition or after a machine was \
-             frozen: {remedy}"
         ),
         Overlap::Bind(path) => format!(
             "if {path} is on a shared file system, two tasks of {name} can write to it when a node is unreachable or \
@@ -69,11 +63,8 @@ fn overlap(spec: &ServiceSpec) -> Option<Overlap> {
         return writable().find_map(volume_name).filter(|_| is_replicated).map(Overlap::StartFirst);
     }
 
-    if spec.labels.contains_key(PARTITION_LABEL) || is_tied_to_one_node(spec) {
+    if spec.labels.contains_key(PARTITION_LABEL) || is_tied_to_one_node(spec) || spec.guards_share(&spec.task) {
         return None;
-    }
-    if let Some(share) = writable().find(|mount| spec.task.is_writable_share(mount)) {
-        return volume_name(share).map(Overlap::Share);
     }
 
     // A local volume keeps the service on one node. Replicas that bind the same path already expect other writers.
@@ -149,7 +140,7 @@ mod tests {
             (volume("data"), three(), Some(Overlap::Replicas("data".into()))),
             (volume("data-{{.Task.Slot}}"), three(), None),
             (volume("data"), start_first, Some(Overlap::StartFirst("data".into()))),
-            (share(), json!({}), Some(Overlap::Share("data".into()))),
+            (share(), json!({}), None),
             (share(), partition("fenced"), None),
             (share(), partition("available"), None),
             (share(), json!({"Mode": {"Global": {}}}), None),
@@ -166,7 +157,7 @@ mod tests {
     #[test]
     fn update_warns_only_about_a_new_overlap() {
         let local = service(&volume("data"), json!({}));
-        let shared = service(&share(), json!({}));
+        let shared = service(&bind("/mnt/db"), json!({}));
 
         assert!(warning(&shared, None).is_some_and(|warning| warning.contains("shoal.partition=fenced")));
         assert!(warning(&shared, Some(&local)).is_some());

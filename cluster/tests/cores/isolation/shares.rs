@@ -1,0 +1,200 @@
+//! Tests that a share never has two writers in a partition, and keeps its writer where that is safe.
+
+use std::time::Duration;
+
+use shoal_cluster::intent::model::constraint::Constraint;
+use shoal_cluster::intent::model::service::container::{Mount, VolumeName, VolumeOptions};
+use shoal_cluster::intent::model::service::{PARTITION_LABEL, ServiceSpec};
+use shoal_cluster::{Command, TaskId, TrustCommand};
+
+use crate::support::{World, node_id, spec};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn database() -> ServiceSpec {
+    let name = VolumeName::new("share").unwrap();
+    let options = VolumeOptions { kind: "nfs".to_owned(), device: ":/data".to_owned(), options: String::new() };
+    let mut spec = spec("db", 1);
+    spec.task.container.volume_options.insert(name.clone(), options);
+    spec.task.container.mounts.push(Mount::volume(name));
+    spec
+}
+
+fn only_on(node: usize) -> Vec<Constraint> {
+    vec![Constraint::parse(&format!("node.hostname==node-{node}")).unwrap()]
+}
+
+/// Returns a cluster that runs the service, the node with its task, and the other nodes.
+fn cluster(count: usize, spec: ServiceSpec) -> (World, usize, Vec<usize>) {
+    let mut world = World::newest(count);
+    world.apply(0, Command::CreateService(spec)).unwrap();
+    let (writer, _) = writer_after(&mut world, 20).unwrap();
+    (world, writer, (0..count).filter(|node| *node != writer).collect())
+}
+
+/// Returns the node and the task that write after some seconds. Fails if two tasks write at any time in between.
+fn writer_after(world: &mut World, seconds: u32) -> Option<(usize, TaskId)> {
+    let mut writers = Vec::new();
+    for _ in 0..seconds * 4 {
+        world.run(SECOND / 4);
+        let nodes = world.nodes.iter().enumerate();
+        writers = nodes.flat_map(|(number, node)| node.containers.keys().map(move |id| (number, *id))).collect();
+        assert!(writers.len() <= 1, "{writers:?}");
+    }
+    writers.pop()
+}
+
+fn node_after(world: &mut World, seconds: u32) -> Option<usize> {
+    writer_after(world, seconds).map(|(node, _)| node)
+}
+
+fn demote(world: &mut World, manager: usize, node: usize) {
+    world.apply(manager, Command::Trust(TrustCommand::Demote(node_id(node)))).unwrap();
+    writer_after(world, 10);
+}
+
+fn power_off(world: &mut World, node: usize) {
+    world.crash(node);
+    world.nodes[node].containers.clear();
+}
+
+#[test]
+fn cut_off_node_stops_before_the_majority_starts() {
+    for (count, is_worker) in [(3, false), (3, true), (7, false)] {
+        let (mut world, writer, others) = cluster(count, database());
+        if is_worker {
+            demote(&mut world, others[0], writer);
+        }
+
+        world.side.insert(writer);
+        assert_eq!(writer_after(&mut world, 25), None);
+        let views = world.views(writer);
+        assert!(views.tasks.iter().any(|task| task.report.error.contains("could not reach most of the cluster")));
+        assert_eq!(views.failovers[&node_id(writer)].waiting.len(), 1);
+
+        let successor = writer_after(&mut world, 45);
+        assert!(successor.is_some_and(|(node, _)| node != writer));
+        world.side.clear();
+        assert_eq!(writer_after(&mut world, 60), successor);
+    }
+}
+
+#[test]
+fn link_may_return_at_any_moment() {
+    for count in [2, 3] {
+        let (mut world, mut writer, _) = cluster(count, database());
+        for outage in (4..64).step_by(4) {
+            // The link first returns too briefly for the nodes to catch up.
+            for respite in [SECOND / 100, SECOND * outage / 16] {
+                world.side.insert(writer);
+                writer_after(&mut world, outage);
+                world.side.clear();
+                world.run(respite);
+            }
+            writer = node_after(&mut world, 60).unwrap();
+        }
+    }
+}
+
+#[test]
+fn dead_writer_is_replaced() {
+    let (mut world, writer, _) = cluster(3, database());
+    power_off(&mut world, writer);
+    assert!(writer_after(&mut world, 60).is_some());
+}
+
+#[test]
+fn writer_survives_the_loss_of_half_of_the_nodes() {
+    for (count, worker) in [(2, None), (2, Some(0)), (2, Some(1)), (4, None)] {
+        let (mut world, writer, others) = cluster(count, database());
+        if let Some(worker) = worker {
+            demote(&mut world, 1 - worker, worker);
+        }
+
+        let before = writer_after(&mut world, 1);
+        assert_eq!(before.map(|(node, _)| node), Some(writer));
+        world.side.extend(&others[..count / 2]);
+        assert_eq!(writer_after(&mut world, 180), before, "{count} nodes");
+    }
+}
+
+#[test]
+fn last_of_three_nodes_writes_again_on_request() {
+    let (mut world, writer, others) = cluster(3, database());
+    for node in others {
+        power_off(&mut world, node);
+    }
+    assert_eq!(writer_after(&mut world, 120), None);
+
+    world.apply(writer, Command::TakeOver).unwrap();
+    let restarted = writer_after(&mut world, 5);
+    assert!(restarted.is_some());
+    assert_eq!(writer_after(&mut world, 120), restarted);
+}
+
+#[test]
+fn delay_begins_when_the_majority_changes_sides() {
+    let (mut world, writer, others) = cluster(3, database());
+    world.side.insert(others[0]);
+    assert_eq!(node_after(&mut world, 120), Some(writer));
+
+    world.side.insert(others[1]);
+    assert!(node_after(&mut world, 90).is_some_and(|node| node != writer));
+}
+
+#[test]
+fn stopped_writer_does_not_return_in_a_tie() {
+    let (mut world, writer, others) = cluster(4, database());
+    world.side.insert(writer);
+    let successor = writer_after(&mut world, 90).unwrap();
+
+    world.side.extend(others.into_iter().find(|node| *node != successor.0));
+    assert_eq!(writer_after(&mut world, 120), Some(successor));
+}
+
+#[test]
+fn changed_constraint_starts_no_second_writer() {
+    for (count, expected) in [(2, 1), (3, 0)] {
+        let mut spec = database();
+        spec.placement.constraints = only_on(1);
+        let (mut world, writer, _) = cluster(count, spec);
+
+        world.side.insert(writer);
+        writer_after(&mut world, 20);
+        world.update(0, |spec| spec.placement.constraints = only_on(0));
+        assert_eq!(node_after(&mut world, 120), Some(expected), "{count} nodes");
+    }
+}
+
+#[test]
+fn writer_that_nobody_can_replace_keeps_running() {
+    let mut with_volume = database();
+    let local = Mount { target: "/local".to_owned(), ..Mount::volume(VolumeName::new("local").unwrap()) };
+    with_volume.task.container.mounts.push(local);
+    let mut on_only_manager = database();
+    on_only_manager.placement.constraints = only_on(0);
+
+    for spec in [with_volume, on_only_manager] {
+        let (mut world, writer, others) = cluster(3, spec.clone());
+        if !spec.placement.constraints.is_empty() {
+            for node in others {
+                demote(&mut world, writer, node);
+            }
+        }
+
+        let before = writer_after(&mut world, 1);
+        world.side.insert(writer);
+        assert_eq!(writer_after(&mut world, 120), before);
+    }
+}
+
+#[test]
+fn available_writer_keeps_running() {
+    let mut spec = database();
+    spec.labels.insert(PARTITION_LABEL.to_owned(), "available".to_owned());
+    let (mut world, writer, _) = cluster(3, spec);
+
+    world.side.insert(writer);
+    world.run(60 * SECOND);
+    assert_eq!(world.all_containers().count(), 2);
+}
