@@ -50,6 +50,7 @@ mod restart;
 mod rolling;
 mod room;
 mod servers;
+mod shares;
 mod single_writer;
 mod start_failures;
 mod takeover;
@@ -65,6 +66,7 @@ use preparation::Preparation;
 use removed_writers::RemovedWriters;
 use restart::Restart;
 use rolling::Goals;
+use shares::Shares;
 use single_writer::SingleWriter;
 use start_failures::StartFailures;
 use takeover::Takeover;
@@ -139,10 +141,13 @@ pub struct Agent {
     awaited: BTreeSet<NodeId>,
     preparations: BTreeMap<Slot, Preparation>,
     fence: Fence,
+    shares: Shares,
     single_writer: SingleWriter,
     removed_writers: RemovedWriters,
     start_failures: StartFailures,
     takeover: Takeover,
+    /// The slots that this node ran until it shut down. A shutdown removes the containers, so nothing else shows that.
+    pub(crate) stopped_slots: BTreeSet<Slot>,
     /// The volumes that no task may use at the moment. See [`held`].
     held_volumes: BTreeSet<VolumeName>,
     actions: VecDeque<AgentAction>,
@@ -171,10 +176,12 @@ impl Agent {
             awaited: BTreeSet::new(),
             preparations: BTreeMap::new(),
             fence: Fence::default(),
+            shares: Shares::default(),
             single_writer: SingleWriter::default(),
             removed_writers: RemovedWriters::default(),
             start_failures: StartFailures::default(),
             takeover: Takeover::default(),
+            stopped_slots: BTreeSet::new(),
             held_volumes: BTreeSet::new(),
             actions: VecDeque::new(),
         }
@@ -196,6 +203,7 @@ impl Agent {
                 }
             }
             TaskEvent::ShuttingDown => {
+                self.remember_own_slots();
                 for id in self.live().into_values().flatten() {
                     self.advance(now, id, TaskState::Stopping);
                 }
@@ -232,6 +240,7 @@ impl Agent {
         self.watch_writers(now, cluster, &mut goals);
 
         self.removed_writers.update(now, cluster);
+        self.stop_outnumbered_writers(now, cluster);
         self.stop_held(now, cluster);
         self.stop_unwanted(now, cluster, block, &mut goals);
         self.replace_outdated(now, cluster, block, &mut goals);
@@ -326,6 +335,10 @@ impl Agent {
         // A task with a health check may exit before it has reached the running state.
         if exit_code.is_some() && !task.has_run() {
             self.start_failures.clear(&task);
+        }
+        // The task's lease may have expired while this daemon was hung, and another node may have replaced the task.
+        if task.has_lease {
+            self.single_writer.confirm_again(now, task.slot());
         }
 
         match &mut self.early {

@@ -39,6 +39,7 @@ pub(super) struct Takeover {
     known_at_start: BTreeSet<ServiceId>,
     /// Whether this daemon has had a majority. Its tasks from before the boot then no longer show what is its own.
     had_majority: bool,
+    is_shutting_down: bool,
     /// The slots that have had a live task under this daemon, and have stayed on this node since.
     pub(super) resident: BTreeSet<Slot>,
     /// The slots that move here from a node on the same side of a partition.
@@ -56,6 +57,14 @@ pub(super) struct Takeover {
 struct Inherited {
     version: u64,
     revision: u64,
+}
+
+impl Takeover {
+    /// Forgets that a slot belongs to this side of a partition.
+    pub(super) fn give_up(&mut self, slot: Slot) {
+        self.resident.remove(&slot);
+        self.handed_over.remove(&slot);
+    }
 }
 
 impl Agent {
@@ -76,12 +85,17 @@ impl Agent {
             slots.retain(|slot| cluster.plan.assignments.get(slot) == Some(&self.own));
         }
         for (id, task) in &self.tasks {
-            if !task.report.state.is_final() && !self.already_exited.contains(id) {
+            // A task that only prepares, or that has given up its slot, does not make the slot this node's own.
+            let holds_slot = !task.report.state.is_final() && !task.is_preparation && task.stop_reason.is_none();
+            if holds_slot && !self.already_exited.contains(id) {
                 self.takeover.resident.insert(task.slot());
             }
         }
 
         if !cluster.reports.standing(&self.own).is_isolated() {
+            if !self.takeover.had_majority && !self.takeover.is_shutting_down {
+                self.stopped_slots.clear();
+            }
             self.takeover.had_majority = true;
             self.takeover.inherited = None;
             self.takeover.handed_over.clear();
@@ -110,9 +124,10 @@ impl Agent {
         task: &TaskSpec,
     ) -> bool {
         let Takeover { resident, handed_over, delayed, .. } = &self.takeover;
-        let may_start = resident.contains(&slot)
+        let is_allowed = resident.contains(&slot)
             || handed_over.contains(&slot)
             || (!delayed.contains(&slot) && self.is_allowed_by_standing(now, cluster, service, slot, task));
+        let may_start = is_allowed && !self.may_write_on_other_side(cluster, service, slot, task);
 
         if !may_start {
             self.takeover.waiting.insert(service.id);
@@ -182,7 +197,20 @@ impl Agent {
     /// Returns `true` if this node has had a task in the slot, and did not hand the slot over.
     fn ran_here_last(&self, slot: Slot) -> bool {
         let last = self.tasks.values().filter(|task| task.slot() == slot).max_by_key(|task| task.number);
-        last.is_some_and(|task| task.report.state != TaskState::Shutdown)
+        last.map_or(self.stopped_slots.contains(&slot), |task| task.report.state != TaskState::Shutdown)
+    }
+
+    /// Records the slots that no other node has taken over, before a shutdown stops their tasks.
+    pub(super) fn remember_own_slots(&mut self) {
+        self.takeover.is_shutting_down = true;
+
+        // A node that has had no majority since its boot may still be waiting to start its earlier tasks again.
+        for task in self.tasks.values() {
+            let is_waiting = !self.takeover.had_majority && task.report.state == TaskState::Failed;
+            if task.report.state < TaskState::Stopping || is_waiting {
+                self.stopped_slots.insert(task.slot());
+            }
+        }
     }
 
     fn delayed_slots(&self, now: Now, cluster: StateRef<'_>) -> BTreeSet<Slot> {
@@ -235,7 +263,7 @@ fn is_on_this_side(cluster: StateRef<'_>, node: &NodeId) -> bool {
 }
 
 /// Returns `true` if an operator has confirmed on a manager that the missing members are off.
-fn is_taken_over(cluster: StateRef<'_>) -> bool {
+pub(super) fn is_taken_over(cluster: StateRef<'_>) -> bool {
     let up = cluster.membership.members().values().filter(|member| member.state.is_up());
     let mut trusted = up.filter(|it| it.id == cluster.membership.own().id || plan::manages(cluster.intent, it));
     trusted.any(|member| cluster.reports.standing(&member.id) == Standing::TakenOver)

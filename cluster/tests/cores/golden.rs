@@ -425,6 +425,8 @@ fn records_and_values() -> Vec<(&'static str, Vec<u8>)> {
         ("record collected", Record::Collected(vec![(actor(), 6)]).encode()),
         ("record gone", Record::Gone(vec![(entry().key, entry().version.dot)]).encode()),
         ("record absence", Record::Absence(true).encode()),
+        ("record confirmed off", Record::ConfirmedOff([(NodeId([0x11; 32]), 3)].into()).encode()),
+        ("record stopped slots", Record::StoppedSlots([(shoal_cluster::ServiceId([0x22; 16]), 3)].into()).encode()),
         ("record attempts", Record::Attempts(attempts().0, Some(attempts().1)).encode()),
         ("record member", Record::Member(member()).encode()),
         ("service", wire::encode(&service())),
@@ -877,7 +879,7 @@ fn format_16_vectors() -> Vec<(&'static str, Vec<u8>)> {
         retry_after_ms: 3,
     };
     let symptoms = [Symptom::PortsClosed, Symptom::OomKills(updated.id), Symptom::ContainerUnhealthy("a".into())];
-    let failover = Failover { standing: Standing::LinkDown, waiting: [updated.id].into() };
+    let failover = Failover { standing: Standing::LinkDown, waiting: [updated.id].into(), has_wrong_clock: false };
     let network = object("back", NetworkSpec { attachable: true, ..NetworkSpec::default() });
     let basis = Basis { authority: Authority::Operator, version: 7 };
     let rotated = Service { kept_secrets: [ObjectId([0x56; 16])].into(), ..service() };
@@ -891,6 +893,7 @@ fn format_16_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value retry after", extension::encode(&delivery)),
         ("value symptoms", wire::encode(&symptoms)),
         ("value failover", extension::encode(&failover)),
+        ("value wrong clock", extension::encode(&Failover { has_wrong_clock: true, ..Failover::default() })),
         ("value reserved before", extension::encode(&raised).split_off(wire::encode(&raised).len())),
         ("value volume identity", extension::encode(&claim)),
         ("value changes", extension::encode(&updated).split_off(wire::encode(&updated).len())),
