@@ -60,15 +60,13 @@ impl Membership {
     /// shut down or did not count yet, because they may have returned or begun to count on the other side.
     pub(crate) fn is_outnumbered(&self) -> bool {
         let missing = self.insiders().filter(|member| !self.responds(member)).count();
-        if missing == 0 || self.has_majority() {
+        if missing == 0 || self.insiders().count() <= 2 || self.has_majority() {
             return false;
         }
 
-        if self.is_cut_off() {
-            // The members that still appear to be alive may only be waiting for their probe.
-            return self.insiders().count() > 2;
-        }
-        missing > self.insiders().filter(|member| member.meta.counts && self.responds(member)).count()
+        // On a node that is cut off, the members that still appear to be alive may only be waiting for their probe.
+        self.is_cut_off()
+            || missing > self.insiders().filter(|member| member.meta.counts && self.responds(member)).count()
     }
 
     fn responds(&self, member: &Member) -> bool {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::intent::model::service::container::{Mount, VolumeName, VolumeOptions};
 use shoal_cluster::intent::model::service::{PARTITION_LABEL, ServiceSpec};
+use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, TaskId, TrustCommand};
 
 use crate::support::{World, node_id, spec};
@@ -26,7 +27,13 @@ fn only_on(node: usize) -> Vec<Constraint> {
 
 /// Returns a cluster that runs the service, the node with its task, and the other nodes.
 fn cluster(count: usize, spec: ServiceSpec) -> (World, usize, Vec<usize>) {
-    let mut world = World::newest(count);
+    // Nodes wait only for peers whose plan version has the single-writer rule.
+    let mut world = World::tuned(count, |config| {
+        config.meta.wire_version = FORMAT;
+        config.meta.plan_version = FORMAT;
+    });
+    world.run_until("the format is raised", |world| world.agreed() && world.core(0).intent().format() == FORMAT);
+
     world.apply(0, Command::CreateService(spec)).unwrap();
     let (writer, _) = writer_after(&mut world, 20).unwrap();
     (world, writer, (0..count).filter(|node| *node != writer).collect())
