@@ -15,7 +15,7 @@ use shoal_api::timestamp::now_ms;
 use crate::monitoring::receiver::Receiver;
 use crate::support::harness::{self, Trial};
 use crate::support::hosts::Host;
-use crate::support::office::{IMAGE, Office};
+use crate::support::office::{IDLE, IMAGE, Office};
 use crate::support::{PROGRAM, find_libfaketime, skip, until};
 
 /// A step outlasts the 30 s for which a node waits after a jump, so its peers must hold it back afterwards.
@@ -23,6 +23,8 @@ const STEP_TIME: Duration = Duration::from_secs(50);
 const HOST: &str = "app.lan";
 /// With this many jobs, each manager is very likely to be responsible for one.
 const DAILY_JOBS: usize = 8;
+/// More tasks than the task history keeps, so only the archive has the first logs.
+const LOGGED_TASKS: usize = 7;
 
 pub(crate) fn tests() -> Vec<Trial> {
     vec![harness::trial("clock_steps_change_nothing", clock_steps_change_nothing)]
@@ -99,7 +101,7 @@ impl Site {
         Ok(site)
     }
 
-    /// Creates a service with a volume, a route, a canary in its hold, an access grant and an archived log.
+    /// Creates a service with a volume, a route, a canary in its hold, an access grant and archived logs.
     fn deploy(&self) -> Result<()> {
         let office = &self.office;
         let here = format!("--constraint node.hostname=={}", self.host().node.name);
@@ -113,10 +115,12 @@ impl Site {
         office.ok(0, &["service", "update", "--detach", "--env-add", "NEW=1", "web"])?;
         office.shows(0, "service inspect web", "the canary holds until")?;
 
-        // The first task's container is removed with its service, so only the archive has its log.
-        office.create_service(&format!("--name gone {here}"), Some("echo evidence; exec sleep 1000"))?;
-        office.shows(0, "service logs gone", "evidence")?;
-        office.ok(0, &["service", "rm", "gone"])?;
+        let script = format!("echo evidence; {IDLE}");
+        office.create_service(&format!("--name logger --update-monitor 100ms {here}"), Some(&script))?;
+        office.cluster.settle("logger", 1)?;
+        for _ in 1..LOGGED_TASKS {
+            office.ok(0, &["service", "update", "--force", "logger"])?;
+        }
 
         let root = until("the internal CA has a root", || office.ok(0, &["cert", "ca", "export"]))?;
         Ok(fs::write(office.cluster.path("root.pem"), root)?)
@@ -140,10 +144,9 @@ impl Site {
             password.display(),
             storage.display()
         ))?;
-        for selection in ["data", "--cluster"] {
-            office.ok(self.stepped, &["backup", "schedule", "--cron", &daily, "--keep-daily", "7", selection])?;
-        }
-        Ok(())
+        let schedule = ["backup", "schedule", "--cron", &daily];
+        office.ok(self.stepped, &[&schedule[..], &["--pause", "data"]].concat())?;
+        office.ok(self.stepped, &[&schedule[..], &["--cluster"]].concat()).map(drop)
     }
 
     fn host(&self) -> &Host {
@@ -195,8 +198,8 @@ impl Site {
         self.visit()?;
 
         let host = self.host();
-        let logs = host.ok("service logs gone")?;
-        ensure!(logs.contains("evidence"), "the archived log is missing: {logs}");
+        let logs = host.ok("service logs logger")?;
+        ensure!(logs.matches("evidence").count() == LOGGED_TASKS, "archived logs are missing: {logs}");
         let created = host.ok("events --since 1 --until 0s --filter event=create --filter service=db")?;
         ensure!(!created.is_empty(), "the first events are missing");
 
