@@ -39,7 +39,6 @@ pub(super) struct Takeover {
     known_at_start: BTreeSet<ServiceId>,
     /// Whether this daemon has had a majority. Its tasks from before the boot then no longer show what is its own.
     had_majority: bool,
-    is_shutting_down: bool,
     /// The slots that have had a live task under this daemon, and have stayed on this node since.
     pub(super) resident: BTreeSet<Slot>,
     /// The slots that move here from a node on the same side of a partition.
@@ -92,8 +91,16 @@ impl Agent {
             }
         }
 
+        let is_leaving = cluster.membership.own().meta.leaving;
+        if is_leaving {
+            // A node that shuts down stops the tasks that no other node can take.
+            let live = self.tasks.values().filter(|task| task.report.state < TaskState::Stopping);
+            let slots = live.map(|task| task.slot());
+            self.stopped_slots.extend(slots.filter(|slot| cluster.plan.assignments.get(slot).is_none()));
+        }
+
         if !cluster.reports.standing(&self.own).is_isolated() {
-            if !self.takeover.had_majority && !self.takeover.is_shutting_down {
+            if !self.takeover.had_majority && !is_leaving {
                 self.stopped_slots.clear();
             }
             self.takeover.had_majority = true;
@@ -200,10 +207,8 @@ impl Agent {
         last.map_or(self.stopped_slots.contains(&slot), |task| task.report.state != TaskState::Shutdown)
     }
 
-    /// Records the slots that no other node has taken over, before a shutdown stops their tasks.
+    /// Records the slots that are still here when a shutdown stops waiting for other nodes to take them over.
     pub(super) fn remember_own_slots(&mut self) {
-        self.takeover.is_shutting_down = true;
-
         // A node that has had no majority since its boot may still be waiting to start its earlier tasks again.
         for task in self.tasks.values() {
             let is_waiting = !self.takeover.had_majority && task.report.state == TaskState::Failed;

@@ -21,7 +21,7 @@ pub(crate) struct Confirmation {
     off: BTreeMap<NodeId, u64>,
     /// The value of `off` on disk.
     persisted: BTreeMap<NodeId, u64>,
-    /// The last time at which this node could have missed the return of a member. `None` while the confirmation applies.
+    /// When this node could last have missed the return of a member. `None` while the confirmation applies.
     interrupted_at: Option<Instant>,
 }
 

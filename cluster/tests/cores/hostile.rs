@@ -241,7 +241,7 @@ fn kind(message: &[u8]) -> u16 {
 
 /// The number of message kinds. Message kinds and record kinds are both numbered from 1.
 const MESSAGE_KINDS: u16 = 13;
-const RECORD_KINDS: u16 = 9;
+const RECORD_KINDS: u16 = 11;
 
 #[test]
 fn golden_file_covers_every_kind() {

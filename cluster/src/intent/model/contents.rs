@@ -134,8 +134,8 @@ impl Encrypted {
         has_successor && self.current(&content.id).is_some_and(|current| current.parts != content.parts)
     }
 
-    /// Returns the version that an operator has written on one side of a partition, while the other side wrote versions
-    /// that the operator could not mark as replaced.
+    /// Returns the version that an operator has written on one side of a partition, while the other side wrote
+    /// versions that the operator could not mark as replaced.
     pub(crate) fn concurrent_replacement(&self, id: &ObjectId) -> Option<ContentRef> {
         let is_replacement = |parts: &&ObjectId| self.records_of(*id).any(|version| version.successor == Some(**parts));
         self.rivals.get(id)?.iter().filter(is_replacement).find_map(|parts| self.stored(id, parts))
