@@ -8,6 +8,7 @@ pub mod conditions;
 pub mod failover;
 pub mod host_data;
 pub mod jobs;
+pub mod managers;
 pub mod names;
 pub mod pending;
 pub mod plugins;

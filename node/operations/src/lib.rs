@@ -11,7 +11,6 @@ pub mod cluster;
 pub mod describe;
 pub mod drain;
 pub mod events;
-pub mod managers;
 pub mod membership;
 pub mod monitoring;
 pub mod problems;

@@ -4,7 +4,7 @@ use shoal_api::problems::{Problem, ProblemKind};
 use shoal_cluster::Views;
 
 use super::{Fix, problem};
-use crate::managers::has_manager;
+use crate::describe::managers::has_manager;
 
 /// A manager that is only down can return, and is reported like any other node.
 pub(super) fn none_left(views: &Views) -> Option<Problem> {

@@ -151,8 +151,8 @@ fn missing_data_note(views: &Views, service: &Service, slot: u32) -> String {
     notes.join("; ")
 }
 
-/// Returns a suffix with the data that a slot would leave behind, or the age of the backup of each volume that it would
-/// lose.
+/// Returns a suffix with the data that a slot would leave behind, or the age of the backup of each volume that it
+/// would lose.
 fn loss_note(views: &Views, moved: &Move, changes: &[Change]) -> String {
     let (id, slot) = moved.slot;
     let Some(service) = views.services.iter().find(|service| service.id == id) else { return String::new() };

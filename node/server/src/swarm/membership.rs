@@ -19,7 +19,7 @@ use shoal_engine::images::retention::Need;
 use shoal_mesh::identity::Token;
 use shoal_mesh::identity::admission::DEFAULT_PORT;
 use shoal_operations::cluster::ClusterAccess;
-use shoal_operations::managers;
+use shoal_operations::describe::managers;
 use shoal_operations::membership::{Endpoints, JoinRequest, MembershipState};
 use shoal_sys::host;
 use tokio::sync::oneshot;

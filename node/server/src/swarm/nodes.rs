@@ -22,8 +22,8 @@ use shoal_engine::images::copies;
 use shoal_engine::images::retention::Need;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::names::node_name;
-use shoal_operations::describe::{conditions, host_data, plugins};
-use shoal_operations::{drain, managers};
+use shoal_operations::describe::{conditions, host_data, managers, plugins};
+use shoal_operations::drain;
 
 use super::trust;
 use crate::http::audit::Changes;
