@@ -6,6 +6,8 @@ use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::limits::SKEW_MAX_MS;
+
 /// A time on a monotonic clock. It is meaningless on another node or after a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Instant {
@@ -80,6 +82,12 @@ impl Stamp {
     pub fn ahead_ms(self, wall_ms: u64) -> u64 {
         if self.logical == 0 { self.wall_ms.saturating_sub(wall_ms) } else { 0 }
     }
+}
+
+/// Returns `true` if a stored time is too far in the future for a normal difference between clocks. Either that time
+/// or this node's clock is wrong, so nothing may wait for it.
+pub fn is_in_future(time_ms: u64, now_ms: u64) -> bool {
+    time_ms > now_ms.saturating_add(SKEW_MAX_MS)
 }
 
 #[cfg(test)]

@@ -77,12 +77,6 @@ impl ClockCheck {
     }
 }
 
-/// Returns `true` if a stored time is too far in the future for a normal difference between clocks. Either that time
-/// or this node's clock is wrong, so nothing may wait for it.
-pub fn is_in_future(time_ms: u64, now_ms: u64) -> bool {
-    time_ms > now_ms.saturating_add(SKEW_MAX_MS)
-}
-
 impl Knowledge {
     /// Returns the reason why this node must not take a step now, or `None` if it may.
     pub fn doubt(&self, step: Step) -> Option<Doubt> {

@@ -16,6 +16,7 @@ pub use self::attempt::{Failure, FailureKind};
 pub use self::method::{Method, NoMethod};
 pub use self::rate_limits::Limit;
 use super::https::Https;
+use crate::clock::is_in_future;
 use crate::id::NodeId;
 use crate::intent::key::Key;
 use crate::intent::model::certificates::zones::INTERNAL_DIRECTORY;
@@ -24,7 +25,6 @@ use crate::intent::model::certificates::{
 };
 use crate::intent::model::object::{DataSpec, Objects};
 use crate::intent::model::table::Row;
-use crate::knowledge::is_in_future;
 use crate::rules::Rules;
 
 const SECOND_MS: u64 = 1_000;

@@ -5,8 +5,8 @@
 use alloc::string::String;
 
 use super::{DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS, Schedule, WEEK_MS};
+use crate::clock::is_in_future;
 use crate::intent::model::certificates::{Challenge, History, OpenOrder, Order};
-use crate::knowledge::is_in_future;
 
 /// The delay after each consecutive failure. The last delay repeats. The second attempt tries the other challenge.
 const BACK_OFF_MS: [u64; 9] =

@@ -7,8 +7,8 @@ use core::fmt;
 
 use super::method::server_of;
 use super::{DAY_MS, HOUR_MS, WEEK_MS};
+use crate::clock::is_in_future;
 use crate::intent::model::certificates::{Certificate, Certificates, LETS_ENCRYPT, Order};
-use crate::knowledge::is_in_future;
 
 /// Failed validations of one host in an hour. Let's Encrypt allows 5.
 const FAILED_MAX: usize = 4;

@@ -6,10 +6,10 @@ use shoal_api::backups::{BackupList, ShownSchedule, ShownTarget};
 use shoal_api::escape::short_line;
 use shoal_api::units::duration;
 use shoal_cluster::Views;
+use shoal_cluster::clock::is_in_future;
 use shoal_cluster::intent::model::backups::{BackupFailure, BackupSchedule};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::container::VolumeName;
-use shoal_cluster::knowledge::is_in_future;
 
 use super::ERROR_BYTES_MAX;
 use super::status::Status;

@@ -2,8 +2,8 @@
 
 use shoal_api::certificates::{CertificateState, ShownCertificate};
 use shoal_cluster::Views;
+use shoal_cluster::clock::is_in_future;
 use shoal_cluster::intent::model::certificates::{Certificate, Source};
-use shoal_cluster::knowledge::is_in_future;
 use shoal_cluster::plan::certificates::{Method, Schedule};
 
 use super::maintenance::outdated_accounts;
