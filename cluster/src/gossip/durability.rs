@@ -4,11 +4,13 @@
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use super::digest::Subject;
 use super::message::{ActorKnown, Gone, Known, Message, Span};
 use super::push::hops;
 use super::{Gossip, Replica};
+use crate::clock::Instant;
 use crate::crdt::{Actor, Dot, Version};
 use crate::id::NodeId;
 use crate::intent::key::Key;
@@ -108,7 +110,9 @@ impl Gossip {
         if self.collect_at > now.mono {
             return;
         }
-        self.collect_at = now.mono + horizon / COLLECTIONS_PER_HORIZON;
+        // The first collections come sooner, or a node that restarts often would never reach one.
+        let uptime = now.mono.since(Instant::default()).max(Duration::from_secs(60));
+        self.collect_at = now.mono + uptime.min(horizon / COLLECTIONS_PER_HORIZON);
         if mutation::on(Mutation::NeverCollected) {
             return;
         }

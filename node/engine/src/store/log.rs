@@ -75,7 +75,7 @@ impl Header {
     }
 }
 
-/// Corrects the version digit if the checksums prove that the log has version 1. Returns `true` if the digit was wrong.
+/// Corrects the version digit if the checksums prove that the log has version 1. Returns `true` if it was wrong.
 pub fn repair_version(bytes: &mut [u8]) -> bool {
     let Some(mut start) = bytes.first_chunk::<HEADER_BYTES>().copied() else { return false };
     if start[VERSION_AT] == MAGIC[VERSION_AT] {
