@@ -53,12 +53,12 @@ pub(super) fn judge(ctx: &mut Context, id: ServiceId, rollout: RolloutId, eviden
     Receipt::Done
 }
 
-/// A hold is measured on one clock, so only a jump of that clock matters. A start that is dated during a jump to the
-/// past would end the hold as soon as the clock returns.
+/// A clock that disagrees with the others may have changed since the hold began, for example during a restart. A start
+/// that is dated during a jump to the past would end the hold as soon as the clock returns.
 fn can_time_hold(ctx: &Context, phase: Phase) -> bool {
     let knowledge = ctx.knowledge();
     match phase.since_ms() {
-        Some(_) => !knowledge.has_clock_jumped,
+        Some(_) => knowledge.doubt_about_clock().is_none(),
         None => knowledge.doubt(Step::Timed) != Some(Doubt::ClockJumped),
     }
 }

@@ -9,6 +9,7 @@ use shoal_cluster::reports::attempts::Attempts;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{NodeId, Views};
 
+use super::host_data::is_ruled_out;
 use super::{CAUSE_BYTES_MAX, backups};
 use crate::describe::tasks;
 
@@ -74,7 +75,7 @@ impl Causes<'_> {
         match problem.kind {
             ProblemKind::NoMajority | ProblemKind::FailoverWaiting => self.only_missing(),
             ProblemKind::JobMissed if self.views.standing.is_isolated() => self.only_missing(),
-            ProblemKind::ServiceDegraded | ProblemKind::PlacementBlocked => {
+            ProblemKind::ServiceDegraded | ProblemKind::PlacementBlocked | ProblemKind::JobMissed => {
                 self.of_service(self.services.get(problem.subject.as_str())?)
             }
             ProblemKind::BackupOverdue => self.backed_up.get(&problem.subject).copied(),
@@ -86,20 +87,33 @@ impl Causes<'_> {
         if self.missing.len() == 1 { self.missing.keys().next().copied() } else { None }
     }
 
+    /// Returns a missing node that meets the constraints of a service, if no other node does.
+    fn only_eligible(&self, service: &Service) -> Option<NodeId> {
+        let is_eligible = |node: &NodeId| !is_ruled_out(self.views, service, node);
+        if self.views.listed().any(|member| member.state.is_up() && is_eligible(&member.id)) {
+            return None;
+        }
+        self.missing.keys().copied().find(is_eligible)
+    }
+
     /// Returns a missing node, if missing nodes explain every slot of the service that has no running task.
     fn of_service(&self, service: &Service) -> Option<NodeId> {
         let views = self.views;
         let mut running = BTreeSet::new();
+        let mut tried = BTreeSet::new();
         let mut lost = BTreeMap::new();
         for task in views.tasks_of(&service.id) {
             if self.missing.contains_key(&task.node) {
                 lost.insert(task.report.slot, task.node);
             } else if task.report.state == TaskState::Running {
                 running.insert(task.report.slot);
+            } else if task.report.state != TaskState::Shutdown {
+                tried.insert(task.report.slot);
             }
         }
 
         let (_, spec) = service.effective(views.verdict(&service.id));
+        let tied_to = self.only_eligible(service);
         let mut found = None;
         for slot in tasks::numbers(views, service).into_iter().filter(|slot| !running.contains(slot)) {
             if views.attempts.get(&(service.id, slot)).is_some_and(Attempts::is_over) {
@@ -111,11 +125,13 @@ impl Causes<'_> {
                 Some(node) if views.failovers.get(node).is_some_and(|it| it.waiting.contains(&service.id)) => {
                     last_node.or_else(|| self.only_missing())
                 }
-                // The slot has a node that may start it, so something else is wrong.
-                Some(_) => None,
+                // The new node has tried to start the slot, so something else is wrong.
+                Some(_) if tried.contains(&slot) => None,
+                // Fenced tasks and writers to shares wait until the old task must have stopped.
+                Some(_) => last_node,
                 None => {
                     let mut holders = spec.container.volumes_of_slot(slot).filter_map(|it| views.volumes.get(&it));
-                    holders.find(|holder| self.missing.contains_key(holder)).copied().or(last_node)
+                    holders.find(|holder| self.missing.contains_key(holder)).copied().or(last_node).or(tied_to)
                 }
             };
             found = found.or(Some(node?));

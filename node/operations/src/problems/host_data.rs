@@ -47,7 +47,7 @@ pub(super) fn left_behind(views: &Views, service: &Service) -> Option<Problem> {
 }
 
 /// Returns `true` if the constraints that the operator has written exclude a node, which may be down.
-fn is_ruled_out(views: &Views, service: &Service, id: &NodeId) -> bool {
+pub(super) fn is_ruled_out(views: &Views, service: &Service, id: &NodeId) -> bool {
     let Some(member) = views.member(id) else { return false };
     let node = NodeInput {
         id: *id,

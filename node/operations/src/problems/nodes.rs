@@ -41,7 +41,9 @@ fn down(views: &Views, member: &Member) -> Problem {
     let may_be_disconnected = !views.majority && !is_confirmed;
     let cause = if member.state == MemberState::Left {
         "Its daemon was stopped.".to_owned()
-    } else if !may_be_disconnected {
+    } else if is_confirmed {
+        format!("It does not respond at {}, and `shoal failover now` is in force.", member.meta.gossip)
+    } else if views.majority {
         format!("It does not respond at {}.", member.meta.gossip)
     } else {
         format!(

@@ -50,16 +50,14 @@ fn degraded(views: &Views, reasons: &mut PendingReasons<'_>, service: &Service, 
 }
 
 fn is_in_crash_loop(views: &Views, service: &Service, task: &TaskView, now_ms: u64) -> bool {
-    attempts::exits_quickly(views, (service.id, task.report.slot))
-        && now_ms.saturating_sub(task.report.since_ms) < STABLE_MS
+    attempts::exits_quickly(views, (service.id, task.report.slot)) && now_ms.abs_diff(task.report.since_ms) < STABLE_MS
 }
 
 /// Returns `true` if an update, a drain or scaling explains why a slot has no running task yet.
 fn is_starting_normally(views: &Views, service: &Service, slot: u32, now_ms: u64) -> bool {
     let key = (service.id, slot);
     let past = views.attempts.get(&key).filter(|past| past.in_a_row > 0);
-    let has_just_failed =
-        past.is_some_and(|past| past.is_over() || now_ms.saturating_sub(past.since_ms) <= START_MS_MAX);
+    let has_just_failed = past.is_some_and(|past| past.is_over() || now_ms.abs_diff(past.since_ms) <= START_MS_MAX);
     if has_just_failed || views.assignments.get(&key).is_none() {
         return false;
     }
@@ -68,7 +66,7 @@ fn is_starting_normally(views: &Views, service: &Service, slot: u32, now_ms: u64
     let from_slot = &tasks[tasks.partition_point(|task| task.report.slot < slot)..];
     let mut in_slot = from_slot.iter().take_while(|task| task.report.slot == slot);
     match in_slot.find(|task| task.reachable && !task.report.state.is_final()) {
-        Some(task) => now_ms.saturating_sub(task.report.since_ms) <= START_MS_MAX,
+        Some(task) => now_ms.abs_diff(task.report.since_ms) <= START_MS_MAX,
         None => past.is_none() && is_replacing_tasks(views, service),
     }
 }

@@ -324,7 +324,7 @@ fn grouped(views: &Views) -> Vec<String> {
 #[test]
 fn dead_node_is_one_problem_with_its_effects() {
     let mut views = views();
-    assert_eq!(grouped(&views), ["node-down", "service-degraded", "service-degraded"], "both services may start");
+    assert_eq!(grouped(&views), ["node-down web", "service-degraded"], "db has had no task on that node");
 
     let waiting =
         Failover { standing: Standing::Minority, waiting: [views.services[1].id].into(), ..Failover::default() };
