@@ -8,6 +8,7 @@ use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
 use shoal_cluster::intent::model::service::{Mode, Service, ServiceSpec};
 use shoal_cluster::intent::model::update::{FailureAction, Verdict};
+use shoal_cluster::knowledge::ClockCheck;
 use shoal_cluster::plan::canary::Evidence;
 use shoal_cluster::{Command, CommandError, Input, TaskEvent};
 
@@ -205,6 +206,18 @@ fn jump_of_the_clock_does_not_shorten_the_hold() {
         world.clock_error_ms = error_ms;
         assert_eq!(judge(&mut world, 0, GOOD), phase);
     }
+}
+
+#[test]
+fn clock_that_disagrees_does_not_end_the_hold() {
+    let mut world = holding(web(AUTOMATIC));
+    let phase = judge(&mut world, 0, GOOD);
+    world.input(0, Input::ClockCheck(ClockCheck::Ahead));
+    world.run(2 * MINUTE);
+    assert_eq!(judge(&mut world, 0, GOOD), phase);
+
+    world.input(0, Input::ClockCheck(ClockCheck::Agrees));
+    assert_eq!(judge(&mut world, 0, GOOD), Phase::Promoted);
 }
 
 #[test]
