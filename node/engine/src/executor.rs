@@ -607,12 +607,19 @@ async fn remove_anonymous_volumes(executor: &Executor, id: TaskId) {
 }
 
 /// Stops and removes all tasks of this node concurrently, including tasks that are still starting.
-pub async fn stop_all(executor: &Arc<Executor>) {
+///
+/// A node that `will_return` keeps the finished tasks that have left data on it.
+pub async fn stop_all(executor: &Arc<Executor>, will_return: bool) {
     executor.stopping.cancel();
     executor.supervisors.close();
     executor.supervisors.wait().await;
 
-    let removing = executor.runtime.list().into_iter().map(|container| {
+    let mut containers = executor.runtime.list();
+    if will_return {
+        containers.retain(|container| !has_left_data(executor, container));
+    }
+
+    let removing = containers.into_iter().map(|container| {
         let executor = Arc::clone(executor);
         async move {
             executor.forwarders.flush(&container.id).await;
@@ -624,6 +631,15 @@ pub async fn stop_all(executor: &Arc<Executor>) {
         }
     });
     futures::future::join_all(removing).await;
+}
+
+/// Returns `true` if a finished task has written to a host path, and its slot has moved to another node. The task must
+/// stay in this node's history, or nothing would show that its successor runs without that data.
+fn has_left_data(executor: &Executor, container: &ContainerStatus) -> bool {
+    let Some(order) = order_of(container) else { return false };
+    let views = executor.views.borrow();
+    let has_moved = views.assignments.get(&(order.service, order.slot)).is_some_and(|node| *node != executor.node);
+    container.exit_acknowledged && has_moved && !order.spec.written_host_paths().is_empty()
 }
 
 #[cfg(test)]
