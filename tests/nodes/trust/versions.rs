@@ -198,7 +198,7 @@ pub(crate) fn update_resumes_after_a_slot_was_given_up(_: &mut ()) -> Result<()>
     fs::write(&script, "sleep 1000")?;
     manager.ok("service update --timeout 60s web")?;
     for slot in [1, 2] {
-        ensure!(manager.ok(&format!("exec web.{slot} env"))?.contains("A=1"));
+        ensure!(manager.ok(&format!("exec web.{slot} cat /proc/1/environ"))?.contains("A=1"));
     }
     Ok(())
 }
