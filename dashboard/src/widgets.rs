@@ -127,6 +127,8 @@ struct ShownProblem {
     /// The page of the affected object.
     link: String,
     cause: String,
+    /// One line for each of the first effects.
+    effects: Vec<String>,
     advice: String,
     command: Command,
 }
@@ -142,6 +144,7 @@ impl Problems {
             summary: problem.summary.clone(),
             link: page_of(problem).unwrap_or_default(),
             cause: short_line(&problem.cause, DETAIL_BYTES_MAX),
+            effects: problem.effects.iter().take(SHOWN_MAX).map(describe_effect).collect(),
             advice: problem.advice.clone(),
             command: Command(problem.command.clone()),
         });
@@ -152,6 +155,10 @@ impl Problems {
     pub(crate) fn of_page(problems: &[Problem], page: &str) -> Self {
         Self::new(problems.iter().filter(|problem| page_of(problem).as_deref() == Some(page)))
     }
+}
+
+fn describe_effect(effect: &Problem) -> String {
+    short_line(&format!("{}: {}", effect.summary, effect.cause), DETAIL_BYTES_MAX)
 }
 
 impl HtmlSafe for Chips<'_> {}
