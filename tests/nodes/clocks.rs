@@ -192,8 +192,8 @@ impl Site {
         for host in &self.office.cluster.hosts {
             let status = host.get("/shoal/status")?;
             ensure!(status["problems"] == Value::Array(Vec::new()), "{}: {}", host.node.name, status["problems"]);
-            let certificate = fs::read_to_string(host.node.directory.join("data/identity/node.crt"))?;
-            seen.insert(format!("the certificate of {}", host.node.name), certificate);
+            let certificate = fs::read(host.node.directory.join("data/identity/node.crt"))?;
+            seen.insert(format!("the certificate of {}", host.node.name), certificate.escape_ascii().to_string());
         }
         self.visit()?;
 
