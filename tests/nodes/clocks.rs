@@ -46,7 +46,7 @@ fn clock_steps_change_nothing() -> Result<()> {
     for (offset, warning) in [("+365d", "minute ahead of"), ("-365d", "minute behind")] {
         let stepped_at = Instant::now();
         site.set_clock(offset)?;
-        site.office.shows(site.other(), "node ls", warning)?;
+        site.office.shows(site.other(), "status", warning)?;
         site.wait_for_next_run()?;
         thread::sleep(STEP_TIME.saturating_sub(stepped_at.elapsed()));
         site.visit()?;
