@@ -47,7 +47,7 @@ impl fmt::Display for Limit {
 
 /// Returns the limit that ends last, with its end.
 ///
-/// Times from a wrong clock are ignored in the records of other hosts, because nothing corrects those of unused hosts.
+/// Future times in the records of other hosts are ignored, because shoal never corrects the record of an unused host.
 pub(super) fn latest(
     records: &Certificates,
     order: &Order,
