@@ -24,6 +24,7 @@
 //! is independent of intent and reports. See `docs/internals/membership.md`.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -317,6 +318,15 @@ impl Membership {
 
         self.own.incarnation = self.own.incarnation.saturating_add(1);
         self.publish_own(now);
+    }
+
+    /// Announces this node's engine labels if they have changed.
+    pub fn relabel_own(&mut self, labels: BTreeMap<String, String>, now: Instant) {
+        if self.own.meta.labels != labels {
+            Arc::make_mut(&mut self.own.meta).labels = labels;
+            self.own.incarnation = self.own.incarnation.saturating_add(1);
+            self.publish_own(now);
+        }
     }
 
     /// Leaves the cluster. This node informs several members, which spread the update, and stops probing.

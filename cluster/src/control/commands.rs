@@ -147,6 +147,10 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Outcome, Comman
             ctx.membership.move_own(from, to, ctx.now.mono);
             Ok(Receipt::Done)
         }
+        Command::Relabel(labels) => {
+            ctx.membership.relabel_own(labels, ctx.now.mono);
+            Ok(Receipt::Done)
+        }
         Command::Retire => {
             removal::retire(ctx);
             Ok(Receipt::Done)

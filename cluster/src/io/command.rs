@@ -185,6 +185,8 @@ pub enum Command {
         from: core::net::IpAddr,
         to: core::net::IpAddr,
     },
+    /// Replace this node's engine labels, because its devices have changed. The labels must be within their limit.
+    Relabel(BTreeMap<String, String>),
 }
 
 impl Command {
@@ -193,12 +195,13 @@ impl Command {
         matches!(self, Self::ClaimVolume(_) | Self::ReleaseVolume(_) | Self::Compare { .. } | Self::Move { .. })
             || matches!(self, Self::HoldVolumes(_) | Self::RecordVolumes(_) | Self::TakeOver | Self::Salvage)
             || matches!(self, Self::Backup(BackupCommand::Record(_) | BackupCommand::RecordFindings(..)))
+            || matches!(self, Self::Relabel(_))
             || self.is_leave()
     }
 
     /// Returns `true` if the command does not depend on the state that a damaged log has lost.
     pub(crate) fn is_allowed_during_recovery(&self) -> bool {
-        matches!(self, Self::Salvage | Self::Compare { .. } | Self::Move { .. }) || self.is_leave()
+        matches!(self, Self::Salvage | Self::Compare { .. } | Self::Move { .. } | Self::Relabel(_)) || self.is_leave()
     }
 
     /// Returns `true` if the command is a step in leaving the cluster. A removed node accepts only these commands.

@@ -183,6 +183,7 @@ pub(super) fn service_input(
         stranded: service.reserved_before.map(|_| stranded(service)),
         constraints: placement.constraints.clone(),
         platforms: spec.platforms(),
+        devices: if intent.rules() >= Rules::V17 { spec.task.shared_devices() } else { BTreeSet::new() },
         spread: placement.spread.clone(),
         replicas_per_node_max: if is_one_per_node { 1 } else { placement.replicas_per_node_max },
         pinned,

@@ -337,6 +337,9 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
     if !service.spec.placement.spread.iter().all(|spread| spread.attribute().is_plain()) {
         check_format(ctx, Rules::V5)?;
     }
+    if !service.spec.task.shared_devices().is_empty() {
+        check_format(ctx, Rules::V17)?;
+    }
 
     deployments::record_write(ctx, &service.spec)?;
 

@@ -19,6 +19,7 @@ use crate::wire::extension::{Extensible, Field, extension_field};
 
 pub mod changes;
 pub mod container;
+pub mod devices;
 mod digest;
 pub mod dotted;
 pub mod driver;

@@ -10,6 +10,7 @@ use super::{Binding, Exclusive, Room};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::model::constraint::{Attribute, Constraint, Spread};
 use crate::intent::model::job::SlotSet;
+use crate::intent::model::service::devices::DeviceName;
 use crate::limits::TASKS_PER_NODE_MAX;
 use crate::mutation::{self, Mutation};
 use crate::reports::stability::Stability;
@@ -72,6 +73,8 @@ pub struct ServiceInput {
     pub constraints: Vec<Constraint>,
     /// The supported operating systems and architectures. An empty list matches every node.
     pub platforms: Vec<(String, String)>,
+    /// The CDI devices that a node must announce. Any number of tasks can share them.
+    pub devices: BTreeSet<DeviceName>,
     /// The labels over which the tasks are spread, most important first.
     pub spread: Vec<Spread>,
     /// The maximum number of tasks per node, or 0 for no limit.
@@ -103,6 +106,7 @@ impl ServiceInput {
             stranded: None,
             constraints: Vec::new(),
             platforms: Vec::new(),
+            devices: BTreeSet::new(),
             spread: Vec::new(),
             replicas_per_node_max: 0,
             pinned: false,
@@ -114,10 +118,16 @@ impl ServiceInput {
         }
     }
 
-    /// Returns `true` if a node meets the constraints and has a supported platform. Capacity is not checked.
+    /// Returns `true` if a node meets the constraints, and has a supported platform and the shared devices. Capacity
+    /// is not checked.
     pub fn may_run_on(&self, node: &NodeInput) -> bool {
         let meets = |constraint| node.meets(constraint) || mutation::on(Mutation::ConstraintsIgnored);
-        self.constraints.iter().all(meets) && node.runs(&self.platforms)
+        self.constraints.iter().all(meets) && node.runs(&self.platforms) && self.missing_device(node).is_none()
+    }
+
+    /// Returns a shared device that the node does not announce.
+    pub fn missing_device(&self, node: &NodeInput) -> Option<&DeviceName> {
+        self.devices.iter().find(|device| !device.is_announced(&node.engine_labels))
     }
 
     /// Returns `true` if a node belongs to the service's pool, which means that it could get a slot if it were empty.

@@ -15,6 +15,7 @@ use super::ring::Ring;
 use crate::hash;
 use crate::id::NodeId;
 use crate::intent::model::constraint::{Constraint, Spread};
+use crate::intent::model::service::devices::DeviceName;
 
 /// The minimum and maximum number of points that a node has on the ring.
 const POINTS_MIN: u64 = 8;
@@ -100,6 +101,7 @@ pub(super) struct Closed {
 struct PoolKey {
     constraints: Vec<Constraint>,
     platforms: Vec<(String, String)>,
+    devices: BTreeSet<DeviceName>,
     /// The reservation, but only if it is too large for some node.
     large_reservation: Option<Amounts>,
     avoided: Vec<NodeId>,
@@ -321,6 +323,7 @@ impl PoolKey {
         Self {
             constraints,
             platforms: service.platforms.clone(),
+            devices: service.devices.clone(),
             large_reservation: (!service.reserved.fits(least)).then_some(service.reserved),
             avoided: service.avoided.iter().copied().collect(),
         }

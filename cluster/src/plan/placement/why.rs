@@ -11,6 +11,7 @@ use super::input::{NodeInput, ServiceInput};
 use super::tier::{POSITIONS, walk};
 use super::{Assignments, Binding, Inputs, NOWHERE, PINNED, Phase, Placement, VolumeObstacle};
 use crate::id::{NodeId, ServiceId};
+use crate::intent::model::service::devices::DeviceName;
 
 /// The reason for a slot's placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,6 +63,8 @@ pub struct Obstacles {
     pub constraints: Vec<(String, usize)>,
     /// Nodes whose operating system or architecture the image does not support.
     pub platform: usize,
+    /// Nodes that do not announce a shared device, for each device.
+    pub devices: BTreeMap<DeviceName, usize>,
     /// Nodes whose total capacity is less than the task reserves.
     pub too_small: usize,
     /// Nodes that have reported that they cannot start the service's tasks.
@@ -234,6 +237,8 @@ impl Obstacles {
             }
         } else if !node.runs(&service.platforms) {
             self.platform += 1;
+        } else if let Some(device) = service.missing_device(node) {
+            *self.devices.entry(device.clone()).or_default() += 1;
         } else if !service.reserved.fits(&node.capacity) {
             self.too_small += 1;
         } else if service.avoided.contains(&node.id) {
@@ -268,6 +273,9 @@ impl fmt::Display for Obstacles {
             write_reason(f, format_args!("scheduling constraint {constraint} not satisfied"), *nodes)?;
         }
         write_reason(f, format_args!("unsupported platform"), self.platform)?;
+        for (device, nodes) in &self.devices {
+            write_reason(f, format_args!("no device {device}"), *nodes)?;
+        }
         write_reason(f, format_args!("more reserved than the node has"), self.too_small)?;
         write_reason(f, format_args!("its tasks cannot start"), self.avoided)?;
         write_reason(f, format_args!("max replicas per node limit exceeded"), self.replicas_max)?;

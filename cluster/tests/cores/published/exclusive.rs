@@ -1,4 +1,4 @@
-//! Tests shared host-mode ports, generic resources, long port ranges and the host network.
+//! Tests shared host-mode ports, generic resources, shared devices, long port ranges and the host network.
 
 use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::plan::placement::Obstacles;
@@ -134,6 +134,62 @@ fn start_first_update_reuses_the_only_resource() {
     world.run_until("the update completes", |world| {
         gpus_in_use(world).len() == 4 && !world.views(0).verdict(&web).is_open()
     });
+}
+
+fn relabel(world: &mut World, node: usize, key: &str, value: &str) {
+    world.apply(node, Command::Relabel([(key.to_owned(), value.to_owned())].into())).unwrap();
+}
+
+fn sharing(name: &str, replicas: u32, device: &str) -> ServiceSpec {
+    let mut spec = spec(name, replicas);
+    spec.task.labels.insert("shoal.devices".to_owned(), format!("/dev/fuse,{device}"));
+    spec
+}
+
+/// Returns the number of running tasks on each node, as node 0 sees them.
+fn tasks_by_node(world: &mut World) -> [usize; 3] {
+    let tasks = &world.views(0).tasks;
+    [0, 1, 2].map(|number| {
+        let on_node = tasks.iter().filter(|task| task.node == crate::support::node_id(number));
+        on_node.filter(|task| task.reachable && !task.report.state.is_final()).count()
+    })
+}
+
+#[test]
+fn waiting_task_gets_a_resource_that_appears_later() {
+    let mut world = gpu_world();
+    create(&mut world, 0, with_gpus("web", 5, 1)).unwrap();
+    world.run_until("four tasks fit", |world| gpus_in_use(world).len() == 4);
+
+    relabel(&mut world, 2, "shoal.resource.gpu", "e");
+    world.run_until("the fifth runs", |world| gpus_in_use(world) == ["a", "b", "c", "d", "e"]);
+}
+
+#[test]
+fn services_share_a_device_and_follow_it() {
+    let mut world = settled();
+    let first = create(&mut world, 0, sharing("first", 2, "a.com/gpu=0")).unwrap();
+    create(&mut world, 0, sharing("second", 1, "gpu=all")).unwrap();
+    create(&mut world, 0, spec("plain", 3)).unwrap();
+    world.run_until("only the plain service runs", |world| tasks_by_node(world) == [1, 1, 1]);
+    assert_eq!(obstacles(&mut world, &first), "no suitable node (no device a.com/gpu=0 on 3 nodes)");
+
+    let plain = world.views(0).services.iter().find(|service| service.spec.name.as_str() == "plain").unwrap().id;
+    update(&mut world, 0, plain, |spec| spec.replicas = 0).unwrap();
+    relabel(&mut world, 1, "shoal.device.a.com/gpu", "0");
+    world.run_until("all tasks share the device", |world| tasks_by_node(world) == [0, 3, 0]);
+
+    relabel(&mut world, 2, "shoal.device.a.com/gpu", "0,1");
+    world.crash(1);
+    world.run_until("the tasks fail over", |world| tasks_by_node(world) == [0, 0, 3]);
+}
+
+#[test]
+fn shared_device_needs_format_17() {
+    let mut world = World::tuned(1, |config| config.meta.wire_version = 16);
+    world.run_until("format 16 is in force", |world| world.views(0).upgrade.in_force == 16);
+    let result = create(&mut world, 0, sharing("web", 1, "gpu=all"));
+    assert!(matches!(result, Err(CommandError::FormatBehind { needs: 17, .. })), "{result:?}");
 }
 
 #[test]

@@ -258,6 +258,7 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
         | Command::TagImage(_)
         | Command::WritePluginVolume { .. }
         | Command::Move { .. }
+        | Command::Relabel(_)
         | Command::Leave
         | Command::Retire
         | Command::Compare { .. } => Ok(Receipt::Done),
