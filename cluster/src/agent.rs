@@ -40,6 +40,7 @@ mod exclusive;
 mod fence;
 mod handover;
 mod held;
+mod identity;
 mod jobs;
 mod location;
 mod preparation;
@@ -62,6 +63,7 @@ mod wait;
 use block::HostNumbers;
 use containers::Containers;
 use fence::Fence;
+use identity::Position;
 use preparation::Preparation;
 use removed_writers::RemovedWriters;
 use restart::Restart;
@@ -113,6 +115,8 @@ pub struct Agent {
     own: NodeId,
     epoch: u64,
     counter: u64,
+    /// The position of the last task that each slot has started here, for as long as its service exists.
+    positions: BTreeMap<Slot, Position>,
     /// Whether the executor has reported which containers outlived the previous daemon.
     recovered: bool,
     /// The adopted tasks that exited while the daemon was down. See [`TaskEvent::AlreadyExited`].
@@ -160,6 +164,7 @@ impl Agent {
             own,
             epoch,
             counter: 0,
+            positions: BTreeMap::new(),
             recovered: false,
             already_exited: BTreeSet::new(),
             tasks: BTreeMap::new(),

@@ -32,6 +32,7 @@ use crate::name::Name;
 use crate::reports::condition::NodeCondition;
 use crate::reports::containers::ContainerRequest;
 use crate::reports::listening::Listeners;
+use crate::reports::origin::Origin;
 use crate::reports::plugins::PluginStates;
 use crate::reports::symptoms::Symptoms;
 use crate::reports::task::TaskState;
@@ -138,6 +139,8 @@ pub struct TaskOrder {
     /// The generic resources that the task was given.
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub resources: crate::intent::model::service::generic::Supplies,
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub origin: Option<Origin>,
     pub spec: TaskSpec,
 }
 

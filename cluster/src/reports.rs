@@ -14,6 +14,7 @@ mod heads;
 pub mod item;
 pub mod listening;
 pub mod node;
+pub mod origin;
 pub mod plugins;
 pub mod recovery;
 pub mod stability;

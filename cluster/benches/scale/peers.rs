@@ -204,6 +204,7 @@ impl Peers {
             since_ms: 0,
             error: String::new(),
             exit_code: None,
+            origin: None,
         };
         self.reports.get_mut(&node).unwrap().report_task(task.clone());
         self.tasks.insert((node, service, slot), task);

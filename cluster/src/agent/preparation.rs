@@ -92,7 +92,7 @@ impl Agent {
         let trial = goals.trial(service, aim.revision);
         let pinned = cluster.plan.holds_slots(service);
         let launch = Launch { aim, trial, resources: Supplies::new(), pinned, is_preparation: true };
-        if !self.start(now, block, service, slot.1, launch) {
+        if !self.start(now, cluster, block, service, slot.1, launch) {
             // Only the old task can free an address, so the update would otherwise wait forever.
             self.preparations.insert(slot, Preparation { revision: aim.revision, is_done: true });
             wake(&mut self.wake_at, now.mono + POLL_INTERVAL);

@@ -332,7 +332,7 @@ impl Agent {
                 let pinned = cluster.plan.holds_slots(service);
                 let launch =
                     Launch { aim: Aim { task: &task, ..aim }, trial, resources, pinned, is_preparation: false };
-                started = self.start(now, block, service, slot.1, launch);
+                started = self.start(now, cluster, block, service, slot.1, launch);
             }
             if !started && aim.revision == goals.of(service).target.revision {
                 self.make_room(now, cluster, service, slot.1, aim);
@@ -373,7 +373,15 @@ impl Agent {
     }
 
     /// Starts a task. Returns `false` if there is no free address or no room in the report.
-    pub(super) fn start(&mut self, now: Now, block: Block, service: &Service, slot: u32, launch: Launch<'_>) -> bool {
+    pub(super) fn start(
+        &mut self,
+        now: Now,
+        cluster: StateRef<'_>,
+        block: Block,
+        service: &Service,
+        slot: u32,
+        launch: Launch<'_>,
+    ) -> bool {
         let Launch { aim, trial, resources, pinned, is_preparation } = launch;
         if self.tasks.len() >= TASKS_PER_NODE_MAX && !self.forget_oldest() {
             return false;
@@ -383,8 +391,11 @@ impl Agent {
         let Some(host) = self.hosts.take(&used) else { return false };
 
         self.counter += 1;
+        // A preparation leaves the pending task to its successor.
+        let (id, origin) =
+            if is_preparation { (self.unrelated_id(), None) } else { self.identify(now, cluster, service, slot) };
         let order = TaskOrder {
-            id: TaskId::derive(&self.own, self.epoch, self.counter),
+            id,
             service: service.id,
             service_name: service.spec.name.clone(),
             slot,
@@ -392,6 +403,7 @@ impl Agent {
             addresses: block.host(host),
             fenced: service.spec.is_fenced() || (self.single_writer.has_peers && service.spec.guards_share(aim.task)),
             resources,
+            origin,
             spec: aim.task.clone(),
         };
         let mut task = Task::new(&order, self.counter, now.wall_ms);
@@ -435,6 +447,7 @@ impl Agent {
         let lives = |task: &&Task| task.report.state < TaskState::Stopping;
         let live: BTreeSet<Slot> = self.tasks.values().filter(lives).map(Task::slot).collect();
         self.slots.retain(|slot, _| is_here(slot) || live.contains(slot));
+        self.positions.retain(|slot, _| cluster.intent.service(&slot.0).is_some() || cluster.intent.is_frozen(&slot.0));
     }
 
     /// Returns `true` if the oldest finished task pins the slot and must be kept. That is needed when the later tasks

@@ -72,6 +72,7 @@ impl Task {
             since_ms: wall_ms,
             error: String::new(),
             exit_code: None,
+            origin: order.origin,
         };
 
         let restart = order.spec.restart;

@@ -23,6 +23,7 @@ mod addresses;
 mod attempts;
 mod fence;
 mod held;
+mod identity;
 mod jobs;
 mod leftovers;
 mod moved;

@@ -143,6 +143,7 @@ pub(crate) fn task(number: u8, service: u8, slot: u32, state: TaskState, address
         since_ms: 0,
         error: "".into(),
         exit_code: None,
+        origin: None,
     }
 }
 

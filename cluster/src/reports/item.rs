@@ -130,7 +130,6 @@ const FAILOVER: u16 = 14;
 const ANONYMOUS_DATA: u16 = 15;
 const SYMPTOM: u16 = 16;
 
-impl Extensible for TaskReport {}
 impl Extensible for Failures {}
 impl Extensible for Attempts {}
 

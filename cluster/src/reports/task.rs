@@ -4,8 +4,10 @@ use alloc::string::String;
 
 use serde::{Deserialize, Serialize};
 
+use super::origin::Origin;
 use crate::address::Addresses;
 use crate::id::{RolloutDirection, ServiceId, TaskId};
+use crate::wire::extension::{Extensible, Field, extension_field};
 
 /// A task as reported by the node that runs it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +40,12 @@ pub struct TaskReport {
     /// The error message for operators if the task has failed or is a stopped server, and empty otherwise.
     pub error: String,
     pub exit_code: Option<i32>,
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub origin: Option<Origin>,
+}
+
+impl Extensible for TaskReport {
+    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 17, origin)];
 }
 
 /// The details of a running task that DNS needs.

@@ -249,6 +249,7 @@ fn task() -> TaskReport {
         since_ms: 1_700_000_000_000,
         error: "exit".into(),
         exit_code: Some(-1),
+        origin: None,
     }
 }
 
@@ -357,6 +358,7 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         version_vectors(),
         backup_vectors(),
         zone_vectors(),
+        origin_vectors(),
     ]
     .concat()
 }
@@ -771,6 +773,14 @@ fn backup_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value backup result with findings", extension::encode(&with_findings)),
         ("value backup result", extension::encode(&result)),
     ]
+}
+
+fn origin_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    use shoal_cluster::reports::origin::Origin;
+
+    let origin = Origin { number: 2, created_ms: 3, unassigned_id: Some(TaskId([0x34; 16])) };
+    let task = TaskReport { origin: Some(origin), ..task() };
+    vec![("value task origin", extension::encode(&task).split_off(wire::encode(&task).len()))]
 }
 
 fn zone_vectors() -> Vec<(&'static str, Vec<u8>)> {

@@ -30,6 +30,7 @@ fn task(number: u8, state: TaskState) -> TaskReport {
         since_ms: 5,
         error: String::new(),
         exit_code: None,
+        origin: None,
     }
 }
 

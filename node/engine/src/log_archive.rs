@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use shoal_cluster::address::Addresses;
 use shoal_cluster::id::ID_TEXT_LENGTH;
+use shoal_cluster::reports::origin::Origin;
 use shoal_cluster::reports::task::TaskReport;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ObjectId, ServiceId, TaskId, TaskOutcome};
@@ -49,6 +50,8 @@ pub struct ArchivedTask {
     pub addresses: Addresses,
     pub tty: bool,
     pub outcome: TaskOutcome,
+    #[serde(default)]
+    pub origin: Option<Origin>,
     /// Whether the task failed, and no task of its slot had failed shortly before.
     pub is_first_failure: bool,
     /// The times of the first and the last line, or `None` if the task has no log.
@@ -71,6 +74,7 @@ impl ArchivedTask {
             since_ms: self.outcome.since_ms,
             error: self.outcome.error.clone(),
             exit_code: self.outcome.exit_code,
+            origin: self.origin,
         };
         TaskView { node, report, reachable: true, desired: false }
     }

@@ -57,6 +57,7 @@ pub(super) async fn archive(executor: &Executor, order: &TaskOrder, outcome: Tas
         tty: order.spec.container.tty,
         outcome,
         is_first_failure: false,
+        origin: order.origin,
         logged: None,
     };
     let is_unreadable = LogOptions::parse(&order.spec.container).is_ok_and(|options| options.is_unreadable);

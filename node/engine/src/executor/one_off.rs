@@ -21,6 +21,7 @@ pub fn order(executor: &Executor, service: &Service, id: TaskId) -> Result<TaskO
         addresses: views.routes.own.node(),
         fenced: false,
         resources: Default::default(),
+        origin: None,
         spec: service.in_force(views.verdict(&service.id).is_back()).task.clone(),
     };
 

@@ -376,6 +376,7 @@ mod tests {
             addresses: Addresses { v4: None, v6: std::net::Ipv6Addr::LOCALHOST },
             fenced: false,
             resources: Default::default(),
+            origin: None,
             spec,
         };
 

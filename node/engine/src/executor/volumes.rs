@@ -208,6 +208,7 @@ mod tests {
             addresses: Addresses { v4: None, v6: Ipv6Addr::LOCALHOST },
             fenced: false,
             resources: Default::default(),
+            origin: None,
             spec,
         };
 

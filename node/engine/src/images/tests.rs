@@ -92,6 +92,7 @@ fn accepted(service: ServiceId, slot: u32, on: NodeId) -> TaskView {
             proven: None,
             held: false,
             exit_code: None,
+            origin: None,
         },
         reachable: true,
         desired: true,

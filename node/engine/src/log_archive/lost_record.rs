@@ -60,6 +60,7 @@ pub(super) fn substitute(directory: &Path) -> Option<Entry> {
         tty: false,
         outcome: TaskOutcome { state: TaskState::Shutdown, since_ms, exit_code: None, error },
         is_first_failure: false,
+        origin: None,
         logged: stored::time_range(directory).ok().flatten(),
     };
 

@@ -31,6 +31,7 @@ fn add_failure(archive: &LogArchive, number: u8, service: u8) {
             error: String::new(),
         },
         is_first_failure: false,
+        origin: None,
         logged: None,
     };
     archive.add(task, Some(log.path())).unwrap();

@@ -107,6 +107,7 @@ fn task(number: u8, slot: u32, revision: u64, on: u8, state: TaskState) -> TaskV
         proven: None,
         held: false,
         exit_code: failed.then_some(1),
+        origin: None,
     };
 
     let reachable = on != 3;

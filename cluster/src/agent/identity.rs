@@ -1,0 +1,73 @@
+//! Chooses the id and the creation time of a new task, and makes sure that no id is used twice.
+//!
+//! A task normally takes both from the pending task that clients have seen ([`NextTask`]).
+
+use alloc::vec::Vec;
+
+use super::{Agent, Slot};
+use crate::clock::Now;
+use crate::id::TaskId;
+use crate::intent::model::service::Service;
+use crate::plan::StateRef;
+use crate::reports::origin::{NextTask, Origin, stand_in};
+use crate::reports::task::TaskReport;
+use crate::rules::Rules;
+
+/// The inputs of a task's id that change within an epoch. Each start in a slot needs a greater value than the last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Position {
+    version: u64,
+    number: u32,
+}
+
+impl Agent {
+    /// Returns the id and the origin of a task that starts now.
+    pub(super) fn identify(
+        &mut self,
+        now: Now,
+        cluster: StateRef<'_>,
+        service: &Service,
+        slot: u32,
+    ) -> (TaskId, Option<Origin>) {
+        if cluster.intent.rules() < Rules::V17 {
+            return (self.unrelated_id(), None);
+        }
+
+        let earlier = self.tasks_in_cluster(cluster, (service.id, slot));
+        let next = NextTask::of(service, slot, cluster.membership.own(), &earlier);
+        let other = stand_in(service, cluster.membership.members().values()).filter(|member| member.id != self.own);
+        let unassigned_id = other.map(|member| NextTask::of(service, slot, member, &earlier).id);
+
+        // The state does not show when a slot began to move, or when its last node failed.
+        let is_replacement = earlier.iter().any(|task| !task.state.is_final());
+        let created_ms = if is_replacement { now.wall_ms } else { next.created_ms.min(now.wall_ms) };
+
+        // The numbers of a slot repeat if its newest task has been forgotten, but the log of that task still exists.
+        let position = Position { version: service.version, number: next.number };
+        if self.positions.get(&(service.id, slot)).is_some_and(|last| *last >= position) {
+            let origin = Origin { number: next.number, created_ms: now.wall_ms, unassigned_id: None };
+            return (self.unrelated_id(), Some(origin));
+        }
+
+        self.positions.insert((service.id, slot), position);
+        (next.id, Some(Origin { number: next.number, created_ms, unassigned_id }))
+    }
+
+    /// Returns an id that no pending task has had. Each value of the counter gives one id.
+    pub(super) fn unrelated_id(&self) -> TaskId {
+        TaskId::derive(&self.own, self.epoch, self.counter)
+    }
+
+    /// Returns the tasks of a slot that the views list.
+    fn tasks_in_cluster<'a>(&'a self, cluster: StateRef<'a>, slot: Slot) -> Vec<&'a TaskReport> {
+        // This node's report lacks the changes of the current turn.
+        let mut tasks: Vec<_> =
+            self.tasks.values().filter(|task| task.slot() == slot).map(|task| &task.report).collect();
+        for (node, report) in cluster.reports.iter() {
+            if *node != self.own && !cluster.membership.is_outsider(node) {
+                tasks.extend(report.tasks_in(slot.0, slot.1..=slot.1));
+            }
+        }
+        tasks
+    }
+}
