@@ -23,6 +23,8 @@ pub struct Knowledge {
     /// Whether the node has yet to compare its disk with another node, or is recovering from a damaged log.
     pub is_catching_up: bool,
     pub standing: Standing,
+    /// Whether the standing rests on a `shoal failover now` that the node has read from its disk.
+    pub is_takeover_restored: bool,
     pub has_clock_jumped: bool,
     pub clock_check: ClockCheck,
     /// Whether the jump or the disagreement is so recent that [`Step::Timed`] still waits for it to end.
@@ -34,6 +36,8 @@ pub struct Knowledge {
 pub enum Step {
     /// The step follows from the replicated state alone, as the verdict on an update does.
     Irreversible,
+    /// The step saves the replicated state, and deletes nothing. An outdated state starts a branch of the backups.
+    Backup,
     /// The step also depends on the wall clock, as a deletion by age does.
     ///
     /// Views show a jump a moment after it has happened. Do not trust a reading of the clock that is newer than them.
@@ -51,6 +55,9 @@ pub enum Doubt {
     CatchingUp,
     #[error("this node does not reach a majority of the nodes")]
     NoMajority,
+    /// A restart cannot be told from a disk that has gone back to a time at which the other nodes were off.
+    #[error("this node has restarted without the other nodes; if its disk is current, run `shoal failover now` again")]
+    TakeoverRestored,
     #[error("this node's clock has jumped in the last ten minutes")]
     ClockJumped,
     #[error("this node's clock has not been compared with the other nodes yet")]
@@ -82,6 +89,7 @@ impl Knowledge {
     pub fn doubt(&self, step: Step) -> Option<Doubt> {
         match step {
             Step::Irreversible => self.doubt_about_state(),
+            Step::Backup => self.doubt_about_state().filter(|doubt| *doubt != Doubt::TakeoverRestored),
             Step::ByClock => self.doubt_about_state().or(self.doubt_about_clock()),
             Step::Timed if self.is_clock_settling => self.doubt_about_clock(),
             Step::Timed => None,
@@ -98,6 +106,7 @@ impl Knowledge {
             return Some(Doubt::CatchingUp);
         }
         match self.standing {
+            Standing::TakenOver if self.is_takeover_restored => Some(Doubt::TakeoverRestored),
             Standing::Majority | Standing::TakenOver => None,
             Standing::Unsynced => Some(Doubt::CatchingUp),
             Standing::Minority | Standing::NoManager | Standing::LinkDown => Some(Doubt::NoMajority),

@@ -211,6 +211,7 @@ impl Cluster {
             config,
             now,
             clock: ClockWatch::new(now),
+            is_takeover_restored: true,
             intent,
             membership,
             reports,
@@ -312,7 +313,10 @@ impl Cluster {
         let commands::Outcome { receipt, effect } = commands::run(&mut self.ctx, command)?;
         match effect {
             Some(commands::Effect::HoldVolumes(names)) => self.task_controller.hold_volumes(names),
-            Some(commands::Effect::TakeOver) => self.standing_controller.confirmation.confirm(&self.ctx),
+            Some(commands::Effect::TakeOver) => {
+                self.standing_controller.confirmation.confirm(&mut self.ctx);
+                self.views = None;
+            }
             Some(commands::Effect::Salvage) => self.end_recovery(),
             None => {}
         }

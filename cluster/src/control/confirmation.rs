@@ -32,14 +32,16 @@ impl Confirmation {
     }
 
     /// Records that the members which do not respond now are off.
-    pub(crate) fn confirm(&mut self, ctx: &Context) {
+    pub(crate) fn confirm(&mut self, ctx: &mut Context) {
         self.off = silent(ctx).map(|member| (member.id, member.meta.epoch)).collect();
         self.interrupted_at = None;
+        ctx.is_takeover_restored = false;
     }
 
     /// Forgets the members that have returned. Returns `true` if the confirmation covers all members that are down.
     pub(super) fn update(&mut self, ctx: &mut Context, is_link_down: bool) -> bool {
         if self.off.is_empty() {
+            ctx.is_takeover_restored = false;
             self.persist(ctx);
             return false;
         }

@@ -28,6 +28,8 @@ pub(crate) struct Context {
     /// The time of the input that is being handled.
     pub(crate) now: Now,
     pub(crate) clock: ClockWatch,
+    /// See [`Knowledge::is_takeover_restored`].
+    pub(crate) is_takeover_restored: bool,
     pub(crate) intent: Intent,
     pub(crate) membership: Membership,
     pub(crate) reports: Reports,
@@ -116,6 +118,7 @@ impl Context {
         Knowledge {
             is_catching_up: !self.gossip.is_settled(),
             standing: self.standing(),
+            is_takeover_restored: self.is_takeover_restored,
             has_clock_jumped: self.clock.has_jumped(),
             clock_check: self.clock.check,
             is_clock_settling: self.clock.is_settling(),

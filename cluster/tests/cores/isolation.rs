@@ -7,6 +7,7 @@ use std::time::Duration;
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::intent::model::service::{Mode, PARTITION_LABEL, RestartCondition, ServiceSpec};
 use shoal_cluster::intent::model::verbatim::HEARTBEAT;
+use shoal_cluster::knowledge::{Doubt, Step};
 use shoal_cluster::reports::standing::Standing;
 use shoal_cluster::{Command, Input, TaskEvent};
 
@@ -203,6 +204,22 @@ fn request_survives_restarts() {
         assert_eq!(tasks_after(&mut world, 0, MINUTE), 1);
         world.compact(0);
     }
+}
+
+#[test]
+fn stored_request_allows_backups_but_no_deletions() {
+    let mut world = taken_over(2, 1);
+    assert_eq!(world.views(0).knowledge.doubt(Step::Irreversible), None);
+
+    cut_power(&mut world, 0);
+    world.start(0);
+    assert_eq!(standing_after(&mut world, 10 * MINUTE), Standing::TakenOver);
+    let knowledge = world.views(0).knowledge;
+    assert_eq!(knowledge.doubt(Step::Irreversible), Some(Doubt::TakeoverRestored));
+    assert_eq!(knowledge.doubt(Step::Backup), None);
+
+    world.apply(0, Command::TakeOver).unwrap();
+    assert_eq!(world.views(0).knowledge.doubt(Step::Irreversible), None);
 }
 
 #[test]

@@ -82,7 +82,7 @@ fn due<'a>(node: &BackupAccess, views: &'a Views, clock: &mut CheckedClock) -> V
     let mut due = Vec::new();
     for schedule in views.backups.schedules.iter().filter(|schedule| views.encrypted.opens(&schedule.id, &own)) {
         // Only this node has the data of its volumes, but other nodes may have a newer state of the cluster.
-        if schedule.spec.volume.is_none() && views.knowledge.doubt(Step::Irreversible).is_some() {
+        if schedule.spec.volume.is_none() && views.knowledge.doubt(Step::Backup).is_some() {
             continue;
         }
 

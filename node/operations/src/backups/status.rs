@@ -198,7 +198,7 @@ fn may_report(views: &Views, schedule: &BackupSchedule, node: &NodeId) -> bool {
 fn may_save_state(views: &Views, node: &NodeId) -> bool {
     let standing = views.failovers.get(node).map(|failover| failover.standing).unwrap_or_default();
     let reported = Knowledge { standing, ..Knowledge::default() };
-    views.is_manager(node) && is_up(views, node) && reported.doubt(Step::Irreversible).is_none()
+    views.is_manager(node) && is_up(views, node) && reported.doubt(Step::Backup).is_none()
 }
 
 #[cfg(test)]
