@@ -19,6 +19,7 @@ use crate::membership::member::MemberState;
 use crate::plan::{self, StateRef};
 use crate::reports::standing::Standing;
 use crate::reports::task::TaskState;
+use crate::rules::Rules;
 
 /// How long an outnumbered node keeps its writers, because daemons may only be restarting. The rest of
 /// [`crate::limits::FENCE`] is for noticing the partition.
@@ -108,13 +109,15 @@ impl Agent {
         if is_outnumbered(cluster, &self.own) && !self.is_irreplaceable(cluster, service, slot.1) {
             return true;
         }
-        if !cluster.reports.standing(&self.own).is_isolated() || self.takeover.resident.contains(&slot) {
+        if self.takeover.resident.contains(&slot) {
             return false;
         }
 
-        // In a tie, the other side keeps its writer for as long as it likes.
+        // In a tie, the other side keeps its writer for as long as it likes. So does a node with an earlier release.
+        let is_tie = cluster.reports.standing(&self.own).is_isolated();
         let down = cluster.membership.members().values().filter(|member| member.state == MemberState::Down);
-        down.filter_map(|member| cluster.reports.of(&member.id))
+        down.filter(|member| is_tie || (Rules::of(member.meta.plan_version) < Rules::V17 && !is_taken_over(cluster)))
+            .filter_map(|member| cluster.reports.of(&member.id))
             .any(|report| report.tasks_in(slot.0, slot.1..=slot.1).any(|task| !task.state.is_final()))
     }
 

@@ -39,7 +39,7 @@ fn database_on_share() -> Service {
 /// Returns a world in which node 0 is assigned a slot whose last report from the down node 1 has this state.
 fn after_failure(service: Service, state: TaskState) -> World {
     let mut world = World::new(&[service]);
-    set_peer(&mut world, MemberState::Down, 15);
+    set_peer(&mut world, MemberState::Down, 17);
     report_remote(&mut world, &[(1, state)]);
     world.recovered(Vec::new())
 }

@@ -111,6 +111,24 @@ fn dead_writer_is_replaced() {
 }
 
 #[test]
+fn writer_with_an_earlier_release_is_replaced_only_on_request() {
+    let mut world = World::tuned(3, |config| {
+        config.meta.wire_version = 16;
+        config.meta.plan_version = 16;
+    });
+    world.run_until("the format is raised", |world| world.agreed() && world.core(0).intent().format() == 16);
+    world.apply(0, Command::CreateService(database())).unwrap();
+    let writer = node_after(&mut world, 20).unwrap();
+
+    // The others cannot know that it is off, and that release keeps writing when it is cut off.
+    power_off(&mut world, writer);
+    assert_eq!(writer_after(&mut world, 180), None);
+
+    world.apply((writer + 1) % 3, Command::TakeOver).unwrap();
+    assert!(writer_after(&mut world, 60).is_some());
+}
+
+#[test]
 fn writer_survives_the_loss_of_half_of_the_nodes() {
     for (count, worker) in [(2, None), (2, Some(0)), (2, Some(1)), (4, None)] {
         let (mut world, writer, others) = cluster(count, database());
