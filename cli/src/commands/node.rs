@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use bollard::models::{Node, NodeSpecAvailabilityEnum, NodeSpecRoleEnum, NodeState, Reachability};
 use clap::{Args, Subcommand, ValueEnum};
 use shoal_api::error::ErrorCode;
+use shoal_api::problems::{Problem, ProblemKind, SubjectKind};
 use shoal_api::status::Stored;
 use shoal_client::Client;
 use shoal_client::options::Resource;
@@ -248,10 +249,31 @@ async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::
     args.print(columns, 0, &rows, output)?;
 
     let status = client.status().await?;
-    for warning in &status.warnings {
+    // Earlier releases send only text.
+    let warnings = match &status.problems {
+        Some(problems) => [node_warnings(problems), status.notes].concat(),
+        None => status.warnings,
+    };
+    for warning in warnings {
         output.warning(warning);
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Describes the problems of the nodes. After a power cut every service has a problem too, which `shoal status` shows.
+fn node_warnings(problems: &[Problem]) -> Vec<String> {
+    let is_about_nodes = |problem: &&Problem| {
+        problem.kind.subject_kind() == SubjectKind::Node
+            || matches!(
+                problem.kind,
+                ProblemKind::NoManager
+                    | ProblemKind::NoMajority
+                    | ProblemKind::FailoverWaiting
+                    | ProblemKind::CertificateExpiring
+            )
+    };
+    let about_nodes = problems.iter().flat_map(Problem::with_effects).filter(is_about_nodes);
+    about_nodes.map(|it| format!("{}: {}. {}", it.summary, it.cause.trim_end_matches('.'), it.next_step())).collect()
 }
 
 async fn salvage(force: bool, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
@@ -320,4 +342,24 @@ fn row(node: &Node, own: Option<&str>, marks_own: bool) -> [String; 7] {
     let engine = node.description.as_ref().and_then(|description| description.engine.as_ref());
     let version = engine.and_then(|engine| engine.engine_version.clone()).unwrap_or_default();
     [id, hostname(node), status.to_owned(), availability.to_owned(), manager.to_owned(), version, is_own.to_string()]
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn node_list_warns_only_about_nodes() {
+        let problem = |kind: &str, effects: &[Value]| {
+            json!({
+                "kind": kind, "subject": "a", "summary": kind, "cause": "Cause.", "advice": "Run:", "command": "it",
+                "effects": effects,
+            })
+        };
+        let down = problem("node-down", &[problem("no-majority", &[]), problem("service-degraded", &[])]);
+        let problems: Vec<Problem> = serde_json::from_value(json!([down, problem("crash-loop", &[])])).unwrap();
+        assert_eq!(node_warnings(&problems), ["node-down: Cause. Run: `it`", "no-majority: Cause. Run: `it`"]);
+    }
 }
