@@ -23,6 +23,8 @@ pub(in crate::commands) struct Progress {
     completed: usize,
     /// Number of tasks that still have to stop, because they are outdated or exceed the replica count.
     leftover: usize,
+    /// Number of slots that one of those tasks still serves, because its replacement does not run yet.
+    served_by_leftover: usize,
     /// The IDs of the tasks with the current spec that are creating their container or waiting for its health check.
     starting: Vec<String>,
     /// The error of the most recent failed task with the current spec.
@@ -102,8 +104,9 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
     let replicated = spec.and_then(|spec| spec.mode.as_ref()?.replicated.as_ref());
     let replicas = replicated.and_then(|replicated| replicated.replicas).unwrap_or_default();
     let global = spec.and_then(|spec| spec.mode.as_ref()).is_some_and(|mode| mode.global.is_some());
-    let expected = || tasks.iter().filter(|task| task.desired_state == Some(TaskState::RUNNING)).count();
-    let wanted = if global { expected() } else { usize::try_from(replicas).unwrap_or_default() };
+    let place = |task: &Task| (task.slot, task.node_id.clone().filter(|_| task.slot.is_none()));
+    let live = || tasks.iter().filter(|task| task.desired_state == Some(TaskState::RUNNING));
+    let wanted = if global { live().count() } else { usize::try_from(replicas).unwrap_or_default() };
 
     let status = service.update_status.as_ref();
     let update = status.and_then(|status| status.state);
@@ -116,10 +119,8 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
     let running = tasks.iter().filter(is_running).filter(is_wanted).count();
 
     // A slot has completed if one of its tasks has, and no task has failed or is wanted there now.
-    let place = |task: &Task| (task.slot, task.node_id.clone().filter(|_| task.slot.is_none()));
-    let live = tasks.iter().filter(|task| task.desired_state == Some(TaskState::RUNNING));
     let failed = last_ended(service, tasks).into_iter().filter(|task| failure::has_failed(task));
-    let open: BTreeSet<_> = live.chain(failed).map(place).collect();
+    let open: BTreeSet<_> = live().chain(failed).map(place).collect();
     let complete = tasks.iter().filter(|task| state(task) == Some(TaskState::COMPLETE) && !failure::has_failed(task));
     let completed = complete.map(place).collect::<BTreeSet<_>>().difference(&open).count();
     let wanted = if global { wanted + completed } else { wanted };
@@ -127,7 +128,13 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
     // Do not wait for tasks on a node that is down, because that node cannot report that they have stopped.
     let is_gone =
         |task: &&Task| task.status.as_ref().is_some_and(|status| status.err.as_deref() == Some("its node is down"));
-    let leftover = tasks.iter().filter(is_running).filter(|task| !is_wanted(task) && !is_gone(task)).count();
+    let to_stop = || tasks.iter().filter(is_running).filter(|task| !is_wanted(task) && !is_gone(task));
+    let leftover = to_stop().count();
+
+    let replaced: BTreeSet<_> = tasks.iter().filter(is_running).filter(is_wanted).map(place).collect();
+    let in_slots = to_stop().filter(|task| global || task.slot.is_none_or(|slot| slot <= replicas));
+    let served: BTreeSet<_> = in_slots.map(place).collect();
+    let served_by_leftover = served.difference(&replaced).count().min(wanted.saturating_sub(running + completed));
 
     let waiting = tasks.iter().filter(|task| matches!(state(task), Some(TaskState::PENDING | TaskState::READY)));
     let pending = tasks.iter().filter(|task| state(task) == Some(TaskState::PENDING)).count();
@@ -146,6 +153,7 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
         running,
         completed,
         leftover,
+        served_by_leftover,
         pending,
         pending_reason,
         is_rolling_out,
@@ -286,26 +294,32 @@ impl Progress {
         self.pending_reason.as_ref().is_some_and(|reason| reason.contains("insufficient resources"))
     }
 
-    /// Returns a short description for a list of several services, such as `1/3 running, 2 starting`.
+    /// Returns a short description for a list of several services, such as `3/3 running, 1/3 updated, 1 starting`.
     pub(in crate::commands) fn summary(&self) -> String {
         if self.scheduled {
             return "scheduled".to_owned();
         }
 
         let mut parts = Vec::new();
-        if self.job || (self.running == 0 && self.completed > 0) {
+        let serving = self.running + self.served_by_leftover;
+        if self.job || (serving == 0 && self.completed > 0) {
             parts.push(format!("{}/{} completed", self.completed, self.wanted));
         } else {
-            parts.push(format!("{}/{} running", self.running, self.wanted));
+            parts.push(format!("{serving}/{} running", self.wanted));
             if self.completed > 0 {
                 parts.push(format!("{} completed", self.completed));
             }
         }
+        if self.is_rolling_out {
+            parts.push(format!("{}/{} updated", self.arrived(), self.wanted));
+        }
         if !self.starting.is_empty() {
             parts.push(format!("{} starting", self.starting.len()));
         }
-        if self.leftover > 0 && self.canary.is_none() {
-            parts.push(format!("{} to stop", self.leftover));
+
+        let surplus = self.leftover - self.served_by_leftover;
+        if surplus > 0 && self.canary.is_none() {
+            parts.push(format!("{surplus} to stop"));
         }
         if self.is_rolling_out {
             parts.push(self.canary.as_deref().unwrap_or("updating").to_owned());
@@ -437,6 +451,29 @@ mod tests {
         status.state = Some(UpdateState::COMPLETED);
         service.update_status = Some(status);
         assert!(Progress::of(&service, &tasks).is_done());
+    }
+
+    #[test]
+    fn old_tasks_of_an_update_are_shown_as_running() {
+        use TaskState::{RUNNING, SHUTDOWN, STARTING};
+        let status = bollard::models::ServiceUpdateStatus { state: Some(UpdateState::UPDATING), ..Default::default() };
+        let service = Service { update_status: Some(status), ..service(2) };
+        let new = |slot, state| Task { slot: Some(slot), ..task(state, RUNNING, TaskSpec::default(), "") };
+        let old = |slot, desired, error| {
+            let spec = TaskSpec { force_update: Some(7), ..TaskSpec::default() };
+            Task { slot: Some(slot), ..task(RUNNING, desired, spec, error) }
+        };
+
+        for (first, expected) in [
+            (vec![old(1, SHUTDOWN, ""), new(1, STARTING)], "2/2 running, 0/2 updated, 1 starting, updating"),
+            (vec![old(1, SHUTDOWN, ""), new(1, RUNNING)], "2/2 running, 1/2 updated, 1 to stop, updating"),
+            (vec![new(1, STARTING)], "1/2 running, 0/2 updated, 1 starting, updating"),
+            (vec![old(1, SHUTDOWN, "its node is down")], "1/2 running, 0/2 updated, updating"),
+            (vec![old(3, SHUTDOWN, "")], "1/2 running, 0/2 updated, 1 to stop, updating"),
+        ] {
+            let tasks = [first, vec![old(2, RUNNING, "")]].concat();
+            assert_eq!(Progress::of(&service, &tasks).summary(), expected);
+        }
     }
 
     #[test]
