@@ -1,8 +1,10 @@
-//! Stores a week of usage and traffic for the charts, in fixed space.
+//! Stores a week of usage and traffic for the charts, and the last problems and alerts, in limited space.
 //!
-//! Each subject has one file of at most 32 KiB, with a ring of slots for each [`Period`]. Nothing is synced, because a
-//! power cut loses only the last points. All methods block. See `docs/internals/operations.md#chart-history`.
+//! Each subject has one file of at most 32 KiB, with a ring of slots for each [`Period`]. These files are not synced,
+//! because a power cut loses only the last points. All methods that use files block. See
+//! `docs/internals/operations.md#chart-history`.
 
+pub mod problems;
 mod ring;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,12 +12,15 @@ use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use shoal_cluster::{NodeId, hash};
 use shoal_sys::file;
 
+use self::problems::{Observation, ProblemLog};
 pub(crate) use self::ring::Period;
 
 /// The upper bounds of the latency buckets. They are part of the file format.
@@ -23,6 +28,9 @@ pub const LATENCY_BOUNDS_MS: [u64; 12] = [1, 5, 10, 25, 50, 100, 250, 500, 1_000
 const SUBJECTS_MAX: usize = 2_048;
 const DEPLOYMENTS_MAX: usize = 1_000;
 const DEPLOYMENTS_FILE: &str = "deployments.json";
+const PROBLEMS_FILE: &str = "problems.json";
+/// The modification time of [`PROBLEMS_FILE`] is the time of the last observation, with this precision.
+const TOUCH_MS: u64 = 30_000;
 const EXTENSION: &str = "rings";
 
 /// Something that has charts. If there are too many subjects, the last in this order are not recorded.
@@ -72,6 +80,14 @@ pub struct Deployment {
 pub struct History {
     directory: PathBuf,
     subjects_max: usize,
+    /// Pages read the problems from memory, so they are also shown while the disk is full.
+    problems: Arc<Mutex<CurrentLog>>,
+}
+
+#[derive(Debug, Default)]
+struct CurrentLog {
+    log: Arc<ProblemLog>,
+    is_saved: bool,
 }
 
 impl Traffic {
@@ -96,7 +112,40 @@ impl Traffic {
 
 impl History {
     pub fn new(directory: PathBuf) -> Self {
-        Self { directory, subjects_max: SUBJECTS_MAX }
+        let path = directory.join(PROBLEMS_FILE);
+        let stored = serde_json::from_slice(&fs::read(&path).unwrap_or_default()).unwrap_or_default();
+        let modified = path.metadata().and_then(|metadata| metadata.modified()).ok();
+        let observed_ms = modified.and_then(|time| time.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok());
+
+        let current = CurrentLog { log: Arc::new(ProblemLog::resume(stored, observed_ms)), is_saved: false };
+        Self { directory, subjects_max: SUBJECTS_MAX, problems: Arc::new(Mutex::new(current)) }
+    }
+
+    /// Updates the history of problems and alerts. Only one thread may call this.
+    pub fn record_problems(&self, observed: &Observation<'_>) -> io::Result<()> {
+        let before = self.problems();
+        let mut log = ProblemLog::clone(&before);
+        log.observe(observed);
+        let log = Arc::new(log);
+
+        // The log counts as unsaved until the disk has accepted it, so the next call repeats a write that has failed.
+        let unsaved = CurrentLog { log: Arc::clone(&log), is_saved: false };
+        let was_saved = std::mem::replace(&mut *self.problems.lock(), unsaved).is_saved;
+        let path = self.directory.join(PROBLEMS_FILE);
+        let now = UNIX_EPOCH + Duration::from_millis(observed.now_ms);
+        if !was_saved || log.stored != before.stored {
+            file::create_directory(&self.directory)?;
+            file::replace(&path, &serde_json::to_vec(&log.stored)?, file::SECRET_MODE)?.set_modified(now)?;
+        } else if before.observed_ms.map(|ms| ms / TOUCH_MS) != Some(observed.now_ms / TOUCH_MS) {
+            File::open(&path)?.set_modified(now)?;
+        }
+
+        self.problems.lock().is_saved = true;
+        Ok(())
+    }
+
+    pub(crate) fn problems(&self) -> Arc<ProblemLog> {
+        Arc::clone(&self.problems.lock().log)
     }
 
     /// Adds the samples that were measured during `span_ms`.
@@ -171,7 +220,12 @@ impl History {
 
 #[cfg(test)]
 mod tests {
+    use shoal_api::problems::ProblemKind;
+
+    use super::problems::Entry;
+    use super::problems::tests::at;
     use super::*;
+    use crate::testing::problem;
 
     const MINUTE: u64 = 60_000;
     const HOUR: u64 = 60 * MINUTE;
@@ -218,7 +272,7 @@ mod tests {
     #[test]
     fn new_subjects_replace_old_subjects() {
         let directory = tempfile::tempdir().unwrap();
-        let history = History { directory: directory.path().into(), subjects_max: 3 };
+        let history = History { subjects_max: 3, ..History::new(directory.path().into()) };
         for number in 0..10 {
             record(&history, Subject::Service(number.to_string()), START..START + MINUTE, 1.0);
         }
@@ -237,6 +291,41 @@ mod tests {
 
         record(&history, Subject::Cluster, START..START + MINUTE, 1.0);
         assert_eq!(cpus(&history, Period::HOUR, START), [1.0]);
+    }
+
+    #[test]
+    fn problems_survive_a_restart_and_the_downtime_is_a_gap() {
+        let directory = tempfile::tempdir().unwrap();
+        let problems = [problem(ProblemKind::NodeDown, "node2")];
+        let history = History::new(directory.path().into());
+        for ms in [0, 5_000, MINUTE] {
+            at(START + ms, &problems, |observed| history.record_problems(&observed)).unwrap();
+        }
+
+        let history = History::new(directory.path().into());
+        at(START + HOUR, &[], |observed| history.record_problems(&observed)).unwrap();
+        let entries: Vec<Entry> = history.problems().newest_first().cloned().collect();
+        let [gap, Entry::Problem(ended)] = &entries[..] else { panic!("{entries:?}") };
+        assert_eq!(*gap, Entry::Gap { since_ms: START + MINUTE, until_ms: START + HOUR });
+        assert_eq!((ended.since_ms, ended.until_ms), (START, Some(START + HOUR)));
+    }
+
+    #[test]
+    fn problems_are_saved_once_the_disk_accepts_them() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("charts");
+        fs::write(&path, "not a directory").unwrap();
+
+        let problems = [problem(ProblemKind::DiskFull, "node1")];
+        let history = History::new(path.clone());
+        for ms in [0, 5_000] {
+            at(START + ms, &problems, |observed| history.record_problems(&observed)).unwrap_err();
+        }
+        assert_eq!(history.problems().newest_first().count(), 1);
+
+        fs::remove_file(&path).unwrap();
+        at(START + 10_000, &problems, |observed| history.record_problems(&observed)).unwrap();
+        assert_eq!(History::new(path).problems().newest_first().count(), 1);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::assets;
 use crate::pages::{Content, Context};
 
 /// The name, the path and the keyboard shortcut of each section. The shortcut follows the key `g`.
-const SECTIONS: [(&str, &str, char); 17] = [
+const SECTIONS: [(&str, &str, char); 18] = [
     ("Overview", "/", 'o'),
     ("Search", "/search", 'f'),
     ("Nodes", "/nodes", 'n'),
@@ -24,6 +24,7 @@ const SECTIONS: [(&str, &str, char); 17] = [
     ("Networks", "/networks", 't'),
     ("Secrets & configs", "/secrets", 'k'),
     ("Certificates", "/certificates", 'h'),
+    ("History", "/history", 'p'),
     ("Events", "/events", 'e'),
     ("Conflicts", "/conflicts", 'c'),
     ("Audit", "/audit", 'a'),

@@ -1,7 +1,7 @@
 //! The web dashboard of shoal. It renders pages on the server and keeps them current with server-sent events.
 //!
-//! The dashboard has no state of its own except for unused links and the history of its charts. It reads the cluster
-//! through a [`Backend`], and makes every change through the node's ordinary API. See
+//! The dashboard has no state of its own except for unused links and the history of its charts and problems. It reads
+//! the cluster through a [`Backend`], and makes every change through the node's ordinary API. See
 //! `docs/internals/operations.md#dashboard`.
 
 mod access;
@@ -19,6 +19,8 @@ mod pages;
 mod server;
 pub mod snapshot;
 mod specs;
+#[cfg(test)]
+mod testing;
 mod widgets;
 
 use std::sync::Arc;

@@ -5,6 +5,7 @@ mod certificates;
 mod conflicts;
 mod containers;
 mod events;
+mod history;
 mod images;
 mod jobs;
 mod logs;
@@ -119,6 +120,7 @@ pub(crate) async fn render(context: &Context<'_>) -> Content {
         ["volumes"] => Ok(volumes::render(context)),
         ["networks"] => Ok(networks::render(context)),
         ["certificates"] => certificates::render(context).await,
+        ["history"] => Ok(history::render(context)),
         ["events"] => events::render(context).await,
         ["conflicts"] => conflicts::render(context).await,
         ["audit"] => Ok(audit::render(context)),

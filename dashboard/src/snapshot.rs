@@ -54,6 +54,8 @@ pub struct Node {
     /// The node labels and the engine labels, as `KEY=VALUE`.
     pub labels: Vec<String>,
     pub conditions: Vec<String>,
+    /// The most urgent of the node's problems.
+    pub problem: Option<ProblemKind>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,6 +75,8 @@ pub struct Service {
     pub is_global: bool,
     pub is_fenced: bool,
     pub has_health_check: bool,
+    /// Whether a health check, a port or a route would reveal that the service does not work.
+    pub is_checked: bool,
     pub image: String,
     pub updated_ms: u64,
     /// Whether there is an earlier version to roll back to.
@@ -81,7 +85,7 @@ pub struct Service {
     /// The number of tasks that should be running now.
     pub wanted: u64,
     pub running: u64,
-    /// The number of completed tasks of a job.
+    /// The number of completed tasks of a job, or of the slots of a service that have completed and get no further task.
     pub completed: u64,
     /// The reservation of each task.
     pub reserved: Reserved,
@@ -186,6 +190,17 @@ pub struct Data {
 }
 
 impl Snapshot {
+    /// Gives each node and each service its most urgent problem, which decides its colour on all pages.
+    pub fn assign_problems(&mut self) {
+        let all = || self.problems.iter().flat_map(Problem::with_effects);
+        for node in &mut self.nodes {
+            node.problem = all().filter(|problem| node.is_affected_by(problem)).map(|problem| problem.kind).min();
+        }
+        for service in &mut self.services {
+            service.problem = all().filter(|problem| service.is_affected_by(problem)).map(|problem| problem.kind).min();
+        }
+    }
+
     /// Finds a task by its ID, or by the short ID that commands print.
     pub(crate) fn task(&self, text: &str) -> Option<(&Service, &Task)> {
         let whole = parse_task_id(text);
@@ -254,7 +269,28 @@ impl Snapshot {
     }
 }
 
+impl Node {
+    fn is_affected_by(&self, problem: &Problem) -> bool {
+        // A new machine can have the name of a node that is down.
+        problem.kind.subject_kind() == SubjectKind::Node
+            && problem.subject == self.name
+            && (problem.kind == ProblemKind::NodeDown) != self.state.is_up()
+    }
+}
+
 impl Service {
+    /// Returns the number of slots of a service that have not completed.
+    pub(crate) fn open_slots(&self) -> u64 {
+        self.wanted.saturating_sub(self.completed)
+    }
+
+    /// Returns the number of open slots in which no task runs. A task that is about to be replaced still counts.
+    pub(crate) fn missing_tasks(&self) -> u64 {
+        let running = self.tasks.iter().filter(|task| task.state == State::Running);
+        let slots: BTreeSet<u32> = running.map(|task| task.slot).collect();
+        self.open_slots().saturating_sub(slots.len() as u64)
+    }
+
     /// Returns `true` if a problem concerns the service or one of its host names.
     pub fn is_affected_by(&self, problem: &Problem) -> bool {
         let subject = problem.subject.as_str();

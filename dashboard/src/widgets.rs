@@ -6,6 +6,7 @@ mod charts;
 mod containers;
 mod meter;
 mod pager;
+mod past;
 mod squares;
 mod status;
 mod tables;
@@ -24,8 +25,9 @@ pub(crate) use self::charts::Charts;
 pub(crate) use self::containers::{ContainerTable, containers};
 pub(crate) use self::meter::Meter;
 pub(crate) use self::pager::Pager;
+pub(crate) use self::past::{PastRow, PastTable};
 pub(crate) use self::squares::{Square, Squares};
-pub(crate) use self::status::{Badge, page_of};
+pub(crate) use self::status::{Badge, page_of, tone_of};
 pub(crate) use self::tables::{ServiceTable, TaskTable};
 
 /// The maximum length of an error or an explanation.
@@ -139,7 +141,7 @@ impl Problems {
 
         let mut problems = problems.fuse();
         let items = problems.by_ref().take(SHOWN_MAX).map(|problem| ShownProblem {
-            tone: if problem.kind.is_critical() { "bad" } else { "warn" },
+            tone: tone_of(problem.kind),
             code: problem.kind.word(),
             summary: problem.summary.clone(),
             link: page_of(problem).unwrap_or_default(),

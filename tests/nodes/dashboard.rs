@@ -7,6 +7,7 @@ mod browser;
 mod changes;
 mod charts;
 mod demo;
+mod history;
 mod logs;
 mod views;
 
@@ -23,6 +24,7 @@ const PASSWORD: &str = "t0psecret";
 const TESTS: &[(&str, harness::Test<Fixture>)] = named_by_function![
     views::empty_cluster_suggests_commands,
     views::missing_certificate_is_explained,
+    history::problem_and_its_alerts_survive_a_restart,
     views::every_view_fits_and_escapes,
     views::logs_are_merged_live_and_searchable,
     logs::filters_and_download_select_the_same_lines,

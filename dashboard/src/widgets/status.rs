@@ -1,7 +1,9 @@
-//! Names the state of a node, a service or a task in one or two words.
+//! Names the state of a node, a service or a task in a few words.
+//!
+//! A node, a service or a current task is red or yellow only if the list of problems says so.
 
 use askama::Template;
-use shoal_api::problems::{Problem, SubjectKind};
+use shoal_api::problems::{Problem, ProblemKind, SubjectKind};
 use shoal_api::schedules::RunState;
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::update::Verdict;
@@ -25,44 +27,67 @@ impl Badge {
     }
 
     pub(crate) fn of_node(node: &Node) -> Self {
-        match (node.state, node.availability) {
-            (MemberState::Down, _) => Self::new("bad", "Down"),
-            (MemberState::Left, _) => Self::new("bad", "Stopped"),
-            (MemberState::Suspect, _) => Self::new("warn", "Suspect"),
-            (_, Availability::Drain) => Self::new("idle", "Drained"),
-            (_, Availability::Pause) => Self::new("idle", "Paused"),
-            _ if !node.conditions.is_empty() => Self::new("warn", "Has problems"),
-            _ => Self::new("ok", "Ready"),
+        match (node.state, node.availability, node.problem) {
+            (MemberState::Down, ..) => Self::new("bad", "Down"),
+            (MemberState::Left, ..) => Self::new("bad", "Stopped"),
+            (MemberState::Suspect, _, problem) => Self::new(problem.map_or("info", tone_of), "Suspect"),
+            (_, Availability::Drain, problem) => Self::new(problem.map_or("idle", tone_of), "Drained"),
+            (_, Availability::Pause, problem) => Self::new(problem.map_or("idle", tone_of), "Paused"),
+            (.., Some(kind)) => Self::new(tone_of(kind), "Has problems"),
+            (.., None) => Self::new("ok", "Ready"),
         }
     }
 
     /// A service with a problem is never green, even if all its tasks are running.
     pub(crate) fn of_service(service: &Service) -> Self {
         let by_tasks = if service.is_job { Self::of_job(service) } else { Self::of_replicas(service) };
-        match service.problem {
-            _ if by_tasks.needs_attention() => by_tasks,
-            Some(kind) if kind.is_critical() => Self::new("bad", "Failing"),
-            Some(_) if service.active_rollout().is_none() => Self::new("warn", "Has problems"),
-            _ => by_tasks,
-        }
+        let Some(kind) = service.problem else { return by_tasks.without_alarm() };
+
+        let text = if by_tasks.needs_attention() {
+            by_tasks.text
+        } else if kind.is_critical() {
+            "Failing"
+        } else if service.active_rollout().is_some() {
+            by_tasks.text
+        } else {
+            "Has problems"
+        };
+        Self::new(tone_of(kind), text)
     }
 
     pub(crate) fn needs_attention(&self) -> bool {
         matches!(self.tone, "warn" | "bad")
     }
 
+    /// Turns red and yellow into grey, for a state that is expected or whose problem is ignored.
+    fn without_alarm(self) -> Self {
+        if self.needs_attention() { Self::new("idle", self.text) } else { self }
+    }
+
     fn of_replicas(service: &Service) -> Self {
-        let running = service.current_tasks().filter(|task| task.state == State::Running).count();
         match service.active_rollout().map(|rollout| rollout.verdict) {
             Some(Verdict::Progressing) => Self::new("info", "Updating"),
             Some(Verdict::RolledBack) => Self::new("info", "Rolling back"),
             Some(_) => Self::new("warn", "Update paused"),
             None if service.wanted == 0 => Self::new("idle", "Stopped"),
-            None if service.current_tasks().next().is_none() => Self::new("idle", "Completed"),
-            None if running == 0 => Self::new("bad", "Down"),
-            None if (running as u64) < service.wanted => Self::new("warn", "Degraded"),
+            None if service.open_slots() == 0 => Self::new("idle", "Completed"),
+            None if service.missing_tasks() > 0 => Self::of_missing_tasks(service),
             None if service.has_health_check => Self::new("ok", "Healthy"),
-            None => Self::new("ok", "Running"),
+            None if service.is_checked => Self::new("ok", "Running"),
+            None => Self::new("idle", "Running, not checked"),
+        }
+    }
+
+    /// Tasks are also missing during a first deployment, and between two runs of a worker that exits on purpose.
+    fn of_missing_tasks(service: &Service) -> Self {
+        let is_failing = service.problem.is_some_and(ProblemKind::is_critical);
+        match service.current_tasks().map(|task| task.state).min() {
+            _ if is_failing && service.missing_tasks() == service.open_slots() => Self::new("bad", "Down"),
+            _ if is_failing => Self::new("bad", "Degraded"),
+            Some(State::GivenUp) => Self::new("idle", "Given up"),
+            Some(State::Restarting) => Self::new("info", "Waiting to restart"),
+            Some(State::Pending) => Self::new("info", "Pending"),
+            _ => Self::new("info", "Starting"),
         }
     }
 
@@ -87,7 +112,7 @@ impl Badge {
     }
 
     pub(crate) fn of_task(service: &Service, task: &Task) -> Self {
-        match task.state {
+        let badge = match task.state {
             State::GivenUp => Self::new("bad", "Given up"),
             State::Restarting => Self::new("bad", "Restarting"),
             State::Pending => Self::new("warn", "Pending"),
@@ -101,8 +126,13 @@ impl Badge {
             State::Lost => Self::new("bad", "Lost"),
             State::Complete => Self::new("idle", "Complete"),
             State::Stopped => Self::new("idle", "Stopped"),
-        }
+        };
+        if service.problem.is_none() && !task.state.is_history() { badge.without_alarm() } else { badge }
     }
+}
+
+pub(crate) fn tone_of(kind: ProblemKind) -> &'static str {
+    if kind.is_critical() { "bad" } else { "warn" }
 }
 
 /// Returns the page of the object that has a problem.

@@ -99,7 +99,7 @@ pub(crate) fn every_view_fits_and_escapes(fixture: &mut Fixture) -> Result<()> {
     check_page(browser)
 }
 
-fn check_page(browser: &Browser) -> Result<()> {
+pub(super) fn check_page(browser: &Browser) -> Result<()> {
     let page = "document.documentElement";
     let found = browser.evaluate(&format!(
         "({{ tooWide: {page}.scrollWidth > {page}.clientWidth, hasPassword: {page}.outerHTML.includes('{PASSWORD}'), \

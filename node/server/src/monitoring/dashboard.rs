@@ -2,6 +2,7 @@
 
 mod backend;
 mod inventory;
+mod problem_recorder;
 mod recorder;
 mod snapshot;
 
@@ -81,9 +82,11 @@ impl DashboardServer {
         })
     }
 
-    /// Starts the history of the charts. Opens the port if it is configured, or if the previous daemon had opened it.
+    /// Starts to record the history. Opens the port if it is configured, or if the previous daemon had opened it.
     pub(crate) async fn start(&self) -> anyhow::Result<()> {
         supervisor::spawn("dashboard-usage", recorder::run(NodeBackend(self.node.clone()), self.history.clone()));
+        let problems = problem_recorder::run(NodeBackend(self.node.clone()), self.history.clone());
+        supervisor::spawn("dashboard-problems", problems);
 
         if let Some(address) = self.config.listen {
             self.listen().await.with_context(|| {

@@ -66,11 +66,7 @@ pub(super) fn of(node: &MonitoringAccess, views: &Views) -> Snapshot {
         nodes,
     };
 
-    for service in &mut snapshot.services {
-        let all = snapshot.problems.iter().flat_map(|problem| problem.with_effects());
-        let own = all.filter(|problem| service.is_affected_by(problem));
-        service.problem = own.map(|problem| problem.kind).min();
-    }
+    snapshot.assign_problems();
     snapshot
 }
 
@@ -112,6 +108,7 @@ fn show_node(views: &Views, member: &Member) -> shown::Node {
         reserved: shown::Amounts::default(),
         labels: labels.map(|(key, value)| format!("{key}={value}")).collect(),
         conditions: conditions::of(views, &member.id).collect(),
+        problem: None,
     }
 }
 
@@ -135,6 +132,10 @@ fn show_service(
     }
     tasks.sort_by_key(|task| (task.slot, task.state.is_history()));
 
+    let is_done = |slot: &&u32| views.attempts.get(&(service.id, **slot)).is_some_and(|past| past.next == Next::Done);
+    let completed =
+        if spec.mode.is_job() { jobs::completed(views, service) } else { slots.iter().filter(is_done).count() as u64 };
+
     let rollout = views.rollouts.get(&service.id).zip(rollouts::status(views, service));
     shown::Service {
         id: service.id,
@@ -145,13 +146,14 @@ fn show_service(
         is_global: spec.mode.is_global(),
         is_fenced: spec.is_fenced(),
         has_health_check: task_spec.health.as_ref().is_some_and(|check| check.test != HealthTest::None),
+        is_checked: true,
         image: image_text(&task_spec.image).split('@').next().unwrap_or_default().to_owned(),
         updated_ms: service.updated_ms,
         has_history: !service.history.is_empty(),
         replicas: spec.replicas,
         wanted: slots.len() as u64,
         running: services::running(views, service.id),
-        completed: jobs::completed(views, service),
+        completed,
         reserved: spec.reserved,
         ports: service
             .in_force(verdict.is_back())
