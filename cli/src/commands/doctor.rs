@@ -1,10 +1,12 @@
 //! `shoal doctor` lists the problems of the cluster, tests the hosts and tunnels, and fails if it finds anything.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Args;
+use shoal_api::problems::Problem;
 use shoal_client::Client;
 
 use super::output::Output;
@@ -38,7 +40,8 @@ pub(super) async fn run(args: &DoctorArgs, client: &Client, output: &mut Output)
     let status = client.status_with_all_paths().await?;
     let problems = problems::of_status(client, &status).await?;
 
-    output.lines(&problems::lines(&problems))?;
+    let (verdict, code) = verdict(&problems, &nodes, is_fixed);
+    output.lines(&verdict)?;
     for (node, findings) in &nodes {
         if findings.is_empty() {
             output.line(&format!("{node}: ok, small and large packets reach every running node and return"))?;
@@ -49,8 +52,22 @@ pub(super) async fn run(args: &DoctorArgs, client: &Client, output: &mut Output)
     }
 
     output.lines(&path_lines(&status.paths))?;
-    let is_healthy = is_fixed && problems.is_empty() && nodes.values().all(Vec::is_empty);
-    Ok(if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(code)
+}
+
+/// Returns the first lines of the output together with the exit status, so that the two cannot disagree.
+fn verdict(problems: &[Problem], findings: &BTreeMap<String, Vec<String>>, is_fixed: bool) -> (Vec<String>, ExitCode) {
+    // The tests find more than the nodes notice by themselves, and find it sooner.
+    let failed = findings.values().map(Vec::len).sum::<usize>();
+    if !problems.is_empty() {
+        (problems::lines(problems), ExitCode::FAILURE)
+    } else if failed > 0 {
+        (vec![format!("Problems:  {failed}, found by the tests below")], ExitCode::FAILURE)
+    } else if !is_fixed {
+        (vec!["Problems:  a firewall could not be changed".to_owned()], ExitCode::FAILURE)
+    } else {
+        (problems::lines(problems), ExitCode::SUCCESS)
+    }
 }
 
 /// Adds the missing firewall rules on one node or on all, and prints the commands. Returns `false` if a node failed.
@@ -74,4 +91,21 @@ pub(super) async fn fix_firewall(client: &Client, node: Option<&str>, output: &m
         }
     }
     Ok(is_fixed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_successful_run_reports_no_problems() {
+        for (findings, is_fixed, line, code) in [
+            (vec![], true, "Problems:  none", ExitCode::SUCCESS),
+            (vec!["no tunnel".to_owned()], true, "Problems:  1, found by the tests below", ExitCode::FAILURE),
+            (vec![], false, "Problems:  a firewall could not be changed", ExitCode::FAILURE),
+        ] {
+            let nodes = BTreeMap::from([("node1".to_owned(), findings)]);
+            assert_eq!(verdict(&[], &nodes, is_fixed), (vec![line.to_owned()], code));
+        }
+    }
 }
