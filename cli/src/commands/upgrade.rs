@@ -1,5 +1,6 @@
 //! `shoal upgrade` upgrades all nodes, shows the progress, and controls whether nodes can still be downgraded.
 
+mod delay;
 mod rolling;
 
 use std::path::PathBuf;

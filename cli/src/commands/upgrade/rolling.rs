@@ -5,6 +5,7 @@ use std::time::Instant;
 use anyhow::{Context, anyhow, bail, ensure};
 
 use super::UpgradeArgs;
+use super::delay::RaisedDelay;
 use crate::commands::machines::discovery::{self, Machine};
 use crate::commands::machines::health::{Cluster, PATIENCE, POLL_INTERVAL, Services};
 use crate::commands::machines::package::{self, Package};
@@ -45,8 +46,21 @@ pub(super) async fn run(args: &UpgradeArgs, cluster: &mut Cluster<'_>, output: &
         upgrades.push(Upgrade { args, machine, package, number, total: machines.len() });
     }
 
-    for upgrade in &upgrades {
-        upgrade.run(cluster, output).await.map_err(|error| {
+    let mut delay = RaisedDelay::new(&machines);
+    let upgraded = run_all(&upgrades, cluster, &mut delay, output).await;
+    delay.restore(output).await;
+    upgraded?;
+    conclude(args, &machines, cluster, output).await
+}
+
+async fn run_all(
+    upgrades: &[Upgrade<'_>],
+    cluster: &mut Cluster<'_>,
+    delay: &mut RaisedDelay<'_>,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    for upgrade in upgrades {
+        upgrade.run(cluster, delay, output).await.map_err(|error| {
             anyhow!(
                 "the upgrade stopped at {}:\n{error:#}\n{} of {} nodes are done. Run the command again to continue.",
                 upgrade.machine.name,
@@ -55,7 +69,7 @@ pub(super) async fn run(args: &UpgradeArgs, cluster: &mut Cluster<'_>, output: &
             )
         })?;
     }
-    conclude(args, &machines, cluster, output).await
+    Ok(())
 }
 
 fn package_for<'a>(machine: &Machine, packages: &'a [Package]) -> anyhow::Result<&'a Package> {
@@ -97,7 +111,12 @@ async fn conclude(
 }
 
 impl Upgrade<'_> {
-    async fn run(&self, cluster: &mut Cluster<'_>, output: &mut Output) -> anyhow::Result<()> {
+    async fn run(
+        &self,
+        cluster: &mut Cluster<'_>,
+        delay: &mut RaisedDelay<'_>,
+        output: &mut Output,
+    ) -> anyhow::Result<()> {
         let variables: [(&str, &str); 4] = [
             ("digest", &self.package.binary_digest().hex()),
             ("is_packaged", &self.machine.facts.is_packaged.to_string()),
@@ -107,7 +126,7 @@ impl Upgrade<'_> {
         let mut command = script::start(&self.machine.host, include_str!("replace.sh"), &variables).await?;
 
         let name = &self.machine.name;
-        match self.follow(&mut command, cluster, output).await {
+        match self.follow(&mut command, cluster, delay, output).await {
             Ok(Some(Outcome::Unchanged)) => output.line(&format!("{name} already runs this build."))?,
             Ok(Some(Outcome::Upgraded { version, before })) => {
                 self.show("Waiting for the services", output);
@@ -125,6 +144,7 @@ impl Upgrade<'_> {
         &self,
         command: &mut RemoteCommand,
         cluster: &mut Cluster<'_>,
+        delay: &mut RaisedDelay<'_>,
         output: &mut Output,
     ) -> anyhow::Result<Option<Outcome>> {
         let mut before = Services::default();
@@ -134,9 +154,10 @@ impl Upgrade<'_> {
                 ("warning", text) => output.warning(format!("{}: {text}", self.machine.name)),
                 ("send", _) => script::send(command, self.file(), output).await.context("cannot send the package")?,
                 ("restart", _) => {
-                    // The nodes agree only after all have received the hold.
+                    // The nodes agree only after all have received the hold and the delay.
                     cluster.check_ready(self.args.timeout, output).await?;
                     cluster.client.hold_format(true).await?;
+                    delay.renew(output).await;
                     before = cluster.check_ready(self.args.timeout, output).await?;
                     cluster.check_unlockable(&self.machine.id).await?;
                     script::confirm(command).await?;
