@@ -34,9 +34,12 @@ pub(crate) fn five_nodes_upgrade_and_reboot(release: Listing) -> Result<()> {
 
     under_load(&machines, &[1, 2], || reboot_asks_and_waits(&machines))?;
 
-    // The daemon is away for so long that its tasks may move.
+    // The daemon is away for so long that the other nodes consider it down.
+    let tasks = machines.ok(TASKS)?;
     machines.fails("shoal upgrade --to hangs.deb --timeout 10s", "The node runs its old binary again")?;
     check_binary(&machines, FIRST, "new")?;
+    ensure!(machines.ok(TASKS)? == tasks, "a task was replaced: {}", machines.ok("shoal service ps page")?);
+    ensure!(machines.ok("shoal -H two failover delay")?.trim() == "0s", "the failover delay was not restored");
 
     machines.on(FIRST, "systemctl stop shoal.service")?;
     machines.fails("shoal node reboot --force --timeout 5s four", "node five is not up").map(drop)
@@ -115,6 +118,13 @@ fn reboot_asks_and_waits(machines: &Machines) -> Result<()> {
     let reboot = "shoal -H one node reboot --all --if-required";
     machines.fails(reboot, "pinned would stop")?;
     machines.on(FIRST, "test -e /run/reboot-required")?;
+
+    let job = "--name migrate --mode replicated-job --constraint node.hostname==five --stop-signal KILL";
+    machines.ok(&format!("shoal -H one service create -d {job} page:1 perl /app.pl"))?;
+    until("the job runs", || machines.prints("shoal -H one service ps migrate", "Running"))?;
+    machines.fails("shoal -H one node reboot --timeout 10s five", "migrate would be interrupted")?;
+    machines.on(FIRST, "test -e /run/reboot-required")?;
+    machines.ok("shoal -H one service rm migrate")?;
 
     let printed = machines.ok(&format!("{reboot} --force"))?;
     contains(&printed, "two needs no reboot.\nfive has rebooted.\none has rebooted.")?;

@@ -30,7 +30,7 @@ pub struct RebootArgs {
     /// Skip the machines whose package manager has not asked for a reboot.
     #[arg(long)]
     if_required: bool,
-    /// Do not prompt, and reboot even if services stop or already lack tasks.
+    /// Do not prompt, and reboot even if jobs are running, or if services stop or already lack tasks.
     #[arg(short, long)]
     force: bool,
     /// SSH address of a machine that the command does not find by itself (repeatable).
@@ -52,6 +52,8 @@ struct Reboots<'a> {
     may_stop: BTreeSet<String>,
     /// The services that lack tasks, and that the user does not want to wait for.
     may_be_incomplete: BTreeSet<String>,
+    /// The IDs of the job tasks that the user does not want to wait for. The answer does not apply to a later run.
+    may_interrupt: BTreeSet<String>,
 }
 
 pub(super) async fn run(
@@ -61,7 +63,14 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
     let cluster = Cluster::new(target, client).await?;
-    let mut reboots = Reboots { args, cluster, output, may_stop: BTreeSet::new(), may_be_incomplete: BTreeSet::new() };
+    let mut reboots = Reboots {
+        args,
+        cluster,
+        output,
+        may_stop: BTreeSet::new(),
+        may_be_incomplete: BTreeSet::new(),
+        may_interrupt: BTreeSet::new(),
+    };
     let machines = reboots.select().await?;
 
     // Ask all questions first, so that the user need not watch the run.
@@ -112,6 +121,10 @@ impl Reboots<'_> {
         ensure!(own_boot.trim() != machine.facts.boot_id, "this command runs on {name}: run it on another machine");
         ensure!(machine.facts.is_service_enabled, "shoal would not start again: run `systemctl enable shoal` there");
 
+        // All jobs share one deadline, so that a series of short jobs cannot delay the question forever.
+        let patience = self.args.timeout.min(PATIENCE);
+        let mut jobs_deadline = None;
+
         loop {
             let services = self.complete_services().await?;
             self.cluster.check_unlockable(&machine.id).await?;
@@ -119,7 +132,12 @@ impl Reboots<'_> {
             let mut stopping = stopping(&self.cluster.client.drain_status(&machine.id).await?, &services);
             stopping.retain(|service, _| !self.may_stop.contains(service));
             if stopping.is_empty() {
-                return Ok(services);
+                // Jobs are checked last, because a scheduled job can start at any time.
+                if self.unapproved_jobs(machine).await?.is_empty() {
+                    return Ok(services);
+                }
+                self.approve_jobs(machine, *jobs_deadline.get_or_insert(Instant::now() + patience)).await?;
+                continue;
             }
 
             for (service, reason) in &stopping {
@@ -134,6 +152,42 @@ impl Reboots<'_> {
             // The answer may have taken long, so the loop checks everything again.
             self.may_stop.extend(names);
         }
+    }
+
+    /// Waits for the jobs on a machine to finish. After the deadline, gets the user's consent to interrupt them.
+    async fn approve_jobs(&mut self, machine: &Machine, deadline: Instant) -> anyhow::Result<()> {
+        let name = &machine.name;
+        loop {
+            let jobs = self.unapproved_jobs(machine).await?;
+            if jobs.is_empty() {
+                self.output.clear_progress();
+                return Ok(());
+            }
+
+            let names: BTreeSet<&str> = jobs.values().map(String::as_str).collect();
+            let listed = Vec::from_iter(names).join(", ");
+            if Instant::now() < deadline {
+                self.output.progress(&format!("waiting: {name} is running jobs: {listed}"));
+                sleep(POLL_INTERVAL).await;
+                continue;
+            }
+
+            self.output.warning(format!(
+                "{name} is running jobs: {listed}. A reboot stops their tasks, which then start again from the beginning"
+            ));
+            ensure!(
+                self.args.force || ask(&format!("Reboot {name} anyway, and interrupt {listed}?"))?,
+                "{listed} would be interrupted. Try again later, or use --force to accept that"
+            );
+            self.may_interrupt.extend(jobs.into_keys());
+            return Ok(());
+        }
+    }
+
+    async fn unapproved_jobs(&self, machine: &Machine) -> anyhow::Result<BTreeMap<String, String>> {
+        let mut jobs = self.cluster.running_jobs(&machine.id).await?;
+        jobs.retain(|task, _| !self.may_interrupt.contains(task));
+        Ok(jobs)
     }
 
     /// Waits until all services have their tasks. They may still be recovering from a run that was interrupted.
