@@ -71,6 +71,7 @@ const KNOWN: &[Known] = &[
     Known { name: "shoal.canary.min-requests", place: Place::Service, needs: Some("shoal.canary") },
     Known { name: "shoal.deploy-keys", place: Place::Service, needs: None },
     Known { name: "shoal.api", place: Place::Task, needs: None },
+    Known { name: "shoal.api", place: Place::Container, needs: None },
     Known { name: "shoal.new-privileges", place: Place::Task, needs: None },
     Known { name: "shoal.userns", place: Place::Task, needs: None },
     Known { name: "shoal.devices", place: Place::Task, needs: None },

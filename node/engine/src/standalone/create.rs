@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bollard::models::NetworkingConfig;
 use sha2::{Digest, Sha256};
+use shoal_api::access::API_LABEL;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::TaskOrder;
 use shoal_sys::file;
@@ -12,6 +13,7 @@ use shoal_sys::random::random;
 use super::mounts::MountPoint;
 use super::{CONTAINERS, Container, Error, Record, Standalone, on_disk};
 use crate::container::config::{ContainerConfig, HostConfig, default_hostname};
+use crate::executor::socket;
 use crate::images::{HeldImage, hold_for_container};
 
 /// A request to create a container.
@@ -51,7 +53,12 @@ impl Standalone {
         let NewContainer { id, like, mut config, host, networking } = request;
         let image = self.hold_image(image_id.clone()).await.map_err(Error::NotFound)?;
 
+        let is_restricted = socket::is_requested(&config.labels).map_err(|error| Error::Invalid(error.to_string()))?;
         config.merge_image(&image.image);
+        // An image must not give itself a socket.
+        if !is_restricted {
+            config.labels.remove(API_LABEL);
+        }
         if config.hostname.is_empty() {
             config.hostname = default_hostname(&id, &host);
         }
@@ -91,6 +98,9 @@ impl Standalone {
         self.networks.register(container.as_member(), &record.config, &record.host, Some(networking)).await?;
         let mounts = self.mounts.resolve(&container.id, &record.config, &record.host, inherited).await?;
         container.change(|record| record.mounts = mounts);
+        if record.config.labels.contains_key(API_LABEL) {
+            self.mounts.check_restricted(&container.record().mounts).await?;
+        }
 
         container.save(&container.lock().await?).await?;
         let parent = self.directory.join(CONTAINERS);

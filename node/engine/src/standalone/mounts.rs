@@ -24,6 +24,7 @@ use super::Error;
 use crate::container::config::{ContainerConfig, HostConfig};
 use crate::container::docker_paths;
 use crate::events::{Events, Kind};
+use crate::executor::socket;
 use crate::volumes::driver::Driver;
 use crate::volumes::local::Placement;
 use crate::volumes::plugins::Failure;
@@ -91,6 +92,18 @@ impl Mounts {
             }
         }
         Ok(points)
+    }
+
+    /// Fails if a container with the read-only socket would get the full socket through one of its mounts.
+    pub(super) async fn check_restricted(&self, points: &[MountPoint]) -> Result<(), Error> {
+        let api_socket = real_path(&self.api_socket).await;
+        for point in points {
+            if let Source::Bind(bind) = &point.source {
+                let checked = socket::check_bind(&real_path(&bind.path).await, &api_socket);
+                checked.map_err(|error| Error::Invalid(error.to_string()))?;
+            }
+        }
+        Ok(())
     }
 
     /// Prepares a container's mounts and adds them to its spec. After a success, [`Self::unmount`] must follow.
@@ -324,6 +337,11 @@ impl From<VolumeError> for Error {
             VolumeError::Plugin(_) | VolumeError::Io { .. } => Self::Failed(message),
         }
     }
+}
+
+/// Resolves the links in a path, if it exists.
+async fn real_path(path: &Path) -> PathBuf {
+    tokio::fs::canonicalize(path).await.unwrap_or_else(|_| path.to_owned())
 }
 
 async fn source_exists(path: &Path) -> Result<bool, Error> {

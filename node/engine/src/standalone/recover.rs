@@ -6,12 +6,14 @@ use std::time::Duration;
 use std::{fs, io};
 
 use futures::future::join_all;
+use shoal_api::access::API_LABEL;
 use shoal_containers::{ContainerState, remove_tree};
 use shoal_sys::supervisor;
 
 use super::control::DEFAULT_TIMEOUT_S;
 use super::{CONTAINERS, Container, Error, Record, Standalone, Status, StopOptions, health, on_disk, record, restart};
 use crate::container::oom::{self, OomKills};
+use crate::executor::socket::read_only_path;
 
 /// A copy of the kernel's boot ID. A daemon that stops its containers deletes this file.
 const BOOT_ID: &str = "boot-id";
@@ -120,7 +122,12 @@ impl Standalone {
         }
 
         let frozen = if record.state.is_paused() { self.runtime.freeze(id).await } else { self.runtime.thaw(id).await };
-        if let Err(error) = self.runtime.rebind_socket(id, &self.socket).await.and(frozen) {
+        // A container that an earlier release has started has the full socket despite the label, so try both.
+        let mut rebound = self.runtime.rebind_socket(id, &self.socket).await;
+        if record.config.labels.contains_key(API_LABEL) {
+            rebound = rebound.and(self.runtime.rebind_socket(id, &read_only_path(&self.socket)).await);
+        }
+        if let Err(error) = rebound.and(frozen) {
             tracing::warn!(container = record.name, %error, "cannot fully adopt a container: restart it");
         }
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_api::access::API_LABEL;
 use shoal_api::timestamp::now_ms;
 use shoal_containers::{ContainerSpec, Exit, FailureKind, StartError, WindowSize};
 use shoal_sys::error_chain::chain;
@@ -11,7 +12,7 @@ use tracing::{Instrument, debug};
 use super::container::Locked;
 use super::mounts::{Mounts, Starting};
 use super::{Container, Error, Record, Standalone, Status, health, restart};
-use crate::executor::one_off;
+use crate::executor::{one_off, socket};
 
 /// The exit code that Docker records for a start that failed for a reason other than the command.
 const NOT_STARTED: i32 = 128;
@@ -148,6 +149,9 @@ impl Standalone {
         let mut spec = self.spec(container).await?;
         debug!(layers = spec.layers.len(), mounts = record.mounts.len(), "preparing the mounts and networks");
         let _starting = self.mounts.mount(id, &record.mounts, &mut spec).await?;
+        if record.config.labels.contains_key(API_LABEL) {
+            socket::restrict(&mut spec, &self.socket);
+        }
         let _secrets = match &record.like {
             Some(order) => {
                 self.networks.await_node().await;
