@@ -36,20 +36,29 @@ fn rename(value: &mut Value, from: &str, to: &str) -> bool {
 
 /// Calls `each` for every container spec in a service, a task, a spec or a list of them.
 pub fn containers(value: &mut Value, each: &mut impl FnMut(&mut Map<String, Value>)) {
+    task_specs(value, &mut |task| {
+        if let Some(Value::Object(container)) = task.get_mut("ContainerSpec") {
+            each(container);
+        }
+    });
+}
+
+/// Calls `each` for every task spec in a service, a task, a spec or a list of them.
+pub fn task_specs(value: &mut Value, each: &mut impl FnMut(&mut Map<String, Value>)) {
     match value {
         Value::Array(items) => {
             for item in items {
-                containers(item, each);
+                task_specs(item, each);
             }
         }
         Value::Object(fields) => {
             for parent in PARENTS {
                 if let Some(below) = fields.get_mut(parent) {
-                    containers(below, each);
+                    task_specs(below, each);
                 }
             }
-            if let Some(Value::Object(container)) = fields.get_mut("ContainerSpec") {
-                each(container);
+            if fields.contains_key("ContainerSpec") {
+                each(fields);
             }
         }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}

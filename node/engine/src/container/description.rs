@@ -57,6 +57,8 @@ impl Description {
         for mount in host.mounts.iter_mut().flatten() {
             mount.volume_options = None;
         }
+        // The error of a failed start can quote the command.
+        self.state.error.clear();
         if let Some(health) = &mut self.state.health {
             health.probes.clear();
         }

@@ -11,6 +11,7 @@ use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, TaskId};
 use shoal_engine::monitoring::containers::LISTED_MAX;
 use shoal_engine::monitoring::queries::Query;
+use shoal_operations::access::Permissions;
 use shoal_operations::monitoring::MonitoringAccess;
 
 use crate::http::error::ApiError;
@@ -79,6 +80,12 @@ pub(crate) async fn containers(
         match response {
             Ok(mut listed) => {
                 listed.containers.truncate(LISTED_MAX);
+                if !Permissions::current().is_admin() {
+                    // The error of a failed start can quote the command.
+                    for container in &mut listed.containers {
+                        container.error.clear();
+                    }
+                }
                 found.nodes.insert(id.to_string(), listed);
             }
             Err(reason) => drop(found.unanswered.insert(lookup::node_name(&views, &id), reason)),

@@ -10,6 +10,7 @@ use regex::Regex;
 use shoal_cluster::ObjectId;
 use shoal_cluster::intent::model::access::{AccessRole, Grant, Scope};
 use shoal_cluster::intent::model::object::ObjectName;
+use shoal_cluster::intent::model::service::runtime::LogDriver;
 use shoal_engine::testing::views;
 use tokio::time::timeout;
 use tower::ServiceExt;
@@ -39,6 +40,8 @@ fn cluster(until_ms: Option<u64>) -> TestCluster {
     for service in views.services.iter_mut() {
         service.spec.task.env.push(format!("PASSWORD={PASSWORD}"));
         service.spec.task.args.push(PASSWORD.to_owned());
+        let options = [("tag".to_owned(), PASSWORD.to_owned())].into();
+        service.spec.task.container.log_driver = Some(LogDriver { name: "syslog".to_owned(), options });
     }
     TestCluster::with(views)
 }

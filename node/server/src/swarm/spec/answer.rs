@@ -11,7 +11,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use serde_json::Value;
-use shoal_api::spelling::{containers, of_docker};
+use shoal_api::spelling::{of_docker, task_specs};
 use shoal_cluster::intent::model::deployment::STACK_LABEL;
 use shoal_cluster::membership::member::Role;
 use shoal_cluster::{ObjectId, ServiceId};
@@ -88,9 +88,16 @@ fn redact(value: &mut Value, own: &str) {
 }
 
 fn hide(value: &mut Value, reason: &str) {
-    containers(value, &mut |container| {
+    task_specs(value, &mut |task| {
+        // The options of a log driver name its server, and can include a token.
+        let log = task.get_mut("LogDriver").and_then(Value::as_object_mut).and_then(|driver| driver.remove("Options"));
+        let Some(Value::Object(container)) = task.get_mut("ContainerSpec") else { return };
+
         let mut hidden: BTreeSet<&str> =
             SECRET.into_iter().filter(|field| container.remove(*field).is_some()).collect();
+        if log.as_ref().and_then(Value::as_object).is_some_and(|options| !options.is_empty()) {
+            hidden.insert("LogDriver.Options");
+        }
         for mount in container.get_mut("Mounts").and_then(Value::as_array_mut).into_iter().flatten() {
             if let Some(driver) = mount.pointer_mut(SECRET_OF_MOUNTS) {
                 *driver = Value::Null;
