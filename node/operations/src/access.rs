@@ -2,8 +2,10 @@
 
 mod commands;
 mod images;
+mod meaning;
 mod ownership;
 mod privileges;
+mod socket;
 #[cfg(test)]
 mod tests;
 
@@ -13,10 +15,12 @@ use std::sync::Arc;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::access::{AccessRole, Grant, Scope};
 use shoal_cluster::intent::model::deployment::STACK_LABEL;
+use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::{Command, ObjectId, ServiceId, Views};
 use shoal_engine::driver::commands::ApplyError;
 
 pub use ownership::Ownership;
+pub use socket::check_api_label;
 
 tokio::task_local! {
     /// The permissions of the request that the current task handles.
@@ -84,6 +88,21 @@ impl Permissions {
             return deny("the deploy role can only read the logs of the services in its own stacks");
         }
         Ok(())
+    }
+
+    /// Lets a deploy key submit a service that it cannot change, as long as the stack file is the same.
+    ///
+    /// If `spec` differs only in its spelling or in the digest of its tag, this replaces it with the spec in force, so
+    /// that no task restarts. Returns a warning if the service does not get the requested image.
+    pub fn keep_locked(&self, views: &Views, id: &ServiceId, spec: &mut ServiceSpec) -> Option<String> {
+        let Self::Deploy(_) = self else { return None };
+        // The result must not reveal whether a key has guessed the settings of another stack.
+        if !self.manages_service(views, id) {
+            return None;
+        }
+
+        let service = views.services.iter().find(|service| service.id == *id)?;
+        commands::keep_locked(&service.in_force(views.verdict(id).is_back()), spec)
     }
 
     /// Checks the result that a command would have.

@@ -14,6 +14,7 @@ const STEPS: &[&str] = &[
     "both_clients_deploy",
     "deploy_key_stays_in_its_stack",
     "rollbacks_restore_no_privileges",
+    "moved_tag_does_not_block_a_deployment",
     "confidential_values_are_hidden",
     "task_gets_a_read_only_socket",
     "dashboard_login_has_a_name_and_a_role",

@@ -134,12 +134,30 @@ deploy_key_stays_in_its_stack() {
 rollbacks_restore_no_privileges() {
     write_stack shop 4 'cap_add: [SYS_PTRACE]'
     admin stack deploy --detach=false -c shop.yaml shop
-    fails shoal.deploy-keys ci service update -d --env-add A=1 shop_web
+    fails 'cannot change the environment' ci service update -d --env-add A=1 shop_web
+    fails 'cannot remove service shop_web' docker_ci service rm shop_web
 
     write_stack shop 5
     admin stack deploy --detach=false -c shop.yaml shop
     fails 'access denied.*SYS_PTRACE' docker_ci service rollback -d shop_web
     fails 'access denied.*SYS_PTRACE' ci stack rollback shop
+}
+
+moved_tag_does_not_block_a_deployment() {
+    local task
+    write_stack shop 5 'cap_add: [SYS_PTRACE]'
+    admin stack deploy --detach=false -c shop.yaml shop
+    task=$(admin ps -q --filter name=shop_web)
+
+    admin tag 127.0.0.1:9/shop:1 127.0.0.1:9/shop:old
+    admin tag 127.0.0.1:9/shop_eu:1 127.0.0.1:9/shop:1
+    prints 'keeps its current image' ci stack deploy --detach=false -c shop.yaml shop
+    prints 'keeps its current image' docker_ci stack deploy -c shop.yaml shop
+    prints "$task" admin ps -q --filter name=shop_web
+
+    admin tag 127.0.0.1:9/shop:old 127.0.0.1:9/shop:1
+    write_stack shop 5
+    admin stack deploy --detach=false -c shop.yaml shop
 }
 
 confidential_values_are_hidden() {
@@ -157,7 +175,7 @@ confidential_values_are_hidden() {
 
 # Usage: task_asks METHOD PATH
 task_asks() {
-    admin exec watcher curl -sS --unix-socket /var/run/docker.sock -X "$1" "http://node$2"
+    admin exec "${asker:-watcher}" curl -sS --unix-socket /var/run/docker.sock -X "$1" "http://node$2"
 }
 
 task_gets_a_read_only_socket() {
@@ -170,9 +188,17 @@ task_gets_a_read_only_socket() {
     prints 'access denied' task_asks DELETE /services/shop_web
     prints 'task:watcher.1.*failed (403)' admin audit
 
+    local standalone=(run -d --name monitor --stop-signal KILL) image=(127.0.0.1:9/shop:1 busybox sleep 9999)
+    fails 'the only value is read' admin "${standalone[@]}" --label shoal.api=write "${image[@]}"
+    fails 'contains the full socket' admin "${standalone[@]}" --label shoal.api=read -v /run:/host "${image[@]}"
+    admin "${standalone[@]}" --label shoal.api=read -v /run/shoal/shoal.sock:/var/run/docker.sock "${image[@]}"
+    asker=monitor prints 'access denied' task_asks DELETE /services/missing
+
     ssh one systemctl restart shoal.service
     eventually prints 'access denied' task_asks DELETE /services/shop_web
+    asker=monitor eventually prints 'access denied' task_asks DELETE /services/missing
     admin service rm watcher
+    admin rm -f monitor
 }
 
 # Usage: browse PATH [FORM]

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use shoal_api::access::DEPLOY_KEYS_LABEL;
 use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Reversal, STACK_LABEL};
 use shoal_cluster::intent::model::object::{Data, DataKind, ObjectName};
 use shoal_cluster::intent::model::service::https::options::BASIC_AUTH_LABEL;
@@ -14,12 +13,16 @@ use shoal_cluster::{Command, CommandError, ObjectId, ServiceId, Views};
 use shoal_engine::driver::commands::ApplyError;
 use shoal_engine::standalone::networks::cluster_bridges::needs_bridge;
 
+use super::meaning::{self, canonical};
 use super::ownership::{Ownership, has_prefix};
 use super::privileges::{self, Class};
 use super::{deny, stack_of};
 
 /// The range from which the core chooses published ports.
 const AUTOMATIC_PORTS: Range<u16> = CHOSEN_FIRST..CHOSEN_FIRST + CHOSEN_COUNT;
+
+/// The label in which a stack repeats the image of a service as its file names it, with any digest.
+const IMAGE_LABEL: &str = "com.docker.stack.image";
 
 type Checked<T = ()> = Result<T, ApplyError>;
 
@@ -37,9 +40,8 @@ pub(super) fn check(ownership: &Ownership<'_>, command: &Command) -> Checked {
             check_rollback(ownership, service_at(ownership, id, *version)?, *to)
         }
         Command::RollbackStack(deployment) => check_stack_rollback(ownership, deployment),
-        Command::PromoteCanary(id) | Command::RunJob(id) | Command::RemoveService(id) => {
-            own_service(ownership, id).map(drop)
-        }
+        Command::PromoteCanary(id) | Command::RunJob(id) => own_service(ownership, id).map(drop),
+        Command::RemoveService(id) => check_removal(ownership, own_service(ownership, id)?),
         Command::CreateNetwork { spec, .. } if needs_bridge(spec) => {
             deny("the deploy role cannot create a bridge network: use the overlay driver")
         }
@@ -48,7 +50,13 @@ pub(super) fn check(ownership: &Ownership<'_>, command: &Command) -> Checked {
             check_plain_labels(&new.labels)
         }
         Command::RemoveNetwork(id) => match ownership.views.networks.values().find(|network| network.id == *id) {
-            Some(network) => check_own(ownership, "network", network.name.as_str(), &network.labels),
+            Some(network) => {
+                check_creatable(ownership, "network", network.name.as_str(), &network.labels)?;
+                if needs_bridge(&network.spec) {
+                    return deny_removal("network", network.name.as_str(), "its bridge driver");
+                }
+                Ok(())
+            }
             None => Err(CommandError::NoSuchObject { what: "network", name: id.to_string() }.into()),
         },
         Command::CreateData { kind, new, .. } => {
@@ -56,8 +64,11 @@ pub(super) fn check(ownership: &Ownership<'_>, command: &Command) -> Checked {
             check_named_users(ownership, *kind, &new.name)?;
             check_plain_labels(&new.labels)
         }
-        Command::UpdateData { kind, id, .. } | Command::RemoveData { kind, id } => {
-            check_replaceable(ownership, *kind, find_data(ownership, *kind, id)?)
+        Command::UpdateData { kind, id, .. } => check_replaceable(ownership, *kind, find_data(ownership, *kind, id)?),
+        Command::RemoveData { kind, id } => {
+            let data = find_data(ownership, *kind, id)?;
+            check_creatable(ownership, kind.word(), data.name.as_str(), &data.labels)?;
+            check_replaceable(ownership, *kind, data)
         }
         Command::LabelData { kind, id, labels, .. } => check_relabel(ownership, *kind, id, labels),
         _ => deny("this change needs the admin role"),
@@ -102,6 +113,43 @@ fn check_plain_labels(labels: &BTreeMap<String, String>) -> Checked {
     }
 }
 
+/// Checks that the key could create an object with this name and these labels again after removing it.
+fn check_creatable(ownership: &Ownership<'_>, noun: &str, name: &str, labels: &BTreeMap<String, String>) -> Checked {
+    check_name_creatable(ownership, noun, name, labels)?;
+    check_plain_labels(labels)
+}
+
+fn check_name_creatable(
+    ownership: &Ownership<'_>,
+    noun: &str,
+    name: &str,
+    labels: &BTreeMap<String, String>,
+) -> Checked {
+    check_own(ownership, noun, name, labels)?;
+    if !ownership.has_name(name, &['_']) {
+        return deny_removal(noun, name, "a name that does not belong to its stack");
+    }
+    Ok(())
+}
+
+/// Docker's `stack deploy --prune` removes first. Without this check, a renamed service would stay down.
+fn check_removal(ownership: &Ownership<'_>, service: &Service) -> Checked {
+    let spec = service.in_force(ownership.views.verdict(&service.id).is_back());
+    check_name_creatable(ownership, "service", spec.name.as_str(), &spec.labels)?;
+
+    match privileges::of(ownership, &canonical(&spec)).first() {
+        Some(privilege) => deny_removal("service", spec.name.as_str(), &privilege.what),
+        None => Ok(()),
+    }
+}
+
+fn deny_removal(noun: &str, name: &str, setting: &str) -> Checked {
+    deny(format!(
+        "the deploy role cannot remove {noun} {name}, because it could not create it again with {setting:.300}: ask \
+         an administrator to remove or rename it"
+    ))
+}
+
 fn own_service<'a>(ownership: &Ownership<'a>, id: &ServiceId) -> Checked<&'a Service> {
     let service = ownership.views.services.iter().find(|service| service.id == *id);
     let service = service.ok_or(CommandError::NoSuchService(*id))?;
@@ -134,18 +182,20 @@ fn check_spec(ownership: &Ownership<'_>, current: Option<&Service>, spec: &Servi
     check_privileges(ownership, Some(&before), &after)?;
 
     if let Some(reason) = privileges::reason_for_lock(&before)
-        && !runs_the_same(&before, &after)
+        && let Some(part) = meaning::difference(&before, &after)
     {
+        let part = meaning::difference(&canonical(&before), &canonical(&after)).unwrap_or(part);
         return deny(format!(
-            "service {name} reaches beyond its containers through {reason}, so the deploy role can only scale and \
-             restart it: an administrator can make this change, or set the label {DEPLOY_KEYS_LABEL}=trusted"
+            "the deploy role cannot change the {part} of service {name}, which reaches the host through \
+             {reason:.300}: undo the change, or ask an administrator to deploy it"
         ));
     }
 
     // An update that fails on purpose returns to the last complete version, which an administrator may be replacing.
     if service.in_use(verdict).count() > 1 {
-        let allowed = privileges::of(ownership, &before);
-        if let Some(lost) = privileges::of(ownership, &service.last_working(verdict)).difference(&allowed).next() {
+        let allowed = privileges::of(ownership, &canonical(&before));
+        let restored = privileges::of(ownership, &canonical(&service.last_working(verdict)));
+        if let Some(lost) = restored.difference(&allowed).next() {
             return deny(format!(
                 "an unfinished update of service {name} changes {}: wait until it has completed",
                 lost.what
@@ -156,8 +206,8 @@ fn check_spec(ownership: &Ownership<'_>, current: Option<&Service>, spec: &Servi
 }
 
 fn check_privileges(ownership: &Ownership<'_>, before: Option<&ServiceSpec>, spec: &ServiceSpec) -> Checked {
-    let old = before.map(|before| privileges::of(ownership, before)).unwrap_or_default();
-    let new = privileges::of(ownership, spec);
+    let old = before.map(|before| privileges::of(ownership, &canonical(before))).unwrap_or_default();
+    let new = privileges::of(ownership, &canonical(spec));
 
     let added = new.difference(&old).map(|privilege| ("add or change", privilege));
     let removed = old.difference(&new).filter(|privilege| privilege.class != Class::Shared);
@@ -184,21 +234,29 @@ fn with_assigned_ports(spec: &ServiceSpec, before: &ServiceSpec) -> ServiceSpec 
     spec
 }
 
-/// Returns `true` if two specs run the same code on the same nodes. Templates can read the labels.
-fn runs_the_same(before: &ServiceSpec, after: &ServiceSpec) -> bool {
-    let mut task = after.task.clone();
-    task.force_update = before.task.force_update;
-    task.container.architecture.clone_from(&before.task.container.architecture);
-    // A client's spec has no pins yet.
-    if task.container.pins.is_empty() {
-        task.container.pins.clone_from(&before.task.container.pins);
+/// Implements [`Permissions::keep_locked`](super::Permissions::keep_locked). The check that follows it stays exact, so
+/// a mistake in the comparison here cannot let a key change a locked service.
+pub(super) fn keep_locked(before: &ServiceSpec, spec: &mut ServiceSpec) -> Option<String> {
+    let reason = privileges::reason_for_lock(before)?;
+    let mut meant = with_assigned_ports(spec, before);
+    let asks_for_other_image = meant.task.image.digest != before.task.image.digest;
+
+    // If the file itself names another digest, the label differs too.
+    if before.labels.contains_key(IMAGE_LABEL) {
+        meant.task.image.digest.clone_from(&before.task.image.digest);
+    }
+    if meaning::difference(&canonical(before), &canonical(&meant)).is_some() {
+        return None;
     }
 
-    task == before.task
-        && after.labels == before.labels
-        && after.networks == before.networks
-        && after.endpoint == before.endpoint
-        && after.placement.constraints == before.placement.constraints
+    meaning::copy_code(before, spec);
+    asks_for_other_image.then(|| {
+        format!(
+            "service {} keeps its current image, because it reaches the host through {reason:.300}: only an \
+             administrator can deploy a newer image of {}",
+            before.name, before.task.image.reference
+        )
+    })
 }
 
 fn check_rollback(ownership: &Ownership<'_>, service: &Service, to: Option<u64>) -> Checked {
@@ -247,7 +305,8 @@ fn check_stack_rollback(ownership: &Ownership<'_>, deployment: &Deployment) -> C
         let in_force = current.map(|service| service.in_force(views.verdict(&service.id).is_back()));
         match undo.reversal(in_force.as_deref(), false) {
             Reversal::Create(spec) | Reversal::Update(spec) => check_spec(&restored, current, &spec)?,
-            Reversal::Remove | Reversal::SkipJob | Reversal::Obsolete => {}
+            Reversal::Remove => current.map_or(Ok(()), |service| check_removal(&restored, service))?,
+            Reversal::SkipJob | Reversal::Obsolete => {}
         }
     }
     Ok(())

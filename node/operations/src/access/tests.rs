@@ -2,8 +2,9 @@
 
 use shoal_api::labels::{self, Place};
 use shoal_cluster::intent::model::history::{Ended, Kept};
-use shoal_cluster::intent::model::object::{DataKind, ObjectName};
+use shoal_cluster::intent::model::object::{DataKind, Network, NetworkSpec, ObjectName};
 use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
+use shoal_cluster::intent::model::service::network::{Attachment, Port, Protocol, PublishMode};
 use shoal_cluster::intent::model::service::volume_template::VolumeTemplate;
 use shoal_cluster::intent::model::service::{ImageRef, ServiceSpec, TaskSpec};
 use shoal_cluster::name::Name;
@@ -24,6 +25,8 @@ const HARMLESS: &[Change] = &[
 ];
 const FIXED: &[Change] = &[
     |spec| spec.task.container.oom_score_adj = -1,
+    |spec| spec.task.container.generic_resources.extend([("gpu".to_owned(), 1)]),
+    |spec| publish(spec, 8080),
     |spec| volume(spec, "shop_eu_db"),
     |spec| volume(spec, "shopping_db"),
     |spec| slot_volumes(spec, "shop_"),
@@ -39,6 +42,9 @@ const HOST: &[Change] = &[
     |spec| spec.task.container.unfiltered = true,
     |spec| spec.task.container.capabilities_added.push("ALL".to_owned()),
     |spec| spec.task.labels.extend([("shoal.api".to_owned(), "read".to_owned())]),
+    |spec| spec.task.labels.extend([("shoal.devices".to_owned(), "/dev/fuse".to_owned())]),
+    |spec| spec.task.labels.extend([("shoal.devices".to_owned(), "gpu=all".to_owned())]),
+    |spec| spec.task.labels.extend([("shoal.devices".to_owned(), "example.com/gpu=0".to_owned())]),
     |spec| label(spec, "shoal.of-a-later-release", "on"),
 ];
 
@@ -48,6 +54,11 @@ fn label(spec: &mut ServiceSpec, key: &str, value: &str) {
 
 fn mount(spec: &mut ServiceSpec, source: MountSource) {
     spec.task.container.mounts.push(Mount { target: "/data".to_owned(), read_only: false, source });
+}
+
+fn publish(spec: &mut ServiceSpec, published: u16) {
+    let port = Port { name: String::new(), protocol: Protocol::Tcp, target: 80, published, mode: PublishMode::Ingress };
+    spec.endpoint.ports.push(port);
 }
 
 fn volume(spec: &mut ServiceSpec, name: &str) {
@@ -169,9 +180,152 @@ fn protections_and_stacks_cannot_be_left() {
     assert!(!may_update(&[], &[|spec| label(spec, STACK_LABEL, "shop_eu")]));
 
     let views = cluster(&[]);
-    assert!(allows(&views, &Command::RemoveService(views.services[0].id)));
     assert!(!allows(&views, &Command::RemoveService(views.services[1].id)));
     assert!(!allows(&views, &Command::TakeOver));
+}
+
+#[test]
+fn key_removes_only_services_that_it_can_create() {
+    let rename: Change = |spec| spec.name = Name::new("web").unwrap();
+    let use_default_network: Change = |spec| spec.networks.clear();
+    let forbidden = FIXED.iter().chain(HOST).chain([&rename, &use_default_network]).map(|change| (change, false));
+
+    for (index, (&change, expected)) in HARMLESS.iter().map(|change| (change, true)).chain(forbidden).enumerate() {
+        let mut views = cluster(&[join_own_network, change]);
+        add_own_network(&mut views);
+        assert_eq!(allows(&views, &Command::RemoveService(views.services[0].id)), expected, "change {index}");
+        assert_eq!(allows(&views, &Command::CreateService(views.services[0].spec.clone())), expected, "change {index}");
+    }
+}
+
+fn join_own_network(spec: &mut ServiceSpec) {
+    let aliases = ["www", "web"].map(|alias| Name::new(alias).unwrap());
+    spec.networks.push(Attachment::new(ObjectName::new("shop_default").unwrap(), aliases.into()));
+}
+
+fn add_own_network(views: &mut Views) -> ObjectId {
+    let name = ObjectName::new("shop_default").unwrap();
+    let network = Network {
+        id: ObjectId([7; 16]),
+        name: name.clone(),
+        version: 1,
+        index: 1,
+        created_ms: 0,
+        updated_ms: 0,
+        author: views.services[0].author,
+        labels: spec("shop", &[]).labels,
+        spec: NetworkSpec::default(),
+    };
+    Arc::make_mut(&mut views.networks).insert(name, network);
+    ObjectId([7; 16])
+}
+
+#[test]
+fn key_removes_only_networks_that_it_can_create() {
+    let mut views = cluster(&[]);
+    let remove = Command::RemoveNetwork(add_own_network(&mut views));
+    assert!(allows(&views, &remove));
+
+    let mut networks = Arc::make_mut(&mut views.networks).values_mut();
+    networks.find(|network| network.name.as_str() == "shop_default").unwrap().name = ObjectName::new("edge").unwrap();
+    assert!(!allows(&views, &remove));
+}
+
+/// A locked service from a stack file.
+fn proxy(spec: &mut ServiceSpec) {
+    label(spec, "com.docker.stack.image", "shop-web:1");
+    mount(spec, MountSource::Bind("/srv".to_owned()));
+    join_own_network(spec);
+    publish(spec, 443);
+    publish(spec, 80);
+    spec.task.env = vec!["B=1".to_owned(), "A=1".to_owned()];
+    spec.task.container.capabilities_added = vec!["CAP_NET_ADMIN".to_owned()];
+}
+
+/// The same file, as another client would send it.
+fn respell(spec: &mut ServiceSpec) {
+    spec.endpoint.ports.reverse();
+    spec.networks[0].aliases.reverse();
+    spec.task.env.reverse();
+    spec.task.container.capabilities_added = vec!["net_admin".to_owned()];
+    spec.task.container.mounts[0].source = MountSource::Bind("/srv/".to_owned());
+    spec.task.container.mounts[0].target.push('/');
+}
+
+fn move_tag(spec: &mut ServiceSpec) {
+    spec.task.image.digest = Some("newer digest".to_owned());
+}
+
+/// Updates the service [`proxy`] as the API does. Returns the stored spec and the warning, or the error.
+fn deploy_proxy(change: Change) -> Result<(ServiceSpec, Option<String>), String> {
+    let views = cluster(&[proxy]);
+    let service = &views.services[0];
+    let key = Permissions::Deploy(Arc::new(scope()));
+
+    let mut spec = spec("shop", &[proxy, change]);
+    let warning = key.keep_locked(&views, &service.id, &mut spec);
+    let command = Command::UpdateService { id: service.id, version: service.index, spec: spec.clone() };
+    key.check_command(&views, &command).map_err(|error| error.to_string())?;
+    Ok((spec, warning))
+}
+
+#[test]
+fn unchanged_file_leaves_a_locked_service_as_it_is() {
+    let unchanged = spec("shop", &[proxy]);
+    assert_eq!(deploy_proxy(respell), Ok((unchanged.clone(), None)));
+
+    let (stored, warning) = deploy_proxy(move_tag).unwrap();
+    assert_eq!(stored, unchanged);
+    assert!(warning.unwrap().contains("keeps its current image"));
+
+    let scale: Change = |spec| {
+        move_tag(spec);
+        spec.replicas = 3;
+    };
+    assert_eq!(deploy_proxy(scale).unwrap().0, ServiceSpec { replicas: 3, ..unchanged });
+}
+
+#[test]
+fn changed_file_is_denied_without_unsafe_advice() {
+    let changes: [(Change, &str); 4] = [
+        (|spec| spec.task.image.reference = "shop-web:2".to_owned(), "the image"),
+        (|spec| label(spec, "com.docker.stack.image", "shop-web:1@sha256:00"), "the labels"),
+        (|spec| spec.task.env.insert(0, "A=2".to_owned()), "the environment"),
+        (|spec| spec.task.user = Some("root".to_owned()), "the container settings"),
+    ];
+    for (change, part) in changes {
+        let error = deploy_proxy(change).unwrap_err();
+        assert!(error.contains(part) && !error.contains("trusted"), "{error}");
+    }
+}
+
+#[test]
+fn only_a_key_keeps_the_image_of_a_locked_service() {
+    let views = cluster(&[proxy]);
+    let mut moved = spec("shop", &[proxy, move_tag]);
+    assert_eq!(Permissions::Admin.keep_locked(&views, &views.services[0].id, &mut moved), None);
+    assert_eq!(moved, spec("shop", &[proxy, move_tag]));
+}
+
+#[test]
+fn spelling_does_not_change_a_setting_of_a_trusted_service() {
+    let trust: Change = |spec| label(spec, "shoal.deploy-keys", "trusted");
+    assert!(may_update(&[proxy, trust], &[proxy, trust, respell, move_tag]));
+}
+
+#[test]
+fn read_only_socket_applies_or_fails() {
+    let restrict: Change = |spec| spec.task.labels.extend([("shoal.api".to_owned(), "read".to_owned())]);
+    let misplace: Change = |spec| label(spec, "shoal.api", "read");
+    let mount_socket: Change = |spec| mount(spec, MountSource::Bind("/var/run/docker.sock".to_owned()));
+    let mount_run: Change = |spec| mount(spec, MountSource::Bind("/run".to_owned()));
+
+    assert!(check_api_label(None, &spec("shop", &[restrict, mount_socket])).is_ok());
+    assert!(check_api_label(None, &spec("shop", &[mount_run])).is_ok());
+    for mistake in [spec("shop", &[restrict, mount_run]), spec("shop", &[misplace, mount_socket])] {
+        assert!(check_api_label(Some(&spec("shop", &[mount_run])), &mistake).is_err());
+        assert!(check_api_label(Some(&mistake), &mistake).is_ok(), "an earlier release has stored the spec");
+    }
 }
 
 #[test]
