@@ -21,7 +21,7 @@ pub struct Problem {
     pub advice: String,
     /// The command that fixes the problem, or else the command that shows its details.
     pub command: String,
-    /// The problems that this one causes, such as the missing tasks of a node that is down.
+    /// The other problems that have the same cause, such as the missing tasks of a node that is down.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub effects: Vec<Problem>,
 }
@@ -40,9 +40,12 @@ pub enum ProblemKind {
     NoMajority,
     ServiceDegraded,
     OutOfMemory,
+    /// A task cannot start further processes or threads.
+    ProcessLimit,
     /// Tasks keep failing, although each of them runs for a while.
     CrashLoop,
-    /// A task does not listen on the target of a published port or of an HTTPS route.
+    /// A task does not listen on the target of a published port or of an HTTPS route, or listens on the exposed
+    /// port of its image only at a loopback address.
     PortNotListening,
     /// An HTTPS route mostly responds with status 5xx.
     RouteFailing,
@@ -68,6 +71,10 @@ pub enum ProblemKind {
     CanaryInconclusive,
     /// Tasks still have contents of a secret that have been replaced.
     SecretOutdated,
+    /// A running task could not be given the new contents of a secret or config.
+    ReloadFailed,
+    /// A run of a scheduled job takes far longer than its earlier runs.
+    JobSlow,
     JobMissed,
     BackupFailed,
     /// A scheduled backup has not succeeded in time, although no run has failed.
@@ -129,7 +136,7 @@ impl Problem {
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 45] = [
+    pub const ALL: [Self; 48] = [
         Self::NodeRemoved,
         Self::StateDamaged,
         Self::NoManager,
@@ -137,6 +144,7 @@ impl ProblemKind {
         Self::NoMajority,
         Self::ServiceDegraded,
         Self::OutOfMemory,
+        Self::ProcessLimit,
         Self::CrashLoop,
         Self::PortNotListening,
         Self::RouteFailing,
@@ -154,6 +162,8 @@ impl ProblemKind {
         Self::UpdateRolledBack,
         Self::CanaryInconclusive,
         Self::SecretOutdated,
+        Self::ReloadFailed,
+        Self::JobSlow,
         Self::JobMissed,
         Self::BackupFailed,
         Self::BackupOverdue,
@@ -187,6 +197,7 @@ impl ProblemKind {
             Self::NoMajority => "no-majority",
             Self::ServiceDegraded => "service-degraded",
             Self::OutOfMemory => "out-of-memory",
+            Self::ProcessLimit => "process-limit",
             Self::CrashLoop => "crash-loop",
             Self::PortNotListening => "port-not-listening",
             Self::RouteFailing => "route-failing",
@@ -204,6 +215,8 @@ impl ProblemKind {
             Self::UpdateRolledBack => "update-rolled-back",
             Self::CanaryInconclusive => "canary-inconclusive",
             Self::SecretOutdated => "secret-outdated",
+            Self::ReloadFailed => "reload-failed",
+            Self::JobSlow => "job-slow",
             Self::JobMissed => "job-missed",
             Self::BackupFailed => "backup-failed",
             Self::BackupOverdue => "backup-overdue",
@@ -232,6 +245,7 @@ impl ProblemKind {
         match self {
             Self::ServiceDegraded
             | Self::OutOfMemory
+            | Self::ProcessLimit
             | Self::CrashLoop
             | Self::PortNotListening
             | Self::RouteFailing
@@ -243,6 +257,8 @@ impl ProblemKind {
             | Self::UpdateRolledBack
             | Self::CanaryInconclusive
             | Self::SecretOutdated
+            | Self::ReloadFailed
+            | Self::JobSlow
             | Self::JobMissed
             | Self::EndpointConflict
             | Self::LabelInactive => SubjectKind::Service,

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::item::{Item, ItemKey};
 use super::{Reports, truncate};
-use crate::id::{NodeId, ServiceId};
+use crate::id::{NodeId, ServiceId, TaskId};
 use crate::limits::{ERROR_BYTES_MAX, ITEM_BYTES_MAX, SYMPTOMS_PER_NODE_MAX};
 use crate::wire;
 
@@ -36,13 +36,26 @@ pub enum Symptom {
     /// The standalone container with this name keeps failing.
     ContainerRestarts(String),
     ContainerUnhealthy(String),
+    /// The task keeps reaching its limit on processes and threads.
+    ProcessLimit(TaskId),
+    /// The task listens on the exposed ports of its image only at a loopback address.
+    LoopbackOnly(TaskId),
+    /// The secrets and configs of the task could not be updated in place.
+    ReloadFailed(TaskId),
+    /// The last task of a slot has exited with code 0 as soon as it had started.
+    ExitsAtOnce(ServiceId),
+    /// The service's tasks have a health check from their image. This is no failure, but only their node knows it.
+    CheckedByImage(ServiceId),
 }
 
 impl Reports {
     /// Replaces this node's symptoms. Each symptom is a separate item, so only the differences are sent.
     pub fn report_symptoms(&mut self, symptoms: Symptoms) {
         let valid = symptoms.into_iter().filter(|(symptom, _)| wire::encode(symptom).len() < ITEM_BYTES_MAX / 2);
-        let wanted: Symptoms = valid.take(SYMPTOMS_PER_NODE_MAX).collect();
+        let mut valid: Vec<(Symptom, String)> = valid.collect();
+        // At the limit, failures have priority.
+        valid.sort_by_key(|(symptom, _)| matches!(symptom, Symptom::CheckedByImage(_)));
+        let wanted: Symptoms = valid.into_iter().take(SYMPTOMS_PER_NODE_MAX).collect();
         let own = self.own();
         let before = own.head();
 
