@@ -40,6 +40,10 @@ pub struct Status {
     pub tasks_wanted: u64,
     /// Number of desired tasks that are running.
     pub tasks_running: u64,
+    /// The names of the running services that have no health check, published port or route, so that nothing shows
+    /// whether they work.
+    #[serde(default)]
+    pub unchecked: Vec<String>,
     pub reserved: Reserved,
     #[serde(default)]
     pub upgrade: UpgradeStatus,
@@ -400,6 +404,9 @@ pub struct WhyAnswer {
     /// The last health probe of the slot's task, if it failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<FailedProbe>,
+    /// How to add a health check, if the service runs but nothing shows whether it works.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unchecked: Option<String>,
 }
 
 /// A failed run of a health check.

@@ -91,6 +91,9 @@ pub(super) async fn why(args: WhyArgs, client: &Client, output: &mut Output) -> 
         answer => answer?,
     };
     explain(&answer, &slot, output)?;
+    if let Some(suggestion) = &answer.unchecked {
+        output.line(suggestion)?;
+    }
     Ok(ExitCode::SUCCESS)
 }
 
@@ -107,6 +110,7 @@ async fn why_service(name: &str, client: &Client, output: &mut Output) -> anyhow
     slots.sort_by_key(|(_, is_running)| *is_running);
 
     let mut explained = 0;
+    let mut unchecked = None;
     for ((number, place), _) in &slots {
         if explained == SLOTS_EXPLAINED {
             output.line(&format!("{name} has more tasks: run `shoal why {name}.SLOT` for one of them"))?;
@@ -120,6 +124,10 @@ async fn why_service(name: &str, client: &Client, output: &mut Output) -> anyhow
         let slot = if number.is_some() { place } else { answer.node.as_ref().unwrap_or(place) };
         explain(&answer, slot, output)?;
         explained += 1;
+        unchecked = answer.unchecked;
+    }
+    if let Some(suggestion) = &unchecked {
+        output.line(suggestion)?;
     }
 
     if explained == 0 {

@@ -75,11 +75,12 @@ fn paragraph(problem: &Problem) -> Vec<String> {
     }
 
     if !problem.effects.is_empty() {
-        lines.push("  As a result:".to_owned());
+        let heading = if problem.kind == ProblemKind::NodeDown { "As a result" } else { "With the same cause" };
+        lines.push(format!("  {heading}:"));
     }
     let mut commands = BTreeSet::from([&problem.command]);
     for effect in &problem.effects {
-        lines.push(format!("  - {}: {}", effect.summary, effect.cause));
+        lines.push(format!("  - {} [{}]: {}", effect.summary, effect.kind.word(), effect.cause));
         if commands.insert(&effect.command) {
             lines.push(format!("    {}", effect.next_step()));
         }

@@ -16,6 +16,8 @@ use crate::commands::words::capitalised;
 
 /// Length of a truncated digest.
 const DIGEST_CHARS: usize = 12;
+/// The number of unchecked services that are named.
+const UNCHECKED_NAMED_MAX: usize = 5;
 /// The exit status of `--check` if there is a problem. Errors have status 1, and wrong usage has status 2.
 const HAS_PROBLEMS: u8 = 3;
 
@@ -85,6 +87,7 @@ fn lines(status: &Status, now_ms: u64) -> Vec<String> {
         format!("Members:   {up} up of {}", status.members.len()),
         format!("Services:  {}, {} of {} tasks running", status.services, status.tasks_running, status.tasks_wanted),
     ];
+    lines.extend(unchecked_line(&status.unchecked));
     lines.extend(channel_line(&status.members));
     lines.extend(relay_line(status.relay));
     if let Some(line) = upgrade_line(&status.upgrade) {
@@ -101,6 +104,16 @@ fn lines(status: &Status, now_ms: u64) -> Vec<String> {
     lines.extend(table(["MEMBER", "STATE", "ADDRESS", "BLOCK", "INTENT", "PLAN", "BEHIND", "HEARD"], &rows));
     lines.extend(path_lines(&status.paths));
     lines
+}
+
+/// Returns a line that lists the services of which nothing shows whether they work, if there are any.
+fn unchecked_line(services: &[String]) -> Option<String> {
+    let first = services.first()?;
+    let mut names = services[..services.len().min(UNCHECKED_NAMED_MAX)].join(", ");
+    if services.len() > UNCHECKED_NAMED_MAX {
+        names = format!("{names} and {} more", services.len() - UNCHECKED_NAMED_MAX);
+    }
+    Some(format!("Unchecked: {names} (running, not checked: see `shoal why {first}`)"))
 }
 
 /// Returns an empty line and a table of the paths between nodes, if there are any.
@@ -249,6 +262,7 @@ mod tests {
             services: 1,
             tasks_wanted: 3,
             tasks_running: 2,
+            unchecked: Vec::new(),
             reserved: Reserved { cpu_percent: 85, memory_percent: 10 },
             upgrade: UpgradeStatus::default(),
             paths: Vec::new(),

@@ -22,6 +22,7 @@ pub mod settings;
 pub mod socket;
 mod spec;
 pub mod stop_delay;
+pub mod symptoms;
 pub mod template;
 pub mod usage;
 mod volumes;
@@ -34,7 +35,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use oci_spec::image::ImageConfiguration;
-use parking_lot::Mutex;
 use shoal_cluster::limits::TASKS_PER_NODE_MAX;
 use shoal_cluster::reports::listening::Listeners;
 use shoal_cluster::reports::task::TaskState;
@@ -57,6 +57,7 @@ pub use self::history::INTERRUPTED;
 use self::listening::Observer;
 pub use self::options::{check, host_paths};
 use self::retry::retry;
+use self::symptoms::TaskSymptoms;
 use crate::container::logs::{Forwarders, LogOptions};
 use shoal_sys::error_chain::chain;
 
@@ -122,8 +123,7 @@ pub struct Executor {
     listening: watch::Sender<BTreeMap<TaskId, Listeners>>,
     /// The running tasks that have anonymous volumes, and their services.
     anonymous_data: watch::Sender<BTreeMap<TaskId, ServiceId>>,
-    /// The running tasks whose secrets and configs could not be updated in place, with a message for operators.
-    failed_reloads: Mutex<BTreeMap<TaskId, String>>,
+    symptoms: TaskSymptoms,
     /// The parent cgroup of this node's tasks.
     cgroup_parent: String,
     /// Cancelled when the node shuts down. This stops all tasks and prevents new tasks from starting.
@@ -156,7 +156,7 @@ impl Executor {
             events: parts.events,
             listening: parts.listening,
             anonymous_data: watch::Sender::default(),
-            failed_reloads: Mutex::default(),
+            symptoms: TaskSymptoms::default(),
             cgroup_parent: format!("shoal/{}", parts.node),
             stopping: CancellationToken::new(),
             recovered: CancellationToken::new(),
@@ -170,9 +170,8 @@ impl Executor {
         self.anonymous_data.subscribe()
     }
 
-    /// Describes the services whose running tasks have outdated secrets or configs, because a reload has failed.
-    pub(crate) fn failed_reloads(&self) -> BTreeSet<String> {
-        self.failed_reloads.lock().values().cloned().collect()
+    pub fn symptoms(&self) -> TaskSymptoms {
+        self.symptoms.clone()
     }
 
     /// Reports all tasks as stopping, so that they leave load balancing. The caller must then call [`stop_all`].

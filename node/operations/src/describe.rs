@@ -2,9 +2,11 @@
 //!
 //! Responses, problems and events share these functions, so that they all describe an object in the same words.
 
+pub mod advice;
 pub mod attempts;
 pub mod ca;
 pub mod conditions;
+pub mod evidence;
 pub mod failover;
 pub mod host_data;
 pub mod jobs;
@@ -18,3 +20,4 @@ pub mod rollouts;
 pub mod schedules;
 pub mod tasks;
 pub mod waits;
+pub mod workers;

@@ -3,6 +3,7 @@
 //! All nodes find the same problems in the same views, which lets any manager send the alerts.
 
 mod backups;
+mod causes;
 mod certificates;
 mod conflicts;
 mod effects;
@@ -25,9 +26,12 @@ use shoal_api::problems::{Problem, ProblemKind, SubjectKind};
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::reports::symptoms::Symptom;
-use shoal_cluster::{NodeId, Views};
+use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::view::TaskView;
+use shoal_cluster::{NodeId, TaskId, Views};
 
 use crate::cluster::ClusterAccess;
+use crate::describe::advice::{Change, in_stack, quoted};
 use crate::describe::pending::PendingReasons;
 use crate::describe::receivers;
 
@@ -45,12 +49,24 @@ impl Fix {
         Self { advice: advice.into(), command: command.into() }
     }
 
+    /// Advises a change of a service's settings. `purpose` is a sentence without its final punctuation.
+    fn change(purpose: &str, change: Change) -> Self {
+        match change.edits {
+            Some(edits) => Self::new(format!("{purpose}. In the stack file, {edits}, and deploy it:"), change.command),
+            None => Self::new(format!("{purpose}:"), change.command),
+        }
+    }
+
     fn read_logs(service: &Service) -> Self {
         Self::new("Read the output of the tasks:", format!("shoal service logs --tail 50 {}", service.spec.name))
     }
 
     fn roll_back(service: &Service) -> Self {
-        Self::new("Return to the previous version:", format!("shoal service rollback {}", service.spec.name))
+        let advice = match in_stack(&service.spec) {
+            Some(_) => "Correct the stack file and deploy it, or return to the previous version until then:",
+            None => "Return to the previous version:",
+        };
+        Self::new(advice, format!("shoal service rollback {}", service.spec.name))
     }
 }
 
@@ -82,6 +98,7 @@ fn of_cluster(views: &Views, now_ms: u64) -> Vec<Problem> {
             found.extend(host_data::left_behind(views, service));
             found
         };
+        found.extend(services::process_limit(views, service));
         found.extend(objects::of(views, service));
         found.retain(|problem| !problem.kind.is_ignored_by(&service.spec.labels));
         problems.extend(found);
@@ -152,13 +169,14 @@ fn reporters(views: &Views, symptom: Symptom) -> impl Iterator<Item = (&NodeId, 
     views.symptoms.iter().filter_map(move |(node, symptoms)| Some((node, symptoms.get(&symptom)?)))
 }
 
-/// Quotes an argument of a suggested command, so that it is safe to paste into a shell.
-fn quoted(argument: &str) -> String {
-    if argument.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.,:=/".contains(&byte)) {
-        argument.to_owned()
-    } else {
-        format!("'{}'", argument.replace('\'', r"'\''"))
-    }
+/// Returns a running task of a service for which its own node reports a symptom, and the node's description.
+fn task_with<'a>(
+    views: &'a Views,
+    service: &Service,
+    symptom: fn(TaskId) -> Symptom,
+) -> Option<(&'a TaskView, &'a String)> {
+    let mut running = views.tasks_of(&service.id).iter().filter(|task| task.report.state == TaskState::Running);
+    running.find_map(|task| Some((task, views.symptoms.get(&task.node)?.get(&symptom(task.report.id))?)))
 }
 
 fn failing_receivers(views: &Views) -> impl Iterator<Item = Problem> {

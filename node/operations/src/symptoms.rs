@@ -3,6 +3,7 @@
 //! A description must not contain numbers that change often, because every change is sent to all nodes.
 
 mod containers;
+mod processes;
 mod recurrence;
 mod routes;
 mod tasks;
@@ -12,6 +13,9 @@ use std::time::Duration;
 
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::reports::symptoms::{Symptom, Symptoms};
+use shoal_containers::Runtime;
+use shoal_engine::executor::health::HealthStates;
+use shoal_engine::executor::symptoms::TaskSymptoms;
 use shoal_engine::monitoring::traffic::{self, Meter};
 use shoal_engine::standalone::Standalone;
 use tokio::sync::watch;
@@ -19,19 +23,31 @@ use tokio::time::MissedTickBehavior;
 
 use crate::monitoring::MonitoringAccess;
 use containers::ContainerFailures;
+use processes::ProcessLimits;
 use routes::RouteErrors;
 use tasks::TaskFailures;
 
 /// The time between two reports.
 const INTERVAL: Duration = Duration::from_secs(2);
 
+/// The sources of the symptoms of this node's tasks and standalone containers.
+pub struct LocalContainers {
+    pub runtime: Runtime,
+    pub health: Arc<HealthStates>,
+    pub executor: TaskSymptoms,
+    pub standalone: Arc<Standalone>,
+}
+
 /// Keeps `reported` up to date for as long as the daemon runs.
-pub async fn observe(node: MonitoringAccess, standalone: Arc<Standalone>, reported: watch::Sender<Symptoms>) {
+pub async fn observe(node: MonitoringAccess, local: LocalContainers, reported: watch::Sender<Symptoms>) {
+    let LocalContainers { runtime, health, executor, standalone } = local;
+    let own = node.cluster.about.id;
     let (_, mut events) = standalone.events.subscribe(None);
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-    let mut tasks = TaskFailures::new(node.cluster.about.id);
+    let mut tasks = TaskFailures::new(own);
+    let mut processes = ProcessLimits::default();
     let mut containers = ContainerFailures::default();
     let mut routes = RouteErrors::default();
     let mut meter = Meter::default();
@@ -59,9 +75,13 @@ pub async fn observe(node: MonitoringAccess, standalone: Arc<Standalone>, report
             routes.count(&views, &key, &counts, now_ms());
         }
         tasks.count_crashes(&views);
+        processes.sample(&views, own, &runtime, now_ms()).await;
 
         let mut symptoms = of_daemon(&node);
         symptoms.extend(tasks.symptoms(&views, now_ms()));
+        symptoms.extend(tasks::of_containers(&views, own, &runtime, &health));
+        symptoms.extend(processes.symptoms(now_ms()));
+        symptoms.extend(executor.current());
         symptoms.extend(routes.symptoms(&views, now_ms()));
         symptoms.extend(containers.symptoms(&standalone.list(), now_ms()));
         if *reported.borrow() != symptoms {

@@ -244,7 +244,7 @@ impl Node {
             monitoring,
         }
         .into_handle();
-        follow_views(&handle, &shared, started_ms, symptom_sender);
+        follow_views(&handle, &shared, &executor, started_ms, symptom_sender);
 
         let Shared { overlay, dns, .. } = shared;
         Ok(Self { handle, executor, overlay, dns, driver: driver.into(), leaves: leaves.into(), transport })
@@ -350,7 +350,13 @@ fn start_https(shared: &Shared, vault: &Arc<dyn Signer>, data: &Path, commands: 
 }
 
 /// Starts the tasks that derive events, symptoms and alerts from the views.
-fn follow_views(handle: &ApiState, shared: &Shared, started_ms: u64, symptoms: watch::Sender<Symptoms>) {
+fn follow_views(
+    handle: &ApiState,
+    shared: &Shared,
+    executor: &Executor,
+    started_ms: u64,
+    symptoms: watch::Sender<Symptoms>,
+) {
     handle.events.expire_by(ExpiryClock::new(Some(handle.cluster.views.clone())));
     let runtime = shared.runtime.clone();
     supervisor::spawn_permanent(
@@ -367,8 +373,13 @@ fn follow_views(handle: &ApiState, shared: &Shared, started_ms: u64, symptoms: w
         let judge = shoal_operations::canary::judge(handle.cluster.clone(), member.queries.clone());
         supervisor::spawn_permanent("canaries", judge);
     }
-    let observer =
-        shoal_operations::symptoms::observe(handle.monitoring_access(), Arc::clone(&handle.standalone), symptoms);
+    let local = shoal_operations::symptoms::LocalContainers {
+        runtime: shared.runtime.clone(),
+        health: Arc::clone(&handle.health),
+        executor: executor.symptoms(),
+        standalone: Arc::clone(&handle.standalone),
+    };
+    let observer = shoal_operations::symptoms::observe(handle.monitoring_access(), local, symptoms);
     supervisor::spawn_permanent("symptoms", observer);
     supervisor::spawn_permanent("backups", shoal_operations::backups::runner::run(handle.backup_access()));
     supervisor::spawn_permanent("alerts", shoal_operations::alerts::send(handle.cluster.clone()));

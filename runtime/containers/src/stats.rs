@@ -57,6 +57,10 @@ pub struct Stats {
     /// The counters in `memory.stat`. They are not sent to other nodes.
     #[serde(with = "crate::spec::named")]
     pub memory_counters: BTreeMap<String, u64>,
+    /// How often the kernel has refused a new process or thread because of the limit. It is not sent to other nodes,
+    /// and the shims of releases up to 0.3.0 do not report it.
+    #[serde(with = "crate::spec::named")]
+    pub pids_refused: Option<u64>,
 }
 
 /// I/O counters for one block device. Writes are counted when they leave the page cache.
@@ -114,6 +118,7 @@ pub(super) fn read(cgroup: &Cgroup, pid: i32, read_at_ms: u64) -> Stats {
     let pids = group("pids");
     stats.pids = number(&pids, "pids.current").unwrap_or(0);
     stats.pids_limit = number(&pids, "pids.max");
+    stats.pids_refused = counters(&text(&pids, "pids.events")).get("max").copied();
     stats.networks = networks(&fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default());
     stats
 }

@@ -71,11 +71,13 @@ pub(crate) fn problems_are_sent_once_and_resolved(office: &mut Office) -> Result
     let free = nix::sys::statvfs::statvfs(filler.parent().context("expected a directory")?)?;
     fs::write(&filler, vec![1; (free.blocks_available() * free.fragment_size()) as usize - (5 << 20)])?;
 
-    let problems = ["service-degraded app", "update-paused app", "job-failed once", "disk-full node3"];
+    let problems = ["service-degraded app", "job-failed once", "disk-full node3"];
     let firing: Vec<Value> =
         problems.iter().map(|problem| receiver.expect(problem, &["firing"])).collect::<Result<_>>()?;
-    ensure!(firing[1]["command"] == "shoal service rollback app", "{}", firing[1]);
-    ensure!(firing[2]["cause"].as_str().is_some_and(|cause| cause.contains('4')), "{}", firing[2]);
+    ensure!(firing[1]["cause"].as_str().is_some_and(|cause| cause.contains('4')), "{}", firing[1]);
+    office.shows(0, "status", "  - The update of service app is paused [update-paused]")?;
+    office.shows(0, "status", "shoal service rollback app")?;
+    ensure!(receiver.messages("update-paused app").is_empty(), "one cause has sent two alerts");
 
     fs::remove_file(filler)?;
     office.ok(0, &["service", "rollback", "--detach", "app"])?;

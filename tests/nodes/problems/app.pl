@@ -1,6 +1,8 @@
 # A web server, or a job if JOB is set. It has a fault while a file in /faults or the variable FAULT names that fault.
 use strict;
 use warnings;
+# This comes before the slow import, so that the exit is immediate even on a busy machine.
+BEGIN { if (-e "/faults/quit") { print "nothing to do\n"; exit 0 } }
 use IO::Socket::INET;
 
 $| = 1;
@@ -11,19 +13,25 @@ sub has { my ($fault) = @_; -e "/faults/$fault" || ($ENV{FAULT} // "") eq $fault
 sub crash { print "panic: no database\n"; exit 1 }
 sub use_memory { my $memory = ""; vec($memory, 40 << 20, 8) = 1; undef $memory }
 
+sleep($ENV{START_SECONDS} // 0);
 if ($ENV{JOB}) {
+    print "waiting for a lock\n" if has("hang");
     sleep 1 while has("hang");
     has("crash") ? crash() : exit 0;
 }
 
-sleep($ENV{START_SECONDS} // 0);
 my $address = has("loopback") ? "127.0.0.1" : "0.0.0.0";
 my $listener = IO::Socket::INET->new(LocalAddr => $address, LocalPort => 80, Listen => 16, ReuseAddr => 1, Timeout => 1)
     or die "port 80: $!";
 print "listening on $address\n";
 open(my $ready, ">", "/tmp/ready");
 
+my $children = 0;
 while (1) {
+    if (has("children") && $children < 10 && defined(my $pid = fork)) {
+        sleep unless $pid;
+        $children++;
+    }
     crash() if has("crash") || has("slow-crash") && time - $^T > 32;
     if (has("quit")) { print "nothing to do\n"; exit 0 }
     if (has("deaf")) { print "the listener has died\n"; close $listener; sleep }

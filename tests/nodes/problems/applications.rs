@@ -37,6 +37,34 @@ const CASES: &[Case] = &[
         ..DEFAULTS
     },
     Case {
+        name: "slow-job",
+        setup: "job --schedule @yearly; shoal service run $NAME; shoal service run $NAME",
+        breakage: "touch hang; shoal service run --detach $NAME",
+        code: "job-slow",
+        says: &["is still running after"],
+        seconds: 150,
+        advice: Reveals { text: "waiting for a lock", repair: "rm hang" },
+        ..DEFAULTS
+    },
+    Case {
+        name: "local-only",
+        breakage: "touch loopback; update --force",
+        code: "port-not-listening",
+        says: &["exposes port 80/tcp", "local-only.1 on node"],
+        seconds: 75,
+        advice: Reveals { text: "listening on 127.0.0.1", repair: RESTART },
+        ..DEFAULTS
+    },
+    Case {
+        name: "processes",
+        setup: "app --limit-pids 8",
+        breakage: "touch children",
+        code: "process-limit",
+        says: &["limit of 8 processes", "processes.1 on node"],
+        seconds: 75,
+        ..DEFAULTS
+    },
+    Case {
         name: "fast-crash",
         setup: "app --restart-delay 1s",
         breakage: "touch crash",
@@ -110,8 +138,8 @@ const CASES: &[Case] = &[
     Case {
         name: "bad-release",
         breakage: "update --env-add FAULT=crash",
-        code: "update-paused",
-        says: &["non-zero exit (1)"],
+        code: "service-degraded",
+        says: &["non-zero exit (1)", "is paused"],
         ..DEFAULTS
     },
     Case {
@@ -202,6 +230,8 @@ const CASES: &[Case] = &[
         breakage: "update --publish-rm 80 --publish-add 8001:81",
         code: "port-not-listening",
         says: &["port 81/tcp", "listens on 80/tcp"],
+        seconds: 75,
+        advice: Reveals { text: "listening on 0.0.0.0", repair: "update --publish-rm 81 --publish-add 8001:80" },
         finally: "retry fetch $FIRST:8001",
         ..DEFAULTS
     },
@@ -211,6 +241,8 @@ const CASES: &[Case] = &[
         breakage: "update --label-add shoal.https=$NAME.shoal.test:8081",
         code: "port-not-listening",
         says: &["port 8081/tcp", "listens on 80/tcp"],
+        seconds: 75,
+        advice: Reveals { text: "listening on 0.0.0.0", repair: "update --label-add shoal.https=$NAME.shoal.test:80" },
         finally: "retry visit",
         ..DEFAULTS
     },

@@ -25,7 +25,9 @@ pub(crate) struct Fixture {
 impl Fixture {
     pub(super) fn create() -> Result<Self> {
         let office = Office::create(&["--dashboard-listen", "0.0.0.0:7980"])?;
-        let image = tools::perl_archive(&office.cluster.path(""), "127.0.0.1:9/app:1", include_str!("app.pl"))?;
+        let config = serde_json::json!({ "ExposedPorts": { "80/tcp": {} } });
+        let directory = office.cluster.path("");
+        let image = tools::perl_archive_with(&directory, "127.0.0.1:9/app:1", &config, include_str!("app.pl"))?;
         for host in 0..3 {
             office.ok(host, &["image", "load", &image.to_string_lossy()])?;
         }

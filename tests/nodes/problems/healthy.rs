@@ -9,17 +9,16 @@ const DELAY: &str = "10s";
 
 const APPLICATIONS: [(&str, &str); 7] = [
     ("web", "site --replicas 3 --publish 8001:80"),
-    (
-        "slow",
-        "app --detach --replicas 3 --publish 8002:80 --env START_SECONDS=13 --update-parallelism 2 \
-         --health-cmd 'test -e /tmp/ready' --health-interval 1s --health-start-period 2m",
-    ),
+    ("worker", "app --detach --env JOB=1 --env START_SECONDS=2 --restart-delay 12s"),
     ("agent", "app --detach --mode global"),
     ("media", "app --detach --publish 9000-9009:9000-9009/udp"),
     ("debugger", "app --detach --publish 8003:81 --label shoal.problems.ignore=port-not-listening"),
     ("backup", "job --schedule '* * * * *'"),
     ("cache", "checked container --restart always"),
 ];
+
+const SLOW: &str = "app --detach --replicas 3 --publish 8002:80 --env START_SECONDS=13 --update-parallelism 2 \
+                    --health-cmd 'test -e /tmp/ready' --health-interval 1s --health-start-period 2m";
 
 const CHANGES: [(&str, &str); 6] = [
     ("slow", "update --env-add RELEASE=2"),
@@ -34,8 +33,13 @@ pub(super) fn planned_changes_send_no_alert(fixture: &mut Fixture) -> Result<()>
     for (name, script) in APPLICATIONS {
         fixture.ok(name, 1, script)?;
     }
-    fixture.office.cluster.settle("slow", 3)?;
     fixture.add_receiver(DELAY)?;
+    fixture.ok("slow", 1, SLOW)?;
+    fixture.office.cluster.settle("slow", 3)?;
+
+    // Only `agent` and `worker` have no health check, port or route.
+    fixture.ok("agent", 1, "shoal status | grep -E '^Unchecked: agent(, worker)? [(]'")?;
+    fixture.ok("agent", 1, "shoal why agent | grep -e 'running, not checked.*--health-cmd'")?;
 
     for (name, script) in CHANGES {
         fixture.ok(name, 1, script)?;

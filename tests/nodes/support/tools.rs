@@ -17,10 +17,15 @@ pub(crate) fn archive(directory: &Path, name: &str, config: &Value) -> Result<Pa
 
 /// Writes an image archive that also contains Perl, and `program` as `/app.pl`.
 pub(crate) fn perl_archive(directory: &Path, name: &str, program: &str) -> Result<PathBuf> {
+    perl_archive_with(directory, name, &json!({}), program)
+}
+
+/// Like [`perl_archive`], but with this image configuration.
+pub(crate) fn perl_archive_with(directory: &Path, name: &str, config: &Value, program: &str) -> Result<PathBuf> {
     let tools = [&TOOLS[..], &["perl"]].concat();
     let modules = run(Command::new("perl").args(["-MIO::Socket::INET", "-e", "print $INC{'IO/Socket.pm'}"]))?;
     let modules = modules.strip_suffix("/IO/Socket.pm").context("the host's Perl has no sockets")?;
-    archive_with(directory, name, &json!({}), &tools, |root| {
+    archive_with(directory, name, config, &tools, |root| {
         run(Command::new("cp").args(["--recursive", "--dereference", "--parents", modules]).arg(root))?;
         Ok(fs::write(root.join("app.pl"), program)?)
     })

@@ -55,7 +55,6 @@ pub fn watch(
 
     let obstacles = Obstacles::new(own, data, Arc::clone(ports), &saved);
     let volumes = Arc::clone(&executor.volumes);
-    let executor = Arc::downgrade(executor);
     let mut watcher = Watcher { own, data: data.to_owned(), doctor, volumes, obstacles };
 
     // Use a separate thread, because checking a path on an unresponsive network share blocks.
@@ -75,8 +74,7 @@ pub fn watch(
 
             conditions.extend(watcher.missing_volumes(&views));
             let clock_skew = clock::skew_warning(views.knowledge.clock_check);
-            let failed_reloads = executor.upgrade().map(|executor| executor.failed_reloads()).unwrap_or_default();
-            for text in watcher.warnings(&views).into_iter().chain(clock_skew).chain(failed_reloads) {
+            for text in watcher.warnings(&views).into_iter().chain(clock_skew) {
                 conditions.push(NodeCondition { text, blocks: BTreeSet::new() });
             }
             sender.send_if_modified(|reported| {

@@ -18,6 +18,7 @@ use std::time::Duration;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use shoal_cluster::intent::model::service::TaskSpec;
 use shoal_cluster::intent::model::service::file::{FileMount, RELOAD_LABEL};
+use shoal_cluster::reports::symptoms::Symptom;
 use shoal_cluster::{TaskId, TaskOrder, Views};
 use shoal_containers::{Mount, MountSource};
 
@@ -185,16 +186,19 @@ pub(super) async fn reload(executor: &Executor, order: &TaskOrder) -> Infallible
         if versions != written && files.iter().all(|file| decrypt(executor, &current, order, file).is_ok()) {
             written = versions;
             let expanded = contents(executor, &current, order).await;
-            executor.failed_reloads.lock().remove(&order.id);
+            executor.symptoms.withdraw(&Symptom::ReloadFailed(order.id));
             match expanded {
                 Ok(contents) => has_changed = overwrite_all(executor, order, &directory, &contents),
                 Err(error) => report_failed_reload(executor, order, &error),
             }
         }
 
-        if has_changed && signal != 0 {
-            // The task may have exited already.
-            let _ = executor.runtime.signal(&order.id.to_string(), signal).await;
+        // If the task has exited already, `release` withdraws the report.
+        if has_changed
+            && signal != 0
+            && let Err(error) = executor.runtime.signal(&order.id.to_string(), signal).await
+        {
+            report_failed_reload(executor, order, &format!("cannot send the reload signal: {error}"));
         }
 
         if views.changed().await.is_err() {
@@ -219,9 +223,7 @@ fn overwrite_all(executor: &Executor, order: &TaskOrder, directory: &Path, conte
 
 fn report_failed_reload(executor: &Executor, order: &TaskOrder, error: &str) {
     tracing::warn!(task = %order.id, error, "cannot update the secrets and configs of a task");
-    let message =
-        format!("service {} cannot reload its files, and keeps the earlier contents: {error}", order.service_name);
-    executor.failed_reloads.lock().insert(order.id, message);
+    executor.symptoms.report(Symptom::ReloadFailed(order.id), error.to_owned());
 }
 
 /// Overwrites a file in place, because the container has bind-mounted its inode. Returns `true` if it changed.
@@ -238,7 +240,7 @@ fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<bool> {
 
 /// Unmounts the files of an exited task, if they are still mounted.
 pub(super) fn release(executor: &Executor, task: &TaskId) {
-    executor.failed_reloads.lock().remove(task);
+    executor.symptoms.withdraw(&Symptom::ReloadFailed(*task));
 
     let directory = executor.files.join(task.to_string());
     if directory.exists() {

@@ -2,7 +2,7 @@
 //!
 //! The driver reports each change to all nodes. See `docs/internals/network.md#address-families`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -11,13 +11,15 @@ use std::time::Duration;
 use shoal_cluster::address::Addresses;
 use shoal_cluster::intent::model::service::network::Protocol;
 use shoal_cluster::reports::listening::{Families, Listener, Listeners};
+use shoal_cluster::reports::symptoms::Symptom;
 use shoal_cluster::{TaskId, TaskOrder};
 use shoal_containers::ContainerState;
 use shoal_sys::sockets::{BoundSocket, SocketTable};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::Executor;
+use super::symptoms::TaskSymptoms;
+use super::{Executor, settings};
 use crate::network::names::EPHEMERAL_PORTS;
 
 /// The pause between two scans is the time since the first scan divided by this, within the limits below.
@@ -33,6 +35,9 @@ pub(super) struct Observer {
     addresses: Addresses,
     /// `None` if the sockets cannot be listed. The task then has no entry, which means that nothing is known.
     table: Option<SocketTable>,
+    /// The TCP ports that the task's image exposes.
+    exposed: BTreeSet<u16>,
+    symptoms: TaskSymptoms,
     started: Instant,
     history: parking_lot::Mutex<History>,
     listening: watch::Sender<BTreeMap<TaskId, Listeners>>,
@@ -53,6 +58,8 @@ impl Observer {
             task: order.id,
             addresses: order.addresses,
             table,
+            exposed: exposed_ports(executor, &order.id).await,
+            symptoms: executor.symptoms(),
             started: Instant::now(),
             history: parking_lot::Mutex::default(),
             listening: executor.listening.clone(),
@@ -85,8 +92,15 @@ impl Observer {
 
     fn scan(&self) -> io::Result<()> {
         let Some(table) = &self.table else { return Ok(()) };
-        let found = table.bound()?.into_iter().map(|socket| listener(socket, self.addresses)).collect();
+        let sockets = table.bound()?;
+        let on_loopback = sockets.iter().filter(|socket| is_local_server(socket)).map(|socket| socket.port).collect();
+        let found = sockets.into_iter().map(|socket| listener(socket, self.addresses)).collect();
         let listeners = self.history.lock().add(&found, self.started.elapsed());
+
+        match unreachable_port(&self.exposed, &on_loopback, &listeners) {
+            Some(port) => self.symptoms.report(Symptom::LoopbackOnly(self.task), port.to_string()),
+            None => self.symptoms.withdraw(&Symptom::LoopbackOnly(self.task)),
+        }
 
         self.listening.send_if_modified(|all| all.insert(self.task, listeners.clone()) != Some(listeners));
         Ok(())
@@ -95,6 +109,7 @@ impl Observer {
 
 impl Drop for Observer {
     fn drop(&mut self) {
+        self.symptoms.withdraw(&Symptom::LoopbackOnly(self.task));
         self.listening.send_if_modified(|all| all.remove(&self.task).is_some());
     }
 }
@@ -103,6 +118,32 @@ async fn open_table(task: &TaskId, pid: i32) -> Option<SocketTable> {
     // This normally fails only if the task has already exited.
     let opened = SocketTable::of_process(pid).await;
     opened.inspect_err(|error| tracing::debug!(%task, %error, "cannot open the socket table of a task")).ok()
+}
+
+async fn exposed_ports(executor: &Executor, task: &TaskId) -> BTreeSet<u16> {
+    let spec = executor.runtime.spec(&task.to_string()).await.ok();
+    let Some(settings) = spec.and_then(|spec| settings::stored(&spec)) else { return BTreeSet::new() };
+
+    let exposed = settings.config.exposed_ports.keys();
+    exposed.filter_map(|port| port.strip_suffix("/tcp").unwrap_or(port).parse().ok()).collect()
+}
+
+fn is_local_server(socket: &BoundSocket) -> bool {
+    // Other loopback addresses do not count, because the DNS server at 127.0.0.11 belongs to the node.
+    let address = socket.address.to_canonical();
+    socket.protocol == Protocol::Tcp && (address == Ipv4Addr::LOCALHOST || address == Ipv6Addr::LOCALHOST)
+}
+
+/// Returns an exposed port on which a server listens only at a loopback address, if clients cannot reach the server.
+///
+/// Some images also expose an administration port that is meant to be local, such as Caddy's port 2019. One such port
+/// among several is therefore harmless while another port is reachable.
+fn unreachable_port(exposed: &BTreeSet<u16>, on_loopback: &BTreeSet<u16>, listeners: &Listeners) -> Option<u16> {
+    let is_reachable = |port: u16| listeners.families(Protocol::Tcp, port) != Families::NONE;
+    let local: Vec<u16> = exposed.intersection(on_loopback).copied().filter(|port| !is_reachable(*port)).collect();
+
+    let has_other_port = listeners.iter().any(|listener| listener.protocol == Protocol::Tcp);
+    if has_other_port && local.len() < exposed.len() { None } else { local.first().copied() }
 }
 
 /// Returns the families on which a socket accepts clients that connect to the task's addresses.
@@ -170,6 +211,21 @@ mod tests {
                 BoundSocket { protocol: Protocol::Tcp, address: address.parse().unwrap(), port: 80, is_v6_only };
             assert_eq!(listener(socket, task).families, families, "{address}");
         }
+    }
+
+    #[test]
+    fn exposed_port_on_loopback_is_reported_unless_it_is_an_extra() {
+        let check = |exposed: &[u16], on_loopback: &[u16], reachable: &[u16]| {
+            let tcp = |port: &u16| Listener { protocol: Protocol::Tcp, port: *port, families: Families::V4 };
+            let [exposed, on_loopback] = [exposed, on_loopback].map(|ports| ports.iter().copied().collect());
+            unreachable_port(&exposed, &on_loopback, &reachable.iter().map(tcp).collect())
+        };
+
+        assert_eq!(check(&[80, 443], &[80], &[]), Some(80));
+        assert_eq!(check(&[3000], &[3000], &[9100]), Some(3000), "only the metrics are reachable");
+        assert_eq!(check(&[80, 2019], &[2019], &[8080]), None);
+        assert_eq!(check(&[80], &[80], &[80]), None, "it listens at both addresses");
+        assert_eq!(check(&[80], &[5005], &[]), None, "a worker uses the image of a server");
     }
 
     #[test]

@@ -146,8 +146,9 @@ pub fn canary_warning(spec: &ServiceSpec) -> Option<String> {
     let name = &spec.name;
     match (spec.mode, spec.replicas) {
         (Mode::Replicated, 1) => Some(format!(
-            "{name} has one replica, so its canary gets all requests, and HTTP errors cause no rollback: run \
-             `shoal service scale {name}=2` to compare two versions"
+            "{name} has one replica, so its canary gets all requests, and HTTP errors cause no rollback: to \
+             compare two versions, {}",
+            super::advice::Change::scale(spec, 2)
         )),
         (Mode::Replicated, replicas @ 2..) if policy.tasks >= replicas => Some(format!(
             "the canary of {name} is limited to {} of {replicas} tasks, so that one task keeps the old version",

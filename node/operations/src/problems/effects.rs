@@ -1,4 +1,6 @@
-//! Lists the problems that a missing node causes under that node's problem, so that one failure is one problem.
+//! Lists the problems that have one cause under one problem, so that one failure sends one alert.
+//!
+//! This module also finds the effects of missing nodes. [`super::causes`] has the other causes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,15 +12,58 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{NodeId, Views};
 
 use super::host_data::is_ruled_out;
-use super::{CAUSE_BYTES_MAX, backups};
+use super::{CAUSE_BYTES_MAX, backups, causes};
 use crate::describe::tasks;
 
-/// Moves each problem that a missing node explains into the effects of that node's problem.
-pub(super) fn group(views: &Views, problems: Vec<Problem>, now_ms: u64) -> Vec<Problem> {
+/// Identifies a problem by its kind and subject.
+pub(super) type ProblemKey = (ProblemKind, String);
+
+pub(super) fn key(problem: &Problem) -> ProblemKey {
+    (problem.kind, problem.subject.clone())
+}
+
+/// Moves each problem that another problem explains into the effects of that problem.
+pub(super) fn group(views: &Views, mut problems: Vec<Problem>, now_ms: u64) -> Vec<Problem> {
+    // The widest cause comes first. A problem that it explains is no longer a candidate for the narrower causes.
+    let by_node = of_missing_nodes(views, &problems, now_ms);
+    problems = nest(problems, &by_node);
+    let by_obstacle = causes::of_obstacles(views, &problems);
+    problems = nest(problems, &by_obstacle);
+    let by_service = causes::within_services(views, &problems);
+    problems = nest(problems, &by_service);
+
+    for problem in &mut problems {
+        mention_effects(problem);
+    }
+    problems
+}
+
+/// Applies a map from effects to their causes. The effect of an effect is listed directly under the first cause.
+fn nest(problems: Vec<Problem>, causes: &BTreeMap<ProblemKey, ProblemKey>) -> Vec<Problem> {
+    let (effects, mut roots): (Vec<_>, Vec<_>) = problems.into_iter().partition(|it| causes.contains_key(&key(it)));
+    let positions: BTreeMap<ProblemKey, usize> = roots.iter().map(key).zip(0..).collect();
+
+    for mut effect in effects {
+        let chain = std::iter::successors(causes.get(&key(&effect)), |cause| causes.get(*cause));
+        match chain.take(causes.len()).find_map(|cause| positions.get(cause)) {
+            Some(position) => {
+                let indirect = std::mem::take(&mut effect.effects);
+                roots[*position].effects.push(effect);
+                roots[*position].effects.extend(indirect);
+            }
+            // A problem must never get lost, even if its cause is not in the list.
+            None => roots.push(effect),
+        }
+    }
+    roots.sort_by_cached_key(key);
+    roots
+}
+
+fn of_missing_nodes(views: &Views, problems: &[Problem], now_ms: u64) -> BTreeMap<ProblemKey, ProblemKey> {
     let missing = views.listed().filter(|member| !member.state.is_up() && !views.removed.contains_key(&member.id));
     let missing: BTreeMap<NodeId, &str> = missing.map(|member| (member.id, member.meta.name.as_str())).collect();
     if missing.is_empty() {
-        return problems;
+        return BTreeMap::new();
     }
 
     let causes = Causes {
@@ -27,22 +72,11 @@ pub(super) fn group(views: &Views, problems: Vec<Problem>, now_ms: u64) -> Vec<P
         backed_up: backups::volume_holders(views, now_ms),
         missing,
     };
-    let mut grouped: Vec<Problem> = Vec::new();
-    for problem in problems {
-        // The list is ordered by kind, so the problem of a node comes before its effects.
-        let node = causes.of(&problem).and_then(|node| causes.missing.get(&node));
-        let cause =
-            node.and_then(|node| grouped.iter_mut().find(|it| it.kind == ProblemKind::NodeDown && it.subject == *node));
-        match cause {
-            Some(cause) => cause.effects.push(problem),
-            None => grouped.push(problem),
-        }
-    }
-
-    for problem in &mut grouped {
-        mention_effects(problem);
-    }
-    grouped
+    let explain = |problem: &Problem| {
+        let node = causes.missing.get(&causes.of(problem)?)?;
+        Some((key(problem), (ProblemKind::NodeDown, (*node).to_owned())))
+    };
+    problems.iter().filter_map(explain).collect()
 }
 
 /// Adds the essentials of the effects to the problem's own texts, which are all that an alert shows.
@@ -52,10 +86,21 @@ fn mention_effects(problem: &mut Problem) {
         problem.command.clone_from(&isolation.command);
     }
 
-    let services = problem.effects.iter().filter(|effect| effect.kind.subject_kind() == SubjectKind::Service);
-    let names: BTreeSet<&str> = services.map(|effect| effect.subject.as_str()).collect();
-    if !names.is_empty() {
-        let cause = format!("{} Affected services: {}.", problem.cause, Vec::from_iter(names).join(", "));
+    let mut sentences = Vec::new();
+    let mut others = BTreeSet::new();
+    for effect in problem.effects.iter().filter(|effect| effect.kind.subject_kind() == SubjectKind::Service) {
+        if problem.kind.subject_kind() == SubjectKind::Service && effect.subject == problem.subject {
+            sentences.push(effect.summary.clone());
+        } else {
+            others.insert(effect.subject.as_str());
+        }
+    }
+    if !others.is_empty() {
+        sentences.push(format!("Affected services: {}", Vec::from_iter(others).join(", ")));
+    }
+
+    if !sentences.is_empty() {
+        let cause = format!("{}. {}.", problem.cause.trim_end_matches('.'), sentences.join(". "));
         problem.cause = escape::short_line(&cause, CAUSE_BYTES_MAX);
     }
 }

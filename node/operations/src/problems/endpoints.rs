@@ -1,12 +1,10 @@
-//! Finds the published ports and HTTPS routes on which a service does not answer.
-
-use std::collections::BTreeSet;
+//! Finds the ports and HTTPS routes on which a service does not answer.
 
 use shoal_api::problems::{Problem, ProblemKind};
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::https::{HTTPS_LABEL, Route, Target};
-use shoal_cluster::intent::model::service::network::{Port, Protocol, PublishMode};
+use shoal_cluster::intent::model::service::network::{Port, Protocol};
 use shoal_cluster::limits::LISTENERS_PER_TASK_MAX;
 use shoal_cluster::reports::attempts::Next;
 use shoal_cluster::reports::listening::{Families, Listeners};
@@ -15,14 +13,12 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_engine::network::ports::shown;
 
-use super::{Fix, problem, quoted, reporters, slots};
+use super::{Fix, in_stack, problem, quoted, reporters, slots, task_with};
 use crate::describe::names::node_name;
 use crate::describe::{ports, tasks};
 
-/// The time that a new task has to open a port, if it already listens on other ports.
-const OTHER_PORT_GRACE_MS: u64 = 10_000;
-/// The time that a new task has to open its first port.
-const NO_PORT_GRACE_MS: u64 = 30_000;
+/// The time that a new task has to open a port.
+const PORT_GRACE_MS: u64 = 30_000;
 /// The time that a new task has to open a port on which another task of the service listens.
 const SLOW_START_GRACE_MS: u64 = 300_000;
 /// Servers for FTP and media open the ports of a range on demand. This many consecutive ports count as a range.
@@ -77,7 +73,8 @@ fn entrances(views: &Views, service: &Service) -> Vec<Entrance> {
 
 fn not_listening(views: &Views, service: &Service, now_ms: u64) -> Option<Problem> {
     let entrances = entrances(views, service);
-    if let Some(found) = completed(views, service, entrances.first()?) {
+    let Some(first) = entrances.first() else { return on_loopback(views, service, now_ms) };
+    if let Some(found) = completed(views, service, first) {
         return Some(found);
     }
 
@@ -89,19 +86,12 @@ fn not_listening(views: &Views, service: &Service, now_ms: u64) -> Option<Proble
     for entrance in &entrances {
         let is_served = running.iter().any(|(_, listeners)| entrance.is_served_by(listeners));
         for (task, listeners) in &running {
-            let grace_ms = match (is_served, listeners.is_empty()) {
-                (true, _) => SLOW_START_GRACE_MS,
-                (false, true) => NO_PORT_GRACE_MS,
-                (false, false) => OTHER_PORT_GRACE_MS,
-            };
+            let grace_ms = if is_served { SLOW_START_GRACE_MS } else { PORT_GRACE_MS };
 
             // A task of an earlier revision gets its traffic on the ports of that revision.
             let is_due = task.report.revision == revision && now_ms.abs_diff(task.report.since_ms) > grace_ms;
             if is_due && !entrance.is_served_by(listeners) {
-                let fix = match only_unused_port(&entrances, entrance, listeners) {
-                    Some(port) if !is_served => retarget(service, entrance, port),
-                    _ => Fix::read_logs(service),
-                };
+                let fix = if is_served { Fix::read_logs(service) } else { check_target(service, entrance) };
                 return Some(describe_closed(views, service, entrance, task, listeners, fix));
             }
         }
@@ -155,41 +145,41 @@ fn describe_closed(
     )
 }
 
-/// Returns the port that the user probably meant, if there is exactly one candidate.
-fn only_unused_port(all: &[Entrance], wrong: &Entrance, listeners: &Listeners) -> Option<u16> {
-    let (protocol, _) = wrong.target();
-    let mut ports: BTreeSet<u16> =
-        listeners.iter().filter(|open| open.protocol == protocol).map(|open| open.port).collect();
-
-    // Routes often share a port, but a second published port is meant for another server.
-    if matches!(wrong, Entrance::Published(_)) {
-        ports.retain(|port| {
-            !all.iter().any(|other| matches!(other, Entrance::Published(_)) && other.target() == (protocol, *port))
-        });
-    }
-    if ports.len() == 1 { ports.pop_first() } else { None }
+/// The advice never names another port. A task that is still starting may only have opened the port of a debugger,
+/// which must not be published.
+fn check_target(service: &Service, entrance: &Entrance) -> Fix {
+    let setting = match (in_stack(&service.spec), entrance) {
+        (Some((_, name)), Entrance::Published(_)) => format!("`services.{name}.ports` in the stack file"),
+        (Some((_, name)), Entrance::Route(..)) => {
+            format!("`{HTTPS_LABEL}` in `services.{name}.deploy.labels` in the stack file")
+        }
+        (None, Entrance::Published(_)) => "the target of the published port".to_owned(),
+        (None, Entrance::Route(..)) => format!("the label {HTTPS_LABEL}"),
+    };
+    let advice = format!(
+        "If the server starts slowly, add a health check. Otherwise, correct its address or {setting}. Read its output:"
+    );
+    Fix { advice, ..Fix::read_logs(service) }
 }
 
-fn retarget(service: &Service, entrance: &Entrance, port: u16) -> Fix {
-    let flags = match entrance {
-        Entrance::Published(old) => {
-            let protocol = if old.protocol == Protocol::Udp { ",protocol=udp" } else { "" };
-            let mode = if old.mode == PublishMode::Host { ",mode=host" } else { "" };
-            let common = format!("published={}{protocol}{mode}", old.published);
-            format!("--publish-rm {common},target={} --publish-add {common},target={port}", old.target)
-        }
-        Entrance::Route(_, wrong) => {
-            let routes = service.https_claims().map(|(route, target, _)| {
-                let port = if target.port == wrong.port { port } else { target.port };
-                format!("{route}:{port}{}", if target.h2c { "/h2c" } else { "" })
-            });
-            format!("--label-add {}", quoted(&format!("{HTTPS_LABEL}={}", Vec::from_iter(routes).join(","))))
-        }
-    };
-    Fix::new(
-        format!("If clients should reach port {port}:"),
-        format!("shoal service update {flags} {}", service.spec.name),
-    )
+/// Reports a server that other services cannot reach. With a published port or a route, that port is checked instead.
+fn on_loopback(views: &Views, service: &Service, now_ms: u64) -> Option<Problem> {
+    let (task, port) = task_with(views, service, Symptom::LoopbackOnly)?;
+    // Databases often listen only locally while they create their first files.
+    if now_ms.abs_diff(task.report.since_ms) <= PORT_GRACE_MS {
+        return None;
+    }
+
+    let name = service.spec.name.as_str();
+    let port = shown((Protocol::Tcp, port.parse().ok()?));
+    let summary = format!("Service {name} listens on port {port} only at a loopback address");
+    let cause = format!(
+        "The image exposes port {port}, but {} has bound it to 127.0.0.1 or ::1, where other tasks cannot reach it.",
+        slots::task_on_node(views, service, task)
+    );
+    let advice = "If other services need this port, configure the server to listen on 0.0.0.0. Read its output:";
+    let fix = Fix { advice: advice.to_owned(), ..Fix::read_logs(service) };
+    Some(problem(ProblemKind::PortNotListening, name, &summary, &cause, fix))
 }
 
 fn failing_route(views: &Views, service: &Service) -> Option<Problem> {

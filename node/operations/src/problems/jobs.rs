@@ -1,7 +1,10 @@
-//! Finds the jobs that fail, are overdue or cannot be placed.
+//! Finds the jobs that fail, are overdue, take too long or cannot be placed.
+
+use std::time::Duration;
 
 use shoal_api::problems::{Problem, ProblemKind};
 use shoal_api::timestamp::parse_rfc3339;
+use shoal_api::units::duration;
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::runs::{Outcome, Run};
 use shoal_cluster::intent::model::schedule::{SCHEDULE_LABEL, Schedule};
@@ -16,11 +19,16 @@ use crate::describe::tasks;
 
 /// A job that is still being retried is reported after this number of failures in one slot.
 const FAILURES_MAX: u64 = 3;
+/// A run is slow if it takes this many times as long as the longest earlier run, and [`SLOW_EXCESS_MS`] longer.
+const SLOW_FACTOR: u64 = 3;
+const SLOW_EXCESS_MS: u64 = 60_000;
+/// The number of successful runs from which the usual duration is known.
+const SLOW_RUNS_MIN: usize = 2;
 
 pub(super) fn of(views: &Views, reasons: &mut PendingReasons<'_>, job: &Service, now_ms: u64) -> Vec<Problem> {
     let failure = keeps_failing(views, reasons, job).or_else(|| failed(views, job));
     let found = [failure, missed(job, now_ms), placement::blocked(views, reasons, job), inactive_label(job)];
-    found.into_iter().flatten().collect()
+    found.into_iter().flatten().chain(slow(views, job, now_ms)).collect()
 }
 
 /// By default, a job is retried forever, so its run never ends as failed.
@@ -97,6 +105,40 @@ fn missed(job: &Service, now_ms: u64) -> Option<Problem> {
         Fix::new("Run the job now:", format!("shoal service run {name}"))
     };
     Some(problem(ProblemKind::JobMissed, name, &format!("Job {name} has missed its schedule"), &cause, fix))
+}
+
+/// Reports a task that has run far longer than the earlier runs of its job. The wait for a node or for the image has
+/// other problems, and does not count.
+fn slow(views: &Views, job: &Service, now_ms: u64) -> Option<Problem> {
+    let runs = &job.scheduled.as_ref()?.runs;
+    let open = runs.open()?;
+
+    let mut earlier_ms = Vec::new();
+    for run in &runs.recent {
+        if let Some((Outcome::Succeeded, ended_ms)) = run.end {
+            earlier_ms.push(ended_ms.saturating_sub(run.started_ms));
+        }
+    }
+    if earlier_ms.len() < SLOW_RUNS_MIN {
+        return None;
+    }
+
+    let longest_ms = earlier_ms.into_iter().max()?;
+    let allowed_ms = longest_ms.saturating_mul(SLOW_FACTOR).max(longest_ms.saturating_add(SLOW_EXCESS_MS));
+    let task = views.tasks_of(&job.id).iter().find(|task| {
+        let report = &task.report;
+        let is_running = task.reachable && report.state == TaskState::Running && report.revision == open.revision;
+        is_running && now_ms.saturating_sub(report.since_ms) > allowed_ms
+    })?;
+
+    let name = job.spec.name.as_str();
+    let [allowed, longest] = [allowed_ms, longest_ms].map(|ms| duration(Duration::from_millis(ms)).to_lowercase());
+    let cause = format!(
+        "{} is still running after {allowed}. The longest of the last successful runs took {longest}.",
+        slots::task_on_node(views, job, task)
+    );
+    let summary = format!("Job {name} takes far longer than usual");
+    Some(problem(ProblemKind::JobSlow, name, &summary, &cause, Fix::read_logs(job)))
 }
 
 /// Returns `true` if the schedule, rather than an operator, has replaced the last run that ended.

@@ -1,4 +1,4 @@
-//! Finds the services that refer to a removed object, or whose tasks have replaced contents of a secret.
+//! Finds the services that refer to a removed object, or whose tasks have outdated contents of a secret or config.
 
 use std::collections::BTreeSet;
 
@@ -8,13 +8,26 @@ use shoal_cluster::intent::model::canary::Phase;
 use shoal_cluster::intent::model::object::{BUILT_IN, DataKind, ObjectName};
 use shoal_cluster::intent::model::service::{Service, TaskSpec};
 use shoal_cluster::intent::model::update::Verdict;
+use shoal_cluster::reports::symptoms::Symptom;
 use shoal_cluster::reports::task::TaskState;
 
-use super::{Fix, problem};
+use super::{Fix, problem, slots, task_with};
 
 pub(super) fn of(views: &Views, service: &Service) -> impl Iterator<Item = Problem> {
     let missing = missing_file(views, service).or_else(|| missing_network(views, service));
-    missing.into_iter().chain(outdated_secrets(views, service))
+    missing.into_iter().chain(outdated_secrets(views, service)).chain(failed_reload(views, service))
+}
+
+fn failed_reload(views: &Views, service: &Service) -> Option<Problem> {
+    let (task, error) = task_with(views, service, Symptom::ReloadFailed)?;
+    let name = service.spec.name.as_str();
+
+    let summary = format!("Service {name} cannot reload its files");
+    let cause = format!("{} still uses the earlier contents: {error}", slots::task_on_node(views, service, task));
+    // A new task would fail on the same contents, so replacing the task is no safe advice.
+    let advice = "Correct the secret or config, and update it again. List the files of the service:";
+    let fix = Fix::new(advice, format!("shoal service inspect {name}"));
+    Some(problem(ProblemKind::ReloadFailed, name, &summary, &cause, fix))
 }
 
 fn missing_file(views: &Views, service: &Service) -> Option<Problem> {

@@ -8,8 +8,9 @@ use shoal_cluster::intent::model::service::{Mode, Service};
 use shoal_cluster::plan::placement::Obstacles;
 use shoal_cluster::reports::attempts::Attempts;
 
-use super::{Fix, problem, quoted};
+use super::{Fix, problem};
 use crate::backups::summary as backups;
+use crate::describe::advice::{Change, Edit};
 use crate::describe::names::node_name;
 use crate::describe::pending::{self, PendingReasons};
 use crate::describe::tasks;
@@ -47,7 +48,6 @@ pub(super) fn fix(views: &Views, service: &Service, slot: u32) -> Option<Fix> {
         return Some(fix);
     }
 
-    let name = &service.spec.name;
     let input = views.inputs.services.iter().find(|input| input.id == service.id)?;
     if let Some(node) =
         views.inputs.nodes.iter().find(|node| !node.active && input.may_run_on(node) && is_inactive(views, &node.id))
@@ -63,16 +63,15 @@ pub(super) fn fix(views: &Views, service: &Service, slot: u32) -> Option<Fix> {
         for_reservation(views, service, &obstacles)
     } else if obstacles.replicas_max > 0 {
         let placed = views.assignments.slots(&service.id).count();
-        let advice = "Add a node, or run only as many replicas as the nodes may take:";
-        (service.spec.mode == Mode::Replicated)
-            .then(|| Fix::new(advice, format!("shoal service scale {name}={placed}")))
+        let advice = "Add a node, or run only as many replicas as the nodes may take";
+        (service.spec.mode == Mode::Replicated).then(|| Fix::change(advice, Change::scale(&service.spec, placed)))
     } else if obstacles.platform + obstacles.avoided + obstacles.ports + obstacles.crowded > 0 {
         None
     } else {
         let written = obstacles.constraints.iter().filter(|(text, _)| pending::is_written(views, service, text));
         let (constraint, _) = written.max_by_key(|(_, nodes)| *nodes)?;
-        let command = format!("shoal service update --constraint-rm {} {name}", quoted(constraint));
-        Some(Fix::new("Add or label a node that meets the constraint, or remove the constraint:", command))
+        let change = Change::remove_constraint(&service.spec, constraint);
+        Some(Fix::change("Add or label a node that meets the constraint, or remove the constraint", change))
     }
 }
 
@@ -116,14 +115,15 @@ fn for_reservation(views: &Views, service: &Service, obstacles: &Obstacles) -> O
         lacks_memory = reserved.memory_bytes > 0;
     }
 
-    let flags = match (lacks_cpu, lacks_memory) {
-        (true, true) => "--reserve-cpu 0 --reserve-memory 0",
-        (true, false) => "--reserve-cpu 0",
-        (false, true) => "--reserve-memory 0",
+    let cpus = Edit::Remove("deploy.resources.reservations.cpus");
+    let memory = Edit::Remove("deploy.resources.reservations.memory");
+    let change = match (lacks_cpu, lacks_memory) {
+        (true, true) => Change::update(&service.spec, "--reserve-cpu 0 --reserve-memory 0", &[cpus, memory]),
+        (true, false) => Change::update(&service.spec, "--reserve-cpu 0", &[cpus]),
+        (false, true) => Change::update(&service.spec, "--reserve-memory 0", &[memory]),
         (false, false) => return None,
     };
-    let command = format!("shoal service update {flags} {}", service.spec.name);
-    Some(Fix::new("Add a node with enough room, or lower the reservation. This command removes it:", command))
+    Some(Fix::change("Add a node with enough room, or lower or remove the reservation", change))
 }
 
 fn is_inactive(views: &Views, node: &shoal_cluster::NodeId) -> bool {

@@ -1,4 +1,4 @@
-//! Finds the services whose tasks are missing, keep crashing or run out of memory.
+//! Finds the services whose tasks are missing, keep crashing, or run out of memory or processes.
 
 use std::collections::BTreeSet;
 
@@ -10,12 +10,14 @@ use shoal_cluster::reports::symptoms::Symptom;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 
-use super::{Fix, placement, problem, reporters, slots};
+use super::{Fix, placement, problem, reporters, slots, task_with};
+use crate::describe::advice::{Change, Edit};
 use crate::describe::names::node_name;
 use crate::describe::pending::PendingReasons;
-use crate::describe::{attempts, tasks};
+use crate::describe::{attempts, tasks, workers};
 
-/// The time after which a new task that has not started is a problem, even during a planned change.
+/// The time after which a new task that has not started is a problem, even during a planned change. The start
+/// period of its health check is added.
 const START_MS_MAX: u64 = 300_000;
 /// In a fast crash loop, a task counts as running only when it has run for this time.
 const STABLE_MS: u64 = 60_000;
@@ -38,7 +40,7 @@ fn degraded(views: &Views, reasons: &mut PendingReasons<'_>, service: &Service, 
 
     let missing: Vec<u32> = wanted.iter().copied().filter(|slot| !running.contains(slot)).collect();
     let unexpected = missing.iter().find(|slot| !is_starting_normally(views, service, **slot, now_ms));
-    if unexpected.is_none() && missing.len() < wanted.len() {
+    if unexpected.is_none() && (missing.len() < wanted.len() || !is_outage(views, service, &missing)) {
         return None;
     }
 
@@ -49,24 +51,48 @@ fn degraded(views: &Views, reasons: &mut PendingReasons<'_>, service: &Service, 
     Some(problem(ProblemKind::ServiceDegraded, name, &summary, &cause, slots::fix(views, service, slot)))
 }
 
-fn is_in_crash_loop(views: &Views, service: &Service, task: &TaskView, now_ms: u64) -> bool {
-    attempts::exits_quickly(views, (service.id, task.report.slot)) && now_ms.abs_diff(task.report.since_ms) < STABLE_MS
+/// Returns `true` if clients lose a service while all these slots start. Nobody depends on a service that has never
+/// run, and a worker is expected to pause between two runs.
+fn is_outage(views: &Views, service: &Service, missing: &[u32]) -> bool {
+    let has_served = views.tasks_of(&service.id).iter().any(|task| task.report.state > TaskState::Starting);
+    has_served && !missing.iter().all(|slot| workers::exits_on_purpose(views, service, *slot))
 }
 
-/// Returns `true` if an update, a drain or scaling explains why a slot has no running task yet.
+/// A task of the previous revision is no part of the loop: it serves the slot while an update fails.
+fn is_in_crash_loop(views: &Views, service: &Service, task: &TaskView, now_ms: u64) -> bool {
+    let report = &task.report;
+    attempts::exits_quickly(views, (service.id, report.slot))
+        && now_ms.abs_diff(report.since_ms) < STABLE_MS
+        && report.revision == service.effective(views.verdict(&service.id)).0
+        && !workers::exits_on_purpose(views, service, report.slot)
+}
+
+/// Returns `true` if a deployment, a drain, scaling or a worker's restart explains why a slot has no running task yet.
 fn is_starting_normally(views: &Views, service: &Service, slot: u32, now_ms: u64) -> bool {
     let key = (service.id, slot);
+    let is_worker = workers::exits_on_purpose(views, service, slot);
     let past = views.attempts.get(&key).filter(|past| past.in_a_row > 0);
-    let has_just_failed = past.is_some_and(|past| past.is_over() || now_ms.abs_diff(past.since_ms) <= START_MS_MAX);
-    if has_just_failed || views.assignments.get(&key).is_none() {
+    let has_just_ended = past.is_some_and(|past| past.is_over() || now_ms.abs_diff(past.since_ms) <= START_MS_MAX);
+    if (has_just_ended && !is_worker) || views.assignments.get(&key).is_none() {
         return false;
+    }
+
+    let (_, spec) = service.effective(views.verdict(&service.id));
+    let start_period_ms = spec.health.as_ref().and_then(|check| check.start_period_ms).unwrap_or(0);
+    let mut allowed_ms = START_MS_MAX.saturating_add(start_period_ms);
+    if is_worker && let Some(past) = past {
+        let delay_ms = u64::try_from(spec.restart.delay(past.in_a_row).as_millis()).unwrap_or(u64::MAX);
+        allowed_ms = allowed_ms.saturating_add(delay_ms);
+        if now_ms.abs_diff(past.since_ms) <= allowed_ms {
+            return true;
+        }
     }
 
     let tasks = views.tasks_of(&service.id);
     let from_slot = &tasks[tasks.partition_point(|task| task.report.slot < slot)..];
     let mut in_slot = from_slot.iter().take_while(|task| task.report.slot == slot);
     match in_slot.find(|task| task.reachable && !task.report.state.is_final()) {
-        Some(task) => now_ms.abs_diff(task.report.since_ms) <= START_MS_MAX,
+        Some(task) => now_ms.abs_diff(task.report.since_ms) <= allowed_ms,
         None => past.is_none() && is_replacing_tasks(views, service),
     }
 }
@@ -89,6 +115,22 @@ fn out_of_memory(views: &Views, service: &Service) -> Option<Problem> {
     let summary = format!("Service {name} keeps running out of memory");
     let cause = format!("Its processes on {} were OOM killed repeatedly. {limit}", node_name(views, &task.node));
     Some(problem(ProblemKind::OutOfMemory, name, &summary, &cause, slots::more_memory(views, service)))
+}
+
+pub(super) fn process_limit(views: &Views, service: &Service) -> Option<Problem> {
+    let (task, _) = task_with(views, service, Symptom::ProcessLimit)?;
+    let limit = tasks::spec_of(service, task.report.revision)?.limits.pids_max?;
+    let name = service.spec.name.as_str();
+    let cause = format!(
+        "{} keeps reaching its limit of {limit} processes and threads, and cannot start more.",
+        slots::task_on_node(views, service, task)
+    );
+
+    let doubled = limit.saturating_mul(2).to_string();
+    let edit = Edit::Set("deploy.resources.limits.pids", &doubled);
+    let change = Change::update(&service.spec, &format!("--limit-pids {doubled}"), &[edit]);
+    let fix = Fix::change("Unless the application leaks processes, raise the limit", change);
+    Some(problem(ProblemKind::ProcessLimit, name, &format!("Service {name} is at its process limit"), &cause, fix))
 }
 
 fn crash_loop(views: &Views, service: &Service) -> Option<Problem> {

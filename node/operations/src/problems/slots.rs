@@ -8,9 +8,10 @@ use shoal_cluster::reports::attempts::Next;
 use shoal_cluster::reports::symptoms::Symptom;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
-use shoal_engine::executor::UNHEALTHY;
+use shoal_engine::executor::{INTERRUPTED, UNHEALTHY};
 
 use super::{Fix, placement, reporters};
+use crate::describe::advice::{Change, Edit};
 use crate::describe::names::node_name;
 use crate::describe::pending::PendingReasons;
 use crate::describe::{attempts, tasks};
@@ -33,7 +34,7 @@ pub(super) fn cause(views: &Views, reasons: &mut PendingReasons<'_>, service: &S
 }
 
 /// Returns the slot's last task of the current revision that has exited by itself.
-fn last_exit<'a>(views: &'a Views, service: &Service, slot: u32) -> Option<&'a TaskView> {
+pub(super) fn last_exit<'a>(views: &'a Views, service: &Service, slot: u32) -> Option<&'a TaskView> {
     let (revision, _) = service.effective(views.verdict(&service.id));
     views.tasks_of(&service.id).iter().find(|task| {
         let report = &task.report;
@@ -51,6 +52,11 @@ pub(super) fn name(views: &Views, service: &Service, slot: u32) -> String {
     }
 }
 
+/// Names a task and its node, as in `web.2 on node-a`.
+pub(super) fn task_on_node(views: &Views, service: &Service, task: &TaskView) -> String {
+    format!("{} on {}", name(views, service, task.report.slot), node_name(views, &task.node))
+}
+
 pub(super) fn fix(views: &Views, service: &Service, slot: u32) -> Fix {
     let has_given_up = views.attempts.get(&(service.id, slot)).is_some_and(|past| past.next == Next::GivenUp);
     let found = if views.assignments.get(&(service.id, slot)).is_none() && !has_given_up {
@@ -64,7 +70,9 @@ pub(super) fn fix(views: &Views, service: &Service, slot: u32) -> Fix {
 /// Chooses the command for a service whose task has exited by itself.
 pub(super) fn after_exit(views: &Views, service: &Service, task: &TaskView) -> Fix {
     let report = &task.report;
-    if can_roll_back(views, service) && report.revision == service.revision {
+    if report.error == INTERRUPTED {
+        explain("The task was interrupted, usually by a reboot. Show its state:", views, service, report.slot)
+    } else if can_roll_back(views, service) && report.revision == service.revision {
         Fix::roll_back(service)
     } else if reporters(views, Symptom::OomKills(service.id)).any(|(node, _)| *node == task.node) {
         more_memory(views, service)
@@ -72,6 +80,10 @@ pub(super) fn after_exit(views: &Views, service: &Service, task: &TaskView) -> F
         restart_always(service)
     } else if report.error == UNHEALTHY {
         explain("Read the output of the health check:", views, service, report.slot)
+    } else if report.outcome() == TaskState::Complete && !service.spec.mode.is_job() {
+        let advice = "A server must stay in the foreground, and periodic work needs a schedule or a restart delay of \
+                      30 s. Read the output of the tasks:";
+        Fix { advice: advice.to_owned(), ..Fix::read_logs(service) }
     } else if has_started(views, task) {
         Fix::read_logs(service)
     } else {
@@ -82,12 +94,13 @@ pub(super) fn after_exit(views: &Views, service: &Service, task: &TaskView) -> F
 
 /// Returns the command for a server that has exited with code 0 and is not restarted.
 pub(super) fn restart_always(service: &Service) -> Fix {
-    let command = format!("shoal service update --force --restart-condition any {}", service.spec.name);
-    Fix::new("Check that the server stays in the foreground, and restart it after every exit:", command)
+    let edit = Edit::Set("deploy.restart_policy.condition", "any");
+    let change = Change::update(&service.spec, "--force --restart-condition any", &[edit]);
+    Fix::change("Check that the server stays in the foreground, and restart it after every exit", change)
 }
 
 /// Returns `true` if the process of a finished task has run.
-fn has_started(views: &Views, task: &TaskView) -> bool {
+pub(super) fn has_started(views: &Views, task: &TaskView) -> bool {
     let report = &task.report;
     report.exit_code.is_some() && !views.start_failures.contains(&(report.service, report.revision))
 }
@@ -104,9 +117,10 @@ pub(super) fn more_memory(views: &Views, service: &Service) -> Fix {
         return Fix::new("Add memory or limit the largest tasks. Show their usage:", "shoal stats --all");
     };
 
-    let doubled_mib = limit.div_ceil(1 << 20) * 2;
-    let command = format!("shoal service update --limit-memory {doubled_mib}m {}", service.spec.name);
-    Fix::new("Unless the application has a leak, raise the limit:", command)
+    let doubled = format!("{}m", limit.div_ceil(1 << 20) * 2);
+    let edit = Edit::Set("deploy.resources.limits.memory", &doubled);
+    let change = Change::update(&service.spec, &format!("--limit-memory {doubled}"), &[edit]);
+    Fix::change("Unless the application has a leak, raise the limit", change)
 }
 
 fn explain(advice: &str, views: &Views, service: &Service, slot: u32) -> Fix {

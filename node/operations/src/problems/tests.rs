@@ -8,18 +8,22 @@ use shoal_cluster::id::{ObjectId, RolloutId};
 use shoal_cluster::intent::Intent;
 use shoal_cluster::intent::model::canary::{Canary, Phase, Policy};
 use shoal_cluster::intent::model::contents::{ContentRef, Pin};
+use shoal_cluster::intent::model::deployment::STACK_LABEL;
 use shoal_cluster::intent::model::history::{Ended, Kept};
 use shoal_cluster::intent::model::object::{DataKind, ObjectName};
 use shoal_cluster::intent::model::runs::{Outcome, Run, Runs, Scheduled};
 use shoal_cluster::intent::model::schedule::SCHEDULE_LABEL;
 use shoal_cluster::intent::model::service::Mode;
 use shoal_cluster::intent::model::service::file::FileMount;
+use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
 use shoal_cluster::intent::model::service::network::{Attachment, Port, Protocol, PublishMode};
 use shoal_cluster::intent::model::update::{Rollout, Verdict};
 use shoal_cluster::intent::trust::keyring::Content;
+use shoal_cluster::name::Name;
 use shoal_cluster::plan::placement::{Inputs, Job, Placement, ServiceInput};
 use shoal_cluster::reports::attempts::{Attempts, Next};
 use shoal_cluster::reports::condition::NodeCondition;
+use shoal_cluster::reports::listening::{Families, Listener};
 use shoal_cluster::reports::standing::{Failover, Standing};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::signer::HashSigner;
@@ -27,6 +31,7 @@ use shoal_cluster::view::RolloutView;
 use shoal_engine::testing::cluster::{NOW_MS, node, node_input};
 
 use super::*;
+use crate::describe::evidence;
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -344,4 +349,201 @@ fn confirmed_failover_leaves_no_doubt_about_the_network() {
     let problem = of_cluster(&views, NOW_MS).remove(0);
     assert!(!problem.cause.contains("minority"));
     assert_eq!(problem.command, "shoal node rm node-c");
+}
+
+/// Returns views without a missing node, in which `web` is the only service and has these tasks on `node-a`.
+fn only_web(states: &[TaskState]) -> Views {
+    let mut views = views();
+    views.removed.insert(node(3), node(3));
+    views.services[0].spec.replicas = 0;
+    views.services[1].spec.replicas = 1;
+
+    let template = views.tasks[1].clone();
+    let tasks = states.iter().zip(1..).map(|(state, number)| {
+        let mut task = template.clone();
+        task.report.id = TaskId([number; 16]);
+        task.report.state = *state;
+        task.desired = !state.is_final();
+        task
+    });
+    views.tasks = Vec::from_iter(tasks).into();
+    views
+}
+
+/// Records that the slot of `web` has exited this many times in a row, last at [`NOW_MS`].
+fn record_exits(views: &mut Views, in_a_row: u64) {
+    let past = Attempts { ended: in_a_row, in_a_row, since_ms: NOW_MS, ..Attempts::default() };
+    views.attempts.insert((views.services[1].id, 1), past);
+}
+
+fn report(views: &mut Views, on: u8, symptom: Symptom, text: &str) {
+    views.symptoms.entry(node(on)).or_default().insert(symptom, text.to_owned());
+}
+
+fn publish(views: &mut Views) {
+    let port =
+        Port { name: String::new(), protocol: Protocol::Tcp, target: 80, published: 80, mode: PublishMode::Ingress };
+    views.services[1].spec.endpoint.ports.push(port);
+}
+
+#[test]
+fn first_deployment_has_time_to_start() {
+    let mut views = only_web(&[TaskState::Starting]);
+    assert_eq!(kinds(&views, "web", NOW_MS + 60_000), [""; 0]);
+    assert_eq!(kinds(&views, "web", NOW_MS + HOUR_MS), ["service-degraded"]);
+
+    let check = HealthCheck { start_period_ms: Some(HOUR_MS), ..HealthCheck::new(HealthTest::Tcp { port: 80 }) };
+    views.services[1].spec.task.health = Some(check);
+    assert_eq!(kinds(&views, "web", NOW_MS + HOUR_MS), [""; 0]);
+
+    let replaced = only_web(&[TaskState::Starting, TaskState::Shutdown]);
+    assert_eq!(kinds(&replaced, "web", NOW_MS), ["service-degraded"], "its clients have lost the service");
+}
+
+#[test]
+fn worker_that_exits_on_purpose_is_no_problem() {
+    let is_degraded = |edit: fn(&mut Views), now_ms| {
+        let mut views = only_web(&[TaskState::Complete]);
+        record_exits(&mut views, 5);
+        edit(&mut views);
+        kinds(&views, "web", now_ms).contains(&"service-degraded")
+    };
+    fn exit_at_once(views: &mut Views) {
+        let symptom = Symptom::ExitsAtOnce(views.services[1].id);
+        report(views, 1, symptom, "");
+    }
+
+    assert!(!is_degraded(|_| {}, NOW_MS));
+    assert!(is_degraded(|_| {}, NOW_MS + HOUR_MS), "the next run is overdue");
+    assert!(is_degraded(publish, NOW_MS));
+    assert!(is_degraded(|views| views.tasks[0].report.error = "a server".to_owned(), NOW_MS));
+    assert!(is_degraded(exit_at_once, NOW_MS));
+
+    let hourly = |views: &mut Views| {
+        exit_at_once(views);
+        views.services[1].spec.task.restart.delay_ms = HOUR_MS;
+    };
+    assert!(!is_degraded(hourly, NOW_MS + HOUR_MS));
+
+    let mut views = only_web(&[TaskState::Running, TaskState::Complete]);
+    record_exits(&mut views, 5);
+    assert_eq!(kinds(&views, "web", NOW_MS), [""; 0], "short runs are no crash loop");
+}
+
+#[test]
+fn restored_task_of_the_previous_revision_serves_its_slot() {
+    let mut views = only_web(&[TaskState::Running, TaskState::Failed]);
+    record_exits(&mut views, 3);
+    assert_eq!(kinds(&views, "web", NOW_MS), ["service-degraded"]);
+
+    views.tasks[0].report.revision = 1;
+    assert_eq!(kinds(&views, "web", NOW_MS), [""; 0]);
+}
+
+#[test]
+fn only_the_node_of_a_task_reports_its_symptoms() {
+    let task = TaskId([1; 16]);
+    for (symptom, code) in [
+        (Symptom::ProcessLimit(task), "process-limit"),
+        (Symptom::LoopbackOnly(task), "port-not-listening"),
+        (Symptom::ReloadFailed(task), "reload-failed"),
+    ] {
+        let mut views = only_web(&[TaskState::Running]);
+        views.services[1].spec.task.limits.pids_max = Some(8);
+        report(&mut views, 2, symptom.clone(), "80");
+        assert_eq!(kinds(&views, "web", NOW_MS + HOUR_MS), [""; 0]);
+
+        report(&mut views, 1, symptom, "80");
+        assert_eq!(kinds(&views, "web", NOW_MS + HOUR_MS), [code]);
+        assert!(of_cluster(&views, NOW_MS + HOUR_MS)[0].cause.contains("web.1 on node-a"));
+    }
+}
+
+#[test]
+fn advice_never_names_another_open_port() {
+    let mut views = only_web(&[TaskState::Running]);
+    publish(&mut views);
+    let debugger = Listener { protocol: Protocol::Tcp, port: 5005, families: Families::V4 };
+    Arc::make_mut(&mut views.listening).insert(TaskId([1; 16]), [debugger].into_iter().collect());
+
+    let found = of_cluster(&views, NOW_MS + HOUR_MS).remove(0);
+    assert!(found.cause.contains("5005") && !found.next_step().contains("5005"), "{found:?}");
+}
+
+#[test]
+fn advice_for_a_stack_names_the_key_in_the_file() {
+    let mut views = only_web(&[TaskState::Running]);
+    views.services[1].spec.task.limits.pids_max = Some(8);
+    views.services[1].spec.labels.insert(STACK_LABEL.to_owned(), "shop".to_owned());
+    report(&mut views, 1, Symptom::ProcessLimit(TaskId([1; 16])), "");
+    assert_eq!(of_cluster(&views, NOW_MS)[0].command, "shoal service update --limit-pids 16 web");
+
+    views.services[1].spec.name = Name::new("shop_web").unwrap();
+    let found = of_cluster(&views, NOW_MS).remove(0);
+    assert!(found.advice.contains("set `services.web.deploy.resources.limits.pids` to `16`"), "{found:?}");
+    assert_eq!(found.command, "shoal stack deploy -c FILE shop");
+}
+
+#[test]
+fn job_is_slow_compared_with_its_successful_runs() {
+    let is_slow = |earlier_ms: &[u64], elapsed_ms| {
+        let earlier = earlier_ms.iter().map(|ms| Run { end: Some((Outcome::Succeeded, 1 + ms)), ..run(None) });
+        let mut views = hourly_job([run(None)].into_iter().chain(earlier).collect());
+        let mut task = views.tasks[1].clone();
+        task.report.service = views.services[0].id;
+        task.report.revision = 1;
+        task.report.since_ms = HOUR_MS;
+        views.tasks = vec![task].into();
+        kinds(&views, "db", HOUR_MS + elapsed_ms).contains(&"job-slow")
+    };
+
+    assert!(is_slow(&[1_000, 2_000], 63_000) && !is_slow(&[1_000, 2_000], 61_000));
+    assert!(is_slow(&[1_000, 600_000], 1_801_000) && !is_slow(&[1_000, 600_000], 1_799_000));
+    assert!(!is_slow(&[1_000], HOUR_MS), "one run says too little");
+}
+
+#[test]
+fn missing_bind_path_is_one_problem() {
+    let mut views = only_web(&[TaskState::Failed]);
+    views.rollouts = with_verdict(Verdict::Paused).rollouts;
+    record_exits(&mut views, 3);
+    let missing = NodeCondition { text: "/srv is missing".to_owned(), blocks: [views.services[1].id].into() };
+    views.conditions = [(node(1), vec![missing.clone()]), (node(2), vec![missing])].into();
+    assert_eq!(grouped(&views), ["service-degraded web node-a node-b"]);
+
+    let clock = NodeCondition { text: "the clock is wrong".to_owned(), blocks: BTreeSet::new() };
+    views.conditions.get_mut(&node(2)).unwrap().push(clock);
+    assert_eq!(grouped(&views), ["service-degraded web node-a", "node-condition"]);
+
+    views.tasks[0].report.exit_code = Some(1);
+    assert_eq!(grouped(&views), ["service-degraded web", "node-condition", "node-condition"], "the task has started");
+}
+
+#[test]
+fn lack_of_memory_explains_the_missing_task_and_the_paused_update() {
+    let mut views = only_web(&[TaskState::Failed]);
+    views.rollouts = with_verdict(Verdict::Paused).rollouts;
+    let symptom = Symptom::OomKills(views.services[1].id);
+    report(&mut views, 1, symptom, "");
+    assert_eq!(grouped(&views), ["out-of-memory web web"]);
+
+    views.services[1].spec.replicas = 4;
+    assert_eq!(grouped(&views), ["service-degraded", "out-of-memory web"], "no node takes the fourth slot");
+}
+
+#[test]
+fn service_without_any_check_is_not_called_healthy() {
+    let is_unchecked = |edit: fn(&mut Views)| {
+        let mut views = only_web(&[TaskState::Running]);
+        edit(&mut views);
+        evidence::is_unchecked(&views, &views.services[1])
+    };
+
+    assert!(is_unchecked(|_| {}));
+    assert!(is_unchecked(|views| views.services[1].spec.task.health = Some(HealthCheck::new(HealthTest::Image))));
+    assert!(!is_unchecked(publish));
+    assert!(!is_unchecked(|views| {
+        let symptom = Symptom::CheckedByImage(views.services[1].id);
+        report(views, 1, symptom, "");
+    }));
 }

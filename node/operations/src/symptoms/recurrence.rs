@@ -10,6 +10,8 @@ const QUIET_MS_MIN: u64 = 60_000;
 pub(super) type Crashes = Recurrence<3, HOUR_MS>;
 /// Two kills within a day, because a leak can take hours to reach the limit.
 pub(super) type OomKills = Recurrence<2, { 24 * HOUR_MS }>;
+/// Three samples at a limit within an hour.
+pub(super) type LimitHits = Recurrence<3, HOUR_MS>;
 
 /// The times of the last `COUNT` failures. They recur if they all lie within `WINDOW_MS`.
 #[derive(Debug, Default)]

@@ -1,13 +1,15 @@
-//! Counts the crashes and the OOM kills of this node's tasks, independently of the task history's length.
+//! Observes this node's tasks. Crashes and OOM kills are counted independently of the task history's length.
 
 use std::collections::BTreeMap;
 
 use shoal_cluster::reports::symptoms::{Symptom, Symptoms};
 use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::{NodeId, ServiceId, Views};
+use shoal_containers::{ContainerState, Runtime};
+use shoal_engine::executor::health::HealthStates;
 
 use super::recurrence::{Crashes, OomKills};
-use crate::describe::{attempts, tasks};
+use crate::describe::{attempts, evidence, tasks, workers};
 
 pub(super) struct TaskFailures {
     own: NodeId,
@@ -25,6 +27,8 @@ struct SlotFailures {
 
 /// One shortage of memory can kill several processes. Kills within this time count once.
 const SAME_SHORTAGE_MS: u64 = 3_000;
+/// A task that exits within this time has probably done no work, or has put its server in the background.
+const AT_ONCE_MS: u64 = 1_000;
 
 impl TaskFailures {
     pub(super) fn new(own: NodeId) -> Self {
@@ -76,6 +80,26 @@ impl TaskFailures {
         }
         symptoms
     }
+}
+
+/// Returns the facts about this node's containers that their tasks' reports lack.
+pub(super) fn of_containers(views: &Views, own: NodeId, runtime: &Runtime, health: &HealthStates) -> Symptoms {
+    let mut symptoms = Symptoms::new();
+    for task in views.tasks.iter().filter(|task| task.node == own) {
+        let report = &task.report;
+        if !report.state.is_final() {
+            if health.of(&report.id).is_some() && !tasks::spec_of_task(views, task).is_some_and(evidence::names_check) {
+                symptoms.insert(Symptom::CheckedByImage(report.service), String::new());
+            }
+        } else if report.outcome() == TaskState::Complete
+            && workers::last_exit(views, (report.service, report.slot)).is_some_and(|last| last.report.id == report.id)
+            && let Some(ContainerState::Exited(exit)) = runtime.status(&report.id.to_string()).map(|it| it.state)
+            && exit.finished_at_ms.abs_diff(exit.started_at_ms) < AT_ONCE_MS
+        {
+            symptoms.insert(Symptom::ExitsAtOnce(report.service), String::new());
+        }
+    }
+    symptoms
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use shoal_engine::volumes::inventory::StoredCopy;
 use shoal_engine::volumes::users;
 
 use super::inventories::{Inventories, is_up};
+use crate::describe::advice::Change;
 use crate::describe::names::node_name;
 use crate::describe::{plugins, waits};
 
@@ -114,8 +115,8 @@ impl MovePlan {
         let spec = service.in_force(views.verdict(&service.id).is_back());
         if let Some(constraint) = spec.placement.constraints.iter().find(|constraint| !node.meets(constraint)) {
             return Some(format!(
-                "{to} does not meet the constraint {constraint} of service {name}: remove it with \
-                 `shoal service update --constraint-rm '{constraint}' {name}`, or choose another node"
+                "{to} does not meet the constraint {constraint} of service {name}: choose another node, or {}",
+                Change::remove_constraint(&spec, &constraint.to_string())
             ));
         }
         if !node.runs(&spec.platforms()) {

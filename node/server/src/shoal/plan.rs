@@ -14,7 +14,7 @@ use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_operations::backups::summary as backups;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::names::{hex, service_name};
-use shoal_operations::describe::{attempts, conditions, host_data, pending, ports, waits};
+use shoal_operations::describe::{attempts, conditions, evidence, host_data, pending, ports, waits};
 
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::Params;
@@ -74,7 +74,15 @@ pub(crate) async fn why(State(cluster): State<ClusterAccess>, params: Params) ->
     {
         let why = pending::PendingReasons::new(&views).of(service, slot).unwrap_or(waits)
             + &recovery_note(&views, service, slot);
-        return Ok(Json(WhyAnswer { service: name, slot, node: None, why, refused: Vec::new(), health: None }));
+        return Ok(Json(WhyAnswer {
+            service: name,
+            slot,
+            node: None,
+            why,
+            refused: Vec::new(),
+            health: None,
+            unchecked: None,
+        }));
     }
 
     let why = why.ok_or_else(|| ApiError::not_found("slot", &format!("{name}.{slot}")))?;
@@ -122,6 +130,7 @@ pub(crate) async fn why(State(cluster): State<ClusterAccess>, params: Params) ->
         slot,
         node: at.map(|at| lookup::node_name(&views, &at)),
         why: explanation,
+        unchecked: evidence::suggestion(&views, service),
         refused: refused.iter().map(|node| lookup::node_name(&views, node)).collect(),
         health: super::health::failed_probe(&cluster, &views, (id, slot)).await,
     }))

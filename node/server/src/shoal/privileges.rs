@@ -10,6 +10,7 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_engine::tasks::{LogEvent, LogRequest};
 use shoal_operations::cluster::ClusterAccess;
+use shoal_operations::describe::advice::{Change, Edit};
 use tokio::time::timeout;
 
 use crate::engine::containers;
@@ -36,10 +37,11 @@ pub(super) async fn hint(cluster: &ClusterAccess, views: &Views, service: &Servi
         async { Some((containers::details(cluster, last).await.ok()?.spec.user, last_output(cluster, last).await)) };
     let (user, output) = timeout(NODE_TIMEOUT, evidence).await.ok()??;
     points_to_privileges(&user, &output).then(|| {
+        let edit = Edit::AddItem("security_opt", "no-new-privileges:false");
         format!(
             "the last task reported missing privileges, and setuid programs and file capabilities are disabled: to \
-             enable them, run `shoal service update --no-new-privileges=false {}`",
-            service.spec.name
+             enable them, {}",
+            Change::update(&service.spec, "--no-new-privileges=false", &[edit])
         )
     })
 }

@@ -21,7 +21,7 @@ use shoal_engine::driver::commands::CommandRequest;
 use shoal_engine::monitoring::paths;
 use shoal_operations::cluster::{ClusterAccess, NodeInfo};
 use shoal_operations::describe::names::hex;
-use shoal_operations::describe::tasks;
+use shoal_operations::describe::{evidence, tasks};
 use shoal_operations::monitoring::MonitoringAccess;
 use shoal_operations::problems;
 use tokio::sync::oneshot;
@@ -60,6 +60,7 @@ pub async fn status(State(node): State<MonitoringAccess>, RawQuery(query): RawQu
 
     let problems = problems::current(&node.cluster, &views);
     let notes = node.cluster.ignored_settings();
+    let unchecked = views.services.iter().filter(|service| evidence::is_unchecked(&views, service));
 
     Json(Status {
         shoal: shoal_mesh::identity::short(&about.shoal),
@@ -79,6 +80,7 @@ pub async fn status(State(node): State<MonitoringAccess>, RawQuery(query): RawQu
         services: views.services.len() as u64,
         tasks_wanted: views.services.iter().map(|service| wanted_now(&views, service)).sum(),
         tasks_running: views.services.iter().map(|service| running(&views, service.id)).sum(),
+        unchecked: unchecked.map(|service| service.spec.name.to_string()).collect(),
         reserved: Reserved::of(&views.inputs, &views.assignments),
         upgrade: upgrade(&views),
         paths,

@@ -101,12 +101,12 @@ fn failed_reload_is_a_problem(lone: &Lone) -> Result<()> {
         let template = r#"{{if eq .Task.Slot "SLOT"}}{{secret "missing"}}{{end}}"#;
         lone.run("config update s_page -", &template.replace("SLOT", &slot.to_string()))?;
     }
-    wait_for(lone, "status --json", &["node-condition", cause])?;
+    wait_for(lone, "status --json", &["reload-failed", "s_app cannot reload", "still uses the earlier contents"])?;
 
     lone.run("config update s_page -", "repaired")?;
     until("the problem has ended", || {
         let printed = lone.ok("status --json")?;
-        ensure!(!printed.contains(cause), "{printed}");
+        ensure!(!printed.contains("reload-failed"), "{printed}");
         Ok(())
     })
 }
