@@ -9,7 +9,6 @@ use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::object::BUILT_IN;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::container::VolumeName;
-use shoal_cluster::intent::model::service::health::HealthTest;
 use shoal_cluster::intent::model::service::network::{Port, PublishMode};
 use shoal_cluster::membership::member::{Member, Role};
 use shoal_cluster::reports::attempts::Next;
@@ -24,7 +23,7 @@ use shoal_engine::network::ports;
 use shoal_operations::backups::summary as backups;
 use shoal_operations::describe::names::image_text;
 use shoal_operations::describe::pending::PendingReasons;
-use shoal_operations::describe::{conditions, jobs, rollouts, schedules, tasks};
+use shoal_operations::describe::{conditions, evidence, jobs, rollouts, schedules, tasks};
 use shoal_operations::monitoring::MonitoringAccess;
 use shoal_operations::problems;
 
@@ -145,8 +144,8 @@ fn show_service(
         is_job: spec.mode.is_job(),
         is_global: spec.mode.is_global(),
         is_fenced: spec.is_fenced(),
-        has_health_check: task_spec.health.as_ref().is_some_and(|check| check.test != HealthTest::None),
-        is_checked: true,
+        has_health_check: evidence::has_health_check(views, service),
+        is_checked: !evidence::is_unchecked(views, service),
         image: image_text(&task_spec.image).split('@').next().unwrap_or_default().to_owned(),
         updated_ms: service.updated_ms,
         has_history: !service.history.is_empty(),
