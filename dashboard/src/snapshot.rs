@@ -75,7 +75,7 @@ pub struct Service {
     pub is_global: bool,
     pub is_fenced: bool,
     pub has_health_check: bool,
-    /// Whether a health check, a port or a route would reveal that the service does not work.
+    /// `false` if the service runs, but no health check, port or route shows whether it works.
     pub is_checked: bool,
     pub image: String,
     pub updated_ms: u64,

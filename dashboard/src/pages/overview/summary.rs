@@ -66,7 +66,7 @@ fn services_tile(services: &[&Service]) -> Tile {
     let total = services.len() as u64;
     let problems = || services.iter().filter_map(|service| service.problem);
     let affected = problems().count() as u64;
-    let unchecked = services.iter().filter(|service| !service.is_checked && service.running > 0).count() as u64;
+    let unchecked = services.iter().filter(|service| !service.is_checked).count() as u64;
 
     let note = note(affected, "with problems").or_else(|| note(unchecked, "not checked"));
     Tile { title: "Services OK", link: "/services", tone: tone(problems().min()), good: total - affected, total, note }
