@@ -17,6 +17,7 @@ pub mod ignore;
 pub mod labels;
 pub mod lenient;
 pub mod paths;
+pub mod pattern;
 pub mod plan_table;
 pub mod problems;
 pub mod release;

@@ -13,16 +13,18 @@ use std::time::Duration;
 use askama::Template;
 use futures::StreamExt;
 use futures::stream::{BoxStream, SelectAll};
+use shoal_api::pattern::Pattern;
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_client::options::LogSource;
 use shoal_cluster::intent::model::monitoring::Login;
+use shoal_sys::readers;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::decoder::Line;
 pub(crate) use self::download::download;
 pub(crate) use self::filter::Filter;
 use self::names::TaskNames;
-use self::spans::Span;
+use self::spans::{Span, Split};
 use crate::Dashboard;
 use crate::address::Address;
 use crate::live::Events;
@@ -43,6 +45,10 @@ const FLOOD_BATCH_TIME: Duration = Duration::from_secs(2);
 const QUIET_TIME: Duration = Duration::from_secs(1);
 /// The maximum number of lines in one batch. If tasks write more, the oldest lines of the batch are skipped.
 const BATCH_LINES_MAX: usize = 500;
+/// The longest time for marking the matches of one batch. Its remaining lines, which are the oldest, get no marks.
+const MARKING_MAX: Duration = Duration::from_secs(1);
+/// The time after which marking gives way to other requests.
+const MARKING_TURN: Duration = Duration::from_millis(20);
 
 type Lines = SelectAll<BoxStream<'static, Line>>;
 
@@ -104,6 +110,8 @@ pub(crate) async fn follow(dashboard: &Dashboard, login: &Login, address: &Addre
     };
     // The page itself shows the error.
     let Ok(filter) = Filter::parse(address) else { return };
+    // The API reports the same error, as a line of the log.
+    let pattern = filter.pattern().await.unwrap_or_default();
 
     let mut backlog = Backlog { opened: rfc3339(now_ms()), times: Vec::new() };
     let mut lines = Lines::new();
@@ -136,7 +144,8 @@ pub(crate) async fn follow(dashboard: &Dashboard, login: &Login, address: &Addre
                 names.add_archived(&dashboard.api(login), &snapshot, &services).await;
             }
             let earlier = backlog.gap_before(&batch).map(|time| (time.clone(), address.with("until", &time)));
-            events.send("lines", &Batch { earlier, lines: show(batch, &names, &filter) }.to_string().trim()).await;
+            let shown = show(batch, &names, pattern.as_ref()).await;
+            events.send("lines", &Batch { earlier, lines: shown }.to_string().trim()).await;
             has_sent = true;
         }
         if lines.is_empty() {
@@ -165,13 +174,32 @@ async fn collect(lines: &mut Lines, opened: &str, batch_time: Duration) -> VecDe
     batch
 }
 
-fn show(batch: VecDeque<Line>, names: &TaskNames, filter: &Filter) -> Vec<ShownLine> {
+async fn show(mut batch: VecDeque<Line>, names: &TaskNames, pattern: Option<&Pattern>) -> Vec<ShownLine> {
     let mut lines = Vec::new();
-    for line in batch {
-        let (task, colour) = names.of(&line);
-        let spans = spans::split(&line.text, filter.pattern.as_ref());
-        let is_context = filter.pattern.is_some() && !line.is_note && !spans.iter().any(|span| span.is_match);
-        lines.push(ShownLine { line, task, colour, is_context, spans });
+    let mut spent = Duration::ZERO;
+    while !batch.is_empty() {
+        let pattern = if spent < MARKING_MAX { pattern.cloned() } else { None };
+        let turn = readers::LOGS.run(move |_| {
+            let start = std::time::Instant::now();
+            let mut split = Vec::new();
+            while (split.is_empty() || start.elapsed() < MARKING_TURN)
+                && let Some(line) = batch.pop_back()
+            {
+                split.push((spans::split(&line.text, pattern.as_ref(), start + MARKING_MAX), line));
+            }
+            (split, batch, start.elapsed())
+        });
+        let Ok((split, rest, elapsed)) = turn.await else { break };
+        batch = rest;
+        spent += elapsed;
+
+        for (Split { spans, has_no_match }, line) in split {
+            let (task, colour) = names.of(&line);
+            let is_context = has_no_match && !line.is_note;
+            lines.push(ShownLine { line, task, colour, is_context, spans });
+        }
     }
+
+    lines.reverse();
     lines
 }

@@ -26,6 +26,9 @@ pub(crate) async fn download(dashboard: &Dashboard, login: &Login, address: &Add
         Ok(filter) => filter,
         Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),
     };
+    if let Err(message) = filter.pattern().await {
+        return (StatusCode::BAD_REQUEST, message).into_response();
+    }
     let snapshot = dashboard.backend.snapshot().unwrap_or_default();
     let services = selected(&snapshot, address);
     if !(1..=SERVICES_MAX).contains(&services.len()) {

@@ -4,22 +4,23 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
-use regex::{Regex, RegexBuilder};
+use shoal_api::pattern::{Pattern, PatternError};
 use shoal_api::services::LOG_CONTEXT_MAX;
 use shoal_api::timestamp::{parse_time, since_epoch};
 use shoal_client::Client;
 use shoal_client::options::{LogOptions, LogSource};
 use shoal_client::streams::Log;
+use shoal_sys::readers;
 
 use super::decoder::{Decoder, Line};
 use crate::address::Address;
 
 const TERM_CHARACTERS_MAX: usize = 200;
-const COMPILED_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, Default)]
 pub(crate) struct Filter {
-    pub(super) pattern: Option<Regex>,
+    /// The regular expression that the nodes get.
+    expression: Option<String>,
     pub(crate) context: u32,
     /// A slot number or a task ID.
     task: Option<String>,
@@ -37,13 +38,21 @@ impl Filter {
             return Err("The time range ends before it starts.".to_owned());
         }
 
+        let is_regex = address.given("regex").is_some();
         Ok(Self {
-            pattern: address.given("q").map(|term| compile(term, address.given("regex").is_some())).transpose()?,
+            expression: address.given("q").map(|term| expression(term, is_regex)).transpose()?,
             context: address.get("context").parse().unwrap_or(0).min(LOG_CONTEXT_MAX),
             task: address.given("task").map(str::to_owned),
             since,
             until,
         })
+    }
+
+    /// Compiles the search term, if there is one. The error is a message for the user.
+    pub(super) async fn pattern(&self) -> Result<Option<Pattern>, String> {
+        let Some(expression) = self.expression.clone() else { return Ok(None) };
+        let compiled = readers::PATTERNS.run(move |_| Pattern::new(&expression)).await;
+        compiled.map_err(|error| error.to_string())?.map(Some).map_err(invalid)
     }
 
     /// Returns the lines in order of time. With `tail`, it returns that many lines of each task, and then new lines.
@@ -61,7 +70,7 @@ impl Filter {
             until: until.as_deref(),
             timestamps: true,
             details: true,
-            grep: self.pattern.as_ref().map(Regex::as_str),
+            grep: self.expression.as_deref(),
             context: self.context,
             task: self.task.as_deref(),
         };
@@ -90,37 +99,41 @@ fn seconds(time: Duration) -> String {
     format!("{}.{:09}", time.as_secs(), time.subsec_nanos())
 }
 
-fn compile(term: &str, is_regex: bool) -> Result<Regex, String> {
+fn expression(term: &str, is_regex: bool) -> Result<String, String> {
     if term.chars().count() > TERM_CHARACTERS_MAX {
         return Err(format!("A search can have at most {TERM_CHARACTERS_MAX} characters."));
     }
 
     // The flag is part of the text, because the text is sent to the nodes.
-    let pattern = format!("(?i){}", if is_regex { term.to_owned() } else { regex::escape(term) });
-    RegexBuilder::new(&pattern).size_limit(COMPILED_BYTES_MAX).build().map_err(|error| {
-        format!("The regular expression is not valid ({}).", error.to_string().lines().last().unwrap_or_default())
-    })
+    let expression = format!("(?i){}", if is_regex { term.to_owned() } else { regex::escape(term) });
+    // A page is rendered again every few seconds, so it leaves compiling to its stream of lines.
+    Pattern::check_syntax(&expression).map_err(invalid)?;
+    Ok(expression)
+}
+
+fn invalid(error: PatternError) -> String {
+    format!("The regular expression is not valid ({error}).")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn parse(query: &str) -> Result<Filter, String> {
-        Filter::parse(&Address::new("/logs", query.as_bytes()))
+    async fn parse(query: &str) -> Result<Option<Pattern>, String> {
+        Filter::parse(&Address::new("/logs", query.as_bytes()))?.pattern().await
     }
 
-    #[test]
-    fn term_is_literal_unless_asked() {
+    #[tokio::test]
+    async fn term_is_literal_unless_asked() {
         for (query, is_match) in [("q=Ä.c", false), ("q=Ä.c&regex=on", true), ("q=C(", true)] {
-            assert_eq!(parse(query).unwrap().pattern.unwrap().is_match("äbc("), is_match, "{query}");
+            assert_eq!(parse(query).await.unwrap().unwrap().is_match("äbc("), Ok(is_match), "{query}");
         }
     }
 
-    #[test]
-    fn bad_input_is_an_error() {
+    #[tokio::test]
+    async fn bad_input_is_an_error() {
         for query in ["q=(&regex=on", r"q=\w{999}{999}&regex=on", "since=soon", "since=1h&until=2h"] {
-            assert!(parse(query).is_err(), "{query}");
+            assert!(parse(query).await.is_err(), "{query}");
         }
     }
 }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::time::Instant;
 
-use regex::Regex;
 use shoal_api::escape;
+use shoal_api::pattern::Pattern;
 
 use super::colours::{self, Style};
 
@@ -22,10 +23,24 @@ pub(super) struct Span {
     pub(super) is_match: bool,
 }
 
-pub(super) fn split(line: &str, pattern: Option<&Regex>) -> Vec<Span> {
+pub(super) struct Split {
+    pub(super) spans: Vec<Span>,
+    /// Whether the whole line was searched without a match.
+    pub(super) has_no_match: bool,
+}
+
+/// Looks for no further match after the deadline.
+pub(super) fn split(line: &str, pattern: Option<&Pattern>, deadline: Instant) -> Split {
     let (text, styles) = colours::parse(line);
-    let found = pattern.into_iter().flat_map(|pattern| pattern.find_iter(&text));
-    let matches: Vec<Range<usize>> = found.take(MATCHES_MAX).map(|found| found.range()).collect();
+    let found = pattern.into_iter().flat_map(|pattern| pattern.find(&text));
+    let mut matches: Vec<Range<usize>> = Vec::new();
+    for range in found.take(MATCHES_MAX) {
+        matches.push(range);
+        if Instant::now() >= deadline {
+            break;
+        }
+    }
+    let has_no_match = matches.is_empty() && pattern.is_some_and(|pattern| text.len() <= pattern.find_bytes_max());
 
     let start = match matches.first() {
         Some(first) if first.end > LINE_BYTES_MAX => {
@@ -49,7 +64,7 @@ pub(super) fn split(line: &str, pattern: Option<&Regex>) -> Vec<Span> {
         });
     }
     spans.extend((end < text.len()).then(ellipsis));
-    spans
+    Split { spans, has_no_match }
 }
 
 fn ellipsis() -> Span {
@@ -60,16 +75,26 @@ fn ellipsis() -> Span {
 mod tests {
     use super::*;
 
+    fn search(line: &str, expression: &str) -> Split {
+        split(line, Some(&Pattern::new(expression).unwrap()), Instant::now())
+    }
+
+    #[test]
+    fn partly_searched_line_may_have_a_match() {
+        assert!(search("short", "e.{0,700}timeout").has_no_match);
+        assert!(!search(&format!("{}e timeout", "x".repeat(12_000)), "e.{0,700}timeout").has_no_match);
+    }
+
     #[test]
     fn match_can_cross_a_colour() {
-        let spans = split("İ \x1b[31mÄR\x1b[mGER\x1b", Some(&Regex::new("(?i)rg").unwrap()));
+        let spans = search("İ \x1b[31mÄR\x1b[mGER\x1b", "(?i)rg").spans;
         let found: Vec<_> = spans.iter().map(|span| (span.text.as_str(), span.style.colour, span.is_match)).collect();
         assert_eq!(found, [("İ ", 0, false), ("Ä", 1, false), ("R", 1, true), ("G", 0, true), (r"ER\u001b", 0, false)]);
     }
 
     #[test]
     fn match_in_a_long_line_is_shown() {
-        let spans = split(&format!("{0}needle{0}", "ä".repeat(5_000)), Some(&Regex::new("needle").unwrap()));
+        let spans = search(&format!("{0}needle{0}", "ä".repeat(5_000)), "needle").spans;
         let texts: Vec<&str> = spans.iter().map(|span| span.text.as_str()).collect();
         assert_eq!(texts[..3], ["…", &"ä".repeat(CONTEXT_BYTES / 2), "needle"]);
         assert!(texts.concat().len() <= LINE_BYTES_MAX + 2 * '…'.len_utf8());

@@ -22,12 +22,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
+use shoal_api::pattern::Pattern;
 use shoal_api::services::LOG_CONTEXT_MAX;
 use shoal_cluster::intent::model::service::ImageRef;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{NodeId, TaskId};
 use shoal_containers::log::{LineFilter, LogLine};
 use shoal_containers::{ContainerProcess, ContainerSpec, ExecSpec, Exit, Stats, WindowSize};
+use shoal_sys::readers;
 use tokio::sync::mpsc;
 
 use crate::container::health::Health;
@@ -120,16 +122,20 @@ pub struct LogSearch {
 
 impl LogSearch {
     /// Checks the options, and compiles the pattern if there is one.
-    pub fn filter(&self) -> Result<Option<LineFilter>, TaskError> {
-        let Some(pattern) = &self.pattern else { return Ok(None) };
-        if pattern.len() > PATTERN_BYTES_MAX || self.context > LOG_CONTEXT_MAX {
+    pub async fn filter(&self) -> Result<Option<LineFilter>, TaskError> {
+        let Some(text) = self.pattern.clone() else { return Ok(None) };
+        if text.len() > PATTERN_BYTES_MAX || self.context > LOG_CONTEXT_MAX {
             return Err(TaskError::Refused(format!(
                 "a log filter can have at most {PATTERN_BYTES_MAX} bytes and {LOG_CONTEXT_MAX} lines of context"
             )));
         }
 
-        let filter = LineFilter::new(pattern, self.context as usize);
-        filter.map(Some).map_err(|error| TaskError::Refused(format!("invalid log filter: {error}")))
+        let compiled = readers::PATTERNS.run(move |_| Pattern::new(&text)).await;
+        let compiled = compiled.map_err(|error| TaskError::Refused(error.to_string()))?;
+        let pattern = compiled.map_err(|error| TaskError::Refused(format!("invalid log filter: {error}")))?;
+
+        let test = move |line: &str| pattern.is_match(line).map_err(std::io::Error::other);
+        Ok(Some(LineFilter::new(test, self.context as usize)))
     }
 }
 

@@ -13,6 +13,7 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_engine::images::copies;
+use shoal_sys::readers;
 use tokio::task::JoinError;
 
 use crate::describe::host_data;
@@ -42,7 +43,7 @@ pub fn is_starting(views: &Views, slot: &Slot, at: NodeId) -> bool {
 /// Returns the forecast and the progress of the drain of a node.
 pub async fn status(views: Arc<Views>, id: NodeId) -> Result<DrainStatus, JoinError> {
     // A forecast takes about a second for the largest clusters.
-    tokio::task::spawn_blocking(move || status_of(&views, id)).await
+    readers::PLANS.run(move |_| status_of(&views, id)).await
 }
 
 fn status_of(views: &Views, id: NodeId) -> DrainStatus {

@@ -11,6 +11,7 @@ pub(crate) mod filters;
 pub(crate) mod json;
 pub(crate) mod params;
 pub(crate) mod peer;
+pub(crate) mod reading;
 pub(crate) mod socket;
 pub(crate) mod spec_error;
 pub(crate) mod tcp;

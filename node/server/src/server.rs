@@ -7,6 +7,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use axum::Router;
 use axum::extract::{FromRef, Request};
+use axum::middleware::{Next, from_fn};
 use axum::response::IntoResponse;
 use axum::routing::get;
 use shoal_api::access::keys_socket;
@@ -20,9 +21,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::access::routes::is_read;
 use crate::http::credential::Clients;
 use crate::http::current::CurrentNode;
 use crate::http::error::ApiError;
+use crate::http::reading::Reads;
 use crate::http::socket::ApiSocket;
 use crate::http::{connections, tcp};
 use crate::monitoring::dashboard::{DashboardConfig, DashboardServer};
@@ -85,7 +88,19 @@ impl Server {
     fn serve(&self, name: &'static str, socket: ApiSocket, clients: Clients) {
         let stopped = self.stopping.clone().cancelled_owned();
         let limits = connections::Limits::default();
-        let serving = connections::serve_clients(socket, clients, self.router.clone(), limits, stopped);
+        let reads = Reads::default();
+        let router = self.router.clone().layer(from_fn(move |request: Request, next: Next| {
+            let reads = reads.clone();
+            async move {
+                if is_read(request.method(), request.uri()) {
+                    reads.handle(next.run(request)).await
+                } else {
+                    next.run(request).await
+                }
+            }
+        }));
+
+        let serving = connections::serve_clients(socket, clients, router, limits, stopped);
         self.serving.spawn(supervisor::supervised(name, serving));
     }
 

@@ -1,5 +1,6 @@
-//! Creates the daemon's async runtime, which keeps answering probes while one of its tasks is blocked in the kernel.
+//! Creates the daemon's async runtimes: one for read requests, and one for everything else.
 //!
+//! The main runtime must keep answering probes while one of its tasks is blocked in the kernel.
 //! Only one idle worker waits for sockets and timers. If that worker wakes up and runs a task that blocks, the other
 //! workers keep sleeping, and no socket or timer is served. On a busy host, almost any system call can block for
 //! seconds, which is long enough for the other nodes to declare this node down.
@@ -9,6 +10,7 @@ use std::num::NonZero;
 use std::thread;
 use std::time::Duration;
 
+use shoal_sys::readers;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 
@@ -17,7 +19,33 @@ const WORKERS_MIN: usize = 2;
 /// The longest time for which a blocked task delays the other tasks. It is well below the suspicion timeout.
 const WAKE_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn build() -> io::Result<Runtime> {
+pub(super) struct Runtimes {
+    main: Runtime,
+    readers: Runtime,
+}
+
+impl Runtimes {
+    pub(super) fn block_on<F: Future>(&self, work: F) -> F::Output {
+        self.main.block_on(work)
+    }
+
+    pub(super) fn shutdown_background(self) {
+        // Read requests use sockets of the main runtime, so they end first.
+        self.readers.shutdown_background();
+        self.main.shutdown_background();
+    }
+}
+
+pub(super) fn build() -> io::Result<Runtimes> {
+    let main = build_main()?;
+
+    let mut builder = Builder::new_multi_thread();
+    let runtime = builder.worker_threads(readers::threads()).thread_name("shoal-reader").enable_all().build()?;
+    readers::use_runtime(runtime.handle().clone());
+    Ok(Runtimes { main, readers: runtime })
+}
+
+fn build_main() -> io::Result<Runtime> {
     let mut builder = Builder::new_multi_thread();
     if thread::available_parallelism().map_or(1, NonZero::get) < WORKERS_MIN {
         builder.worker_threads(WORKERS_MIN);
@@ -49,7 +77,7 @@ mod tests {
 
     #[test]
     fn blocked_task_does_not_stop_timers() {
-        let runtime = build().unwrap();
+        let runtime = build_main().unwrap();
         let (sender, receiver) = std::sync::mpsc::channel();
 
         let blocked = runtime.spawn(async move {

@@ -1,9 +1,10 @@
-//! Small wrappers around the operating system, and the supervision of background loops.
+//! Small wrappers around the operating system, the supervision of background loops, and the threads of read requests.
 
 pub mod error_chain;
 pub mod file;
 pub mod host;
 pub mod host_path;
 pub mod random;
+pub mod readers;
 pub mod sockets;
 pub mod supervisor;

@@ -22,7 +22,7 @@ pub mod stored;
 mod time;
 
 pub use filter::LineFilter;
-pub use read::{FILES_MAX, LogQuery, LogReader};
+pub use read::{FILES_MAX, LogQuery, LogReader, Progress};
 pub use time::rfc3339;
 
 /// Maximum line length in bytes. Longer lines are split, as in Docker.

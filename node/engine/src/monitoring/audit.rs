@@ -22,6 +22,7 @@ use shoal_api::escape::short_line;
 use shoal_api::timestamp::since_epoch;
 use shoal_cluster::NodeId;
 use shoal_cluster::limits::USER_BYTES_MAX;
+use shoal_sys::readers::Caller;
 use tokio::sync::Notify;
 
 use self::file::LogFile;
@@ -152,7 +153,7 @@ impl AuditLog {
     }
 
     /// Returns the newest matching entries of the own log and of all copies. `own` is this node's id.
-    pub fn search(&self, own: NodeId, filter: &Filter) -> io::Result<Vec<AuditEntry>> {
+    pub fn search(&self, own: NodeId, filter: &Filter, caller: &Caller) -> io::Result<Vec<AuditEntry>> {
         let mut newest = Newest::new(filter.limit);
         for name in self.names()? {
             let node_id = if name == OWN { own.to_string() } else { name.clone() };
@@ -160,7 +161,7 @@ impl AuditLog {
             // An entry has up to two lines.
             let mut lines_left = 2 * newest.limit;
             LogFile::new(&self.directory, &name).visit_backwards(|Line { entry, .. }| {
-                if lines_left == 0 {
+                if lines_left == 0 || caller.has_left() {
                     return ControlFlow::Break(());
                 }
                 if filter.matches(&entry) {

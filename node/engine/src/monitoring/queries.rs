@@ -13,6 +13,7 @@ use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, TaskId, Views};
 use shoal_containers::Runtime;
 use shoal_overlay::Overlay;
+use shoal_sys::readers;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
@@ -60,6 +61,14 @@ pub enum Query {
     Traffic { service: Option<String> },
     /// Returns whether the node sends no new clients to a stopping task. Workers may ask too. Since format 16.
     Release(TaskId),
+}
+
+impl Query {
+    /// Returns `true` if the cluster itself depends on the response, which therefore must not wait for read requests.
+    fn is_internal(&self) -> bool {
+        // The verdict on a canary needs the request counts.
+        matches!(self, Self::CopyAudit { .. } | Self::Release(_) | Self::Traffic { .. })
+    }
 }
 
 /// Sends queries to any node, including this node.
@@ -160,18 +169,31 @@ impl QueryHandler {
         })
     }
 
-    async fn handle(&self, asker: NodeId, query: &[u8]) -> anyhow::Result<Vec<u8>> {
+    async fn handle(self: Arc<Self>, asker: NodeId, query: &[u8]) -> anyhow::Result<Vec<u8>> {
         let query: Query = serde_json::from_slice(query)?;
         let is_trusted = asker == self.own || self.views.borrow().is_manager(&asker);
         let is_for_workers = matches!(query, Query::CopyAudit { .. } | Query::Release(_));
         anyhow::ensure!(is_trusted || is_for_workers, "only a manager can ask other nodes");
 
+        if query.is_internal() {
+            self.answer(asker, query).await
+        } else {
+            readers::run(async move { self.answer(asker, query).await }).await?
+        }
+    }
+
+    /// The driver cannot publish new views while they are borrowed.
+    fn views(&self) -> Arc<Views> {
+        Arc::clone(&self.views.borrow())
+    }
+
+    async fn answer(&self, asker: NodeId, query: Query) -> anyhow::Result<Vec<u8>> {
         let audit = Arc::clone(&self.audit);
         let own = self.own;
         let response = match query {
             Query::Resources(tasks) => serde_json::to_vec(&resources::read(&self.runtime, &self.data, tasks).await),
             Query::Usage => {
-                let services = resources::by_service(&self.views.borrow(), own, &self.usage.borrow());
+                let services = resources::by_service(&self.views(), own, &self.usage.borrow());
                 serde_json::to_vec(&resources::NodeUsage { host: resources::of_host(&self.data), services })
             }
             Query::Containers => {
@@ -185,7 +207,7 @@ impl QueryHandler {
             }
             Query::Paths => {
                 let overlay = self.overlay.upgrade().ok_or_else(|| anyhow::anyhow!("the node is stopping"))?;
-                serde_json::to_vec(&paths::local(&own, &overlay, &self.views.borrow()))
+                serde_json::to_vec(&paths::local(&own, &overlay, &self.views()))
             }
             Query::Traffic { service } => {
                 let series = traffic::local(&self.https).await;
@@ -197,10 +219,10 @@ impl QueryHandler {
             Query::Requests(filter) => serde_json::to_vec(&requests::local(&self.https, &self.data, filter).await?),
             Query::Archive(selection) => {
                 let archive = Arc::clone(&self.log_archive);
-                tokio::task::spawn_blocking(move || serde_json::to_vec(&archive.list(&selection))).await?
+                readers::LOGS.run(move |_| serde_json::to_vec(&archive.list(&selection))).await?
             }
             Query::Audit(filter) => {
-                serde_json::to_vec(&tokio::task::spawn_blocking(move || audit.search(own, &filter)).await??)
+                serde_json::to_vec(&readers::RECORDS.run(move |caller| audit.search(own, &filter, caller)).await??)
             }
             Query::CopyAudit { after, lines } => {
                 let name = self.views.borrow().member(&asker).map(|member| member.meta.name.to_string());

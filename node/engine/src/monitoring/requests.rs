@@ -7,6 +7,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use shoal_api::requests::{ENTRIES_MAX, RequestEntry};
 use shoal_proxy::log::{Kind, Position, Ring};
+use shoal_sys::readers::{self, Caller};
 
 use crate::https::{self, Https};
 
@@ -40,12 +41,12 @@ pub struct Found {
 
 pub(super) async fn local(proxy: &Https, data_dir: &Path, filter: Filter) -> io::Result<Found> {
     let directory = https::log_directory(data_dir);
-    let searched = tokio::task::spawn_blocking(move || search(&directory, &filter));
-    let failure = proxy.metrics().await.and_then(|status| status.log_failure);
-    Ok(Found { failure, ..searched.await?? })
+    let searching = readers::RECORDS.run(move |caller| search(&directory, &filter, caller));
+    let (searched, status) = tokio::join!(searching, proxy.metrics());
+    Ok(Found { failure: status.and_then(|status| status.log_failure), ..searched?? })
 }
 
-fn search(directory: &Path, filter: &Filter) -> io::Result<Found> {
+fn search(directory: &Path, filter: &Filter, caller: &Caller) -> io::Result<Found> {
     let mut found = Found::default();
     let ring = match Ring::open(directory, if filter.only_errors { Kind::Errors } else { Kind::Access }) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(found),
@@ -56,6 +57,9 @@ fn search(directory: &Path, filter: &Filter) -> io::Result<Found> {
     let since_ms = filter.since_ms.unwrap_or(0);
     let mut bytes = 0;
     found.end = ring.read(filter.after, |line| {
+        if caller.has_left() {
+            return ControlFlow::Break(());
+        }
         let Some(entry) = parse_matching(line, &needles) else { return ControlFlow::Continue(()) };
         if entry.time_ms < since_ms.saturating_sub(DISORDER_MS_MAX) {
             return ControlFlow::Break(());

@@ -113,7 +113,10 @@ async fn serve_request(
             }
             StreamRequest::Clock => frame::write(&mut writing, &Frame::Reply(Box::new(Reply::Clock(now_ms())))).await?,
             StreamRequest::Query(query) => {
-                let response = answer_query(query).await;
+                let response = tokio::select! {
+                    response = answer_query(query) => response,
+                    () = until_closed(&mut reading) => return Ok(()),
+                };
                 timeout(STEP_TIMEOUT, send_response(response, &mut writing)).await??;
             }
             StreamRequest::Examine => {

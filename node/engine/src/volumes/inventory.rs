@@ -4,12 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_sys::host::DiskSpace;
 use shoal_sys::host_path;
+use shoal_sys::readers;
+use tokio::task::{JoinError, spawn_blocking};
+use tokio::time::timeout;
 
 use super::copies::CopyState;
 use super::{Marks, Volumes};
@@ -69,6 +73,20 @@ impl Inventory {
 }
 
 impl Volumes {
+    /// Takes an inventory on another thread. The time that it waits for other measurements counts as measuring time.
+    pub async fn take_inventory(self: Arc<Self>, mut request: InventoryRequest) -> Result<Inventory, JoinError> {
+        let limit = Duration::from_millis(request.measure_ms).min(MEASURE_MAX);
+        let start = Instant::now();
+        let place = if limit.is_zero() { None } else { timeout(limit, readers::SIZES.enter()).await.ok() };
+        request.measure_ms = u64::try_from(limit.saturating_sub(start.elapsed()).as_millis()).unwrap_or(0);
+
+        let taken = spawn_blocking(move || {
+            let _place = place;
+            self.inventory(&request)
+        });
+        taken.await
+    }
+
     pub fn inventory(&self, request: &InventoryRequest) -> Inventory {
         let chosen = if request.names.is_empty() {
             self.list()

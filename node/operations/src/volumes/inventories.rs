@@ -69,8 +69,7 @@ pub async fn of_all(node: &VolumeAccess, request: &InventoryRequest) -> Inventor
 /// Asks one node.
 pub async fn of(node: &VolumeAccess, at: NodeId, request: InventoryRequest) -> Result<Inventory, InventoryError> {
     if at == node.cluster.about.id {
-        let volumes = Arc::clone(&node.volumes);
-        let local = tokio::task::spawn_blocking(move || volumes.inventory(&request));
+        let local = Arc::clone(&node.volumes).take_inventory(request);
         return Ok(local.await.map_err(io::Error::other)?);
     }
 

@@ -2,8 +2,10 @@
 //!
 //! In a path, `{}` stands for one segment and `{*}` for all remaining segments.
 
-use axum::http::Method;
+use axum::http::{Method, Uri};
 use shoal_api::access::AccessRole;
+
+use crate::http::version::split_version;
 
 /// These routes change no object. Their handlers must hide the confidential values of stacks that the caller does not
 /// manage.
@@ -208,6 +210,12 @@ pub(super) fn needed_role(method: &Method, path: &str) -> AccessRole {
     let chosen = all().map(|(_, pattern, _)| pattern).filter(|pattern| matches(pattern, path)).min();
     let route = all().find(|(listed, pattern, _)| *listed == method && Some(*pattern) == chosen);
     route.map_or(AccessRole::Admin, |(_, _, role)| role)
+}
+
+/// Returns `true` if a request only reads, or is open to the read role. The URI may have a version prefix.
+pub(crate) fn is_read(method: &Method, uri: &Uri) -> bool {
+    matches!(*method, Method::GET | Method::HEAD)
+        || split_version(uri).is_ok_and(|(_, uri)| needed_role(method, uri.path()) == AccessRole::Read)
 }
 
 fn matches(pattern: &str, path: &str) -> bool {

@@ -16,16 +16,16 @@ use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_engine::container::description::Summary;
 use shoal_engine::container::signed;
-use shoal_images::disk::tree_bytes;
+use shoal_images::disk::tree_bytes_until;
 use shoal_images::{Digest, Image};
 use shoal_operations::volumes::VolumeAccess;
+use shoal_sys::readers::{self, Caller};
 
 use self::totals::Totals;
 use super::{ContainerAccess, containers, volumes};
 use crate::http::error::ApiError;
 use crate::http::json::SortedJson;
 use crate::http::params::Params;
-use crate::http::trace;
 use crate::http::version::ApiVersion;
 use crate::images::{self, ImageAccess};
 
@@ -98,13 +98,13 @@ pub(crate) async fn usage(
     let containers = containers::summaries(&container_access, &Params::with("all", "1"), container).await?;
     let Json(volumes) = volumes::list(State(volume_access.clone()), Params::default()).await?;
 
-    let counted = trace::spawn_blocking(move || {
+    let counted = readers::SIZES.run(move |caller| {
         let (layers_bytes, images) = image.then(|| of_images(&image_access, images, &containers)).unzip();
         let usage = DiskUsage {
             layers_size: layers_bytes.unwrap_or_default(),
             images,
             containers: container.then_some(containers),
-            volumes: volume.then(|| of_volumes(&volume_access, volumes.volumes)),
+            volumes: volume.then(|| of_volumes(&volume_access, volumes.volumes, caller)),
             build_cache: cache.then(|| images::build_cache(&image_access.images)),
             totals: Totals::default(),
         };
@@ -146,7 +146,7 @@ fn of_images(node: &ImageAccess, shown: Vec<ImageSummary>, containers: &[Summary
     (alone + common, shown.collect())
 }
 
-fn of_volumes(node: &VolumeAccess, shown: Vec<ShownVolume>) -> Vec<VolumeUsage> {
+fn of_volumes(node: &VolumeAccess, shown: Vec<ShownVolume>, caller: &Caller) -> Vec<VolumeUsage> {
     let views = node.cluster.views();
     let counted = shown.into_iter().map(|shown| {
         let services = views.services.iter().map(|service| &service.spec);
@@ -154,7 +154,7 @@ fn of_volumes(node: &VolumeAccess, shown: Vec<ShownVolume>) -> Vec<VolumeUsage> 
         let mounts = |spec: &&ServiceSpec| name.as_ref().is_ok_and(|name| spec.mounts_volume(name));
         let containers = name.as_ref().map_or(0, |name| node.volumes.references.count(name));
 
-        let size = signed(tree_bytes(Path::new(&shown.mountpoint)));
+        let size = signed(tree_bytes_until(Path::new(&shown.mountpoint), || caller.has_left()));
         let ref_count = signed(services.filter(mounts).count() + containers);
         VolumeUsage { volume: shown, usage_data: VolumeUsageData { size, ref_count } }
     });

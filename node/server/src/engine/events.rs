@@ -17,6 +17,7 @@ use serde::Serialize;
 use shoal_api::timestamp::since_epoch;
 use shoal_engine::events::{Event, Events, Kind};
 use shoal_operations::access::Permissions;
+use shoal_sys::readers;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc};
 
@@ -136,7 +137,10 @@ pub(crate) async fn events(
     let shows_commands = Permissions::current().is_admin();
     trace::spawn(async move {
         if let Some(since) = since {
-            send_stored(events, since..stored_until, Arc::clone(&filters), sender.clone()).await;
+            tokio::select! {
+                () = send_stored(events, since..stored_until, Arc::clone(&filters), sender.clone()) => {}
+                () = sender.closed() => return,
+            }
         }
         send(past, live, until, filters, shows_commands, sender).await;
     });
@@ -158,12 +162,15 @@ fn content_type(headers: &HeaderMap) -> &'static str {
 async fn send_stored(events: Arc<Events>, range: Range<Duration>, filters: Arc<Filters>, lines: mpsc::Sender<Bytes>) {
     let with_containers =
         filters.any("type", |kind| kind == Kind::Container.word()) && filters.any("scope", |scope| scope == "local");
-    let mut stored =
-        events.stored(range.start, range.end, with_containers).filter(move |event| matches(event, &filters));
+    let mut stored = events.stored(range.start, range.end, with_containers);
     loop {
-        let read = trace::spawn_blocking(move || {
-            let batch: Vec<Event> = stored.by_ref().take(STORED_BATCH).collect();
-            (stored, batch)
+        // Filter after taking a batch, so that a job is short even if nothing matches.
+        let filters = Arc::clone(&filters);
+        let read = readers::LOGS.run(move |_| {
+            let mut batch: Vec<Event> = stored.by_ref().take(STORED_BATCH).collect();
+            let rest = (batch.len() == STORED_BATCH).then_some(stored);
+            batch.retain(|event| matches(event, &filters));
+            (rest, batch)
         });
         let Ok((rest, batch)) = read.await else { return };
 
@@ -172,9 +179,7 @@ async fn send_stored(events: Arc<Events>, range: Range<Duration>, filters: Arc<F
                 return;
             }
         }
-        if batch.len() < STORED_BATCH {
-            return;
-        }
+        let Some(rest) = rest else { return };
         stored = rest;
     }
 }

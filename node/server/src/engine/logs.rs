@@ -56,7 +56,7 @@ pub(crate) async fn service(
     Segment(id): Segment,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let options = Options::read(&params)?;
+    let options = Options::read(&params).await?;
     let views = node.cluster.views();
     let service = lookup::service(&views, &id)?;
     Permissions::current().check_logs(&views, Some(&service.id))?;
@@ -90,7 +90,7 @@ pub(crate) async fn task(
     Segment(id): Segment,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let options = Options::read(&params)?;
+    let options = Options::read(&params).await?;
     let views = node.cluster.views();
     let listed = match lookup::task(&views, &id) {
         Ok(task) => of_task(node.cluster.clone(), task, options.clone()).await,
@@ -116,7 +116,7 @@ pub(crate) async fn container(
     Segment(id): Segment,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let options = Options::read_for_container(&params)?;
+    let options = Options::read_for_container(&params).await?;
     match containers::target(&node, &id)? {
         Target::Task(task) => of_task(node.cluster, &task, options).await,
         Target::Standalone(container) => {

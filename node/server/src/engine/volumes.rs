@@ -50,7 +50,6 @@ pub(crate) fn routes() -> Router<VolumeAccess> {
 pub(crate) async fn list(State(node): State<VolumeAccess>, params: Params) -> Result<Json<VolumeList>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let dangling = filters.flag("dangling")?;
-    let named = filters.patterns("name")?;
     let volumes = listed(&node).await?;
     let views = node.cluster.views();
     let used = if dangling.is_some() { used(&node).await? } else { BTreeSet::new() };
@@ -58,6 +57,8 @@ pub(crate) async fn list(State(node): State<VolumeAccess>, params: Params) -> Re
     let mut all: BTreeMap<VolumeName, ShownVolume> =
         volumes.iter().map(|volume| (volume.name.clone(), show(&views, &node.cluster, volume))).collect();
     all.extend(plugin::list(&node));
+    let names = all.keys().map(ToString::to_string).collect();
+    let named = filters.matching("name", names).await?;
 
     let chosen = all.into_iter().filter(|(name, volume)| {
         named(name.as_str())

@@ -3,15 +3,20 @@
 //! As in Docker, a filter matches if any of its values matches. Label filters are the exception: all must match.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::{Duration, Instant};
 
 use regex::{RegexBuilder, RegexSetBuilder};
 use serde::Deserialize;
+use shoal_api::pattern::Pattern;
+use shoal_sys::readers::{self, Caller};
 
 use super::error::{ApiError, abbreviate};
 use super::params::{self, Params};
 
 /// Memory limit for the compiled regular expressions of one filter.
 const PATTERNS_BYTES_MAX: usize = 1 << 20;
+/// Maximum time for matching the regular expressions of one filter against all names.
+const MATCHING_MAX: Duration = Duration::from_secs(5);
 /// Maximum length of their text. Parsing can take kilobytes for each byte, before the memory limit applies.
 const SOURCE_BYTES_MAX: usize = 8 << 10;
 
@@ -93,6 +98,28 @@ impl Filters {
         Ok(move |text: &str| !given || set.is_match(text))
     }
 
+    /// Matches a filter whose values are regular expressions against some texts, and returns a predicate for these
+    /// texts. As in Docker, a malformed expression matches nothing.
+    pub(crate) async fn matching(
+        &self,
+        name: &str,
+        texts: Vec<String>,
+    ) -> Result<impl Fn(&str) -> bool + use<>, ApiError> {
+        let invalid = |reason: String| ApiError::BadRequest(format!("invalid filter '{name}': {reason}"));
+        if self.values(name).map(str::len).sum::<usize>() > SOURCE_BYTES_MAX {
+            return Err(invalid(format!("the limit is {SOURCE_BYTES_MAX} bytes")));
+        }
+
+        let mut selected = None;
+        if self.has(name) {
+            let expressions: Vec<String> = self.values(name).map(str::to_owned).collect();
+            let matched = readers::PATTERNS.run(move |caller| select(&expressions, texts, caller)).await;
+            let matched = matched.map_err(|error| ApiError::internal(&error))?;
+            selected = Some(matched.map_err(|error| invalid(error.to_string()))?);
+        }
+        Ok(move |text: &str| selected.as_ref().is_none_or(|selected| selected.contains(text)))
+    }
+
     /// Returns the earliest time in the `until` filter as Unix milliseconds, or `u64::MAX` if the filter is not set.
     pub(crate) fn until_ms(&self) -> Result<u64, ApiError> {
         self.values("until").try_fold(u64::MAX, |least, text| {
@@ -113,6 +140,25 @@ impl Filters {
         self.check(name, |value| params::parse_bool(value).is_some())?;
         Ok(self.values(name).next().and_then(params::parse_bool))
     }
+}
+
+/// Returns the texts that match any of the expressions.
+fn select(expressions: &[String], texts: Vec<String>, caller: &Caller) -> anyhow::Result<BTreeSet<String>> {
+    let pattern = Pattern::any_of(expressions.iter().map(String::as_str))?;
+    let start = Instant::now();
+
+    let mut selected = BTreeSet::new();
+    for text in texts {
+        caller.check()?;
+        anyhow::ensure!(
+            start.elapsed() < MATCHING_MAX,
+            "it takes more than {MATCHING_MAX:?}: use a simpler expression"
+        );
+        if pattern.is_match(&text)? {
+            selected.insert(text);
+        }
+    }
+    Ok(selected)
 }
 
 /// Adapts a label map for use with [`Filters::labels`].
@@ -138,11 +184,11 @@ mod tests {
         }
     }
 
-    #[test]
-    fn long_patterns_are_rejected() {
+    #[tokio::test]
+    async fn long_patterns_are_rejected() {
         for (length, is_accepted) in [(SOURCE_BYTES_MAX, true), (SOURCE_BYTES_MAX + 1, false)] {
             let text = format!(r#"{{"name":["[{}]"]}}"#, "a".repeat(length - 2));
-            assert_eq!(parse(&text).unwrap().patterns("name").is_ok(), is_accepted);
+            assert_eq!(parse(&text).unwrap().matching("name", Vec::new()).await.is_ok(), is_accepted);
         }
     }
 

@@ -1,4 +1,6 @@
 //! Serves HTTP on a TCP port, for the metrics and the dashboard. Unlike on the socket, anyone may connect.
+//!
+//! The connections run on the readers' runtime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +12,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use shoal_sys::readers;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -28,9 +31,18 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves requests until `closing` is cancelled. The port and all connections are closed when this returns.
 pub(crate) async fn serve(listener: TcpListener, router: Router, closing: CancellationToken) {
-    let mut connections = JoinSet::new();
-    closing.run_until_cancelled(accept(listener, router, &mut connections)).await;
-    connections.shutdown().await;
+    let serving = readers::run(async move {
+        let mut connections = JoinSet::new();
+        closing.run_until_cancelled(accept(listener, router, &mut connections)).await;
+        connections.shutdown().await;
+    });
+
+    // The caller supervises this loop, so it must see a panic.
+    if let Err(error) = serving.await
+        && let Ok(panic) = error.try_into_panic()
+    {
+        std::panic::resume_unwind(panic);
+    }
 }
 
 async fn accept(listener: TcpListener, router: Router, connections: &mut JoinSet<()>) {

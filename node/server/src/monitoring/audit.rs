@@ -16,6 +16,7 @@ use shoal_engine::monitoring::audit::{AuditLog, Filter, Newest};
 use shoal_engine::monitoring::queries::Query;
 use shoal_operations::cluster::{ClusterAccess, as_user};
 use shoal_operations::monitoring::MonitoringAccess;
+use shoal_sys::readers;
 
 use crate::engine::ContainerAccess;
 use crate::http::audit::{Changes, Created, NamedObject};
@@ -176,8 +177,8 @@ async fn of_cluster(node: &MonitoringAccess, filter: &Filter) -> Result<AuditEnt
 async fn of_this_node(node: &MonitoringAccess, filter: Filter) -> Result<AuditEntries, ApiError> {
     let log = Arc::clone(&node.monitoring.audit);
     let own = node.cluster.about.id;
-    let searched =
-        trace::spawn_blocking(move || log.search(own, &filter)).await.map_err(|error| ApiError::internal(&error))?;
+    let searched = readers::RECORDS.run(move |caller| log.search(own, &filter, caller)).await;
+    let searched = searched.map_err(|error| ApiError::internal(&error))?;
     let entries = searched.map_err(|error| ApiError::internal(&error))?;
 
     let views = node.cluster.views();

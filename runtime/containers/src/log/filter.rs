@@ -1,19 +1,18 @@
-//! Selects the log lines that match a regular expression, and the lines around them.
+//! Selects the log lines that pass a test, and the lines around them.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
-
-use regex::{Regex, RegexBuilder};
+use std::sync::Arc;
+use std::{fmt, io};
 
 use super::LogLine;
 
-/// The limit on the memory of a compiled expression, and of its cache.
-const COMPILED_BYTES_MAX: usize = 2 << 20;
+type Test = Arc<dyn Fn(&str) -> io::Result<bool> + Send + Sync>;
 
 /// A filter for one log. It remembers recent lines, so each log needs its own copy.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct LineFilter {
-    pattern: Regex,
+    test: Test,
     pub(super) context: usize,
     /// The number of matches that are ignored because they precede the requested tail.
     pub(super) surplus: usize,
@@ -22,43 +21,51 @@ pub struct LineFilter {
     after: usize,
 }
 
+impl fmt::Debug for LineFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LineFilter").field("context", &self.context).finish_non_exhaustive()
+    }
+}
+
 impl LineFilter {
-    /// Creates a filter that passes each match with `context` lines before and after it.
-    pub fn new(pattern: &str, context: usize) -> Result<Self, regex::Error> {
-        let pattern =
-            RegexBuilder::new(pattern).size_limit(COMPILED_BYTES_MAX).dfa_size_limit(COMPILED_BYTES_MAX).build()?;
-        Ok(Self { pattern, context, surplus: 0, before: VecDeque::new(), after: 0 })
+    /// Creates a filter that passes each match with `context` lines before and after it. `test` cannot be interrupted,
+    /// so it must return an error instead of taking long.
+    pub fn new(test: impl Fn(&str) -> io::Result<bool> + Send + Sync + 'static, context: usize) -> Self {
+        Self { test: Arc::new(test), context, surplus: 0, before: VecDeque::new(), after: 0 }
     }
 
-    pub(super) fn matches(&self, line: &LogLine) -> bool {
-        self.pattern.is_match(without_colours(&line.log).trim_end_matches(['\n', '\r']))
+    /// Returns a filter that passes only the matches.
+    #[must_use]
+    pub fn without_context(self) -> Self {
+        Self { context: 0, ..self }
     }
 
-    /// Returns the selected lines of the next batch. Their context can include lines of earlier batches.
-    pub(super) fn apply(&mut self, lines: Vec<LogLine>) -> Vec<LogLine> {
-        let mut selected = Vec::new();
-        for line in lines {
-            let mut is_match = self.matches(&line);
-            if is_match && self.surplus > 0 {
-                self.surplus -= 1;
-                is_match = false;
-            }
+    pub(super) fn matches(&self, line: &LogLine) -> io::Result<bool> {
+        (self.test)(without_colours(&line.log).trim_end_matches(['\n', '\r']))
+    }
 
-            if is_match {
-                selected.extend(self.before.drain(..));
-                selected.push(line);
-                self.after = self.context;
-            } else if self.after > 0 {
-                selected.push(line);
-                self.after -= 1;
-            } else {
-                self.before.push_back(line);
-                if self.before.len() > self.context {
-                    self.before.pop_front();
-                }
+    /// Adds the next line to `selected` if it is a match or follows one. A match also adds the lines before it.
+    pub(super) fn apply(&mut self, line: LogLine, selected: &mut Vec<LogLine>) -> io::Result<()> {
+        let mut is_match = self.matches(&line)?;
+        if is_match && self.surplus > 0 {
+            self.surplus -= 1;
+            is_match = false;
+        }
+
+        if is_match {
+            selected.extend(self.before.drain(..));
+            selected.push(line);
+            self.after = self.context;
+        } else if self.after > 0 {
+            selected.push(line);
+            self.after -= 1;
+        } else {
+            self.before.push_back(line);
+            if self.before.len() > self.context {
+                self.before.pop_front();
             }
         }
-        selected
+        Ok(())
     }
 }
 
@@ -81,7 +88,6 @@ mod tests {
     fn pattern_ignores_colours_and_the_line_ending() {
         let log = "\x1b[1;31mfatal\x1b[0m error\x1b[m\r\n".to_owned();
         let line = LogLine { log, stream: String::new(), time: String::new() };
-        assert!(LineFilter::new("^fatal error$", 0).unwrap().matches(&line));
-        assert!(!LineFilter::new("31", 0).unwrap().matches(&line));
+        assert!(LineFilter::new(|text| Ok(text == "fatal error"), 0).matches(&line).unwrap());
     }
 }

@@ -3,10 +3,16 @@
 //! Lines are returned in batches, in the order in which they were written. An empty batch means that no more lines
 //! are available yet. A reader that falls behind skips the lines that rotation has deleted and continues with the
 //! oldest remaining line.
+//!
+//! A search can take minutes. The reader therefore works in short steps, between which its caller can pause or stop.
 
+use std::collections::VecDeque;
 use std::io::{self, Seek, SeekFrom};
 use std::path::PathBuf;
-use std::time::SystemTime;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use tokio::sync::Semaphore;
 
 use super::file::{CHUNK_BYTES, OpenFile, StoredFile};
 use super::{JSON_BYTES_MAX, LineFilter, LogLine, numbered, rfc3339};
@@ -14,6 +20,9 @@ use super::{JSON_BYTES_MAX, LineFilter, LogLine, numbered, rfc3339};
 /// A search for the last matches first reads this many lines, and then repeatedly [`WINDOW_GROWTH`] times as many.
 const WINDOW_LINES_MIN: usize = 1_024;
 const WINDOW_GROWTH: usize = 8;
+
+/// The time after which [`LogReader::read_briefly`] starts no further step.
+const TURN: Duration = Duration::from_millis(20);
 
 /// The highest allowed value of `LogLimits::files_max`.
 pub const FILES_MAX: u32 = 100;
@@ -34,12 +43,32 @@ pub struct LogQuery {
     /// Whether to wait for new lines until the container exits.
     pub follow: bool,
     pub filter: Option<LineFilter>,
+    /// A [`LogStream`](crate::LogStream) holds a permit of each of these semaphores while it uses a thread.
+    pub limits: Vec<Arc<Semaphore>>,
 }
 
 impl Default for LogQuery {
     fn default() -> Self {
-        Self { tail: None, since: None, until: None, stdout: true, stderr: true, follow: false, filter: None }
+        Self {
+            tail: None,
+            since: None,
+            until: None,
+            stdout: true,
+            stderr: true,
+            follow: false,
+            filter: None,
+            limits: Vec::new(),
+        }
     }
+}
+
+/// The result of a short period of reading.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// The next batch. It is empty if no more lines are available yet.
+    Lines(Vec<LogLine>),
+    /// The reader has found nothing so far, and has more to read.
+    Unfinished,
 }
 
 /// A read position in a container's log.
@@ -50,25 +79,66 @@ pub struct LogReader {
     file: Option<OpenFile>,
     /// The start of a line whose end has not been read yet.
     partial: Vec<u8>,
+    /// The lines that have been read but not filtered yet.
+    unfiltered: VecDeque<LogLine>,
     /// Whether a line at or after `until` has been read.
     is_past_end: bool,
     /// The path to which the log is linked before its container is removed.
     later_path: Option<PathBuf>,
+    seek: Option<Seeking>,
+    /// Whether the last seek has found all lines of its tail, so that a longer tail could include more.
+    is_tail_full: bool,
+    window: Option<Window>,
+}
+
+/// A move backwards through the files that has not reached the first selected line yet.
+#[derive(Debug)]
+struct Seeking {
+    /// The number of lines that the tail still lacks.
+    left: Option<usize>,
+    end: Option<String>,
+}
+
+/// A range at the end of the log whose matches are being counted. It grows until it contains the last `tail` matches.
+#[derive(Debug)]
+struct Window {
+    tail: usize,
+    context: usize,
+    lines: usize,
+    found: usize,
+    end: String,
+    /// The query's own `until`, which `end` replaces during the count.
+    until: Option<String>,
 }
 
 impl LogReader {
-    /// Opens a log at the first line that `query` selects. A missing log is treated as empty.
+    /// Opens a log, and reads at most its newest file. A missing log is treated as empty.
     pub fn open(path: PathBuf, query: LogQuery) -> io::Result<Self> {
-        let mut reader = Self { path, query, file: None, partial: Vec::new(), is_past_end: false, later_path: None };
+        let mut reader = Self {
+            path,
+            query,
+            file: None,
+            partial: Vec::new(),
+            unfiltered: VecDeque::new(),
+            is_past_end: false,
+            later_path: None,
+            seek: None,
+            is_tail_full: false,
+            window: None,
+        };
+
         let until = reader.query.until.clone();
         match (reader.query.tail, &reader.query.filter) {
             (Some(tail @ 1..), Some(filter)) => {
+                // The window must not move if the container writes more lines.
+                let now = rfc3339(SystemTime::now());
+                let end = until.clone().filter(|until| *until < now).unwrap_or(now);
                 let context = filter.context;
-                reader.seek_last_matches(tail, context)?;
+                reader.query.until = Some(end.clone());
+                reader.start_seek(Some(WINDOW_LINES_MIN), Some(end.clone()))?;
+                reader.window = Some(Window { tail, context, lines: WINDOW_LINES_MIN, found: 0, end, until });
             }
-            (tail, _) => {
-                reader.seek(tail, until.as_deref())?;
-            }
+            (tail, _) => reader.start_seek(tail, until)?,
         }
         Ok(reader)
     }
@@ -77,108 +147,131 @@ impl LogReader {
         self.later_path = Some(path);
     }
 
-    /// Moves to the last `tail` lines before `end`, or to `since` if that is later. Returns `true` if a longer tail
-    /// could include more lines.
-    fn seek(&mut self, tail: Option<usize>, end: Option<&str>) -> io::Result<bool> {
-        self.partial.clear();
-        self.is_past_end = false;
-
-        let mut left = tail;
-        for stored in self.files() {
-            let file = self.file.insert(stored?.into());
-            let start = match &self.query.since {
-                Some(since) if file.starts_before(since)? => Some(since),
-                Some(_) | None => None,
-            };
-
-            if let Some(left) = &mut left {
-                *left -= file.seek_last_lines(*left, end)?;
-            }
-            if let Some(start) = start {
-                file.skip_to(start)?;
-            }
-            if start.is_some() || left == Some(0) {
-                break;
+    /// Returns the next batch of up to a few hundred lines. The batch is empty if no more lines are available yet.
+    pub fn read(&mut self) -> io::Result<Vec<LogLine>> {
+        loop {
+            if let Progress::Lines(lines) = self.read_briefly()? {
+                return Ok(lines);
             }
         }
-        Ok(left == Some(0))
     }
 
-    /// Finds a window at the end of the log that contains the last `tail` matches and their context, and moves there.
-    fn seek_last_matches(&mut self, tail: usize, context: usize) -> io::Result<()> {
-        // The window must not move if the container writes more lines.
-        let now = rfc3339(SystemTime::now());
-        let until = self.query.until.clone();
-        let end = until.clone().filter(|until| *until < now).unwrap_or(now);
-        self.query.until = Some(end.clone());
-
-        let mut window = WINDOW_LINES_MIN;
-        let found = loop {
-            let can_grow = self.seek(Some(window), Some(&end))?;
-            let found = self.count_matches()?;
-            if found >= tail.saturating_add(context) || !can_grow {
-                break found;
+    /// Like [`Self::read`], but returns soon even if it has found nothing.
+    pub fn read_briefly(&mut self) -> io::Result<Progress> {
+        let deadline = Instant::now() + TURN;
+        let mut selected = Vec::new();
+        loop {
+            let has_more = self.step(&mut selected)?;
+            let is_late = Instant::now() >= deadline;
+            if !has_more || (!selected.is_empty() && (is_late || self.unfiltered.is_empty())) {
+                return Ok(Progress::Lines(selected));
             }
-            window = window.saturating_mul(WINDOW_GROWTH);
+            if is_late {
+                return Ok(Progress::Unfinished);
+            }
+        }
+    }
+
+    /// Seeks in one file, reads one chunk or tests one line. Returns `false` if there is nothing to read yet.
+    fn step(&mut self, selected: &mut Vec<LogLine>) -> io::Result<bool> {
+        if let Some(seek) = self.seek.take() {
+            let older = self.older_file()?;
+            self.seek_in(older, seek)?;
+        } else if let Some(filter) = &mut self.query.filter
+            && let Some(line) = self.unfiltered.pop_front()
+        {
+            match &mut self.window {
+                Some(window) => window.found += usize::from(filter.matches(&line)?),
+                None => filter.apply(line, selected)?,
+            }
+        } else if let Some(lines) = self.read_chunk()? {
+            match self.query.filter {
+                Some(_) => self.unfiltered.extend(lines),
+                None => selected.extend(lines),
+            }
+        } else if let Some(window) = self.window.take() {
+            self.finish_window(window)?;
+        } else {
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    /// Starts to move to the last `tail` lines before `end`, or to `since` if that is later.
+    fn start_seek(&mut self, tail: Option<usize>, end: Option<String>) -> io::Result<()> {
+        self.partial.clear();
+        self.is_past_end = false;
+        self.is_tail_full = false;
+
+        let newest = self.files().next().transpose()?;
+        self.seek_in(newest, Seeking { left: tail, end })
+    }
+
+    /// Continues a seek in the next older file. Without such a file, the reader stays at the start of the log.
+    fn seek_in(&mut self, stored: Option<StoredFile>, mut seek: Seeking) -> io::Result<()> {
+        let Some(stored) = stored else { return Ok(()) };
+        let file = self.file.insert(stored.into());
+        let start = match &self.query.since {
+            Some(since) if file.starts_before(since)? => Some(since),
+            Some(_) | None => None,
         };
 
-        self.query.until = until;
-        self.seek(Some(if found == 0 { context } else { window }), Some(&end))?;
-        if let Some(filter) = &mut self.query.filter {
-            filter.surplus = found.saturating_sub(tail);
+        if let Some(left) = &mut seek.left {
+            *left -= file.seek_last_lines(*left, seek.end.as_deref())?;
+        }
+        if let Some(start) = start {
+            file.skip_to(start)?;
+        }
+
+        self.is_tail_full = seek.left == Some(0);
+        if start.is_none() && !self.is_tail_full {
+            self.seek = Some(seek);
         }
         Ok(())
     }
 
-    /// Reads the rest of the log, and returns the number of lines that the query selects, without their context.
-    pub fn count_matches(&mut self) -> io::Result<usize> {
-        let mut count: usize = 0;
-        loop {
-            let lines = self.read_unfiltered()?;
-            let filter = self.query.filter.as_ref();
-            if lines.is_empty() {
-                return Ok(count.saturating_sub(filter.map_or(0, |filter| filter.surplus)));
-            }
-            count += lines.iter().filter(|line| filter.is_none_or(|filter| filter.matches(line))).count();
-        }
-    }
-
-    /// Returns the next batch of up to a few hundred lines. The batch is empty if no more lines are available yet.
-    pub fn read(&mut self) -> io::Result<Vec<LogLine>> {
-        loop {
-            let lines = self.read_unfiltered()?;
-            let selected = match &mut self.query.filter {
-                Some(filter) if !lines.is_empty() => filter.apply(lines),
-                Some(_) | None => return Ok(lines),
-            };
-            if !selected.is_empty() {
-                return Ok(selected);
-            }
-        }
-    }
-
-    fn read_unfiltered(&mut self) -> io::Result<Vec<LogLine>> {
-        while !self.is_past_end {
-            let Some(file) = &mut self.file else {
-                self.file = self.files().last().transpose()?.map(OpenFile::from);
-                if self.file.is_none() {
-                    return Ok(Vec::new());
-                }
-                continue;
-            };
-
-            let mut chunk = vec![0; CHUNK_BYTES];
-            let length = file.read(&mut chunk)?;
-            if length > 0 {
-                let lines = self.take_lines(&chunk[..length]);
-                if !lines.is_empty() {
-                    return Ok(lines);
-                }
-            } else if !self.advance()? {
+    /// Returns the file that precedes the open file. Their numbers change if the shim rotates them between two steps.
+    fn older_file(&self) -> io::Result<Option<StoredFile>> {
+        let Some(own) = &self.file else { return Ok(None) };
+        let mut files = self.files();
+        for found in files.by_ref() {
+            if own.is_same(&found?)? {
                 break;
             }
         }
-        Ok(Vec::new())
+        files.next().transpose()
+    }
+
+    /// Moves to the start of a window that contains the last matches and their context, or counts a larger window.
+    fn finish_window(&mut self, mut window: Window) -> io::Result<()> {
+        if window.found < window.tail.saturating_add(window.context) && self.is_tail_full {
+            window.lines = window.lines.saturating_mul(WINDOW_GROWTH);
+            window.found = 0;
+            self.start_seek(Some(window.lines), Some(window.end.clone()))?;
+            self.window = Some(window);
+            return Ok(());
+        }
+
+        self.query.until = window.until;
+        if let Some(filter) = &mut self.query.filter {
+            filter.surplus = window.found.saturating_sub(window.tail);
+        }
+        self.start_seek(Some(if window.found == 0 { window.context } else { window.lines }), Some(window.end))
+    }
+
+    /// Returns the wanted lines of the next chunk, which may be none. Returns `None` if there is nothing to read yet.
+    fn read_chunk(&mut self) -> io::Result<Option<Vec<LogLine>>> {
+        if self.is_past_end {
+            return Ok(None);
+        }
+        let Some(file) = &mut self.file else {
+            self.file = self.files().last().transpose()?.map(OpenFile::from);
+            return Ok(self.file.is_some().then(Vec::new));
+        };
+
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let length = file.read(&mut chunk)?;
+        if length > 0 { Ok(Some(self.take_lines(&chunk[..length]))) } else { Ok(self.advance()?.then(Vec::new)) }
     }
 
     fn take_lines(&mut self, chunk: &[u8]) -> Vec<LogLine> {
@@ -248,10 +341,11 @@ impl LogReader {
     fn files(&self) -> impl Iterator<Item = io::Result<StoredFile>> + use<> {
         let path = self.later_path.as_ref().filter(|path| path.exists()).unwrap_or(&self.path).clone();
         let mut numbers = 0..FILES_MAX;
-        std::iter::from_fn(move || {
+        let files = std::iter::from_fn(move || {
             // While the shim rotates the files, one number is missing.
             numbers.by_ref().take(2).find_map(|number| StoredFile::find(&numbered(&path, number)).transpose())
-        })
+        });
+        files.fuse()
     }
 }
 
@@ -430,7 +524,8 @@ mod tests {
                         tail,
                         since: Some(time_of(range.start)),
                         until: Some(time_of(range.end)),
-                        filter: (!suffix.is_empty()).then(|| LineFilter::new(&format!("{suffix}$"), context).unwrap()),
+                        filter: (!suffix.is_empty())
+                            .then(|| LineFilter::new(move |text| Ok(text.ends_with(suffix)), context)),
                         ..LogQuery::default()
                     };
                     let found = all(&mut LogReader::open(path.clone(), query).unwrap());
@@ -438,6 +533,40 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn search_without_a_match_pauses() {
+        let top = tempfile::tempdir().unwrap();
+        let path = top.path().join("log.json");
+        write_numbers(path.clone(), 100, LogStorage::Plain);
+        let slow = |_: &str| {
+            std::thread::sleep(TURN);
+            Ok(false)
+        };
+
+        for tail in [None, Some(1)] {
+            let query = LogQuery { tail, filter: Some(LineFilter::new(slow, 0)), ..LogQuery::default() };
+            assert_eq!(LogReader::open(path.clone(), query).unwrap().read_briefly().unwrap(), Progress::Unfinished);
+        }
+    }
+
+    #[test]
+    fn tail_is_exact_if_files_rotate_during_the_seek() {
+        let top = tempfile::tempdir().unwrap();
+        let path = top.path().join("log.json");
+        let mut file = LogFile::create(path.clone(), LogLimits { file_bytes_max: 1000, files_max: 20 });
+        let mut splitter = LineSplitter::new("stdout");
+        let numbers = |range: std::ops::Range<usize>| range.map(|number| number.to_string()).collect::<Vec<_>>();
+
+        for number in numbers(0..100) {
+            splitter.feed(format!("{number}\n").as_bytes(), &mut file);
+        }
+        let mut reader = LogReader::open(path, LogQuery { tail: Some(50), ..LogQuery::default() }).unwrap();
+        for number in numbers(100..130) {
+            splitter.feed(format!("{number}\n").as_bytes(), &mut file);
+        }
+        assert_eq!(all(&mut reader), numbers(50..130));
     }
 
     #[test]

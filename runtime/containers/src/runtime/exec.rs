@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::unix::pipe;
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::super::protocol::{Failure, Reply, Request, line};
@@ -23,7 +24,7 @@ use super::super::{
 };
 use super::connection::{self, ShimConnection};
 use super::{Handle, REPLY_TIMEOUT, Runtime, check, io_error};
-use crate::log::{LogLine, LogQuery, LogReader};
+use crate::log::{LogLine, LogQuery, LogReader, Progress};
 
 /// A log follower polls for new lines. The pause starts at the minimum and doubles up to the maximum.
 const FOLLOW_PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -119,6 +120,7 @@ impl ExecEnd {
 #[derive(Debug)]
 pub struct LogStream {
     reader: Option<LogReader>,
+    limits: Vec<Arc<Semaphore>>,
     /// The container whose exit ends the stream. If `None`, the stream ends with the existing lines.
     followed: Option<Arc<Handle>>,
 }
@@ -129,9 +131,9 @@ impl LogStream {
         let path = storage.join(bundle::LOG);
         let failed = io_error(format!("read the log {}", path.display()));
 
-        let opened = tokio::task::spawn_blocking(move || LogReader::open(path, query)).await;
-        let reader = opened.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(failed)?;
-        Ok(Self { reader: Some(reader), followed: None })
+        let limits = query.limits.clone();
+        let reader = run_limited(&limits, move || LogReader::open(path, query)).await.map_err(failed)?;
+        Ok(Self { reader: Some(reader), limits, followed: None })
     }
 
     /// Continues in this directory once the log has been [linked](crate::log::stored::link) there.
@@ -147,22 +149,9 @@ impl LogStream {
         let mut pause = FOLLOW_PAUSE_MIN;
         loop {
             // Check before reading. If the container has already exited, the read sees all of its output.
-            let running = self.followed.as_ref().filter(|handle| handle.exit().is_none());
+            let running = self.followed.clone().filter(|handle| handle.exit().is_none());
 
-            let mut reader = self.reader.take()?;
-            let read = tokio::task::spawn_blocking(move || {
-                let lines = reader.read();
-                (reader, lines)
-            });
-            let lines = match read.await {
-                Ok((reader, lines)) => {
-                    self.reader = Some(reader);
-                    lines
-                }
-                Err(error) => Err(io::Error::other(error)),
-            };
-
-            match lines {
+            match self.available().await {
                 Ok(lines) if lines.is_empty() => {}
                 lines => return Some(lines),
             }
@@ -171,6 +160,37 @@ impl LogStream {
             pause = (pause * 2).min(FOLLOW_PAUSE_MAX);
         }
     }
+
+    /// Returns the next batch without waiting for the container. The batch is empty at the current end of the log.
+    /// Dropping the future ends a search, and the stream.
+    pub async fn available(&mut self) -> io::Result<Vec<LogLine>> {
+        while let Some(mut reader) = self.reader.take() {
+            let read = run_limited(&self.limits, move || Ok((reader.read_briefly()?, reader))).await;
+            let (progress, reader) = read.inspect_err(|_| self.followed = None)?;
+            self.reader = Some(reader);
+            if let Progress::Lines(lines) = progress {
+                return Ok(lines);
+            }
+        }
+        Ok(Vec::new())
+    }
+}
+
+/// Runs blocking work on another thread. The work keeps its permits until it ends, even if the future is dropped.
+async fn run_limited<T: Send + 'static>(
+    limits: &[Arc<Semaphore>],
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let mut permits = Vec::new();
+    for limit in limits {
+        permits.push(Arc::clone(limit).acquire_owned().await);
+    }
+
+    let running = tokio::task::spawn_blocking(move || {
+        let _permits = permits;
+        work()
+    });
+    running.await?
 }
 
 impl Runtime {

@@ -17,8 +17,12 @@ fn entry(time_ms: u64, target: &str) -> AuditEntry {
 }
 
 fn search(log: &AuditLog, filter: Filter) -> Vec<AuditEntry> {
-    log.search(node(1), &Filter { limit: if filter.limit == 0 { ENTRIES_MAX } else { filter.limit }, ..filter })
-        .unwrap()
+    log.search(
+        node(1),
+        &Filter { limit: if filter.limit == 0 { ENTRIES_MAX } else { filter.limit }, ..filter },
+        &Caller::default(),
+    )
+    .unwrap()
 }
 
 fn targets(log: &AuditLog, filter: Filter) -> Vec<String> {

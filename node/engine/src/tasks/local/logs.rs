@@ -2,6 +2,7 @@
 
 mod archived;
 
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -9,8 +10,10 @@ use shoal_api::timestamp::{now_ms, parse_rfc3339};
 use shoal_cluster::TaskId;
 use shoal_containers::log::{LogLine, LogQuery, rfc3339};
 use shoal_containers::{LogStream, Runtime, RuntimeError};
+use shoal_sys::readers;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendError;
+use tokio::time::timeout;
 
 use super::super::merge::{LogMerger, MergeOrder, Merged, REORDER_WINDOW};
 use super::super::{LogEvent, LogRequest, TaskError, TaskLine, WAITING_MAX};
@@ -46,34 +49,40 @@ struct Reader {
 /// Reads the requested logs. The stream ends when all of them have ended.
 pub(super) fn read(runtime: &Runtime, archive: &Arc<LogArchive>, request: LogRequest) -> mpsc::Receiver<LogEvent> {
     let (sender, receiver) = mpsc::channel(WAITING_MAX);
-    let filter = match request.search.filter() {
-        Ok(filter) => filter,
-        Err(error) => {
-            // The new channel has room.
-            let _ = sender.try_send(LogEvent::Failed(error));
-            return receiver;
-        }
-    };
+    let runtime = runtime.clone();
+    let archive = Arc::clone(archive);
 
-    let mut query = LogQuery {
-        tail: request.tail.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX)),
-        since: request.since,
-        until: request.until,
-        stdout: request.stdout,
-        stderr: request.stderr,
-        follow: request.follow,
-        filter,
-    };
-    query.follow &= time_left(&query) != Some(Duration::ZERO);
-
-    let reader = Reader { runtime: runtime.clone(), archive: Arc::clone(archive), query };
-    tokio::spawn(async move {
+    readers::spawn(async move {
+        let sending = async {
+            match query_of(&request).await {
+                Ok(query) => {
+                    let reader = Reader { runtime, archive, query };
+                    reader.send_all(request.tasks, request.search.is_archive, &sender).await
+                }
+                Err(error) => sender.send(LogEvent::Failed(error)).await,
+            }
+        };
         tokio::select! {
-            _ = reader.send_all(request.tasks, request.search.is_archive, &sender) => {}
+            _ = sending => {}
             () = sender.closed() => {}
         }
     });
     receiver
+}
+
+async fn query_of(request: &LogRequest) -> Result<LogQuery, TaskError> {
+    let mut query = LogQuery {
+        tail: request.tail.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX)),
+        since: request.since.clone(),
+        until: request.until.clone(),
+        stdout: request.stdout,
+        stderr: request.stderr,
+        follow: request.follow,
+        filter: request.search.filter().await?,
+        limits: readers::LOGS.limits_for_request(),
+    };
+    query.follow &= time_left(&query) != Some(Duration::ZERO);
+    Ok(query)
 }
 
 /// Returns the time until the end of the requested range.
@@ -85,11 +94,7 @@ fn time_left(query: &LogQuery) -> Option<Duration> {
 impl Reader {
     async fn send_all(&self, tasks: Vec<TaskId>, is_archive: bool, sender: &mpsc::Sender<LogEvent>) -> Sent {
         let sequences: Vec<Sequence> = if is_archive {
-            let Self { archive, query, .. } = self.clone();
-            match tokio::task::spawn_blocking(move || archived::sequences(&archive, &tasks, &query)).await {
-                Ok(sequences) => sequences,
-                Err(error) => return sender.send(LogEvent::Failed(TaskError::Refused(error.to_string()))).await,
-            }
+            archived::sequences(&self.archive, &tasks, &self.query).await
         } else {
             tasks.into_iter().map(|task| vec![Part { task, tail: self.query.tail }]).collect()
         };
@@ -118,7 +123,7 @@ impl Reader {
 
     fn spawn_sequence(self, sequence: Sequence) -> mpsc::Receiver<LogEvent> {
         let (sender, receiver) = mpsc::channel(WAITING_MAX);
-        tokio::spawn(async move {
+        readers::spawn(async move {
             tokio::select! {
                 _ = self.send_sequence(&sequence, &sender) => {}
                 () = sender.closed() => {}
@@ -153,16 +158,11 @@ impl Reader {
     async fn send_log(&self, task: TaskId, mut stream: LogStream, sender: &mpsc::Sender<LogEvent>) -> Sent {
         loop {
             let since = rfc3339(SystemTime::now());
-            let mut next = std::pin::pin!(stream.next());
-            let batch = tokio::select! {
-                batch = &mut next => batch,
-                () = tokio::time::sleep(QUIET_AFTER), if self.query.follow => {
-                    sender.send(LogEvent::CompleteUntil(since)).await?;
-                    match time_left(&self.query) {
-                        Some(left) => tokio::time::timeout(left + REORDER_WINDOW, next).await.unwrap_or_default(),
-                        None => next.await,
-                    }
-                }
+            // A log is complete only once it has been read to its end, however long a search or its queue takes.
+            let batch = match stream.available().await {
+                Ok(lines) if lines.is_empty() && !self.query.follow => None,
+                Ok(lines) if lines.is_empty() => self.wait_for_lines(&mut stream, since, sender).await?,
+                read => Some(read),
             };
 
             match batch {
@@ -174,6 +174,25 @@ impl Reader {
                 None => return Ok(()),
             }
         }
+    }
+
+    /// Returns the next batch of a followed log that had no more lines at the time `since`.
+    async fn wait_for_lines(
+        &self,
+        stream: &mut LogStream,
+        since: String,
+        sender: &mpsc::Sender<LogEvent>,
+    ) -> Result<Option<io::Result<Vec<LogLine>>>, SendError<LogEvent>> {
+        let mut next = std::pin::pin!(stream.next());
+        if let Ok(batch) = timeout(QUIET_AFTER, &mut next).await {
+            return Ok(batch);
+        }
+
+        sender.send(LogEvent::CompleteUntil(since)).await?;
+        Ok(match time_left(&self.query) {
+            Some(left) => timeout(left + REORDER_WINDOW, next).await.unwrap_or_default(),
+            None => next.await,
+        })
     }
 }
 

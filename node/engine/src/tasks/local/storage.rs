@@ -53,7 +53,7 @@ async fn inventory(
     request: InventoryRequest,
     sender: &mpsc::Sender<SessionOutput>,
 ) -> anyhow::Result<()> {
-    let inventory = tokio::task::spawn_blocking(move || volumes.inventory(&request)).await?;
+    let inventory = volumes.take_inventory(request).await?;
     for piece in serde_json::to_vec(&inventory)?.chunks(PIECE_BYTES_MAX) {
         sender.send(SessionOutput::Stdout(Bytes::copy_from_slice(piece))).await?;
     }

@@ -64,7 +64,10 @@ impl ContainerFilter {
         let bound = |name| filters.values(name).next().or(params.text(name)).map(order_of).transpose();
         let before = bound("before")?;
         let since = bound("since")?;
-        Ok(Self { named: Box::new(filters.patterns("name")?), filters, descendants, before, since })
+
+        let names = all.iter().flat_map(|one| [one.settings.name.clone(), format!("/{}", one.settings.name)]).collect();
+        let named = filters.matching("name", names).await?;
+        Ok(Self { named: Box::new(named), filters, descendants, before, since })
     }
 
     /// Returns `true` if the filters select by state. Exited containers are then included even without `all`.

@@ -7,8 +7,9 @@ use axum::extract::State;
 use shoal_cluster::reports::task::TaskState;
 use shoal_engine::container::description::{Description, Size, Summary};
 use shoal_engine::container::{Status, signed};
-use shoal_images::disk::tree_bytes;
+use shoal_images::disk::tree_bytes_until;
 use shoal_operations::access::Permissions;
+use shoal_sys::readers;
 use tokio::sync::Semaphore;
 
 use super::filter::{ContainerFilter, position};
@@ -16,7 +17,6 @@ use super::{Target, describe, details, image_named, was_started};
 use crate::engine::ContainerAccess;
 use crate::http::error::ApiError;
 use crate::http::params::Params;
-use crate::http::trace;
 
 /// Limits concurrent list requests, because each holds all containers in memory while it waits for the disk.
 static LISTS: Semaphore = Semaphore::const_new(2);
@@ -117,7 +117,8 @@ pub(super) async fn all(node: &ContainerAccess) -> Result<Vec<(Target, Descripti
 /// Returns the disk usage of a container, unless it is on another node.
 pub(super) async fn measure(node: &ContainerAccess, container: &Description) -> Option<Size> {
     let layer = container.writable_layer.clone()?;
-    let written = trace::spawn_blocking(move || tree_bytes(&layer)).await.unwrap_or_default();
+    let measured = readers::SIZES.run(move |caller| tree_bytes_until(&layer, || caller.has_left()));
+    let written = measured.await.unwrap_or_default();
     let of_image = image_named(node, &container.settings.image_id).await.map_or(0, |image| image.size_bytes);
     Some(Size { written_bytes: signed(written), total_bytes: signed(written + of_image) })
 }

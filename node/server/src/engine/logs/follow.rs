@@ -288,7 +288,12 @@ impl LogCollector {
                 }
             }
             Merged::Missing(task, TaskError::Missing(_)) => self.await_container(task),
-            Merged::Missing(..) | Merged::CompleteUntil(_) => {}
+            Merged::Missing(task, error) => {
+                if let Some(owner) = self.tasks.get(&task).map(|cursor| cursor.owner) {
+                    self.render_note(&owner, &error.to_string());
+                }
+            }
+            Merged::CompleteUntil(_) => {}
             Merged::Failed(number, error) => {
                 let Some((node, tasks)) = self.sources.get(&number).cloned() else { return };
                 // A retry cannot succeed if the request was denied because this node is a worker.
@@ -336,9 +341,12 @@ impl LogCollector {
     fn note(&mut self, views: &Views, task: Owner, error: &TaskError) {
         let name =
             views.member(&task.node).map_or_else(|| task.node.to_string(), |member| member.meta.name.to_string());
-        let text = format!("shoal: the logs on {name} are missing: {error}\n");
+        self.render_note(&task, &format!("the logs on {name} are missing: {error}"));
+    }
+
+    fn render_note(&mut self, task: &Owner, text: &str) {
         let time = shoal_containers::log::rfc3339(std::time::SystemTime::now());
-        self.render(STDERR, &task, &time, text.as_bytes(), true);
+        self.render(STDERR, task, &time, format!("shoal: {text}\n").as_bytes(), true);
     }
 
     fn render(&mut self, stream: u8, owner: &Owner, time: &str, text: &[u8], is_note: bool) {

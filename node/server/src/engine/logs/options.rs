@@ -26,16 +26,16 @@ pub(super) struct Options {
 }
 
 impl Options {
-    pub(super) fn read(params: &Params) -> Result<Self, ApiError> {
-        Self::with_tail(params, tail(params)?)
+    pub(super) async fn read(params: &Params) -> Result<Self, ApiError> {
+        Self::with_tail(params, tail(params)?).await
     }
 
     /// For a container, Docker returns all lines if `tail` is not a number.
-    pub(super) fn read_for_container(params: &Params) -> Result<Self, ApiError> {
-        Self::with_tail(params, tail(params).unwrap_or_default())
+    pub(super) async fn read_for_container(params: &Params) -> Result<Self, ApiError> {
+        Self::with_tail(params, tail(params).unwrap_or_default()).await
     }
 
-    fn with_tail(params: &Params, tail: Option<u64>) -> Result<Self, ApiError> {
+    async fn with_tail(params: &Params, tail: Option<u64>) -> Result<Self, ApiError> {
         let stdout = params.flag("stdout");
         let stderr = params.flag("stderr");
         if !stdout && !stderr {
@@ -46,7 +46,7 @@ impl Options {
         if let Some(pattern) = params.text("grep") {
             search.pattern = Some(pattern.to_owned());
             search.context = u32::try_from(params.bound("context")?.unwrap_or(0)).unwrap_or(u32::MAX);
-            search.filter().map_err(|error| ApiError::BadRequest(error.to_string()))?;
+            search.filter().await.map_err(|error| ApiError::BadRequest(error.to_string()))?;
         }
 
         let mut options = Self {

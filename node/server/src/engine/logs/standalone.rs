@@ -1,14 +1,17 @@
 //! Reads the log of a standalone container, which spans all its runs.
 
+use std::convert::Infallible;
 use std::io;
+use std::time::SystemTime;
 
 use axum::body::Body;
 use axum::response::Response;
 use bytes::{Bytes, BytesMut};
-use futures::{Stream, StreamExt, TryStreamExt};
-use shoal_containers::log::{LogLine, LogQuery};
+use futures::{Stream, StreamExt};
+use shoal_containers::log::{LogLine, LogQuery, rfc3339};
 use shoal_containers::{LogStream, RuntimeError};
 use shoal_engine::standalone::Container;
+use shoal_sys::readers;
 
 use super::options::Options;
 use super::{STDERR, STDOUT, UNREADABLE, attributes, frame, response};
@@ -42,7 +45,7 @@ pub(super) async fn answer(
 
     let time_left = options.time_left();
     let Options { tail, since, until, stdout, stderr, follow, timestamps, details, search, .. } = options;
-    let filter = search.filter()?;
+    let filter = search.filter().await?;
     let end = async move {
         match time_left {
             Some(left) if follow => tokio::time::sleep(left).await,
@@ -58,9 +61,21 @@ pub(super) async fn answer(
 
     let tty = record.config.tty;
     let tail = tail.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX));
-    let batches = read(node, container, LogQuery { tail, since, until, stdout, stderr, follow, filter }).await?;
-    let frames = batches.take_until(end).map_ok(move |lines| encode(&lines, tty, timestamps, &prefix));
+    let limits = readers::LOGS.limits_for_request();
+    let query = LogQuery { tail, since, until, stdout, stderr, follow, filter, limits };
+    let batches = read(node, container, query).await?;
+
+    let frames = batches.take_until(end).map(move |batch| {
+        let lines = batch.unwrap_or_else(|error| vec![note(&error)]);
+        Ok::<_, Infallible>(encode(&lines, tty, timestamps, &prefix))
+    });
     Ok(response(tty, Body::from_stream(frames)))
+}
+
+/// Returns the last line of a log that cannot be read to its end. The status of the response has already been sent.
+fn note(error: &io::Error) -> LogLine {
+    let log = format!("shoal: cannot read the rest of the log: {error}\n");
+    LogLine { log, stream: "stderr".to_owned(), time: rfc3339(SystemTime::now()) }
 }
 
 fn encode(lines: &[LogLine], tty: bool, timestamps: bool, prefix: &str) -> Bytes {

@@ -26,7 +26,6 @@ const MEASURE_MS: u64 = 3_000;
 pub(crate) async fn list(State(node): State<VolumeAccess>, params: Params) -> Result<Json<ClusterVolumes>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let dangling = filters.flag("dangling")?;
-    let named = filters.patterns("name")?;
     let only = params.text("volume").map(parse).transpose()?;
 
     let measure_ms = if only.is_some() { 0 } else { MEASURE_MS };
@@ -36,6 +35,8 @@ pub(crate) async fn list(State(node): State<VolumeAccess>, params: Params) -> Re
 
     let views = node.cluster.views();
     let mut volumes = merge(&views, node.cluster.about.id, &inventories, &local.volumes);
+    let names = volumes.iter().map(|volume| volume.name.clone()).collect();
+    let named = filters.matching("name", names).await?;
     let in_containers = used_by_containers(&views, &inventories);
     let is_dangling = |volume: &ClusterVolume| {
         volume.services.is_empty() && !in_containers.contains(&(volume.name.clone(), volume.node.clone()))

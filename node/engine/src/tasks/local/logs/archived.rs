@@ -2,9 +2,11 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use shoal_cluster::TaskId;
-use shoal_containers::log::{LogQuery, LogReader, stored};
+use shoal_containers::LogStream;
+use shoal_containers::log::{LineFilter, LogQuery};
 
 use super::{Part, Sequence};
 use crate::log_archive::{ArchivedTask, LogArchive};
@@ -16,8 +18,8 @@ struct TimedPart {
     last: String,
 }
 
-/// Returns the logs to read. The tasks of one slot share the query's tail, newest first. This blocks.
-pub(super) fn sequences(archive: &LogArchive, ids: &[TaskId], query: &LogQuery) -> Vec<Sequence> {
+/// Returns the logs to read. The tasks of one slot share the query's tail, newest first.
+pub(super) async fn sequences(archive: &LogArchive, ids: &[TaskId], query: &LogQuery) -> Vec<Sequence> {
     let mut tasks: Vec<ArchivedTask> = ids.iter().filter_map(|id| archive.find(id)).collect();
     tasks.sort_by_key(|task| Reverse(task.outcome.since_ms));
 
@@ -32,13 +34,23 @@ pub(super) fn sequences(archive: &LogArchive, ids: &[TaskId], query: &LogQuery) 
 
         parts.push(TimedPart { part: Part { task: task.id, tail: *tail }, first, last });
         if let Some(left) = tail {
-            let path = stored::path(&archive.directory_of(&task.id));
-            let reader = LogReader::open(path, LogQuery { tail: Some(*left), ..query.clone() });
-            // An error is reported when the part is read.
-            *left = left.saturating_sub(reader.and_then(|mut reader| reader.count_matches()).unwrap_or(0));
+            *left = left.saturating_sub(count_matches(&archive.directory_of(&task.id), query, *left).await);
         }
     }
     arrange(parts)
+}
+
+/// Counts up to `tail` lines that a query selects. An error ends the count, and is reported when the part is read.
+async fn count_matches(directory: &Path, query: &LogQuery, tail: usize) -> usize {
+    let filter = query.filter.clone().map(LineFilter::without_context);
+    let query = LogQuery { tail: Some(tail), filter, ..query.clone() };
+    let Ok(mut stream) = LogStream::stored(directory, query).await else { return 0 };
+
+    let mut count = 0;
+    while let Some(Ok(lines)) = stream.next().await {
+        count += lines.len();
+    }
+    count
 }
 
 /// Distributes the parts over as few sequences as possible.
