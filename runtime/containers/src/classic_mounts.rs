@@ -80,7 +80,10 @@ pub(super) fn defer(config: &mut Value, root: &Root) -> Result<(), Failure> {
     config["mounts"] = json!([]);
     // `/proc/self/exe` is the running binary, even if an upgrade has replaced the file.
     let hook = json!({ "path": "/proc/self/exe", "args": ["shoal", "shim", here, "mount"] });
-    config["hooks"] = json!({ "createContainer": [hook] });
+    // The hooks of devices come afterwards, because they use the mounted libraries.
+    let hooks = &mut config["hooks"]["createContainer"];
+    let others = hooks.as_array().cloned().unwrap_or_default();
+    *hooks = [hook].into_iter().chain(others).collect();
     Ok(())
 }
 

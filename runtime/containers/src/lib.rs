@@ -51,8 +51,8 @@ pub use network::{is_interface_sysctl, set_interface_sysctls};
 pub use runtime::{Exec, ExecEnd, ExecExit, ExecOutput, ExecTerminal, LogStream, Pause, Runtime, ShimCommand};
 pub use shim::shim_main;
 pub use spec::{
-    AppArmor, ContainerSpec, Device, ExecSpec, FileSystem, Lease, Limits, LogLimits, LogStorage, Mount, MountSource,
-    Namespace, Namespaces, Privileges, Throttle, ThrottleKind, Tuning, Ulimit, WindowSize,
+    AppArmor, ContainerSpec, Device, ExecSpec, FileSystem, Hook, HookStage, Lease, Limits, LogLimits, LogStorage,
+    Mount, MountSource, Namespace, Namespaces, Privileges, Throttle, ThrottleKind, Tuning, Ulimit, WindowSize,
 };
 pub use stats::{BlockStats, ContainerProcess, NetworkStats, Stats};
 

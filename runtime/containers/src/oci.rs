@@ -171,7 +171,25 @@ pub(super) fn config(
     if spec.namespaces.uts == Namespace::Private {
         config["hostname"] = json!(hostname(spec));
     }
+    if !spec.hooks.is_empty() {
+        config["hooks"] = hooks(spec);
+    }
     config
+}
+
+fn hooks(spec: &ContainerSpec) -> Value {
+    let mut stages: BTreeMap<_, Vec<Value>> = BTreeMap::new();
+    for hook in &spec.hooks {
+        let mut entry = json!({ "path": hook.path, "env": hook.env });
+        if !hook.args.is_empty() {
+            entry["args"] = json!(hook.args);
+        }
+        if let Some(seconds) = hook.timeout_s {
+            entry["timeout"] = json!(seconds);
+        }
+        stages.entry(hook.stage).or_default().push(entry);
+    }
+    json!(stages)
 }
 
 fn namespaces(spec: &ContainerSpec, host: &HostFacts) -> Vec<Value> {
@@ -390,6 +408,7 @@ pub(super) fn requested_mount(spec: &ContainerSpec, mount: &Mount) -> Value {
         MountSource::Bind(path) | MountSource::BindSlave(path) | MountSource::Volume { directory: path, .. } => {
             let follows = matches!(mount.source, MountSource::BindSlave(_));
             options.extend(["rbind", if follows { "rslave" } else { "rprivate" }].map(str::to_owned));
+            options.extend(spec.bind_flags.get(&mount.target).into_iter().flatten().cloned());
             if mount.readonly {
                 // Make submounts read-only too.
                 options.push("rro".to_owned());

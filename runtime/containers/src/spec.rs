@@ -114,6 +114,12 @@ pub struct ContainerSpec {
     /// gets the mode of the directory that it covers.
     #[serde(with = "named")]
     pub has_docker_defaults: bool,
+    /// Further flags of bind mounts, such as `nosuid`, by mount target.
+    #[serde(with = "named")]
+    pub bind_flags: BTreeMap<String, Vec<String>>,
+    /// Programs that prepare the container, such as those of a GPU's vendor. They run as root on the host.
+    #[serde(with = "named")]
+    pub hooks: Vec<Hook>,
 }
 
 impl ContainerSpec {
@@ -320,6 +326,29 @@ pub struct Device {
     pub target: String,
     /// A combination of `r`, `w` and `m` (mknod).
     pub access: String,
+}
+
+/// A program that the OCI runtime runs with the container's state as its input. If it fails, the start fails.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hook {
+    pub stage: HookStage,
+    /// The absolute path of the program.
+    pub path: PathBuf,
+    /// The arguments, starting with the program's name.
+    pub args: Vec<String>,
+    pub env: Vec<String>,
+    pub timeout_s: Option<u32>,
+}
+
+/// The stages of the OCI runtime spec, in order. There is no `poststop`, because the shim removes containers itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum HookStage {
+    Prestart,
+    CreateRuntime,
+    CreateContainer,
+    StartContainer,
+    Poststart,
 }
 
 /// A per-process resource limit. See setrlimit(2).

@@ -19,6 +19,7 @@ pub(crate) const CASES: &[Case] = cases![
     missing_source_or_device_is_reported,
     mount_cannot_escape_through_a_symlink,
     host_devices_are_usable,
+    hook_sees_the_mounts,
     sysctls_ulimits_and_groups_are_set,
     init_reaps_and_forwards_signals,
     init_reports_a_failed_command,
@@ -228,6 +229,32 @@ fn host_devices_are_usable(lab: &Lab) {
         ..lab.spec("devices", "ls -l /dev/my; dd if=/dev/zero of=/dev/my/full count=1; true")
     });
     assert!(text.contains("1, 7") && text.to_lowercase().contains("space left"), "{text}");
+}
+
+fn hook_sees_the_mounts(lab: &Lab) {
+    let library = lab.top().join("library");
+    fs::write(&library, "driver\n").unwrap();
+    // Like a vendor's hook, this script finds the root file system through the state on its standard input.
+    let script = r#"cd "$(sed 's/.*"bundle": *"\([^"]*\)".*/\1/')/rootfs" && cat opt/library >"$COPY""#;
+    let hook = |script: &str| shoal_containers::Hook {
+        stage: shoal_containers::HookStage::CreateContainer,
+        path: "/bin/sh".into(),
+        args: words(&["sh", "-c", script]),
+        env: words(&["COPY=copy"]),
+        timeout_s: Some(60),
+    };
+
+    let (_, text) = lab.run(&ContainerSpec {
+        mounts: vec![mount("/opt/library", true, MountSource::Bind(library))],
+        bind_flags: [("/opt/library".to_owned(), words(&["nosuid", "noexec"]))].into(),
+        hooks: vec![hook(script)],
+        ..lab.spec("hook", "cat /copy /proc/self/mountinfo")
+    });
+    let mounted = text.lines().find(|line| line.contains(" /opt/library ")).unwrap_or_default();
+    assert!(text.starts_with("driver\n") && mounted.contains(" ro,nosuid,") && mounted.contains("noexec"), "{text}");
+
+    let text = refused(lab, &ContainerSpec { hooks: vec![hook("exit 3")], ..lab.spec("missing", "true") });
+    assert!(text.contains("hook"), "{text}");
 }
 
 fn sysctls_ulimits_and_groups_are_set(lab: &Lab) {

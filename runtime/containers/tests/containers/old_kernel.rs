@@ -11,7 +11,7 @@ use super::lab::Lab;
 pub(crate) const CASES: &[Case] = cases![mounts_work_without_mount_setattr];
 
 /// The tests that depend on mounts.
-const AFFECTED: [&str; 9] = [
+const AFFECTED: [&str; 10] = [
     "command_is_pid_1_in_its_own_namespaces",
     "container_sees_its_own_cgroups",
     "privileges_are_dropped",
@@ -20,6 +20,7 @@ const AFFECTED: [&str; 9] = [
     "rslave_bind_sees_later_host_mounts",
     "mount_cannot_escape_through_a_symlink",
     "host_devices_are_usable",
+    "hook_sees_the_mounts",
     "container_gets_a_terminal",
 ];
 
