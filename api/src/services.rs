@@ -18,8 +18,8 @@ pub const APPARMOR: &str = "shoal.apparmor";
 /// The container label that selects the user namespace: `private` creates one, and `host` uses the host's.
 pub const USERNS: &str = "shoal.userns";
 
-/// The container label with a comma-separated list of host devices, each as `HOST[:CONTAINER[:ACCESS]]`.
-pub const DEVICES: &str = "shoal.devices";
+/// The container label with a comma-separated list of devices, each as `HOST[:CONTAINER[:ACCESS]]` or a CDI name.
+pub const DEVICES: &str = shoal_cluster::intent::model::service::devices::DEVICES_LABEL;
 
 /// The words in a task's error that mean that its restart policy allows no further attempt.
 pub const GIVEN_UP: &str = "given up after";

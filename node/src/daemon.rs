@@ -10,6 +10,7 @@ mod components;
 mod dns_cache;
 mod duplicate;
 mod engine;
+mod engine_labels;
 mod generic_resources;
 mod ingress_cache;
 mod members;

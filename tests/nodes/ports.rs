@@ -3,6 +3,7 @@
 //! These tests need root and share one cluster.
 
 mod early_stop;
+mod gpus;
 mod options;
 mod silence;
 
@@ -22,6 +23,7 @@ use crate::support::harness::{self, named_by_function};
 use crate::support::hosts::{Host, Hosts, ip};
 use crate::support::{Node, PROGRAM, docker, inside, text, tools, until};
 use early_stop::only_unused_tasks_stop_early;
+use gpus::gpus_are_reserved_and_shared;
 use options::{
     generic_resources_reach_the_environment, host_network_uses_the_ports_of_the_node, port_range_survives_a_restart,
     services_share_a_host_port,
@@ -57,6 +59,7 @@ const TESTS: &[(&str, Test)] = named_by_function![
     port_range_survives_a_restart,
     services_share_a_host_port,
     generic_resources_reach_the_environment,
+    gpus_are_reserved_and_shared,
     new_connections_avoid_a_silent_node,
     requests_survive_node_failure,
 ];

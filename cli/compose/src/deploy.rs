@@ -11,6 +11,7 @@ use bollard::models::{
     TaskSpecPlacement, TaskSpecPlacementPreferences, TaskSpecPlacementSpread, TaskSpecRestartPolicy,
     TaskSpecRestartPolicyConditionEnum as Condition,
 };
+use shoal_api::devices::DeviceRequest;
 use shoal_api::units::parse_cpus;
 
 use super::tree::{self, ComposeError, Located, invalid};
@@ -26,6 +27,7 @@ pub(super) struct Deploy {
     pub(super) rollback: Option<ServiceSpecRollbackConfig>,
     pub(super) limits: Option<Limit>,
     pub(super) reservations: Option<ResourceObject>,
+    pub(super) devices: Vec<DeviceRequest>,
     pub(super) restart: Option<TaskSpecRestartPolicy>,
     pub(super) placement: Option<TaskSpecPlacement>,
     pub(super) endpoint_mode: Option<EndpointSpecModeEnum>,
@@ -166,6 +168,7 @@ fn resources(at: &Located<'_>, deploy: &mut Deploy) -> Result<(), ComposeError> 
                 "cpus" => cpus = Some(parse_cpus(&at.text()?).map_err(|reason| invalid(&at, reason))?),
                 "memory" => memory = Some(at.bytes()?),
                 "pids" => pids = Some(at.count()?),
+                "devices" if is_reservation => deploy.devices = super::devices::reservations(&at)?,
                 "generic_resources" if is_reservation => generic_resources = Some(super::generic::read(&at)?),
                 _ => return Err(at.unknown()),
             }

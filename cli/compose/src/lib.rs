@@ -10,6 +10,7 @@ mod build;
 pub mod capabilities;
 mod dependencies;
 mod deploy;
+pub mod devices;
 pub mod dotenv;
 mod environment;
 mod external;

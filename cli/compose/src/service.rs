@@ -16,7 +16,7 @@ use super::files::DataSection;
 use super::mounts::{self, Volumes};
 use super::networks::Networks;
 use super::tree::{self, ComposeError, Located, invalid};
-use super::{DockerReadings, IMAGE_LABEL, NEW_PRIVILEGES, ReadContext, capabilities, health, ignored, ports};
+use super::{DockerReadings, IMAGE_LABEL, NEW_PRIVILEGES, ReadContext, capabilities, devices, health, ignored, ports};
 use crate::security::{set_apparmor, set_seccomp};
 
 /// The top-level objects that a service can refer to.
@@ -55,11 +55,13 @@ pub(super) fn read(
     let mut draft = Draft::default();
     let mut networks = None;
     let mut build = None;
+    let mut device_requests = Vec::new();
     let mut errors = Vec::new();
     tree::each(at, &mut errors, |key, at| {
         match key {
             "build" if scope.context.build => build = (!at.is_null()).then_some(at),
             "deploy" => draft.deploy = deploy::read(&at)?,
+            "gpus" => device_requests = devices::gpus(&at)?,
             // Dependencies are read when all services are known.
             "depends_on" => {}
             "networks" => networks = (!at.is_empty()).then_some(at),
@@ -89,8 +91,18 @@ pub(super) fn read(
     }
 
     let has_image = draft.container.image.is_some();
+    device_requests.append(&mut draft.deploy.devices);
     let mut spec = draft.finish(scope.context);
     spec.name = Some(scope.context.scoped(name));
+    for request in &device_requests {
+        let added = devices::add(spec.task_template.get_or_insert_default(), request);
+        errors.extend(added.err().map(|reason| invalid(at, reason)));
+    }
+    if device_requests.iter().any(|request| request.vendor().is_some()) {
+        let why = "tasks get GPUs of any vendor, so add a placement constraint if your nodes have several vendors";
+        scope.warnings.push(format!("service {name}: the `driver` of its devices is ignored: {why}"));
+    }
+
     match scope.networks.attach(name, networks.as_ref(), scope.warnings) {
         Ok(attachments) => spec.task_template.get_or_insert_default().networks = Some(attachments),
         Err(error) => errors.push(error),

@@ -114,6 +114,36 @@ fn container(spec: &ServiceSpec) -> TaskSpecContainerSpec {
 }
 
 #[test]
+fn counted_gpus_are_reserved_and_named_gpus_are_shared() {
+    let read = |keys: &str| stack(&format!("services: {{ web: {{ image: a, {keys} }} }}"));
+    let reserving =
+        |device: &str| format!("deploy: {{ resources: {{ reservations: {{ devices: [{{ {device} }}] }} }} }}");
+
+    for (keys, label, count) in [
+        ("gpus: all, devices: [/dev/fuse, a.com/b=c]".to_owned(), Some("/dev/fuse,a.com/b=c,gpu=all"), None),
+        ("gpus: [count: 2]".to_owned(), None, Some(2)),
+        (reserving("capabilities: [gpu]"), Some("gpu=all"), None),
+        (reserving("capabilities: [gpu], count: all"), Some("gpu=all"), None),
+        (reserving("capabilities: [gpu], count: 1"), None, Some(1)),
+        (reserving("capabilities: [gpu], device_ids: ['0', 3]"), Some("gpu=0,gpu=3"), None),
+        (reserving("driver: cdi, device_ids: [a.com/gpu=0]"), Some("a.com/gpu=0"), None),
+    ] {
+        let stack = read(&keys).unwrap();
+        let task = &serde_json::json!(stack.services)[0]["TaskTemplate"];
+        let resource = &task["Resources"]["Reservations"]["GenericResources"][0]["DiscreteResourceSpec"];
+        assert_eq!(task["ContainerSpec"]["Labels"]["shoal.devices"].as_str(), label, "{keys}");
+        assert_eq!((resource["Value"].as_i64(), stack.warnings.len()), (count, 0), "{keys}");
+    }
+
+    assert!(read(&reserving("driver: nvidia, count: 1")).unwrap().warnings[0].contains("any vendor"));
+    for (device, error) in [("capabilities: [tpu]", "capability gpu"), ("driver: a, count: 1, device_ids: [a]", "both")]
+    {
+        let message = read(&reserving(device)).unwrap_err().to_string();
+        assert!(message.contains("devices[0]") && message.contains(error), "{message}");
+    }
+}
+
+#[test]
 fn reads_host_network_and_generic_resources() {
     let text = "
 services:

@@ -3,6 +3,7 @@
 pub(super) mod canary;
 mod converge;
 mod create;
+mod devices;
 pub(super) mod env;
 pub(super) mod failure;
 mod fields;

@@ -6,6 +6,7 @@
 //!
 //! Other intended differences between the owners are arguments: `spec::Defaults` and `health::Schedule`.
 
+pub mod cdi;
 pub mod config;
 pub mod description;
 pub mod docker_paths;

@@ -42,6 +42,7 @@ use self::mounts::{MountPoint, Mounts};
 use self::names::Registry;
 use self::networks::Networks;
 pub use self::record::Record;
+use crate::container::cdi::Cdi;
 use crate::container::description::{Description, event_attributes};
 use crate::container::{SettingsError, Status};
 use shoal_sys::error_chain::chain;
@@ -112,6 +113,7 @@ pub struct Parts {
     pub socket: PathBuf,
     /// Whether to ignore resource limits that this host cannot enforce.
     pub limits_where_possible: bool,
+    pub cdi: Cdi,
 }
 
 /// The standalone containers of this machine.
@@ -120,6 +122,7 @@ pub struct Standalone {
     pub networks: Arc<Networks>,
     pub mounts: Arc<Mounts>,
     pub events: Arc<Events>,
+    pub cdi: Cdi,
     directory: PathBuf,
     images: Arc<ImageStore>,
     socket: PathBuf,
@@ -136,7 +139,7 @@ pub struct Standalone {
 impl Standalone {
     /// Opens the directory. Call [`Self::recover`] next, to load the existing containers.
     pub fn open(parts: Parts) -> Result<Arc<Self>, Error> {
-        let Parts { directory, runtime, images, volumes, events, socket, limits_where_possible } = parts;
+        let Parts { directory, runtime, images, volumes, events, socket, limits_where_possible, cdi } = parts;
         let opened = file::create_directory(&directory.join(CONTAINERS)).and_then(|()| directory.canonicalize());
         let directory =
             opened.map_err(|error| Error::Failed(format!("cannot open {}: {error}", directory.display())))?;
@@ -150,6 +153,7 @@ impl Standalone {
             cgroup_parent: format!("shoal/standalone-{hash:.12}"),
             runtime,
             events,
+            cdi,
             directory,
             images,
             socket,

@@ -53,7 +53,7 @@ pub struct UpArgs {
     /// Add an engine label for constraints such as engine.labels.disk==ssd (repeatable).
     #[arg(long, env = "SHOAL_LABEL", value_name = "KEY=VALUE", value_delimiter = ',', value_parser = label)]
     pub label: Vec<(String, String)>,
-    /// Declare a resource that services can reserve, such as licence=4 or gpu=GPU-45cbf7b3 (repeatable).
+    /// Declare a resource that services can reserve, such as licence=4 or gpu=nvidia.com/gpu=0 (repeatable).
     #[arg(long, env = "SHOAL_NODE_GENERIC_RESOURCE", value_name = "KIND=COUNT|NAME", value_delimiter = ',',
           value_parser = super::generic_resources::parse)]
     pub node_generic_resource: Vec<(String, Supply)>,
@@ -126,6 +126,10 @@ pub struct UpArgs {
     /// Ignore resource limits that this host's cgroups do not support [default: tasks with such limits fail].
     #[arg(long, env = "SHOAL_LIMITS_WHERE_POSSIBLE")]
     pub limits_where_possible: bool,
+    /// Directory with the CDI spec files that describe GPUs and other devices (repeatable).
+    #[arg(long, env = "SHOAL_CDI_SPEC_DIR", value_name = "DIRECTORY", value_delimiter = ',',
+          default_values = shoal_engine::container::cdi::DIRECTORIES)]
+    pub cdi_spec_dir: Vec<PathBuf>,
     /// Directory with the sockets and spec files of volume plugins (repeatable).
     #[arg(long, env = "SHOAL_PLUGIN_DIR", value_name = "DIRECTORY", value_delimiter = ',',
           default_values = shoal_engine::volumes::plugins::DIRECTORIES)]

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use shoal_containers::{Runtime, ShimCommand};
 use shoal_dns::{DnsConfig, DnsServer, Upstreams};
+use shoal_engine::container::cdi::Cdi;
 use shoal_engine::events::{Events, journal};
 use shoal_engine::executor;
 use shoal_engine::log_archive::{self, LogArchive};
@@ -73,6 +74,7 @@ impl Stores {
             events: Arc::new(Events::stored_in(data.join(journal::DIRECTORY), retention)),
             socket: std::path::absolute(&args.socket)?,
             limits_where_possible: args.limits_where_possible,
+            cdi: Cdi::new(&args.cdi_spec_dir),
         })?;
         standalone.networks.use_dns(dns);
         standalone.recover().await?;

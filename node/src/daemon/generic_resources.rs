@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use anyhow::bail;
+use shoal_cluster::intent::model::service::devices::DeviceName;
 use shoal_cluster::intent::model::service::generic::{LABEL_PREFIX, Supply, check_kind};
 
-/// Parses `KIND=COUNT` or `KIND=NAME`.
+/// Parses `KIND=COUNT` or `KIND=NAME`. The name may be that of a CDI device.
 pub(super) fn parse(text: &str) -> Result<(String, Supply), String> {
     let expected = || "expected KIND=COUNT or KIND=NAME, such as licence=4 or gpu=GPU-45cbf7b3".to_owned();
     let (kind, value) = text.split_once('=').ok_or_else(expected)?;
@@ -13,7 +14,8 @@ pub(super) fn parse(text: &str) -> Result<(String, Supply), String> {
 
     let value = value.trim();
     let is_negative = value.parse::<i64>().is_ok_and(i64::is_negative);
-    if value.is_empty() || is_negative || value.contains(['=', ',']) || value.contains(char::is_control) {
+    let has_separator = value.contains(['=', ',']) && DeviceName::parse(value).is_none();
+    if value.is_empty() || is_negative || has_separator || value.contains(char::is_control) {
         return Err(expected());
     }
     Ok((kind.trim().to_owned(), Supply::parse(value)))
@@ -46,8 +48,8 @@ mod tests {
 
     #[test]
     fn names_of_one_kind_are_combined() {
-        let supplies = declared(&read(&["gpu=a", "licence=4", "gpu=b"]).unwrap());
-        assert_eq!(supplies["gpu"], Supply::Named(vec!["a".into(), "b".into()]));
+        let supplies = declared(&read(&["gpu=a", "licence=4", "gpu=b.com/gpu=0"]).unwrap());
+        assert_eq!(supplies["gpu"], Supply::Named(vec!["a".into(), "b.com/gpu=0".into()]));
         assert_eq!(supplies["licence"], Supply::Discrete(4));
     }
 

@@ -106,7 +106,7 @@ fn invalid_requests_create_nothing(engines: &mut Engines) -> Result<()> {
         ("--stop-signal NOPE", "invalid signal"),
         ("--log-driver other", "unknown log driver"),
         ("--cgroup-parent ../up", "cgroup parent"),
-        ("--gpus all", "does not support --gpus"),
+        ("--gpus all,options=a=b", "does not support the options of a device request"),
         ("--pid container:other", "No such container"),
         ("--name free --volumes-from other", "No such container"),
     ] {

@@ -10,8 +10,10 @@ use bollard::models::{
     MountType, NetworkingConfig, PortBinding, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
 };
 use clap::Args;
+use shoal_api::devices::DeviceRequest;
 use shoal_api::paths::clean;
 use shoal_api::units::{parse_cpus, parse_duration, parse_memory};
+use shoal_cluster::intent::model::service::devices::DeviceName;
 use shoal_compose::security::PROFILE_BYTES_MAX;
 
 use super::ports;
@@ -186,9 +188,13 @@ struct HostFlags {
     /// Set a security option, such as no-new-privileges or seccomp=FILE (repeatable).
     #[arg(long, value_name = "OPTION", value_parser = security_option)]
     security_opt: Vec<String>,
-    /// Add a host device, such as /dev/fuse or /dev/sdb:/dev/disk:r (repeatable).
+    /// Add a host device, such as /dev/fuse or /dev/sdb:/dev/disk:r, or a CDI device such as nvidia.com/gpu=0
+    /// (repeatable).
     #[arg(long = "device", value_name = "DEVICE", value_parser = device)]
-    devices: Vec<DeviceMapping>,
+    devices: Vec<Device>,
+    /// Add GPUs: all, a number, or a list such as device=0,1.
+    #[arg(long, value_name = "COUNT|all|device=LIST")]
+    gpus: Option<DeviceRequest>,
     /// Share a PID namespace: host or container:NAME.
     #[arg(long = "pid", value_name = "MODE")]
     pid_mode: Option<String>,
@@ -219,6 +225,13 @@ struct HealthFlags {
     no_healthcheck: bool,
 }
 
+/// The value of `--device`.
+#[derive(Clone, Debug)]
+enum Device {
+    Host(DeviceMapping),
+    Cdi(DeviceName),
+}
+
 impl ContainerFlags {
     pub(super) fn request(&self) -> anyhow::Result<ContainerCreateBody> {
         let mut request = ContainerCreateBody {
@@ -235,6 +248,15 @@ impl ContainerFlags {
 
 impl HostFlags {
     fn config(&self) -> HostConfig {
+        let mut devices = Vec::new();
+        let mut requests = Vec::from_iter(self.gpus.clone());
+        for device in &self.devices {
+            match device {
+                Device::Host(mapping) => devices.push(mapping.clone()),
+                Device::Cdi(name) => requests.push(DeviceRequest::named([name.clone()])),
+            }
+        }
+
         HostConfig {
             restart_policy: self.restart_policy.clone(),
             init: Some(self.init),
@@ -260,7 +282,8 @@ impl HostFlags {
             cap_drop: Some(self.cap_drop.clone()),
             group_add: Some(self.group_add.clone()),
             security_opt: Some(self.security_opt.clone()),
-            devices: Some(self.devices.clone()),
+            devices: Some(devices),
+            device_requests: (!requests.is_empty()).then(|| requests.into_iter().map(device_request).collect()),
             pid_mode: self.pid_mode.clone(),
             ipc_mode: self.ipc_mode.clone(),
             ..HostConfig::default()
@@ -421,7 +444,11 @@ fn extra_host(text: &str) -> anyhow::Result<String> {
     Ok(format!("{name}:{}", address.trim_matches(['[', ']'])))
 }
 
-fn device(text: &str) -> anyhow::Result<DeviceMapping> {
+fn device(text: &str) -> anyhow::Result<Device> {
+    if let Some(name) = DeviceName::parse(text) {
+        return Ok(Device::Cdi(name));
+    }
+
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, permissions) = match parts[..] {
         [source] => (source, source, "rwm"),
@@ -430,11 +457,17 @@ fn device(text: &str) -> anyhow::Result<DeviceMapping> {
         [source, target, permissions] => (source, target, permissions),
         _ => bail!("expected SOURCE[:TARGET][:PERMISSIONS]"),
     };
-    Ok(DeviceMapping {
+    Ok(Device::Host(DeviceMapping {
         path_on_host: Some(source.to_owned()),
         path_in_container: Some(target.to_owned()),
         cgroup_permissions: Some(permissions.to_owned()),
-    })
+    }))
+}
+
+fn device_request(request: DeviceRequest) -> bollard::models::DeviceRequest {
+    let DeviceRequest { driver, count, device_ids, capabilities, options } = request;
+    let options = options.map(HashMap::from_iter);
+    bollard::models::DeviceRequest { driver: Some(driver), count: Some(count), device_ids, capabilities, options }
 }
 
 /// Replaces the path of a seccomp profile with the profile, because the node does not read the client's files.

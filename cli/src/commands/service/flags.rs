@@ -12,10 +12,11 @@ use bollard::models::{
     HealthConfig, ServiceSpec, TaskSpec, TaskSpecContainerSpec, TaskSpecLogDriver, TaskSpecRestartPolicyConditionEnum,
 };
 use clap::{Args, ValueEnum};
-use shoal_api::services::{DEVICES, USERNS};
+use shoal_api::services::USERNS;
 use shoal_api::units::{parse_cpus, parse_duration, parse_memory};
 use shoal_compose::{NEW_PRIVILEGES, security};
 
+use super::devices::DeviceFlags;
 use super::options::{labels, split_command};
 use crate::commands::input;
 
@@ -25,6 +26,8 @@ pub(super) struct SharedArgs {
     container: ContainerFlags,
     #[command(flatten)]
     privileges: PrivilegeFlags,
+    #[command(flatten)]
+    devices: DeviceFlags,
     #[command(flatten)]
     health: HealthFlags,
     #[command(flatten)]
@@ -83,9 +86,6 @@ struct PrivilegeFlags {
     /// User namespace mode [default: host].
     #[arg(long, value_enum, value_name = "MODE")]
     userns: Option<Userns>,
-    /// Add a host device (repeatable). On update, this replaces the current devices, and an empty value removes them.
-    #[arg(long, value_name = "HOST[:CONTAINER[:rwm]]")]
-    device: Vec<String>,
     /// Seccomp filter for system calls: default, unconfined, or a file with a profile in Docker's JSON format.
     #[arg(long, value_name = "FILTER")]
     seccomp: Option<String>,
@@ -202,6 +202,7 @@ impl SharedArgs {
         self.resources.apply(task);
         self.restart.apply(task);
         self.log.apply(task)?;
+        self.devices.apply(task)?;
 
         let container = task.container_spec.get_or_insert_default();
         self.container.apply(container)?;
@@ -264,14 +265,11 @@ impl PrivilegeFlags {
             }
         }
 
-        let userns = self.userns.map(|userns| if userns == Userns::Private { "private" } else { "" });
-        let devices = (!self.device.is_empty()).then(|| self.device.join(","));
-        for (label, value) in [(USERNS, userns.map(str::to_owned)), (DEVICES, devices)] {
-            let Some(value) = value else { continue };
+        if let Some(userns) = self.userns {
             let labels = container.labels.get_or_insert_default();
-            labels.remove(label);
-            if !value.is_empty() {
-                labels.insert(label.to_owned(), value);
+            labels.remove(USERNS);
+            if userns == Userns::Private {
+                labels.insert(USERNS.to_owned(), "private".to_owned());
             }
         }
         Ok(())
@@ -382,6 +380,8 @@ fn nanoseconds(duration: Duration) -> i64 {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+
+    use shoal_api::services::DEVICES;
 
     use super::*;
 

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use shoal_api::access::API_LABEL;
 pub(super) use shoal_api::services::{DEVICES, USERNS};
 use shoal_cluster::hash::digest;
+use shoal_cluster::intent::model::service::devices::DeviceName;
 use shoal_cluster::intent::model::service::file::RELOAD_LABEL;
 use shoal_containers::ContainerSpec;
 
@@ -40,9 +41,10 @@ pub(super) fn apply(labels: &BTreeMap<String, String>, spec: &mut ContainerSpec)
     Ok(())
 }
 
-/// Returns the devices that a task's labels request.
+/// Returns the host devices that a task's labels request. CDI devices are not included.
 pub(super) fn devices(labels: &BTreeMap<String, String>) -> impl Iterator<Item = DeviceMapping> {
-    labels.get(DEVICES).into_iter().flat_map(|list| list.split(',')).filter(|text| !text.is_empty()).map(device)
+    let entries = labels.get(DEVICES).into_iter().flat_map(|list| list.split(','));
+    entries.filter(|text| !text.is_empty() && DeviceName::parse(text).is_none()).map(device)
 }
 
 /// Returns the first host id of a container's user namespace. It is derived from a hash, so collisions are rare.
@@ -90,7 +92,8 @@ mod tests {
 
     #[test]
     fn devices_parse_as_in_docker() {
-        let labels = [(DEVICES.to_owned(), "/dev/fuse,/dev/a:r,/dev/b:/dev/c,/dev/d:/dev/e:rw".to_owned())].into();
+        let labels =
+            [(DEVICES.to_owned(), "/dev/fuse,a.com/gpu=0:1,/dev/a:r,/dev/b:/dev/c,/dev/d:/dev/e:rw".to_owned())].into();
         let read: Vec<_> = devices(&labels)
             .map(|device| format!("{} {} {}", device.path_on_host, device.path_in_container, device.cgroup_permissions))
             .collect();

@@ -3,10 +3,13 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use shoal_api::devices::DeviceRequest;
 use shoal_api::extra_hosts::HOST_GATEWAY;
 use shoal_cluster::TaskOrder;
 use shoal_cluster::address::Addresses;
 use shoal_cluster::intent::model::service::container::Dns;
+use shoal_cluster::intent::model::service::devices::DeviceName;
+use shoal_cluster::intent::model::service::generic::Supply;
 use shoal_cluster::intent::model::service::runtime::AppArmor;
 use shoal_cluster::plan::names::ZONE;
 use shoal_containers::{self as runtime, ContainerSpec, Lease};
@@ -38,6 +41,7 @@ pub(super) fn resolve(
     let mut settings = settings::requested(&order.spec);
     settings.name = template::task_name(order, executor.template_context(&executor.views.borrow(), order));
     settings.image_id = image.config_digest.to_string();
+    settings.host.device_requests = device_requests(order);
 
     let config = &mut settings.config;
     let labels = SwarmLabels {
@@ -58,6 +62,17 @@ pub(super) fn resolve(
     order.spec.health = health::resolve(order.spec.health.as_ref(), config);
     volumes::add_from_image(&mut order.spec.container, &config.volumes, layers)?;
     Ok(settings)
+}
+
+/// Returns the request for the CDI devices that a task shares, and for those among its generic resources.
+fn device_requests(order: &TaskOrder) -> Option<Vec<DeviceRequest>> {
+    let mut names = order.spec.shared_devices();
+    for supply in order.resources.values() {
+        if let Supply::Named(units) = supply {
+            names.extend(units.iter().filter_map(|unit| DeviceName::parse(unit)));
+        }
+    }
+    (!names.is_empty()).then(|| vec![DeviceRequest::named(names)])
 }
 
 /// Returns the variables that describe a task to its own processes.

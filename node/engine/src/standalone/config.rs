@@ -26,17 +26,16 @@ pub(super) fn check(record: &Record) -> Result<(), Error> {
     if let Some(check) = &record.config.healthcheck {
         check.validate()?;
     }
+    // Whether the devices exist is checked at each start, because they may appear later.
+    for request in record.host.device_requests.iter().flatten() {
+        request.selection().map_err(Error::Invalid)?;
+    }
     check_supported(record)
 }
 
 fn check_supported(record: &Record) -> Result<(), Error> {
     let host = &record.host;
     let options = [
-        (
-            !is_empty(&host.device_requests),
-            "--gpus or CDI device names (DeviceRequests)",
-            "pass the device files with --device /dev/NAME",
-        ),
         (!is_empty(&host.blkio_weight_device), "--blkio-weight-device", "use --blkio-weight"),
         (host.cpu_realtime_period != 0 || host.cpu_realtime_runtime != 0, "--cpu-rt-*", "use --cpu-shares"),
         (host.storage_opt.as_ref().is_some_and(|all| !all.is_empty()), "--storage-opt", "remove the option"),

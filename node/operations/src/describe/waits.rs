@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use shoal_cluster::address::TASK_HOSTS_COUNT;
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::intent::model::service::devices::GPU;
 use shoal_cluster::intent::model::service::generic::Supply;
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::membership::member::MemberState;
@@ -115,10 +116,15 @@ pub fn exclusive_note(views: &Views, service: &Service) -> String {
     for (kind, count) in &input.exclusive.resources {
         let supplies = views.inputs.nodes.iter().filter_map(|node| Supply::of_node(&node.engine_labels, kind));
         let total = supplies.map(|supply| supply.count()).fold(0, u64::saturating_add);
-        notes.push(format!(
-            "each task reserves {kind}={count}, and the nodes declare {total} in total \
-             (`shoal up --node-generic-resource`)"
-        ));
+        notes.push(if kind == GPU {
+            let gpus = if *count == 1 { "a GPU".to_owned() } else { format!("{count} GPUs") };
+            format!("each task needs {gpus} that no other task has reserved, and the nodes that are up have {total}")
+        } else {
+            format!(
+                "each task reserves {kind}={count}, and the nodes declare {total} in total \
+                 (`shoal up --node-generic-resource`)"
+            )
+        });
     }
     notes.join("; ")
 }

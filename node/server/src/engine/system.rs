@@ -9,7 +9,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use bollard::models::{
-    LocalNodeState, PeerNode, PluginsInfo, SwarmInfo, SystemInfo, SystemVersion, SystemVersionComponents,
+    DeviceInfo, LocalNodeState, PeerNode, PluginsInfo, SwarmInfo, SystemInfo, SystemVersion, SystemVersionComponents,
     SystemVersionPlatform,
 };
 use shoal_api::timestamp::{now_ms, rfc3339};
@@ -107,6 +107,12 @@ pub(crate) async fn info(
     warnings.extend(node.cluster.staleness());
     warnings.extend(node.cluster.ignored_settings());
 
+    let cdi = &node.standalone.cdi;
+    let devices = cdi.read().await;
+    warnings.extend(devices.errors.iter().map(|error| format!("CDI devices: cannot use {error}")));
+    let discovered = devices.names().map(|id| DeviceInfo { source: Some("cdi".to_owned()), id: Some(id.to_string()) });
+    let discovered: Vec<DeviceInfo> = discovered.collect();
+
     Json(SystemInfo {
         id: Some(about.id.to_string()),
         containers: count(all),
@@ -135,6 +141,8 @@ pub(crate) async fn info(
         architecture: Some(machine(&arch)),
         ncpu: own.map(|own| signed(own.meta.nano_cpus / 1_000_000_000)),
         generic_resources: own.and_then(|own| crate::swarm::spec::generic_resources_of(&own.meta)),
+        cdi_spec_dirs: Some(cdi.directories().iter().map(|path| path.display().to_string()).collect()),
+        discovered_devices: (!discovered.is_empty()).then_some(discovered),
         mem_total: own.map(|own| signed(own.meta.memory_bytes)),
         name: Some(about.name.to_string()),
         labels: Some(own.map(engine_labels).unwrap_or_default()),

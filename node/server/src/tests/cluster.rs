@@ -59,6 +59,7 @@ impl TestCluster {
             events: Arc::default(),
             socket: directory.path().join("socket"),
             limits_where_possible: false,
+            cdi: Default::default(),
         };
         let cluster = ClusterAccess {
             views,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use shoal_api::devices::DeviceRequest;
 
 use super::Mount;
 
@@ -51,6 +52,7 @@ pub struct HostConfig {
     pub security_opt: Option<Vec<String>>,
     pub group_add: Option<Vec<String>>,
     pub devices: Option<Vec<DeviceMapping>>,
+    pub device_requests: Option<Vec<DeviceRequest>>,
     pub device_cgroup_rules: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sysctls: Option<BTreeMap<String, String>>,
@@ -91,7 +93,6 @@ pub struct HostConfig {
 
     // These options are rejected unless they have Docker's default value.
     pub blkio_weight_device: Option<Vec<Value>>,
-    pub device_requests: Option<Vec<Value>>,
     pub cpu_realtime_period: i64,
     pub cpu_realtime_runtime: i64,
     pub cgroup: String,

@@ -49,7 +49,6 @@ pub(super) fn info(runtime: &Path, registries: &RegistryConfig) -> SystemInfo {
         init_commit: Some(Commit { id: Some(release::commit().to_owned()) }),
         containerd_commit: Some(Commit { id: Some(String::new()) }),
         runc_commit: Some(Commit { id: Some(String::new()) }),
-        cdi_spec_dirs: Some(Vec::new()),
         n_goroutines: Some(0),
 
         registry_config: Some(show_registries(registries)),
