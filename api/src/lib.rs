@@ -9,6 +9,7 @@ pub mod canary;
 pub mod certificates;
 pub mod cron;
 pub mod dashboard;
+pub mod devices;
 pub mod error;
 pub mod escape;
 pub mod extra_hosts;

@@ -58,6 +58,7 @@ use self::listening::Observer;
 pub use self::options::{check, host_paths};
 use self::retry::retry;
 use self::symptoms::TaskSymptoms;
+use crate::container::cdi::Cdi;
 use crate::container::logs::{Forwarders, LogOptions};
 use shoal_sys::error_chain::chain;
 
@@ -81,6 +82,7 @@ pub struct Parts {
     pub node_name: String,
     /// If `true`, resource limits that this host cannot enforce are ignored. Otherwise they make the task fail.
     pub limits_where_possible: bool,
+    pub cdi: Cdi,
     pub runtime: Runtime,
     pub overlay: Arc<Overlay>,
     pub images: Arc<Images>,
@@ -107,6 +109,7 @@ pub struct Executor {
     node: NodeId,
     node_name: String,
     limits_where_possible: bool,
+    cdi: Cdi,
     runtime: Runtime,
     overlay: Arc<Overlay>,
     images: Arc<Images>,
@@ -141,6 +144,7 @@ impl Executor {
             node: parts.node,
             node_name: parts.node_name,
             limits_where_possible: parts.limits_where_possible,
+            cdi: parts.cdi,
             runtime: parts.runtime,
             overlay: parts.overlay,
             images: parts.images,
@@ -495,6 +499,7 @@ async fn create_and_start(executor: &Executor, order: &mut TaskOrder) -> Result<
 
     let mut spec = spec::container(executor, order, &settings, layers, dns).map_err(|error| (None, error))?;
     plugins::mount(executor, order, &mut spec).await.map_err(|error| (None, error))?;
+    executor.cdi.inject(&settings.host, &mut spec).await.map_err(|error| (None, error))?;
     let label = serde_json::to_string(order).map_err(|error| without_code(&error))?;
     spec.labels.insert(ORDER_LABEL.to_owned(), label);
 

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use anyhow::Context;
-use shoal_cluster::limits::ENGINE_LABELS_BYTES_MAX;
 use shoal_cluster::membership::member::{Contacts, NodeMeta, Role};
 use shoal_cluster::name::Name;
 use shoal_cluster::reports::symptoms::Symptoms;
@@ -55,6 +54,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use super::components::{EarlyServices, Stores};
 use super::dns_cache::LastNames;
 use super::duplicate::RunsElsewhere;
+use super::engine_labels::EngineLabels;
 use super::members::ViewsDirectory;
 use super::seeds::Seeds;
 use super::{UpArgs, address, components, monitoring, node_info, restart, stop, systemd};
@@ -147,7 +147,7 @@ impl Node {
 
         // Restore the core, and make sure that no other machine is running with this identity.
         let clock = Clock::start();
-        let config = Config { damaged_log: store.damaged_log()?, ..configure(args, &identity, epoch, advertised)? };
+        let (config, labels) = configure(args, &identity, epoch, advertised, store.damaged_log()?)?;
         let vault = Arc::clone(&config.signer);
         let mut core = Cluster::restore(own, config, random(), clock.now(), records.into_iter())?;
         claim_identity(data, &identity, advertised, &mut core, &transport).await?;
@@ -158,6 +158,7 @@ impl Node {
         let (commands, command_requests) = mpsc::channel::<CommandRequest>(COMMANDS_WAITING_MAX);
         let follow = address::follow(listeners.addresses, core.moved_from(), transport.clone(), commands.clone());
         supervisor::spawn("address", follow);
+        supervisor::spawn("devices", labels.follow(commands.clone()));
         let lease = Lease::new(data.join("lease"));
         let (driver, views) = Driver::new(core, clock, store, unowned, transport.clone(), task_command_sender, lease);
         reconcile::follow_members(&transport, &own, &views.borrow());
@@ -170,6 +171,7 @@ impl Node {
             node: own,
             node_name: identity.name().to_owned(),
             limits_where_possible: args.limits_where_possible,
+            cdi: stores.standalone.cdi.clone(),
             runtime: stores.runtime.clone(),
             overlay: Arc::clone(&overlay),
             images: Arc::clone(&images),
@@ -413,8 +415,15 @@ async fn claim_identity(
     Ok(())
 }
 
-fn configure(args: &UpArgs, identity: &Identity, epoch: u64, address: SocketAddr) -> anyhow::Result<Config> {
-    let meta = describe(args, identity, address)?;
+fn configure(
+    args: &UpArgs,
+    identity: &Identity,
+    epoch: u64,
+    address: SocketAddr,
+    damaged_log: Option<record::DamagedLog>,
+) -> anyhow::Result<(Config, EngineLabels)> {
+    let labels = EngineLabels::read(args)?;
+    let meta = NodeMeta { labels: labels.announced(), ..describe(args, identity, address)? };
     let pool = authority::pool_of(identity.ca());
     if let Some(asked) = args.address_pool.filter(|asked| *asked != pool) {
         tracing::warn!(
@@ -424,24 +433,14 @@ fn configure(args: &UpArgs, identity: &Identity, epoch: u64, address: SocketAddr
 
     let config = Config::new(identity.ca_fingerprint(), epoch, meta, contacts_of(identity), identity.signer()?);
     let avoided_blocks = HostNetworks::read(pool, &args.interface).blocks(pool);
-    Ok(Config { pool, avoided_blocks, rebalance_delay: args.rebalance_delay, ..config })
+    Ok((Config { pool, avoided_blocks, rebalance_delay: args.rebalance_delay, damaged_log, ..config }, labels))
 }
 
-/// Returns the metadata that this node advertises to the other members.
+/// Returns the metadata that this node advertises to the other members, without its engine labels.
 fn describe(args: &UpArgs, identity: &Identity, address: SocketAddr) -> anyhow::Result<NodeMeta> {
-    let mut labels = super::generic_resources::labels(&args.node_generic_resource)?;
-    labels.extend(args.label.iter().cloned());
-    let label_bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
-    anyhow::ensure!(
-        label_bytes <= ENGINE_LABELS_BYTES_MAX,
-        "the engine labels and generic resources have {label_bytes} bytes, but at most {ENGINE_LABELS_BYTES_MAX} are \
-         allowed because every node stores them; use node labels (`shoal node update --label-add`) or shorter names"
-    );
-
     let role = if identity.signer()?.is_manager() { Role::Manager } else { Role::Worker };
     Ok(NodeMeta {
         tunnel: SocketAddr::new(args.endpoints.data_path.unwrap_or(address.ip()), address.port()),
-        labels,
         ..of_this_host(Name::new(identity.name())?, address, role)
     })
 }

@@ -161,6 +161,7 @@ impl Standalone {
         };
         self.networks.prepare(id, &record.config, &record.host, &mut spec).await?;
         self.join_namespaces(&record, &mut spec).await?;
+        self.cdi.inject(&record.host, &mut spec).await.map_err(Error::Failed)?;
 
         let created = self.runtime.create(&spec).await?;
         debug!(pid = created.pid, "created the process; connecting its networks");
