@@ -6,7 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use bollard::models::{EndpointPortConfig, Mount, MountType, ResourcesUlimits, ServiceSpec, TaskSpecContainerSpec};
+use bollard::models::{
+    EndpointPortConfig, Mount, MountBindOptionsPropagationEnum as Propagation, MountType, ResourcesUlimits,
+    ServiceSpec, TaskSpecContainerSpec, TaskSpecContainerSpecIsolationEnum as Isolation,
+};
 use serde_json::{Map, Value, json};
 use shoal_api::paths::clean;
 use shoal_cluster::intent::model::constraint::Constraint;
@@ -149,6 +152,9 @@ fn normalize(mut spec: ServiceSpec) -> ServiceSpec {
     if let Some(privileges) = task.container_spec.as_mut().and_then(|container| container.privileges.as_mut()) {
         privileges.no_new_privileges = None;
     }
+    if let Some(container) = &mut task.container_spec {
+        remove_explicit_defaults(container);
+    }
     let constraints = task.placement.iter_mut().flat_map(|placement| placement.constraints.iter_mut().flatten());
     for text in constraints {
         if let Ok(constraint) = Constraint::try_from(text.clone()) {
@@ -162,6 +168,20 @@ fn normalize(mut spec: ServiceSpec) -> ServiceSpec {
         }
     }
     spec
+}
+
+/// Removes the values without effect that other clients write, and that the node returns as they were written.
+fn remove_explicit_defaults(container: &mut TaskSpecContainerSpec) {
+    container.isolation.take_if(|isolation| *isolation == Isolation::DEFAULT);
+    for mount in container.mounts.iter_mut().flatten() {
+        mount.consistency = None;
+        if let Some(bind) = &mut mount.bind_options {
+            bind.propagation.take_if(|mode| *mode == Propagation::RPRIVATE);
+        }
+        if let Some(driver) = mount.volume_options.as_mut().and_then(|volume| volume.driver_config.as_mut()) {
+            driver.name.take_if(|name| name == "local");
+        }
+    }
 }
 
 /// Parses a log size such as `10m`. The units are powers of 1000.
@@ -252,6 +272,17 @@ mod tests {
 
     fn spec(value: Value) -> ServiceSpec {
         serde_json::from_value(value).unwrap()
+    }
+
+    #[test]
+    fn explicit_defaults_of_other_clients_are_no_difference() {
+        let with = |container: Value| spec(json!({ "TaskTemplate": { "ContainerSpec": container } }));
+        let file = with(json!({ "Mounts": [{ "Type": "bind" }, { "Type": "volume" }] }));
+        let mounts = json!([
+            { "Type": "bind", "Consistency": "default", "BindOptions": { "Propagation": "rprivate" } },
+            { "Type": "volume", "VolumeOptions": { "DriverConfig": { "Name": "local" } } },
+        ]);
+        assert!(differences(&file, &with(json!({ "Isolation": "default", "Mounts": mounts }))).is_empty());
     }
 
     /// Returns a spec from a Compose file and the same spec as a node returns it.

@@ -55,6 +55,10 @@ pub(crate) fn accept(known: &KnownObjects, mut spec: DockerSpec) -> Result<Servi
     if Rules::of(known.format) >= Rules::V5 {
         spec.verbatim = verbatim::keep(&given, &show(&spec));
         super::defaults::record(&given, &mut spec.verbatim);
+        // The spelling counts towards the size limit, but must not make a valid spec too large.
+        if spec.check().is_err() {
+            spec.verbatim.clear();
+        }
     }
 
     if known.format != 0 && Rules::of(known.format) < Rules::V15 && template::has_actions(&spec.task) {

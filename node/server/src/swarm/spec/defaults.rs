@@ -16,9 +16,12 @@ pub(super) fn record(given: &DockerSpec, verbatim: &mut Verbatim) {
     let settings = [
         ("update", given.update_config.is_none()),
         ("rollback", given.rollback_config.is_none()),
+        ("update-monitor", given.update_config.as_ref().is_some_and(|update| update.monitor.unwrap_or(0) == 0)),
+        ("rollback-monitor", given.rollback_config.as_ref().is_some_and(|back| back.monitor.unwrap_or(0) == 0)),
         ("restart", restart.is_none()),
         ("delay", restart.is_some_and(|restart| restart.delay.is_none())),
         ("grace", container.is_some_and(|container| container.stop_grace_period.is_none())),
+        ("privileges", container.is_some_and(|container| container.privileges.is_none())),
         ("placement", task.is_some_and(|task| task.placement.is_none())),
         ("resources", task.is_some_and(|task| task.resources.is_none())),
     ];
@@ -36,6 +39,16 @@ pub(crate) fn hide_defaults(shown: &mut DockerSpec, written: &DockerSpec, verbat
         match setting {
             "update" => hide(&mut shown.update_config, &written.update_config),
             "rollback" => hide(&mut shown.rollback_config, &written.rollback_config),
+            "update-monitor" => {
+                if let (Some(update), Some(written)) = (&mut shown.update_config, &written.update_config) {
+                    hide(&mut update.monitor, &written.monitor);
+                }
+            }
+            "rollback-monitor" => {
+                if let (Some(rollback), Some(written)) = (&mut shown.rollback_config, &written.rollback_config) {
+                    hide(&mut rollback.monitor, &written.monitor);
+                }
+            }
             _ => {}
         }
     }
@@ -60,6 +73,11 @@ pub(super) fn hide_task_defaults(task: &mut DockerTaskSpec, written_task: &Docke
             "grace" => {
                 if let (Some(container), Some(written)) = (&mut task.container_spec, &written_task.container_spec) {
                     hide(&mut container.stop_grace_period, &written.stop_grace_period);
+                }
+            }
+            "privileges" => {
+                if let (Some(container), Some(written)) = (&mut task.container_spec, &written_task.container_spec) {
+                    hide(&mut container.privileges, &written.privileges);
                 }
             }
             // The setting is not part of the template, or a newer release recorded it.
