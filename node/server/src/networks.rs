@@ -4,20 +4,18 @@ pub(crate) mod attachments;
 pub(crate) mod convert;
 pub(crate) mod host_network;
 pub(crate) mod ingress;
+mod inspect;
 mod warnings;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use bollard::models::{
-    EndpointResource, Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse, NetworkPruneResponse,
-    NetworkStatus,
-};
-use serde::Serialize;
+use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse, NetworkPruneResponse};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde_json::json;
 use shoal_api::timestamp::rfc3339;
 use shoal_cluster::intent::model::object::{BUILT_IN, Network as StoredNetwork, NetworkSpec, ObjectName};
@@ -42,7 +40,6 @@ use crate::access::require_admin;
 use crate::http::body::Parsed;
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::filters::{Filters, in_map};
-use crate::http::json::SortedJson;
 use crate::http::params::{Params, Segment};
 use crate::http::trace;
 use crate::lookup;
@@ -51,6 +48,9 @@ const FILTERS: &[&str] = &["id", "name", "driver", "scope", "type", "label", "da
 const PRUNE_FILTERS: &[&str] = &["label", "label!", "until"];
 /// The driver of cluster networks.
 const DRIVER: &str = "overlay";
+/// The fields of a request that a cluster network keeps only to show them.
+const IPV4: &str = "EnableIPv4";
+const IPAM_OPTIONS: &str = "IPAM.Options";
 /// The prefix of the options that describe one host's bridge.
 const BRIDGE_OPTIONS: &str = "com.docker.network.bridge.";
 /// The label that Compose sets on the networks of a project.
@@ -72,7 +72,7 @@ pub(crate) fn routes() -> Router<NetworkAccess> {
         .route("/networks/", get(list))
         .route("/networks/create", post(create))
         .route("/networks/prune", post(prune))
-        .route("/networks/{id}", get(inspect).delete(remove))
+        .route("/networks/{id}", get(inspect::inspect).delete(remove))
 }
 
 /// `GET /networks`
@@ -106,7 +106,8 @@ fn all(node: &NetworkAccess, views: &Views) -> Vec<Network> {
     if check_member(&node.cluster).is_ok() {
         for stored in views.networks.values() {
             let network = show(views, stored);
-            let ipam = node.standalone.networks.ipam_of(id(&network)).or(network.ipam);
+            let bridge = node.standalone.networks.ipam_of(id(&network));
+            let ipam = bridge.map(|ipam| Ipam { options: kept(&stored.spec, IPAM_OPTIONS), ..ipam }).or(network.ipam);
             networks.push(Network { ipam, ..network });
         }
         networks.extend((!host_network::is_hidden(views)).then(host_network::show));
@@ -132,39 +133,6 @@ fn find(node: &NetworkAccess, views: &Views, text: &str, scope: Option<&str>) ->
     let named = networks.iter().filter(|network| name(network) == text);
     let named = named.min_by_key(|network| (is_predefined(network), !is_local(network)));
     lookup::find("network", text, networks.iter(), |network| id(network).to_owned(), named).cloned()
-}
-
-/// A network with this node's containers on it.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct ShownNetwork {
-    #[serde(flatten)]
-    network: Network,
-    containers: BTreeMap<String, EndpointResource>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    status: Option<NetworkStatus>,
-}
-
-/// `GET /networks/{id or name}`. The response lists only this node's containers.
-pub(crate) async fn inspect(
-    State(node): State<NetworkAccess>,
-    Segment(text): Segment,
-    params: Params,
-) -> Result<SortedJson<ShownNetwork>, ApiError> {
-    let views = node.cluster.views();
-    let network = match params.text("scope") {
-        // Docker's client looks up the networks of a service in this scope.
-        Some("swarm") => convert::find_for_service(&node, &views, &text)?,
-        scope => find(&node, &views, &text, scope)?,
-    };
-
-    let mut containers = node.standalone.networks.containers_on(id(&network));
-    if !is_local(&network) || name(&network) == HOST {
-        containers.extend(attachments::containers_on(&views, node.cluster.about.id, name(&network)));
-    }
-
-    let status = node.standalone.networks.status(id(&network));
-    Ok(SortedJson(ShownNetwork { network, containers, status }))
 }
 
 /// `POST /networks/create`
@@ -262,8 +230,16 @@ fn verbatim(request: &NetworkCreateRequest) -> Verbatim {
     if is_bridge {
         fields.push((cluster_bridges::DRIVER, BRIDGE.into()));
     }
-    if is_bridge && request.enable_ipv6 == Some(true) {
-        fields.push((IPV6, true.into()));
+    // For the bridge driver, the mere presence of this field creates a bridge.
+    let has_ipv6 = request.enable_ipv6 == Some(true);
+    if has_ipv6 || !is_bridge {
+        fields.push((IPV6, has_ipv6.into()));
+    }
+    if request.enable_ipv4 == Some(false) {
+        fields.push((IPV4, false.into()));
+    }
+    if let Some(options) = request.ipam.as_ref().and_then(|ipam| ipam.options.as_ref()).filter(|map| !map.is_empty()) {
+        fields.push((IPAM_OPTIONS, json!(options)));
     }
     fields.into_iter().map(|(field, value)| (field.to_owned(), value.to_string())).collect()
 }
@@ -272,7 +248,7 @@ fn check_subnet(config: &IpamConfig) -> Result<(), ApiError> {
     let text = config.subnet.as_deref().unwrap_or_default();
     let invalid =
         |_| ApiError::BadRequest(format!("invalid subnet {:?}: expected a value like 10.0.1.0/24", abbreviate(text)));
-    text.parse::<ipnet::IpNet>().map_err(invalid)?;
+    text.parse::<IpNet>().map_err(invalid)?;
     Ok(())
 }
 
@@ -456,11 +432,19 @@ fn show(views: &Views, network: &StoredNetwork) -> Network {
     let mut plain = built_in(views);
     if has_bridge_driver(spec) {
         plain.driver = Some(BRIDGE.to_owned());
-        plain.enable_ipv6 = Some(kept(spec, IPV6).unwrap_or(false));
+        plain.enable_ipv6 = Some(false);
     }
 
     Network {
-        ipam: plain.ipam.map(|ipam| Ipam { config: kept(spec, SUBNETS).or(ipam.config), ..ipam }),
+        enable_ipv4: kept(spec, IPV4).or(plain.enable_ipv4),
+        // An overlay network of an earlier release keeps the value that it has always shown. A change would make
+        // Terraform replace the network.
+        enable_ipv6: kept(spec, IPV6).or(plain.enable_ipv6),
+        ipam: plain.ipam.map(|ipam| Ipam {
+            config: kept(spec, SUBNETS).or(ipam.config),
+            options: kept(spec, IPAM_OPTIONS),
+            ..ipam
+        }),
         options: kept(spec, OPTIONS).or(plain.options),
         name: Some(network.name.to_string()),
         id: Some(network.id.to_string()),
@@ -472,11 +456,23 @@ fn show(views: &Views, network: &StoredNetwork) -> Network {
     }
 }
 
-fn built_in(views: &Views) -> Network {
-    let subnet = |subnet: String| IpamConfig { subnet: Some(subnet), ..IpamConfig::default() };
+/// Returns the IPv4 and the IPv6 subnet from which all cluster networks get their addresses.
+fn pools(views: &Views) -> [IpNet; 2] {
+    let v4 = Ipv4Net::new_assert(views.pool.network(), views.pool.prefix());
     // All IPv6 blocks in a cluster share the first 32 bits. See `docs/internals/replication.md#addresses`.
-    let prefix = u128::from(views.routes.own.v6) & !(u128::MAX >> 32);
-    let subnets = vec![subnet(views.pool.to_string()), subnet(format!("{}/32", std::net::Ipv6Addr::from(prefix)))];
+    let v6 = Ipv6Net::new_assert(views.routes.own.v6, 32).trunc();
+    [v4.into(), v6.into()]
+}
+
+fn built_in(views: &Views) -> Network {
+    // Each node is the gateway of its own tasks.
+    let gateways = views.routes.own.node();
+    let subnet = |pool: IpNet| IpamConfig {
+        subnet: Some(pool.to_string()),
+        gateway: gateways.iter().find(|address| pool.contains(address)).map(|address| address.to_string()),
+        ..IpamConfig::default()
+    };
+    let subnets = pools(views).map(subnet).to_vec();
 
     Network {
         name: Some(BUILT_IN.to_owned()),

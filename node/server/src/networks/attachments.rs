@@ -100,11 +100,18 @@ pub(crate) fn of_task(views: &Views, service: &Service, task: &TaskView) -> Vec<
 fn swarm_network(views: &Views, name: String) -> Option<SwarmNetwork> {
     let Network { id, driver, labels, scope, internal, attachable, ipam, .. } = networks::named(views, &name)?;
     let driver_configuration = Driver { name: driver.clone() };
+    let mut configs = ipam?.config;
+    // The gateway of a pool is this node, but the task may run on another node.
+    let pools = networks::pools(views).map(|pool| Some(pool.to_string()));
+    for config in configs.iter_mut().flatten().filter(|config| pools.contains(&config.subnet)) {
+        config.gateway = None;
+    }
+
     Some(SwarmNetwork {
         id,
         spec: SwarmNetworkSpec { name, labels, driver_configuration, scope, internal, attachable },
         driver_state: Driver { name: driver },
-        ipam_options: IpamOptions { driver: Driver { name: Some("default".to_owned()) }, configs: ipam?.config },
+        ipam_options: IpamOptions { driver: Driver { name: Some("default".to_owned()) }, configs },
     })
 }
 

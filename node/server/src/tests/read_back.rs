@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use shoal_cluster::intent::model::history::{Ended, Kept};
+use shoal_cluster::intent::model::service::ServiceSpec;
 
 use super::*;
 
@@ -99,6 +100,58 @@ async fn service_fields_read_back_as_written() {
     let views = cluster.handle.cluster.views();
     let task = &views.services.iter().find(|service| service.spec.name.as_str() == "exact").unwrap().spec.task;
     assert_eq!((task.container.ulimits[0].name.as_str(), task.stop_signal.as_deref()), ("nofile", Some("37")));
+}
+
+/// Returns the stored spec of a service.
+fn stored(cluster: &TestCluster, name: &str) -> ServiceSpec {
+    let views = cluster.handle.cluster.views();
+    views.services.iter().find(|service| service.spec.name.as_str() == name).unwrap().spec.clone()
+}
+
+#[tokio::test]
+async fn echoed_fields_change_no_setting() {
+    let cluster = cluster();
+    let mount = json!({ "Type": "bind", "Source": "/a", "Target": "/a" });
+    let plain = json!({ "Image": "far:1", "Mounts": [mount], "Privileges": {} });
+    post(&cluster, "/services/create", json!({ "Name": "same", "TaskTemplate": { "ContainerSpec": plain } })).await;
+    let before = stored(&cluster, "same");
+
+    let mut service = read(&cluster, "/services/same").await;
+    let container = &mut service["Spec"]["TaskTemplate"]["ContainerSpec"];
+    container["Isolation"] = "default".into();
+    container["Mounts"][0]["BindOptions"] = json!({ "Propagation": "rprivate" });
+    container.as_object_mut().unwrap().remove("Privileges").unwrap();
+    let update = format!("/services/same/update?version={}", service["Version"]["Index"]);
+    post(&cluster, &update, service["Spec"].clone()).await;
+
+    assert_eq!(read(&cluster, "/services/same").await["Spec"], service["Spec"]);
+    let after = stored(&cluster, "same");
+    assert!(after.has_settings_of(&before) && after.task.revision() == before.task.revision());
+}
+
+#[tokio::test]
+async fn spelling_does_not_make_a_spec_too_large() {
+    let cluster = cluster();
+    let labels = json!({ "large": "x".repeat(30_000), "shoal.new-privileges": "false" });
+    let task = json!({ "ContainerSpec": { "Image": "far:1", "Labels": labels } });
+    post(&cluster, "/services/create", json!({ "Name": "large", "TaskTemplate": task })).await;
+    assert!(stored(&cluster, "large").verbatim.is_empty());
+}
+
+#[tokio::test]
+async fn network_has_ipv6_on_request_or_from_an_earlier_release() {
+    let cluster = cluster();
+    for (name, ipv6) in [("unset", json!(null)), ("off", json!(false)), ("on", json!(true))] {
+        post(&cluster, "/networks/create", json!({ "Name": name, "Driver": "overlay", "EnableIPv6": ipv6 })).await;
+        assert_eq!(read(&cluster, &format!("/networks/{name}")).await["EnableIPv6"], ipv6 == true, "{name}");
+    }
+
+    // Without verbatim fields, a network is stored as earlier releases stored it.
+    let mut views = views();
+    views.upgrade.in_force = 1;
+    let cluster = TestCluster::with(views);
+    post(&cluster, "/networks/create", json!({ "Name": "earlier", "Driver": "overlay" })).await;
+    assert_eq!(read(&cluster, "/networks/earlier").await["EnableIPv6"], true);
 }
 
 #[tokio::test]
