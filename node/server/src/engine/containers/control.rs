@@ -29,6 +29,8 @@ use crate::http::params::{Params, Segment};
 const KILL: i32 = Signal::SIGKILL as i32;
 /// Timeout for a container's exit to appear in this node's views.
 const REPORT_MAX: Duration = Duration::from_secs(2);
+/// The interval at which `wait` checks whether a task's container still exists.
+const REMOVAL_INTERVAL: Duration = Duration::from_secs(2);
 /// The default options of `docker top`.
 const PS_OPTIONS: &str = "-ef";
 /// If `wait` has a result within this time, the response is not streamed and can carry an error status.
@@ -119,7 +121,7 @@ pub(crate) async fn wait(
         }
     };
     if condition == WaitCondition::Removed {
-        return Err(ApiError::not_supported("waiting until a task is removed", "use the condition not-running"));
+        return Ok(later(wait_for_removal(node, task)));
     }
 
     let mut exit = async move { ended(ask(&node.cluster, &task, TaskRequest::Wait).await?) }.boxed();
@@ -131,6 +133,34 @@ pub(crate) async fn wait(
         Ok(exit) => wait_response(exit.code, None),
         Err(error) => wait_response(EXIT_CODE_UNKNOWN, Some(error.to_string())),
     })))
+}
+
+/// Waits until a task's container is removed, either with its task or by `docker rm`.
+async fn wait_for_removal(node: ContainerAccess, task: TaskView) -> ContainerWaitResponse {
+    let code = match ask(&node.cluster, &task, TaskRequest::Wait).await.and_then(ended) {
+        Ok(exit) => exit.code,
+        // The container is already gone, or has not been created yet.
+        Err(ApiError::NotFound(_)) => EXIT_CODE_UNKNOWN,
+        Err(error) => return wait_response(EXIT_CODE_UNKNOWN, Some(error.to_string())),
+    };
+
+    let mut views = node.cluster.views.clone();
+    loop {
+        let unlisted = views.wait_for(|views| views.task(&task.report.id).is_none()).map(|result| result.is_ok());
+        match timeout(REMOVAL_INTERVAL, unlisted).await {
+            Ok(true) => return wait_response(code, None),
+            Ok(false) => return wait_response(code, Some("the node is shutting down".to_owned())),
+            Err(_) if is_only_in_history(&node, &task).await => return wait_response(code, None),
+            Err(_) => {}
+        }
+    }
+}
+
+/// Returns `true` if a finished task has lost its container, but stays in the history of its slot. No view reports
+/// this, so the task's node is asked.
+async fn is_only_in_history(node: &ContainerAccess, task: &TaskView) -> bool {
+    let has_finished = node.cluster.views().task(&task.report.id).is_some_and(|task| task.report.state.is_final());
+    has_finished && matches!(ask(&node.cluster, task, TaskRequest::Details).await, Err(ApiError::NotFound(_)))
 }
 
 /// Returns a response whose headers are sent before its body is ready.
