@@ -184,3 +184,12 @@ async fn prune_keeps_images_that_services_use() {
     let (_, left) = ask(&cluster, Method::GET, "/images/json", "").await;
     assert_eq!(names(&left, "/RepoTags/0"), ["wanted:1"]);
 }
+
+#[tokio::test]
+async fn buildkit_is_rejected_only_if_the_context_needs_a_session() {
+    let path = "/build?version=2&session=a";
+    assert_ne!(send(Method::POST, path, "").await.0, StatusCode::NOT_IMPLEMENTED);
+
+    let path = format!("{path}&remote=client-session");
+    assert_error(Method::POST, &path, "", StatusCode::NOT_IMPLEMENTED, "DOCKER_BUILDKIT=0").await;
+}

@@ -68,8 +68,15 @@ fn reject_unsupported(params: &Params) -> Result<(), ApiError> {
 
     let is = |name, test: fn(&str) -> bool| params.text(name).is_some_and(test);
     let is_git = |url: &str| url.starts_with("git") || url.ends_with(".git") || url.contains(".git#");
+    // Terraform's legacy builder asks for BuildKit, but uploads its context and reads the classic output. BuildKit's
+    // own clients name a session as the remote context.
+    let needs_buildkit = match params.text("version") {
+        None | Some("1") => false,
+        Some("2") => params.text("remote").is_some(),
+        Some(_) => true,
+    };
     let unsupported = [
-        (is("version", |version| version != "1"), "docker build with BuildKit", "set DOCKER_BUILDKIT=0"),
+        (needs_buildkit, "docker build with BuildKit", "set DOCKER_BUILDKIT=0"),
         (is("outputs", |list| !matches!(list, "[]" | "null")), "build outputs", "use `docker cp` or `docker save`"),
         (is("remote", is_git), "a Git repository as a remote context", "clone it and send its files"),
         (is("remote", |_| true) && is("secretsizes", |_| true), "secrets with a remote context", "send its files"),
