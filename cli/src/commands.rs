@@ -391,6 +391,10 @@ async fn execute(command: ClientCommand, selection: &TargetArgs) -> anyhow::Resu
     if let ClientCommand::Node(node::NodeCommand::Add(args)) = &command {
         return node::add::run(args, selection, &mut output).await;
     }
+    if matches!(&command, ClientCommand::Doctor(args) if args.fix_buildx) {
+        output.line(&build::buildx::fix()?)?;
+        return Ok(ExitCode::SUCCESS);
+    }
 
     let target = selection.resolve()?;
     command.check_target(&target)?;

@@ -25,6 +25,12 @@ pub struct DoctorArgs {
     /// ports of services, except for ports that already have a rule. On a manager, this changes all nodes.
     #[arg(long)]
     pub(super) fix_firewall: bool,
+
+    /// Make `docker build` use the node's builder instead of buildx, and run no checks.
+    ///
+    /// This adds `export DOCKER_BUILDKIT=0` to your shell's profile. The variable applies to all Docker hosts.
+    #[arg(long, conflicts_with = "fix_firewall")]
+    pub(super) fix_buildx: bool,
 }
 
 pub(super) async fn run(args: &DoctorArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {

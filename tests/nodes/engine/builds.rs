@@ -326,6 +326,15 @@ fn buildx_users_select_the_classic_builder(engines: &mut Engines) -> Result<()> 
     engines.prints(ALONE, &with_buildx(&format!("unset DOCKER_BUILDKIT; {warnings}")), "1")?;
     engines.prints(ALONE, &with_buildx(&format!("export DOCKER_BUILDKIT=0; {warnings}")), "0")?;
 
+    // The fix adds its line once, and the next login builds an image that the node can run.
+    let as_user = "mkdir -p user; export HOME=$PWD/user SHELL=/bin/sh; unset DOCKER_BUILDKIT SUDO_USER";
+    let fix = "shoal doctor --fix-buildx >/dev/null";
+    engines.prints(ALONE, &format!("{as_user}; {fix}; {fix}; grep -c DOCKER_BUILDKIT user/.profile"), "1")?;
+    let login = format!("{as_user}; . user/.profile; echo CMD echo fixed >>context/Dockerfile");
+    engines
+        .sh(ALONE, &with_buildx(&format!("{login}; [ $DOCKER_BUILDKIT = 0 ] && docker build -t classic context")))?;
+    engines.prints(ALONE, "docker run --rm classic", "fixed")?;
+
     // Without the variable, buildx runs BuildKit in a container.
     engines.prints(ALONE, &with_buildx("docker buildx inspect | awk '/^Driver:/ { print $2 }'"), "docker-container")
 }
