@@ -2,7 +2,10 @@
 //!
 //! These tests need root and the tools from `scripts/install-test-tools`. If `CI` is set, a skipped test fails.
 
+mod fields;
+mod opentofu;
 mod programs;
+mod read_back;
 mod replayed;
 
 use std::io::{Read, Write};
@@ -25,6 +28,9 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     image_globs_and_prune_filters_match,
     inspect_finds_every_object_type,
     service_spec_round_trips,
+    read_back::every_field,
+    networks_show_their_addresses_and_services,
+    wait_ends_when_a_task_is_removed,
     replayed::portainer,
     replayed::swarm_cronjob,
     replayed::diun,
@@ -36,6 +42,7 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     programs::python_libraries,
     programs::dockerode,
     programs::docker_29_updates_and_rolls_back,
+    opentofu::applies_changes_and_destroys,
     programs::ansible,
     engine_can_rejoin_after_leaving,
 ];
@@ -256,6 +263,61 @@ fn service_spec_round_trips(cluster: &mut Hosts) -> Result<()> {
     })?;
 
     docker(host, "service rm exact")?;
+    Ok(())
+}
+
+fn networks_show_their_addresses_and_services(cluster: &mut Hosts) -> Result<()> {
+    let host = &cluster.hosts[0];
+    let container = host.get(&format!("/containers/{}/json", docker(host, "ps -q -f name=web")?))?;
+    let endpoint = &container["NetworkSettings"]["Networks"]["front"];
+
+    let network = host.get("/networks/front")?;
+    let pool = &network["IPAM"]["Config"][0];
+    ensure!(pool["Gateway"] == endpoint["Gateway"] && network["Services"].is_null(), "{network}");
+
+    until("the network counts three tasks and a virtual address", || {
+        let network = host.get("/networks/front?verbose=true")?;
+        let usage = &network["Status"]["IPAM"]["Subnets"][pool["Subnet"].as_str().unwrap_or_default()];
+        ensure!(usage["IPsInUse"] == 4 && usage["DynamicIPsAvailable"] == 3 * 253 - 3, "{network}");
+
+        let web = &network["Services"]["web"];
+        let tasks = web["Tasks"].as_array().context("expected tasks")?;
+        let own = tasks.iter().find(|task| task["Info"]["Host IP"] == host.node.address);
+        ensure!(tasks.len() == 3 && own.is_some_and(|task| task["EndpointIP"] == endpoint["IPAddress"]), "{web}");
+
+        let address = &host.get("/services/web")?["Endpoint"]["VirtualIPs"][0]["Addr"];
+        ensure!(web["VIP"].as_str() == address.as_str().and_then(|text| text.split('/').next()), "{web}");
+        Ok(())
+    })?;
+
+    create(host, "--name published --replicas 0 -p 8054:80 web:1")?;
+    prints(
+        host,
+        "network inspect -v -f '{{len .Services}} {{.Services.published.Ports}}' ingress",
+        "1 [Target: 80, Publish: 8054]",
+    )?;
+    docker(host, "service rm published").map(drop)
+}
+
+fn wait_ends_when_a_task_is_removed(cluster: &mut Hosts) -> Result<()> {
+    let [first, second, _] = &cluster.hosts[..] else { unreachable!("the cluster has three hosts") };
+    create(first, "--name gone --replicas 2 --restart-condition none --constraint node.hostname==node2 web:1")?;
+    let tasks = cluster.settle("gone", 2)?;
+
+    for (task, removal) in [(&tasks[0], format!("rm -f {}", tasks[0])), (&tasks[1], "service rm gone".to_owned())] {
+        let mut stream = UnixStream::connect(first.node.socket())?;
+        stream.set_read_timeout(Some(Duration::from_secs(60)))?;
+        write!(stream, "POST /containers/{task}/wait?condition=removed HTTP/1.0\r\nContent-Length: 0\r\n\r\n")?;
+        // The headers show that the node has found the container.
+        stream.read_exact(&mut [0])?;
+
+        docker(second, &removal)?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        ensure!(response.ends_with(r#"{"StatusCode":137}"#), "{removal}: {response}");
+    }
+
+    ensure!(first.node.api("GET", &format!("/containers/{}/json", tasks[1]), b"")?.0 == 404);
     Ok(())
 }
 

@@ -12,14 +12,14 @@ use crate::support::hosts::{Host, Hosts};
 use crate::support::{PROGRAM, dns, inside, require_tool, skip, text, tool, until};
 
 /// The directory of the test scripts, relative to the directory in which cargo runs the tests.
-const HERE: &str = "../tests/nodes/clients";
+pub(super) const HERE: &str = "../tests/nodes/clients";
 const FETCH: &str = "curl --fail --silent --show-error --noproxy '*' --max-time 5";
 
 fn url(host: &Host) -> String {
     format!("unix://{}", host.node.socket().display())
 }
 
-fn run(cluster: &Hosts, command: &mut Command) -> Result<String> {
+pub(super) fn run(cluster: &Hosts, command: &mut Command) -> Result<String> {
     let output = command.env("DOCKER_HOST", url(&cluster.hosts[0])).stdin(Stdio::null()).output()?;
     ensure!(output.status.success(), "{}", text(&output));
     Ok(text(&output))
