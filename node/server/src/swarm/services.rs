@@ -22,6 +22,7 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, Receipt, ServiceId, Views};
 use shoal_engine::container::docker_paths::is_docker_socket;
+use shoal_operations::access::{Permissions, check_api_label};
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::rollouts::{canary_warning, still_paused, unproven_target_warning, update_status};
 use shoal_operations::describe::{self, jobs, waits};
@@ -150,7 +151,7 @@ pub(crate) async fn create(
     let labels = label_warnings(&spec).into_iter().map(Some);
     let mut spec = accept(&KnownObjects::of(&cluster.views()), spec)?;
     schedules::check(None, &spec)?;
-    check_access_labels(&cluster.views(), &spec)?;
+    check_access_labels(&cluster.views(), None, &spec)?;
     volume_owners::check(&volumes, None, &spec).await?;
     let (image, image_warning) = pin(&images, spec.task.image, None, login(&headers)?).await?;
     spec.task.image = image;
@@ -174,7 +175,7 @@ pub(crate) async fn create(
     }
 }
 
-fn check_access_labels(views: &Views, spec: &ServiceSpec) -> Result<(), ApiError> {
+fn check_access_labels(views: &Views, previous: Option<&ServiceSpec>, spec: &ServiceSpec) -> Result<(), ApiError> {
     if spec.labels.get(DEPLOY_KEYS_LABEL).is_some_and(|value| value != "trusted") {
         return Err(ApiError::BadRequest(format!("invalid label {DEPLOY_KEYS_LABEL}: the only value is trusted")));
     }
@@ -184,7 +185,7 @@ fn check_access_labels(views: &Views, spec: &ServiceSpec) -> Result<(), ApiError
             "the label {API_LABEL} works once all nodes are upgraded: see `shoal upgrade`"
         )));
     }
-    Ok(())
+    check_api_label(previous, spec).map_err(|error| ApiError::BadRequest(error.to_string()))
 }
 
 fn mounts_docker_socket(spec: &ServiceSpec) -> bool {
@@ -243,7 +244,8 @@ pub(crate) async fn update(
     let labels = label_warnings(&spec).into_iter().map(Some);
     let mut spec = accept(&KnownObjects::of(&cluster.views()), spec)?;
     schedules::check(Some(&lookup::service(&cluster.views(), &id.to_string())?.spec), &spec)?;
-    check_access_labels(&cluster.views(), &spec)?;
+    check_access_labels(&cluster.views(), Some(&previous), &spec)?;
+    let kept_image = Permissions::current().keep_locked(&cluster.views(), &id, &mut spec);
     volume_owners::check(&volumes, Some(&previous), &spec).await?;
     let (image, image_warning) = pin(&images, spec.task.image, Some(&current), login(&headers)?).await?;
     spec.task.image = image;
@@ -267,6 +269,7 @@ pub(crate) async fn update(
     let paused = still_paused(&cluster.views(), &id);
 
     let warnings = [
+        kept_image,
         image_warning,
         foreign,
         warning,
