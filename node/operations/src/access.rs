@@ -56,6 +56,11 @@ impl Permissions {
         PERMISSIONS.scope(self, work).await
     }
 
+    /// Like [`Self::enforce`], for work that does not wait.
+    pub fn enforce_now<T>(self, work: impl FnOnce() -> T) -> T {
+        PERMISSIONS.sync_scope(self, work)
+    }
+
     pub fn role(&self) -> AccessRole {
         match self {
             Self::Read => AccessRole::Read,
@@ -115,6 +120,13 @@ impl Permissions {
             Self::Deploy(scope) => commands::check(&Ownership::new(views, scope), command),
         }
     }
+}
+
+/// Returns `true` if a text may quote the confidential values of a service.
+///
+/// This is `false` outside a request, because the daemon's own texts, such as alerts and symptoms, reach every role.
+pub(crate) fn may_quote(views: &Views, service: &ServiceId) -> bool {
+    PERMISSIONS.try_with(|permissions| permissions.manages_service(views, service)).unwrap_or(false)
 }
 
 /// Returns a grant unless it has expired or was revoked.

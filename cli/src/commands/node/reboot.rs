@@ -173,7 +173,7 @@ impl Reboots<'_> {
             }
 
             self.output.warning(format!(
-                "{name} is running jobs: {listed}. A reboot stops their tasks, which then start again from the beginning"
+                "{name} is running jobs: {listed}. A reboot interrupts them, and they start again from the beginning"
             ));
             ensure!(
                 self.args.force || ask(&format!("Reboot {name} anyway, and interrupt {listed}?"))?,

@@ -9,6 +9,8 @@ use shoal_cluster::reports::attempts::{Attempts, Next};
 use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::{ServiceId, Views};
 
+use super::tasks::reported_error;
+
 /// After this number of short runs in a row, a slot is in a fast crash loop.
 const QUICK_EXITS: u64 = 3;
 
@@ -37,7 +39,7 @@ pub fn words(views: &Views, service: &Service, slot: u32, now_ms: u64) -> Option
 /// Returns the error of a slot's last task.
 pub fn last_error(views: &Views, slot: (ServiceId, u32)) -> Option<String> {
     let last = last_of(views, slot, views.attempts.get(&slot)?)?;
-    Some(last.error.clone()).filter(|error| !error.is_empty())
+    Some(reported_error(views, last).to_owned()).filter(|error| !error.is_empty())
 }
 
 /// Returns the Docker state of a slot whose tasks have all exited.

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::{Mode, Service, TaskSpec};
-use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::view::TaskView;
 use shoal_engine::container::description::event_attributes;
+use shoal_engine::executor::UNHEALTHY;
 use shoal_engine::executor::settings::SwarmLabels;
 
 use super::jobs;
 use super::names::{container_name, image_text, service_of};
+use crate::access::may_quote;
 
 /// Returns a service's slot numbers. For a global service, each slot stands for a node.
 pub fn numbers(views: &Views, service: &Service) -> Vec<u32> {
@@ -41,6 +43,18 @@ pub fn error_of(task: &TaskView) -> Option<String> {
         // The error can quote an image, and the Docker CLI prints it as it is.
         (error, _) => Some(shoal_api::escape::line(error)),
     }
+}
+
+/// Returns the error that a task's node has reported, without the name of the program if the caller must not see it.
+pub(super) fn reported_error<'a>(views: &Views, report: &'a TaskReport) -> &'a str {
+    // The runtimes quote the program in different ways, so the whole text is replaced.
+    let without_name = match report.exit_code {
+        _ if report.error.is_empty() => return "",
+        Some(126) => "cannot run the command, or cannot enter its working directory",
+        Some(127) => "the command or its interpreter is not in the image",
+        _ => return &report.error,
+    };
+    if report.error == UNHEALTHY || may_quote(views, &report.service) { &report.error } else { without_name }
 }
 
 /// Returns the spec that a task runs, which can be older than the service's spec. `None` if it left the history.
