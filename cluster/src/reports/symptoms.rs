@@ -31,7 +31,7 @@ pub enum Symptom {
     /// The tasks of one slot keep failing.
     Crashes(ServiceId),
     OomKills(ServiceId),
-    /// Most recent requests for a route of the service got status 5xx.
+    /// Most recent requests for a route of the service got status 5xx or no response.
     RouteErrors(ServiceId),
     /// The standalone container with this name keeps failing.
     ContainerRestarts(String),
@@ -46,6 +46,10 @@ pub enum Symptom {
     ExitsAtOnce(ServiceId),
     /// The service's tasks have a health check from their image. This is no failure, but only their node knows it.
     CheckedByImage(ServiceId),
+    /// The task fails the requests that this node's HTTPS proxy sends to it.
+    RequestsFail(TaskId),
+    /// The sockets of this local task show that it refuses its clients, or leaves them waiting.
+    ConnectionsFail(TaskId),
 }
 
 impl Reports {
