@@ -47,8 +47,17 @@ pub struct RequestEntry {
     pub duration_ms: u64,
     /// The address and port of the last task that was tried.
     pub task: String,
+    /// The name of that task and of its node, such as `web.2@node1`. The proxy of release 0.3.0 does not log it.
+    pub task_name: String,
     pub referer: String,
     pub user_agent: String,
     /// The reason why the request failed.
     pub error: String,
+}
+
+impl RequestEntry {
+    /// Returns the name of the task, or its address if the name was not logged.
+    pub fn shown_task(&self) -> &str {
+        if self.task_name.is_empty() { &self.task } else { &self.task_name }
+    }
 }

@@ -3,8 +3,9 @@
 use std::error::Error;
 use std::fmt;
 use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use h2::RecvStream;
@@ -28,6 +29,8 @@ pub(crate) struct RequestBody {
     pub(crate) stall_limit: Option<Duration>,
     /// Runs while the task waits for the client.
     stall: Option<Pin<Box<Sleep>>>,
+    /// Receives the time at which the last part was passed on.
+    pub(crate) ended: Option<Arc<OnceLock<Instant>>>,
 }
 
 #[derive(Default)]
@@ -89,6 +92,12 @@ impl Body for RequestBody {
         };
         if polled.is_ready() {
             self.stall = None;
+            // hyper does not ask for another frame once it knows that the body has ended.
+            if let Some(ended) = &self.ended
+                && (matches!(polled, Poll::Ready(None)) || self.is_end_stream())
+            {
+                ended.get_or_init(Instant::now);
+            }
             return polled.map_ok(with_safe_trailers);
         }
 

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 
-use crate::{Credentials, Scheme, Series, ServiceMetrics, Table};
+use crate::{Credentials, FailingTask, Scheme, Series, ServiceMetrics, Table};
 
 const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 const SOCKETS_MAX: usize = 2;
@@ -49,6 +49,7 @@ pub struct Status {
     pub connections: u64,
     pub services: BTreeMap<String, ServiceMetrics>,
     pub traffic: Vec<Series>,
+    pub failing_tasks: Vec<FailingTask>,
     /// The reason why the logs cannot be written.
     pub log_failure: Option<String>,
     /// The problems with the command, such as certificates that cannot be used.

@@ -13,13 +13,13 @@ use hyper::header::{self, HeaderValue};
 use hyper::http::uri::{self, Authority, PathAndQuery};
 use hyper::{Request, Response, StatusCode, Uri, Version};
 
+use crate::attempt::{Attempt, Outcomes, Wait};
 use crate::backend::Lease;
 use crate::body::{ClientError, Content, RequestBody};
 use crate::connection::OpenRequest;
 use crate::metrics::Counters;
 use crate::request::{Rejection, bad_request};
 use crate::routing::Route;
-use crate::traffic::Attempt;
 use crate::upgrade::{self, Offer};
 use crate::{headers, interim, log};
 
@@ -36,7 +36,7 @@ const NO_RESPONSE: Rejection = Rejection(StatusCode::BAD_GATEWAY, "the task did 
 struct Choice {
     lease: Lease,
     h2c: bool,
-    counters: Arc<Counters>,
+    outcomes: Arc<Outcomes>,
 }
 
 /// A request that is being forwarded.
@@ -46,7 +46,7 @@ pub(crate) struct Forward<'a> {
     route: Option<Arc<Route>>,
     key: Arc<(String, String)>,
     counters: Arc<Counters>,
-    attempt: &'a mut Option<Attempt>,
+    wait: Wait,
     /// The task that has received the request without responding.
     failed: Option<SocketAddr>,
     authority: HeaderValue,
@@ -55,13 +55,12 @@ pub(crate) struct Forward<'a> {
 }
 
 impl<'a> Forward<'a> {
-    /// Rewrites a request for the tasks of a route. [`Self::send`] leaves its last attempt in `attempt`.
+    /// Rewrites a request for the tasks of a route. [`Self::send`] leaves its last attempt in the open request.
     pub(crate) fn new(
         open: &'a mut OpenRequest,
         route: Arc<Route>,
         authority: HeaderValue,
         request: &mut Request<RequestBody>,
-        attempt: &'a mut Option<Attempt>,
     ) -> Result<Self, Rejection> {
         let mut forward = Self {
             deadline: Instant::now() + open.connection.shared.limits.wait_for_task,
@@ -69,7 +68,7 @@ impl<'a> Forward<'a> {
             key: Arc::clone(&route.key),
             counters: Arc::clone(&route.counters),
             route: None,
-            attempt,
+            wait: Wait::of(request),
             failed: None,
             authority,
             upgrade: Offer::take(request),
@@ -150,15 +149,15 @@ impl<'a> Forward<'a> {
                 }
             };
             self.counters.count_retry();
-            *self.attempt = None;
+            if let Some(attempt) = self.open.attempt.take() {
+                attempt.retry(lease.is_reused, now);
+            }
         }
     }
 
     /// Keeps a failure from counting against the task's revision, because the task is not at fault.
     fn cancel_attempt(&mut self) {
-        if let Some(attempt) = self.attempt.take() {
-            attempt.cancel();
-        }
+        self.open.attempt = None;
     }
 
     /// Returns a connection to a task, and whether it uses HTTP/2.
@@ -168,8 +167,8 @@ impl<'a> Forward<'a> {
             let chosen = self.choose(now);
             let rejection = if chosen.is_some() { NO_CONNECTION } else { NO_TASK };
 
-            if let Some(Choice { mut lease, h2c, counters }) = chosen {
-                self.open.record.task = Some(lease.backend.address);
+            if let Some(Choice { mut lease, h2c, outcomes }) = chosen {
+                self.open.record.task = Some(Arc::clone(&outcomes));
                 if has_failed && lease.backend.recent_failure(now).is_some() {
                     tokio::time::sleep(PAUSE).await;
                 } else if has_failed {
@@ -178,10 +177,15 @@ impl<'a> Forward<'a> {
 
                 // Connecting is rare, and its state would make the future of every request larger.
                 if lease.reuse(h2c, is_repeatable, now) || Box::pin(self.open_connection(&mut lease, h2c)).await {
-                    // A failure to connect is not an attempt: the task may be starting, or its node may have died.
-                    *self.attempt = Some(Attempt::new(counters));
+                    let sent = if lease.is_reused { now } else { Instant::now() };
+                    self.open.attempt = Some(Attempt::new(outcomes, sent, self.wait.clone()));
                     self.open.record.clear_failure();
                     return Ok((lease, h2c));
+                }
+
+                // This does not count against the revision: the task may be starting, or its node may have died.
+                if !lease.backend.is_aborted() {
+                    outcomes.count_failed_connection(now);
                 }
                 has_failed = true;
             } else {
@@ -216,7 +220,7 @@ impl<'a> Forward<'a> {
         Some(Choice {
             lease: Lease::new(&target.backend, !route.policy.options.closes_connections),
             h2c: target.h2c && self.upgrade.is_none(),
-            counters: Arc::clone(&target.counters),
+            outcomes: Arc::clone(&target.outcomes),
         })
     }
 

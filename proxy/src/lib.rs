@@ -4,6 +4,7 @@
 //! and each of them can be replaced while it runs. The daemon runs the proxy in a [`process`] of its own, and talks to
 //! it through the [`control`] protocol. See `docs/internals/https.md`.
 
+mod attempt;
 mod backend;
 mod body;
 mod challenge;
@@ -20,6 +21,7 @@ mod interim;
 mod limits;
 pub mod log;
 mod metrics;
+mod outliers;
 mod pass_on;
 mod passwords;
 mod policy;
@@ -28,6 +30,7 @@ mod proxy_protocol;
 mod request;
 mod routing;
 mod server;
+mod slow_paths;
 mod table;
 mod target;
 #[cfg(test)]
@@ -40,6 +43,7 @@ mod workers;
 pub use credentials::{Certificate, Credentials};
 pub use limits::Limits;
 pub use metrics::{LATENCY_BOUNDS_MS, ServiceMetrics};
+pub use outliers::{FailingTask, Failure};
 pub use server::{Proxy, Scheme};
 pub use table::{Options, Route, Table, Task};
 pub use traffic::{CanaryPeriod, Counts, Series, SeriesKey};

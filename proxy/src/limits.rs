@@ -28,6 +28,8 @@ pub struct Limits {
     pub wait_for_task: Duration,
     /// The time for one attempt to connect to a task.
     pub connect: Duration,
+    /// How long a failing task gets no requests when it is ejected for the first time.
+    pub ejection: Duration,
     /// How long a task has to answer `Expect: 100-continue` before it gets the body anyway.
     pub expect: Duration,
     /// How long a retiring proxy keeps an idle connection open, so that a request that is on its way is not lost.
@@ -45,6 +47,7 @@ impl Default for Limits {
             stall: Duration::from_secs(60),
             wait_for_task: Duration::from_secs(10),
             connect: Duration::from_secs(2),
+            ejection: Duration::from_secs(5),
             expect: Duration::from_secs(1),
             retire_idle: Duration::from_secs(2),
         }

@@ -132,6 +132,7 @@ impl Process {
                     status.connections = self.proxy.connections() as u64;
                     status.services = self.proxy.metrics();
                     status.traffic = self.proxy.traffic();
+                    status.failing_tasks = self.proxy.failing_tasks();
                     status.log_failure = self.proxy.log().write_failure();
                 }
                 Command::Table(table) => self.proxy.set_table(table),

@@ -14,7 +14,6 @@ use crate::forward::Forward;
 use crate::log::Record;
 use crate::routing::{self, Route};
 use crate::server::Scheme;
-use crate::traffic::Attempt;
 use crate::{challenge, compress, headers, interim};
 
 /// The path at which a load balancer can check a node, with any host name.
@@ -45,14 +44,15 @@ pub(crate) async fn handle(mut open: OpenRequest, mut request: Request<RequestBo
             let policy = Arc::clone(&route.policy);
             let accepts_gzip = policy.options.compresses && compress::is_accepted(request.headers());
 
-            let mut attempt = None;
-            let served = serve_route(&mut open, route, authority, request, &mut attempt).await;
+            let served = serve_route(&mut open, route, authority, request).await;
+            let is_from_task = served.is_ok();
             let mut response = served.unwrap_or_else(|rejection| rejection.into_response(&mut open.record));
 
             let latency = open.record.started.elapsed();
             counters.count_response(response.status(), latency);
-            match attempt {
-                Some(attempt) => attempt.finish(response.status(), latency),
+            match open.attempt.take() {
+                Some(attempt) if is_from_task => attempt.finish(response.status(), latency, &open.record),
+                Some(attempt) => attempt.reject(response.status(), latency),
                 None => unrouted.count_response(response.status(), latency),
             }
 
@@ -157,7 +157,6 @@ async fn serve_route(
     route: Arc<Route>,
     authority: HeaderValue,
     mut request: Request<RequestBody>,
-    attempt: &mut Option<Attempt>,
 ) -> Result<Response<Content>, Rejection> {
     let client = headers::client_address(request.headers(), open.record.client, &route.trusted_proxies);
     open.record.client = client.unwrap_or(open.record.client);
@@ -186,7 +185,7 @@ async fn serve_route(
         return response;
     }
 
-    Forward::new(open, route, authority, &mut request, attempt)?.send(request).await
+    Forward::new(open, route, authority, &mut request)?.send(request).await
 }
 
 /// Reports on the node to which the client has connected, which need not be this node.

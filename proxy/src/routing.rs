@@ -6,12 +6,15 @@ use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, RandomState};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
+use parking_lot::Mutex;
 
+use crate::attempt::Outcomes;
 use crate::backend::Backend;
 use crate::metrics::Counters;
+use crate::outliers::{FailingTask, Outliers};
 use crate::policy::Policy;
 use crate::table::{self, Options, Table};
 use crate::traffic::{SeriesKey, Traffic};
@@ -37,6 +40,14 @@ pub(crate) struct Routing {
     backends: HashMap<SocketAddr, Weak<Backend>>,
 }
 
+/// The settings of the proxy that a routing depends on.
+#[derive(Clone, Copy)]
+pub(crate) struct Settings {
+    pub(crate) workers: usize,
+    /// The length of a task's first ejection.
+    pub(crate) ejection: Duration,
+}
+
 pub(crate) struct Route {
     /// The host and the path.
     pub(crate) key: Arc<(String, String)>,
@@ -47,6 +58,7 @@ pub(crate) struct Route {
     pub(crate) allowed: Option<Networks>,
     pub(crate) trusted_proxies: Networks,
     targets: Vec<Target>,
+    outliers: Arc<Mutex<Outliers>>,
     prefers_local: bool,
     is_sticky: bool,
     has_canary: bool,
@@ -56,8 +68,7 @@ pub(crate) struct Route {
 pub(crate) struct Target {
     pub(crate) backend: Arc<Backend>,
     pub(crate) h2c: bool,
-    /// Counts the requests for all tasks of this route and revision.
-    pub(crate) counters: Arc<Counters>,
+    pub(crate) outcomes: Arc<Outcomes>,
     revision: Option<u64>,
     is_local: bool,
 }
@@ -76,8 +87,10 @@ impl Networks {
 }
 
 impl Routing {
-    /// Returns the routing for a new table. It shares the counters and the open connections with this one.
-    pub(crate) fn next(&self, table: Table, traffic: &mut Traffic, workers: usize) -> Self {
+    /// Returns the routing for a new table. It shares the counters, the ejections and the open connections with this
+    /// one.
+    pub(crate) fn next(&self, table: Table, traffic: &mut Traffic, settings: Settings) -> Self {
+        let workers = settings.workers;
         let trusted: BTreeSet<&String> = table.routes.iter().flat_map(|route| &route.trusted_proxies).collect();
         let mut next = Self {
             trusted_proxies: Networks::parse(trusted),
@@ -106,7 +119,10 @@ impl Routing {
                 self.policy(service, table.options.get(service).unwrap_or(&Options::default()))
             });
             let policy = Arc::clone(policy);
-            next.add(route, policy, counters, traffic, workers);
+
+            let outliers = self.outliers(&route).unwrap_or_else(|| Arc::new(Outliers::new(settings.ejection).into()));
+            outliers.lock().set_tasks(&route.tasks, !policy.options.keeps_failing_tasks, Instant::now());
+            next.add(route, policy, counters, outliers, traffic, workers);
         }
         for routes in next.hosts.values_mut() {
             routes.sort_by_key(|route| Reverse(route.key.1.len()));
@@ -122,11 +138,27 @@ impl Routing {
         }
     }
 
+    /// Returns what this routing has learned about the tasks of a route.
+    fn outliers(&self, route: &table::Route) -> Option<Arc<Mutex<Outliers>>> {
+        let mut known = self.hosts.get(&route.host)?.iter();
+        let same = known.find(|known| known.key.1 == route.path && known.policy.service == route.service)?;
+        Some(Arc::clone(&same.outliers))
+    }
+
+    pub(crate) fn failing_tasks(&self, now: Instant) -> Vec<FailingTask> {
+        let mut failing = Vec::new();
+        for route in self.hosts.values().flatten() {
+            failing.extend(route.outliers.lock().failing(&route.key, now));
+        }
+        failing
+    }
+
     fn add(
         &mut self,
         route: table::Route,
         policy: Arc<Policy>,
         counters: Arc<Counters>,
+        outliers: Arc<Mutex<Outliers>>,
         traffic: &mut Traffic,
         workers: usize,
     ) {
@@ -141,8 +173,13 @@ impl Routing {
         let mut targets = Vec::new();
         for task in route.tasks {
             let backend = self.backend(task.address, workers);
-            let counters = traffic.counters(SeriesKey { revision: task.revision, ..key.clone() });
-            targets.push(Target { backend, h2c: task.h2c, counters, revision: task.revision, is_local: task.is_local });
+            let outcomes = Arc::new(Outcomes {
+                address: task.address,
+                name: task.name,
+                counters: traffic.counters(SeriesKey { revision: task.revision, ..key.clone() }),
+                outliers: Arc::clone(&outliers),
+            });
+            targets.push(Target { backend, h2c: task.h2c, outcomes, revision: task.revision, is_local: task.is_local });
         }
 
         self.hosts.entry(route.host.clone()).or_default().push(Arc::new(Route {
@@ -153,6 +190,7 @@ impl Routing {
             allowed: route.allowed.as_ref().map(Networks::parse),
             trusted_proxies: Networks::parse(&route.trusted_proxies),
             targets,
+            outliers,
             prefers_local: route.prefers_local,
             is_sticky: route.is_sticky,
             has_canary: route.rollout.is_some(),
@@ -206,9 +244,13 @@ fn wildcard(host: &str) -> Option<String> {
 }
 
 impl Route {
-    /// Chooses the task with the fewest open requests. A task that has just failed is chosen last.
+    /// Chooses the task with the fewest open requests. A task that has just failed or is ejected is chosen last,
+    /// so it still gets the request if no other task accepts it.
     pub(crate) fn choose(&self, client: IpAddr, failed: Option<SocketAddr>, now: Instant) -> Option<&Target> {
         let drawn = self.draw_revision();
+        // The lock is kept only while a task is ejected. It ensures that a single request becomes the task's trial.
+        let outliers = Some(self.outliers.lock()).filter(|outliers| outliers.has_ejected());
+
         let rank = |target: &&Target| {
             let backend = &target.backend;
             // Rendezvous hashing, so that all nodes choose the same task.
@@ -217,12 +259,18 @@ impl Route {
             (
                 backend.recent_failure(now),
                 failed == Some(backend.address),
+                outliers.as_ref().is_some_and(|outliers| outliers.is_avoided(backend.address, now)),
                 self.prefers_local && !target.is_local,
                 drawn.is_some() && drawn != target.revision,
                 order,
             )
         };
-        self.rotation.next(&self.targets).min_by_key(rank)
+        let target = self.rotation.next(&self.targets).min_by_key(rank)?;
+
+        if let Some(mut outliers) = outliers {
+            outliers.record_choice(target.backend.address, now);
+        }
+        Some(target)
     }
 
     /// Returns the revision of a random task, if the route has a canary.

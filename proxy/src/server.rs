@@ -20,7 +20,8 @@ use crate::credentials::Credentials;
 use crate::limits::Limits;
 use crate::log::{Files, Log};
 use crate::metrics::ServiceMetrics;
-use crate::routing::Routing;
+use crate::outliers::FailingTask;
+use crate::routing::{Routing, Settings};
 use crate::table::Table;
 use crate::tls::{self, Keys};
 use crate::traffic::{self, Series, Traffic};
@@ -88,7 +89,8 @@ impl Proxy {
     /// Replaces the routes. Open requests continue, unless their task is unreachable.
     pub fn set_table(&self, table: Table) {
         self.shared.log.set_logs_unrouted(table.options.values().any(|options| options.logs_access));
-        let next = self.shared.routing.read().next(table, &mut self.shared.traffic.lock(), self.workers.handles.len());
+        let settings = Settings { workers: self.workers.handles.len(), ejection: self.shared.limits.ejection };
+        let next = self.shared.routing.read().next(table, &mut self.shared.traffic.lock(), settings);
         let _previous = std::mem::replace(&mut *self.shared.routing.write(), next);
     }
 
@@ -157,6 +159,11 @@ impl Proxy {
     /// Returns the requests by route and revision.
     pub fn traffic(&self) -> Vec<Series> {
         self.shared.traffic.lock().read()
+    }
+
+    /// Returns the tasks that fail their requests, once for each route on which they do.
+    pub fn failing_tasks(&self) -> Vec<FailingTask> {
+        self.shared.routing.read().failing_tasks(Instant::now())
     }
 }
 

@@ -34,6 +34,8 @@ pub struct Options {
     pub strips_prefix: bool,
     /// Whether each request gets a new connection to its task.
     pub closes_connections: bool,
+    /// Whether a task that fails while the others succeed keeps its share of the requests.
+    pub keeps_failing_tasks: bool,
     /// The networks that may name a client with the PROXY protocol.
     pub load_balancers: Vec<String>,
     /// The host to which requests for other hosts are redirected.
@@ -67,8 +69,12 @@ pub struct Route {
 }
 
 /// A task that is ready for requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
+    /// Tells the task from an earlier task with the same address.
+    pub id: [u8; 16],
+    /// The name for the log.
+    pub name: String,
     pub address: SocketAddr,
     /// Whether the task expects HTTP/2 without TLS instead of HTTP/1.1.
     pub h2c: bool,
@@ -76,4 +82,6 @@ pub struct Task {
     pub is_local: bool,
     /// The revision under which requests are counted.
     pub revision: Option<u64>,
+    /// Whether the task is a canary. It is never ejected, because its verdict needs its errors.
+    pub is_canary: bool,
 }

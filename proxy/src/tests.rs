@@ -2,6 +2,7 @@
 //!
 //! The client is a trusted proxy that has terminated TLS itself, so most tests can use plain text.
 
+mod ejection;
 mod http2;
 mod messages;
 mod options;
@@ -91,8 +92,10 @@ fn silent() -> Server {
     server(|stream| drop(stream.read_to_end(&mut Vec::new())))
 }
 
-fn task(address: SocketAddr, revision: u64) -> Task {
-    Task { address, h2c: false, is_local: false, revision: Some(revision) }
+pub(crate) fn task(address: SocketAddr, revision: u64) -> Task {
+    let id = [revision as u8; 16];
+    let name = format!("app.{revision}@node");
+    Task { id, name, address, h2c: false, is_local: false, revision: Some(revision), is_canary: false }
 }
 
 /// Returns a table in which the revision of each task is its index.
@@ -418,5 +421,8 @@ fn canary_that_fails_quickly_gets_only_its_share() {
     assert!((20..=80).contains(&errors), "{errors}");
 
     drop(clients);
-    wait_until(|| counts(&running, Some(0)).unanswered == 100 - errors);
+    wait_until(|| {
+        let busy = counts(&running, Some(0));
+        busy.unanswered + busy.errors == 100 - errors
+    });
 }

@@ -8,7 +8,6 @@ use std::ops::AddAssign;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 
 use crate::metrics::{Counters, LATENCY_BOUNDS_MS};
@@ -25,11 +24,11 @@ const UNUSED_SERIES_MAX: usize = 4_096;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Counts {
-    /// The number of responses that clients got.
+    /// The number of responses that clients got, and of requests on which a task hung until the client gave up.
     pub requests: u64,
-    /// The number of responses with a 5xx status, including the proxy's own responses.
+    /// The number of responses with a 5xx status, including the proxy's own, and of requests on which a task hung.
     pub errors: u64,
-    /// The requests that a task left without a response, so that the proxy tried again or the client gave up.
+    /// The other requests that a task left without a response, because the proxy tried again or the client left.
     pub unanswered: u64,
     /// The sum of the times until the response headers arrived, in microseconds.
     pub latency_sum_us: u64,
@@ -183,35 +182,10 @@ impl Traffic {
     }
 }
 
-/// One attempt to get a response from a task. If it is dropped, it counts as unanswered.
-pub(crate) struct Attempt(Option<Arc<Counters>>);
-
-impl Attempt {
-    pub(crate) fn new(counters: Arc<Counters>) -> Self {
-        Self(Some(counters))
-    }
-
-    pub(crate) fn cancel(mut self) {
-        self.0 = None;
-    }
-
-    pub(crate) fn finish(mut self, status: StatusCode, latency: Duration) {
-        if let Some(counters) = self.0.take() {
-            counters.count_response(status, latency);
-        }
-    }
-}
-
-impl Drop for Attempt {
-    fn drop(&mut self) {
-        if let Some(counters) = &self.0 {
-            counters.count_retry();
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use hyper::StatusCode;
+
     use super::*;
 
     #[test]

@@ -104,7 +104,8 @@ fn line(entry: &RequestEntry) -> String {
         let target = format!("{host}{path}").replace(' ', "%20");
         line += &format!(" {status} {method} {target} {} {duration_ms}ms", units::size(entry.bytes));
     }
-    for (name, value) in [("user", &entry.user), ("task", &entry.task), ("error", &entry.error)] {
+    for (name, value) in [("user", entry.user.as_str()), ("task", entry.shown_task()), ("error", entry.error.as_str())]
+    {
         if !value.is_empty() {
             line += &format!(" {name}={value}");
         }

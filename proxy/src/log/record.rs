@@ -9,6 +9,7 @@ use hyper::header::{self, HeaderValue};
 use hyper::{Method, Request, StatusCode, Uri, Version};
 use serde::Serialize;
 
+use crate::attempt::Outcomes;
 use crate::policy::Policy;
 
 const PATH_BYTES_MAX: usize = 2_048;
@@ -27,7 +28,8 @@ pub(crate) struct Record {
     pub(crate) authority: Option<HeaderValue>,
     pub(crate) policy: Option<Arc<Policy>>,
     pub(crate) user: Option<HeaderValue>,
-    pub(crate) task: Option<SocketAddr>,
+    /// The last task that was tried.
+    pub(crate) task: Option<Arc<Outcomes>>,
     pub(crate) status: Option<StatusCode>,
     pub(crate) bytes: u64,
     pub(crate) error: Option<Cow<'static, str>>,
@@ -54,6 +56,8 @@ pub(super) struct Line<'a> {
     duration_ms: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     task: Option<SocketAddr>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    task_name: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
     referer: Cow<'a, str>,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -82,6 +86,10 @@ impl Record {
             has_task_failed: false,
             is_health_check: false,
         }
+    }
+
+    pub(crate) fn path(&self) -> &str {
+        self.uri.path()
     }
 
     pub(crate) fn set_failure(&mut self, reason: impl Into<Cow<'static, str>>) {
@@ -120,7 +128,8 @@ impl Record {
             status: self.status.map_or(CLIENT_LEFT, |status| status.as_u16()),
             bytes: self.bytes,
             duration_ms: self.started.elapsed().as_millis() as u64,
-            task: self.task,
+            task: self.task.as_ref().map(|task| task.address),
+            task_name: self.task.as_ref().map_or("", |task| &task.name),
             referer: header_text(self.referer.as_ref()),
             user_agent: header_text(self.user_agent.as_ref()),
             ..Line::without_request(Some(self.client), error)

@@ -41,7 +41,8 @@ fn every_502_has_a_reason_in_the_log() {
 
     let running = start(&[([127, 0, 0, 1], 0).into()], Limits { wait_for_task: SHORT, ..Limits::default() });
     assert_eq!(status(&running, &get("/", "")), "502");
-    assert_has(&logged(&running, Kind::Errors)[0], r#""task":"127.0.0.1:0","error":"cannot connect to the task: "#);
+    let expected = r#""task":"127.0.0.1:0","task_name":"app.0@node","error":"cannot connect to the task: "#;
+    assert_has(&logged(&running, Kind::Errors)[0], expected);
 }
 
 #[test]

@@ -73,6 +73,7 @@ fn options(service: &Service) -> Options {
         compresses: options.compresses,
         strips_prefix: options.strips_prefix,
         closes_connections: options.closes_connections,
+        keeps_failing_tasks: options.keeps_failing_tasks,
         load_balancers: shown(labels::load_balancers(&service.spec.labels)),
         main_host: options.main_host,
         headers: options.headers,
@@ -97,22 +98,35 @@ fn ready_tasks(own: &NodeId, views: &Views, service: &Service, route: &Route, ta
     let live: BTreeMap<Addresses, &TaskView> = live.map(|task| (task.report.addresses, task)).collect();
     let is_local = |addresses: &Addresses| views.blocks.get(own).is_some_and(|own| own.contains(addresses.v6.into()));
 
+    let has_canary = views.undecided_canary(&service.id).is_some();
+
     let ready = views.names.services.get(service.spec.name.folded()).into_iter().flatten();
     let tasks = ready.map(|addresses| {
-        let report = live.get(addresses).map(|task| &task.report);
+        let task = live.get(addresses);
+        let report = task.map(|task| &task.report);
         let listeners = report.and_then(|report| views.listening.get(&report.id));
         let target = report.and_then(|report| earlier_target(service, route, report.revision)).unwrap_or(target);
 
         let is_v6_only = listeners.is_some_and(|all| all.families(Protocol::Tcp, target.port) == Families::V6);
         let address = if is_v6_only { addresses.v6.into() } else { preferred(*addresses) };
         Task {
+            id: report.map(|report| report.id.0).unwrap_or_default(),
+            name: task.map(|task| task_name(views, service, task)).unwrap_or_default(),
             address: SocketAddr::new(address, target.port),
             h2c: target.h2c,
             is_local: is_local(addresses),
             revision: report.map(|report| report.revision),
+            is_canary: has_canary && report.is_some_and(|report| report.revision == service.revision),
         }
     });
     tasks.collect()
+}
+
+/// Returns a name such as `web.2@node1`. The log keeps it, because the task may be forgotten before the log is read.
+fn task_name(views: &Views, service: &Service, task: &TaskView) -> String {
+    let name = &service.spec.name;
+    let node = views.member(&task.node).map_or_else(|| task.node.to_string(), |member| member.meta.name.to_string());
+    if service.spec.mode.is_global() { format!("{name}@{node}") } else { format!("{name}.{}@{node}", task.report.slot) }
 }
 
 /// Returns the target for a task of an earlier revision, because an update can change the port and the image together.

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use futures::StreamExt;
 use shoal_cluster::{NodeId, Views};
-pub use shoal_proxy::{CanaryPeriod, Counts, LATENCY_BOUNDS_MS, Series, SeriesKey};
+pub use shoal_proxy::control::Status;
+pub use shoal_proxy::{CanaryPeriod, Counts, FailingTask, Failure, LATENCY_BOUNDS_MS, Series, SeriesKey};
 
 use super::queries::{Queries, Query};
 use crate::https::Https;

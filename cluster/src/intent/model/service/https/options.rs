@@ -43,6 +43,8 @@ pub struct Options {
     pub strips_prefix: bool,
     /// Whether each request gets a new connection to its task.
     pub closes_connections: bool,
+    /// Whether a task that fails while the others succeed keeps its share of the requests.
+    pub keeps_failing_tasks: bool,
     pub accepts_proxy_protocol: bool,
     pub needs_password: bool,
     /// The host to which the service's other hosts redirect.
@@ -102,6 +104,7 @@ impl Options {
             PROXY_PROTOCOL_LABEL => self.accepts_proxy_protocol = true,
             "shoal.https.access-log" => self.logs_access = switch(value)?,
             "shoal.https.compress" => self.compresses = switch(value)?,
+            "shoal.https.ejection" => self.keeps_failing_tasks = !switch(value)?,
             "shoal.https.keep-alive" => self.closes_connections = !switch(value)?,
             "shoal.https.hsts" if switch(value)? => self.add_header("strict-transport-security", HSTS_ONE_YEAR)?,
             "shoal.https.strip-prefix" if switch(value)? => {
@@ -188,6 +191,7 @@ mod tests {
     fn invalid_labels_have_no_effect() {
         for label in [
             ("compress", "gzip"),
+            ("ejection", "50%"),
             ("hsts", "1y"),
             ("strip-prefix", "on"),
             ("redirect", "b.test"),

@@ -1,0 +1,89 @@
+//! Learns which paths of a route take long to answer, such as those of long polls.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::time::{Duration, Instant};
+
+/// Clients often leave within this time for reasons of their own, such as a click on another link.
+pub(crate) const USUAL_WAIT: Duration = Duration::from_millis(500);
+/// How long a slow response is remembered.
+const MEMORY: Duration = Duration::from_secs(600);
+const PATHS_MAX: usize = 256;
+
+/// The slowest recent response for each path. Clients choose the paths, so only their hashes are kept.
+#[derive(Default)]
+pub(crate) struct SlowPaths {
+    hasher: RandomState,
+    responses: BTreeMap<u64, SlowResponse>,
+}
+
+struct SlowResponse {
+    waited: Duration,
+    at: Instant,
+}
+
+impl SlowPaths {
+    /// Records a successful response.
+    pub(crate) fn record(&mut self, path: &str, waited: Duration, now: Instant) {
+        if waited <= USUAL_WAIT {
+            return;
+        }
+
+        let key = self.hasher.hash_one(path);
+        if self.slowest(key, now) > with_margin(waited) {
+            return;
+        }
+
+        self.responses.insert(key, SlowResponse { waited, at: now });
+        if self.responses.len() > PATHS_MAX
+            && let Some((&oldest, _)) = self.responses.iter().min_by_key(|(_, response)| response.at)
+        {
+            self.responses.remove(&oldest);
+        }
+    }
+
+    /// Returns `true` if a working task can take this long to answer a request for the path.
+    pub(crate) fn is_usual(&self, path: &str, waited: Duration, now: Instant) -> bool {
+        waited <= USUAL_WAIT || waited <= with_margin(self.slowest(self.hasher.hash_one(path), now))
+    }
+
+    fn slowest(&self, key: u64, now: Instant) -> Duration {
+        let recent = self.responses.get(&key).filter(|response| now.saturating_duration_since(response.at) < MEMORY);
+        recent.map_or(Duration::ZERO, |response| response.waited)
+    }
+}
+
+fn with_margin(waited: Duration) -> Duration {
+    waited + waited / 4
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slowest_response_of_a_path_is_remembered_for_a_while() {
+        let start = Instant::now();
+        let mut paths = SlowPaths::default();
+        paths.record("/poll", Duration::from_secs(30), start);
+        paths.record("/poll", Duration::from_secs(2), start);
+
+        assert!(paths.is_usual("/poll", Duration::from_secs(31), start));
+        assert!(!paths.is_usual("/poll", Duration::from_secs(60), start));
+        assert!(!paths.is_usual("/poll", Duration::from_secs(5), start + MEMORY));
+        assert!(!paths.is_usual("/page", Duration::from_secs(5), start));
+    }
+
+    #[test]
+    fn oldest_paths_make_room() {
+        let start = Instant::now();
+        let slow = Duration::from_secs(1);
+        let mut paths = SlowPaths::default();
+        for number in 0..300 {
+            paths.record(&format!("/{number}"), slow, start + number * slow);
+        }
+
+        assert_eq!(paths.responses.len(), PATHS_MAX);
+        assert!(paths.is_usual("/299", slow, start) && !paths.is_usual("/0", slow, start));
+    }
+}

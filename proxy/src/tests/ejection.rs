@@ -1,0 +1,139 @@
+//! Tests which outcomes count against a task, and where the requests go afterwards.
+
+use std::sync::atomic::AtomicBool;
+
+use super::*;
+use crate::Failure;
+use crate::slow_paths::USUAL_WAIT;
+
+const FAILED: &str = "HTTP/1.1 500 No\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+const CLOSING: &str = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+
+fn failing() -> Server {
+    server(|stream| stream.write_all(FAILED.as_bytes()).unwrap())
+}
+
+fn working() -> Server {
+    server(|stream| stream.write_all(CLOSING.as_bytes()).unwrap())
+}
+
+/// Starts a proxy that tries an ejected task again only after the test.
+fn start_with(table: Table) -> Running {
+    let running = start(&[], Limits { ejection: 100 * PATIENCE, ..Limits::default() });
+    running.proxy.set_table(table);
+    running
+}
+
+fn failed_of(running: &Running, requests: usize) -> usize {
+    (0..requests).filter(|_| status(running, &get("/", "")) != "200").count()
+}
+
+/// Returns the number and the failure of each failing task, and whether it is ejected.
+fn verdicts(running: &Running) -> Vec<(u8, Failure, bool)> {
+    running.proxy.failing_tasks().iter().map(|task| (task.id[0], task.failure, task.is_ejected)).collect()
+}
+
+/// Sends five requests to a silent task, and leaves after a wait that is not usual.
+fn give_up(running: &Running, task: &Server, request: &str) {
+    let before = task.requests.load(SeqCst);
+    let clients = [request; 5].map(|request| send(running.http, request));
+    wait_until(|| task.requests.load(SeqCst) == before + 5);
+
+    thread::sleep(2 * USUAL_WAIT);
+    drop(clients);
+    wait_until(|| running.proxy.connections() == 0);
+}
+
+#[test]
+fn failing_task_gets_no_more_requests() {
+    let table = table(&[working().address, failing().address, working().address]);
+    let running = start_with(table.clone());
+    assert_eq!(failed_of(&running, 30), 5);
+
+    running.proxy.set_table(table);
+    assert_eq!(failed_of(&running, 30), 0);
+    assert_eq!(verdicts(&running), [(1, Failure::Status, true)]);
+}
+
+#[test]
+fn option_and_canary_keep_a_failing_task_in_use() {
+    let plain = table(&[working().address, failing().address]);
+    let mut with_canary = plain.clone();
+    with_canary.routes[0].tasks[1].is_canary = true;
+    let with_option = with_options(plain, Options { keeps_failing_tasks: true, ..Options::default() });
+
+    for table in [with_option, with_canary] {
+        let running = start_with(table);
+        assert_eq!(failed_of(&running, 30), 15);
+        assert_eq!(counts(&running, Some(1)).errors, 15);
+        assert_eq!(verdicts(&running), [(1, Failure::Status, false)]);
+    }
+}
+
+#[test]
+fn ejected_task_is_better_than_none() {
+    let running = start_with(table(&[([127, 0, 0, 1], 0).into(), failing().address]));
+    assert_eq!(failed_of(&running, 5), 5);
+    assert_eq!(verdicts(&running), [(1, Failure::Status, true)]);
+    assert_eq!(status(&running, &get("/", "")), "500");
+}
+
+#[test]
+fn recovered_task_gets_requests_again() {
+    static FAILS: AtomicBool = AtomicBool::new(true);
+    let task = server(|stream| stream.write_all(if FAILS.load(SeqCst) { FAILED } else { CLOSING }.as_bytes()).unwrap());
+    let running = start(&[working().address, task.address], Limits { ejection: SHORT / 4, ..Limits::default() });
+    failed_of(&running, 10);
+    assert_eq!(verdicts(&running), [(1, Failure::Status, true)]);
+
+    FAILS.store(false, SeqCst);
+    wait_until(|| failed_of(&running, 2) == 0 && verdicts(&running).iter().all(|(.., is_ejected)| !is_ejected));
+    let before = task.requests.load(SeqCst);
+    assert_eq!(failed_of(&running, 10), 0);
+    assert!(task.requests.load(SeqCst) > before);
+}
+
+#[test]
+fn hanging_task_is_logged_counted_and_ejected() {
+    let upload = request("POST", "a");
+    for request in [get("/", ""), upload] {
+        let hanging = silent();
+        let mut table = table(&[hanging.address, working().address]);
+        table.routes[0].prefers_local = true;
+        table.routes[0].tasks[0].is_local = true;
+        let running = start_with(table);
+
+        give_up(&running, &hanging, &request);
+        wait_until(|| logged(&running, Kind::Errors).len() == 5);
+        assert_has(&logged(&running, Kind::Errors)[0], r#""task_name":"app.0@node","error":"the task did not respond"#);
+
+        let counts = counts(&running, Some(0));
+        assert_eq!((counts.requests, counts.errors, counts.unanswered), (5, 5, 0));
+        assert_eq!(verdicts(&running), [(0, Failure::Hang, true)]);
+        assert_eq!(failed_of(&running, 3), 0);
+    }
+}
+
+#[test]
+fn uploads_and_streams_are_no_failures() {
+    let quiet = silent();
+    let running = start_with(table(&[quiet.address]));
+    give_up(&running, &quiet, &format!("POST / HTTP/1.1\r\n{HEADERS}Content-Length: 9\r\n\r\nhalf"));
+    give_up(&running, &quiet, &get("/", "Accept: text/event-stream\r\n"));
+
+    assert_eq!(verdicts(&running), []);
+    assert_eq!(counts(&running, Some(0)).errors, 0);
+}
+
+#[test]
+fn long_poll_is_no_failure_while_its_task_answers_other_requests() {
+    let manual = Manual::start(Options::default());
+    let client = send(manual.running.http, &get("/poll", ""));
+    let _held = manual.respond("");
+    manual.exchange(&get("/", ""), OK);
+
+    thread::sleep(2 * USUAL_WAIT);
+    drop(client);
+    wait_until(|| counts(&manual.running, Some(0)).unanswered == 1);
+    assert_eq!(logged(&manual.running, Kind::Errors), [""; 0]);
+}
