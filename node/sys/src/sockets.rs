@@ -2,6 +2,8 @@
 //!
 //! `/proc/PID/net` would not do: it does not show `IPV6_V6ONLY`, and reading it walks every connection of the host.
 
+mod clients;
+
 use std::fs::File;
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,6 +14,8 @@ use nix::sched::{CloneFlags, setns};
 use shoal_cluster::intent::model::service::network::Protocol;
 use socket2::{Domain, Socket, Type};
 use tokio::sync::oneshot;
+
+pub use self::clients::{AcceptQueue, TcpCounters};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_SKV6ONLY: u16 = 11;
