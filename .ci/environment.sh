@@ -50,6 +50,7 @@ long_tests() {
     # These tests take a minute or more.
     printf '%s\n' programs::ansible fenced_service_runs_on_majority_only later_duplicate_node_runs_nothing
     printf '%s\n' five_nodes_upgrade_and_reboot dns_01_survives_a_kill_after_each_step clock_steps_change_nothing
+    echo sockets_show_a_task_that_fails_its_clients
     # `.ci/simulations` runs all cases of these tests, with optimisation.
     echo _despite_failures
     # Most repetitions of the engine tests on a manager and on a worker.

@@ -6,6 +6,7 @@
 mod canaries;
 mod changes;
 mod clients;
+mod failures;
 mod options;
 mod routing;
 mod site;
@@ -25,6 +26,8 @@ const TESTS: &[(&str, Test<Site>)] = named_by_function![
     options::password_follows_its_secret,
     options::load_balancer_names_the_client_and_sees_a_drain,
     options::logs_of_all_nodes_explain_errors,
+    failures::failing_replica_is_named_and_avoided_until_it_recovers,
+    failures::sockets_show_a_task_that_fails_its_clients,
     changes::proxy_is_unprivileged_and_is_restarted,
     changes::slow_request_delays_the_stop_of_its_task,
     changes::slow_request_on_the_same_node_delays_the_stop,

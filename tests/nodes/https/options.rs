@@ -164,7 +164,7 @@ pub(crate) fn logs_of_all_nodes_explain_errors(site: &mut Site) -> Result<()> {
     site.responds(1, "https://wrong.shoal.test/", " 502 ")?;
     until("the log has the reason", || {
         let printed = site.ok("requests --errors --since 10m wrong")?;
-        ensure!(printed.contains(" 502 GET wrong.shoal.test/ ") && printed.contains(":8080 error="), "{printed}");
+        ensure!(printed.contains(" 502 GET wrong.shoal.test/ ") && printed.contains(" task=wrong.1@"), "{printed}");
         Ok(())
     })?;
     ensure!(read_log(site, "errors=true&text=/logged")?["entries"] == json!([]));

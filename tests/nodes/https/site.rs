@@ -87,7 +87,11 @@ impl Site {
 
     /// Creates a service that runs `app.py` on port 8080.
     pub(crate) fn create_service(&self, name: &str, flags: &str) -> Result<()> {
-        let command = Self::command(name, 8080);
+        self.create_service_with(name, flags, &Self::command(name, 8080))
+    }
+
+    /// Creates a service whose command can use the host's Python and the test programs.
+    pub(crate) fn create_service_with(&self, name: &str, flags: &str, command: &str) -> Result<()> {
         let mounts = &self.mounts;
         self.ok(&format!("service create --name {name} --update-monitor 1ms {flags} {mounts} base:1 {command}"))
             .map(drop)
