@@ -7,7 +7,8 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, TaskId, Views};
 
-use super::{Fix, problem, reporters, slots};
+use super::slots::task_on_node;
+use super::{Fix, problem, reporters};
 use crate::describe::names::node_name;
 
 /// The maximum number of tasks in one message.
@@ -73,7 +74,7 @@ fn failing_tasks<'a>(
 fn summary(views: &Views, service: &Service, failing: &[Failing<'_>], victims: &str) -> Option<String> {
     match failing {
         [] => None,
-        [only] => Some(format!("Task {} fails its {victims}", located(views, service, only.task))),
+        [only] => Some(format!("Task {} fails its {victims}", task_on_node(views, service, only.task))),
         _ => Some(format!("{} tasks of service {} fail their {victims}", failing.len(), service.spec.name)),
     }
 }
@@ -81,16 +82,12 @@ fn summary(views: &Views, service: &Service, failing: &[Failing<'_>], victims: &
 fn sentences(views: &Views, service: &Service, failing: &[Failing<'_>]) -> Vec<String> {
     let mut sentences = Vec::new();
     for Failing { task, description } in failing.iter().take(NAMED_MAX) {
-        sentences.push(format!("{} {description}.", located(views, service, task)));
+        sentences.push(format!("{} {description}.", task_on_node(views, service, task)));
     }
     if failing.len() > NAMED_MAX {
         sentences.push(format!("{} tasks fail in all.", failing.len()));
     }
     sentences
-}
-
-fn located(views: &Views, service: &Service, task: &TaskView) -> String {
-    format!("{} on {}", slots::name(views, service, task.report.slot), node_name(views, &task.node))
 }
 
 fn fix(service: &Service, failing: &[Failing<'_>]) -> Fix {
