@@ -85,7 +85,7 @@ fn load_line(tone: &'static str, samples: &[Sample], read: fn(Load) -> f64) -> L
 
 fn traffic_charts(samples: &[Sample], axis: &TimeAxis) -> Vec<Chart> {
     let requests = traffic_line("Requests", "ok", samples, |traffic| Some(traffic.requests));
-    let errors = traffic_line("Status 5xx", "bad", samples, |traffic| {
+    let errors = traffic_line("Failed", "bad", samples, |traffic| {
         (traffic.requests > 0.0).then(|| traffic.errors / traffic.requests)
     });
     let slow = traffic_line("p95", "warn", samples, |traffic| traffic.latency_ms(0.95));
