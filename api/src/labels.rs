@@ -59,6 +59,7 @@ const KNOWN: &[Known] = &[
     Known { name: "shoal.https.access-log", place: Place::Service, needs: Some("shoal.https") },
     Known { name: "shoal.https.basic-auth", place: Place::Service, needs: Some("shoal.https") },
     Known { name: "shoal.https.compress", place: Place::Service, needs: Some("shoal.https") },
+    Known { name: "shoal.https.ejection", place: Place::Service, needs: Some("shoal.https") },
     Known { name: ANY_HEADER, place: Place::Service, needs: Some("shoal.https") },
     Known { name: "shoal.https.hsts", place: Place::Service, needs: Some("shoal.https") },
     Known { name: "shoal.https.keep-alive", place: Place::Service, needs: Some("shoal.https") },

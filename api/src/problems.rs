@@ -47,7 +47,7 @@ pub enum ProblemKind {
     /// A task does not listen on the target of a published port or of an HTTPS route, or listens on the exposed
     /// port of its image only at a loopback address.
     PortNotListening,
-    /// An HTTPS route mostly responds with status 5xx.
+    /// An HTTPS route mostly fails, or a task fails the requests that other tasks answer.
     RouteFailing,
     /// A node cannot serve a published port or a port of the HTTPS proxy.
     PortClosed,

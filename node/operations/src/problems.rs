@@ -5,6 +5,7 @@
 mod backups;
 mod causes;
 mod certificates;
+mod clients;
 mod conflicts;
 mod effects;
 mod endpoints;

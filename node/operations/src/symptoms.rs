@@ -2,6 +2,7 @@
 //!
 //! A description must not contain numbers that change often, because every change is sent to all nodes.
 
+mod connections;
 mod containers;
 mod processes;
 mod recurrence;
@@ -16,12 +17,12 @@ use shoal_cluster::reports::symptoms::{Symptom, Symptoms};
 use shoal_containers::Runtime;
 use shoal_engine::executor::health::HealthStates;
 use shoal_engine::executor::symptoms::TaskSymptoms;
-use shoal_engine::monitoring::traffic::{self, Meter};
 use shoal_engine::standalone::Standalone;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 use crate::monitoring::MonitoringAccess;
+use connections::ConnectionFailures;
 use containers::ContainerFailures;
 use processes::ProcessLimits;
 use routes::RouteErrors;
@@ -50,7 +51,7 @@ pub async fn observe(node: MonitoringAccess, local: LocalContainers, reported: w
     let mut processes = ProcessLimits::default();
     let mut containers = ContainerFailures::default();
     let mut routes = RouteErrors::default();
-    let mut meter = Meter::default();
+    let mut connections = ConnectionFailures::new(own);
 
     loop {
         tokio::select! {
@@ -70,10 +71,7 @@ pub async fn observe(node: MonitoringAccess, local: LocalContainers, reported: w
         }
 
         let views = node.cluster.views();
-        let series = if views.https.is_empty() { Some(Vec::new()) } else { traffic::local(&node.https).await };
-        for (key, counts) in series.map(|series| meter.advance(&series)).unwrap_or_default() {
-            routes.count(&views, &key, &counts, now_ms());
-        }
+        routes.read(&node.https, &views, now_ms()).await;
         tasks.count_crashes(&views);
         processes.sample(&views, own, &runtime, now_ms()).await;
 
@@ -83,6 +81,7 @@ pub async fn observe(node: MonitoringAccess, local: LocalContainers, reported: w
         symptoms.extend(processes.symptoms(now_ms()));
         symptoms.extend(executor.current());
         symptoms.extend(routes.symptoms(&views, now_ms()));
+        symptoms.extend(connections.symptoms(&views, &runtime).await);
         symptoms.extend(containers.symptoms(&standalone.list(), now_ms()));
         if *reported.borrow() != symptoms {
             reported.send_replace(symptoms);

@@ -85,7 +85,7 @@ impl Filter {
     fn has_text(&self, entry: &RequestEntry) -> bool {
         let Some(text) = &self.text else { return true };
         let RequestEntry { service, client, user, method, host, path, task, referer, user_agent, error, .. } = entry;
-        let values = [service, client, user, method, host, path, task, referer, user_agent, error];
+        let values = [service, client, user, method, host, path, task, &entry.task_name, referer, user_agent, error];
         text.parse() == Ok(entry.status) || values.iter().any(|value| value.contains(text))
     }
 

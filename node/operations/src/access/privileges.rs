@@ -70,6 +70,7 @@ pub(super) fn class_of_label(key: &str) -> Option<Class> {
         | "reload-signal"
         | "problems.ignore"
         | "stack.rerun"
+        | "https.ejection"
         | "https.drain" => Class::Harmless,
         "https" | "https.redirect" | "https.hsts" | "https.strip-prefix" | "https.compress" | "https.keep-alive"
         | "https.access-log" => Class::Route,

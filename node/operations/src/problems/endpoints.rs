@@ -13,8 +13,7 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_engine::network::ports::shown;
 
-use super::{Fix, in_stack, problem, quoted, reporters, slots, task_with};
-use crate::describe::names::node_name;
+use super::{Fix, clients, in_stack, problem, quoted, slots, task_with};
 use crate::describe::{ports, tasks};
 
 /// The time that a new task has to open a port.
@@ -52,7 +51,7 @@ pub(super) fn of(views: &Views, service: &Service, now_ms: u64) -> impl Iterator
     } else {
         not_listening(views, service, now_ms)
     };
-    let failing = closed.or_else(|| failing_route(views, service));
+    let failing = closed.or_else(|| clients::of(views, service));
     [failing, conflict(views, service), inactive_label(service)].into_iter().flatten()
 }
 
@@ -180,20 +179,6 @@ fn on_loopback(views: &Views, service: &Service, now_ms: u64) -> Option<Problem>
     let advice = "If other services need this port, configure the server to listen on 0.0.0.0. Read its output:";
     let fix = Fix { advice: advice.to_owned(), ..Fix::read_logs(service) };
     Some(problem(ProblemKind::PortNotListening, name, &summary, &cause, fix))
-}
-
-fn failing_route(views: &Views, service: &Service) -> Option<Problem> {
-    let (node, routes) =
-        reporters(views, Symptom::RouteErrors(service.id)).find(|(node, _)| views.terminates_tls(node))?;
-    let name = service.spec.name.as_str();
-
-    let summary = format!("Most HTTPS requests to service {name} fail");
-    let cause = format!(
-        "More than half of the last requests for {routes} on {} got status 5xx. `shoal requests --errors \
-         {name}` shows the reasons.",
-        node_name(views, node)
-    );
-    Some(problem(ProblemKind::RouteFailing, name, &summary, &cause, Fix::read_logs(service)))
 }
 
 /// Reports a port or a route that two services have claimed on different sides of a partition.
