@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use crate::slow_paths::{SlowPaths, USUAL_WAIT};
+use crate::slow_paths::{PathKey, SlowPaths, USUAL_WAIT};
 use crate::table::Task;
 
 /// A task is failing after this many failures in a row, and has recovered after this many successes in a row.
@@ -80,6 +80,8 @@ struct History {
     outcomes: u64,
     last_failure: Option<(Failure, Instant)>,
     last_response: Option<Instant>,
+    /// The path and the wait of the last request on which the task seemed to hang, until its next success.
+    suspected_hang: Option<(PathKey, Duration)>,
     is_outlier: bool,
     /// The last time at which the task stopped being an outlier because its requests succeeded.
     recovered: Option<Instant>,
@@ -136,7 +138,15 @@ impl Outliers {
         let Some(task) = self.tasks.get_mut(&address) else { return };
         // The late responses of a task that has been hanging must not make its next hang look normal.
         if waited > USUAL_WAIT && !task.has_just_hung() {
-            self.slow_paths.record(path, waited, now);
+            self.slow_paths.record(self.slow_paths.key(path), waited, now);
+        }
+        // A task that holds a long poll has the most open requests, so it may be silent only because it gets no others.
+        // That shows when it answers for another path as soon as the client has left.
+        if let Some((suspected, waited)) = task.suspected_hang.take()
+            && !task.is_failing()
+            && suspected != self.slow_paths.key(path)
+        {
+            self.slow_paths.record(suspected, waited, now);
         }
 
         task.outcomes <<= 1;
@@ -158,9 +168,16 @@ impl Outliers {
     ///
     /// The client of a long poll also leaves without a response. But its task answers other requests in the meantime,
     /// or the path is known to be slow.
-    pub(crate) fn hangs(&self, address: SocketAddr, path: &str, since: Instant, now: Instant) -> bool {
-        let is_silent = self.tasks.get(&address).is_some_and(|task| task.last_response.is_none_or(|at| at <= since));
-        is_silent && !self.slow_paths.is_usual(path, now.saturating_duration_since(since), now)
+    pub(crate) fn hangs(&mut self, address: SocketAddr, path: &str, since: Instant, now: Instant) -> bool {
+        let Some(task) = self.tasks.get_mut(&address) else { return false };
+        let path = self.slow_paths.key(path);
+        let waited = now.saturating_duration_since(since);
+        if task.last_response.is_some_and(|at| at > since) || self.slow_paths.is_usual(path, waited, now) {
+            return false;
+        }
+
+        task.suspected_hang = Some((path, waited));
+        true
     }
 
     /// Records the failure of a request that was `sent` at that time.
@@ -251,6 +268,7 @@ impl History {
             outcomes: 0,
             last_failure: None,
             last_response: None,
+            suspected_hang: None,
             is_outlier: false,
             recovered: None,
             ejection: None,

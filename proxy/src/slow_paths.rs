@@ -14,8 +14,12 @@ const PATHS_MAX: usize = 256;
 #[derive(Default)]
 pub(crate) struct SlowPaths {
     hasher: RandomState,
-    responses: BTreeMap<u64, SlowResponse>,
+    responses: BTreeMap<PathKey, SlowResponse>,
 }
+
+/// The hash of a path.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PathKey(u64);
 
 struct SlowResponse {
     waited: Duration,
@@ -23,13 +27,12 @@ struct SlowResponse {
 }
 
 impl SlowPaths {
-    /// Records a successful response.
-    pub(crate) fn record(&mut self, path: &str, waited: Duration, now: Instant) {
-        if waited <= USUAL_WAIT {
-            return;
-        }
+    pub(crate) fn key(&self, path: &str) -> PathKey {
+        PathKey(self.hasher.hash_one(path))
+    }
 
-        let key = self.hasher.hash_one(path);
+    /// Records that a working task has kept a client waiting for this time.
+    pub(crate) fn record(&mut self, key: PathKey, waited: Duration, now: Instant) {
         if self.slowest(key, now) > with_margin(waited) {
             return;
         }
@@ -43,11 +46,11 @@ impl SlowPaths {
     }
 
     /// Returns `true` if a working task can take this long to answer a request for the path.
-    pub(crate) fn is_usual(&self, path: &str, waited: Duration, now: Instant) -> bool {
-        waited <= USUAL_WAIT || waited <= with_margin(self.slowest(self.hasher.hash_one(path), now))
+    pub(crate) fn is_usual(&self, key: PathKey, waited: Duration, now: Instant) -> bool {
+        waited <= USUAL_WAIT || waited <= with_margin(self.slowest(key, now))
     }
 
-    fn slowest(&self, key: u64, now: Instant) -> Duration {
+    fn slowest(&self, key: PathKey, now: Instant) -> Duration {
         let recent = self.responses.get(&key).filter(|response| now.saturating_duration_since(response.at) < MEMORY);
         recent.map_or(Duration::ZERO, |response| response.waited)
     }
@@ -65,13 +68,13 @@ mod tests {
     fn slowest_response_of_a_path_is_remembered_for_a_while() {
         let start = Instant::now();
         let mut paths = SlowPaths::default();
-        paths.record("/poll", Duration::from_secs(30), start);
-        paths.record("/poll", Duration::from_secs(2), start);
+        paths.record(paths.key("/poll"), Duration::from_secs(30), start);
+        paths.record(paths.key("/poll"), Duration::from_secs(2), start);
 
-        assert!(paths.is_usual("/poll", Duration::from_secs(31), start));
-        assert!(!paths.is_usual("/poll", Duration::from_secs(60), start));
-        assert!(!paths.is_usual("/poll", Duration::from_secs(5), start + MEMORY));
-        assert!(!paths.is_usual("/page", Duration::from_secs(5), start));
+        assert!(paths.is_usual(paths.key("/poll"), Duration::from_secs(31), start));
+        assert!(!paths.is_usual(paths.key("/poll"), Duration::from_secs(60), start));
+        assert!(!paths.is_usual(paths.key("/poll"), Duration::from_secs(5), start + MEMORY));
+        assert!(!paths.is_usual(paths.key("/page"), Duration::from_secs(5), start));
     }
 
     #[test]
@@ -80,10 +83,10 @@ mod tests {
         let slow = Duration::from_secs(1);
         let mut paths = SlowPaths::default();
         for number in 0..300 {
-            paths.record(&format!("/{number}"), slow, start + number * slow);
+            paths.record(paths.key(&format!("/{number}")), slow, start + number * slow);
         }
 
         assert_eq!(paths.responses.len(), PATHS_MAX);
-        assert!(paths.is_usual("/299", slow, start) && !paths.is_usual("/0", slow, start));
+        assert!(paths.is_usual(paths.key("/299"), slow, start) && !paths.is_usual(paths.key("/0"), slow, start));
     }
 }

@@ -215,3 +215,16 @@ fn only_a_silent_task_hangs() {
     assert!(!outliers.hangs(address(0), "/poll", start, end));
     assert!(outliers.hangs(address(0), "/", start, end));
 }
+
+#[test]
+fn long_poll_is_recognised_even_if_it_never_gets_an_answer() {
+    for (next_path, is_long_poll) in [("/page", true), ("/poll", false)] {
+        let Route { mut outliers, start, .. } = Route::new(2);
+        let end = start + 5 * SECOND;
+        assert!(outliers.hangs(address(0), "/poll", start, end));
+        outliers.record_failure(address(0), Failure::Hang, start, end);
+
+        outliers.record_success(address(0), next_path, Duration::ZERO, end);
+        assert_eq!(outliers.hangs(address(1), "/poll", end, end + 5 * SECOND), !is_long_poll);
+    }
+}
