@@ -15,6 +15,7 @@ pub mod https;
 mod inputs;
 mod locations;
 pub mod names;
+pub mod next_task;
 pub mod placement;
 pub mod plugins;
 pub mod ports;

@@ -9,7 +9,8 @@ use crate::clock::Now;
 use crate::id::TaskId;
 use crate::intent::model::service::Service;
 use crate::plan::StateRef;
-use crate::reports::origin::{NextTask, Origin, stand_in};
+use crate::plan::next_task::{NextTask, stand_in};
+use crate::reports::origin::Origin;
 use crate::reports::task::TaskReport;
 use crate::rules::Rules;
 

@@ -1,7 +1,7 @@
 //! A task has the id and the creation time of the pending task, and no id is used twice.
 
 use super::*;
-use crate::reports::origin::NextTask;
+use crate::plan::next_task::NextTask;
 use crate::wire::extension::FORMAT;
 
 /// Returns a world whose only service was written on `author`. No task starts before [`World::recovered`].
