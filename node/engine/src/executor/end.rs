@@ -12,6 +12,7 @@ use shoal_containers::Exit;
 use shoal_sys::error_chain::chain;
 use tokio_util::sync::CancellationToken;
 
+use super::lifecycle::Step;
 use super::listening::Observer;
 use super::{Executor, files, forget_dns_clients, health, history, logs, plugins, retry, spec};
 
@@ -31,6 +32,7 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
     let stop_container = || executor.runtime.stop(&key, spec::stop_signal(order), grace);
     let end = async || {
         tracing::debug!(signal = spec::stop_signal(order), ?grace, "stopping the container");
+        executor.lifecycle.record(order.id, Step::Stopping(spec::stop_signal(order)));
         tokio::select! {
             exit = retry("stop", &key, &executor.stopping, stop_container) => exit,
             // The container may exit on its own between two attempts.
@@ -60,7 +62,7 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
         }
         never = files::reload(executor, order) => match never {},
         never = observer.watch() => match never {},
-        () = health::watch(&executor.health, &executor.runtime, order, on_healthy) => {
+        () = health::watch(executor, order, on_healthy) => {
             unhealthy = true;
             executor.emit(TaskEvent::Unhealthy(order.id));
             end().await
@@ -75,6 +77,8 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
     plugins::unmount(executor, order.id).await;
 
     let is_kept = exit.as_ref().is_ok_and(|exit| !unhealthy && disconnected.is_none() && is_complete(order, exit));
+    let known_exit = exit.as_ref().ok().filter(|exit| is_exit_known(exit));
+    let ran_ms = known_exit.map_or(0, |exit| exit.finished_at_ms.saturating_sub(exit.started_at_ms));
     let (exit_code, error) = match exit {
         Ok(exit) if unhealthy => (Some(exit.code), UNHEALTHY.to_owned()),
         Ok(exit) => (Some(exit.code), disconnected.unwrap_or_else(|| describe_exit(&exit))),
@@ -83,6 +87,7 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
     tracing::debug!(exit_code, error, "the container has exited");
     logs::archive_exit(executor, order, acknowledged, exit_code, &error).await;
     executor.emit(TaskEvent::Ended { id: order.id, exit_code, error });
+    executor.lifecycle.record(order.id, Step::Exited { code: exit_code, ran_ms });
     drop(observer);
 
     // A completed task is never acknowledged. Every later daemon reports it again, so that it stays visible.

@@ -10,8 +10,9 @@ use parking_lot::{Mutex, MutexGuard};
 use shoal_cluster::address::Addresses;
 use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
 use shoal_cluster::{TaskId, TaskOrder};
-use shoal_containers::Runtime;
 
+use super::Executor;
+use super::lifecycle::Step;
 use crate::container::config::ContainerConfig;
 use crate::container::health::{Health, HealthStatus, Monitor, Schedule};
 
@@ -97,8 +98,10 @@ pub(super) fn resolve(of_service: Option<&HealthCheck>, config: &ContainerConfig
 /// Probes a running task and returns when it is unhealthy. Never returns if the task has no health check.
 ///
 /// `on_healthy` is called when the task becomes healthy for the first time.
-pub(super) async fn watch(states: &HealthStates, runtime: &Runtime, order: &TaskOrder, on_healthy: impl FnOnce()) {
+pub(super) async fn watch(executor: &Executor, order: &TaskOrder, on_healthy: impl FnOnce()) {
     let Some(check) = &order.spec.health else { return std::future::pending().await };
+    let states = &executor.health;
+    let runtime = &executor.runtime;
     let loopback = Addresses { v4: Some(Ipv4Addr::LOCALHOST), v6: Ipv6Addr::LOCALHOST };
     let addresses = Some(if order.spec.container.host_network { loopback } else { order.addresses });
     let id = order.id.to_string();
@@ -108,8 +111,12 @@ pub(super) async fn watch(states: &HealthStates, runtime: &Runtime, order: &Task
     let mut on_healthy = (status == HealthStatus::Starting).then_some(on_healthy);
     states.begin(order.id, status);
 
+    let mut last_status = status;
     let probing = monitor.run(Health { status, ..Health::default() }, |health| {
         states.record(&order.id, health);
+        if std::mem::replace(&mut last_status, health.status) != health.status {
+            executor.lifecycle.record(order.id, Step::Health(health.status));
+        }
         if health.status == HealthStatus::Healthy
             && let Some(on_healthy) = on_healthy.take()
         {

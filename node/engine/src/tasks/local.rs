@@ -29,6 +29,7 @@ use super::{
     TaskResponse, Tasks, VolumeRequest,
 };
 use crate::executor::health::HealthStates;
+use crate::executor::lifecycle::{Lifecycle, Step};
 use crate::executor::{self, Executor, ORDER_LABEL};
 use crate::log_archive::LogArchive;
 use crate::volumes::Volumes;
@@ -52,6 +53,7 @@ pub struct LocalTasks {
     holds: Option<Holds>,
     /// Empty while the node is not in a cluster.
     executor: Weak<Executor>,
+    lifecycle: Lifecycle,
     log_archive: Arc<LogArchive>,
 }
 
@@ -69,7 +71,16 @@ impl LocalTasks {
         log_archive: Arc<LogArchive>,
         examine: Option<Examine>,
     ) -> Self {
-        Self { runtime, health, volumes, examine, holds: None, executor: Weak::new(), log_archive }
+        Self {
+            runtime,
+            health,
+            volumes,
+            examine,
+            holds: None,
+            executor: Weak::new(),
+            lifecycle: Lifecycle::default(),
+            log_archive,
+        }
     }
 
     /// Lets managers move the volumes of this node.
@@ -77,9 +88,9 @@ impl LocalTasks {
         Self { holds: Some(holds), ..self }
     }
 
-    /// Enables debug containers.
+    /// Enables debug containers and events.
     pub fn with_executor(self, executor: &Arc<Executor>) -> Self {
-        Self { executor: Arc::downgrade(executor), ..self }
+        Self { executor: Arc::downgrade(executor), lifecycle: executor.lifecycle.clone(), ..self }
     }
 
     async fn respond(self, task: TaskId, request: TaskRequest) -> Result<TaskResponse, TaskError> {
@@ -94,24 +105,32 @@ impl LocalTasks {
             }
             TaskRequest::Processes => {
                 self.running(task)?;
+                self.lifecycle.record(task, Step::ProcessesListed);
                 self.runtime.processes(&id).await.map(TaskResponse::Processes).map_err(failed)
             }
             TaskRequest::Signal(signal) => {
                 self.running(task)?;
+                self.lifecycle.record(task, Step::Signalled(signal));
                 self.runtime.signal(&id, signal).await.map(|()| TaskResponse::Done).map_err(failed)
             }
             TaskRequest::Stop { signal, grace_ms } => {
                 let status = self.runtime.status(&id).ok_or(TaskError::Missing(task))?;
                 let (own_signal, own_grace) = executor::stop_settings(&status);
                 let grace = grace_ms.map_or(own_grace, Duration::from_millis).min(GRACE_MAX);
-                let exit = self.runtime.stop(&id, signal.unwrap_or(own_signal), grace).await.map_err(failed)?;
+                let signal = signal.unwrap_or(own_signal);
+                self.lifecycle.record(task, Step::Stopping(signal));
+                let exit = self.runtime.stop(&id, signal, grace).await.map_err(failed)?;
                 Ok(TaskResponse::Ended(exit))
             }
             TaskRequest::Resize(size) => {
                 self.running(task)?;
                 self.runtime.resize(&id, size).await.map(|()| TaskResponse::Done).map_err(failed)
             }
-            TaskRequest::Remove => self.runtime.remove(&id).await.map(|()| TaskResponse::Done).map_err(failed),
+            TaskRequest::Remove => {
+                self.runtime.remove(&id).await.map_err(failed)?;
+                self.lifecycle.record(task, Step::Removed);
+                Ok(TaskResponse::Done)
+            }
             TaskRequest::Wait => self.runtime.wait(&id).await.map(TaskResponse::Ended).map_err(failed),
         }
     }
@@ -123,6 +142,7 @@ impl LocalTasks {
         let failed = |error: RuntimeError| task_error(task, &error);
 
         let spec = self.runtime.spec(&id).await.map_err(failed)?;
+        self.lifecycle.record(task, Step::Attached);
         exec::attach_task(&self.runtime, &spec, request.stdin).await.map_err(failed)
     }
 

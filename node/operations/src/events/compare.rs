@@ -8,24 +8,21 @@ use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::object::Objects;
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::maps::changed_keys;
-use shoal_cluster::membership::member::{Member, MemberState};
-use shoal_cluster::reports::task::TaskState;
-use shoal_cluster::view::TaskView;
-use shoal_cluster::{NodeId, TaskId, Views};
+use shoal_cluster::membership::member::{Member, MemberState, Role};
+use shoal_cluster::{NodeId, Views};
 use shoal_engine::events::{Event, Kind};
 
 use super::runs;
 use crate::describe::names::image_text;
 use crate::describe::rollouts::update_status;
-use crate::describe::tasks;
 
 type Attributes = BTreeMap<String, String>;
 
 /// Returns the events that lead from `before` to `after`. The order is nodes, networks, secrets, configs and services,
-/// followed by this node's volumes and containers.
+/// followed by this node's volumes.
 pub(super) fn compare(before: &Views, after: &Views, own: NodeId) -> Vec<Event> {
     let mut events = Vec::new();
-    if (&before.members, &before.nodes) != (&after.members, &after.nodes) {
+    if (&before.members, &before.nodes, &before.removed) != (&after.members, &after.nodes, &after.removed) {
         nodes(before, after, &mut events);
     }
 
@@ -34,7 +31,6 @@ pub(super) fn compare(before: &Views, after: &Views, own: NodeId) -> Vec<Event> 
     objects(Kind::Config, &before.configs, &after.configs, &mut events);
     services(before, after, &mut events);
     volumes(before, after, own, &mut events);
-    containers(before, after, own, &mut events);
     events
 }
 
@@ -43,29 +39,46 @@ fn named(name: &impl Display) -> Attributes {
 }
 
 fn nodes(before: &Views, after: &Views, events: &mut Vec<Event>) {
-    for member in &after.members {
+    // A removed node stays a member for some time, so this compares the nodes that `docker node ls` shows.
+    let mut gone: BTreeMap<NodeId, &Member> = before.listed().map(|member| (member.id, member)).collect();
+    for member in after.listed() {
         let mut attributes = named(&member.meta.name);
-        let (action, differs) = match before.member(&member.id) {
-            None => ("create", true),
+        let action = match gone.remove(&member.id) {
+            None => "create",
             Some(old) => {
-                let state = changed(&mut attributes, "state", state(old), state(member));
-                let availability = changed(
-                    &mut attributes,
-                    "availability",
-                    availability(before, &member.id),
-                    availability(after, &member.id),
-                );
-                ("update", state || availability)
+                let mut differs = labels(before, &member.id).ne(labels(after, &member.id));
+                for (what, was, is) in [
+                    ("state", state(old), state(member)),
+                    ("availability", availability(before, &member.id), availability(after, &member.id)),
+                    // Swarm changes the desired role first, and the role in a later event.
+                    ("desiredrole", role(old), role(member)),
+                    ("role", role(old), role(member)),
+                ] {
+                    differs |= changed(&mut attributes, what, was, is);
+                }
+                if !differs {
+                    continue;
+                }
+                "update"
             }
         };
 
-        if differs {
-            events.push(Event::new(Kind::Node, action, member.id.to_string(), attributes));
-        }
+        events.push(Event::new(Kind::Node, action, member.id.to_string(), attributes));
     }
 
-    for member in before.members.iter().filter(|member| after.member(&member.id).is_none()) {
-        events.push(Event::new(Kind::Node, "remove", member.id.to_string(), named(&member.meta.name)));
+    for (id, member) in gone {
+        events.push(Event::new(Kind::Node, "remove", id.to_string(), named(&member.meta.name)));
+    }
+}
+
+fn labels<'a>(views: &'a Views, node: &NodeId) -> impl Iterator<Item = (&'a String, &'a String)> {
+    views.nodes.get(node).into_iter().flat_map(|intent| &intent.spec.labels)
+}
+
+fn role(member: &Member) -> &'static str {
+    match member.meta.role {
+        Role::Manager => "manager",
+        Role::Worker => "worker",
     }
 }
 
@@ -191,52 +204,13 @@ fn volumes(before: &Views, after: &Views, own: NodeId, events: &mut Vec<Event>) 
     events.extend(old.difference(&new).map(|name| event("destroy", name)));
 }
 
-/// Returns a container's lifecycle stage: 0 before it starts, 1 while it runs, and 2 after it exits.
-fn stage(task: &TaskView) -> u8 {
-    match task.report.state {
-        TaskState::Accepted | TaskState::Preparing | TaskState::Starting => 0,
-        TaskState::Running | TaskState::Stopping => 1,
-        TaskState::Complete | TaskState::Failed | TaskState::Shutdown => 2,
-    }
-}
-
-fn containers(before: &Views, after: &Views, own: NodeId, events: &mut Vec<Event>) {
-    let here = |views: &'_ Views| -> BTreeMap<TaskId, TaskView> {
-        let here = views.tasks.iter().filter(|task| task.node == own);
-        here.map(|task| (task.report.id, task.clone())).collect()
-    };
-
-    let old = here(before);
-    let new = here(after);
-    for (id, task) in &new {
-        let was = old.get(id).map_or(0, stage);
-        let is = stage(task);
-
-        // A container that started and exited between two views still gets its `create` and `start` events.
-        if was == 0 && (is == 1 || (is == 2 && task.report.exit_code.is_some())) {
-            for action in ["create", "start"] {
-                events.push(Event::new(Kind::Container, action, id.to_string(), tasks::attributes(after, task)));
-            }
-        }
-
-        if was < 2 && is == 2 {
-            let mut attributes = tasks::attributes(after, task);
-            attributes.insert("exitCode".to_owned(), task.report.exit_code.unwrap_or(137).to_string());
-            events.push(Event::new(Kind::Container, "die", id.to_string(), attributes));
-        }
-    }
-
-    for (id, task) in old.iter().filter(|(id, _)| !new.contains_key(id)) {
-        events.push(Event::new(Kind::Container, "destroy", id.to_string(), tasks::attributes(before, task)));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use shoal_cluster::ObjectId;
     use shoal_cluster::crdt::Actor;
     use shoal_cluster::id::RolloutId;
     use shoal_cluster::intent::Intent;
+    use shoal_cluster::intent::model::node::{NodeIntent, NodeSpec};
     use shoal_cluster::intent::model::object::{Data, DataKind, DataSpec, ObjectName};
     use shoal_cluster::intent::model::service::container::VolumeName;
     use shoal_cluster::intent::model::update::{Rollout, Verdict};
@@ -370,22 +344,34 @@ mod tests {
     }
 
     #[test]
-    fn short_lived_container_gets_all_events() {
-        let full = views();
-        let mut none = full.clone();
-        none.tasks.to_mut().clear();
+    fn roles_labels_and_removals_of_nodes_produce_events() {
+        let describe = |before: &Views, after: &Views| {
+            let events = compare(before, after, before.members[0].id);
+            assert!(events.len() == 1 && events[0].kind == Kind::Node, "{events:?}");
+            let attributes = events[0].attributes.iter().map(|(key, value)| format!(" {key}={value}"));
+            format!("{}{}", events[0].action, attributes.collect::<String>())
+        };
+        let before = views();
+        let node = before.members[1].id;
 
-        // This node has one running and one failed task. Tasks on other nodes produce no events.
-        let begun = actions(&none, &full);
-        let expected = ["create", "start", "die", "create", "start"].map(|action| pair("container", action));
-        assert_eq!(begun, expected);
-        assert_eq!(actions(&full, &none), [pair("container", "destroy"), pair("container", "destroy")]);
+        let mut demoted = before.clone();
+        Arc::make_mut(&mut demoted.members[1].meta).role = Role::Worker;
+        assert_eq!(
+            describe(&before, &demoted),
+            "update desiredrole.new=worker desiredrole.old=manager name=node-b role.new=worker role.old=manager"
+        );
 
-        let mut ended = full.clone();
-        ended.tasks[1].report.state = TaskState::Shutdown;
-        ended.tasks[1].report.exit_code = Some(143);
-        let events = compare(&full, &ended, full.members[0].id);
-        assert_eq!((events[0].action.as_str(), events[0].attributes["exitCode"].as_str()), ("die", "143"));
-        assert_eq!(events[0].attributes["com.docker.swarm.service.name"], "web");
+        let mut labelled = before.clone();
+        let spec = NodeSpec { labels: [("disk".to_owned(), "ssd".to_owned())].into(), ..NodeSpec::default() };
+        labelled.nodes.insert(node, NodeIntent { node, version: 1, index: 2, removed: false, spec });
+        assert_eq!(describe(&before, &labelled), "update name=node-b");
+
+        let mut removed = before.clone();
+        removed.removed.insert(node, before.members[0].id);
+        assert_eq!(describe(&before, &removed), "remove name=node-b");
+
+        let mut forgotten = removed.clone();
+        forgotten.members.remove(1);
+        assert_eq!(actions(&removed, &forgotten), [], "a node is removed only once");
     }
 }
