@@ -1,5 +1,7 @@
 //! Routes requests to their handlers, checks the API version and adds the common response headers.
 
+mod catch_up;
+
 use axum::body::Body;
 use axum::extract::{FromRef, Request};
 use axum::http::{HeaderValue, Method, Uri, header};
@@ -25,6 +27,7 @@ use crate::engine::{
 use crate::http::body::drain;
 use crate::http::discovery::is_discovery;
 use crate::http::error::ApiError;
+use crate::http::params::Params;
 use crate::http::version::{ApiVersion, split_version, version_text};
 use crate::http::{trace, unsupported};
 use crate::images::{self, distribution};
@@ -66,6 +69,7 @@ async fn dispatch(state: ApiState, paths: Router, mut request: Request) -> Respo
         member.task_users.record_api_read();
     }
 
+    catch_up::wait(&state, uri.path(), &Params::of(&uri)).await;
     let warning = staleness(&state.cluster, uri.path());
     request.extensions_mut().insert(version);
     *request.uri_mut() = with_name_encoded(request.method(), uri);

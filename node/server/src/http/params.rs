@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::extract::{FromRequestParts, Path, Query};
+use axum::http::Uri;
 use axum::http::request::Parts;
 
 use super::error::{ApiError, abbreviate};
@@ -18,6 +19,10 @@ pub(crate) struct Params(Vec<(String, String)>);
 pub(crate) struct Segment(pub(crate) String);
 
 impl Params {
+    pub(crate) fn of(uri: &Uri) -> Self {
+        Query::try_from_uri(uri).map_or_else(|_| Self::default(), |Query(map)| Self(map))
+    }
+
     /// Creates a query with one parameter, so that one handler can call another.
     pub(crate) fn with(name: &str, value: &str) -> Self {
         Self(vec![(name.to_owned(), value.to_owned())])
@@ -88,7 +93,7 @@ impl<S: Sync> FromRequestParts<S> for Params {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        Ok(Query::try_from_uri(&parts.uri).map_or_else(|_| Self::default(), |Query(map)| Self(map)))
+        Ok(Self::of(&parts.uri))
     }
 }
 
