@@ -6,7 +6,7 @@ use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::membership::member::Member;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
-use shoal_cluster::{NodeId, Views};
+use shoal_cluster::{NodeId, TaskId, Views};
 
 use crate::http::error::{ApiError, abbreviate};
 
@@ -43,9 +43,26 @@ pub(super) fn is_node(views: &Views, id: &NodeId, text: &str) -> bool {
     text.len() >= SHORT_ID_CHARS && id.to_string().starts_with(text) || node_name(views, id).eq_ignore_ascii_case(text)
 }
 
-/// Finds a task by ID or ID prefix.
+/// Finds a task by ID or ID prefix. The ID that it had before it got a node also works.
 pub(super) fn task<'a>(views: &'a Views, text: &str) -> Result<&'a TaskView, ApiError> {
-    find("task", text, views.tasks.iter(), |task| task.report.id.to_string(), None)
+    let found = find("task", text, views.tasks.iter(), |task| task.report.id.to_string(), None);
+    if !matches!(found, Err(ApiError::NotFound(_))) {
+        return found;
+    }
+
+    // During a partition, a pending task can start on each side.
+    let successors = views.tasks.iter().filter(|task| is_short_for(unassigned_id(task), text));
+    successors.min_by_key(|task| (!task.desired, task.report.id)).map_or(found, Ok)
+}
+
+/// Returns the ID that a task had before it got a node, unless that is still its ID.
+pub(super) fn unassigned_id(task: &TaskView) -> Option<TaskId> {
+    task.report.origin?.unassigned_id
+}
+
+/// Returns `true` if `text` is a task ID, or a prefix of it that is at least as long as a short ID.
+pub(super) fn is_short_for(id: Option<TaskId>, text: &str) -> bool {
+    text.len() >= SHORT_ID_CHARS && id.is_some_and(|id| id.to_string().starts_with(text))
 }
 
 /// Finds a task by the ID or name of its container. Both can be shortened. Tasks on this node have priority.

@@ -7,8 +7,6 @@ use shoal_cluster::intent::model::runs::{Outcome, Run, Scheduled};
 use shoal_cluster::intent::model::schedule::{MISSED_MAX, Overlap, SCHEDULE_LABEL, Schedule};
 use shoal_cluster::intent::model::service::Service;
 
-use super::jobs;
-
 /// How long a tick may be due before it is reported. A failover to another manager takes less time.
 pub const OVERDUE_MS: u64 = 60_000;
 
@@ -101,13 +99,9 @@ pub fn state(run: &Run) -> RunState {
     }
 }
 
-pub fn iteration(revision: u64) -> u64 {
-    jobs::iteration(revision).index.unwrap_or_default()
-}
-
 fn show_run(run: &Run) -> JobRun {
     JobRun {
-        iteration: iteration(run.revision),
+        iteration: run.order,
         state: state(run),
         scheduled_at: run.tick_ms.map(rfc3339),
         started_at: rfc3339(run.started_ms),

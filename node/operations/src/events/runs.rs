@@ -6,7 +6,7 @@ use shoal_cluster::intent::model::runs::{Run, Runs};
 use shoal_cluster::intent::model::service::Service;
 use shoal_engine::events::{Event, Kind};
 
-use crate::describe::schedules::{iteration, state};
+use crate::describe::schedules::state;
 
 /// Returns the events that lead from one state of a service to the next, oldest first.
 pub(super) fn compare(before: &Service, after: &Service) -> Vec<Event> {
@@ -19,7 +19,7 @@ pub(super) fn compare(before: &Service, after: &Service) -> Vec<Event> {
         for (action, detail) in changes(earlier.find(run.revision), run) {
             let mut attributes = BTreeMap::from([
                 ("name".to_owned(), after.spec.name.to_string()),
-                ("iteration".to_owned(), iteration(run.revision).to_string()),
+                ("iteration".to_owned(), run.order.to_string()),
             ]);
             attributes.extend(detail.map(|(key, value)| (key.to_owned(), value)));
             events.push(Event::new(Kind::Service, action, after.id.to_string(), attributes));

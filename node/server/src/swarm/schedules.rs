@@ -7,7 +7,7 @@ use shoal_cluster::Command;
 use shoal_cluster::intent::model::schedule::Schedule;
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_operations::cluster::ClusterAccess;
-use shoal_operations::describe::schedules::iteration;
+use shoal_operations::describe::jobs;
 
 use crate::http::error::ApiError;
 use crate::http::params::Segment;
@@ -21,8 +21,10 @@ pub(crate) async fn run(
     let service = lookup::service(&cluster.views(), &id)?.id;
     let applied = cluster.apply(Command::RunJob(service)).await?;
 
-    let revision = lookup::service(&cluster.views(), &service.to_string())?.revision;
-    Ok(Json(RunStarted { iteration: iteration(revision), stored: applied.into() }))
+    let views = cluster.views();
+    let job = lookup::service(&views, &service.to_string())?;
+    let iteration = jobs::iteration(job, job.revision).index.unwrap_or_default();
+    Ok(Json(RunStarted { iteration, stored: applied.into() }))
 }
 
 /// Rejects an invalid schedule. The core does the same, but only after the image has been resolved at its registry.

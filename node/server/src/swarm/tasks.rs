@@ -1,8 +1,9 @@
 //! Handles `/tasks`, which lists the tasks that nodes report and the slots that have no task yet.
 //!
-//! A slot without a task is shown as a pending task. Its ID is derived from the slot, so that it stays the same
-//! between requests. The filter `history=all` adds the ended tasks from the nodes' log archives.
+//! A slot without a task is shown as a pending task. It has the ID and the creation time with which its node will
+//! start it ([`NextTask`]). The filter `history=all` adds the ended tasks from the nodes' log archives.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 
 use axum::Json;
@@ -14,12 +15,13 @@ use bollard::models::{
 };
 use serde::Serialize;
 use serde_json::Value;
-use shoal_api::timestamp::rfc3339;
+use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::verbatim::{Verbatim, finished_tasks_kept, task_history_limit};
-use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::plan::next_task::{NextTask, stand_in};
+use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::view::TaskView;
-use shoal_cluster::{NodeId, ServiceId, TaskId, Views, hash};
+use shoal_cluster::{NodeId, ObjectId, ServiceId, TaskId, Views};
 use shoal_engine::log_archive::Selection;
 use shoal_operations::describe::pending::PendingReasons;
 use shoal_operations::describe::tasks::{error_of, numbers, spec_of};
@@ -58,6 +60,27 @@ struct TaskWithNetworks {
     task: Task,
     #[serde(rename = "NetworksAttachments", skip_serializing_if = "Vec::is_empty")]
     networks: Vec<attachments::TaskAttachment>,
+    /// The ID that the task had before it got a node. Clients that have noted it can still use it.
+    #[serde(skip)]
+    unassigned_id: Option<TaskId>,
+}
+
+/// Dates the tasks of each slot, which it must get newest first.
+///
+/// Clients sort a slot's tasks by creation time and show the first as current. A task is therefore backdated if its
+/// node's clock, or a release that reports no creation time, would put it before a newer task.
+#[derive(Debug, Default)]
+struct Dates {
+    oldest_ms: HashMap<(ServiceId, u32), u64>,
+}
+
+impl Dates {
+    fn created_ms(&mut self, report: &TaskReport) -> u64 {
+        let reported_ms = report.origin.map_or(report.since_ms, |origin| origin.created_ms);
+        let oldest_ms = self.oldest_ms.entry((report.service, report.slot)).or_insert(u64::MAX);
+        *oldest_ms = reported_ms.min(oldest_ms.saturating_sub(1));
+        *oldest_ms
+    }
 }
 
 /// `GET /tasks`
@@ -71,11 +94,12 @@ pub(crate) async fn list(State(node): State<MonitoringAccess>, params: Params) -
         archived = archived_tasks::collect(&node, Selection { services, ..Selection::default() }).await;
         let listed: BTreeSet<TaskId> = views.tasks.iter().map(|task| task.report.id).collect();
         archived.tasks.retain(|task| !listed.contains(&task.view.report.id));
+        archived.tasks.sort_by_key(|task| Reverse(task.view.report.since_ms));
     }
 
     let response = answer_each(&node.cluster, |show| {
-        visit(&views, &filter, show);
-        visit_archived(&views, &archived.tasks, &filter, show);
+        let mut dates = visit(&views, &filter, show);
+        visit_archived(&views, &archived.tasks, &filter, &mut dates, show);
     })?;
     Ok(archived.gaps.report(response))
 }
@@ -96,27 +120,34 @@ pub(crate) async fn inspect(
     }
 
     let archived = archived_tasks::find(&node, &full_id).await?;
-    answer(&node.cluster, &show_archived(&views, &archived))
+    answer(&node.cluster, &show_archived(&views, &archived, &mut Dates::default()))
 }
 
-fn visit_archived(views: &Views, tasks: &[Archived], filter: &TaskFilter, show: &mut dyn FnMut(TaskWithNetworks)) {
+fn visit_archived(
+    views: &Views,
+    tasks: &[Archived],
+    filter: &TaskFilter,
+    dates: &mut Dates,
+    show: &mut dyn FnMut(TaskWithNetworks),
+) {
     for archived in tasks {
         let view = &archived.view;
         let service = lookup::service_of(views, view);
-        let task = show_archived(views, archived);
+        let task = show_archived(views, archived, dates);
+        let shown = TaskWithNetworks { task, networks: Vec::new(), unassigned_id: lookup::unassigned_id(view) };
         if filter.service(view.report.service)
             && filter.node(Some(view.node))
             && filter.revision(views, view.report.revision, service)
-            && filter.task(&task, service.map(|service| service.spec.name.as_str()))
+            && filter.task(&shown, service.map(|service| service.spec.name.as_str()))
         {
-            show(TaskWithNetworks { task, networks: Vec::new() });
+            show(shown);
         }
     }
 }
 
-fn show_archived(views: &Views, archived: &Archived) -> Task {
+fn show_archived(views: &Views, archived: &Archived, dates: &mut Dates) -> Task {
     let view = &archived.view;
-    let mut task = show(views, view, lookup::service_of(views, view), view.report.since_ms);
+    let mut task = show(views, view, lookup::service_of(views, view), dates.created_ms(&view.report));
     if lookup::service_of(views, view).is_none() {
         let labels = task.labels.get_or_insert_default();
         labels.insert("com.docker.swarm.service.name".to_owned(), archived.service_name.clone());
@@ -131,11 +162,12 @@ fn show_archived(views: &Views, archived: &Archived) -> Task {
     task
 }
 
-/// Returns the task with this ID. Passing the task's node makes the search faster.
+/// Returns the task with this ID or short ID. Passing the task's node makes the search faster.
 pub(crate) fn find(views: &Views, id: &str, on: Option<NodeId>) -> Option<impl Serialize + use<>> {
     let mut found = None;
     visit(views, &TaskFilter { nodes: on.map(|node| [node].into()), ..TaskFilter::default() }, &mut |shown| {
-        if shown.task.id.as_deref() == Some(id) {
+        let own_id = shown.task.id.as_deref().and_then(ObjectId::parse).map(|id| TaskId(id.0));
+        if lookup::is_short_for(own_id, id) || (found.is_none() && lookup::is_short_for(shown.unassigned_id, id)) {
             found = Some(shown);
         }
     });
@@ -192,11 +224,12 @@ impl TaskFilter {
         self.up_to_date.is_none_or(|filter| filter == service.is_some_and(is_current))
     }
 
-    fn task(&self, task: &Task, service_name: Option<&str>) -> bool {
+    fn task(&self, shown: &TaskWithNetworks, service_name: Option<&str>) -> bool {
+        let task = &shown.task;
         let id = task.id.as_deref().unwrap_or_default();
         let name = format!("{}.{}", service_name.unwrap_or_default(), task.slot.unwrap_or_default());
         let desired = task.desired_state.map_or(String::new(), |state| word(state).to_owned());
-        self.filters.any("id", |prefix| id.starts_with(prefix))
+        self.filters.any("id", |prefix| id.starts_with(prefix) || lookup::is_short_for(shown.unassigned_id, prefix))
             && self.filters.any("name", |prefix| name.starts_with(prefix))
             && self.filters.any("desired-state", |state| state.eq_ignore_ascii_case(&desired))
             && self.filters.any("runtime", |runtime| runtime == "container")
@@ -218,51 +251,46 @@ fn word(state: DockerState) -> &'static str {
 }
 
 /// Calls `show` for each matching task. There can be thousands, so they are not collected.
-fn visit(views: &Views, filter: &TaskFilter, show: &mut dyn FnMut(TaskWithNetworks)) {
-    let mut show = |service: Option<&Service>, task: Task, networks| {
+fn visit(views: &Views, filter: &TaskFilter, show: &mut dyn FnMut(TaskWithNetworks)) -> Dates {
+    let mut show = |service: Option<&Service>, task: TaskWithNetworks| {
         if filter.task(&task, service.map(|service| service.spec.name.as_str())) {
-            show(TaskWithNetworks { task, networks });
+            show(task);
         }
     };
 
-    visit_reported(views, filter, &mut show);
+    let dates = visit_reported(views, filter, &mut show);
     if filter.nodes.is_none() {
         visit_pending(views, filter, &mut show);
     }
+    dates
 }
 
-/// A callback that receives a task's service (if it still exists), the task and its networks.
-type Show<'a> = dyn FnMut(Option<&Service>, Task, Vec<attachments::TaskAttachment>) + 'a;
+/// A callback that receives a task's service (if it still exists) and the task.
+type Show<'a> = dyn FnMut(Option<&Service>, TaskWithNetworks) + 'a;
 
-fn visit_reported(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
+fn visit_reported(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) -> Dates {
     let services: HashMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();
-    // Clients sort a slot's tasks by creation time, which nodes do not report. Synthesize times so that live tasks
-    // come first and the other tasks keep their order from the views, newest first.
+    // Live tasks come first, and the other tasks keep their order from the views, newest first.
     let mut order: Vec<&TaskView> = views.tasks.iter().collect();
     order.sort_by_key(|task| (task.report.service, task.report.slot, !is_live(task)));
     if filter.limits_history {
         limit_history(&mut order, &views.settings.verbatim);
     }
 
-    let mut last: Option<(ServiceId, u32, u64)> = None;
-    for task in order {
-        let report = &task.report;
-        let created_ms = match last {
-            Some((service, slot, ms)) if (service, slot) == (report.service, report.slot) => {
-                report.since_ms.min(ms.saturating_sub(1))
-            }
-            _ => report.since_ms,
-        };
-
-        last = Some((report.service, report.slot, created_ms));
+    let mut dates = Dates::default();
+    for view in order {
+        let report = &view.report;
+        let created_ms = dates.created_ms(report);
         let service = services.get(&report.service).copied();
         let revision = filter.revision(views, report.revision, service);
 
-        if revision && filter.service(report.service) && filter.node(Some(task.node)) {
-            let networks = service.map(|service| attachments::of_task(views, service, task));
-            shown(service, show(views, task, service, created_ms), networks.unwrap_or_default());
+        if revision && filter.service(report.service) && filter.node(Some(view.node)) {
+            let task = show(views, view, service, created_ms);
+            let networks = service.map(|service| attachments::of_task(views, service, view)).unwrap_or_default();
+            shown(service, TaskWithNetworks { task, networks, unassigned_id: lookup::unassigned_id(view) });
         }
     }
+    dates
 }
 
 /// Removes the finished tasks beyond the history limit from a list that has the newest tasks of each slot first.
@@ -323,7 +351,9 @@ fn show(views: &Views, task: &TaskView, service: Option<&Service>, created_ms: u
         node_id: Some(task.node.to_string()),
         status: Some(status(views, task, service)),
         desired_state: Some(desired),
-        job_iteration: job.then(|| jobs::iteration(report.revision)),
+        job_iteration: service
+            .filter(|service| service.spec.mode.is_job())
+            .map(|job| jobs::iteration(job, report.revision)),
         ..Task::default()
     }
 }
@@ -355,14 +385,15 @@ fn status(views: &Views, task: &TaskView, service: Option<&Service>) -> TaskStat
 
     let last = attempts::end_of(views, report);
     let error = error_of(task).into_iter().chain(last).reduce(|error, last| format!("{error}; {last}"));
-    let started = report.state >= TaskState::Running;
+    // A task stays in the starting state until its container has passed the health check.
+    let has_container = report.state >= TaskState::Starting;
 
     TaskStatus {
         timestamp: Some(rfc3339(report.since_ms)),
         state: Some(state),
         message: Some(message.to_owned()),
         err: error,
-        container_status: started.then(|| ContainerStatus {
+        container_status: has_container.then(|| ContainerStatus {
             container_id: Some(report.id.to_string()),
             pid: None,
             exit_code: report.exit_code.map(i64::from),
@@ -382,17 +413,10 @@ fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
         .map(|task| (task.report.service, task.report.slot))
         .collect();
 
-    let mut latest_ms: HashMap<(ServiceId, u32), u64> = HashMap::new();
-    for TaskView { report, .. } in views.tasks.iter() {
-        let latest = latest_ms.entry((report.service, report.slot)).or_default();
-        *latest = report.since_ms.max(*latest);
+    let mut earlier: HashMap<(ServiceId, u32), Vec<&TaskReport>> = HashMap::new();
+    for TaskView { report, .. } in views.tasks.iter().filter(|task| filter.service(task.report.service)) {
+        earlier.entry((report.service, report.slot)).or_default().push(report);
     }
-
-    // A pending task is dated after the slot's other tasks, so that clients show those as its history.
-    let since_ms = |service: &Service, slot: u32| {
-        let latest = latest_ms.get(&(service.id, slot)).map_or(0, |latest| latest.saturating_add(1));
-        service.updated_ms.max(latest)
-    };
 
     let revision = |service: &Service| service.effective(views.verdict(&service.id)).0;
     let services = views
@@ -410,14 +434,24 @@ fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
         let over = matches!(state, Some(DockerState::FAILED | DockerState::COMPLETE));
         let at = views.assignments.get(&(service.id, slot));
         let error = reasons.of(service, slot);
-        let since = since_ms(service, slot);
-        let task = pending_task(views, service, slot, since);
+
+        let earlier = earlier.get(&(service.id, slot)).map(Vec::as_slice).unwrap_or_default();
+        let Some(stand_in) = stand_in(service, views.members.iter()) else { continue };
+        let unassigned = NextTask::of(service, slot, stand_in, earlier);
+        let assignee = at.and_then(|node| views.member(node));
+        let next = assignee.map_or(unassigned, |member| NextTask::of(service, slot, member, earlier));
+
+        // Clients must sort the task after the slot's other tasks, even if those were dated by a fast clock.
+        let after_earlier = earlier.iter().map(|task| task.since_ms.saturating_add(1));
+        let since = after_earlier.fold(next.created_ms.min(now_ms()), u64::max);
+        let task = pending_task(views, service, slot, next.id, since);
 
         // The Docker CLI reads the nodes of a global job's tasks only once, so they must be set from the start.
         let node_id = at.filter(|_| service.spec.mode.is_global() || state.is_some()).map(ToString::to_string);
         let status = pending_status(since, state, error);
         let desired_state = if over { Some(DockerState::SHUTDOWN) } else { task.desired_state };
-        shown(Some(service), Task { status: Some(status), desired_state, node_id, ..task }, Vec::new());
+        let task = Task { status: Some(status), desired_state, node_id, ..task };
+        shown(Some(service), TaskWithNetworks { task, networks: Vec::new(), unassigned_id: Some(unassigned.id) });
     }
 }
 
@@ -437,14 +471,13 @@ fn pending_status(since_ms: u64, state: Option<DockerState>, error: Option<Strin
     }
 }
 
-fn pending_task(views: &Views, service: &Service, slot: u32, since_ms: u64) -> Task {
+fn pending_task(views: &Views, service: &Service, slot: u32, id: TaskId, since_ms: u64) -> Task {
     let (revision, task) = service.effective(views.verdict(&service.id));
-    let parts: [&[u8]; 3] = [&service.id.0, &slot.to_be_bytes(), &revision.to_be_bytes()];
     let since = rfc3339(since_ms);
     let job = service.spec.mode.is_job();
 
     Task {
-        id: Some(TaskId(hash::id128("pending-task", &parts)).to_string()),
+        id: Some(id.to_string()),
         version: Some(ObjectVersion { index: Some(service.index) }),
         created_at: Some(since.clone()),
         updated_at: Some(since.clone()),
@@ -453,7 +486,7 @@ fn pending_task(views: &Views, service: &Service, slot: u32, since_ms: u64) -> T
         service_id: Some(service.id.to_string()),
         slot: slot_shown(service, slot),
         desired_state: Some(if job { DockerState::COMPLETE } else { DockerState::RUNNING }),
-        job_iteration: job.then(|| jobs::iteration(revision)),
+        job_iteration: job.then(|| jobs::iteration(service, revision)),
         ..Task::default()
     }
 }

@@ -6,16 +6,20 @@ use axum::Json;
 use axum::extract::State;
 use serde::Serialize;
 use serde_json::{Map, Value};
+use shoal_cluster::Views;
 use shoal_cluster::view::TaskView;
+use shoal_engine::container::config::Mount;
 use shoal_engine::container::description::{Description, Inspection};
 use shoal_engine::tasks::{TaskRequest, TaskResponse};
+use shoal_operations::describe::tasks::spec_of_task;
 
 use super::{Target, ask, describe, details, list, target};
 use crate::engine::ContainerAccess;
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
 use crate::http::version::ApiVersion;
-use crate::swarm::spec::answer;
+use crate::lookup;
+use crate::swarm::spec::{answer, show_spec_of_task};
 use crate::swarm::tasks;
 
 /// How long to wait for the counters of a container whose shim does not respond.
@@ -79,7 +83,9 @@ pub(crate) async fn inspect(
 
 async fn describe_task(node: &ContainerAccess, task: &TaskView) -> Result<Description, ApiError> {
     let details = details(&node.cluster, task).await?;
-    let mut description = describe::task(node, &node.cluster.views(), task, &details).await;
+    let views = node.cluster.views();
+    let mut description = describe::task(node, &views, task, &details).await;
+    description.settings.host.mounts = requested_mounts(&views, task);
 
     // The kernel may have killed a process other than the first one.
     if description.state.is_running()
@@ -89,6 +95,13 @@ async fn describe_task(node: &ContainerAccess, task: &TaskView) -> Result<Descri
         description.state.is_oom_killed = sample.stats.oom_kills > 0;
     }
     Ok(description)
+}
+
+/// Returns `HostConfig.Mounts`, which has the same format as the mounts of the task's spec.
+fn requested_mounts(views: &Views, task: &TaskView) -> Option<Vec<Mount>> {
+    let spec = show_spec_of_task(views, lookup::service_of(views, task)?, spec_of_task(views, task)?);
+    let mounts = serde_json::to_value(spec.container_spec?.mounts?).ok()?;
+    serde_json::from_value(mounts).ok()
 }
 
 fn task_fields(node: &ContainerAccess, task: &TaskView) -> Result<TaskFields, ApiError> {
