@@ -10,6 +10,7 @@ mod files;
 pub mod health;
 mod history;
 mod labels;
+pub mod lifecycle;
 mod listening;
 pub mod logs;
 pub(crate) mod one_off;
@@ -54,6 +55,7 @@ use self::end::{is_exit_known, supervise};
 use self::files::TaskFiles;
 use self::health::HealthStates;
 pub use self::history::INTERRUPTED;
+use self::lifecycle::{Lifecycle, Step};
 use self::listening::Observer;
 pub use self::options::{check, host_paths};
 use self::retry::retry;
@@ -100,6 +102,7 @@ pub struct Parts {
     pub socket: PathBuf,
     pub views: watch::Receiver<Arc<Views>>,
     pub events: mpsc::UnboundedSender<TaskEvent>,
+    pub lifecycle: Lifecycle,
     /// The ports on which each task listens.
     pub listening: watch::Sender<BTreeMap<TaskId, Listeners>>,
 }
@@ -123,6 +126,7 @@ pub struct Executor {
     socket: PathBuf,
     views: watch::Receiver<Arc<Views>>,
     events: mpsc::UnboundedSender<TaskEvent>,
+    pub(crate) lifecycle: Lifecycle,
     listening: watch::Sender<BTreeMap<TaskId, Listeners>>,
     /// The running tasks that have anonymous volumes, and their services.
     anonymous_data: watch::Sender<BTreeMap<TaskId, ServiceId>>,
@@ -158,6 +162,7 @@ impl Executor {
             socket: parts.socket,
             views: parts.views,
             events: parts.events,
+            lifecycle: parts.lifecycle,
             listening: parts.listening,
             anonymous_data: watch::Sender::default(),
             symptoms: TaskSymptoms::default(),
@@ -444,6 +449,8 @@ async fn run_task(executor: Arc<Executor>, mut order: TaskOrder, stop: Cancellat
             if order.spec.health.is_none() {
                 executor.emit(TaskEvent::Running(order.id));
             }
+            let state = if order.spec.health.is_none() { TaskState::Running } else { TaskState::Starting };
+            executor.lifecycle.record(order.id, Step::Started(state));
             supervise(&executor, &order, observer, &stop).await;
         }
         Err((exit_code, error)) => {
@@ -508,6 +515,7 @@ async fn create_and_start(executor: &Executor, order: &mut TaskOrder) -> Result<
     // A task must not start writing to a volume while a snapshot of the volume is taken.
     let _starting = executor.volumes.gates.enter(&executor.volumes.written_by(&spec.mounts)).await;
     let created = executor.runtime.create(&spec).await.map_err(failed)?;
+    executor.lifecycle.record(order.id, Step::Created);
     debug!(pid = created.pid, addresses = ?order.addresses, "created the container; connecting its network");
     attach(executor, order, created.pid).await.map_err(|error| without_code(&error))?;
     wait_for_rules(executor, order).await;
@@ -596,6 +604,7 @@ async fn remove(executor: &Executor, id: TaskId) -> Result<(), RuntimeError> {
 
     executor.forwarders.flush(&key).await;
     executor.runtime.remove(&key).await?;
+    executor.lifecycle.record(id, Step::Removed);
     executor.health.forget(&id);
     files::release(executor, &id);
     remove_anonymous_volumes(executor, id).await;
@@ -630,6 +639,7 @@ pub async fn stop_all(executor: &Arc<Executor>, will_return: bool) {
             if let Err(error) = executor.runtime.remove(&container.id).await {
                 tracing::warn!(task = container.id, error = chain(&error), "cannot remove a container");
             } else if let Some(order) = order_of(&container) {
+                executor.lifecycle.record(order.id, Step::Removed);
                 remove_anonymous_volumes(&executor, order.id).await;
             }
         }

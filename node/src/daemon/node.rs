@@ -21,6 +21,7 @@ use shoal_engine::driver::lease::Lease;
 use shoal_engine::driver::view_throttle::ViewRefresh;
 use shoal_engine::driver::{Clock, Driver, Inputs, UnownedParts};
 use shoal_engine::executor::health::HealthStates;
+use shoal_engine::executor::lifecycle::Lifecycle;
 use shoal_engine::executor::usage;
 use shoal_engine::executor::{self, Executor};
 use shoal_engine::https::{self, Https};
@@ -136,7 +137,6 @@ impl Node {
         let EarlyServices { dns, ports, last_names, overlay } = early;
         let data = directory.path();
         let own = identity.node_id();
-        let started_ms = shoal_api::timestamp::now_ms();
 
         // Open the stored state and start listening.
         let (store, records, epoch) = open_store(directory, &identity)?;
@@ -167,6 +167,11 @@ impl Node {
         let (images, image_list) = start_images(args, own, &stores, &transport, &views, commands.clone())?;
         let health = Arc::new(HealthStates::open(data.join("health")).context("cannot open the health check state")?);
         let (listening_sender, listening) = watch::channel(Default::default());
+        let (lifecycle, steps) = Lifecycle::channel();
+        let events = Arc::clone(&stores.standalone.events);
+        let publishing =
+            shoal_operations::events::containers::watch(events, stores.runtime.clone(), views.clone(), steps);
+        supervisor::spawn("task-events", publishing);
         let executor = Executor::new(executor::Parts {
             node: own,
             node_name: identity.name().to_owned(),
@@ -185,6 +190,7 @@ impl Node {
             socket: std::path::absolute(&args.socket)?,
             views: views.clone(),
             events: task_event_sender,
+            lifecycle,
             listening: listening_sender,
         });
 
@@ -246,7 +252,7 @@ impl Node {
             monitoring,
         }
         .into_handle();
-        follow_views(&handle, &shared, &executor, started_ms, symptom_sender);
+        follow_views(&handle, &shared, &executor, symptom_sender);
 
         let Shared { overlay, dns, .. } = shared;
         Ok(Self { handle, executor, overlay, dns, driver: driver.into(), leaves: leaves.into(), transport })
@@ -352,25 +358,10 @@ fn start_https(shared: &Shared, vault: &Arc<dyn Signer>, data: &Path, commands: 
 }
 
 /// Starts the tasks that derive events, symptoms and alerts from the views.
-fn follow_views(
-    handle: &ApiState,
-    shared: &Shared,
-    executor: &Executor,
-    started_ms: u64,
-    symptoms: watch::Sender<Symptoms>,
-) {
+fn follow_views(handle: &ApiState, shared: &Shared, executor: &Executor, symptoms: watch::Sender<Symptoms>) {
     handle.events.expire_by(ExpiryClock::new(Some(handle.cluster.views.clone())));
-    let runtime = shared.runtime.clone();
-    supervisor::spawn_permanent(
-        "events",
-        shoal_operations::events::watch(
-            handle.events.clone(),
-            shared.own,
-            runtime,
-            handle.cluster.views.clone(),
-            started_ms,
-        ),
-    );
+    let publishing = shoal_operations::events::watch(handle.events.clone(), shared.own, handle.cluster.views.clone());
+    supervisor::spawn_permanent("events", publishing);
     if let Some(member) = &handle.monitoring.member {
         let judge = shoal_operations::canary::judge(handle.cluster.clone(), member.queries.clone());
         supervisor::spawn_permanent("canaries", judge);
