@@ -3,6 +3,7 @@
 
 pub mod audit;
 pub mod containers;
+pub mod objects;
 pub mod paths;
 pub mod queries;
 pub mod release;

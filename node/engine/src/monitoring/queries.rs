@@ -18,6 +18,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use super::audit::{AuditLog, Filter, Line};
+use super::objects::Wanted;
 use super::release::{self, Release, TaskUsers};
 use super::{containers, paths, requests, resources, traffic};
 use crate::diagnostics::firewall;
@@ -61,6 +62,8 @@ pub enum Query {
     Traffic { service: Option<String> },
     /// Returns whether the node sends no new clients to a stopping task. Workers may ask too. Since format 16.
     Release(TaskId),
+    /// Returns whether the node knows at least one of these objects. Since format 17.
+    Knows(Vec<Wanted>),
 }
 
 impl Query {
@@ -214,6 +217,10 @@ impl QueryHandler {
                 let mut series = series.ok_or_else(|| anyhow::anyhow!("its HTTPS proxy is not running"))?;
                 series.retain(|series| service.as_ref().is_none_or(|name| *name == series.key.service));
                 serde_json::to_vec(&series)
+            }
+            Query::Knows(wanted) => {
+                let views = Arc::clone(&self.views.borrow());
+                serde_json::to_vec(&wanted.iter().any(|object| object.is_in(&views)))
             }
             Query::Release(task) => serde_json::to_vec(&self.task_users.release(task).await),
             Query::Requests(filter) => serde_json::to_vec(&requests::local(&self.https, &self.data, filter).await?),

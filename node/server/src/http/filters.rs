@@ -37,13 +37,23 @@ impl Filters {
         params.text("filters").map_or_else(|| Ok(Self::default()), |text| Self::parse(text, known))
     }
 
+    /// Like [`Self::read`], but accepts every filter.
+    pub(crate) fn read_any(params: &Params) -> Result<Self, ApiError> {
+        params.text("filters").map_or_else(|| Ok(Self::default()), Self::decode)
+    }
+
     fn parse(text: &str, known: &[&str]) -> Result<Self, ApiError> {
+        let filters = Self::decode(text)?;
+        if let Some(name) = filters.0.keys().find(|name| !known.contains(&name.as_str())) {
+            return Err(ApiError::BadRequest(format!("invalid filter '{}'", abbreviate(name))));
+        }
+        Ok(filters)
+    }
+
+    fn decode(text: &str) -> Result<Self, ApiError> {
         let parsed: Option<BTreeMap<String, Option<Values>>> = serde_json::from_str(text)
             .map_err(|error| ApiError::BadRequest(format!("invalid filters: {}", abbreviate(&error.to_string()))))?;
         let parsed = parsed.unwrap_or_default();
-        if let Some(name) = parsed.keys().find(|name| !known.contains(&name.as_str())) {
-            return Err(ApiError::BadRequest(format!("invalid filter '{}'", abbreviate(name))));
-        }
 
         let values = |values: Option<Values>| match values {
             None => BTreeSet::new(),
