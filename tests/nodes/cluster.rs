@@ -2,6 +2,7 @@
 
 mod bad_days;
 pub(crate) mod bad_input;
+mod identity;
 mod images;
 mod incidents;
 mod jobs;
@@ -61,6 +62,8 @@ const IN_LAB: &[(&str, InLab)] = named_by_function![
     tasks::remote_containers_can_be_managed,
     tasks::docker_cli_attaches_to_remote_tasks,
     tasks::logs_resume_after_daemon_restart,
+    identity::task_is_followed_from_pending_to_removed,
+    identity::every_manager_finds_an_acknowledged_write,
     services::updates_and_drains_drop_no_request,
     services::failed_update_pauses_or_rolls_back,
     services::docker_cli_waits_for_each_change,

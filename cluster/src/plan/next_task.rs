@@ -2,7 +2,7 @@
 //!
 //! A pending task is not stored anywhere. The API and the agent both derive it from the replicated state with
 //! [`NextTask::of`], so the task that a node starts is the task that clients have already seen. See
-//! `docs/internals/rollouts.md#task-ids`.
+//! `docs/internals/protocol.md#task-ids`.
 
 use crate::hash;
 use crate::id::TaskId;
