@@ -1,8 +1,9 @@
-//! Tests that logs, exit reasons and events outlive their tasks, and tests `shoal debug`.
+//! Tests that logs, exit reasons and events outlive their tasks, that no read hurts the cluster, and `shoal debug`.
 //!
 //! The tests share a manager and a worker. Most tasks run on the worker, so that their logs cross the network.
 
 mod figures;
+mod readers;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,6 +25,8 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     worker_reaches_no_other_archive_or_task,
     noisy_service_evicts_only_its_own_logs,
     logs_and_events_survive_a_clean_stop,
+    readers::no_read_hurts_the_cluster,
+    readers::no_flood_of_reads_hurts_the_cluster,
 ];
 
 const MANAGER: usize = 0;

@@ -116,9 +116,7 @@ impl Filters {
         texts: Vec<String>,
     ) -> Result<impl Fn(&str) -> bool + use<>, ApiError> {
         let invalid = |reason: String| ApiError::BadRequest(format!("invalid filter '{name}': {reason}"));
-        if self.values(name).map(str::len).sum::<usize>() > SOURCE_BYTES_MAX {
-            return Err(invalid(format!("the limit is {SOURCE_BYTES_MAX} bytes")));
-        }
+        self.check_pattern_size(name)?;
 
         let mut selected = None;
         if self.has(name) {
@@ -128,6 +126,15 @@ impl Filters {
             selected = Some(matched.map_err(|error| invalid(error.to_string()))?);
         }
         Ok(move |text: &str| selected.as_ref().is_none_or(|selected| selected.contains(text)))
+    }
+
+    /// Returns an error if a filter whose values are patterns is too long.
+    pub(crate) fn check_pattern_size(&self, name: &str) -> Result<(), ApiError> {
+        if self.values(name).map(str::len).sum::<usize>() > SOURCE_BYTES_MAX {
+            let text = format!("invalid filter '{name}': the limit is {SOURCE_BYTES_MAX} bytes");
+            return Err(ApiError::BadRequest(text));
+        }
+        Ok(())
     }
 
     /// Returns the earliest time in the `until` filter as Unix milliseconds, or `u64::MAX` if the filter is not set.

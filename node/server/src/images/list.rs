@@ -1,12 +1,15 @@
 //! Handles `GET /images/json`, which lists this node's images, newest first.
 
+use std::sync::Arc;
+
 use axum::Json;
 use axum::extract::State;
 use bollard::models::ImageSummary;
 use glob::Pattern;
 use shoal_images::Reference;
+use shoal_sys::readers;
 
-use super::{ImageAccess, blocking, resolve, show};
+use super::{ImageAccess, resolve, show};
 use crate::http::error::ApiError;
 use crate::http::filters::{Filters, in_map};
 use crate::http::params::Params;
@@ -16,14 +19,16 @@ const FILTERS: &[&str] = &["reference", "dangling", "label", "before", "since", 
 /// `GET /images/json?filters`
 pub(crate) async fn list(State(node): State<ImageAccess>, params: Params) -> Result<Json<Vec<ImageSummary>>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
+    filters.check_pattern_size("reference")?;
     filters.check("reference", |text| Pattern::new(text).is_ok())?;
     let dangling = filters.flag("dangling")?;
     let until_ms = filters.until_ms()?;
 
-    let listed = blocking(&node.images, move |images| {
+    let images = Arc::clone(&node.images);
+    let listed = readers::PATTERNS.run(move |caller| {
         let mut all = images.list();
         let created = |filter| -> Result<Option<u64>, ApiError> {
-            let digest = filters.values(filter).next().map(|name| resolve(images, name)).transpose()?;
+            let digest = filters.values(filter).next().map(|name| resolve(&images, name)).transpose()?;
             Ok(all.iter().find(|image| Some(image.digest) == digest).map(show::created_ms))
         };
 
@@ -32,6 +37,9 @@ pub(crate) async fn list(State(node): State<ImageAccess>, params: Params) -> Res
         let times = first_ms..end_ms;
 
         all.retain_mut(|image| {
+            if caller.has_left() {
+                return false;
+            }
             image.references.retain(|reference| filters.any("reference", |pattern| is_named(reference, pattern)));
             times.contains(&show::created_ms(image)) && filters.any("reference", |_| !image.references.is_empty())
         });
@@ -44,7 +52,7 @@ pub(crate) async fn list(State(node): State<ImageAccess>, params: Params) -> Res
         Ok(chosen.collect())
     });
 
-    listed.await.map(Json)
+    listed.await.map_err(|error| ApiError::internal(&error))?.map(Json)
 }
 
 /// Returns `true` if `pattern` is the fully qualified reference, or a glob that matches it with or without its tag.
