@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 
 use super::{MANAGER, WORKER, bundles, create};
@@ -94,7 +94,8 @@ fn send_all(hosts: &Hosts, load: Load) -> Result<()> {
 fn requests() -> Result<Vec<Request>> {
     let mut requests = Vec::new();
     for line in REQUESTS.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        let [route, status, path] = line.split(" | ").collect::<Vec<_>>().try_into().ok().context(line)?;
+        let columns: Vec<&str> = line.split(" | ").collect();
+        let [route, status, path] = columns[..] else { bail!("expected three columns: {line}") };
         requests.push(Request { route, status: status.parse()?, path });
     }
 
