@@ -51,6 +51,7 @@ long_tests() {
     printf '%s\n' programs::ansible fenced_service_runs_on_majority_only later_duplicate_node_runs_nothing
     printf '%s\n' five_nodes_upgrade_and_reboot dns_01_survives_a_kill_after_each_step clock_steps_change_nothing
     echo sockets_show_a_task_that_fails_its_clients
+    echo no_flood_of_reads_hurts_the_cluster
     # `.ci/simulations` runs all cases of these tests, with optimisation.
     echo _despite_failures
     # Most repetitions of the engine tests on a manager and on a worker.

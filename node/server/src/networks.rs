@@ -81,7 +81,9 @@ pub(crate) async fn list(State(node): State<NetworkAccess>, params: Params) -> R
     let dangling = filters.flag("dangling")?;
     filters.check("type", |kind| ["builtin", "custom"].contains(&kind))?;
     let views = node.cluster.views();
-    let named = filters.patterns("name")?;
+    let networks = all(&node, &views);
+    let names = networks.iter().map(|network| network.name.clone().unwrap_or_default()).collect();
+    let named = filters.matching("name", names).await?;
 
     let matches = |network: &Network| {
         let id = network.id.as_deref().unwrap_or_default();
@@ -97,7 +99,7 @@ pub(crate) async fn list(State(node): State<NetworkAccess>, params: Params) -> R
             && dangling.is_none_or(|dangling| dangling != (is_permanent || has_users(&node, &views, network)))
     };
 
-    Ok(Json(all(&node, &views).into_iter().filter(matches).collect()))
+    Ok(Json(networks.into_iter().filter(matches).collect()))
 }
 
 /// Returns all networks that this node shows. The local networks come after the user-defined cluster networks.

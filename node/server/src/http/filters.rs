@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use regex::{RegexBuilder, RegexSetBuilder};
 use serde::Deserialize;
 use shoal_api::pattern::Pattern;
 use shoal_sys::readers::{self, Caller};
@@ -13,8 +12,6 @@ use shoal_sys::readers::{self, Caller};
 use super::error::{ApiError, abbreviate};
 use super::params::{self, Params};
 
-/// Memory limit for the compiled regular expressions of one filter.
-const PATTERNS_BYTES_MAX: usize = 1 << 20;
 /// Maximum time for matching the regular expressions of one filter against all names.
 const MATCHING_MAX: Duration = Duration::from_secs(5);
 /// Maximum length of their text. Parsing can take kilobytes for each byte, before the memory limit applies.
@@ -88,24 +85,6 @@ impl Filters {
     /// Returns `true` if the filter has a value.
     pub(crate) fn has(&self, name: &str) -> bool {
         self.values(name).next().is_some()
-    }
-
-    /// Compiles a filter whose values are regular expressions into a predicate. As in Docker, a malformed expression
-    /// matches nothing.
-    pub(crate) fn patterns(&self, name: &str) -> Result<impl Fn(&str) -> bool + use<>, ApiError> {
-        if self.values(name).map(str::len).sum::<usize>() > SOURCE_BYTES_MAX {
-            return Err(ApiError::BadRequest(format!(
-                "invalid filter '{name}': the limit is {SOURCE_BYTES_MAX} bytes"
-            )));
-        }
-
-        let malformed = |text| matches!(RegexBuilder::new(text).size_limit(0).build(), Err(regex::Error::Syntax(_)));
-        let set = RegexSetBuilder::new(self.values(name).filter(|text| !malformed(text)))
-            .size_limit(PATTERNS_BYTES_MAX)
-            .build();
-        let set = set.map_err(|error| ApiError::BadRequest(format!("invalid filter '{name}': {error}")))?;
-        let given = self.has(name);
-        Ok(move |text: &str| !given || set.is_match(text))
     }
 
     /// Matches a filter whose values are regular expressions against some texts, and returns a predicate for these

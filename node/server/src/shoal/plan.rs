@@ -1,12 +1,14 @@
 //! Handles `/shoal/plan` and `/shoal/why`, which forecast and explain task placement.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
 use shoal_api::status::{Assigned, Moved, NodePlan, PlanAnswer, Reserved, WhyAnswer};
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::limits::{LABEL_BYTES_MAX, LABELS_MAX};
 use shoal_cluster::plan::forecast::{Change, Forecast, Move};
 use shoal_cluster::plan::placement::{Assignments, Inputs, Placement, Why};
 use shoal_cluster::plan::volumes::VolumeAffinity;
@@ -15,13 +17,13 @@ use shoal_operations::backups::summary as backups;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::names::{hex, service_name};
 use shoal_operations::describe::{attempts, conditions, evidence, host_data, pending, ports, waits};
+use shoal_sys::readers;
 
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::Params;
-use crate::http::trace;
 use crate::lookup;
 
-/// Maximum number of changes in one forecast, and of nodes in one `join` change.
+/// Maximum number of changes in one forecast, and of the nodes that join in it.
 const CHANGES_MAX: usize = 1_000;
 /// Maximum number of moved slots in one response.
 const MOVES_MAX: usize = 10_000;
@@ -36,9 +38,10 @@ pub(crate) async fn plan(State(cluster): State<ClusterAccess>, params: Params) -
     let texts = params.text("change").unwrap_or_default().split(',').filter(|text| !text.is_empty());
     let changes: Vec<Change> =
         texts.take(CHANGES_MAX).map(|text| change(&views, cluster.about.id, text)).collect::<Result<_, _>>()?;
+    check_joins(&changes)?;
 
     // This takes about a second for the largest clusters.
-    let computed = trace::spawn_blocking(move || answer(&views, &changes)).await;
+    let computed = readers::PLANS.run(move |_| answer(&views, &changes)).await;
     computed.map(Json).map_err(|error| ApiError::internal(&error))
 }
 
@@ -61,8 +64,8 @@ pub(crate) async fn why(State(cluster): State<ClusterAccess>, params: Params) ->
     let alone = waits::exclusive_note(&views, service);
     let waits = waits::waits_for(&views, service, slot);
 
-    let inputs = Inputs::clone(&views.inputs);
-    let computed = trace::spawn_blocking(move || Placement::of(inputs)).await;
+    let shared = Arc::clone(&views);
+    let computed = readers::PLANS.run(move |_| Placement::of(Inputs::clone(&shared.inputs))).await;
     let placement = computed.map_err(|error| ApiError::internal(&error))?;
     let why = placement.why(&id, slot);
 
@@ -200,6 +203,23 @@ fn change(views: &Views, own: NodeId, text: &str) -> Result<Change, ApiError> {
         }
         _ => Err(wrong()),
     }
+}
+
+/// Limits the new nodes of a forecast, each of which gets its own copy of the labels.
+fn check_joins(changes: &[Change]) -> Result<(), ApiError> {
+    let mut nodes = 0;
+    for change in changes {
+        let Change::Join { count, labels } = change else { continue };
+        nodes += *count as usize;
+        let label_bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
+
+        if nodes > CHANGES_MAX || labels.len() > LABELS_MAX || label_bytes > LABELS_MAX * LABEL_BYTES_MAX {
+            return Err(ApiError::BadRequest(format!(
+                "a forecast can add at most {CHANGES_MAX} nodes, with {LABELS_MAX} labels of {LABEL_BYTES_MAX} bytes"
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
