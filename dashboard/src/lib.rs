@@ -47,7 +47,11 @@ pub trait Backend: Send + Sync {
     /// Returns a short text that identifies the cluster.
     fn cluster_id(&self) -> Result<String, &'static str>;
 
+    /// Returns a snapshot that every role may see.
     fn snapshot(&self) -> Result<Snapshot, &'static str>;
+
+    /// Returns a snapshot in which the errors of tasks have all details that a login may see.
+    fn snapshot_for(&self, login: &Login) -> Result<Snapshot, &'static str>;
 
     /// Returns a stream with an item whenever the snapshot may have changed.
     fn changes(&self) -> BoxStream<'static, ()>;

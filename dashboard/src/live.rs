@@ -106,7 +106,7 @@ async fn update(
 
     while let Some(login) = dashboard.valid_login(&login.id) {
         let started = Instant::now();
-        let Ok(snapshot) = dashboard.backend.snapshot() else { return };
+        let Ok(snapshot) = dashboard.backend.snapshot_for(&login) else { return };
 
         if started >= heartbeat || shown.as_ref() != Some(&snapshot) {
             let measured = measurements.borrow_and_update().clone();

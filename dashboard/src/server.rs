@@ -120,7 +120,7 @@ async fn sign_out(dashboard: &Dashboard, cluster: &str, login: &Login) -> Respon
 
 /// Renders a page, or carries out an action if its form was submitted.
 async fn show(dashboard: &Dashboard, login: &Login, address: &Address, form: Option<Address>) -> Response {
-    let snapshot = match dashboard.backend.snapshot() {
+    let snapshot = match dashboard.backend.snapshot_for(login) {
         Ok(snapshot) => snapshot,
         Err(reason) => return Notice::unavailable(reason).into_response(),
     };

@@ -329,6 +329,25 @@ fn read_only_socket_applies_or_fails() {
 }
 
 #[test]
+fn program_names_are_shown_only_to_the_managers_of_a_stack() {
+    let mut views = cluster(&[]);
+    let mut task = views.tasks[0].clone();
+    task.report.service = views.services[0].id;
+    task.report.error = "executable \"migrate\" not found".to_owned();
+    task.report.exit_code = Some(127);
+    let is_named = |views: &Views| crate::describe::tasks::error_of(views, &task).unwrap().contains("migrate");
+
+    let key = Permissions::Deploy(Arc::new(scope()));
+    assert!(Permissions::Admin.enforce_now(|| is_named(&views)));
+    assert!(key.clone().enforce_now(|| is_named(&views)));
+    assert!(!Permissions::Read.enforce_now(|| is_named(&views)));
+    assert!(!is_named(&views), "the daemon's own texts reach every role");
+
+    label(&mut views.services[0].spec, STACK_LABEL, "shop_eu");
+    assert!(!key.enforce_now(|| is_named(&views)));
+}
+
+#[test]
 fn images_belong_to_the_longest_stack_name() {
     let views = cluster(&[]);
     let scope = scope();

@@ -34,9 +34,9 @@ pub fn spec_of(service: &Service, revision: u64) -> Option<&TaskSpec> {
 }
 
 /// Returns the reason why a task has failed or is lost.
-pub fn error_of(task: &TaskView) -> Option<String> {
+pub fn error_of(views: &Views, task: &TaskView) -> Option<String> {
     let report = &task.report;
-    match (report.error.as_str(), report.exit_code) {
+    match (reported_error(views, report), report.exit_code) {
         _ if !task.reachable && !report.state.is_final() => Some("its node is down".to_owned()),
         ("", Some(code)) if report.state == TaskState::Failed => Some(format!("task: non-zero exit ({code})")),
         ("", _) => None,

@@ -68,7 +68,7 @@ fn failed(views: &Views, job: &Service) -> Option<Problem> {
     }
 
     let failed = views.tasks_of(&job.id).iter().filter(|task| task.report.state == TaskState::Failed);
-    let error = failed.max_by_key(|task| task.report.since_ms).and_then(tasks::error_of);
+    let error = failed.max_by_key(|task| task.report.since_ms).and_then(|task| tasks::error_of(views, task));
     let cause = format!("the last run of job {name} failed: {}", error.as_deref().unwrap_or("no attempt succeeded"));
     let fix = Fix::new(format!("Read `shoal service logs {name}`, fix the cause, and run the job again:"), command);
     Some(problem(ProblemKind::JobFailed, name, &format!("Job {name} has failed"), &cause, fix))

@@ -55,7 +55,7 @@ fn cause(views: &Views, service: &Service, rollout: &RolloutView) -> String {
     let task = named.or_else(|| failed.find(|task| task.report.revision == service.revision));
 
     let is_rejected = rollout.canary.is_some_and(|canary| matches!(canary.phase, Phase::Rejected(_)));
-    match task.and_then(tasks::error_of) {
+    match task.and_then(|task| tasks::error_of(views, task)) {
         Some(error) if !is_rejected => format!("A new task failed: {error}"),
         _ => rollouts::status(views, service).and_then(|status| status.message).unwrap_or_default(),
     }

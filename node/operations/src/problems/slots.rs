@@ -27,7 +27,7 @@ pub(super) fn cause(views: &Views, reasons: &mut PendingReasons<'_>, service: &S
     };
 
     let reported = attempts::last_error(views, (service.id, slot)).map(|error| escape::line(&error));
-    match reported.or_else(|| tasks::error_of(last_exit(views, service, slot)?)) {
+    match reported.or_else(|| tasks::error_of(views, last_exit(views, service, slot)?)) {
         Some(error) => format!("{name}: {reason}. Last error: {error}"),
         None => format!("{name}: {reason}"),
     }

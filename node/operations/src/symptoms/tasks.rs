@@ -45,7 +45,7 @@ impl TaskFailures {
             if task.node == self.own && task.report.outcome() == TaskState::Failed {
                 let slot = self.of(&task.report);
                 slot.crashes.add(task.report.since_ms);
-                slot.last_error = tasks::error_of(task).unwrap_or_default();
+                slot.last_error = tasks::error_of(views, task).unwrap_or_default();
             }
         }
     }

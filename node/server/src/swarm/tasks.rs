@@ -384,7 +384,7 @@ fn status(views: &Views, task: &TaskView, service: Option<&Service>) -> TaskStat
     };
 
     let last = attempts::end_of(views, report);
-    let error = error_of(task).into_iter().chain(last).reduce(|error, last| format!("{error}; {last}"));
+    let error = error_of(views, task).into_iter().chain(last).reduce(|error, last| format!("{error}; {last}"));
     // A task stays in the starting state until its container has passed the health check.
     let has_container = report.state >= TaskState::Starting;
 

@@ -43,6 +43,8 @@ fn cluster(until_ms: Option<u64>) -> TestCluster {
         let options = [("tag".to_owned(), PASSWORD.to_owned())].into();
         service.spec.task.container.log_driver = Some(LogDriver { name: "syslog".to_owned(), options });
     }
+    views.tasks[0].report.error = format!("executable {PASSWORD:?} not found");
+    views.tasks[0].report.exit_code = Some(127);
     TestCluster::with(views)
 }
 

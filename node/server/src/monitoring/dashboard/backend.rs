@@ -73,6 +73,10 @@ impl Backend for NodeBackend {
         self.manager().map(|node| snapshot::of(&node, &node.cluster.views()))
     }
 
+    fn snapshot_for(&self, login: &Login) -> Result<Snapshot, &'static str> {
+        self.permissions(login).unwrap_or(Permissions::Read).enforce_now(|| self.snapshot())
+    }
+
     fn changes(&self) -> BoxStream<'static, ()> {
         let views = self.manager().ok().map(|node| node.cluster.views);
         let next = |views: Option<tokio::sync::watch::Receiver<_>>| async move {

@@ -123,7 +123,7 @@ fn show_service(
     let slots = tasks::numbers(views, service);
 
     let reported = views.tasks_of(&service.id);
-    let mut tasks: Vec<shown::Task> = reported.iter().map(|task| show_task(index, task, revision)).collect();
+    let mut tasks: Vec<shown::Task> = reported.iter().map(|task| show_task(views, index, task, revision)).collect();
     let taken = reported.iter().filter(|task| task.reachable && !task.report.state.is_final());
     let taken: BTreeSet<u32> = taken.map(|task| task.report.slot).collect();
     for slot in slots.iter().filter(|slot| !taken.contains(slot)).take(WAITING_MAX) {
@@ -177,7 +177,7 @@ fn show_service(
     }
 }
 
-fn show_task(index: &NodeIndex, task: &TaskView, revision: u64) -> shown::Task {
+fn show_task(views: &Views, index: &NodeIndex, task: &TaskView, revision: u64) -> shown::Task {
     let report = &task.report;
     let state = match report.state {
         TaskState::Complete => State::Complete,
@@ -198,7 +198,7 @@ fn show_task(index: &NodeIndex, task: &TaskView, revision: u64) -> shown::Task {
         state,
         is_outdated: report.revision != revision,
         since_ms: Some(report.since_ms),
-        detail: tasks::error_of(task).unwrap_or_default(),
+        detail: tasks::error_of(views, task).unwrap_or_default(),
     }
 }
 
