@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 
-use shoal_api::access::API_LABEL;
 pub(super) use shoal_api::services::{DEVICES, USERNS};
 use shoal_cluster::hash::digest;
 use shoal_cluster::intent::model::service::devices::DeviceName;
@@ -28,9 +27,7 @@ pub(super) fn apply(labels: &BTreeMap<String, String>, spec: &mut ContainerSpec)
         Some(other) => return Err(format!("invalid label {USERNS}={other}: the value is neither private nor host")),
     };
 
-    if let Some(value) = labels.get(API_LABEL).filter(|value| *value != "read") {
-        return Err(format!("invalid label {API_LABEL}={value}: the only value is read"));
-    }
+    super::socket::is_requested(labels).map_err(|error| error.to_string())?;
 
     let is_signal = |name: &str| signal(name).is_some_and(|number| (0..=64).contains(&number));
     if let Some(name) = labels.get(RELOAD_LABEL)
