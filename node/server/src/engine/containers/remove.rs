@@ -53,7 +53,11 @@ pub(crate) async fn remove(
         if !params.flag("force") {
             return refused("it is running: stop it first, or use --force");
         }
-        control::kill_and_wait(&node, &task).await?;
+        match control::kill_and_wait(&node, &task).await {
+            // The container has exited, but the views do not show it yet.
+            Ok(()) | Err(ApiError::Conflict(_)) => {}
+            Err(error) => return Err(error),
+        }
     }
 
     ask(&node.cluster, &task, TaskRequest::Remove).await?;
