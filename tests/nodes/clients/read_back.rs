@@ -134,7 +134,7 @@ impl Kind {
         match status {
             200 | 201 => {}
             501 => return Ok(None),
-            400..500 => return Ok(Some(format!("rejected with {answer}"))),
+            400..=499 => return Ok(Some(format!("rejected with {answer}"))),
             _ => bail!("{status} {answer}"),
         }
 
