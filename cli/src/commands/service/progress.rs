@@ -106,7 +106,9 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
     let global = spec.and_then(|spec| spec.mode.as_ref()).is_some_and(|mode| mode.global.is_some());
     let place = |task: &Task| (task.slot, task.node_id.clone().filter(|_| task.slot.is_none()));
     let live = || tasks.iter().filter(|task| task.desired_state == Some(TaskState::RUNNING));
-    let wanted = if global { live().count() } else { usize::try_from(replicas).unwrap_or_default() };
+    // During a start-first update, a node has two tasks of a global service.
+    let places: BTreeSet<_> = live().map(place).collect();
+    let wanted = if global { places.len() } else { usize::try_from(replicas).unwrap_or_default() };
 
     let status = service.update_status.as_ref();
     let update = status.and_then(|status| status.state);
@@ -474,6 +476,22 @@ mod tests {
             let tasks = [first, vec![old(2, RUNNING, "")]].concat();
             assert_eq!(Progress::of(&service, &tasks).summary(), expected);
         }
+    }
+
+    #[test]
+    fn global_update_counts_each_node_once() {
+        let service = serde_json::json!({
+            "Spec": { "Mode": { "Global": {} }, "TaskTemplate": {} },
+            "UpdateStatus": { "State": "updating" },
+        });
+        let on_node = |state, force_update| Task {
+            node_id: Some("one".to_owned()),
+            ..task(state, TaskState::RUNNING, TaskSpec { force_update, ..TaskSpec::default() }, "")
+        };
+
+        let tasks = [on_node(TaskState::RUNNING, Some(7)), on_node(TaskState::STARTING, None)];
+        let progress = Progress::of(&serde_json::from_value(service).unwrap(), &tasks);
+        assert_eq!(progress.summary(), "1/1 running, 0/1 updated, 1 starting, updating");
     }
 
     #[test]
