@@ -20,7 +20,7 @@ pub(super) fn cause(views: &Views, reasons: &mut PendingReasons<'_>, service: &S
     let name = name(views, service, slot);
     let mut in_slot = views.tasks_of(&service.id).iter().filter(|task| task.report.slot == slot);
     let reason = match in_slot.find(|task| task.desired && task.reachable).map(|task| task.report.state) {
-        Some(TaskState::Preparing) => "is waiting for its image".to_owned(),
+        Some(TaskState::Preparing) => "is pulling its image, or preparing its container".to_owned(),
         Some(TaskState::Starting) => "is starting, or its health check has not passed yet".to_owned(),
         Some(TaskState::Running) => "restarts repeatedly".to_owned(),
         _ => reasons.of(service, slot).unwrap_or_else(|| "is about to start".to_owned()),
