@@ -12,6 +12,8 @@ mod duplicate;
 mod engine;
 mod engine_labels;
 mod generic_resources;
+#[cfg(target_env = "gnu")]
+mod heap;
 mod ingress_cache;
 mod members;
 mod monitoring;
@@ -89,6 +91,8 @@ async fn run_daemon(mut args: UpArgs) -> anyhow::Result<()> {
         );
     }
     systemd::start().context("cannot use NOTIFY_SOCKET")?;
+    #[cfg(target_env = "gnu")]
+    supervisor::spawn_permanent("heap", heap::trim_regularly());
     if let Some(elsewhere) = RunsElsewhere::load(&args.data_dir) {
         return elsewhere.stay_inactive(&args).await;
     }
