@@ -167,11 +167,6 @@ impl Node {
         let (images, image_list) = start_images(args, own, &stores, &transport, &views, commands.clone())?;
         let health = Arc::new(HealthStates::open(data.join("health")).context("cannot open the health check state")?);
         let (listening_sender, listening) = watch::channel(Default::default());
-        let (lifecycle, steps) = Lifecycle::channel();
-        let events = Arc::clone(&stores.standalone.events);
-        let publishing =
-            shoal_operations::events::containers::watch(events, stores.runtime.clone(), views.clone(), steps);
-        supervisor::spawn("task-events", publishing);
         let executor = Executor::new(executor::Parts {
             node: own,
             node_name: identity.name().to_owned(),
@@ -190,7 +185,7 @@ impl Node {
             socket: std::path::absolute(&args.socket)?,
             views: views.clone(),
             events: task_event_sender,
-            lifecycle,
+            lifecycle: start_task_events(&stores, &views),
             listening: listening_sender,
         });
 
@@ -473,6 +468,15 @@ fn serve_identity(
     supervisor::spawn_permanent("identity", follower.run(members.views.clone()));
     supervisor::spawn_permanent("admission", admission::serve(Arc::clone(identity), Arc::new(members), joiners));
     Ok(())
+}
+
+/// Starts to publish the events of tasks, and returns the handle with which the executor reports them.
+fn start_task_events(stores: &Stores, views: &watch::Receiver<Arc<Views>>) -> Lifecycle {
+    let (lifecycle, steps) = Lifecycle::channel();
+    let events = Arc::clone(&stores.standalone.events);
+    let publishing = shoal_operations::events::containers::watch(events, stores.runtime.clone(), views.clone(), steps);
+    supervisor::spawn("task-events", publishing);
+    lifecycle
 }
 
 /// Starts the tasks that remove, copy and prefetch images.
