@@ -128,7 +128,7 @@ const CASES: &[Case] = &[
     },
     Case {
         name: "no-user",
-        setup: "app --restart-delay 1s",
+        setup: "app --restart-delay 1s --update-order start-first",
         breakage: "update --user nobody-here",
         code: "update-paused",
         says: &["nobody-here"],
