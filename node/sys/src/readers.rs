@@ -86,8 +86,8 @@ impl Lane {
 
     /// Returns the semaphores for one request that runs its own jobs. Each job must hold a permit of each, in order.
     ///
-    /// The first semaphore belongs to the request. A search of 200 logs therefore does not put 200 jobs in front of the
-    /// next request.
+    /// The first semaphore belongs to the request. A search of 200 logs therefore does not put 200 jobs in front of
+    /// the next request.
     pub fn limits_for_request(&self) -> Vec<Arc<Semaphore>> {
         vec![Arc::new(Semaphore::new(threads())), Arc::clone(&self.0)]
     }

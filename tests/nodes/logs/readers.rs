@@ -23,8 +23,9 @@ const DASHBOARD_PAGES: &str = include_str!("../../../dashboard/src/pages.rs");
 
 const LINES: usize = 600;
 const LINE_CHARACTERS: usize = 6_000;
-/// This expression matches no line, and needs about half of the allowed work for each.
-const SLOW: &str = ".{1500}[xy]";
+/// This expression matches no line, and needs minutes for the whole log. A larger count would only make the test
+/// wait longer for the line at which the search stops.
+const SLOW: &str = ".{700}[xy]";
 
 #[derive(Clone, Copy)]
 struct Load {
