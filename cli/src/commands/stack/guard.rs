@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{bail, ensure};
 use bollard::models::{Service, ServiceSpec, ServiceUpdateStatusStateEnum as UpdateState};
 use shoal_client::Client;
+use shoal_cluster::intent::index;
 use shoal_cluster::intent::model::object::DataKind;
 use shoal_compose::{IMAGE_LABEL, Stack};
 
@@ -24,6 +25,8 @@ enum Expected {
     Seen(Box<Service>),
     /// The deployment may have written this spec, and has not seen yet how the node completes it.
     Written(Box<ServiceSpec>),
+    /// Like `Written`, for an update of the service as it was last read.
+    Updated { spec: Box<ServiceSpec>, before: Box<Service> },
 }
 
 /// The expected state of the services in the files, keyed by service name.
@@ -42,6 +45,11 @@ impl Guard {
 
     /// Expects the result of a step, and of the writes that the deployment has made to the `touched` services.
     pub(super) fn expect(&mut self, step: Step, touched: &BTreeSet<String>) {
+        let before = match self.0.get(&step.name) {
+            Some(Expected::Seen(service)) => Some(service.clone()),
+            _ => None,
+        };
+
         for name in touched.iter().chain([&step.name]) {
             if let Some(Expected::Seen(service)) = self.0.get(name) {
                 let spec = service.spec.clone().unwrap_or_default();
@@ -49,7 +57,11 @@ impl Guard {
             }
         }
         if let Change::CreateService(spec) | Change::UpdateService { spec, .. } = step.change {
-            self.0.insert(step.name, Expected::Written(spec));
+            let expected = match before {
+                Some(before) => Expected::Updated { spec, before },
+                None => Expected::Written(spec),
+            };
+            self.0.insert(step.name, expected);
         }
     }
 
@@ -63,6 +75,9 @@ impl Guard {
         let is_own = match &*expected {
             Expected::Seen(seen) => seen.version == service.version || is_only_scaled(seen, service),
             Expected::Written(written) => is_rolling_back(service) || runs_same_program(written, spec),
+            Expected::Updated { spec: written, before } => {
+                is_rolling_back(service) || runs_same_program(written, spec) || is_kept(before, service)
+            }
         };
         ensure!(
             is_own,
@@ -73,6 +88,14 @@ impl Guard {
         *expected = Expected::Seen(Box::new(service.clone()));
         Ok(())
     }
+}
+
+/// Returns `true` if the deployment's own write has left the program as it was. For a deploy key, the node keeps the
+/// image of a service that reaches the host.
+fn is_kept(before: &Service, after: &Service) -> bool {
+    let writes = |service: &Service| service.version.as_ref()?.index.map(index::count);
+    let is_only_write = writes(before).zip(writes(after)).is_some_and(|(before, after)| after <= before + 1);
+    is_only_write && before.spec.as_ref().zip(after.spec.as_ref()).is_some_and(|(old, new)| runs_same_program(old, new))
 }
 
 /// An autoscaler must not stop a deployment.
@@ -167,6 +190,17 @@ mod tests {
         guard.check(&service(3, "web:2@b", 5)).expect("the service is scaled");
         guard.check(&service(3, "web:1@a", 5)).expect("the update is rolled back automatically");
         assert!(guard.check(&service(4, "web:3@c", 5)).is_err());
+    }
+
+    #[test]
+    fn node_may_keep_the_image_but_another_client_must_not_restore_it() {
+        let at = |writes: u64| service(writes << 20, "web@a", 1);
+        let after_update = || {
+            let spec = Box::new(service(0, "web@b", 1).spec.unwrap());
+            Guard([("web".to_owned(), Expected::Updated { spec, before: Box::new(at(1)) })].into())
+        };
+        after_update().check(&at(2)).unwrap();
+        assert!(after_update().check(&at(3)).is_err());
     }
 
     #[test]
