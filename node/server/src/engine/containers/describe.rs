@@ -134,5 +134,8 @@ fn mount(mount: &Mount, options: Option<&ContainerOptions>) -> MountPoint {
         }
         MountSource::Tmpfs { .. } => ShownSource::Tmpfs,
     };
-    mount_point(source, target, if mount.readonly { "ro" } else { "" }, mount.readonly)
+
+    // As for `--mount`, only `RW` shows whether a mount is read-only.
+    let mode = if matches!(source, ShownSource::Volume { .. }) { "z" } else { "" };
+    mount_point(source, target, mode, mount.readonly)
 }
