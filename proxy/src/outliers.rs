@@ -18,8 +18,8 @@ use crate::table::Task;
 const STREAK: u32 = 5;
 /// A task is also failing if this many of its last 64 requests have failed.
 const FAILURES_MIN: u32 = 20;
-/// A failing task becomes an outlier if it has this many times the failures of the better half of the tasks. The factor
-/// is large, so that chance does not single out one of several tasks that fail alike.
+/// A failing task becomes an outlier if it has this many times the failures of the better half of the tasks. The
+/// factor is large, so that chance does not single out one of several tasks that fail alike.
 const OUTLIER_FACTOR: u32 = 8;
 /// It remains an outlier while it has more than this many times their failures.
 const REMAINING_FACTOR: u32 = 2;
@@ -140,8 +140,8 @@ impl Outliers {
         if waited > USUAL_WAIT && !task.has_just_hung() {
             self.slow_paths.record(self.slow_paths.key(path), waited, now);
         }
-        // A task that holds a long poll has the most open requests, so it may be silent only because it gets no others.
-        // That shows when it answers for another path as soon as the client has left.
+        // A task that holds a long poll has the most open requests, so it may be silent only because it gets no
+        // others. That shows when it answers for another path as soon as the client has left.
         if let Some((suspected, waited)) = task.suspected_hang.take()
             && !task.is_failing()
             && suspected != self.slow_paths.key(path)
@@ -238,8 +238,8 @@ impl Outliers {
         failing
     }
 
-    /// Ends the ejections that are no longer justified or allowed. Returns the highest number of failures in the better
-    /// half of the tasks.
+    /// Ends the ejections that are no longer justified or allowed. Returns the highest number of failures in the
+    /// better half of the tasks.
     fn review(&mut self) -> u32 {
         let half = self.tasks.len() / 2;
         let mut failures: Vec<u32> = self.tasks.values().map(History::failures).collect();
