@@ -410,6 +410,7 @@ fn canary_that_fails_quickly_gets_only_its_share() {
     let running = start(&[], Limits::default());
     let mut table = table(&[busy.address, canary.address]);
     table.routes[0].rollout = Some(CanaryPeriod { id: 7, old_tasks: 1, new_tasks: 1 });
+    table.routes[0].tasks[1].is_canary = true;
     running.proxy.set_table(table);
 
     let mut clients = Vec::new();
