@@ -85,7 +85,7 @@ pub struct Service {
     /// The number of tasks that should be running now.
     pub wanted: u64,
     pub running: u64,
-    /// The number of completed tasks of a job, or of the slots of a service that have completed and get no further task.
+    /// The number of completed tasks of a job, or the number of slots of a service that have done their work.
     pub completed: u64,
     /// The reservation of each task.
     pub reserved: Reserved,

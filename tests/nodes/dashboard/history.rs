@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 
+use crate::dashboard::Fixture;
 use crate::dashboard::browser::{DESKTOP, PHONE};
 use crate::dashboard::views::check_page;
-use crate::dashboard::{Fixture, MARKUP};
 use crate::monitoring::receiver::Receiver;
 use crate::support::until;
 
@@ -16,9 +16,7 @@ pub(crate) fn problem_and_its_alerts_survive_a_restart(fixture: &mut Fixture) ->
         office.ok(0, &["alert", "add", "--name", "hook", "--delay", "1s", &receiver.url])
     })?;
 
-    // The cause quotes the name of the missing program.
-    let program = MARKUP.replace(['"', '\''], "");
-    office.create_service(&format!("--name lost --restart-condition none --entrypoint /{program}"), None)?;
+    office.create_service("--name lost --constraint node.labels.zone==mars", None)?;
     browser.open("/history?q=lost")?;
     browser.shows(".past tr", &format!("Ongoing {SUMMARY}"))?;
     browser.shows(".past tr", &format!("Alert {SUMMARY}"))?;
@@ -38,7 +36,7 @@ pub(crate) fn problem_and_its_alerts_survive_a_restart(fixture: &mut Fixture) ->
     for screen in [PHONE, DESKTOP] {
         browser.resize(screen)?;
         browser.open("/history?q=lost")?;
-        browser.shows(".past tr", "<img/src=x")?;
+        browser.shows(".past tr", "node.labels.zone==mars")?;
         browser.has(".past tbody tr", 3)?;
         browser.screenshot(&format!("{}-history", screen.0))?;
         check_page(browser)?;
