@@ -218,6 +218,23 @@ fn failing_rollback_does_not_suggest_another_rollback() {
 }
 
 #[test]
+fn power_cut_is_not_blamed_on_the_version() {
+    for backward in [false, true] {
+        let mut views = with_verdict(Verdict::Paused);
+        views.services[1].rollout.as_mut().unwrap().backward = backward;
+        for task in views.tasks.to_mut() {
+            task.report.state = TaskState::Failed;
+            task.report.exit_code = None;
+            task.report.error = shoal_engine::executor::INTERRUPTED.to_owned();
+        }
+
+        let problems = of_cluster(&views, NOW_MS);
+        let web = problems.iter().find(|it| it.kind == ProblemKind::ServiceDegraded && it.subject == "web").unwrap();
+        assert!(web.advice.starts_with("The task was interrupted"), "{web:?}");
+    }
+}
+
+#[test]
 fn replaced_run_is_a_problem_until_a_run_ends_in_time() {
     let replaced = run(Some(Outcome::Replaced));
     let open = Run { tick_ms: Some(HOUR_MS), ..run(None) };
