@@ -65,8 +65,8 @@ pub(super) async fn run(args: &RequestsArgs, client: &Client, output: &mut Outpu
     if !found.has_access_log && !args.errors {
         let service = args.service.as_deref().unwrap_or("SERVICE");
         output.note(&format!(
-            "Only errors are logged. To log every request, run `shoal service update --label-add \
-             shoal.https.access-log=on {service}`."
+            "Only errors are logged. To log every request, add `shoal.https.access-log=on` to `deploy.labels` in the \
+             stack file. Without a stack, run `shoal service update --label-add shoal.https.access-log=on {service}`."
         ));
     }
     if !args.follow {

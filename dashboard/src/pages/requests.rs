@@ -42,7 +42,8 @@ pub(super) fn render(context: &Context<'_>) -> Content {
             }
             if !found.has_access_log && !page.only_errors {
                 let service = page.services.iter().find(|name| **name == page.chosen).unwrap_or(&"SERVICE");
-                page.empty = Empty::new("Only errors are logged", "Turn on the access log to see every request.")
+                let advice = "To see every request, turn on the access log. In a stack, add the label to the file.";
+                page.empty = Empty::new("Only errors are logged", advice)
                     .with_command(&format!("shoal service update --label-add shoal.https.access-log=on {service}"));
             }
         }
