@@ -5,13 +5,18 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use hyper::body::Body;
-use hyper::{Request, StatusCode, header};
+use hyper::{Request, Response, StatusCode, header};
 use parking_lot::Mutex;
 
-use crate::body::RequestBody;
+use crate::body::{Content, RequestBody};
 use crate::log::Record;
 use crate::metrics::Counters;
 use crate::outliers::{Failure, Outliers};
+
+/// A task hangs if a client leaves after it has waited this long for the rest of a body of known length.
+const BODY_STALL: Duration = Duration::from_secs(1);
+/// A body of unknown length that has lasted this long is a stream, which may end in any way.
+const STREAM_AFTER: Duration = Duration::from_secs(1);
 
 /// Receives the outcomes of one task on one route.
 pub(crate) struct Outcomes {
@@ -39,6 +44,17 @@ pub(crate) struct Attempt {
     wait: Wait,
 }
 
+/// A response whose headers have arrived from the task, and whose body may still fail.
+pub(crate) struct Delivery {
+    attempt: Attempt,
+    status: StatusCode,
+    latency: Duration,
+    /// A response of unknown length may never end, so it was counted with its headers.
+    is_counted: bool,
+    /// Since when the client has waited for the next part of the body.
+    waits_since: Option<Instant>,
+}
+
 impl Outcomes {
     pub(crate) fn count_failed_connection(&self, started: Instant) {
         self.outliers.lock().record_failure(self.address, Failure::Connection, started, Instant::now());
@@ -62,8 +78,26 @@ impl Attempt {
         Self { task, sent, wait }
     }
 
+    /// Handles the headers of a response. Returns its delivery if the body can still change the outcome.
+    pub(crate) fn respond(self, response: &Response<Content>, latency: Duration, record: &Record) -> Option<Delivery> {
+        let status = response.status();
+        let incoming = match response.body() {
+            Content::Task { incoming, .. } if !incoming.is_end_stream() && !status.is_server_error() => incoming,
+            _ => {
+                self.finish(status, latency, record);
+                return None;
+            }
+        };
+
+        let is_counted = incoming.size_hint().exact().is_none();
+        if is_counted {
+            self.finish(status, latency, record);
+        }
+        Some(Delivery { attempt: self, status, latency, is_counted, waits_since: None })
+    }
+
     /// Counts a response of the task.
-    pub(crate) fn finish(self, status: StatusCode, latency: Duration, record: &Record) {
+    fn finish(&self, status: StatusCode, latency: Duration, record: &Record) {
         self.task.counters.count_response(status, latency);
 
         let now = record.started + latency;
@@ -116,5 +150,39 @@ impl Attempt {
             Wait::AfterBody(ended) => ended.get().copied(),
             Wait::Never => None,
         }
+    }
+}
+
+impl Delivery {
+    pub(crate) fn set_waits_for_task(&mut self, waits: bool) {
+        self.waits_since = if waits { self.waits_since.or_else(|| Some(Instant::now())) } else { None };
+    }
+
+    /// Counts a body that has ended without a fault of the task.
+    pub(crate) fn complete(self, record: &Record) {
+        if !self.is_counted {
+            self.attempt.finish(self.status, self.latency, record);
+        }
+    }
+
+    /// Counts a body that the task has broken off.
+    pub(crate) fn break_off(self, record: &Record) {
+        if !self.is_counted {
+            self.attempt.reject(StatusCode::BAD_GATEWAY, self.latency);
+        } else if record.started.elapsed() < self.latency + STREAM_AFTER {
+            self.attempt.task.counters.count_retry();
+            self.attempt.fail(Failure::Broken, Instant::now());
+        }
+    }
+
+    /// Counts a body whose client has left before its end.
+    pub(crate) fn abandon(self, record: &mut Record) {
+        if self.is_counted || self.waits_since.is_none_or(|since| since.elapsed() < BODY_STALL) {
+            return self.complete(record);
+        }
+
+        self.attempt.task.counters.count_response(StatusCode::GATEWAY_TIMEOUT, record.started.elapsed());
+        self.attempt.fail(Failure::Hang, Instant::now());
+        record.set_failure("the task did not finish its response before the client gave up");
     }
 }

@@ -137,7 +137,7 @@ pub(crate) enum Content {
     Text(Option<Bytes>),
     Task {
         incoming: Incoming,
-        _lease: Lease,
+        lease: Lease,
     },
     /// The trailers that follow the end of the compressed data.
     Rest(Option<Box<Frame<Bytes>>>),
@@ -167,6 +167,22 @@ impl ResponseBody {
         self.gzip = Some(gzip);
         Poll::Ready(Some(Ok(Frame::data(compressed))))
     }
+
+    /// Counts the outcome for the task once the body has ended.
+    fn judge_task(&mut self, polled: &Polled<Failure>) {
+        let Some(mut delivery) = self.request.delivery.take() else { return };
+        let is_node_down = || matches!(&self.content, Content::Task { lease, .. } if lease.backend.is_aborted());
+
+        match polled {
+            Poll::Ready(Some(Err(_))) if !is_node_down() => delivery.break_off(&self.request.record),
+            Poll::Ready(Some(Err(_)) | None) => delivery.complete(&self.request.record),
+            Poll::Ready(Some(Ok(_))) if self.is_end_stream() => delivery.complete(&self.request.record),
+            Poll::Ready(Some(Ok(_))) | Poll::Pending => {
+                delivery.set_waits_for_task(polled.is_pending());
+                self.request.delivery = Some(delivery);
+            }
+        }
+    }
 }
 
 impl Body for ResponseBody {
@@ -181,6 +197,8 @@ impl Body for ResponseBody {
             Poll::Ready(Some(Err(error))) => record.set_failure(log::explain("the response is incomplete", &**error)),
             Poll::Ready(None) | Poll::Pending => {}
         }
+
+        self.judge_task(&polled);
 
         // hyper asks for the next frame as soon as the client has room for it.
         self.request.set_waits_for_client(polled.is_ready());

@@ -17,7 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::attempt::Attempt;
+use crate::attempt::{Attempt, Delivery};
 use crate::clients::Slot;
 use crate::interim::Responder;
 use crate::log::Record;
@@ -63,6 +63,8 @@ pub(crate) struct OpenRequest {
     pub(crate) record: Box<Record>,
     /// The attempt whose response has not arrived yet.
     pub(crate) attempt: Option<Attempt>,
+    /// The response whose body has not ended yet.
+    pub(crate) delivery: Option<Delivery>,
     /// Only an HTTP/2 request has a responder.
     pub(crate) responder: Option<Responder>,
     waits_for_client: bool,
@@ -246,7 +248,14 @@ impl OpenRequest {
         connection.progress.fetch_add(1, Relaxed);
 
         let record = Box::new(Record::new(connection.announced.as_ref().unwrap_or(&connection.peer).address, request));
-        Self { connection: Arc::clone(connection), record, attempt: None, responder, waits_for_client: false }
+        Self {
+            connection: Arc::clone(connection),
+            record,
+            attempt: None,
+            delivery: None,
+            responder,
+            waits_for_client: false,
+        }
     }
 
     pub(crate) fn set_waits_for_client(&mut self, waits: bool) {
@@ -270,6 +279,9 @@ impl Drop for OpenRequest {
     fn drop(&mut self) {
         if let Some(attempt) = self.attempt.take() {
             attempt.abandon(&mut self.record);
+        }
+        if let Some(delivery) = self.delivery.take() {
+            delivery.abandon(&mut self.record);
         }
         if !self.record.is_health_check {
             self.connection.shared.log.request(&self.record);

@@ -276,7 +276,7 @@ impl<'a> Forward<'a> {
             upgrade::set_headers(fields, protocols);
         }
         if status != StatusCode::SWITCHING_PROTOCOLS {
-            return Ok(response.map(|incoming| Content::Task { incoming, _lease: lease }));
+            return Ok(response.map(|incoming| Content::Task { incoming, lease }));
         }
 
         match self.upgrade.take() {

@@ -139,6 +139,8 @@ impl Outliers {
         // The late responses of a task that has been hanging must not make its next hang look normal.
         if waited > USUAL_WAIT && !task.has_just_hung() {
             self.slow_paths.record(self.slow_paths.key(path), waited, now);
+        } else if waited <= USUAL_WAIT {
+            self.slow_paths.record_quick(path);
         }
         // A task that holds a long poll has the most open requests, so it may be silent only because it gets no
         // others. That shows when it answers for another path as soon as the client has left.
@@ -149,8 +151,9 @@ impl Outliers {
             self.slow_paths.record(suspected, waited, now);
         }
 
+        // A long body is counted after responses whose headers came later.
         task.outcomes <<= 1;
-        task.last_response = Some(now);
+        task.last_response = task.last_response.max(Some(now));
         if !task.is_outlier {
             return;
         }

@@ -51,7 +51,7 @@ pub(crate) async fn handle(mut open: OpenRequest, mut request: Request<RequestBo
             let latency = open.record.started.elapsed();
             counters.count_response(response.status(), latency);
             match open.attempt.take() {
-                Some(attempt) if is_from_task => attempt.finish(response.status(), latency, &open.record),
+                Some(attempt) if is_from_task => open.delivery = attempt.respond(&response, latency, &open.record),
                 Some(attempt) => attempt.reject(response.status(), latency),
                 None => unrouted.count_response(response.status(), latency),
             }

@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 pub(crate) const USUAL_WAIT: Duration = Duration::from_millis(500);
 /// How long a slow response is remembered.
 const MEMORY: Duration = Duration::from_secs(600);
+/// A path that was slow only for a moment is forgotten after this many quick responses in a row.
+const QUICK_RESPONSES_MAX: u32 = 10;
 const PATHS_MAX: usize = 256;
 
 /// The slowest recent response for each path. Clients choose the paths, so only their hashes are kept.
@@ -24,6 +26,7 @@ pub(crate) struct PathKey(u64);
 struct SlowResponse {
     waited: Duration,
     at: Instant,
+    quick_responses: u32,
 }
 
 impl SlowPaths {
@@ -34,14 +37,30 @@ impl SlowPaths {
     /// Records that a working task has kept a client waiting for this time.
     pub(crate) fn record(&mut self, key: PathKey, waited: Duration, now: Instant) {
         if self.slowest(key, now) > with_margin(waited) {
+            self.responses.entry(key).and_modify(|response| response.quick_responses = 0);
             return;
         }
 
-        self.responses.insert(key, SlowResponse { waited, at: now });
+        self.responses.insert(key, SlowResponse { waited, at: now, quick_responses: 0 });
         if self.responses.len() > PATHS_MAX
             && let Some((&oldest, _)) = self.responses.iter().min_by_key(|(_, response)| response.at)
         {
             self.responses.remove(&oldest);
+        }
+    }
+
+    /// Records that a task has responded within [`USUAL_WAIT`].
+    pub(crate) fn record_quick(&mut self, path: &str) {
+        // Most routes have no slow path, and then need no hash.
+        if self.responses.is_empty() {
+            return;
+        }
+
+        let key = self.key(path);
+        let Some(response) = self.responses.get_mut(&key) else { return };
+        response.quick_responses += 1;
+        if response.quick_responses >= QUICK_RESPONSES_MAX {
+            self.responses.remove(&key);
         }
     }
 
@@ -75,6 +94,20 @@ mod tests {
         assert!(!paths.is_usual(paths.key("/poll"), Duration::from_secs(60), start));
         assert!(!paths.is_usual(paths.key("/poll"), Duration::from_secs(5), start + MEMORY));
         assert!(!paths.is_usual(paths.key("/page"), Duration::from_secs(5), start));
+    }
+
+    #[test]
+    fn path_that_is_quick_again_is_forgotten() {
+        let now = Instant::now();
+        let slow = Duration::from_secs(4);
+        let mut paths = SlowPaths::default();
+        paths.record(paths.key("/"), slow, now);
+
+        for _ in 0..QUICK_RESPONSES_MAX {
+            assert!(paths.is_usual(paths.key("/"), slow, now));
+            paths.record_quick("/");
+        }
+        assert!(!paths.is_usual(paths.key("/"), slow, now));
     }
 
     #[test]

@@ -115,6 +115,40 @@ fn hanging_task_is_logged_counted_and_ejected() {
 }
 
 #[test]
+fn response_that_is_broken_off_is_a_failure() {
+    let short = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf";
+    let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n";
+    let manual = Manual::start(Options::default());
+
+    for (response, expected) in [(short, (1, 1, 0)), (chunked, (2, 1, 1))] {
+        let _client = send(manual.running.http, &get("/", ""));
+        drop(manual.respond(response));
+        wait_until(|| {
+            let counts = counts(&manual.running, Some(0));
+            (counts.requests, counts.errors, counts.unanswered) == expected
+        });
+    }
+}
+
+#[test]
+fn stalled_body_is_a_failure_unless_it_is_a_stream() {
+    let stream = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n";
+    let short = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf";
+
+    for (response, errors) in [(stream, 0), (short, 1)] {
+        let manual = Manual::start(Options::default());
+        let mut client = send(manual.running.http, &get("/", ""));
+        let _held = manual.respond(response);
+        client.read_exact(&mut [0]).unwrap();
+
+        thread::sleep(4 * USUAL_WAIT);
+        drop(client);
+        wait_until(|| manual.running.proxy.connections() == 0 && counts(&manual.running, Some(0)).requests == 1);
+        assert_eq!(counts(&manual.running, Some(0)).errors, errors);
+    }
+}
+
+#[test]
 fn uploads_and_streams_are_no_failures() {
     let quiet = silent();
     let running = start_with(table(&[quiet.address]));
