@@ -33,8 +33,8 @@ fn failing_requests(views: &Views, service: &Service) -> Option<Problem> {
     let mut causes = Vec::new();
     let summary = if let Some((node, routes)) = route {
         let node = node_name(views, node);
-        causes.push(format!("Most of the last requests for {routes} on {node} got status 5xx or no response."));
-        format!("Most HTTPS requests to service {name} fail")
+        causes.push(format!("Many of the last requests for {routes} on {node} got status 5xx or no response."));
+        format!("Many HTTPS requests to service {name} fail")
     } else {
         summary(views, service, &failing, "HTTPS requests")?
     };

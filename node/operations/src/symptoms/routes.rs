@@ -1,4 +1,4 @@
-//! Finds the HTTPS routes whose requests mostly fail on this node's proxy, and the tasks that fail them.
+//! Finds the HTTPS routes whose requests often fail on this node's proxy, and the tasks that fail them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -67,7 +67,8 @@ impl RouteErrors {
 
         let mut failing: BTreeMap<ServiceId, Vec<&str>> = BTreeMap::new();
         for ((id, _, route), window) in &self.windows {
-            if window.is_failing() {
+            let has_outlier = self.tasks.iter().any(|task| task.is_outlier && task.route == *route);
+            if window.is_failing(has_outlier) {
                 failing.entry(*id).or_default().push(route);
             }
         }
@@ -121,9 +122,11 @@ impl Window {
         }
     }
 
-    fn is_failing(&self) -> bool {
+    /// An outlier is reported by itself, and explains up to half of the errors.
+    fn is_failing(&self, has_outlier: bool) -> bool {
+        let tolerated = self.requests() / if has_outlier { 2 } else { 4 };
         let errors: u64 = self.0.iter().map(|sample| sample.errors).sum();
-        errors >= ERRORS_MIN && errors > self.requests() / 2
+        errors >= ERRORS_MIN && errors > tolerated
     }
 }
 
@@ -136,14 +139,15 @@ mod tests {
         let samples = samples.iter().map(|&(at, requests, errors)| Sample { at_ms: at * 1_000, requests, errors });
         let mut window = Window(samples.collect());
         window.trim(now_seconds * 1_000);
-        window.is_failing()
+        window.is_failing(false)
     }
 
     #[test]
     fn recent_requests_decide() {
         assert!(is_failing(&[(0, 9_000, 0), (40, 20, 11)], 40));
         assert!(!is_failing(&[(0, 9_000, 9_000), (40, 20, 0)], 40));
-        assert!(!is_failing(&[(0, 100, 50)], 0));
+        assert!(!is_failing(&[(0, 100, 25)], 0));
+        assert!(is_failing(&[(0, 100, 33)], 0));
     }
 
     #[test]
@@ -157,7 +161,7 @@ mod tests {
             routes.symptoms(&views, 0).contains_key(&Symptom::RequestsFail(TaskId([1; 16])))
         };
 
-        assert!(!reported(Failure::Status, false, 40));
+        assert!(!reported(Failure::Status, false, 20));
         assert!(reported(Failure::Status, false, 60));
         assert!(reported(Failure::Status, true, 0));
         assert!(reported(Failure::Connection, false, 0));
