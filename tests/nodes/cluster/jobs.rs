@@ -92,11 +92,15 @@ pub(crate) fn docker_cli_waits_for_jobs(lab: &mut Lab) -> Result<()> {
     let listed = docker(&lab.nodes[2], &["service", "ls"])?;
     ensure!(listed.contains("(5/5 completed)"), "{listed}");
     let shown: Value = serde_json::from_str(&docker(&lab.nodes[0], &["service", "inspect", "batch"])?)?;
-    ensure!(shown[0]["JobStatus"]["JobIteration"]["Index"].is_u64(), "{shown}");
+    // As in Swarm, the first iteration is 0, which Docker's client leaves out.
+    ensure!(shown[0]["JobStatus"]["JobIteration"] == serde_json::json!({}), "{shown}");
     ensure!(shown[0]["Spec"]["TaskTemplate"]["RestartPolicy"]["Condition"] == "on-failure", "{shown}");
 
     let printed = docker(&lab.nodes[0], &["service", "update", "--force", "batch"])?;
     ensure!(printed.contains("job complete") && runs(&out)? == 10, "{printed}");
+    let shown: Value = serde_json::from_str(&docker(&lab.nodes[0], &["service", "inspect", "batch"])?)?;
+    ensure!(shown[0]["JobStatus"]["JobIteration"]["Index"].as_u64() > Some(0), "{shown}");
+
     let create = format!("service create --name all --mode global-job {mount} {TOOLS} /bin/sh /out/run");
     let printed = docker(&lab.nodes[2], &create.split(' ').collect::<Vec<_>>())?;
     ensure!(printed.contains("job complete") && runs(&out)? == 13, "{printed}");
