@@ -135,7 +135,8 @@ fn mount(mount: &Mount, options: Option<&ContainerOptions>) -> MountPoint {
         MountSource::Tmpfs { .. } => ShownSource::Tmpfs,
     };
 
-    // As for `--mount`, only `RW` shows whether a mount is read-only.
-    let mode = if matches!(source, ShownSource::Volume { .. }) { "z" } else { "" };
+    // As for `--mount`, only `RW` shows whether a mount is read-only. The volumes of an image have no mode.
+    let is_requested = options.is_some_and(|options| options.mounts.iter().any(|mount| mount.target == *target));
+    let mode = if is_requested && matches!(source, ShownSource::Volume { .. }) { "z" } else { "" };
     mount_point(source, target, mode, mount.readonly)
 }
