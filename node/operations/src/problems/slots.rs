@@ -87,7 +87,7 @@ pub(super) fn after_exit(views: &Views, service: &Service, task: &TaskView) -> F
     } else if has_started(views, task) {
         Fix::read_logs(service)
     } else {
-        let advice = "The task never started, so it has no logs. Check the image, command, user and mounts:";
+        let advice = "The task could not start, so it has no logs. Compare the error with the settings:";
         Fix::new(advice, format!("shoal service inspect {}", service.spec.name))
     }
 }
