@@ -156,9 +156,7 @@ impl Node {
         let (task_command_sender, task_commands) = mpsc::unbounded_channel();
         let (task_event_sender, task_events) = mpsc::unbounded_channel();
         let (commands, command_requests) = mpsc::channel::<CommandRequest>(COMMANDS_WAITING_MAX);
-        let follow = address::follow(listeners.addresses, core.moved_from(), transport.clone(), commands.clone());
-        supervisor::spawn("address", follow);
-        supervisor::spawn("devices", labels.follow(commands.clone()));
+        follow_host(listeners.addresses, core.moved_from(), labels, &transport, &commands);
         let lease = Lease::new(data.join("lease"));
         let (driver, views) = Driver::new(core, clock, store, unowned, transport.clone(), task_command_sender, lease);
         reconcile::follow_members(&transport, &own, &views.borrow());
@@ -468,6 +466,18 @@ fn serve_identity(
     supervisor::spawn_permanent("identity", follower.run(members.views.clone()));
     supervisor::spawn_permanent("admission", admission::serve(Arc::clone(identity), Arc::new(members), joiners));
     Ok(())
+}
+
+/// Announces changes of the host's address and of its devices.
+fn follow_host(
+    addresses: address::NodeAddresses,
+    moved_from: Option<SocketAddr>,
+    labels: EngineLabels,
+    transport: &Transport,
+    commands: &mpsc::Sender<CommandRequest>,
+) {
+    supervisor::spawn("address", address::follow(addresses, moved_from, transport.clone(), commands.clone()));
+    supervisor::spawn("devices", labels.follow(commands.clone()));
 }
 
 /// Starts to publish the events of tasks, and returns the handle with which the executor reports them.
