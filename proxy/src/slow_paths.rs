@@ -1,4 +1,4 @@
-//! Learns which paths of a route take long to answer, such as those of long polls.
+//! Learns which paths of a route take long to answer, such as long-polling endpoints.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};

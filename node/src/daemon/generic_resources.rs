@@ -6,7 +6,7 @@ use anyhow::bail;
 use shoal_cluster::intent::model::service::devices::DeviceName;
 use shoal_cluster::intent::model::service::generic::{LABEL_PREFIX, Supply, check_kind};
 
-/// Parses `KIND=COUNT` or `KIND=NAME`. The name may be that of a CDI device.
+/// Parses `KIND=COUNT` or `KIND=NAME`. `NAME` can be a CDI device name.
 pub(super) fn parse(text: &str) -> Result<(String, Supply), String> {
     let expected = || "expected KIND=COUNT or KIND=NAME, such as licence=4 or gpu=GPU-45cbf7b3".to_owned();
     let (kind, value) = text.split_once('=').ok_or_else(expected)?;

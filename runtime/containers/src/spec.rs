@@ -117,7 +117,7 @@ pub struct ContainerSpec {
     /// Further flags of bind mounts, such as `nosuid`, by mount target.
     #[serde(with = "named")]
     pub bind_flags: BTreeMap<String, Vec<String>>,
-    /// Programs that prepare the container, such as those of a GPU's vendor. They run as root on the host.
+    /// Programs that prepare the container, such as a GPU vendor's hooks. They run as root on the host.
     #[serde(with = "named")]
     pub hooks: Vec<Hook>,
 }
