@@ -45,8 +45,67 @@ pub(crate) struct Gzip {
     unsent_header: &'static [u8],
 }
 
+/// The headers of a request on which the compression of its response depends.
+pub(crate) struct Negotiation {
+    is_accepted: bool,
+    /// The lines of `If-None-Match`.
+    cached_tags: Vec<HeaderValue>,
+}
+
+impl Negotiation {
+    pub(crate) fn new(request: &HeaderMap) -> Self {
+        let cached_tags = request.get_all(header::IF_NONE_MATCH).iter().cloned().collect();
+        Self { is_accepted: is_accepted(request), cached_tags }
+    }
+
+    /// Decides whether a response is compressed, and adapts its headers.
+    pub(crate) fn finish(&self, status: StatusCode, fields: &mut HeaderMap) -> Option<Gzip> {
+        // A cache replaces its stored headers with the headers of a 304 response, which has no type.
+        let is_validation = status == StatusCode::NOT_MODIFIED;
+        if !is_validation && !is_compressible(status, fields) {
+            return None;
+        }
+        if !headers::has_token(fields, &header::VARY, "accept-encoding") {
+            fields.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
+        }
+        if !self.is_accepted {
+            return None;
+        }
+
+        // The compressed bytes depend on how the task's data arrives, so they cannot have a strong tag. A 304 response
+        // must not give a compressed copy the strong tag either: `If-Range` would then add uncompressed bytes to it.
+        if let Some(weak) = fields.get(header::ETAG).and_then(weakened)
+            && (!is_validation || self.has_cached(&weak))
+        {
+            fields.insert(header::ETAG, weak);
+        }
+        if is_validation {
+            return None;
+        }
+
+        for name in ["content-length", "accept-ranges", "content-md5", "content-digest", "repr-digest", "digest"] {
+            fields.remove(name);
+        }
+        fields.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        Some(Gzip::new())
+    }
+
+    /// A tag can contain commas, so the list is searched instead of split.
+    fn has_cached(&self, tag: &HeaderValue) -> bool {
+        self.cached_tags.iter().any(|line| line.as_bytes().windows(tag.len()).any(|part| part == tag.as_bytes()))
+    }
+}
+
+/// Returns the weak form of an entity tag, or `None` if the tag is weak already.
+fn weakened(tag: &HeaderValue) -> Option<HeaderValue> {
+    if tag.as_bytes().starts_with(b"W/") {
+        return None;
+    }
+    Some(HeaderValue::from_bytes(&[b"W/", tag.as_bytes()].concat()).expect("the prefix is valid in a header"))
+}
+
 /// Returns `true` if a request's `Accept-Encoding` header allows gzip.
-pub(crate) fn is_accepted(request: &HeaderMap) -> bool {
+fn is_accepted(request: &HeaderMap) -> bool {
     let mut accepts_any = false;
     for token in headers::tokens(request, &header::ACCEPT_ENCODING) {
         let (coding, weight) = token.split_once(';').unwrap_or((token, "q=1"));
@@ -57,32 +116,6 @@ pub(crate) fn is_accepted(request: &HeaderMap) -> bool {
         accepts_any |= coding.trim() == "*" && is_positive;
     }
     accepts_any
-}
-
-/// Decides whether a response is compressed, and adapts its headers.
-pub(crate) fn negotiate(is_accepted: bool, status: StatusCode, fields: &mut HeaderMap) -> Option<Gzip> {
-    // A cache replaces its stored headers with the headers of a 304 response, which has no type.
-    let is_validation = status == StatusCode::NOT_MODIFIED;
-    if !is_validation && !is_compressible(status, fields) {
-        return None;
-    }
-    if !headers::has_token(fields, &header::VARY, "accept-encoding") {
-        fields.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
-    }
-    if is_validation || !is_accepted {
-        return None;
-    }
-
-    for name in ["content-length", "accept-ranges", "content-md5", "content-digest", "repr-digest", "digest"] {
-        fields.remove(name);
-    }
-    if let Some(tag) = fields.get_mut(header::ETAG)
-        && !tag.as_bytes().starts_with(b"W/")
-    {
-        *tag = HeaderValue::from_bytes(&[b"W/", tag.as_bytes()].concat()).expect("the prefix is valid in a header");
-    }
-    fields.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    Some(Gzip::new())
 }
 
 fn is_compressible(status: StatusCode, fields: &HeaderMap) -> bool {
@@ -179,7 +212,8 @@ mod tests {
             let mut fields = HeaderMap::new();
             fields.insert(header::CONTENT_TYPE, HeaderValue::from_static("Text/HTML; charset=utf-8"));
             fields.insert(name, HeaderValue::from_static(value));
-            assert_eq!(negotiate(true, status.try_into().unwrap(), &mut fields).is_some(), expected, "{value}");
+            let negotiation = Negotiation { is_accepted: true, cached_tags: Vec::new() };
+            assert_eq!(negotiation.finish(status.try_into().unwrap(), &mut fields).is_some(), expected, "{value}");
         }
     }
 }

@@ -42,7 +42,7 @@ pub(crate) async fn handle(mut open: OpenRequest, mut request: Request<RequestBo
             let counters = Arc::clone(&route.counters);
             let unrouted = Arc::clone(&route.unrouted);
             let policy = Arc::clone(&route.policy);
-            let accepts_gzip = policy.options.compresses && compress::is_accepted(request.headers());
+            let negotiation = policy.options.compresses.then(|| compress::Negotiation::new(request.headers()));
 
             let served = serve_route(&mut open, route, authority, request).await;
             let is_from_task = served.is_ok();
@@ -57,8 +57,10 @@ pub(crate) async fn handle(mut open: OpenRequest, mut request: Request<RequestBo
             }
 
             policy.set_headers(response.headers_mut());
-            if policy.options.compresses && matches!(response.body(), Content::Task { .. }) {
-                gzip = compress::negotiate(accepts_gzip, response.status(), response.headers_mut());
+            if let Some(negotiation) = negotiation
+                && matches!(response.body(), Content::Task { .. })
+            {
+                gzip = negotiation.finish(response.status(), response.headers_mut());
             }
             response
         }

@@ -133,6 +133,29 @@ fn compression_does_not_hold_back_a_stream() {
 }
 
 #[test]
+fn not_modified_repeats_the_tag_of_the_cached_copy() {
+    let manual = Manual::start(Options { compresses: true, ..Options::default() });
+    for (cached, expected) in [(r#""x", W/"a,b""#, r#"W/"a,b""#), (r#"W/"x", "a,b""#, r#""a,b""#)] {
+        let request = get("/", &format!("Accept-Encoding: gzip\r\nIf-None-Match: {cached}\r\n"));
+        let (forwarded, response) = manual.exchange(&request, "HTTP/1.1 304 Not Modified\r\nETag: \"a,b\"\r\n\r\n");
+        assert_has(&forwarded, &format!("if-none-match: {cached}\r"));
+        assert_has(&response, &format!("etag: {expected}\r"));
+    }
+}
+
+/// The guide recommends both ways to clients that write with `If-Match`.
+#[test]
+fn uncompressed_response_keeps_its_strong_tag() {
+    let manual = Manual::start(Options { compresses: true, ..Options::default() });
+    for (coding, control) in [("gzip", "no-transform"), ("identity", "private")] {
+        let fields = format!("Content-Type: text/html\r\nContent-Length: 2000\r\nCache-Control: {control}");
+        let answer = format!("HTTP/1.1 200 OK\r\n{fields}\r\nETag: \"a\"\r\n\r\n{}", "x".repeat(2_000));
+        let (_, response) = manual.exchange(&get("/", &format!("Accept-Encoding: {coding}\r\n")), &answer);
+        assert_has(&response, "etag: \"a\"\r");
+    }
+}
+
+#[test]
 fn request_is_one_limited_log_line() {
     let manual = Manual::start(Options { logs_access: true, ..Options::default() });
     let agent = format!("\",\"status\":1}}\\n{}", "é".repeat(9_000));
