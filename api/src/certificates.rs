@@ -20,7 +20,7 @@ pub struct ShownCertificate {
     pub until_ms: Option<u64>,
     /// The reason why the last attempt to get a certificate failed.
     pub error: Option<String>,
-    /// The problem with DNS or port 80 that a node has found.
+    /// The problem with DNS or port 80 that a node has found, or the reason why browsers reject the certificate.
     pub diagnosis: Option<String>,
     /// The manager that is ordering a certificate at the moment.
     pub ordering_on: Option<String>,
@@ -48,6 +48,8 @@ pub enum CertificateState {
     Expired,
     /// The validity starts in the future, so clients reject the certificate.
     NotYetValid,
+    /// The certificate matches only through a wildcard that browsers reject, such as `*.home.arpa`.
+    Rejected,
     /// No service has a host name that the secret is used for.
     Unused,
     /// The secret is not a valid certificate.
@@ -148,6 +150,7 @@ impl CertificateState {
             Self::Expiring => "expiring",
             Self::Expired => "expired",
             Self::NotYetValid => "not yet valid",
+            Self::Rejected => "rejected",
             Self::Unused => "unused",
             Self::Invalid => "invalid",
             Self::Missing => "missing",

@@ -181,6 +181,7 @@ pub(super) fn explanation(shown: &ShownCertificate) -> Vec<String> {
         format!("in {wait}{limit}")
     });
     let update = shown.secret.as_ref().map(|name| format!("{name}; replace it with `shoal secret update {name} FILE`"));
+    let is_issued = matches!(shown.state, CertificateState::Valid | CertificateState::Rejected);
     let details = [
         ("services", Some(shown.services.join(", "))),
         ("secret", update),
@@ -190,7 +191,7 @@ pub(super) fn explanation(shown: &ShownCertificate) -> Vec<String> {
         ("cause", shown.diagnosis.clone()),
         ("last error", shown.error.clone()),
         ("being ordered on", shown.ordering_on.clone()),
-        (if shown.state == CertificateState::Valid { "renewal" } else { "next attempt" }, next),
+        (if is_issued { "renewal" } else { "next attempt" }, next),
     ];
     lines.extend(details.into_iter().filter_map(|(label, text)| Some(format!("{label}: {}", text?))));
 

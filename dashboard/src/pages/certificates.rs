@@ -49,6 +49,7 @@ fn row(shown: ShownCertificate) -> Row {
         CertificateState::Expiring => Badge::new("warn", "Expiring"),
         CertificateState::Expired => Badge::new("bad", "Expired"),
         CertificateState::NotYetValid => Badge::new("bad", "Not yet valid"),
+        CertificateState::Rejected => Badge::new("bad", "Rejected"),
         CertificateState::Unused => Badge::new("idle", "Unused"),
         CertificateState::Invalid => Badge::new("bad", "Invalid"),
         CertificateState::Missing => Badge::new("bad", "Missing"),

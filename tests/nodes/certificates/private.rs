@@ -17,6 +17,7 @@ const TESTS: &[(&str, Test<Cluster>)] = named_by_function![
     renews_when_the_ca_suggests_it,
     rejects_invalid_zones,
     internal_ca_serves_private_names,
+    host_keeps_its_certificate_beside_a_wildcard_that_browsers_reject,
     orders_wildcards_and_follows_aliases_and_redirects,
     dns_01_survives_a_kill_after_each_step,
     former_managers_lose_the_account,
@@ -124,6 +125,26 @@ fn internal_ca_serves_private_names(cluster: &mut Cluster) -> Result<()> {
     ensure!(cluster.served(&ALL, "app.lan")? != serial);
     ensure!(cluster.ca.orders(BINDING) == orders);
     Ok(())
+}
+
+fn host_keeps_its_certificate_beside_a_wildcard_that_browsers_reject(cluster: &mut Cluster) -> Result<()> {
+    cluster.ok("cert ca add home.arpa")?;
+    cluster.route("home", &["app.home.arpa"])?;
+    cluster.prints("why app.home.arpa", &["has a certificate from shoal internal CA"])?;
+
+    let roots = cluster.ca.path("roots.pem");
+    fs::write(&roots, format!("{}\n{}", fs::read_to_string(&roots)?, cluster.ok("cert ca export")?))?;
+    let serial = cluster.served(&[0], "app.home.arpa")?;
+
+    let update = "service update -d --label-add shoal.https=app.home.arpa:80,*.home.arpa:80 home";
+    let printed = text(&cluster.host(0).node.command(update)?);
+    ensure!(printed.contains("reject a certificate for *.home.arpa"), "{printed}");
+    ensure!(cluster.served(&[0], "any.home.arpa")? != serial);
+    ensure!(cluster.served(&[0], "app.home.arpa")? == serial);
+
+    cluster.prints("why any.home.arpa", &["public suffix", "list each host name"])?;
+    cluster.problem(0, "https-certificate-missing", "*.home.arpa")?;
+    cluster.ok("service rm home").map(drop)
 }
 
 /// The cases run at the same time, because each waits for several seconds.

@@ -2,6 +2,7 @@
 
 use alloc::string::{String, ToString};
 
+use super::rate_limits::registered_domain;
 use super::{DAY_MS, Schedule};
 use crate::intent::model::certificates::zones::{INTERNAL_DIRECTORY, InternalRoot, TxtRecord, ZoneMethod, is_within};
 use crate::rules::Rules;
@@ -64,9 +65,23 @@ impl<'a> Schedule<'a> {
         // An asterisk sorts before every other character of a host name.
         let mut wildcards = self.https.hosts().take_while(|name| name.starts_with('*'));
         match wildcards.find(|name| name.strip_prefix("*.") == Some(parent)) {
+            // Managers of an earlier release would not order the host's certificate.
+            Some(wildcard) if self.rules >= Rules::V17 && is_rejected_wildcard(wildcard) => host,
             Some(wildcard) if self.method(wildcard) == self.method(host) => wildcard,
             _ => host,
         }
+    }
+
+    /// Returns the wildcard through which a host is served, if browsers reject that wildcard.
+    pub fn rejected_wildcard(&self, host: &str) -> Option<&'a str> {
+        let names = &self.serving(host)?.names;
+        if !host.starts_with("*.") && names.iter().any(|name| name == host) {
+            return None;
+        }
+
+        let (_, parent) = host.split_once('.')?;
+        let wildcard = names.iter().find(|name| name.strip_prefix("*.") == Some(parent))?;
+        is_rejected_wildcard(wildcard).then_some(wildcard.as_str())
     }
 
     /// Returns `true` if no order needs a TXT record any longer.
@@ -80,6 +95,14 @@ impl<'a> Schedule<'a> {
         let is_wanted = self.https.hosts().any(|host| host == record.host) && self.next_attempt(&order).is_some();
         !is_wanted || order.open.is_none_or(|open| open.url != record.order_url)
     }
+}
+
+/// Returns `true` for a wildcard directly under a public suffix, such as `*.lan`, `*.home.arpa` or `*.co.uk`.
+///
+/// Chromium does not match such a name in a certificate, even if it trusts the CA.
+pub fn is_rejected_wildcard(name: &str) -> bool {
+    let Some(parent) = name.strip_prefix("*.") else { return false };
+    registered_domain(name) == name || parent.split_once('.').is_some_and(|(_, top)| top == "arpa")
 }
 
 /// Returns the host name in the URL of a directory.

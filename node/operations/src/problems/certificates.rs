@@ -53,6 +53,9 @@ fn of_host(shown: &ShownCertificate) -> Option<Problem> {
         CertificateState::NotYetValid => {
             (ProblemKind::HttpsCertificateMissing, format!("The certificate for {host} is not yet valid"))
         }
+        CertificateState::Rejected => {
+            (ProblemKind::HttpsCertificateMissing, format!("Browsers reject the certificate for {host}"))
+        }
         CertificateState::RenewalFailing => (
             ProblemKind::HttpsCertificateExpiring,
             format!("The certificate for {host} cannot be renewed, and expires at {until}"),

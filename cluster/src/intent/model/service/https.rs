@@ -77,7 +77,8 @@ impl Service {
     }
 }
 
-fn parse(label: &str) -> Result<Vec<(Route, Target)>, LabelError> {
+/// Parses the value of the `shoal.https` label.
+pub fn parse(label: &str) -> Result<Vec<(Route, Target)>, LabelError> {
     let mut routes: Vec<(Route, Target)> = Vec::new();
     for text in label.split(',').map(str::trim) {
         let error = |reason| LabelError { route: text.chars().take(QUOTED_CHARS_MAX).collect(), reason };

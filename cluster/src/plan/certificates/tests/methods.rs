@@ -100,6 +100,60 @@ fn a_wildcard_route_covers_other_hosts_without_a_gap() {
 }
 
 #[test]
+fn wildcards_directly_under_a_public_suffix_are_rejected() {
+    for name in ["*.lan", "*.internal", "*.local", "*.test", "*.com", "*.home.arpa", "*.in-addr.arpa", "*.co.uk"] {
+        assert!(is_rejected_wildcard(name), "{name}");
+    }
+    for name in ["*.apps.lan", "*.apps.home.arpa", "*.example.co.uk", "*.example.com", "home.arpa", "app.lan", "nas"] {
+        assert!(!is_rejected_wildcard(name), "{name}");
+    }
+}
+
+#[test]
+fn a_rejected_wildcard_does_not_replace_the_certificate_of_a_host() {
+    let mut world = World { rules: Rules::V17, ..World::new() };
+    assert!(world.attempt("app.home.arpa", Outcome::Issued));
+    for wildcard in ["*.home.arpa", "*.apps.home.arpa"] {
+        world.route(wildcard);
+        assert!(world.attempt(wildcard, Outcome::Issued));
+    }
+
+    world.with(|schedule| {
+        assert_eq!(schedule.serving("app.home.arpa").unwrap().names, ["app.home.arpa"]);
+        assert_eq!(schedule.rejected_wildcard("app.home.arpa"), None);
+        assert_eq!(schedule.rejected_wildcard("*.home.arpa"), Some("*.home.arpa"));
+        assert_eq!(schedule.rejected_wildcard("*.apps.home.arpa"), None);
+        assert_eq!(schedule.ordered_name("app.apps.home.arpa"), "*.apps.home.arpa");
+    });
+    assert!(world.next("app.home.arpa").is_some(), "the certificate is still renewed");
+}
+
+#[test]
+fn an_upgrade_gives_a_host_under_a_rejected_wildcard_its_own_certificate() {
+    let mut world = World::new();
+    world.route("*.home.arpa");
+    assert!(world.attempt("*.home.arpa", Outcome::Issued));
+    assert_eq!(world.next("app.home.arpa"), None);
+
+    world.rules = Rules::V17;
+    world.with(|schedule| assert_eq!(schedule.rejected_wildcard("app.home.arpa"), Some("*.home.arpa")));
+    assert!(world.attempt("app.home.arpa", Outcome::Issued));
+    world.with(|schedule| assert_eq!(schedule.serving("app.home.arpa").unwrap().names, ["app.home.arpa"]));
+}
+
+/// The user's clients may accept the wildcard, and may not trust the internal CA.
+#[test]
+fn a_rejected_wildcard_in_a_secret_is_served_and_reported() {
+    let mut world = World { rules: Rules::V17, ..World::new() };
+    world.add_own(1, "*.lan", START_MS + LIFETIME_MS);
+    assert_eq!(world.next("app.lan"), None);
+    world.with(|schedule| assert_eq!(schedule.rejected_wildcard("app.lan"), Some("*.lan")));
+
+    world.add_own(2, "app.lan", START_MS + DAY_MS);
+    world.with(|schedule| assert_eq!(schedule.rejected_wildcard("app.lan"), None));
+}
+
+#[test]
 fn a_new_zone_ends_the_back_off_and_waiting_is_no_failure() {
     let mut world = World::new();
     world.attempt(HOST, Outcome::Invalid);

@@ -4,13 +4,14 @@ use shoal_api::certificates::{CertificateState, ShownCertificate};
 use shoal_cluster::Views;
 use shoal_cluster::clock::is_in_future;
 use shoal_cluster::intent::model::certificates::{Certificate, Source};
-use shoal_cluster::plan::certificates::{Method, Schedule};
+use shoal_cluster::plan::certificates::{Method, Schedule, is_rejected_wildcard};
 
 use super::maintenance::outdated_accounts;
 use super::{managers, txt, with_schedule};
 
 /// A user's own certificate is expiring in the last third of its lifetime, but not earlier than this before its end.
 const EXPIRING_MS_MAX: u64 = 30 * 24 * 3_600_000;
+const ROUTE_ADVICE: &str = "list each host name in the label shoal.https, or add a level, as in *.apps.home.arpa";
 
 /// Lists the hosts of all services, followed by the certificate secrets that no host uses.
 pub fn list(views: &Views, now_ms: u64) -> Vec<ShownCertificate> {
@@ -40,6 +41,34 @@ pub fn exposed_accounts(views: &Views) -> Vec<String> {
 }
 
 pub fn of_host(views: &Views, schedule: Schedule<'_>, host: &str) -> ShownCertificate {
+    let mut shown = with_order(views, schedule, host);
+    if shown.state == CertificateState::Valid
+        && let Some(wildcard) = schedule.rejected_wildcard(host)
+    {
+        let advice = if host == wildcard {
+            ROUTE_ADVICE
+        } else if shown.secret.is_some() {
+            "use a certificate that lists the host name"
+        } else {
+            "the host gets its own certificate once all nodes run the current release"
+        };
+        shown.state = CertificateState::Rejected;
+        shown.diagnosis = Some(format!("{}: {advice}", rejection(wildcard)));
+    }
+    shown
+}
+
+/// Returns the warning for a route whose host is a wildcard that browsers reject.
+pub fn route_warning(host: &str) -> Option<String> {
+    is_rejected_wildcard(host).then(|| format!("{}: {ROUTE_ADVICE}", rejection(host)))
+}
+
+fn rejection(wildcard: &str) -> String {
+    format!("browsers such as Chrome reject a certificate for {wildcard}, because it covers a whole public suffix")
+}
+
+/// Describes the certificate that is served for a host, and the progress of its order.
+fn with_order(views: &Views, schedule: Schedule<'_>, host: &str) -> ShownCertificate {
     let mut shown = of_certificate(schedule.serving(host), schedule.now_ms);
     shown.name = host.to_owned();
 

@@ -1,10 +1,13 @@
 //! Reports the settings of a service that are accepted but have no effect.
 
+use std::collections::BTreeSet;
+
 use bollard::models::ServiceSpec;
 use shoal_api::cron;
 use shoal_api::labels::{self, Place};
 use shoal_api::timestamp::now_ms;
-use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
+use shoal_cluster::intent::model::service::https::{self, HTTPS_LABEL};
+use shoal_engine::https::certificates::status::route_warning;
 use shoal_engine::network::labels::ALLOW;
 
 use super::{log, place};
@@ -23,6 +26,11 @@ pub(crate) fn label_warnings(spec: &ServiceSpec) -> Vec<String> {
     if let Some(own) = &spec.labels {
         warnings.extend(labels::without_effect(Place::Service, name, own));
         warnings.extend(cron::warning(name, own, now_ms()));
+
+        // The command itself reports an invalid label.
+        let routes = own.get(HTTPS_LABEL).and_then(|label| https::parse(label).ok()).unwrap_or_default();
+        let hosts: BTreeSet<&str> = routes.iter().map(|(route, _)| route.host.as_str()).collect();
+        warnings.extend(hosts.into_iter().filter_map(route_warning).map(|text| format!("service {name}: {text}")));
 
         let has_ports = spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports).any(|ports| !ports.is_empty());
         if own.contains_key(ALLOW) && !has_ports && !own.contains_key(HTTPS_LABEL) {
