@@ -71,6 +71,13 @@ impl StateRef<'_> {
         let input = inputs::service_input(service, &service.spec, self.intent, &affinities, exclusive);
 
         let mut inputs = Inputs::clone(self.plan.inputs());
+        // A service that begins to reserve generic resources competes for them on the nodes where its tasks run.
+        if !input.exclusive.resources.is_empty() {
+            let Self { intent, membership, reports, .. } = *self;
+            let own = core::slice::from_ref(&input);
+            let pins = inputs::pinned(intent, membership, reports, &affinities, own, &inputs.nodes, None);
+            inputs.pinned.extend(pins.pinned.into_iter().filter(|((id, _), _)| *id == service.id));
+        }
         inputs.pinned.retain(|(id, slot), _| *id != service.id || service.spec.has_slot(*slot));
         let services = Arc::make_mut(&mut inputs.services);
         services.retain(|other| other.id != service.id);

@@ -29,12 +29,14 @@ pub(super) fn before(ctx: &Context, current: &Service, next: &ServiceSpec) -> Op
 /// a global service itself, which cannot wait without a slot.
 pub(super) fn check(ctx: &Context, service: &Service) -> Result<(), CommandError> {
     let spec = &service.spec;
-    let current = ctx.intent.service(&service.id).map(|current| &current.spec);
-    let is_raised = current.is_none_or(|current| current.reserved.least(spec.reserved) != spec.reserved);
+    let current = ctx.intent.service(&service.id);
+    let is_raised = current.is_none_or(|current| is_raised(ctx, current, spec));
+    let current = current.map(|current| &current.spec);
     let may_grow = is_raised || current.is_some_and(|it| it.replicas < spec.replicas || it.placement != spec.placement);
 
     let applies = ctx.intent.rules() >= Rules::V16 && !mutation::on(Mutation::RoomTaken);
-    if !applies || !may_grow || spec.reserved == Reserved::default() {
+    let reserves_nothing = spec.reserved == Reserved::default() && spec.task.container.generic_resources.is_empty();
+    if !applies || !may_grow || reserves_nothing {
         return Ok(());
     }
 
@@ -61,6 +63,17 @@ pub(super) fn check(ctx: &Context, service: &Service) -> Result<(), CommandError
     }
     let names: Vec<&str> = displaced.into_iter().take(NAMED_MAX).collect();
     Err(CommandError::TakesRoom { name: spec.name.clone(), displaced: names.join(", ") })
+}
+
+/// Returns `true` if each task of the next version reserves more CPU, memory or generic resources.
+fn is_raised(ctx: &Context, current: &Service, next: &ServiceSpec) -> bool {
+    // Generic resources belong to the revision, so an automatic rollback has restored the earlier ones.
+    let in_force = ctx.intent.in_force(current);
+    let held = &in_force.task.container.generic_resources;
+    let mut wanted = next.task.container.generic_resources.iter();
+
+    current.spec.reserved.least(next.reserved) != next.reserved
+        || wanted.any(|(kind, count)| held.get(kind).is_none_or(|held| held < count))
 }
 
 fn has_live_task(ctx: &Context, node: &NodeId, (service, slot): (ServiceId, u32)) -> bool {
