@@ -21,6 +21,7 @@
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use crate::clock::{Instant, Now};
 use crate::id::{NodeId, RolloutDirection, ServiceId, TaskId};
@@ -59,6 +60,7 @@ mod task;
 #[cfg(test)]
 mod tests;
 mod wait;
+mod withdrawn;
 
 use block::HostNumbers;
 use containers::Containers;
@@ -73,6 +75,9 @@ use single_writer::SingleWriter;
 use start_failures::StartFailures;
 use takeover::Takeover;
 use task::Task;
+
+/// How long the agent waits for a plan that includes its last report. Normally the plan changes and wakes it earlier.
+const REPLAN_DELAY: Duration = Duration::from_millis(10);
 
 /// One replica of one service.
 type Slot = (ServiceId, u32);
@@ -225,6 +230,12 @@ impl Agent {
     /// Compares the local tasks with the plan and queues the actions that bring them closer to it.
     pub fn reconcile(&mut self, now: Now, cluster: StateRef<'_>) {
         if !self.recovered {
+            return;
+        }
+
+        // This comes first, because the current plan may have taken the slot from a task whose units are still there.
+        if self.stop_withdrawn(now, cluster) {
+            self.wake_at = Some(now.mono + REPLAN_DELAY);
             return;
         }
 

@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 impl Agent {
     /// Marks the live tasks that keep their slot's location when they exit.
     pub(super) fn update_pinned(&mut self, cluster: StateRef<'_>) {
-        for task in self.tasks.values_mut().filter(|task| !task.report.state.is_final()) {
+        for task in self.tasks.values_mut().filter(|task| task.report.occupies_slot()) {
             let service = cluster.intent.service(&task.report.service);
             let assigned = cluster.plan.assignments.get(&task.slot());
             task.pinned = service.is_some_and(|service| cluster.plan.holds_slots(service))

@@ -37,7 +37,7 @@ pub struct TaskReport {
     pub held: bool,
     /// The time of the last state change, in milliseconds since the Unix epoch on the node's clock.
     pub since_ms: u64,
-    /// The error message for operators if the task has failed or is a stopped server, and empty otherwise.
+    /// The error message for operators if the task has failed, is a stopped server or was stopped unexpectedly.
     pub error: String,
     pub exit_code: Option<i32>,
     #[serde(with = "crate::wire::extension::outside_base", default)]
@@ -71,7 +71,13 @@ impl TaskReport {
 
     /// Returns `true` if the node keeps the slot, because the task has not exited or its successor has yet to start.
     pub fn pins_slot(&self) -> bool {
-        !self.state.is_final() || self.held
+        self.occupies_slot() || self.held
+    }
+
+    /// Returns `true` if the task has not exited, unless it is stopping with an error. Since format 17, a node gives up
+    /// a slot in that way when it has lost the task's generic resources.
+    pub(crate) fn occupies_slot(&self) -> bool {
+        self.state < TaskState::Stopping || (self.state == TaskState::Stopping && self.error.is_empty())
     }
 }
 

@@ -165,6 +165,145 @@ fn waiting_task_gets_a_resource_that_appears_later() {
     world.run_until("the fifth runs", |world| gpus_in_use(world) == ["a", "b", "c", "d", "e"]);
 }
 
+const GPUS: &str = "shoal.resource.gpu";
+
+/// Returns a cluster in which only the first node has GPUs, and the ids of the services, which start in this order.
+fn with_services<const N: usize>(gpus: &str, specs: [ServiceSpec; N]) -> (World, [ServiceId; N]) {
+    let mut world = settled();
+    relabel(&mut world, 0, GPUS, gpus);
+    let ids = specs.map(|spec| {
+        let id = create(&mut world, 0, spec).unwrap();
+        world.run(Duration::from_secs(2));
+        id
+    });
+    (world, ids)
+}
+
+fn on_first_node(name: &str) -> ServiceSpec {
+    let mut spec = spec(name, 1);
+    spec.placement.constraints = vec![Constraint::parse("node.hostname==node-0").unwrap()];
+    spec
+}
+
+fn set_gpus(world: &mut World, id: ServiceId, count: u64) -> Result<(), CommandError> {
+    update(world, 0, id, |spec| {
+        spec.task.container.generic_resources = (count > 0).then(|| ("gpu".to_owned(), count)).into_iter().collect();
+    })
+}
+
+fn assert_displaces<T: std::fmt::Debug>(result: &Result<T, CommandError>, name: &str) {
+    assert!(matches!(result, Err(CommandError::TakesRoom { displaced, .. }) if displaced == name), "{result:?}");
+}
+
+#[test]
+fn update_cannot_take_the_gpu_of_a_running_task() {
+    let (mut world, [old, _]) = with_services("a,b", [on_first_node("old"), with_gpus("new", 1, 1)]);
+    assert_displaces(&set_gpus(&mut world, old, 2), "new");
+
+    set_gpus(&mut world, old, 1).unwrap();
+    world.run(Duration::from_secs(20));
+    assert_eq!(gpus_in_use(&mut world), ["a", "b"]);
+    assert_displaces(&set_gpus(&mut world, old, 2), "new");
+
+    // Further replicas wait, so they take nothing away.
+    let before = task_ids(&world);
+    update(&mut world, 0, old, |spec| spec.replicas = 2).unwrap();
+    world.run(Duration::from_secs(20));
+    assert_eq!(task_ids(&world), before);
+}
+
+#[test]
+fn rollback_cannot_take_the_gpu_of_a_running_task() {
+    let mut old = on_first_node("old");
+    old.task = with_gpus("old", 1, 1).task;
+    let (mut world, [old, _]) = with_services("a", [old, with_gpus("new", 1, 1)]);
+    set_gpus(&mut world, old, 0).unwrap();
+    world.run(Duration::from_secs(20));
+
+    let version = world.views(0).services.iter().find(|service| service.id == old).unwrap().index;
+    assert_displaces(&world.apply(0, Command::RollbackService { id: old, version, to: None }), "new");
+}
+
+/// Returns the task on the first node that was given this GPU.
+fn holder(world: &World, gpu: &str) -> shoal_cluster::TaskId {
+    let mut orders = world.nodes[0].containers.values();
+    orders.find(|order| order.resources["gpu"].to_string() == gpu).unwrap().id
+}
+
+#[test]
+fn only_the_task_on_a_withdrawn_gpu_moves() {
+    for (kept, lost) in [("a", "b"), ("b", "a")] {
+        for has_spare in [false, true] {
+            let (mut world, _) = with_services("a,b", [with_gpus("old", 1, 1), with_gpus("new", 1, 1)]);
+            let healthy = holder(&world, kept);
+            let broken = holder(&world, lost);
+            let mut expected = vec![kept];
+            if has_spare {
+                relabel(&mut world, 1, GPUS, "d");
+                expected.push("d");
+            }
+
+            relabel(&mut world, 0, GPUS, kept);
+            world.run(Duration::from_secs(20));
+            assert_eq!(gpus_in_use(&mut world), expected);
+            assert_eq!(holder(&world, kept), healthy);
+
+            let stopped = world.views(2).tasks.iter().find(|task| task.report.id == broken).unwrap();
+            assert!(stopped.report.error.contains("no longer offers"), "{stopped:?}");
+        }
+    }
+}
+
+#[test]
+fn task_that_failed_before_the_withdrawal_takes_no_other_gpu() {
+    let mut old = with_gpus("old", 1, 1);
+    old.task.restart.delay_ms = 10_000;
+    let (mut world, _) = with_services("a,b", [old, with_gpus("new", 1, 1)]);
+    let healthy = holder(&world, "b");
+
+    let id = holder(&world, "a");
+    world.nodes[0].containers.remove(&id);
+    let ended = shoal_cluster::io::TaskEvent::Ended { id, exit_code: Some(1), error: String::new() };
+    world.input(0, shoal_cluster::io::Input::Task(ended));
+
+    relabel(&mut world, 0, GPUS, "b");
+    world.run(Duration::from_secs(20));
+    assert_eq!(task_ids(&world), BTreeSet::from([healthy]));
+}
+
+#[test]
+fn task_on_a_withdrawn_gpu_gets_a_spare_gpu_of_its_node() {
+    let (mut world, _) = with_services("a,b,c", [with_gpus("web", 2, 1)]);
+    let healthy = holder(&world, "b");
+
+    relabel(&mut world, 1, GPUS, "d");
+    relabel(&mut world, 0, GPUS, "b,c");
+    world.run(Duration::from_secs(20));
+    assert_eq!(gpus_in_use(&mut world), ["b", "c"]);
+    assert_eq!(holder(&world, "b"), healthy);
+}
+
+#[test]
+fn daemon_that_starts_without_a_gpu_moves_only_its_task() {
+    // The first node has the GPUs a, b and c again after its restart.
+    let mut world = gpu_world();
+    relabel(&mut world, 0, GPUS, "x,a,b,c");
+    relabel(&mut world, 1, GPUS, "0");
+    world.run(Duration::from_secs(2));
+    for (name, replicas) in [("old", 1), ("new", 3)] {
+        create(&mut world, 0, with_gpus(name, replicas, 1)).unwrap();
+        world.run(Duration::from_secs(2));
+    }
+    let healthy = ["a", "b", "c"].map(|gpu| holder(&world, gpu));
+
+    relabel(&mut world, 1, GPUS, "d");
+    world.crash(0);
+    world.start(0);
+    world.run(Duration::from_secs(20));
+    assert_eq!(gpus_in_use(&mut world), ["a", "b", "c", "d"]);
+    assert_eq!(["a", "b", "c"].map(|gpu| holder(&world, gpu)), healthy);
+}
+
 #[test]
 fn services_share_a_device_and_follow_it() {
     let mut world = settled();
