@@ -1,5 +1,6 @@
 //! Encrypted tunnels between nodes: QUIC connections, and their optional data channels.
 
+mod black_hole;
 pub(crate) mod budget;
 pub(crate) mod channel;
 pub(crate) mod data;

@@ -13,6 +13,7 @@ use quinn::{Connection, SendDatagramError};
 use crate::packet::Malformed;
 use crate::packet::forward::DropReason;
 use crate::packet::offload::Offload;
+use crate::tunnel::black_hole::Watcher;
 use crate::tunnel::fragments::{self, Reassembler};
 
 /// The first byte of a fragment. An IP packet starts with its version, so it never starts with this byte.
@@ -58,11 +59,13 @@ pub(crate) struct DatagramSender {
     connection: Connection,
     /// The next fragment number, or `None` if the peer's release cannot reassemble fragments.
     next_fragment: Option<AtomicU64>,
+    black_holes: Watcher,
 }
 
 impl DatagramSender {
     pub(crate) fn new(connection: Connection, peer_reassembles: bool) -> Self {
-        Self { connection, next_fragment: peer_reassembles.then(AtomicU64::default) }
+        let black_holes = Watcher::new(connection.clone());
+        Self { connection, next_fragment: peer_reassembles.then(AtomicU64::default), black_holes }
     }
 
     /// Queues a packet from this host, segmenting or fragmenting it to fit the path.
@@ -72,6 +75,7 @@ impl DatagramSender {
         if self.connection.datagram_send_buffer_space() < length {
             return Err(DropReason::QueueFull);
         }
+        self.black_holes.record_packet(length);
 
         // All segments share one buffer.
         let mut buffer = buffers.filled(length, |mut rest| {
@@ -118,6 +122,14 @@ fn split(packet: &[u8], fits: usize, next: &AtomicU64) -> impl Iterator<Item = V
     })
 }
 
+/// Returns a datagram that receivers ignore, also in older releases: the first half of a packet that never completes.
+pub(super) fn padding(length: usize) -> Vec<u8> {
+    let (index, count) = (0, 2);
+    let mut datagram = [&[FRAGMENT][..], &u64::MAX.to_be_bytes(), &[index, count]].concat();
+    datagram.resize(length, 0);
+    datagram
+}
+
 /// Returns the packet that a received datagram contains or completes. The packet has not been validated yet.
 pub(crate) fn receive<'a>(
     datagram: &'a [u8],
@@ -147,6 +159,19 @@ mod tests {
         assert_eq!(queued[0].as_ptr(), first);
         assert!(queued.iter().zip(2..).all(|(buffer, byte)| buffer[0] == byte));
         assert_eq!(buffers.0.len(), BUFFERS_MAX);
+    }
+
+    #[test]
+    fn padding_is_ignored_and_displaces_no_fragments() {
+        let packet = [0x45, 1, 2, 3, 4];
+        let datagrams: Vec<_> = split(&packet, 14, &AtomicU64::new(0)).collect();
+        let mut reassembler = Reassembler::default();
+
+        assert_eq!(receive(&datagrams[0], &mut reassembler), Ok(None));
+        for length in 128..1400 {
+            assert_eq!(receive(&padding(length), &mut reassembler), Ok(None));
+        }
+        assert_eq!(receive(&datagrams[1], &mut reassembler), Ok(Some(packet[..].into())));
     }
 
     #[test]
