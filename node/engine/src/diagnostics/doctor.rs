@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use shoal_cluster::{NodeId, Views};
 use shoal_mesh::transport::Transport;
+use shoal_overlay::Overlay;
 use shoal_overlay::tunnel::ping;
-use shoal_overlay::{MTU, Overlay};
 use shoal_sys::host;
 use tokio::sync::watch;
 
@@ -61,8 +61,10 @@ impl Doctor {
         let nodes = peers.iter().filter_map(|(node, route)| Some((route.block.node().v4?.into(), *node)));
         let nodes: BTreeMap<IpAddr, NodeId> = nodes.collect();
 
-        let lost_long = ping::silent(nodes.keys().copied().collect(), MTU)?;
-        let lost_short = ping::silent(lost_long.clone(), SHORT_BYTES)?;
+        let paths = self.overlay.paths().borrow().clone();
+        let full_sizes = nodes.iter().map(|(address, node)| (*address, ping::full_size(paths.get(node))));
+        let lost_long = ping::silent(full_sizes.collect())?;
+        let lost_short = ping::silent(lost_long.iter().map(|address| (*address, SHORT_BYTES)).collect())?;
         let connected = self.overlay.paths().borrow().clone();
         let (with_tunnel, without_tunnel): (BTreeSet<_>, _) =
             lost_short.iter().map(|address| nodes[address]).partition(|node| connected.contains_key(node));
