@@ -58,7 +58,8 @@ pub struct OverlayConfig {
     /// The previous daemon's open TUN, with the packets that are queued in it. It is ignored if it has another name.
     pub inherited_interface: Option<OwnedFd>,
     pub framing: Framing,
-    /// The inner MTU, from [`crate::MTU_MIN`] to [`crate::MTU_MAX`], equal on all nodes. The default is [`MTU`].
+    /// The inner MTU, from [`crate::MTU_MIN`] to [`crate::MTU_MAX`]. The default is [`MTU`]. Nodes may differ if
+    /// none has less than the default.
     pub mtu: u16,
     /// The number of forwarding threads per direction, clamped to between one and four.
     pub threads: usize,

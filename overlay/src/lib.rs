@@ -110,7 +110,9 @@ impl Overlay {
             framing: config.framing,
         };
         let suspension = Arc::new(Suspension::default());
-        let ingress = Arc::new(Ingress::new(config.node, config.mtu));
+        // A client's packet may go to a task on any node, and other nodes may not have jumbo frames.
+        let client_mtu = config.mtu.min(MTU);
+        let ingress = Arc::new(Ingress::new(config.node, client_mtu));
         let resources = Resources {
             ingress: Arc::clone(&ingress),
             identity,
@@ -124,7 +126,7 @@ impl Overlay {
         let data = DataThread::start(resources)?;
         let firewall = Firewall::start(FirewallConfig {
             tun: config.interface,
-            mtu: config.mtu,
+            mtu: client_mtu,
             pool: config.pool,
             clients: Arc::clone(&ingress.clients),
         })?;

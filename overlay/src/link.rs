@@ -1,5 +1,6 @@
 //! Network interfaces, addresses, routes and kernel settings of this host and its tasks.
 
+pub(crate) mod mtu;
 pub(crate) mod netlink;
 pub(crate) mod netns;
 pub(crate) mod notifications;

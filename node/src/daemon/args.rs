@@ -14,6 +14,7 @@ use shoal_cluster::name::Name;
 use shoal_dns::Network;
 use shoal_engine::telemetry::LogFormat;
 use shoal_images::registry::{RegistryConfig, logins_file};
+use shoal_overlay::{MTU, MTU_MAX};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -103,6 +104,11 @@ pub struct UpArgs {
     /// Name of the overlay's network interface.
     #[arg(long, env = "SHOAL_INTERFACE", value_name = "NAME", default_value = "shoal0", value_parser = interface)]
     pub interface: String,
+    /// MTU of this node's tasks for traffic inside the cluster, from 1350 to 6000. Use 6000 on a network with jumbo
+    /// frames of 9000 bytes.
+    #[arg(long, env = "SHOAL_MTU", value_name = "BYTES", default_value_t = MTU,
+          value_parser = clap::value_parser!(u16).range(i64::from(MTU)..=i64::from(MTU_MAX)))]
+    pub mtu: u16,
     /// Carry task traffic to and from this node in shoal's own encrypted datagrams, for links above a few Gbit/s.
     /// Other nodes do not need the flag [default: standard QUIC datagrams].
     #[arg(long, env = "SHOAL_DATA_CHANNEL")]
@@ -275,6 +281,7 @@ mod tests {
     fn defaults_match_the_help() {
         let args = up("").unwrap();
         assert_eq!((args.listen.port(), args.interface.as_str()), (7946, "shoal0"));
+        assert_eq!((args.mtu, up("--mtu 6000").unwrap().mtu), (1350, 6000));
         assert_eq!(args.dns_listen, ["127.0.0.1:7953".parse().unwrap()]);
         assert!(args.seed.is_empty() && args.upstream.is_empty() && args.name.is_none());
     }
@@ -295,6 +302,8 @@ mod tests {
             "--name a.b",
             "--listen 1.2.3.4",
             "--interface abcdefghijklmnop",
+            "--mtu 1349",
+            "--mtu 6001",
             "--log-format xml",
             "--dashboard-url shoal.example.com",
             "--dashboard-url https://example.com/shoal",

@@ -136,7 +136,7 @@ pub(super) fn start_overlay(
             (false, true) => Framing::DataChannel,
             (false, false) => Framing::Quic,
         },
-        mtu: shoal_overlay::MTU,
+        mtu: args.mtu,
         // Leave half of the CPUs for the tasks that send and receive the traffic.
         threads: std::thread::available_parallelism().map_or(1, |processors| processors.get() / 2),
         mesh: MeshConfig { full_mesh_limit: args.full_mesh_limit, ..MeshConfig::default() },

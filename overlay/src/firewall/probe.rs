@@ -21,6 +21,7 @@ use super::managed::FirewallError;
 use super::netlink::Netfilter;
 use super::nft::{self, NftError};
 use super::{batch, rules};
+use crate::link::mtu::TaskMtu;
 use crate::link::netlink::{LinkError, Netlink};
 use crate::link::netns::Namespace;
 use crate::link::tun::Tun;
@@ -74,7 +75,7 @@ impl Prober {
     fn test(&self, own: Block, containers: Vec<i32>) -> Result<Vec<String>, FirewallError> {
         let locked = self.tun.lock();
         let tun = Arc::clone(&locked);
-        let mtu = self.mtu;
+        let mtu = TaskMtu { bytes: self.mtu, pool: self.pool };
         let host = Namespace::own()?;
 
         nft::load(&script())?;
@@ -124,7 +125,7 @@ fn script() -> String {
 }
 
 /// Sends all test packets. It runs on a thread of its own.
-async fn send_all(tun: Arc<Tun>, own: Block, mtu: u16, containers: Vec<i32>) -> Result<(), LinkError> {
+async fn send_all(tun: Arc<Tun>, own: Block, mtu: TaskMtu, containers: Vec<i32>) -> Result<(), LinkError> {
     let netlink = Netlink::open()?;
     let task = Namespace::create().await?;
     let local = own.host(LOCAL_HOST);

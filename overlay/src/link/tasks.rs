@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use shoal_cluster::address::Addresses;
 use shoal_sys::error_chain::chain;
 
+use crate::link::mtu::TaskMtu;
 use crate::link::netlink::{LinkError, Netlink};
 use crate::link::netns::Namespace;
 use crate::link::notifications::Changed;
@@ -21,7 +22,7 @@ struct TaskLink {
     /// Distinguishes the task from a later process with the same ID.
     namespace: u64,
     addresses: Addresses,
-    mtu: u16,
+    mtu: TaskMtu,
     /// The reason why the last repair failed.
     error: Option<String>,
 }
@@ -33,7 +34,7 @@ impl TaskLinks {
         key: String,
         pid: i32,
         addresses: Addresses,
-        mtu: u16,
+        mtu: TaskMtu,
     ) -> Result<(), LinkError> {
         let namespace = Namespace::of_process(pid)?;
         let index = veth::attach(netlink, &key, &namespace, addresses, mtu).await?;
@@ -77,7 +78,7 @@ impl TaskLink {
     async fn repair(&mut self, netlink: &Netlink, key: &str) -> Result<(), LinkError> {
         let name = veth::host_name(key);
         if netlink.find(&name).await?.is_some_and(|link| link.header.index == self.index) {
-            return veth::repair_outside(netlink, key, self.addresses, veth::macs(key).1, self.mtu).await;
+            return veth::repair_outside(netlink, key, self.addresses, veth::macs(key).1, self.mtu.bytes).await;
         }
 
         if let Some(namespace) = self.open_namespace() {

@@ -14,6 +14,7 @@ use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use shoal_cluster::address::Addresses;
 
 use crate::firewall::rules::TASK_GROUP;
+use crate::link::mtu::TaskMtu;
 use crate::link::netlink::{LinkError, Netlink, errno, name_of, netlink_error};
 use crate::link::netns::Namespace;
 use crate::link::sysctl;
@@ -41,21 +42,21 @@ pub(crate) async fn attach(
     key: &str,
     namespace: &Namespace,
     addresses: Addresses,
-    mtu: u16,
+    mtu: TaskMtu,
 ) -> Result<u32, LinkError> {
     let name = host_name(key);
     let host = match netlink.find(&name).await? {
         Some(link) if is_connected_to(&link, namespace).await? => link.header.index,
         Some(stale) => {
             remove(netlink, &name, stale.header.index).await?;
-            create(netlink, &name, key, namespace, mtu).await?
+            create(netlink, &name, key, namespace, mtu.bytes).await?
         }
-        None => create(netlink, &name, key, namespace, mtu).await?,
+        None => create(netlink, &name, key, namespace, mtu.bytes).await?,
     };
 
     let (outer, inner) = macs(key);
-    namespace.run(move || async move { set_inside(addresses, outer).await }).await?;
-    set_outside(netlink, &name, host, key, addresses, inner).await?;
+    namespace.run(move || async move { set_inside(addresses, outer, mtu).await }).await?;
+    set_outside(netlink, &name, host, key, addresses, inner, mtu.bytes).await?;
     Ok(host)
 }
 
@@ -196,7 +197,7 @@ pub(crate) async fn remove(netlink: &Netlink, name: &str, index: u32) -> Result<
 }
 
 /// Sets up the task's side, on a thread inside its network namespace.
-async fn set_inside(addresses: Addresses, gateway_mac: Mac) -> Result<(), LinkError> {
+async fn set_inside(addresses: Addresses, gateway_mac: Mac, mtu: TaskMtu) -> Result<(), LinkError> {
     let netlink = Netlink::open()?;
     if let Some(loopback) = netlink.find("lo").await? {
         let message = LinkUnspec::new_with_index(loopback.header.index).up().build();
@@ -205,7 +206,8 @@ async fn set_inside(addresses: Addresses, gateway_mac: Mac) -> Result<(), LinkEr
 
     sysctl::prepare_inside(INSIDE)?;
     let index = netlink.index(INSIDE).await?;
-    netlink.change(INSIDE, LinkUnspec::new_with_index(index).up().build()).await?;
+    // The previous daemon may have had another MTU.
+    netlink.change(INSIDE, LinkUnspec::new_with_index(index).mtu(mtu.bytes.into()).up().build()).await?;
     netlink.set_addresses(index, addresses.iter()).await?;
 
     if let Some(source) = addresses.v4 {
@@ -217,20 +219,29 @@ async fn set_inside(addresses: Addresses, gateway_mac: Mac) -> Result<(), LinkEr
                 .pref_source(source)
                 .onlink()
         };
-        netlink.set_route("everywhere inside a task", route().build()).await?;
+        netlink.set_route("everywhere inside a task", mtu.limit(route().build())).await?;
+        if let Some(network) = mtu.jumbo_network_v4() {
+            let cluster = route().destination_prefix(network.addr(), network.prefix_len());
+            netlink.set_route("the cluster inside a task", cluster.build()).await?;
+        }
         let resolver = route().destination_prefix(RESOLVER, 32).table_id(libc::RT_TABLE_LOCAL.into());
         netlink.set_route("the resolver inside a task", resolver.build()).await?;
     }
 
     if sysctl::has_ipv6() {
         set_neighbour(&netlink, index, GATEWAY_V6.into(), gateway_mac).await?;
-        let route = RouteMessageBuilder::<Ipv6Addr>::new()
-            .gateway(GATEWAY_V6)
-            .output_interface(index)
-            .pref_source(addresses.v6)
-            .onlink()
-            .build();
-        netlink.set_route("everywhere inside a task", route).await?;
+        let route = || {
+            RouteMessageBuilder::<Ipv6Addr>::new()
+                .gateway(GATEWAY_V6)
+                .output_interface(index)
+                .pref_source(addresses.v6)
+                .onlink()
+        };
+        netlink.set_route("everywhere inside a task", mtu.limit(route().build())).await?;
+        if let Some(network) = mtu.jumbo_network_v6(addresses.v6) {
+            let cluster = route().destination_prefix(network.addr(), network.prefix_len());
+            netlink.set_route("the cluster inside a task", cluster.build()).await?;
+        }
     }
     Ok(())
 }
@@ -243,9 +254,11 @@ async fn set_outside(
     key: &str,
     addresses: Addresses,
     task_mac: Mac,
+    mtu: u16,
 ) -> Result<(), LinkError> {
     sysctl::prepare_task_link(name)?;
     let message = LinkUnspec::new_with_index(index)
+        .mtu(mtu.into())
         .append_extra_attribute(LinkAttribute::IfAlias(format!("{ALIAS}{key}")))
         .append_extra_attribute(LinkAttribute::Group(TASK_GROUP))
         .up()

@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::OverlayError;
 use crate::firewall::rules::TUN_GROUP;
 use crate::ingress::{routes, shortcut};
+use crate::link::mtu::TaskMtu;
 use crate::link::netlink::{LinkError, Netlink};
 use crate::link::notifications::{Changed, HostWatcher};
 use crate::link::routing::HostNetworks;
@@ -281,7 +282,8 @@ impl Worker {
         match request {
             Request::SetOwn(own) => self.set_own(own).await,
             Request::Attach { key, pid, addresses } => {
-                self.tasks.attach(&self.netlink, key, pid, addresses, self.mtu).await
+                let mtu = TaskMtu { bytes: self.mtu, pool: self.pool };
+                self.tasks.attach(&self.netlink, key, pid, addresses, mtu).await
             }
             Request::Detach { key } => self.detach(&[key]).await.pop().unwrap_or(Ok(())),
             Request::Retain { keys } => {
