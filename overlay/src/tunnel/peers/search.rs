@@ -178,8 +178,9 @@ impl Search {
             self.dial_direct(address, self.peer, OBSERVED_DELAY);
         }
 
-        // Without NAT, the regular dialler restores a tunnel to the advertised address.
-        if hints.crosses_nat || self.failed_relay.is_some() || !self.need.is_outage() {
+        // Without NAT, the regular dialler restores a missing tunnel to the advertised address. It would leave a stalled
+        // tunnel until the idle timeout, although only a new connection can move the accepting side to another port.
+        if hints.crosses_nat || self.need != Need::Missing {
             self.dial_direct(endpoint, self.peer, Duration::ZERO);
         }
         for address in hints.interfaces {
