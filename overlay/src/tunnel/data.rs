@@ -1,23 +1,31 @@
 //! The data threads, which forward packets between the TUN and the peers.
 //!
-//! The first thread reads the TUN, runs QUIC and handles the first shard in both directions. Each additional shard has
-//! one thread per direction. All threads exit when the sender of the routes is dropped.
+//! Each shard has a thread with a socket and a QUIC endpoint, which handles its peers in both directions. The first
+//! thread also reads the TUN and maintains the tunnels. Each additional shard has a second thread that sends over data
+//! channels. All threads exit when the sender of the routes is dropped. See `docs/internals/network.md#threads`.
 
 mod backlog;
+mod handoff;
 mod inbound;
 mod outbound;
 mod senders;
 
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use quinn::Endpoint;
 use shoal_cluster::plan::routes::Routes;
 use shoal_sys::supervisor;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::io::unix::AsyncFd;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use self::handoff::Handoff;
 use self::inbound::Inbound;
 use self::outbound::Outbound;
 use self::senders::Senders;
@@ -67,24 +75,45 @@ impl Suspension {
     }
 }
 
-/// The state of one forwarding thread. Everything except the socket is shared with the other threads.
+/// The state of one forwarding thread. Everything except the socket and the runtime is shared with the other threads.
 #[derive(Clone)]
 struct Shard {
     socket: Arc<Socket>,
+    runtime: Handle,
     tun: Arc<Tun>,
     peers: Arc<Peers>,
-    quic: ForQuic,
+    /// The receive queues of all shards' endpoints.
+    quic: Arc<[ForQuic]>,
     counters: Arc<Counters>,
     ingress: Arc<Ingress>,
 }
 
 impl Shard {
-    /// Reads the shard's socket until this thread's runtime stops.
-    fn spawn(self) -> io::Result<()> {
+    /// Reads the shard's socket until its runtime stops.
+    fn spawn_inbound(&self) -> io::Result<()> {
+        let _runtime = self.runtime.enter();
         let socket = thread::watch(&self.socket.udp)?;
-        supervisor::spawn("tunnel-inbound", Inbound::new(self).read_socket(socket));
+        supervisor::spawn("tunnel-inbound", Inbound::new(self.clone()).read_socket(socket));
         Ok(())
     }
+
+    /// Starts the send loop of an additional shard, which ends when the returned queue is dropped and empty.
+    fn spawn_outbound(&self) -> (Handoff, JoinHandle<()>) {
+        let _runtime = self.runtime.enter();
+        let (handoff, turns) = Handoff::new();
+        let outbound = Outbound::new(self.clone(), None, Vec::new());
+        (handoff, supervisor::spawn("tunnel-outbound", outbound.read_handoff(turns)))
+    }
+}
+
+/// The result of [`start`].
+struct Started {
+    endpoints: Vec<Endpoint>,
+    runtimes: Vec<Handle>,
+    peers: Arc<Peers>,
+    /// The send loop of the first shard, which is not running yet, and the TUN that it reads.
+    outbound: (Outbound, AsyncFd<OwnedFd>),
+    other_send_loops: Vec<JoinHandle<()>>,
 }
 
 /// Forwards packets until the sender of `routes` is dropped or a suspension is requested. Reads the TUN and accepts
@@ -93,7 +122,8 @@ pub(crate) async fn run(parts: Resources, mut routes: watch::Receiver<Option<Arc
     let mut threads = Vec::new();
     let running = watch::Sender::new(());
     let suspension = Arc::clone(&parts.suspension);
-    let (endpoint, peers, outbound) = match start(parts, &running, &mut threads) {
+    let Started { endpoints, runtimes, peers, outbound, other_send_loops } = match start(parts, &running, &mut threads)
+    {
         Ok(started) => started,
         Err(error) => return ready.report(Err(error)),
     };
@@ -110,8 +140,8 @@ pub(crate) async fn run(parts: Resources, mut routes: watch::Receiver<Option<Arc
         let wanted = routes.borrow_and_update().clone();
         if let Some(routes) = wanted {
             peers.set_routes(&routes);
-            if let Some(outbound) = outbound.take() {
-                loops.push(supervisor::spawn("tunnel-outbound", outbound));
+            if let Some((outbound, tun)) = outbound.take() {
+                loops.push(supervisor::spawn("tunnel-outbound", outbound.read_tun(tun)));
                 loops.push(supervisor::spawn("tunnel-accept", Arc::clone(&peers).accept()));
             }
         }
@@ -122,64 +152,112 @@ pub(crate) async fn run(parts: Resources, mut routes: watch::Receiver<Option<Arc
         task.abort();
         let _ = task.await;
     }
-    tokio::task::yield_now().await;
+    // The other send loops end with the first, once they have passed their queues to QUIC.
+    drop(outbound);
+    join_all(other_send_loops).await;
+    yield_to_all(&runtimes).await;
 
     peers.stop();
     if is_suspended {
         let linger = (peers.longest_round_trip() * 2).clamp(LINGER_MIN, LINGER_MAX);
         peers.announce_restart();
-        tokio::task::yield_now().await;
+        yield_to_all(&runtimes).await;
         sleep(linger).await;
     }
 
-    endpoint.close(Close::Shutdown.code(), Close::Shutdown.text().as_bytes());
+    for endpoint in &endpoints {
+        endpoint.close(Close::Shutdown.code(), Close::Shutdown.text().as_bytes());
+    }
     if is_suspended {
         // The remaining connections must send their close before the process exits.
+        yield_to_all(&runtimes).await;
         sleep(LINGER_MIN).await;
         suspension.done.notify_one();
     }
 
     // Peers that miss the close rely on their idle timeout.
-    let _ = timeout(SHUTDOWN_TIMEOUT, endpoint.wait_idle()).await;
+    let _ = timeout(SHUTDOWN_TIMEOUT, join_all(endpoints.iter().map(Endpoint::wait_idle))).await;
 }
 
-/// Starts this thread's loops and the other threads, which exit when `running` is dropped. The send loop is returned
-/// instead of started.
+/// Waits until each thread has run its ready tasks. On a busy host, no fixed delay would guarantee that.
+async fn yield_to_all(runtimes: &[Handle]) {
+    join_all(runtimes.iter().map(|runtime| runtime.spawn(tokio::task::yield_now()))).await;
+}
+
+/// Starts this thread's loops and the other threads, which exit when `running` is dropped.
 fn start(
     Resources { identity, configs, sockets, tun, counters, monitor, ingress, .. }: Resources,
     running: &watch::Sender<()>,
     threads: &mut Vec<JoinOnDrop>,
-) -> Result<(Endpoint, Arc<Peers>, impl Future<Output = ()> + use<>), OverlayError> {
+) -> Result<Started, OverlayError> {
     let sockets: Vec<_> = sockets.into_iter().map(Arc::new).collect();
     let senders = Senders::start(&sockets, &counters)?;
-    let socket = Arc::clone(&sockets[0]);
-    let (shared, quic) = QuicSocket::new(&socket, &counters);
-    let endpoint = endpoint::endpoint(&configs, shared).map_err(OverlayError::Thread)?;
 
-    let (connected, mut connections) = mpsc::unbounded_channel();
-    let peers = Peers::new(identity, endpoint.clone(), configs, &socket, Arc::clone(&counters), monitor, connected);
-    let first = Shard { socket, tun, peers: Arc::clone(&peers), quic, counters, ingress };
-
-    for socket in sockets.into_iter().skip(1) {
-        let shard = Shard { socket, ..first.clone() };
-        let mut running = running.subscribe();
-        threads.push(thread::start("shoal-overlay", move |ready| async move {
-            ready.report(shard.spawn().map_err(OverlayError::Thread));
-            while running.changed().await.is_ok() {}
-        })?);
+    let mut runtimes = vec![Handle::current()];
+    while runtimes.len() < sockets.len() {
+        let (thread, runtime) = start_thread(running.subscribe())?;
+        threads.push(thread);
+        runtimes.push(runtime);
     }
 
-    first.clone().spawn().map_err(OverlayError::Thread)?;
+    let mut endpoints = Vec::new();
+    let mut quic = Vec::new();
+    for (socket, runtime) in sockets.iter().zip(&runtimes) {
+        let _runtime = runtime.enter();
+        let (adapter, received) = QuicSocket::new(socket, &counters);
+        let endpoint = endpoint::endpoint(&configs, adapter, socket.shard, sockets.len());
+        endpoints.push(endpoint.map_err(OverlayError::Thread)?);
+        quic.push(received);
+    }
+
+    let (connected, mut connections) = mpsc::unbounded_channel();
+    let peers =
+        Peers::new(identity, endpoints.clone(), configs, &sockets[0], Arc::clone(&counters), monitor, connected);
+    let first = Shard {
+        socket: Arc::clone(&sockets[0]),
+        runtime: Handle::current(),
+        tun,
+        peers: Arc::clone(&peers),
+        quic: quic.into(),
+        counters,
+        ingress,
+    };
+    let shards: Vec<_> = sockets
+        .into_iter()
+        .zip(runtimes.clone())
+        .map(|(socket, runtime)| Shard { socket, runtime, ..first.clone() })
+        .collect();
+
+    for shard in &shards {
+        shard.spawn_inbound().map_err(OverlayError::Thread)?;
+    }
+    let (handoffs, other_send_loops) = shards[1..].iter().map(Shard::spawn_outbound).unzip();
     let readable = thread::watch(&first.tun.0).map_err(OverlayError::Thread)?;
-    let outbound = Outbound::new(first.clone(), senders).read_tun(readable);
+    let outbound = (Outbound::new(first, Some(senders), handoffs), readable);
+
     supervisor::spawn("tunnel-channels", Arc::clone(&peers).maintain_channels());
     let changes = AddressChanges::subscribe().map_err(OverlayError::Thread)?;
     supervisor::spawn("tunnel-roaming", Arc::clone(&peers).follow_own_address(changes));
     supervisor::spawn("tunnel-hosts", Arc::clone(&peers).watch_hosts());
     supervisor::spawn("tunnel-connections", async move {
         while let Some((peer, connection)) = connections.recv().await {
-            tokio::spawn(Inbound::new(first.clone()).read_connection(peer, connection));
+            let shard = &shards[shards[0].peers.shard_of(&peer)];
+            shard.runtime.spawn(Inbound::new(shard.clone()).read_connection(peer, connection));
         }
     });
-    Ok((endpoint, peers, outbound))
+    Ok(Started { endpoints, runtimes, peers, outbound, other_send_loops })
+}
+
+/// Starts a thread that runs the tasks of the returned runtime, until the sender of `running` is dropped.
+fn start_thread(mut running: watch::Receiver<()>) -> Result<(JoinOnDrop, Handle), OverlayError> {
+    let (started, mut runtime) = oneshot::channel();
+    let thread = thread::start("shoal-overlay", move |ready| async move {
+        // The receiver exists until this thread is ready.
+        let _ = started.send(Handle::current());
+        ready.report(Ok(()));
+        while running.changed().await.is_ok() {}
+    })?;
+
+    let runtime = runtime.try_recv().map_err(|error| OverlayError::Thread(io::Error::other(error)))?;
+    Ok((thread, runtime))
 }

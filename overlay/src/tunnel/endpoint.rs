@@ -1,17 +1,20 @@
-//! The QUIC endpoint of the tunnel, tuned for datagrams instead of streams.
+//! The QUIC endpoints of the tunnel, tuned for datagrams instead of streams.
 //!
 //! See `docs/internals/protocol.md#tunnel`.
 
 use std::any::Any;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quinn::congestion::{Controller, ControllerFactory};
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
 use quinn::{AckFrequencyConfig, Connection, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
+use tokio::runtime::Handle;
 
+use crate::tunnel::socket::steering::ShardIds;
 use crate::tunnel::socket::{QuicSocket, Socket};
 
 /// The maximum bytes that QUIC adds to an inner packet: flags 1, connection ID 8, packet number 4, tag 16 and
@@ -162,18 +165,42 @@ impl Configs {
     }
 }
 
-/// Creates the endpoint on `socket`, in the current runtime.
-pub(crate) fn endpoint(configs: &Configs, socket: QuicSocket) -> io::Result<quinn::Endpoint> {
+/// Creates the endpoint of one shard on `socket`. The endpoint and all its connections run in the current runtime.
+pub(crate) fn endpoint(
+    configs: &Configs,
+    socket: QuicSocket,
+    shard: usize,
+    shards: usize,
+) -> io::Result<quinn::Endpoint> {
     let mut config = EndpointConfig::default();
+    config.cid_generator(move || Box::new(ShardIds::new(shard, shards)));
     // This fails only for sizes below 1200.
     let _ = config.max_udp_payload_size(MTU_MAX + OVERHEAD);
     // The fixed bit distinguishes QUIC from data channel datagrams.
     config.grease_quic_bit(false);
 
     let socket = Arc::new(socket);
-    let runtime = Arc::new(quinn::TokioRuntime);
+    let runtime = Arc::new(ShardRuntime(Handle::current()));
     let server = quinn::ServerConfig::clone(&configs.few_peers.server);
     quinn::Endpoint::new_with_abstract_socket(config, Some(server), socket, runtime)
+}
+
+/// Runs a connection on its shard's thread. quinn's own runtime would use the thread that dials or accepts it.
+#[derive(Debug)]
+struct ShardRuntime(Handle);
+
+impl quinn::Runtime for ShardRuntime {
+    fn new_timer(&self, deadline: Instant) -> Pin<Box<dyn quinn::AsyncTimer>> {
+        quinn::TokioRuntime.new_timer(deadline)
+    }
+
+    fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        self.0.spawn(future);
+    }
+
+    fn wrap_udp_socket(&self, socket: std::net::UdpSocket) -> io::Result<Arc<dyn quinn::AsyncUdpSocket>> {
+        quinn::TokioRuntime.wrap_udp_socket(socket)
+    }
 }
 
 fn transport(mtu: u16, probing: Probing) -> TransportConfig {

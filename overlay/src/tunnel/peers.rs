@@ -10,6 +10,7 @@ pub(crate) mod paths;
 mod relay_handshakes;
 mod roaming;
 mod search;
+mod shards;
 pub(crate) mod silence;
 
 use std::collections::BTreeMap;
@@ -23,13 +24,14 @@ use quinn::{Connection, Endpoint};
 use shoal_cluster::id::NodeId;
 use shoal_cluster::plan::routes::Routes;
 use shoal_sys::supervisor;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::demand::Demand;
 use self::paths::PathState;
 use self::relay_handshakes::RelayHandshakes;
+use self::shards::ShardSizes;
 use self::silence::{HostMonitor, Received};
 use crate::packet::forward::{DropReason, Table};
 use crate::tunnel::channel::{self, ChannelId, DataChannel};
@@ -70,7 +72,8 @@ pub(crate) struct Identity {
 /// All connections of this node.
 pub(crate) struct Peers {
     identity: Identity,
-    endpoint: Endpoint,
+    /// One endpoint per shard.
+    endpoints: Vec<Endpoint>,
     configs: Configs,
     counters: Arc<Counters>,
     monitor: Arc<HostMonitor>,
@@ -78,8 +81,8 @@ pub(crate) struct Peers {
     relayed_dials: RelayHandshakes,
     relayed_accepts: RelayHandshakes,
     connected: Connected,
-    /// Wakes the send loop when a tunnel is established.
-    pub(crate) installed: Notify,
+    /// Wakes the send loops when a tunnel is established.
+    pub(crate) installed: watch::Sender<()>,
     /// Ends the pause of [`Self::maintain_channels`].
     needs_tick: Notify,
     probes: Mutex<Batch>,
@@ -104,6 +107,9 @@ struct Peer {
     up: Option<Arc<Tunnel>>,
     path: PathState,
     demand: Demand,
+    assigned_shard: usize,
+    /// Whether the latest tunnel has a data channel.
+    uses_channel: bool,
 }
 
 /// A connection that has completed the hello exchange.
@@ -185,10 +191,10 @@ struct ConnectionOrigin {
 }
 
 impl Peers {
-    /// Creates an empty set of peers on `endpoint`, which must use `socket`.
+    /// Creates an empty set of peers on the `endpoints` of all shards. `socket` belongs to the first shard.
     pub(crate) fn new(
         identity: Identity,
-        endpoint: Endpoint,
+        endpoints: Vec<Endpoint>,
         configs: Configs,
         socket: &Arc<Socket>,
         counters: Arc<Counters>,
@@ -199,7 +205,7 @@ impl Peers {
         let channels_created = AtomicU32::new(identity.epoch as u32);
         Arc::new(Self {
             identity,
-            endpoint,
+            endpoints,
             configs,
             counters,
             monitor,
@@ -207,7 +213,7 @@ impl Peers {
             relayed_dials: RelayHandshakes::default(),
             relayed_accepts: RelayHandshakes::default(),
             connected,
-            installed: Notify::new(),
+            installed: watch::Sender::new(()),
             needs_tick: Notify::new(),
             probes,
             channels_created,
@@ -304,6 +310,7 @@ impl Peers {
             }
         }
 
+        let mut shards = ShardSizes::new(self.endpoints.len(), state.peers.values().map(|peer| peer.assigned_shard));
         for (&id, route) in routes.peers.iter().filter(|(id, _)| **id != self.identity.node) {
             match state.peers.get_mut(&id) {
                 Some(peer) if peer.endpoint == route.endpoint => {}
@@ -324,6 +331,8 @@ impl Peers {
                         up: None,
                         path: PathState::default(),
                         demand: Demand::default(),
+                        assigned_shard: shards.assign(),
+                        uses_channel: false,
                     };
                     state.peers.insert(id, peer);
                     self.relays.add_peer(id);
@@ -383,10 +392,11 @@ impl Peers {
         }
         self.require(id, peer);
         peer.path.relay = new.relay;
+        peer.uses_channel = channel.is_some();
         self.relays.set_hop(&id, new.hop());
         peer.up = Some(Arc::new(new));
         peer.changed.notify_one();
-        self.installed.notify_one();
+        self.installed.send_replace(());
         self.needs_tick.notify_one();
         self.counters.set_connected(id, true);
 

@@ -2,6 +2,7 @@
 
 mod batch;
 mod quic;
+pub(crate) mod steering;
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -11,7 +12,7 @@ use std::sync::Arc;
 
 use nix::cmsg_space;
 use nix::errno::Errno;
-use nix::sys::socket::sockopt::{AttachReusePortCbpf, RcvBufForce, SndBufForce};
+use nix::sys::socket::sockopt::{RcvBufForce, SndBufForce};
 use nix::sys::socket::{ControlMessage, MsgFlags, MultiHeaders, SockaddrStorage, sendmmsg, setsockopt};
 use quinn::udp::{RecvMeta, UdpSocketState};
 use socket2::{Domain, Protocol, Type};
@@ -53,7 +54,7 @@ pub(crate) struct Socket {
     /// Shared by the sockets of all shards.
     pub(crate) relays: Arc<Relays>,
     state: UdpSocketState,
-    shard: usize,
+    pub(crate) shard: usize,
 }
 
 impl Socket {
@@ -70,7 +71,7 @@ impl Socket {
         socket2::SockRef::from(&alone.udp).set_reuse_port(true)?;
         let others = (1..shards).map(|shard| Self::open(address, Some(shard), &relays));
         let sockets = [Ok(alone)].into_iter().chain(others).collect::<io::Result<Vec<_>>>()?;
-        sockets[0].steer(shards)?;
+        steering::attach(&sockets[0].udp, shards)?;
         Ok(sockets)
     }
 
@@ -96,22 +97,6 @@ impl Socket {
         socket.bind(&address.into())?;
         let state = UdpSocketState::new((&socket).into())?;
         Ok(Self { state, udp: socket.into(), relays: Arc::clone(relays), shard: further.unwrap_or(0) })
-    }
-
-    /// Attaches a BPF filter that steers each datagram to its shard's socket, and QUIC to the first socket.
-    fn steer(&self, shards: usize) -> nix::Result<()> {
-        use libc::{BPF_A, BPF_ABS, BPF_ALU, BPF_B, BPF_JMP, BPF_JSET, BPF_LD, BPF_MOD, BPF_RET, BPF_RSH};
-        let mut filter = [
-            (BPF_LD | BPF_B | BPF_ABS, 0, 0),
-            (BPF_JMP | BPF_JSET, 3, 0xc0),
-            (BPF_ALU | BPF_RSH, 0, 4),
-            (BPF_ALU | BPF_MOD, 0, shards as u32),
-            (BPF_RET | BPF_A, 0, 0),
-            (BPF_RET, 0, 0),
-        ]
-        .map(|(code, jt, k)| libc::sock_filter { code: code as u16, jt, jf: 0, k });
-        let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
-        setsockopt(&self.udp, AttachReusePortCbpf, &program)
     }
 
     /// Fills each buffer with datagrams from one sender. Returns the number of buffers filled.

@@ -15,7 +15,7 @@ use crate::packet::offload::Offload;
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(2);
 /// The memory limit for one peer, which is the size of Linux's largest default TCP send buffer.
 const PEER_BYTES_MAX: usize = 4 << 20;
-/// The memory limit for all peers together.
+/// The memory limit for all peers of a shard together.
 const BYTES_MAX: usize = 16 << 20;
 
 /// A packet that waits for a tunnel.
@@ -42,6 +42,10 @@ pub(super) struct Backlog {
 impl Backlog {
     pub(super) fn is_empty(&self) -> bool {
         self.queues.is_empty()
+    }
+
+    pub(super) fn contains(&self, peer: &NodeId) -> bool {
+        self.queues.contains_key(peer)
     }
 
     /// Returns the peers that have waiting packets.

@@ -1,6 +1,7 @@
 //! The receive path: decrypts datagrams, validates and coalesces their packets, and writes them to the TUN.
 
 use std::io::IoSliceMut;
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,12 +19,12 @@ use crate::packet::offload::{Checksum, Joiner, Offload};
 use crate::packet::{self, AddressPair};
 use crate::tunnel::channel::{self, DataChannel};
 use crate::tunnel::datagrams;
-use crate::tunnel::endpoint::{Close, MTU_MAX, OVERHEAD};
+use crate::tunnel::endpoint::{Close, DATAGRAM_BYTES_MIN, MTU_MAX, OVERHEAD};
 use crate::tunnel::fragments::Reassembler;
 use crate::tunnel::lookup::Lookup;
 use crate::tunnel::peers::demand::IDLE_NOTICE;
 use crate::tunnel::relay::{self, Route};
-use crate::tunnel::socket::{Batch, drop_reason};
+use crate::tunnel::socket::{Batch, drop_reason, steering};
 
 /// The maximum number of messages received per system call.
 const MESSAGES: usize = 16;
@@ -99,7 +100,7 @@ impl Inbound {
             if count < asked {
                 return true;
             }
-            if self.shard.quic.waiting_bytes() >= datagrams::QUIC_TURN_BYTES {
+            if self.shard.quic[self.shard.socket.shard].waiting_bytes() >= datagrams::QUIC_TURN_BYTES {
                 break;
             }
             asked = if meta[0].len + meta[1].len > MESSAGE_BYTES / 4 { LONG_MESSAGES } else { MESSAGES };
@@ -114,8 +115,11 @@ impl Inbound {
             return self.shard.counters.dropped(DropReason::Stranger);
         }
 
-        if message.chunks(stride).all(|datagram| channel::id_of(datagram).is_none()) {
-            if let Err(why) = self.shard.quic.push(meta, message) {
+        let shard = self.quic_shard(&message[..stride.min(message.len())], meta.addr);
+        if let Some(shard) = shard
+            && message.chunks(stride).skip(1).all(|datagram| self.quic_shard(datagram, meta.addr) == Some(shard))
+        {
+            if let Err(why) = self.shard.quic[shard].push(meta, message) {
                 self.shard.counters.dropped(why);
             }
             return;
@@ -139,6 +143,26 @@ impl Inbound {
             if let Err(why) = handled {
                 self.shard.counters.dropped(why);
             }
+        }
+    }
+
+    /// Returns the shard whose endpoint handles a datagram, or `None` if the datagram is not QUIC.
+    fn quic_shard(&self, datagram: &[u8], from: SocketAddr) -> Option<usize> {
+        channel::id_of(datagram).is_none().then(|| self.endpoint_for(datagram, from))
+    }
+
+    /// Returns the shard whose endpoint handles a QUIC datagram.
+    fn endpoint_for(&self, datagram: &[u8], from: SocketAddr) -> usize {
+        let shards = self.shard.quic.len();
+        if shards == 1 {
+            return 0;
+        }
+
+        match steering::issuing_shard(datagram, shards) {
+            Some(shard) => shard,
+            // A shorter datagram cannot start a connection, so it is not worth a search through the peers.
+            None if datagram.len() < usize::from(DATAGRAM_BYTES_MIN) => 0,
+            None => self.shard.peers.accepting_shard(from),
         }
     }
 
@@ -189,7 +213,7 @@ impl Inbound {
 
     fn datagram(&mut self, datagram: &mut [u8], meta: &RecvMeta) -> Result<(), DropReason> {
         let Some(id) = channel::id_of(datagram) else {
-            return self.shard.quic.push(meta, datagram);
+            return self.shard.quic[self.endpoint_for(datagram, meta.addr)].push(meta, datagram);
         };
 
         if self.channel.as_ref().is_none_or(|channel| channel.id != id) {

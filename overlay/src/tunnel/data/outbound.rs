@@ -1,14 +1,19 @@
 //! The send path: forwards each packet from the TUN over its peer's data channel, or else in QUIC datagrams.
+//!
+//! The first shard reads the TUN and routes all packets. Each shard sends the packets of its own peers.
 
 use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
+use shoal_cluster::id::NodeId;
 use tokio::io::unix::AsyncFd;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::Shard;
 use super::backlog::{self, Backlog};
+use super::handoff::{Handoff, Routed, Turns};
 use super::senders::Senders;
 use crate::ingress::Next;
 use crate::packet::forward::DropReason;
@@ -30,23 +35,29 @@ const ICMP_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay after a failed read, which means that the TUN is down or was deleted.
 const TUN_RETRY: Duration = Duration::from_millis(100);
 
-/// The state of the send loop.
+/// The state of one shard's send loop.
 pub(super) struct Outbound {
     shard: Shard,
-    senders: Senders,
+    /// Only the first shard sends over data channels.
+    senders: Option<Senders>,
+    /// The queues from the first shard to all other shards. It is empty in those shards.
+    handoffs: Vec<Handoff>,
     backlog: Backlog,
+    installed: watch::Receiver<()>,
     buffers: SendBuffers,
-    /// The bytes that this turn has passed to QUIC.
+    /// The bytes that this turn has passed to QUIC or to other shards.
     quic_bytes: usize,
     /// The start of the current rate limit interval, and the number of ICMP errors in it.
     errors: (Instant, u32),
 }
 
 impl Outbound {
-    pub(super) fn new(shard: Shard, senders: Senders) -> Self {
+    pub(super) fn new(shard: Shard, senders: Option<Senders>, handoffs: Vec<Handoff>) -> Self {
         Self {
+            installed: shard.peers.installed.subscribe(),
             shard,
             senders,
+            handoffs,
             backlog: Backlog::default(),
             buffers: SendBuffers::default(),
             quic_bytes: 0,
@@ -54,24 +65,18 @@ impl Outbound {
         }
     }
 
+    /// Runs the send loop of the first shard.
     pub(super) async fn read_tun(mut self, tun: AsyncFd<OwnedFd>) {
         let mut buffer = vec![0; offload::HEADER_BYTES + PACKET_BYTES_MAX];
         loop {
-            let ready = if self.backlog.is_empty() {
-                tun.readable().await
-            } else {
-                let ready = tokio::select! {
-                    ready = tun.readable() => Some(ready),
-                    _ = timeout(backlog::WAIT_MAX, self.shard.peers.installed.notified()) => None,
-                };
-                self.send_backlog().await;
-                let Some(ready) = ready else { continue };
-                ready
-            };
+            for handoff in &self.handoffs {
+                handoff.wait_for_space().await;
+            }
+            let Some(ready) = self.wait_for(tun.readable()).await else { continue };
             let Ok(mut ready) = ready else { return };
 
             let read = self.turn(&mut buffer);
-            self.senders.flush();
+            self.flush();
             match read {
                 Ok(()) => tokio::task::yield_now().await,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => ready.clear_ready(),
@@ -80,6 +85,46 @@ impl Outbound {
                     tokio::time::sleep(TUN_RETRY).await;
                 }
             }
+        }
+    }
+
+    /// Runs the send loop of another shard, until the first shard's loop has stopped and QUIC has all its packets.
+    pub(super) async fn read_handoff(mut self, mut turns: Turns) {
+        loop {
+            let Some(turn) = self.wait_for(turns.recv()).await else { continue };
+            let Some(turn) = turn else { return };
+
+            self.quic_bytes = 0;
+            for Routed { peer, offload, packet, addresses } in turn {
+                if let Err(why) = self.send_or_hold(peer, offload, &packet, &addresses) {
+                    self.shard.counters.dropped(why);
+                }
+            }
+            // QUIC sends these packets before the next turn, so a busy shard fills its queue instead of dropping them.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Waits for new packets, and sends the backlog before them. Returns `None` if only the backlog needed attention.
+    async fn wait_for<T>(&mut self, packets: impl Future<Output = T>) -> Option<T> {
+        if self.backlog.is_empty() {
+            return Some(packets.await);
+        }
+
+        let packets = tokio::select! {
+            packets = packets => Some(packets),
+            _ = timeout(backlog::WAIT_MAX, self.installed.changed()) => None,
+        };
+        self.send_backlog().await;
+        packets
+    }
+
+    fn flush(&mut self) {
+        if let Some(senders) = &mut self.senders {
+            senders.flush();
+        }
+        for handoff in &mut self.handoffs {
+            handoff.flush();
         }
     }
 
@@ -106,12 +151,12 @@ impl Outbound {
                 bytes += waiting.packet.len();
                 if bytes >= TURN_BYTES {
                     bytes = 0;
-                    self.senders.flush();
+                    self.flush();
                     tokio::task::yield_now().await;
                 }
             }
         }
-        self.senders.flush();
+        self.flush();
     }
 
     fn turn(&mut self, buffer: &mut [u8]) -> io::Result<()> {
@@ -163,9 +208,28 @@ impl Outbound {
         addresses: &AddressPair,
     ) -> Result<(), DropReason> {
         let Next::Peer(peer) = next else { return self.shard.tun.write(offload, packet) };
+        let shard = if self.handoffs.is_empty() { 0 } else { self.shard.peers.shard_of(&peer) };
+        if shard == 0 {
+            return self.send_or_hold(peer, offload, packet, addresses);
+        }
+
+        // This thread must not touch the peer's connection, whose lock is held while QUIC encrypts and sends.
+        self.handoffs[shard - 1].push(Routed { peer, offload, packet: packet.to_vec(), addresses: *addresses });
+        self.quic_bytes += packet.len();
+        Ok(())
+    }
+
+    fn send_or_hold(
+        &mut self,
+        peer: NodeId,
+        offload: Offload,
+        packet: &[u8],
+        addresses: &AddressPair,
+    ) -> Result<(), DropReason> {
         match self.shard.peers.open_tunnel(&peer) {
-            Some(tunnel) => self.send(&tunnel, offload, packet, addresses),
-            None => {
+            // A tunnel can come up at any moment, and the packets that have waited for it go first.
+            Some(tunnel) if !self.backlog.contains(&peer) => self.send(&tunnel, offload, packet, addresses),
+            Some(_) | None => {
                 self.shard.peers.record_traffic(peer);
                 self.backlog.push(peer, offload, packet, Instant::now())
             }
@@ -179,8 +243,10 @@ impl Outbound {
         packet: &[u8],
         addresses: &AddressPair,
     ) -> Result<(), DropReason> {
-        if let Some(channel) = tunnel.channel.as_ref().filter(|channel| channel.accepts(packet)) {
-            self.senders.send(channel, offload, packet, addresses);
+        if let Some(senders) = &mut self.senders
+            && let Some(channel) = tunnel.channel.as_ref().filter(|channel| channel.accepts(packet))
+        {
+            senders.send(channel, offload, packet, addresses);
         } else if let Err(why) = tunnel.datagrams.send(offload, packet, &mut self.buffers) {
             if why == DropReason::TooBig {
                 let fits = tunnel.connection.max_datagram_size().unwrap_or(0);

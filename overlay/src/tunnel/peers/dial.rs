@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::future::select_all;
 use parking_lot::Mutex;
 use quinn::{Connection, ConnectionError};
 use rustls::pki_types::CertificateDer;
@@ -59,11 +60,11 @@ pub(super) enum DialError {
 }
 
 impl Peers {
-    /// Accepts connections until the endpoint is closed.
+    /// Accepts connections until the endpoints are closed.
     pub(crate) async fn accept(self: Arc<Self>) {
         // A real peer finishes within milliseconds, so under overload the oldest handshakes are the safest to abort.
         let mut handshakes: VecDeque<AbortHandle> = VecDeque::new();
-        while let Some(incoming) = self.endpoint.accept().await {
+        while let Some(incoming) = self.next_incoming().await {
             handshakes.retain(|handshake| !handshake.is_finished());
             if handshakes.len() >= HANDSHAKES_MAX
                 && let Some(oldest) = handshakes.pop_front()
@@ -80,6 +81,10 @@ impl Peers {
             });
             handshakes.push_back(handshake.abort_handle());
         }
+    }
+
+    async fn next_incoming(&self) -> Option<quinn::Incoming> {
+        select_all(self.endpoints.iter().map(|endpoint| Box::pin(endpoint.accept()))).await.0
     }
 
     /// Completes the handshake, the identity checks and the hello for an incoming connection.
@@ -204,7 +209,8 @@ impl Peers {
     /// Completes a handshake with `peer`. The connection has no effect on either side until it is established.
     pub(super) async fn connect(&self, peer: NodeId, address: SocketAddr) -> Result<Connection, DialError> {
         let config = self.config().client.clone();
-        let connection = self.endpoint.connect_with(config, address, &self.identity.server_name)?.await?;
+        let endpoint = &self.endpoints[self.shard_of(&peer)];
+        let connection = endpoint.connect_with(config, address, &self.identity.server_name)?.await?;
         let found = self.node_of(&connection);
         if found != Some(peer) {
             Close::Identity.close(&connection);
