@@ -9,7 +9,7 @@ use crate::clock::Now;
 use crate::id::TaskId;
 use crate::intent::model::service::Service;
 use crate::plan::StateRef;
-use crate::plan::next_task::{NextTask, stand_in};
+use crate::plan::next_task::{NextTask, creation_time, stand_in};
 use crate::reports::origin::Origin;
 use crate::reports::task::TaskReport;
 use crate::rules::Rules;
@@ -41,15 +41,17 @@ impl Agent {
 
         // The state does not show when a slot began to move, or when its last node failed.
         let is_replacement = earlier.iter().any(|task| !task.state.is_final());
-        let created_ms = if is_replacement { now.wall_ms } else { next.created_ms.min(now.wall_ms) };
+        let needed_ms = if is_replacement { now.wall_ms } else { next.created_ms };
 
         // The numbers of a slot repeat if its newest task has been forgotten, but the log of that task still exists.
         let position = Position { version: service.version, number: next.number };
         if self.positions.get(&(service.id, slot)).is_some_and(|last| *last >= position) {
-            let origin = Origin { number: next.number, created_ms: now.wall_ms, unassigned_id: None };
+            let created_ms = creation_time(now.wall_ms, &earlier, now.wall_ms);
+            let origin = Origin { number: next.number, created_ms, unassigned_id: None };
             return (self.unrelated_id(), Some(origin));
         }
 
+        let created_ms = creation_time(needed_ms, &earlier, now.wall_ms);
         self.positions.insert((service.id, slot), position);
         (next.id, Some(Origin { number: next.number, created_ms, unassigned_id }))
     }

@@ -10,6 +10,10 @@ use crate::intent::model::service::Service;
 use crate::membership::member::Member;
 use crate::reports::task::TaskReport;
 
+/// How far ahead of its node's clock a task may be dated. Without a limit, a clock that was a year ahead for a moment
+/// would pass its date on to all later tasks of the slot.
+const LEAD_MAX_MS: u64 = 24 * 3_600_000;
+
 /// The task that a node would start next in a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NextTask {
@@ -42,15 +46,29 @@ impl NextTask {
         ];
         let id = TaskId(hash::id128("next-task", &parts));
 
-        // The task is dated after the slot's other tasks, so that clients show those as its history.
-        let after_earlier = earlier.iter().map(|task| task.since_ms.saturating_add(1));
         let run = service.scheduled.as_ref().and_then(|scheduled| scheduled.runs.recent.first());
         // An epoch is the start time of the daemon in seconds. A node forgets its tasks when it shuts down.
         let node_started_ms = node.meta.epoch.saturating_mul(1_000);
-        let causes = after_earlier.chain(run.map(|run| run.started_ms)).chain([node_started_ms]);
+        let causes =
+            earlier.iter().map(|task| after(task)).chain(run.map(|run| run.started_ms)).chain([node_started_ms]);
 
         Self { id, number, created_ms: causes.fold(service.updated_ms, u64::max) }
     }
+}
+
+/// Returns the first time that follows all times of a task. Clients sort by creation time, and show a task as the
+/// history of one that is created then.
+pub fn after(task: &TaskReport) -> u64 {
+    let created_ms = task.origin.map_or(0, |origin| origin.created_ms);
+    task.since_ms.max(created_ms).saturating_add(1)
+}
+
+/// Returns the creation time of a task that starts now, and has been necessary since `needed_ms`.
+///
+/// The time follows the slot's `earlier` tasks even if the clock has been set back, so that none of them has to change.
+pub(crate) fn creation_time(needed_ms: u64, earlier: &[&TaskReport], now_ms: u64) -> u64 {
+    let latest_ms = now_ms.saturating_add(LEAD_MAX_MS);
+    earlier.iter().map(|task| after(task)).filter(|ms| *ms <= latest_ms).fold(needed_ms.min(now_ms), u64::max)
 }
 
 /// Returns the member whose next task a slot shows while it has no node. `members` are in order of id.

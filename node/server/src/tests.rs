@@ -22,6 +22,7 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::{Value, json};
 use shoal_cluster::ServiceId;
 use shoal_cluster::reports::attempts::{Attempts, Next};
+use shoal_cluster::reports::origin::Origin;
 use shoal_engine::testing::cluster::FAR_DIGEST;
 use shoal_engine::testing::{archive, views};
 use tower::ServiceExt;
@@ -188,6 +189,29 @@ async fn lists_and_filters_services() {
     let web = get("/services/WEB").await;
     assert_eq!(web["Version"]["Index"], 7);
     assert_eq!(web["Spec"]["Mode"]["Replicated"]["Replicas"], 3);
+}
+
+#[tokio::test]
+async fn task_is_backdated_only_if_it_is_dated_after_its_successor() {
+    // The first task of the fixture has failed, and the second runs in the same slot.
+    for (origins, expected) in [
+        ([(1, 1_000), (2, 5_000)], [1_000, 5_000]),
+        // A start-first update has failed.
+        ([(2, 5_000), (1, 1_000)], [5_000, 1_000]),
+        ([(1, 9_000), (2, 5_000)], [4_999, 5_000]),
+    ] {
+        let mut views = views();
+        for (index, (number, created_ms)) in origins.into_iter().enumerate() {
+            views.tasks[index].report.origin = Some(Origin { number, created_ms, unassigned_id: None });
+        }
+
+        let ids = [0, 1].map(|index| views.tasks[index].report.id);
+        let cluster = TestCluster::with(views);
+        for (id, expected_ms) in ids.into_iter().zip(expected) {
+            let (_, task) = ask(&cluster, Method::GET, &format!("/tasks/{id}"), "").await;
+            assert_eq!(task["CreatedAt"], shoal_api::timestamp::rfc3339(expected_ms), "{origins:?}");
+        }
+    }
 }
 
 #[tokio::test]

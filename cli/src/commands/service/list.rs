@@ -182,10 +182,12 @@ pub(in crate::commands) async fn tasks_where(
     how.list.print(columns, 0, &rows, output)
 }
 
-/// Sorts tasks by service and slot, and newest first within a slot.
+/// Sorts tasks by service and slot, and within a slot puts the task that should run first, then the newest.
 fn in_order(mut tasks: Vec<Task>, names: &Names) -> Vec<Task> {
     tasks.sort_by(|one, other| {
-        let key = |task: &Task| (names.service(task), task.slot);
+        // After a failed start-first update, the running task is not the newest.
+        let is_history = |task: &Task| task.slot.is_some() && task.desired_state != Some(TaskState::RUNNING);
+        let key = |task: &Task| (names.service(task), task.slot, is_history(task));
         key(one).cmp(&key(other)).then_with(|| other.created_at.cmp(&one.created_at))
     });
     tasks
@@ -283,6 +285,13 @@ mod tests {
 
         ended.labels = Some(HashMap::from([("com.docker.swarm.service.name".to_owned(), "web".to_owned())]));
         assert_eq!(names.service(&ended), "web");
+    }
+
+    #[test]
+    fn running_task_precedes_a_newer_failed_task() {
+        let names = Names { nodes: HashMap::new(), services: HashMap::new(), no_trunc: false };
+        let tasks = vec![task("a", 1, 100, TaskState::FAILED, ""), task("b", 1, 90_000, TaskState::RUNNING, "")];
+        assert_eq!(in_order(tasks, &names)[0].id, Some("b".repeat(25)));
     }
 
     #[test]

@@ -38,6 +38,26 @@ fn each_task_of_a_slot_is_the_one_that_was_pending() {
 }
 
 #[test]
+fn task_is_dated_after_its_predecessor_unless_the_clock_goes_back_very_far() {
+    const HOUR_MS: u64 = 3_600_000;
+
+    for (step_ms, is_later) in [(HOUR_MS, true), (365 * 24 * HOUR_MS, false)] {
+        let mut world = world(0).0.recovered(Vec::new());
+        let replace = |world: &mut World| {
+            world.end(world.the_running(), 1);
+            world.pass(SECOND * 600);
+            world.started.last().unwrap().origin.unwrap().created_ms
+        };
+
+        world.now.wall_ms += step_ms;
+        let before_ms = replace(&mut world);
+        world.now.wall_ms -= step_ms;
+        let after_ms = replace(&mut world);
+        assert_eq!(after_ms > before_ms, is_later, "{step_ms}");
+    }
+}
+
+#[test]
 fn task_on_another_node_than_the_author_remembers_its_first_id() {
     let (world, web) = world(1);
     let unassigned = pending(&world, &web, 1);

@@ -18,7 +18,7 @@ use serde_json::Value;
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::verbatim::{Verbatim, finished_tasks_kept, task_history_limit};
-use shoal_cluster::plan::next_task::{NextTask, stand_in};
+use shoal_cluster::plan::next_task::{NextTask, after, stand_in};
 use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ObjectId, ServiceId, TaskId, Views};
@@ -67,14 +67,23 @@ struct TaskWithNetworks {
 
 /// Dates the tasks of each slot, which it must get newest first.
 ///
-/// Clients sort a slot's tasks by creation time and show the first as current. A task is therefore backdated if its
-/// node's clock, or a release that reports no creation time, would put it before a newer task.
+/// Clients sort a slot's tasks by creation time, and nodes date new tasks accordingly. A task is backdated only if that
+/// has failed, because a clock was wrong by more than a day or the task's release reports no creation time.
 #[derive(Debug, Default)]
 struct Dates {
     oldest_ms: HashMap<(ServiceId, u32), u64>,
 }
 
 impl Dates {
+    /// Returns the creation times of reported tasks. Tasks without an origin are the oldest, and keep their order.
+    fn of_all(&mut self, tasks: &[&TaskView]) -> HashMap<TaskId, u64> {
+        // States and the times of their changes must not decide, because they change, for example after a restart.
+        let mut reports: Vec<&TaskReport> = tasks.iter().map(|task| &task.report).collect();
+        reports
+            .sort_by_key(|report| Reverse(report.origin.map(|origin| (origin.number, origin.created_ms, report.id))));
+        reports.into_iter().map(|report| (report.id, self.created_ms(report))).collect()
+    }
+
     fn created_ms(&mut self, report: &TaskReport) -> u64 {
         let reported_ms = report.origin.map_or(report.since_ms, |origin| origin.created_ms);
         let oldest_ms = self.oldest_ms.entry((report.service, report.slot)).or_insert(u64::MAX);
@@ -276,16 +285,17 @@ fn visit_reported(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) -> D
     if filter.limits_history {
         limit_history(&mut order, &views.settings.verbatim);
     }
+    order.retain(|task| filter.service(task.report.service));
 
     let mut dates = Dates::default();
+    let created_ms = dates.of_all(&order);
     for view in order {
         let report = &view.report;
-        let created_ms = dates.created_ms(report);
         let service = services.get(&report.service).copied();
         let revision = filter.revision(views, report.revision, service);
 
-        if revision && filter.service(report.service) && filter.node(Some(view.node)) {
-            let task = show(views, view, service, created_ms);
+        if revision && filter.node(Some(view.node)) {
+            let task = show(views, view, service, created_ms[&report.id]);
             let networks = service.map(|service| attachments::of_task(views, service, view)).unwrap_or_default();
             shown(service, TaskWithNetworks { task, networks, unassigned_id: lookup::unassigned_id(view) });
         }
@@ -442,7 +452,7 @@ fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
         let next = assignee.map_or(unassigned, |member| NextTask::of(service, slot, member, earlier));
 
         // Clients must sort the task after the slot's other tasks, even if those were dated by a fast clock.
-        let after_earlier = earlier.iter().map(|task| task.since_ms.saturating_add(1));
+        let after_earlier = earlier.iter().map(|task| after(task));
         let since = after_earlier.fold(next.created_ms.min(now_ms()), u64::max);
         let task = pending_task(views, service, slot, next.id, since);
 
