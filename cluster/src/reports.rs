@@ -280,6 +280,11 @@ impl Reports {
         }
     }
 
+    /// Returns `true` once [`Self::begin`] has been called.
+    pub(crate) fn has_begun(&self) -> bool {
+        self.begun
+    }
+
     /// Adds or replaces a task in this node's report.
     ///
     /// This does nothing if the report is full or already has the task in a later state. A task's state must only move

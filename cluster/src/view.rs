@@ -66,6 +66,8 @@ pub struct Views {
     pub settled: bool,
     /// Whether the log was damaged, and intent is still incomplete. The node has not settled then.
     pub is_recovering: bool,
+    /// Whether `tasks` includes the containers that outlived this node's previous daemon.
+    pub has_own_tasks: bool,
     /// Whether this node sees a majority of the members. Without a majority, it runs no tasks of fenced services.
     pub majority: bool,
     /// How far this node can trust its state.

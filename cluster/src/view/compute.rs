@@ -38,6 +38,7 @@ pub(crate) fn views(ctx: &Context, reported: &Reported, conflicts: Vec<Conflict>
         pool: cluster.plan.pool,
         settled: rounds.settling() == Settling::Settled,
         is_recovering: rounds.settling() == Settling::Recovering,
+        has_own_tasks: cluster.reports.has_begun(),
         majority: cluster.membership.has_majority(),
         standing: cluster.reports.standing(&cluster.membership.own().id),
         knowledge: ctx.knowledge(),

@@ -1,6 +1,7 @@
 //! Routes requests to their handlers, checks the API version and adds the common response headers.
 
 mod catch_up;
+mod starting;
 
 use axum::body::Body;
 use axum::extract::{FromRef, Request};
@@ -69,7 +70,9 @@ async fn dispatch(state: ApiState, paths: Router, mut request: Request) -> Respo
         member.task_users.record_api_read();
     }
 
-    catch_up::wait(&state, uri.path(), &Params::of(&uri)).await;
+    let params = Params::of(&uri);
+    starting::wait(&state, uri.path(), &params).await;
+    catch_up::wait(&state, uri.path(), &params).await;
     let warning = staleness(&state.cluster, uri.path());
     request.extensions_mut().insert(version);
     *request.uri_mut() = with_name_encoded(request.method(), uri);

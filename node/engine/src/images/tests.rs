@@ -140,6 +140,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         upgrade: Default::default(),
         settled: true,
         is_recovering: false,
+        has_own_tasks: true,
         knowledge: Default::default(),
         majority: true,
         members,

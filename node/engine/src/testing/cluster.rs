@@ -147,6 +147,7 @@ pub fn views() -> Views {
         upgrade: Default::default(),
         settled: true,
         is_recovering: false,
+        has_own_tasks: true,
         knowledge: Default::default(),
         majority: true,
         rollouts: BTreeMap::new(),
