@@ -330,7 +330,11 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
                 orders.push((order, Some(*pid)));
             }
             (ContainerState::Exited(exit), Some(order)) if !container.exit_acknowledged && is_exit_known(exit) => {
-                orders.push((order, None));
+                let completion = history::past_completion(&executor.views.borrow(), &order, exit);
+                match completion {
+                    Some(outcome) => finished.push((order, outcome)),
+                    None => orders.push((order, None)),
+                }
             }
             (ContainerState::Exited(exit), Some(order)) => {
                 finished.push((order, history::outcome(executor, &container, exit)));

@@ -1,5 +1,6 @@
 //! Tests with real containers that each task of a job runs to completion exactly once.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::support::{Lab, docker, tools, until};
+use crate::support::{Lab, Node, docker, tools, until};
 
 /// The image that contains the shell tools.
 pub(crate) const TOOLS: &str = "tools:1";
@@ -144,8 +145,30 @@ pub(crate) fn job_result_survives_daemon_restart(lab: &mut Lab) -> Result<()> {
     ensure!(lab.ok("service logs migrate")?.contains("migrating"), "the task's log is missing");
     ensure!(fs::read_to_string(out.join("failed"))?.lines().count() == 1, "the task was retried");
 
+    // The runs of the job keep their dates and results when the daemon restarts again.
+    lab.ok("service update --force slow")?;
+    let before = until("both runs are complete", || {
+        let tasks = dates_and_states(&node, "slow")?;
+        ensure!(tasks.len() == 2 && tasks.values().all(|(_, state)| *state == "complete"), "{tasks:?}");
+        Ok(tasks)
+    })?;
+    node.kill()?;
+    node.start()?;
+    until("the node lists the same runs again", || {
+        let after = dates_and_states(&node, "slow")?;
+        ensure!(after == before, "{before:?} became {after:?}");
+        Ok(())
+    })?;
+
     lab.ok("service rm slow migrate")?;
     lab.settle("web", 3)
+}
+
+/// Returns the creation time and the state of each task of a service, by ID.
+fn dates_and_states(node: &Node, service: &str) -> Result<BTreeMap<String, (Value, Value)>> {
+    let (_, tasks) = node.api("GET", &format!("/tasks?filters=%7B%22service%22:[%22{service}%22]%7D"), b"")?;
+    let entry = |task: &Value| (task["ID"].to_string(), (task["CreatedAt"].clone(), task["Status"]["State"].clone()));
+    Ok(tasks.as_array().context("expected a list")?.iter().map(entry).collect())
 }
 
 fn ensure_exists(path: &Path) -> Result<()> {

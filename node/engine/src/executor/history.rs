@@ -3,7 +3,7 @@
 //! See `docs/internals/engine.md#task-history-and-oom-kills`.
 
 use shoal_cluster::reports::task::{TaskReport, TaskState};
-use shoal_cluster::{TaskId, TaskOutcome};
+use shoal_cluster::{TaskId, TaskOrder, TaskOutcome, Views};
 use shoal_containers::{ContainerStatus, Exit};
 use shoal_sys::error_chain::chain;
 
@@ -33,6 +33,22 @@ pub(super) fn outcome(executor: &Executor, container: &ContainerStatus, exit: &E
     recorded.filter(|outcome| outcome.state.is_final()).unwrap_or_else(|| infer(exit, container.exit_acknowledged))
 }
 
+/// Returns the outcome of a job's task that exited by itself, if it succeeded and the job no longer waits for it.
+///
+/// Such a task must not be adopted. The agent would stop it before its exit is reported again, and call it shut down.
+pub(super) fn past_completion(views: &Views, order: &TaskOrder, exit: &Exit) -> Option<TaskOutcome> {
+    let job = views.services.iter().find(|service| service.id == order.service && service.spec.mode.is_job())?;
+    let is_recorded = views.completed.get(&job.id).is_some_and(|slots| slots.contains(order.slot));
+    let is_past = is_recorded || job.revision != order.revision || job.is_idle();
+
+    (is_past && exit.code == 0).then(|| TaskOutcome {
+        state: TaskState::Complete,
+        since_ms: exit.finished_at_ms,
+        exit_code: Some(0),
+        error: String::new(),
+    })
+}
+
 /// Derives the outcome from the exit, for a container that has no recorded outcome.
 ///
 /// The result is never `Complete`, because a task that was asked to stop can also exit with code 0, and a job must run
@@ -54,7 +70,44 @@ fn infer(exit: &Exit, is_acknowledged: bool) -> TaskOutcome {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv6Addr;
+
+    use shoal_cluster::address::Addresses;
+    use shoal_cluster::intent::model::service::Mode;
+
     use super::*;
+    use crate::testing::cluster::views;
+
+    #[test]
+    fn only_a_success_that_its_job_no_longer_needs_is_history() {
+        let mut views = views();
+        let web = views.services[1].clone();
+        let order = |slot, revision| TaskOrder {
+            id: TaskId([0; 16]),
+            service: web.id,
+            service_name: web.spec.name.clone(),
+            slot,
+            revision,
+            addresses: Addresses { v4: None, v6: Ipv6Addr::LOCALHOST },
+            fenced: false,
+            resources: Default::default(),
+            origin: None,
+            spec: web.spec.task.clone(),
+        };
+        let exit = |code| Exit { code, signal: None, oom: false, error: None, finished_at_ms: 2, started_at_ms: 1 };
+        let earlier = web.revision - 1;
+        assert_eq!(past_completion(&views, &order(1, earlier), &exit(0)), None, "the service is not a job");
+
+        views.services[1].spec.mode = Mode::ReplicatedJob { concurrent: 1 };
+        views.completed.entry(web.id).or_default().insert(0);
+        for (slot, revision, code, is_history) in
+            [(0, web.revision, 0, true), (1, earlier, 0, true), (1, web.revision, 0, false), (1, earlier, 3, false)]
+        {
+            let outcome = past_completion(&views, &order(slot, revision), &exit(code));
+            let expected = is_history.then_some((TaskState::Complete, 2));
+            assert_eq!(outcome.map(|outcome| (outcome.state, outcome.since_ms)), expected, "{slot} {revision} {code}");
+        }
+    }
 
     #[test]
     fn outcome_is_inferred_from_the_exit() {
