@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -45,7 +45,7 @@ pub struct ContainerSpec {
     pub tty: bool,
     /// Whether standard input stays open for [`attach`](super::Runtime::attach). Otherwise it is empty.
     pub stdin: bool,
-    /// Mounts, in the order in which they are created.
+    /// Mounts. They are created in the order of their targets' depth, and otherwise in this order.
     pub mounts: Vec<Mount>,
     /// The targets of [`MountSource::BindSlave`] mounts through which the container's own mounts also reach the host
     /// (`rshared` propagation).
@@ -123,6 +123,11 @@ pub struct ContainerSpec {
 }
 
 impl ContainerSpec {
+    /// Puts the mounts in the order of their creation, so that no mount hides a mount below it.
+    pub(super) fn sort_mounts(&mut self) {
+        self.mounts.sort_by_key(|mount| Path::new(&mount.target).components().count());
+    }
+
     /// Maps a UID or GID in the container to the corresponding ID on the host.
     pub(super) fn host_id(&self, id: u32) -> u32 {
         self.user_namespace.unwrap_or(0).saturating_add(id)

@@ -42,7 +42,7 @@ pub(super) fn add_from_image(container: &mut ContainerOptions, paths: &Set, laye
         }
     }
 
-    // A mount hides earlier mounts below its target, so the service's own mounts come last.
+    // Anonymous volumes are stored under their position in this list, so the positions must not change.
     container.mounts.splice(..0, added);
     Ok(())
 }

@@ -125,8 +125,6 @@ impl Mounts {
         }
 
         docker_paths::substitute(spec, &self.api_socket, self.volumes.directory());
-        // A mount would hide earlier mounts below its target.
-        spec.mounts.sort_by_key(|mount| Path::new(&mount.target).components().count());
         let gates = self.volumes.gates.enter(&self.volumes.written_by(&spec.mounts)).await;
 
         for point in points {

@@ -61,6 +61,7 @@ pub(super) fn create(
 ) -> Result<Container, Failure> {
     oci_runtime.check(spec)?;
     let mut spec = spec.clone();
+    spec.sort_mounts();
     if spec.privileged {
         grant_all_privileges(&mut spec);
     }

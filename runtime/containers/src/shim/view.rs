@@ -41,6 +41,7 @@ fn mount_files(mut spec: ContainerSpec) -> Result<Root, Failure> {
     // Nothing calls fsync through this mount, and releasing it must not sync the whole disk.
     spec.is_disposable = true;
     spec.mounts.retain(|mount| !matches!(mount.source, MountSource::Tmpfs { .. }));
+    spec.sort_mounts();
     share::mount_all(&mut spec)?;
     subpath::mount_all(&mut spec)?;
 

@@ -13,6 +13,7 @@ pub(crate) const CASES: &[Case] = cases![
     capabilities_are_added_and_dropped,
     new_privileges_and_seccomp_follow_the_spec,
     binds_and_tmpfs_are_mounted,
+    later_mount_hides_no_mount_below_it,
     rslave_bind_sees_later_host_mounts,
     volume_is_filled_once_and_persists,
     file_system_volume_is_mounted_privately,
@@ -90,6 +91,21 @@ fn binds_and_tmpfs_are_mounted(lab: &Lab) {
     }
     assert_eq!(fs::read_to_string(host.join("written")).unwrap(), "x\n");
     assert!(!host.join("no").exists());
+}
+
+fn later_mount_hides_no_mount_below_it(lab: &Lab) {
+    let file = lab.top().join("file");
+    fs::write(&file, "of the host\n").unwrap();
+    let directory = lab.top().join("volume");
+    fs::create_dir(&directory).unwrap();
+
+    let mounts = vec![
+        mount("/outer/volume/file", true, MountSource::Bind(file)),
+        mount("/outer/volume", false, MountSource::Volume { directory, copy: false, from: None }),
+        mount("/outer", false, MountSource::Tmpfs { bytes_max: None, mode: None }),
+    ];
+    let (_, text) = lab.run(&ContainerSpec { mounts, ..lab.spec("nested", "cat /outer/volume/file") });
+    assert_eq!(text, "of the host\n");
 }
 
 /// Unmounts a path recursively, even if the test fails.

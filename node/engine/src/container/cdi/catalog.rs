@@ -110,9 +110,6 @@ impl Catalog {
                 }
             }
         }
-
-        // A mount must not hide a mount below it.
-        spec.mounts.sort_by_key(|mount| Path::new(&mount.target).components().count());
         Ok(())
     }
 

@@ -99,7 +99,7 @@ fn request_gets_only_its_cards() {
 }
 
 #[test]
-fn common_edits_apply_once_and_hide_no_mount() {
+fn common_edits_apply_once_and_keep_other_mounts() {
     let tmpfs = |target: &str| {
         let source = MountSource::Tmpfs { bytes_max: None, mode: None };
         Mount { target: target.to_owned(), readonly: false, source }
@@ -107,10 +107,11 @@ fn common_edits_apply_once_and_hide_no_mount() {
     let mut spec = ContainerSpec { mounts: vec![tmpfs("/firmware/cache"), tmpfs("/usr")], ..ContainerSpec::default() };
     catalog(&[("etc/a.yaml", TWO_CARDS)]).inject(&["all".parse().unwrap()], &mut spec).unwrap();
 
-    let mounts: Vec<_> = spec.mounts.iter().map(|mount| (mount.target.as_str(), mount.readonly)).collect();
+    let mut mounts: Vec<_> = spec.mounts.iter().map(|mount| (mount.target.as_str(), mount.readonly)).collect();
+    mounts.sort_unstable();
     assert_eq!(
         mounts,
-        [("/usr", false), ("/firmware", false), ("/firmware/cache", false), ("/usr/lib/libgpu.so", true)]
+        [("/firmware", false), ("/firmware/cache", false), ("/usr", false), ("/usr/lib/libgpu.so", true)]
     );
     assert_eq!(spec.bind_flags["/usr/lib/libgpu.so"], ["nosuid"]);
     assert_eq!(spec.env, ["DRIVER=7"]);
