@@ -42,7 +42,6 @@ pub(super) fn add_from_image(container: &mut ContainerOptions, paths: &Set, laye
         }
     }
 
-    // Anonymous volumes are stored under their position in this list, so the positions must not change.
     container.mounts.splice(..0, added);
     Ok(())
 }

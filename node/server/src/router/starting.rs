@@ -1,7 +1,7 @@
 //! Delays requests about tasks until a daemon that has just started knows the tasks.
 //!
 //! Reports are not stored on disk, so such a daemon would list every running task as pending, and clients would act on
-//! that. See `docs/internals/replication.md#reading-a-recent-write`.
+//! that. See `docs/internals/replication.md#reading-tasks-after-a-restart`.
 
 use std::sync::Arc;
 use std::time::Duration;

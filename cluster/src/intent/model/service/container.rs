@@ -31,7 +31,7 @@ pub struct ContainerOptions {
     pub init: bool,
     pub tty: bool,
     pub open_stdin: bool,
-    /// The mounts, in the order in which they are applied.
+    /// The mounts, in the order in which the user listed them.
     pub mounts: Vec<Mount>,
     /// The secrets and configs that are mounted as files.
     pub files: Vec<FileMount>,
