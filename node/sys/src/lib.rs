@@ -1,5 +1,6 @@
 //! Small wrappers around the operating system, the supervision of background loops, and the threads of read requests.
 
+pub mod cpu;
 pub mod error_chain;
 pub mod file;
 pub mod host;

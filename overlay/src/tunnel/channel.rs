@@ -16,6 +16,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quinn::Connection;
 use shoal_cluster::id::NodeId;
+use shoal_sys::cpu::{self, AesInstructions};
 
 use self::cipher::{OVERHEAD, Opener, Sealer};
 use self::key::Secret;
@@ -61,12 +62,8 @@ impl Offer {
     /// Creates this machine's offer for the channel with the given number.
     pub(crate) fn new(number: u32) -> Self {
         let [_, id @ ..] = number.to_be_bytes();
-        let has_aes = cfg_select! {
-            target_arch = "x86_64" => std::arch::is_x86_feature_detected!("aes"),
-            target_arch = "aarch64" => std::arch::is_aarch64_feature_detected!("aes"),
-            _ => false,
-        };
-        Self { id, has_aes }
+        // AEGIS needs only the AES rounds.
+        Self { id, has_aes: cpu::aes_instructions() != AesInstructions::Missing }
     }
 }
 
