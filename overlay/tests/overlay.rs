@@ -2,6 +2,25 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test that cannot go on should stop")]
 
+/// Runs each function as the two tests `NAME::quic` and `NAME::channel`, so that both framings meet one standard.
+macro_rules! test_both_framings {
+    ($($name:ident),+ $(,)?) => {$(
+        mod $name {
+            #[test]
+            #[ignore = "needs root"]
+            fn quic() {
+                super::$name(shoal_overlay::Framing::Quic);
+            }
+
+            #[test]
+            #[ignore = "needs root"]
+            fn channel() {
+                super::$name(shoal_overlay::Framing::DataChannel);
+            }
+        }
+    )+};
+}
+
 #[path = "overlay/balancing.rs"]
 mod balancing;
 #[path = "overlay/channel.rs"]

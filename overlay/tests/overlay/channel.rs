@@ -1,5 +1,5 @@
 //! Tests the data channel and QUIC datagrams with small and shrinking MTUs, packet loss, forged datagrams and address
-//! changes.
+//! changes. A test runs with both framings unless it is about the choice between them.
 
 use std::io::IoSliceMut;
 use std::os::fd::AsRawFd;
@@ -10,11 +10,28 @@ use shoal_overlay::{PeerPath, Stats, Via};
 
 use super::*;
 
+test_both_framings!(
+    works_with_1200_byte_datagrams,
+    packets_wait_for_a_missing_tunnel,
+    survives_an_mtu_reduction_during_a_transfer,
+    follows_the_path_mtu_down_and_up,
+    survives_loss_replay_and_forgery,
+    delivers_a_replayed_packet_once,
+    delivers_an_overtaken_packet,
+    follows_an_address_change_of_either_side,
+    idle_tunnel_follows_the_dialling_side,
+    preserves_ecn_and_decrements_the_ttl,
+);
+
+/// A tunnel that only recovers through its idle timeout of 10 s takes longer than this.
+const BEFORE_IDLE_TIMEOUT: Duration = Duration::from_secs(8);
+
 /// Two nodes with an open tunnel and one task each.
 pub(super) struct Open {
     pub(super) pair: Pair,
     pub(super) near: Task,
     far: Task,
+    has_channel: bool,
     pub(super) ways: [(IpAddr, IpAddr); 2],
 }
 
@@ -24,11 +41,11 @@ fn has_channel(framing: [Framing; 2]) -> bool {
 
 impl Open {
     pub(super) fn quic(mtu: u32) -> Self {
-        Self::with(mtu, [Framing::Quic; 2])
+        Self::new(mtu, Framing::Quic)
     }
 
-    fn channel(mtu: u32) -> Self {
-        Self::with(mtu, [Framing::DataChannel; 2])
+    pub(super) fn new(mtu: u32, framing: Framing) -> Self {
+        Self::with(mtu, [framing; 2])
     }
 
     pub(super) fn with(mtu: u32, framing: [Framing; 2]) -> Self {
@@ -36,13 +53,32 @@ impl Open {
         let pair = Pair::with_framing([ca.issue(node(0)), ca.issue(node(1))], mtu, framing);
         let (near, from) = pair.task(0, 2);
         let (far, to) = pair.task(1, 2);
-        pair.wait_connected();
 
-        let channels = usize::from(has_channel(framing));
+        let open = Self { pair, near, far, has_channel: has_channel(framing), ways: pairs(from, to) };
+        open.wait_for_framing();
+        open
+    }
+
+    /// Waits until the tunnel is open and carries packets in the requested framing.
+    fn wait_for_framing(&self) {
+        self.pair.wait_connected();
         wait_until("the channels are open", || {
-            (0..2).all(|number| pair.node(number).stats().channels.len() == channels)
+            (0..2).all(|number| self.pair.node(number).stats().channels.len() == usize::from(self.has_channel))
         });
-        Self { pair, near, far, ways: pairs(from, to) }
+    }
+
+    /// Returns a UDP socket in the near task that is connected to a socket in the far task, and that socket.
+    fn sockets(&self) -> (UdpSocket, UdpSocket) {
+        let (from, to) = self.ways[0];
+        let receiver = self.far.run(move || UdpSocket::bind((to, 0))).unwrap();
+        receiver.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+        let sender = self.near.run(move || UdpSocket::bind((from, 0))).unwrap();
+        sender.connect(receiver.local_addr().unwrap()).unwrap();
+        (sender, receiver)
+    }
+
+    fn change_address(&self, host: usize) {
+        self.sh(host, "ip -4 address flush dev cable0; ip address add 192.0.2.33/24 dev cable0");
     }
 
     fn path(&self, from: u8) -> Option<PeerPath> {
@@ -76,11 +112,12 @@ impl Open {
         }
     }
 
-    /// Runs `work` with a relay between the nodes. The relay replaces each channel datagram to the second node with
-    /// the output of `pass`.
+    /// Runs `work` with a relay between the nodes. The relay replaces each datagram of the tunnel's framing to the
+    /// second node with the output of `pass`. Handshakes pass unchanged.
     fn relayed(&mut self, mut pass: impl FnMut(Vec<u8>) -> Vec<Vec<u8>> + Send, work: impl FnOnce(&Self)) {
+        let leading_bits = if self.has_channel { 0b00 } else { 0b01 };
         let pass = |to, datagram: Vec<u8>| {
-            if datagram[0] < 0x40 && to == UNDERLAY[1] { pass(datagram) } else { vec![datagram] }
+            if datagram[0] >> 6 == leading_bits && to == UNDERLAY[1] { pass(datagram) } else { vec![datagram] }
         };
         self.relay_all(pass, work);
     }
@@ -124,10 +161,8 @@ impl Open {
     }
 }
 
-#[test]
-#[ignore = "needs root"]
-fn works_with_1200_byte_datagrams() {
-    Open::channel(1228).carries();
+fn works_with_1200_byte_datagrams(framing: Framing) {
+    Open::new(1228, framing).carries();
 }
 
 /// Checks the header of a QUIC version 1 packet (RFC 9000 §17).
@@ -159,16 +194,8 @@ fn only_quic_travels_unless_the_channel_is_requested_and_allowed() {
     }
 }
 
-#[test]
-#[ignore = "needs root"]
-fn quic_datagrams_work_with_1200_bytes() {
-    Open::quic(1228).carries();
-}
-
-#[test]
-#[ignore = "needs root"]
-fn packets_wait_for_a_missing_tunnel() {
-    let open = Open::quic(1500);
+fn packets_wait_for_a_missing_tunnel(framing: Framing) {
+    let open = Open::new(1500, framing);
     let (from, to) = open.ways[0];
     let sender = open.near.run(move || UdpSocket::bind((from, 0))).unwrap();
     let receiver = open.far.run(move || UdpSocket::bind((to, 7))).unwrap();
@@ -190,35 +217,41 @@ fn packets_wait_for_a_missing_tunnel() {
     });
 }
 
-#[test]
-#[ignore = "needs root"]
-fn survives_a_silent_mtu_reduction() {
-    let mut open = Open::channel(1500);
+fn survives_an_mtu_reduction_during_a_transfer(framing: Framing) {
+    let mut open = Open::new(1500, framing);
     let mut long = 0;
     let shrinks = |datagram: Vec<u8>| {
         long += usize::from(datagram.len() > 1200);
         if long > 500 && datagram.len() > 1200 { Vec::new() } else { vec![datagram] }
     };
     open.relayed(shrinks, |open| {
-        wait_until("the channel is open", || open.pair.node(0).stats().channels.len() == 1);
+        open.wait_for_framing();
         for _ in 0..2 {
             open.carries();
         }
     });
 }
 
-#[test]
-#[ignore = "needs root"]
-fn quic_survives_a_silent_mtu_reduction() {
+fn follows_the_path_mtu_down_and_up(framing: Framing) {
     let is_reduced = AtomicBool::new(false);
     let shrinks = |_, datagram: Vec<u8>| {
         if is_reduced.load(Ordering::Relaxed) && datagram.len() > 1200 { Vec::new() } else { vec![datagram] }
     };
-    Open::quic(1500).relay_all(shrinks, |open| {
-        open.carries();
-        wait_until("the full MTU is in use", || (0..2).all(|own| open.path(own).is_some_and(|path| path.mtu == MTU)));
-        is_reduced.store(true, Ordering::Relaxed);
-        open.carries();
+    Open::new(1500, framing).relay_all(shrinks, |open| {
+        open.wait_for_framing();
+        let (from, to) = open.ways[0];
+
+        for is_full in [true, false, true] {
+            is_reduced.store(!is_full, Ordering::Relaxed);
+            open.carries();
+
+            // Only a tunnel that carries long packets has a reason to probe its path.
+            let echo = (to, open.far.echo_udp(to)).into();
+            wait_until(&format!("the use of the full MTU is {is_full}"), || {
+                open.near.ping_udp(from, echo, bytes(1302))
+                    && (0..2).all(|own| open.path(own).is_some_and(|path| (path.mtu == MTU) == is_full))
+            });
+        }
     });
 }
 
@@ -234,16 +267,14 @@ fn idle_quic_tunnel_follows_the_accepting_side() {
     block_on(open.pair.node(1).set_routes(Routes { peers, ..routes(1, &[]) }, &[])).unwrap();
     open.pair.wait_connected();
 
-    open.sh(1, "ip -4 address flush dev cable0; ip address add 192.0.2.33/24 dev cable0");
+    open.change_address(1);
     let expected = Via::Direct(([192, 0, 2, 33], PORT).into());
     wait_until("the peer uses the new address", || open.path(0).is_some_and(|path| path.via == expected));
     open.carries();
 }
 
-#[test]
-#[ignore = "needs root"]
-fn survives_loss_replay_and_forgery() {
-    let mut open = Open::channel(1500);
+fn survives_loss_replay_and_forgery(framing: Framing) {
+    let mut open = Open::new(1500, framing);
     let mut count = 0;
     let mut held = Vec::new();
     let meddles = |datagram: Vec<u8>| {
@@ -257,65 +288,135 @@ fn survives_loss_replay_and_forgery() {
         }
     };
     open.relayed(meddles, |open| {
-        wait_until("the channel is open", || open.pair.node(0).stats().channels.len() == 1);
+        open.wait_for_framing();
         open.carries();
     });
-    let stats = open.pair.node(1).stats();
-    assert!(stats.dropped(DropReason::Replayed) > 50 && stats.dropped(DropReason::Stranger) > 50, "{stats:?}");
+    assert!(count > 1000, "only {count} datagrams crossed the relay");
+
+    // quinn discards such datagrams without counting them.
+    if open.has_channel {
+        let stats = open.pair.node(1).stats();
+        assert!(stats.dropped(DropReason::Replayed) > 50 && stats.dropped(DropReason::Stranger) > 50, "{stats:?}");
+    }
+}
+
+/// TCP would hide a duplicate, so this test uses UDP.
+fn delivers_a_replayed_packet_once(framing: Framing) {
+    let replays = |datagram: Vec<u8>| {
+        let mut changed = datagram.clone();
+        *changed.last_mut().unwrap() ^= 1;
+        vec![changed, datagram.clone(), datagram]
+    };
+
+    Open::new(1500, framing).relayed(replays, |open| {
+        open.wait_for_framing();
+        let (sender, receiver) = open.sockets();
+        let mut sent = 0_u32;
+        let mut received = BTreeSet::new();
+
+        wait_until("20 packets arrive", || {
+            sent += 1;
+            sender.send(&sent.to_be_bytes()).unwrap();
+            let mut number = [0; 4];
+            if receiver.recv(&mut number).is_ok() {
+                assert!(received.insert(number), "packet {number:?} arrived twice");
+            }
+            received.len() == 20
+        });
+    });
+}
+
+fn delivers_an_overtaken_packet(framing: Framing) {
+    // The lengths identify the two kinds of packets to the relay. Probes are shorter or longer.
+    const LATE: usize = 500;
+    const OVERTAKING: usize = 800;
+    // quinn accepts a datagram that up to 128 others have overtaken. The channel's unit tests check its larger window.
+    const DISTANCE: usize = 64;
+
+    let mut held = None;
+    let mut overtaken = 0;
+    let delays = |datagram: Vec<u8>| {
+        if (LATE..LATE + 100).contains(&datagram.len()) {
+            held = Some(datagram);
+            overtaken = 0;
+            return Vec::new();
+        }
+        overtaken += usize::from((OVERTAKING..OVERTAKING + 100).contains(&datagram.len()));
+        [datagram].into_iter().chain(held.take_if(|_| overtaken == DISTANCE)).collect()
+    };
+
+    Open::new(1500, framing).relayed(delays, |open| {
+        open.wait_for_framing();
+        let (late_sender, late_receiver) = open.sockets();
+        let (sender, _receiver) = open.sockets();
+
+        // An attempt fails if one of its packets is lost, or if QUIC changes its keys in between.
+        wait_until("the late packet arrives", || {
+            late_sender.send(&[0; LATE]).unwrap();
+            for _ in 0..DISTANCE {
+                sender.send(&[0; OVERTAKING]).unwrap();
+            }
+            late_receiver.recv(&mut [0; LATE]).is_ok()
+        });
+    });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn falls_back_to_quic_datagrams() {
-    let mut open = Open::channel(1500);
+    let mut open = Open::new(1500, Framing::DataChannel);
     open.relayed(|_| Vec::new(), Open::carries);
     assert_eq!(open.pair.node(0).stats().channels.len(), 0);
 }
 
-#[test]
-#[ignore = "needs root"]
-fn follows_an_address_change_of_either_side() {
-    for host in 0..2 {
-        let open = Open::channel(1500);
-        let (from, to) = open.ways[0];
-        let echo = (to, open.far.echo_udp(to)).into();
-        let ping = || wait_until("a ping is answered", || open.near.ping_udp(from, echo, bytes(10)));
-        ping();
-
-        open.drop_where("udp dport 7946 @th,64,2 != 0");
-        open.sh(host, "ip -4 address flush dev cable0; ip address add 192.0.2.33/24 dev cable0");
-        ping();
-
+fn follows_an_address_change_of_either_side(framing: Framing) {
+    // Both cases mostly wait, so they run side by side.
+    std::thread::scope(|scope| {
         for host in 0..2 {
-            open.sh(host, "nft delete table ip path");
+            scope.spawn(move || follows_an_address_change(host, framing));
         }
-
-        // Wait until a connection to the old address would have timed out.
-        std::thread::sleep(Duration::from_secs(11));
-        open.carries();
-    }
+    });
 }
 
-#[test]
-#[ignore = "needs root"]
-fn idle_channel_follows_the_dialling_side() {
-    let open = Open::channel(1500);
+fn follows_an_address_change(host: usize, framing: Framing) {
+    let open = Open::new(1500, framing);
     let (from, to) = open.ways[0];
-    let echo = (from, open.near.echo_udp(from)).into();
-    // Wait until the channel stops sending probes.
+    let echo = (to, open.far.echo_udp(to)).into();
+    let ping = || wait_until("a ping is answered", || open.near.ping_udp(from, echo, bytes(10)));
+    ping();
+
+    // The channel must follow without QUIC's help.
+    if open.has_channel {
+        open.drop_where("udp dport 7946 @th,64,2 != 0");
+    }
+    open.change_address(host);
+    let took = ping();
+    println!("host {host} was reachable again after {took:?}");
+    assert!(took < BEFORE_IDLE_TIMEOUT, "only after the idle timeout: {took:?}");
+
+    for host in 0..2 {
+        open.sh(host, "nft 'add table ip path; delete table ip path'");
+    }
+
+    // Wait until a connection to the old address would have timed out.
+    std::thread::sleep(Duration::from_secs(11));
+    open.carries();
+}
+
+fn idle_tunnel_follows_the_dialling_side(framing: Framing) {
+    let open = Open::new(1500, framing);
+    let (from, to) = open.ways[0];
+    // Wait until the tunnel stops sending probes.
     std::thread::sleep(Duration::from_secs(6));
-    open.sh(0, "ip -4 address flush dev cable0; ip address add 192.0.2.33/24 dev cable0");
-    wait_until("the other end gets an answer", || open.far.ping_udp(to, echo, bytes(10)));
+
+    let echo = (from, open.near.echo_udp(from)).into();
+    open.change_address(0);
+    let took = wait_until("the other end gets an answer", || open.far.ping_udp(to, echo, bytes(10)));
+    println!("the host was reachable again after {took:?}");
 }
 
-#[test]
-#[ignore = "needs root"]
-fn preserves_ecn_and_decrements_the_ttl() {
-    check_ecn_and_ttl(&Open::quic(1500));
-    check_ecn_and_ttl(&Open::channel(1500));
-}
-
-fn check_ecn_and_ttl(open: &Open) {
+fn preserves_ecn_and_decrements_the_ttl(framing: Framing) {
+    let open = Open::new(1500, framing);
     let (from, to) = open.ways[0];
     let sender = open.near.run(move || UdpSocket::bind((from, 0))).unwrap();
     let receiver = open.far.run(move || UdpSocket::bind((to, 7))).unwrap();

@@ -20,23 +20,21 @@ fn drop_incoming(open: &Open, matches: &str) {
     open.sh(1, "nft 'table ip path { chain out { type filter hook output priority 0; udp dport 7946 drop; }; }'");
 }
 
-#[test]
-#[ignore = "needs root"]
-fn traffic_reveals_a_silent_host_and_its_return() {
-    for framing in [Framing::Quic, Framing::DataChannel] {
-        let open = Open::with(1500, [framing; 2]);
-        let (from, to) = open.ways[0];
-        let sender = open.near.run(move || UdpSocket::bind((from, 0))).unwrap();
+test_both_framings!(traffic_reveals_a_silent_host_and_its_return);
 
-        drop_incoming(&open, "");
-        wait_until("the host is silent", || {
-            sender.send_to(b"", (to, 7)).unwrap();
-            silence(&open) == Some(Silence::Lasting)
-        });
+fn traffic_reveals_a_silent_host_and_its_return(framing: Framing) {
+    let open = Open::new(1500, framing);
+    let (from, to) = open.ways[0];
+    let sender = open.near.run(move || UdpSocket::bind((from, 0))).unwrap();
 
-        open.sh(1, "nft delete table ip path");
-        wait_until("the host answers again", || silence(&open).is_none());
-    }
+    drop_incoming(&open, "");
+    wait_until("the host is silent", || {
+        sender.send_to(b"", (to, 7)).unwrap();
+        silence(&open) == Some(Silence::Lasting)
+    });
+
+    open.sh(1, "nft delete table ip path");
+    wait_until("the host answers again", || silence(&open).is_none());
 }
 
 #[test]
