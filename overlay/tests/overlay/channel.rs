@@ -14,7 +14,7 @@ test_both_framings!(
     works_with_1200_byte_datagrams,
     packets_wait_for_a_missing_tunnel,
     survives_an_mtu_reduction_during_a_transfer,
-    follows_the_path_mtu_down_and_up,
+    follows_the_path_mtu,
     survives_loss_replay_and_forgery,
     delivers_a_replayed_packet_once,
     delivers_an_overtaken_packet,
@@ -232,7 +232,7 @@ fn survives_an_mtu_reduction_during_a_transfer(framing: Framing) {
     });
 }
 
-fn follows_the_path_mtu_down_and_up(framing: Framing) {
+fn follows_the_path_mtu(framing: Framing) {
     let is_reduced = AtomicBool::new(false);
     let shrinks = |_, datagram: Vec<u8>| {
         if is_reduced.load(Ordering::Relaxed) && datagram.len() > 1200 { Vec::new() } else { vec![datagram] }
@@ -241,7 +241,9 @@ fn follows_the_path_mtu_down_and_up(framing: Framing) {
         open.wait_for_framing();
         let (from, to) = open.ways[0];
 
-        for is_full in [true, false, true] {
+        // QUIC searches for a larger MTU only every ten minutes.
+        let phases = if open.has_channel { &[true, false, true][..] } else { &[true, false] };
+        for &is_full in phases {
             is_reduced.store(!is_full, Ordering::Relaxed);
             open.carries();
 
