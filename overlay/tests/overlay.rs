@@ -27,6 +27,8 @@ mod balancing;
 mod channel;
 #[path = "overlay/demand.rs"]
 mod demand;
+#[path = "overlay/mtu.rs"]
+mod mtu;
 #[path = "overlay/silence.rs"]
 mod silence;
 mod support;
