@@ -233,12 +233,15 @@ pub fn can_lower_oom_score() -> bool {
 pub fn selinux_advice(root: &std::path::Path) -> Option<String> {
     let read = |path| std::fs::read_to_string(root.join(path)).unwrap_or_default();
     let domain = read("proc/self/attr/current").split(':').nth(2).map(str::to_owned)?;
-    let is_confined = read("sys/fs/selinux/enforce").trim() == "1" && !domain.starts_with("unconfined_");
+    // The unit of release 0.3.0 starts a shell, which runs in initrc_t. The targeted policy does not confine it either.
+    let is_unconfined = domain.starts_with("unconfined_") || domain == "initrc_t";
+    let is_confined = read("sys/fs/selinux/enforce").trim() == "1" && !is_unconfined;
 
     is_confined.then(|| {
         format!(
-"SELinux confines shoal to {domain}, which also restricts its tasks: install the binary as /usr/bin/shoal and run \
-             `restorecon /usr/bin/shoal`, so that it runs as unconfined_service_t"
+            "SELinux confines shoal to {domain}, which also restricts its tasks: install the binary as /usr/bin/shoal, \
+             run `restorecon /usr/bin/shoal`, and start it with the shoal.service of this release, so that it runs as \
+             unconfined_service_t"
         )
     })
 }
@@ -285,6 +288,7 @@ mod tests {
         assert_eq!(advice(&[(profile, "unconfined\n"), (label, "system_u:system_r:init_t:s0")]), "");
         assert!(advice(&[("sys/fs/selinux/enforce", "1")]).contains("confines shoal to init_t"));
         assert_eq!(advice(&[(label, "system_u:system_r:unconfined_service_t:s0")]), "");
+        assert_eq!(advice(&[(label, "system_u:system_r:initrc_t:s0")]), "");
         assert!(
             advice(&[(profile, "lxc-container-default (enforce)\n")]).contains("aa-complain lxc-container-default")
         );
