@@ -4,3 +4,4 @@ pub mod clock;
 pub mod conditions;
 pub mod doctor;
 pub mod firewall;
+pub mod host;

@@ -104,6 +104,13 @@ impl Shared {
         Doctor::new(Arc::clone(&self.overlay), self.standalone.clone(), transport.clone(), self.views.clone())
     }
 
+    /// Returns the checks that `shoal doctor` runs on this node.
+    fn examine(&self, transport: &Transport, volumes: &Path, limits_where_possible: bool) -> tasks::Examine {
+        let doctor = self.doctor(transport);
+        let volumes = volumes.to_owned();
+        Arc::new(move || Ok([doctor.examine()?, crate::limitations(&volumes, limits_where_possible)].concat()))
+    }
+
     fn new(
         own: NodeId,
         views: watch::Receiver<Arc<Views>>,
@@ -192,8 +199,9 @@ impl Node {
         transport.serve_blobs(images.blob_source());
         let https = start_https(&shared, &vault, data, commands.clone());
         let (monitoring, query_handler, queries) = monitoring::start(&shared, &transport, &https, data, stores.audit);
-        let task_router =
-            serve_tasks(&shared, &executor, &stores.volumes, &health, &transport, commands.clone(), query_handler);
+        let examine = shared.examine(&transport, stores.volumes.directory(), args.limits_where_possible);
+        let local = local_tasks(&shared, &executor, &stores.volumes, &health, examine, commands.clone());
+        let task_router = serve_tasks(&shared, local, &transport, query_handler);
         serve_identity(data, &identity, &vault, &shared, commands.clone(), listeners.joiners)?;
 
         // Start the background tasks.
@@ -512,16 +520,15 @@ fn start_images(
     Ok((images, list))
 }
 
-/// Serves managers' requests about this node's tasks, and returns a router to the tasks of all nodes.
-fn serve_tasks(
+/// Returns the access to this node's tasks, and starts the upkeep of their logs and volume copies.
+fn local_tasks(
     shared: &Shared,
     executor: &Arc<Executor>,
     volumes: &Arc<Volumes>,
     health: &Arc<HealthStates>,
-    transport: &Transport,
+    examine: tasks::Examine,
     commands: mpsc::Sender<CommandRequest>,
-    query_handler: QueryFn,
-) -> TaskRouter {
+) -> Arc<dyn Tasks> {
     let holds = Holds::new(shared.own, shared.views.clone(), commands);
     supervisor::spawn_permanent("log-retention", executor::logs::enforce_retention(Arc::clone(executor)));
     supervisor::spawn_permanent("volume-copies", copies::watch(Arc::clone(volumes), holds.clone()));
@@ -529,11 +536,12 @@ fn serve_tasks(
     let runtime = shared.runtime.clone();
     let health = Arc::clone(health);
     let volumes = Arc::clone(volumes);
-    let doctor = shared.doctor(transport);
-    let examine: tasks::Examine = Arc::new(move || doctor.examine());
     let local = tasks::LocalTasks::new(runtime, health, volumes, Arc::clone(&shared.log_archive), Some(examine));
-    let local: Arc<dyn Tasks> = Arc::new(local.with_holds(holds).with_executor(executor));
+    Arc::new(local.with_holds(holds).with_executor(executor))
+}
 
+/// Serves managers' requests about this node's tasks, and returns a router to the tasks of all nodes.
+fn serve_tasks(shared: &Shared, local: Arc<dyn Tasks>, transport: &Transport, query_handler: QueryFn) -> TaskRouter {
     tasks::serve(shared.own, transport, Arc::clone(&local), query_handler, shared.views.clone());
     tasks::router(shared.own, local, transport.clone(), shared.views.clone())
 }
