@@ -22,7 +22,8 @@ pub struct DoctorArgs {
     /// Add the missing rules to ufw or firewalld before the checks.
     ///
     /// The rules are permanent. They allow the traffic of containers, and open the cluster's port and all published
-    /// ports of services, except for ports that already have a rule. On a manager, this changes all nodes.
+    /// ports of services, except for ports that already have a rule. If the firewall admits only selected addresses or
+    /// interfaces, no port is opened. On a manager, this changes all nodes.
     #[arg(long)]
     pub(super) fix_firewall: bool,
 
@@ -82,6 +83,9 @@ pub(super) async fn fix_firewall(client: &Client, node: Option<&str>, output: &m
     for (node, fix) in &fixes {
         for command in &fix.commands {
             output.line(&format!("{node}: ran {}", command.replace(char::is_control, " ")))?;
+        }
+        for note in &fix.notes {
+            output.line(&format!("{node}: {}", note.replace(char::is_control, " ")))?;
         }
         if let Some(error) = &fix.error {
             let error = error.replace(char::is_control, " ");

@@ -16,7 +16,7 @@ pub(super) fn run(fix_firewall: bool, output: &mut Output) -> anyhow::Result<Exi
     use std::process::Command;
 
     use clap::Parser;
-    use shoal_node::{UpArgs, apparmor_advice, check_port, selinux_advice};
+    use shoal_node::{UpArgs, apparmor_advice, check_port, limitations, selinux_advice};
     use shoal_overlay::{HostNetworks, has_nft, outdated_software};
 
     use crate::demo::preflight;
@@ -46,6 +46,10 @@ pub(super) fn run(fix_firewall: bool, output: &mut Output) -> anyhow::Result<Exi
     // Only root can read the rules. Other users have already been told to use sudo.
     if nix::unistd::geteuid().is_root() {
         problems.extend(check_firewall(&args, fix_firewall, output)?);
+        // A node runs without these features, so they must not stop `shoal node add`.
+        for limitation in limitations(existing_directory, args.limits_where_possible) {
+            output.warning(limitation);
+        }
     }
 
     if problems.is_empty() {
@@ -74,8 +78,14 @@ fn check_firewall(args: &shoal_node::UpArgs, fix: bool, output: &mut Output) -> 
     for command in commands {
         output.line(&format!("Ran {command}"))?;
     }
-    Ok(match applied {
-        Ok(()) => Vec::new(),
-        Err(error) => vec![format!("cannot change the firewall: {:#}", anyhow::Error::new(error))],
-    })
+    let notes = match applied {
+        Ok(notes) => notes,
+        Err(error) => return Ok(vec![format!("cannot change the firewall: {:#}", anyhow::Error::new(error))]),
+    };
+
+    let findings = needs.findings();
+    for note in notes.iter().filter(|note| !findings.contains(note)) {
+        output.line(&format!("Note: {note}"))?;
+    }
+    Ok(findings)
 }

@@ -10,7 +10,7 @@ use shoal_cluster::address::{Block, Pool, Protocol};
 
 use super::load_balancer::SPARE_DNS_PORT;
 use super::local::BRIDGE_GROUP;
-use super::managed::{FirewallError, Interfaces, Managed};
+use super::managed::{Access, FirewallError, Grant, Interfaces, Managed};
 use super::nft;
 use crate::link::netlink::{POOL_PREFIX_V6, pool_v6};
 
@@ -67,6 +67,8 @@ struct StrictChain {
     table: String,
     name: String,
     hook: String,
+    /// The chain's own rules that admit selected clients.
+    grants: Vec<Grant>,
 }
 
 impl StrictChain {
@@ -79,12 +81,27 @@ impl StrictChain {
         }
     }
 
-    fn open_port_command(&self, protocol: &str, port: u16) -> String {
+    /// Returns the command that opens a port to all clients, or with `is_limited` to one network.
+    fn open_port_command(&self, protocol: &str, port: u16, is_limited: bool) -> String {
         let Self { table, name, .. } = self;
+        let source = match self.iptables() {
+            _ if !is_limited => "",
+            Some(_) => "-s NETWORK ",
+            None if table.starts_with("ip6 ") => "ip6 saddr NETWORK ",
+            None => "ip saddr NETWORK ",
+        };
         match self.iptables() {
-            Some(program) => format!("{program} -I {name} -p {protocol} --dport {port} -j ACCEPT"),
-            None => format!("nft insert rule {table} {name} {protocol} dport {port} accept"),
+            Some(program) => format!("{program} -I {name} {source}-p {protocol} --dport {port} -j ACCEPT"),
+            None => format!("nft insert rule {table} {name} {source}{protocol} dport {port} accept"),
         }
+    }
+
+    fn access(&self, port: u16) -> Access {
+        if self.grants.iter().any(|grant| grant.names(port)) {
+            return Access::Decided;
+        }
+        let grants = self.grants.iter().filter(|grant| grant.applies_to(port));
+        Access::limited(grants.map(|grant| grant.clients.as_str())).unwrap_or(Access::Closed)
     }
 
     fn description(&self) -> String {
@@ -122,14 +139,27 @@ impl Listing {
         let mut chain = "";
 
         for line in text.lines() {
-            match line.split_whitespace().collect::<Vec<_>>()[..] {
+            let words: Vec<&str> = line.split_whitespace().collect();
+            match words[..] {
                 ["table", ..] => table = line.trim_start_matches("table ").trim_end_matches(" {"),
                 ["chain", "DOCKER-USER", "{"] => listing.docker_tables.extend([table.to_owned()]),
                 ["chain", name, "{"] => chain = name,
                 ["type", "filter", "hook", hook, .., "policy", "drop;"] => {
-                    listing.strict.push(StrictChain { table: table.into(), name: chain.into(), hook: hook.into() });
+                    listing.strict.push(StrictChain {
+                        table: table.into(),
+                        name: chain.into(),
+                        hook: hook.into(),
+                        grants: Vec::new(),
+                    });
                 }
-                _ => {}
+                _ => {
+                    if let Some(last) = listing.strict.last_mut()
+                        && last.table == table
+                        && last.name == chain
+                    {
+                        last.grants.extend(Grant::parse(&words));
+                    }
+                }
             }
         }
         listing
@@ -147,22 +177,49 @@ impl Listing {
         ports.into_iter().filter_map(|(port, protocol)| self.closed_port(protocol, port)).take(NAMED_MAX).collect()
     }
 
-    fn closed_port(&self, protocol: &str, port: u16) -> Option<String> {
-        let (cause, command) = if let Some(firewall) = self.managed.first() {
-            let protocol = if protocol == "tcp" { Protocol::Tcp } else { Protocol::Udp };
-            (firewall.name().to_owned(), firewall.open_port_command(protocol, port, &self.interfaces)?)
-        } else {
-            let chain = self.strict.iter().find(|chain| chain.hook == "input")?;
-            (chain.description(), chain.open_port_command(protocol, port))
+    /// Returns `None` if the operator has a rule for the port, because the blocked clients may be unwanted.
+    fn closed_port(&self, protocol: &str, number: u16) -> Option<String> {
+        let closes = |cause: &str| {
+            format!("another firewall of this host closes the published port {number}/{protocol} ({cause})")
         };
-        Some(format!(
-            "another firewall of this host closes the published port {port}/{protocol} ({cause}): type `{command}`"
-        ))
+        let for_everyone =
+            |cause: &str, command: String| format!("{}: to open it to everyone, type `{command}`", closes(cause));
+        let for_some = |cause: &str, command: String| {
+            format!(
+                "{}: all recent clients were blocked. Name the clients that may use the port, even if another rule \
+                 admits them already, with `{command}`",
+                closes(cause)
+            )
+        };
+
+        let port = (if protocol == "tcp" { Protocol::Tcp } else { Protocol::Udp }, number);
+        for firewall in &self.managed {
+            let name = firewall.name();
+            match firewall.access(port, &self.interfaces) {
+                Access::Decided => {}
+                Access::Closed => return Some(for_everyone(name, firewall.open_port_command(port, &self.interfaces))),
+                Access::Limited(_) | Access::Unclear(_) => return Some(for_some(name, firewall.admit_command(port))),
+            }
+        }
+
+        let has_ufw = self.managed.iter().any(|firewall| matches!(firewall, Managed::Ufw(_)));
+        let inputs = self.strict.iter().filter(|chain| chain.hook == "input");
+        let custom = inputs.filter(|chain| !has_ufw || chain.iptables().is_none());
+        // Each IP version may have its own chain, so the most deliberate rule of any chain counts.
+        let chain = custom.min_by_key(|chain| chain.access(number))?;
+        let cause = chain.description();
+        match chain.access(number) {
+            Access::Decided => None,
+            Access::Closed => Some(for_everyone(&cause, chain.open_port_command(protocol, number, false))),
+            Access::Limited(_) | Access::Unclear(_) => {
+                Some(for_some(&cause, chain.open_port_command(protocol, number, true)))
+            }
+        }
     }
 
     /// Returns warnings about the dropped traffic, each with a command that fixes the problem.
     pub(super) fn warnings(&self, blocked: &BTreeSet<Traffic>) -> Vec<String> {
-        let incomplete = self.managed.iter().find(|firewall| !firewall.allow_interfaces(&self.interfaces).is_empty());
+        let incomplete = self.managed.iter().find(|firewall| firewall.can_allow_interfaces(&self.interfaces));
 
         let mut warnings = Vec::new();
         for traffic in blocked {
@@ -334,6 +391,27 @@ mod tests {
             let warnings = DropDetector::default().check(Traffic::Tasks, [1, 0], &others);
             assert!(warnings.len() == 1 && warnings[0].contains(command), "{warnings:?}");
         }
+    }
+
+    #[test]
+    fn blocked_clients_never_lead_to_a_wider_rule() {
+        let warnings = |table: &str, rule: &str| {
+            let text = format!(
+                "table {table} {{\nchain INPUT {{\ntype filter hook input priority 0; policy drop;\n\
+                 iif \"lo\" accept\nip saddr 192.0.2.1 tcp dport 22 accept\n{rule}\n}}\n\
+                 chain FORWARD {{\niifname \"docker0\" accept\n}}\n}}\n"
+            );
+            Listing::read(&text, Default::default()).closed_ports("elements = { tcp . 5432 expires 9m }").concat()
+        };
+
+        for (table, rule, command) in [
+            ("inet mine", "", "everyone, type `nft insert rule inet mine INPUT tcp dport 5432 accept`"),
+            ("inet mine", "iifname \"eth1\" accept", "INPUT ip saddr NETWORK tcp dport 5432 accept`"),
+            ("ip filter", "ip saddr 192.0.2.0/24 counter accept", "INPUT -s NETWORK -p tcp --dport 5432 -j ACCEPT`"),
+        ] {
+            assert!(warnings(table, rule).ends_with(command), "{}", warnings(table, rule));
+        }
+        assert_eq!(warnings("inet mine", "ip saddr { 192.0.2.1, 192.0.2.7 } tcp dport { 80, 5432 } accept"), "");
     }
 
     #[test]

@@ -2,7 +2,9 @@
 //!
 //! Both firewalls are recognised from the rules in the kernel, so an inactive firewall is left alone. The
 //! commands match interfaces instead of addresses. They cover both IP versions, and work before a cluster exists.
+//! They never widen a rule that admits only some addresses or interfaces.
 
+mod access;
 mod firewalld;
 mod interfaces;
 mod ports;
@@ -10,7 +12,7 @@ mod ports;
 mod tests;
 mod ufw;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::process::Child;
 
@@ -18,10 +20,11 @@ use parking_lot::Mutex;
 use shoal_cluster::address::Protocol;
 use shoal_sys::error_chain::chain;
 
+pub(super) use self::access::{Access, Grant};
 use self::firewalld::Firewalld;
 pub(super) use self::interfaces::Interfaces;
-use self::ports::PortRange;
-use self::ufw::Ufw;
+use self::ports::{Port, PortRange};
+use self::ufw::{InterfaceCommands, Ufw};
 use super::foreign;
 use super::nft::{self, NftError};
 use crate::link::netlink::LinkError;
@@ -60,35 +63,54 @@ pub struct Needs {
     pub interface: Option<String>,
 }
 
-impl Needs {
-    /// Returns the commands for the missing rules. No word in them needs quotes. This call blocks.
-    fn missing(&self) -> Result<Vec<String>, FirewallError> {
-        Ok(self.missing_by_firewall()?.into_iter().flat_map(|(_, commands)| commands).collect())
-    }
+/// The result of comparing one firewall with the needs of a node.
+#[derive(Debug, Default)]
+struct Review {
+    /// The commands for the missing rules. No word in them needs quotes.
+    commands: Vec<String>,
+    /// The missing rules that only the operator can choose.
+    problems: Vec<String>,
+    /// The rules that are left out because the operator has limited that traffic. Nothing may be missing.
+    notes: Vec<String>,
+}
 
+impl Needs {
     /// Describes the missing rules for `shoal doctor`. This call blocks.
     pub fn findings(&self) -> Vec<String> {
-        let missing = match self.missing_by_firewall() {
-            Ok(missing) => missing,
+        let reviews = match self.reviews() {
+            Ok(reviews) => reviews,
             Err(error) => return vec![format!("cannot check the firewall of this host: {}", chain(&error))],
         };
 
-        let findings = missing.into_iter().map(|(name, commands)| {
-            let commands = commands.join(" && ");
-            format!("{name} lacks rules that shoal needs: run `shoal doctor --fix-firewall`, or type `{commands}`")
-        });
-        findings.collect()
+        let mut findings = Vec::new();
+        for (name, review) in reviews {
+            if !review.commands.is_empty() {
+                let commands = review.commands.join(" && ");
+                findings.push(format!(
+                    "{name} lacks rules that shoal needs: run `shoal doctor --fix-firewall`, or type `{commands}`"
+                ));
+            }
+            findings.extend(review.problems);
+        }
+        findings
     }
 
-    /// Adds the missing rules permanently, and appends each successful command to `done`. This call blocks.
-    pub fn apply(&self, done: &mut Vec<String>) -> Result<(), FirewallError> {
+    /// Adds the missing rules permanently, and appends each successful command to `done`. Returns a note about each
+    /// rule that was left out. This call blocks.
+    pub fn apply(&self, done: &mut Vec<String>) -> Result<Vec<String>, FirewallError> {
         static APPLYING: Mutex<()> = Mutex::new(());
         let _applying = APPLYING.try_lock().ok_or(FirewallError::Busy)?;
 
         loop {
-            let missing = self.missing()?;
+            let mut missing = Vec::new();
+            let mut notes = Vec::new();
+            for (_, review) in self.reviews()? {
+                missing.extend(review.commands);
+                notes.extend(review.notes.into_iter().chain(review.problems));
+            }
+
             if missing.is_empty() {
-                return Ok(());
+                return Ok(notes);
             }
             if let Some(repeated) = missing.iter().find(|command| done.contains(command)) {
                 return Err(FirewallError::NoEffect(repeated.clone()));
@@ -102,25 +124,22 @@ impl Needs {
         }
     }
 
-    fn missing_by_firewall(&self) -> Result<Vec<(&'static str, Vec<String>)>, FirewallError> {
+    /// Returns the name and the review of each active firewall.
+    fn reviews(&self) -> Result<Vec<(&'static str, Review)>, FirewallError> {
         let ruleset = match nft::ruleset() {
             Err(NftError::Missing) => None,
             listed => Some(listed?),
         };
 
-        let mut missing = Vec::new();
+        let mut reviews = Vec::new();
         for firewall in Managed::find(ruleset.as_deref())? {
             let mut interfaces = Interfaces::read(&self.nodes)?;
             if let Some(name) = &self.interface {
                 interfaces.add_own(name);
             }
-
-            let commands = firewall.missing(self, &interfaces)?;
-            if !commands.is_empty() {
-                missing.push((firewall.name(), commands));
-            }
+            reviews.push((firewall.name(), firewall.review(self, &interfaces)?));
         }
-        Ok(missing)
+        Ok(reviews)
     }
 }
 
@@ -146,52 +165,109 @@ impl Managed {
         }
     }
 
-    /// Returns the commands for the missing rules about our interfaces.
-    pub(super) fn allow_interfaces(&self, interfaces: &Interfaces) -> Vec<String> {
+    /// Returns `true` if `--fix-firewall` would add rules for our interfaces.
+    pub(super) fn can_allow_interfaces(&self, interfaces: &Interfaces) -> bool {
+        !self.allow_interfaces(interfaces).safe.is_empty()
+    }
+
+    fn allow_interfaces(&self, interfaces: &Interfaces) -> InterfaceCommands {
         match self {
             Self::Ufw(ufw) => ufw.allow_interfaces(interfaces),
-            Self::Firewalld(firewalld) => firewalld.allow_interfaces(interfaces),
+            Self::Firewalld(firewalld) => {
+                InterfaceCommands { safe: firewalld.allow_interfaces(interfaces), withheld: Vec::new() }
+            }
         }
     }
 
-    /// Returns the commands that open one port, or `None` if the firewall accepts all ports by default.
-    pub(super) fn open_port_command(&self, protocol: Protocol, port: u16, interfaces: &Interfaces) -> Option<String> {
-        let commands = self.open_ports(&ports::ranges([(protocol, port)]), interfaces);
-        (!commands.is_empty()).then(|| commands.join(" && "))
+    /// Returns what the rules say about the external clients of a port.
+    pub(super) fn access(&self, port: Port, interfaces: &Interfaces) -> Access {
+        match self {
+            Self::Ufw(ufw) => ufw.access("input", port, interfaces),
+            Self::Firewalld(firewalld) => firewalld.access(port, interfaces),
+        }
+    }
+
+    /// Returns the commands that open a port that is [`Access::Closed`] to all clients.
+    pub(super) fn open_port_command(&self, port: Port, interfaces: &Interfaces) -> String {
+        self.open_ports(&ports::ranges([port]), interfaces).join(" && ")
+    }
+
+    /// Returns a command that admits selected clients to a port. The operator must fill in the word in capitals.
+    pub(super) fn admit_command(&self, (protocol, number): Port) -> String {
+        let protocol = ports::name(protocol);
+        match self {
+            Self::Ufw(_) => format!("ufw allow proto {protocol} from NETWORK to any port {number}"),
+            Self::Firewalld(_) => {
+                format!("firewall-cmd --permanent --zone=ZONE --add-port={number}/{protocol} && firewall-cmd --reload")
+            }
+        }
     }
 
     fn open_ports(&self, ranges: &[PortRange], interfaces: &Interfaces) -> Vec<String> {
         match self {
-            Self::Ufw(ufw) => ufw.open_ports(ranges),
+            Self::Ufw(_) => ranges.iter().map(|range| format!("ufw allow {}", range.format(':'))).collect(),
             Self::Firewalld(firewalld) => firewalld.open_ports(ranges, interfaces),
         }
     }
 
-    fn missing(&self, needs: &Needs, interfaces: &Interfaces) -> Result<Vec<String>, FirewallError> {
-        let mut commands = self.allow_interfaces(interfaces);
-        if !commands.is_empty()
+    fn review(&self, needs: &Needs, interfaces: &Interfaces) -> Result<Review, FirewallError> {
+        let InterfaceCommands { safe, withheld } = self.allow_interfaces(interfaces);
+        if !safe.is_empty()
             && let Some(name) = &interfaces.similar
         {
             return Err(FirewallError::OtherInterface(name.clone()));
         }
 
-        // Any rule for a port is the operator's decision, even if it closes the port or admits only some clients.
-        let cluster = [(Protocol::Tcp, needs.cluster_port), (Protocol::Udp, needs.cluster_port)];
-        let mut closed: BTreeSet<_> = needs.published.iter().copied().chain(cluster).collect();
-        closed.retain(|port| match self {
-            Self::Ufw(ufw) => !ufw.has_rule_for(*port),
-            Self::Firewalld(firewalld) => !firewalld.has_rule_for(*port),
-        });
+        let mut review = Review { commands: safe, ..Review::default() };
+        for command in withheld {
+            review.notes.push(format!("did not run `{command}`, because your own rules limit that traffic"));
+        }
 
-        let mut ranges = ports::ranges(closed);
-        ranges.truncate(RANGES_MAX);
-        if !ranges.is_empty() {
-            commands.extend(self.open_ports(&ranges, interfaces));
+        let cluster = [(Protocol::Tcp, needs.cluster_port), (Protocol::Udp, needs.cluster_port)];
+        let mut groups: BTreeMap<Access, BTreeSet<Port>> = BTreeMap::new();
+        for port in needs.published.iter().copied().chain(cluster) {
+            groups.entry(self.access(port, interfaces)).or_default().insert(port);
         }
+        for (access, group) in groups {
+            self.review_ports(&access, &group, interfaces, &mut review);
+        }
+
         if let Self::Ufw(ufw) = self {
-            commands.extend(ufw.allow_outgoing(&cluster));
+            for port in cluster {
+                let command = format!("ufw allow out {}/{}", port.1, ports::name(port.0));
+                match ufw.access("output", port, interfaces) {
+                    Access::Decided => {}
+                    Access::Closed => review.commands.push(command),
+                    Access::Limited(scope) | Access::Unclear(scope) => {
+                        review.notes.push(format!("did not run `{command}`, because ufw allows traffic only {scope}"));
+                    }
+                }
+            }
         }
-        Ok(commands)
+        Ok(review)
+    }
+
+    /// Adds what is to be done about ports that have the same access.
+    fn review_ports(&self, access: &Access, group: &BTreeSet<Port>, interfaces: &Interfaces, review: &mut Review) {
+        let mut ranges = ports::ranges(group.iter().copied());
+        ranges.truncate(RANGES_MAX);
+        let Some(first) = ranges.first() else { return };
+
+        let name = self.name();
+        let listed = ranges.iter().map(|range| range.format('-')).collect::<Vec<_>>().join(", ");
+        let example = self.admit_command(first.first());
+        match access {
+            Access::Decided => {}
+            Access::Closed => review.commands.extend(self.open_ports(&ranges, interfaces)),
+            Access::Limited(clients) => review.notes.push(format!(
+                "did not open {listed}, because {name} admits selected clients ({clients}): if other clients or nodes \
+                 need a port, add a rule such as `{example}`"
+            )),
+            Access::Unclear(zones) => review.problems.push(format!(
+                "{name} has no rule for {listed}, and shoal does not choose between your zones ({zones}): add each \
+                 port to the zone of its clients, as in `{example}`"
+            )),
+        }
     }
 }
 

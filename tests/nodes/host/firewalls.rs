@@ -117,5 +117,30 @@ fn doctor_fixes_ufw_and_firewalld(site: &mut Site) -> Result<()> {
 
     site.router.shell(&format!("{FETCH} {}:8083", second.node.address))?;
     ensure!(site.router.shell(&format!("{FETCH} {}:8083", first.node.address)).is_err(), "a denied port was opened");
-    Ok(())
+    private_networks_stay_private(site)
+}
+
+/// Continues with the running firewalls. Only the router's first address may reach a new port.
+fn private_networks_stay_private(site: &Site) -> Result<()> {
+    const STRANGER: &str = "203.0.113.9";
+
+    let [first, second] = &site.nodes.hosts[..] else { unreachable!("the cluster has two hosts") };
+    let friend = &site.router.node.address;
+    site.router.shell(&format!("ip address add {STRANGER}/32 dev eth0"))?;
+    shell(first, &format!("ufw allow from {friend}"))?;
+    shell(second, &format!("firewall-cmd --zone=trusted --add-source={friend}"))?;
+    first.ok("service update --detach --publish-add 8085:80 private")?;
+    for host in &site.nodes.hosts {
+        until("the private network has access", || site.router.shell(&format!("{FETCH} {}:8085", host.node.address)))?;
+    }
+
+    let printed = until("no problem is reported", || first.ok("doctor --fix-firewall"))?;
+    ensure!(printed.matches("did not open 8085/tcp").count() == 2 && !printed.contains(": ran "), "{printed}");
+    in_parallel(&site.nodes.hosts, |_, host| {
+        let fetch =
+            |port: u16| site.router.shell(&format!("{FETCH} --interface {STRANGER} {}:{port}", host.node.address));
+        until("the stranger reaches a public port", || fetch(8081))?;
+        ensure!(fetch(8085).is_err(), "a private port was opened");
+        Ok(())
+    })
 }

@@ -24,9 +24,12 @@ pub fn needs(views: &Views, overlay: &Overlay) -> Needs {
 /// Adds the missing rules. This call blocks.
 pub fn fix(needs: &Needs) -> FirewallFix {
     let mut commands = Vec::new();
-    let error = needs.apply(&mut commands).err().map(|error| chain(&error));
+    let applied = needs.apply(&mut commands);
     for command in &commands {
         tracing::info!(command, "changed the firewall of this host");
     }
-    FirewallFix { commands, error }
+    match applied {
+        Ok(notes) => FirewallFix { commands, notes, error: None },
+        Err(error) => FirewallFix { commands, notes: Vec::new(), error: Some(chain(&error)) },
+    }
 }

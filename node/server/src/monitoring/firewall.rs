@@ -43,7 +43,7 @@ pub(crate) async fn fix(
 
     let mut fixes = BTreeMap::new();
     for (id, response) in responses.into_iter().chain(answered) {
-        let fix = response.unwrap_or_else(|reason| FirewallFix { commands: Vec::new(), error: Some(reason) });
+        let fix = response.unwrap_or_else(|reason| FirewallFix { error: Some(reason), ..FirewallFix::default() });
         fixes.insert(lookup::node_name(&views, &id), fix);
     }
     Ok(Json(fixes))

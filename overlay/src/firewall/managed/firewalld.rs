@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::access::{self, Access, Grant};
 use super::interfaces::{Interfaces, covers};
 use super::ports::{Port, PortRange};
 
@@ -9,12 +10,20 @@ use super::ports::{Port, PortRange};
 const INPUT_CHAIN: &str = "filter_IN_";
 /// The zone that accepts all packets.
 const TRUSTED: &str = "trusted";
+/// The zones that say nothing about private networks: they are blocklists, or other programs create them.
+const IGNORED_ZONES: [&str; 6] = ["block", "drop", "docker", "libvirt", "libvirt-routed", "nm-shared"];
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(in crate::firewall) struct Firewalld {
     default_zone: String,
     /// The interface names and wildcards that are bound to a zone, each with that zone.
     bindings: Vec<(String, String)>,
+    /// The zones to which addresses are bound.
+    source_zones: BTreeSet<String>,
+    /// The zones with the target `ACCEPT`.
+    accepting_zones: BTreeSet<String>,
+    /// The rich rules that admit selected addresses.
+    grants: Vec<Grant>,
     /// The ports for which any zone has a rule.
     ports: Vec<PortRange>,
 }
@@ -25,30 +34,41 @@ impl Firewalld {
         let table = ruleset.lines().skip_while(|line| !line.starts_with("table inet firewalld {"));
         let mut firewalld = Self::default();
         let mut chain = "";
+        let mut last_zone = None;
 
         for line in table.take_while(|line| *line != "}") {
             let words: Vec<&str> = line.split_whitespace().collect();
             if let ["chain", name, "{"] = words[..] {
                 chain = name;
-            } else if chain.starts_with(INPUT_CHAIN) {
+                last_zone = None;
+            } else if let Some(zone) = chain.strip_prefix(INPUT_CHAIN) {
                 let matches = words.windows(3).filter(|words| words[1] == "dport");
                 firewalld.ports.extend(matches.filter_map(|words| PortRange::parse(words[0], words[2])));
+                firewalld.grants.extend(Grant::parse(&words));
+                if words == ["accept"] {
+                    firewalld.accepting_zones.insert(zone.to_owned());
+                }
             } else if chain.starts_with("filter_INPUT") {
-                firewalld.read_binding(&words);
+                // Since version 2, the target of a zone follows the jump to its chain.
+                if words.last() == Some(&"accept") {
+                    firewalld.accepting_zones.extend(last_zone.take());
+                }
+                last_zone = firewalld.read_binding(&words).or(last_zone);
             }
         }
         (!firewalld.default_zone.is_empty()).then_some(firewalld)
     }
 
-    /// Reads a rule that sends packets to the chain of their zone.
-    fn read_binding(&mut self, words: &[&str]) {
-        let [condition @ .., "goto" | "jump", target] = words else { return };
-        let Some(zone) = target.strip_prefix(INPUT_CHAIN).filter(|zone| !zone.starts_with("policy_")) else { return };
+    /// Reads a rule that sends packets to the chain of their zone, and returns that zone.
+    fn read_binding(&mut self, words: &[&str]) -> Option<String> {
+        let [condition @ .., "goto" | "jump", target] = words else { return None };
+        let zone = target.strip_prefix(INPUT_CHAIN).filter(|zone| !zone.starts_with("policy_"))?;
         match condition {
             [] => zone.clone_into(&mut self.default_zone),
             ["iifname", name] => self.bindings.push((name.trim_matches('"').to_owned(), zone.to_owned())),
-            _ => {}
+            _ => self.source_zones.extend([zone.to_owned()]),
         }
+        Some(zone.to_owned())
     }
 
     fn bound_zone(&self, interface: &str) -> Option<&str> {
@@ -61,18 +81,44 @@ impl Firewalld {
         unbound.flat_map(|name| commands(TRUSTED, &format!("--add-interface={name}"))).collect()
     }
 
-    pub(super) fn has_rule_for(&self, port: Port) -> bool {
-        self.ports.iter().any(|range| range.contains(port))
+    pub(super) fn access(&self, port: Port, interfaces: &Interfaces) -> Access {
+        let mut zones = self.uplink_zones(interfaces);
+        if self.ports.iter().any(|range| range.contains(port)) || zones.iter().all(|zone| self.accepts_all(zone)) {
+            return Access::Decided;
+        }
+
+        let bindings = self.bindings.iter().filter(|(name, _)| name != "lo" && !interfaces.is_own(name));
+        let bound_zones = bindings.map(|(_, zone)| zone).chain(&self.source_zones).map(String::as_str);
+        zones.extend(bound_zones.filter(|zone| !IGNORED_ZONES.contains(zone)));
+
+        let accepting = zones.iter().filter(|zone| self.accepts_all(zone));
+        let mut clients: Vec<String> = accepting.map(|zone| format!("in the zone {zone}")).collect();
+        let grants = self.grants.iter().filter(|grant| grant.applies_to(port.1));
+        clients.extend(grants.map(|grant| grant.clients.clone()));
+
+        match Access::limited(clients.iter().map(String::as_str)) {
+            Some(limited) => limited,
+            None if zones.len() > 1 => Access::Unclear(access::list(zones)),
+            None => Access::Closed,
+        }
     }
 
-    pub(super) fn open_ports(&self, ranges: &[PortRange], interfaces: &Interfaces) -> Vec<String> {
+    fn accepts_all(&self, zone: &str) -> bool {
+        zone == TRUSTED || self.accepting_zones.contains(zone)
+    }
+
+    fn uplink_zones(&self, interfaces: &Interfaces) -> BTreeSet<&str> {
         let mut zones: BTreeSet<&str> =
             interfaces.uplinks.iter().map(|name| self.bound_zone(name).unwrap_or(&self.default_zone)).collect();
         if zones.is_empty() {
             zones.insert(&self.default_zone);
         }
-        zones.remove(TRUSTED);
+        zones
+    }
 
+    /// Returns the commands for ports that are [`Access::Closed`], which means that there is only one zone.
+    pub(super) fn open_ports(&self, ranges: &[PortRange], interfaces: &Interfaces) -> Vec<String> {
+        let zones = self.uplink_zones(interfaces);
         let options: Vec<String> = ranges.iter().map(|range| format!("--add-port={}", range.format('-'))).collect();
         zones.into_iter().flat_map(|zone| commands(zone, &options.join(" "))).collect()
     }

@@ -55,6 +55,11 @@ impl Interfaces {
     pub(super) fn own(&self) -> impl Iterator<Item = &str> {
         [WILDCARD].into_iter().chain(self.renamed.iter().map(String::as_str))
     }
+
+    /// Returns `true` if a name or a wildcard in a rule matches only our interfaces.
+    pub(super) fn is_own(&self, pattern: &str) -> bool {
+        self.own().any(|own| covers(own, pattern)) && self.similar.as_deref() != Some(pattern)
+    }
 }
 
 /// Returns `true` if a name or a wildcard in a rule matches an interface.

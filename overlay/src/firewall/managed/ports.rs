@@ -19,8 +19,16 @@ impl PortRange {
         Some(Self { protocol, first: first.parse().ok()?, last: last.parse().ok()? })
     }
 
+    pub(super) fn first(self) -> Port {
+        (self.protocol, self.first)
+    }
+
     pub(super) fn contains(self, (protocol, number): Port) -> bool {
-        self.protocol == protocol && (self.first..=self.last).contains(&number)
+        self.protocol == protocol && self.has_number(number)
+    }
+
+    pub(super) fn has_number(self, number: u16) -> bool {
+        (self.first..=self.last).contains(&number)
     }
 
     pub(super) fn format(self, separator: char) -> String {
@@ -30,7 +38,7 @@ impl PortRange {
     }
 }
 
-fn name(protocol: Protocol) -> &'static str {
+pub(super) fn name(protocol: Protocol) -> &'static str {
     match protocol {
         Protocol::Tcp => "tcp",
         Protocol::Udp => "udp",

@@ -23,14 +23,128 @@ fn ports_with_a_rule_of_the_operator_stay_as_they_are() {
     let mut needs = needs(&[80, 81, 82, 5432].map(|port| (Protocol::Tcp, port)));
     needs.published.insert((Protocol::Udp, 53));
 
-    let commands = ufw.missing(&needs, &Interfaces::default()).unwrap();
-    assert_eq!(commands, ["ufw allow 81:82/tcp", "ufw allow 53/udp", "ufw allow 7946/udp"]);
+    let commands = ufw.review(&needs, &Interfaces::default()).unwrap().commands;
+    assert_eq!(commands, ["ufw allow 81:82/tcp", "ufw allow 53/udp"]);
+}
+
+/// Reviews ufw with these rules for a node that publishes a database.
+fn review_ufw(rules: &[&str]) -> Review {
+    let ufw = Managed::Ufw(Ufw::parse(&[UFW, &rules.join("\n")].concat(), ""));
+    ufw.review(&needs(&[(Protocol::Tcp, 5432)]), &Interfaces::default()).unwrap()
+}
+
+#[test]
+fn ufw_that_admits_selected_clients_is_not_opened() {
+    for (rule, clients) in [
+        ("-A ufw-user-input -s 192.0.2.0/24 -j ACCEPT", "from 192.0.2.0/24"),
+        ("-A ufw-user-input -s 192.0.2.0/24 -p tcp -j ACCEPT", "from 192.0.2.0/24"),
+        ("-A ufw-user-input -s 192.0.2.0/24 -j ufw-user-limit-accept", "from 192.0.2.0/24"),
+        ("-A ufw-user-input -i eth1 -j ACCEPT", "on eth1"),
+        ("-A ufw-user-input -d 192.0.2.1/32 -j ACCEPT", "to 192.0.2.1/32"),
+        ("-A ufw-before-input -m set --match-set office src -j ACCEPT", "from office"),
+        ("-A INPUT -i wg0 -j ACCEPT", "on wg0"),
+    ] {
+        let Review { commands, problems, notes } = review_ufw(&[UFW_INTERFACES, rule]);
+        assert!(commands.is_empty() && problems.is_empty(), "{rule}: {commands:?} {problems:?}");
+        let expected = format!("5432/tcp, 7946/tcp, 7946/udp, because ufw admits selected clients ({clients})");
+        assert!(notes.len() == 1 && notes[0].contains(&expected), "{notes:?}");
+    }
+}
+
+#[test]
+fn unrelated_rules_of_ufw_do_not_keep_ports_closed() {
+    let review = review_ufw(&[
+        UFW_INTERFACES,
+        "-A ufw-before-input -i lo -j ACCEPT",
+        "-A ufw-before-input -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",
+        "-A ufw-user-input -s 192.0.2.0/24 -p tcp -m tcp --dport 22 -j ACCEPT",
+        "-A ufw-user-input -s 192.0.2.0/24 -p esp -j ACCEPT",
+        "-A ufw-user-input -s 203.0.113.9/32 -j ufw-user-logging-input",
+        "-A ufw-user-input -s 203.0.113.9/32 -j DROP",
+        "-A ufw-user-input -i sh+ -j ACCEPT",
+    ]);
+    assert_eq!(review.commands, ["ufw allow 5432/tcp", "ufw allow 7946/tcp", "ufw allow 7946/udp"]);
+    assert_eq!(review.notes, [""; 0]);
+}
+
+#[test]
+fn limited_forwarding_and_outgoing_traffic_are_not_widened() {
+    let incoming = "ufw route allow in on sh+";
+    let outgoing = "ufw route allow out on sh+";
+    for (rule, withheld) in [
+        ("-A ufw-user-forward -s 192.0.2.0/24 -j ACCEPT", vec![outgoing]),
+        ("-A ufw-user-forward -i eth1 -o sh+ -j ACCEPT", vec![outgoing]),
+        ("-A ufw-user-forward -o sh+ -j DROP", vec![outgoing]),
+        ("-A ufw-user-forward -d 192.0.2.0/24 -i sh+ -j ACCEPT", vec![incoming]),
+        ("-A ufw-user-forward -i sh+ -o sh+ -j ACCEPT", vec![incoming, outgoing]),
+        ("-A ufw-user-forward -d 192.0.2.1/32 -i sh+ -j DROP", vec![]),
+        ("-A ufw-user-forward -i wg0 -o eth0 -j ACCEPT", vec![]),
+        ("-P OUTPUT DROP\n-A ufw-user-output -d 192.0.2.0/24 -j ACCEPT", vec!["ufw allow out 7946/udp"]),
+    ] {
+        let review = review_ufw(&[rule]);
+        let is_run = |command: &str| review.commands.iter().any(|run| run == command);
+        for command in [incoming, outgoing] {
+            assert!(is_run(command) || withheld.contains(&command), "{rule}: {review:?}");
+        }
+        for command in withheld {
+            assert!(!is_run(command) && review.notes.concat().contains(command), "{rule}: {review:?}");
+        }
+    }
+}
+
+/// Reviews firewalld with these bindings, and with these rules in the default zone.
+fn review_firewalld(bindings: &str, rules: &str) -> Review {
+    let ruleset = format!(
+        "table inet firewalld {{
+    chain filter_INPUT_ZONES {{
+        iifname \"sh*\" goto filter_IN_trusted
+        {bindings}
+        goto filter_IN_public
+    }}
+    chain filter_IN_public_allow {{
+        tcp dport 22 accept
+        {rules}
+    }}
+    chain filter_IN_office {{
+        accept
+    }}
+}}"
+    );
+    Managed::Firewalld(Firewalld::parse(&ruleset).unwrap()).review(&needs(&[]), &Interfaces::default()).unwrap()
+}
+
+#[test]
+fn firewalld_that_admits_selected_clients_is_not_opened() {
+    for (bindings, rules, clients) in [
+        ("ip saddr 192.0.2.0/24 goto filter_IN_trusted", "", "(in the zone trusted)"),
+        ("iifname \"eth1\" goto filter_IN_office", "", "(in the zone office)"),
+        ("ip saddr @vpn jump filter_IN_vpn\nip saddr @vpn accept", "", "(in the zone vpn)"),
+        ("", "ip saddr 192.0.2.0/24 accept", "(from 192.0.2.0/24)"),
+        ("", "ip saddr 192.0.2.0/24 tcp dport 7946 accept", "open 7946/udp, because"),
+    ] {
+        let review = review_firewalld(bindings, rules);
+        assert!(review.commands.is_empty() && review.problems.is_empty(), "{review:?}");
+        assert!(review.notes.concat().contains(clients), "{review:?}");
+    }
+}
+
+#[test]
+fn only_the_operator_chooses_between_zones() {
+    for bindings in ["ip saddr 192.0.2.0/24 goto filter_IN_internal", "iifname \"eth1\" goto filter_IN_internal"] {
+        let review = review_firewalld(bindings, "");
+        assert!(review.commands.is_empty() && review.problems.concat().contains("(internal, public)"), "{review:?}");
+    }
+
+    let unrelated = "ip saddr 203.0.113.9 goto filter_IN_drop\n\
+                     iifname \"docker0\" jump filter_IN_docker\niifname \"docker0\" accept";
+    let review = review_firewalld(unrelated, "ip saddr 192.0.2.0/24 tcp dport 22 accept");
+    assert_eq!(review.commands[1], "firewall-cmd --zone=public --add-port=7946/tcp --add-port=7946/udp");
 }
 
 #[test]
 fn ufw_without_ipv6_gets_its_rules_again() {
     let ufw = Ufw::parse(&[UFW, UFW_INTERFACES].concat(), "-P INPUT DROP\n-P FORWARD DROP\n-P OUTPUT DROP\n");
-    let commands = ufw.allow_interfaces(&Interfaces::default());
+    let commands = ufw.allow_interfaces(&Interfaces::default()).safe;
     assert_eq!(commands[1..3], ["ufw reload", "ufw route allow in on sh+"]);
 }
 
@@ -40,7 +154,7 @@ fn wildcard_never_opens_the_interface_of_another_program() {
     interfaces.similar = Some("shared0".to_owned());
     interfaces.add_own("br-web");
 
-    let missing = Managed::Ufw(Ufw::parse(UFW, "")).missing(&needs(&[]), &interfaces);
+    let missing = Managed::Ufw(Ufw::parse(UFW, "")).review(&needs(&[]), &interfaces);
     assert!(matches!(missing, Err(FirewallError::OtherInterface(_))));
 }
 
@@ -62,7 +176,7 @@ fn firewalld_opens_ports_in_the_zone_of_the_uplink() {
     interfaces.add_own("br-web");
 
     assert_eq!(
-        Managed::Firewalld(Firewalld::parse(ruleset).unwrap()).missing(&needs(&[]), &interfaces).unwrap(),
+        Managed::Firewalld(Firewalld::parse(ruleset).unwrap()).review(&needs(&[]), &interfaces).unwrap().commands,
         [
             "firewall-cmd --permanent --zone=trusted --add-interface=br-web",
             "firewall-cmd --zone=trusted --add-interface=br-web",

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use shoal_cluster::address::Protocol;
 
-use super::interfaces::{Interfaces, WILDCARD, covers};
+use super::access::Access;
+use super::interfaces::{Interfaces, covers};
 use super::ports::{self, Port, PortRange};
 use super::{FirewallError, run};
 use crate::firewall::load_balancer::SPARE_DNS_PORT;
@@ -35,9 +36,30 @@ struct Rule {
     to_interface: Option<String>,
     /// The destination ports. The list is empty if the rule applies to all ports.
     ports: Vec<PortRange>,
-    /// Whether the rule applies only to some addresses or protocols.
-    is_limited: bool,
+    /// The name is empty if the rule applies to all protocols.
+    protocol: String,
+    /// Whether the rule applies only to some addresses.
+    has_addresses: bool,
+    /// The addresses and interfaces, such as `on eth1 from 192.0.2.0/24`. It is empty if the rule applies to all.
+    scope: String,
     accepts: bool,
+}
+
+/// The packets that one rule for our interfaces accepts. `None` stands for any interface or port.
+#[derive(Clone, Copy, Debug, Default)]
+struct Packets<'a> {
+    hook: &'static str,
+    from: Option<&'a str>,
+    to: Option<&'a str>,
+    port: Option<Port>,
+}
+
+/// The commands for the missing rules about our interfaces.
+#[derive(Debug, Default)]
+pub(super) struct InterfaceCommands {
+    pub(super) safe: Vec<String>,
+    /// These commands would widen or replace a rule of the operator.
+    pub(super) withheld: Vec<String>,
 }
 
 impl Ufw {
@@ -63,54 +85,75 @@ impl Ufw {
         Self { tables: [v4, v6].map(Table::parse) }
     }
 
-    pub(super) fn allow_interfaces(&self, interfaces: &Interfaces) -> Vec<String> {
-        let mut commands = Vec::new();
+    pub(super) fn allow_interfaces(&self, interfaces: &Interfaces) -> InterfaceCommands {
+        let mut commands = InterfaceCommands::default();
         if self.tables.iter().any(|table| !table.is_active && table.strict.contains("input")) {
-            commands.extend(ENABLE_IPV6.map(str::to_owned));
+            commands.safe.extend(ENABLE_IPV6.map(str::to_owned));
         }
 
-        for name in interfaces.own() {
-            if self.lacks("forward", |rule| rule.allows(Some(name), None, None)) {
-                commands.push(format!("ufw route allow in on {name}"));
+        for (packets, command) in interfaces.own().flat_map(|name| self.rules_for_interface(name)) {
+            if !self.tables.iter().any(|table| table.lacks(packets)) {
+                continue;
             }
-            if self.lacks("forward", |rule| rule.allows(None, Some(name), None)) {
-                commands.push(format!("ufw route allow out on {name}"));
-            }
-            for port in [53, SPARE_DNS_PORT] {
-                if self.lacks("input", |rule| rule.allows(Some(name), None, Some((Protocol::Udp, port)))) {
-                    commands.push(format!("ufw allow in on {name} to any port {port}"));
-                }
-            }
-            if self.tables[0].strict.contains("output")
-                && self.lacks("output", |rule| rule.allows(None, Some(name), None))
-            {
-                commands.push(format!("ufw allow out on {name}"));
+            if self.rules(packets.hook).any(|rule| rule.restricts(packets, interfaces)) {
+                commands.withheld.push(command);
+            } else {
+                commands.safe.push(command);
             }
         }
         commands
     }
 
-    /// Returns `true` if a rule decides about external clients of this port.
-    pub(super) fn has_rule_for(&self, port: Port) -> bool {
-        let mut rules = self.tables.iter().flat_map(|table| &table.rules);
-        rules.any(|rule| rule.hook == "input" && rule.names(port) && rule.from_interface.as_deref() != Some(WILDCARD))
-    }
+    /// Returns the packets that one of our interfaces needs, each with the command that allows them.
+    fn rules_for_interface<'a>(&self, name: &'a str) -> Vec<(Packets<'a>, String)> {
+        let incoming = Packets { hook: "forward", from: Some(name), ..Packets::default() };
+        let outgoing = Packets { hook: "forward", to: Some(name), ..Packets::default() };
+        let mut rules = vec![
+            (incoming, format!("ufw route allow in on {name}")),
+            (outgoing, format!("ufw route allow out on {name}")),
+        ];
 
-    pub(super) fn open_ports(&self, ranges: &[PortRange]) -> Vec<String> {
-        if !self.tables[0].strict.contains("input") {
-            return Vec::new();
+        for port in [53, SPARE_DNS_PORT] {
+            let queries = Packets { hook: "input", port: Some((Protocol::Udp, port)), ..incoming };
+            rules.push((queries, format!("ufw allow in on {name} to any port {port}")));
         }
-        ranges.iter().map(|range| format!("ufw allow {}", range.format(':'))).collect()
+        if self.tables[0].strict.contains("output") {
+            rules.push((Packets { hook: "output", ..outgoing }, format!("ufw allow out on {name}")));
+        }
+        rules
     }
 
-    /// Returns the commands that let this host connect to these ports, if it needs any.
-    pub(super) fn allow_outgoing(&self, ports: &[Port]) -> Vec<String> {
-        let closed = ports.iter().copied().filter(|port| self.tables[0].lacks("output", |rule| rule.names(*port)));
-        ports::ranges(closed).iter().map(|range| format!("ufw allow out {}", range.format(':'))).collect()
+    /// Returns what the rules of the hook `input` or `output` say about other hosts and this port.
+    pub(super) fn access(&self, hook: &str, port: Port, interfaces: &Interfaces) -> Access {
+        if !self.tables[0].strict.contains(hook) {
+            return Access::Decided;
+        }
+
+        let mut clients = Vec::new();
+        for rule in self.rules(hook) {
+            let interface = rule.from_interface.as_ref().or(rule.to_interface.as_ref());
+            if interface.is_some_and(|name| interfaces.is_own(name)) {
+                continue;
+            }
+
+            let has_protocol = rule.protocol.is_empty() || rule.protocol == ports::name(port.0);
+            let accepts_all = rule.accepts && rule.scope.is_empty() && rule.ports.is_empty() && has_protocol;
+            if rule.names(port) || accepts_all {
+                return Access::Decided;
+            }
+
+            // An operator who has limited 7946/tcp to a network does not expect 7946/udp to be opened for everyone.
+            let has_number = rule.ports.is_empty() || rule.ports.iter().any(|range| range.has_number(port.1));
+            if rule.accepts && has_number && !rule.scope.is_empty() {
+                clients.push(rule.scope.as_str());
+            }
+        }
+        Access::limited(clients).unwrap_or(Access::Closed)
     }
 
-    fn lacks(&self, hook: &str, is_wanted: impl Fn(&Rule) -> bool) -> bool {
-        self.tables.iter().any(|table| table.lacks(hook, &is_wanted))
+    /// Returns the rules of both IP versions, because a command without addresses changes both.
+    fn rules(&self, hook: &str) -> impl Iterator<Item = &Rule> {
+        self.tables.iter().flat_map(|table| &table.rules).filter(move |rule| rule.hook == hook)
     }
 }
 
@@ -121,54 +164,108 @@ impl Table {
             match line.split_whitespace().collect::<Vec<_>>().as_slice() {
                 ["-P", chain, "DROP"] => table.strict.extend([chain.to_lowercase()]),
                 ["-A", _, "-j", "ufw-user-input" | "ufw6-user-input"] => table.is_active = true,
-                ["-A", chain, options @ ..] => {
-                    let hook = chain.strip_prefix("ufw-user-").or(chain.strip_prefix("ufw6-user-"));
-                    table.rules.extend(hook.map(|hook| Rule::parse(hook, options)));
-                }
+                ["-A", chain, options @ ..] => table.rules.extend(Rule::in_chain(chain, options)),
                 _ => {}
             }
         }
         table
     }
 
-    /// Returns `true` if a hook drops packets by default, and has no such rule.
-    fn lacks(&self, hook: &str, is_wanted: impl Fn(&Rule) -> bool) -> bool {
-        self.strict.contains(hook) && !self.rules.iter().any(|rule| rule.hook == hook && is_wanted(rule))
+    /// Returns `true` if the packets are dropped by default, and no rule accepts all of them.
+    fn lacks(&self, packets: Packets<'_>) -> bool {
+        self.strict.contains(packets.hook) && !self.rules.iter().any(|rule| rule.accepts && rule.matches(packets))
     }
 }
 
 impl Rule {
-    fn parse(hook: &str, options: &[&str]) -> Self {
+    /// Returns `None` for ufw's own rules.
+    fn in_chain(chain: &str, options: &[&str]) -> Option<Self> {
+        let name = chain.strip_prefix("ufw-").or(chain.strip_prefix("ufw6-")).unwrap_or(chain);
+        if let Some(hook) = name.strip_prefix("user-") {
+            return Self::parse(hook, options);
+        }
+
+        // Operators also admit networks in before.rules and after.rules, or directly with iptables.
+        if !matches!(name, "INPUT" | "before-input" | "after-input") {
+            return None;
+        }
+        let rule = Self::parse("input", options)?;
+        let selects_clients =
+            options.iter().any(|option| matches!(*option, "-s" | "-i" | "--match-set" | "--src-range"));
+        (rule.accepts && selects_clients && rule.from_interface.as_deref() != Some("lo")).then_some(rule)
+    }
+
+    /// Returns `None` if the rule decides nothing about TCP and UDP.
+    fn parse(hook: &str, options: &[&str]) -> Option<Self> {
         let mut rule = Self { hook: hook.to_owned(), ..Self::default() };
-        let mut protocol = "";
+        let mut scope = Vec::new();
+        let mut target = "";
         for pair in options.windows(2) {
             match *pair {
-                ["-i", name] => rule.from_interface = Some(name.to_owned()),
-                ["-o", name] => rule.to_interface = Some(name.to_owned()),
-                ["-s" | "-d", _] => rule.is_limited = true,
-                ["-p", name] => protocol = name,
-                ["--dport" | "--dports", list] => {
-                    rule.ports = list.split(',').filter_map(|range| PortRange::parse(protocol, range)).collect();
+                ["-i", name] => {
+                    rule.from_interface = Some(name.to_owned());
+                    scope.push(format!("on {name}"));
                 }
-                ["-j", "ACCEPT"] => rule.accepts = true,
+                ["-o", name] => {
+                    rule.to_interface = Some(name.to_owned());
+                    scope.push(format!("on {name}"));
+                }
+                [option @ ("-s" | "-d" | "--match-set" | "--src-range"), addresses] => {
+                    rule.has_addresses = true;
+                    scope.push(format!("{} {addresses}", if option == "-d" { "to" } else { "from" }));
+                }
+                ["-p", name] => name.clone_into(&mut rule.protocol),
+                ["--dport" | "--dports", list] => {
+                    rule.ports = list.split(',').filter_map(|range| PortRange::parse(&rule.protocol, range)).collect();
+                }
+                ["-j" | "-g", name] => target = name,
                 _ => {}
             }
         }
-        rule.is_limited |= !protocol.is_empty() && rule.ports.is_empty();
-        rule
+
+        let only_records = matches!(target, "" | "LOG" | "RETURN") || target.contains("-logging-");
+        if only_records || !matches!(rule.protocol.as_str(), "" | "tcp" | "udp") {
+            return None;
+        }
+        // Any other chain may accept the packet, as the chain of `ufw limit` does.
+        rule.accepts = !matches!(target, "DROP" | "REJECT");
+        rule.scope = scope.join(" ");
+        Some(rule)
     }
 
     fn names(&self, port: Port) -> bool {
         self.ports.iter().any(|range| range.contains(port))
     }
 
-    /// Returns `true` if the rule accepts all such packets. `None` stands for any interface or port.
-    fn allows(&self, from: Option<&str>, to: Option<&str>, port: Option<Port>) -> bool {
-        let interfaces_match =
-            [(&self.from_interface, from), (&self.to_interface, to)].into_iter().all(|(pattern, name)| {
-                pattern.as_ref().is_none_or(|pattern| name.is_some_and(|name| covers(pattern, name)))
-            });
-        let ports_match = self.ports.is_empty() || port.is_some_and(|port| self.names(port));
-        self.accepts && !self.is_limited && interfaces_match && ports_match
+    /// Returns `true` if the rule applies to all of the packets.
+    fn matches(&self, packets: Packets<'_>) -> bool {
+        let interfaces = [(&self.from_interface, packets.from), (&self.to_interface, packets.to)];
+        let interfaces_match = interfaces.into_iter().all(|(pattern, name)| {
+            pattern.as_ref().is_none_or(|pattern| name.is_some_and(|name| covers(pattern, name)))
+        });
+        let has_all_ports = self.ports.is_empty() && self.protocol.is_empty();
+        let ports_match = has_all_ports || packets.port.is_some_and(|port| self.names(port));
+        self.hook == packets.hook && !self.has_addresses && interfaces_match && ports_match
+    }
+
+    /// Returns `true` if a new rule that accepts all of the packets would undo this rule.
+    fn restricts(&self, packets: Packets<'_>, interfaces: &Interfaces) -> bool {
+        let sides = [(&self.from_interface, packets.from), (&self.to_interface, packets.to)];
+        let names_interface = sides.into_iter().any(|(pattern, name)| {
+            pattern.as_deref().zip(name).is_some_and(|(pattern, name)| covers(pattern, name) || covers(name, pattern))
+        });
+
+        // ufw replaces a rule that has the same conditions. A narrower denial keeps its effect, because it comes first.
+        if !self.accepts {
+            return names_interface && self.matches(packets);
+        }
+
+        // Clients reach the ports of standalone containers by forwarding, so such a rule selects their clients too.
+        let selects_clients = packets.hook == "forward"
+            && packets.to.is_some()
+            && self.to_interface.is_none()
+            && !self.from_interface.as_ref().is_some_and(|name| interfaces.is_own(name));
+        let has_port = self.ports.is_empty() || packets.port.is_none_or(|port| self.names(port));
+        (names_interface || selects_clients) && has_port && !self.matches(packets)
     }
 }
