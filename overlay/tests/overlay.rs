@@ -29,9 +29,13 @@ mod channel;
 mod demand;
 #[path = "overlay/mtu.rs"]
 mod mtu;
+#[path = "overlay/rebinding.rs"]
+mod rebinding;
 #[path = "overlay/silence.rs"]
 mod silence;
 mod support;
+#[path = "overlay/threads.rs"]
+mod threads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
