@@ -325,7 +325,9 @@ fn engine_can_rejoin_after_leaving(cluster: &mut Hosts) -> Result<()> {
     let first = &cluster.hosts[0];
     let host = &cluster.hosts[2];
     docker(host, "swarm leave")?;
-    prints(host, "info --format '{{.Swarm.LocalNodeState}} {{.Images}} {{.Containers}}'", "inactive 1 0")?;
+    prints(host, "info --format '{{.Swarm.LocalNodeState}} {{.Containers}}'", "inactive 0")?;
+    // The node may also have images of earlier tests, depending on where their tasks ran.
+    prints(host, "image ls --format {{.Repository}}:{{.Tag}} web", "web:1")?;
     check_rejected(host, "swarm leave", "This node is not part of a swarm")?;
     check_rejected(host, "service ls", "It is not in a cluster yet")?;
     check_rejected(host, "swarm init --advertise-addr nothing0", "expected an address")?;
