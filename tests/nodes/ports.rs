@@ -168,6 +168,15 @@ fn slots(from: &Node, address: &str, port: u16, requests: usize) -> Result<BTree
     Ok(slots)
 }
 
+/// Waits until each task has responded. A task without a health check gets clients before it has opened its port.
+fn until_all_listen(from: &Node, address: &str, port: u16, tasks: usize) -> Result<()> {
+    until("all tasks respond", || {
+        let slots = slots(from, address, port, 4 * tasks)?;
+        ensure!(slots.len() == tasks, "{slots:?}");
+        Ok(())
+    })
+}
+
 fn published_port_opens_on_every_node(lab: &mut Lab) -> Result<()> {
     lab.serve("web", 1, "--constraint node.hostname==node1 -p 8080:80 -p 8080:81/udp")?;
     let first = &lab.hosts.hosts[0];
@@ -228,7 +237,8 @@ fn prefer_local_overrides_balancing(lab: &mut Lab) -> Result<()> {
     lab.serve("near", 3, "-p 8081:80 --replicas-max-per-node 1 --label shoal.prefer-local=on")?;
     let from = &lab.outsider.node;
     let address = &lab.hosts.hosts[1].node.address;
-    until("both services respond", || curl(from, address, 8080).and_then(|_| curl(from, address, 8081)))?;
+    until_all_listen(from, address, 8080, 3)?;
+    until_all_listen(from, address, 8081, 1)?;
 
     // The client's source port determines which task gets a connection.
     let spread = slots(from, address, 8080, 60)?;
@@ -376,7 +386,7 @@ fn daemon_restart_drops_no_request(lab: &mut Lab) -> Result<()> {
     lab.serve("web", 2, "-p 8080:80")?;
     let from = lab.outsider.node.clone();
     let address = lab.hosts.hosts[1].node.address.clone();
-    until("the service responds", || curl(&from, &address, 8080))?;
+    until_all_listen(&from, &address, 8080, 2)?;
 
     let stop = Arc::new(AtomicBool::new(false));
     let asked = thread::spawn({
