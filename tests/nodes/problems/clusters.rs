@@ -34,8 +34,8 @@ const CASES: &[Case] = &[
     Case {
         name: "full",
         node: 3,
-        // Otherwise the node could free enough space by removing its spare images.
-        setup: "on 3 image prune --all --force",
+        // Otherwise the node could free enough space by removing an image, once the previous case's task has stopped.
+        setup: r#"prune() { on 3 image prune --all --force && [ -z "$(on 3 image ls --all --quiet)" ]; }; retry prune"#,
         breakage: "cat /dev/zero >$HOSTS/3/data/filler || truncate --size -5M $HOSTS/3/data/filler",
         code: "disk-full",
         subject: Some("node3"),
