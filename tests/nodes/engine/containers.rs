@@ -11,6 +11,7 @@ pub(crate) const TESTS: &[(&str, Test<Engines>)] = named_by_function![
     files_log_and_events_span_several_runs,
     restart_policy_and_health_follow_docker,
     running_container_can_be_controlled,
+    oom_kill_is_reported_in_every_run,
     options_reach_the_process,
     invalid_requests_create_nothing,
     websocket_carries_input_and_output,
@@ -75,6 +76,19 @@ fn running_container_can_be_controlled(engines: &mut Engines) -> Result<()> {
     engines.prints(ALONE, "docker info --format {{.ContainersPaused}}", "1")?;
     engines.sh(ALONE, "docker unpause web; docker exec web true; docker pause web; docker stop -t 0 web")?;
     engines.soon(ALONE, "docker ps -aq", "")
+}
+
+fn oom_kill_is_reported_in_every_run(engines: &mut Engines) -> Result<()> {
+    let is_killed = "docker inspect hungry --format {{.State.OOMKilled}}";
+    let allocate = "docker exec hungry dd if=/dev/zero of=/dev/null bs=64M count=1 || echo $?";
+    engines.sh(ALONE, "docker run -d --name hungry --memory 16m box:1 sleep 600")?;
+    engines.prints(ALONE, allocate, "137")?;
+    engines.soon(ALONE, is_killed, "true")?;
+
+    // The daemon reads the counters once more after a kill. That reading must not see the new cgroup's 0.
+    engines.sh(ALONE, "sleep 2; docker restart -t 0 hungry")?;
+    engines.prints(ALONE, allocate, "137")?;
+    engines.soon(ALONE, is_killed, "true")
 }
 
 fn options_reach_the_process(engines: &mut Engines) -> Result<()> {

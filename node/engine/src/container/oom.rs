@@ -24,7 +24,15 @@ pub struct OomKills {
     /// The host's total at the last two polls, oldest first.
     totals: [Option<u64>; 2],
     /// The known number of kills in each container.
-    counts: BTreeMap<String, u64>,
+    counts: BTreeMap<String, Count>,
+}
+
+/// The OOM kills in one run of a container. A restart keeps the ID, but its new cgroup counts from 0.
+#[derive(Clone, Copy, Debug)]
+struct Count {
+    /// The first process, which identifies the run.
+    pid: i32,
+    kills: u64,
 }
 
 impl OomKills {
@@ -45,15 +53,18 @@ impl OomKills {
             return Vec::new();
         }
 
-        let containers = self.runtime.list().into_iter();
-        let running = containers.filter(|container| matches!(container.state, ContainerState::Running { .. }));
-        let ids: Vec<String> = running.map(|container| container.id).collect();
-        let reads: Vec<_> = ids.into_iter().map(|id| count(self.runtime.clone(), id)).collect();
+        let mut reads = Vec::new();
+        for container in self.runtime.list() {
+            if let ContainerState::Running { pid } = container.state {
+                reads.push(count(self.runtime.clone(), container.id, pid));
+            }
+        }
         let read: Vec<_> = futures::stream::iter(reads).buffer_unordered(CONCURRENT_MAX).collect().await;
 
         let mut killed = Vec::new();
         for (id, count) in read.into_iter().flatten() {
-            if count > self.counts.insert(id.clone(), count).unwrap_or_default() {
+            let known = self.counts.insert(id.clone(), count).filter(|known| known.pid == count.pid);
+            if count.kills > known.map_or(0, |known| known.kills) {
                 killed.push(id);
             }
         }
@@ -64,7 +75,7 @@ impl OomKills {
 
     /// Returns `true` if a container has exited after an OOM kill that [`Self::poll`] may not have returned.
     pub fn is_exit_unreported(&mut self, id: &str) -> bool {
-        let reported = self.counts.remove(id).unwrap_or_default();
+        let reported = self.counts.remove(id).map_or(0, |count| count.kills);
         let Some(ContainerState::Exited(exit)) = self.runtime.status(id).map(|status| status.state) else {
             return false;
         };
@@ -77,9 +88,9 @@ impl OomKills {
 }
 
 /// Returns a container with its number of OOM kills, or `None` if its shim has exited or does not respond.
-async fn count(runtime: Runtime, id: String) -> Option<(String, u64)> {
+async fn count(runtime: Runtime, id: String, pid: i32) -> Option<(String, Count)> {
     let stats = timeout(SHIM_TIMEOUT, runtime.stats(&id)).await.ok()?.ok()?;
-    Some((id, stats.oom_kills))
+    Some((id, Count { pid, kills: stats.oom_kills }))
 }
 
 /// Returns the number of OOM kills since the boot. Without this counter, every poll asks the shims.
