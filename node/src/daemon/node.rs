@@ -199,8 +199,7 @@ impl Node {
         transport.serve_blobs(images.blob_source());
         let https = start_https(&shared, &vault, data, commands.clone());
         let (monitoring, query_handler, queries) = monitoring::start(&shared, &transport, &https, data, stores.audit);
-        let examine = shared.examine(&transport, stores.volumes.directory(), args.limits_where_possible);
-        let local = local_tasks(&shared, &executor, &stores.volumes, &health, examine, commands.clone());
+        let local = local_tasks(args, &shared, &executor, &stores.volumes, &health, &transport, commands.clone());
         let task_router = serve_tasks(&shared, local, &transport, query_handler);
         serve_identity(data, &identity, &vault, &shared, commands.clone(), listeners.joiners)?;
 
@@ -522,17 +521,19 @@ fn start_images(
 
 /// Returns the access to this node's tasks, and starts the upkeep of their logs and volume copies.
 fn local_tasks(
+    args: &UpArgs,
     shared: &Shared,
     executor: &Arc<Executor>,
     volumes: &Arc<Volumes>,
     health: &Arc<HealthStates>,
-    examine: tasks::Examine,
+    transport: &Transport,
     commands: mpsc::Sender<CommandRequest>,
 ) -> Arc<dyn Tasks> {
     let holds = Holds::new(shared.own, shared.views.clone(), commands);
     supervisor::spawn_permanent("log-retention", executor::logs::enforce_retention(Arc::clone(executor)));
     supervisor::spawn_permanent("volume-copies", copies::watch(Arc::clone(volumes), holds.clone()));
 
+    let examine = shared.examine(transport, volumes.directory(), args.limits_where_possible);
     let runtime = shared.runtime.clone();
     let health = Arc::clone(health);
     let volumes = Arc::clone(volumes);
