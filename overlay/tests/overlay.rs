@@ -173,7 +173,17 @@ fn pairs(a: Addresses, b: Addresses) -> [(IpAddr, IpAddr); 2] {
 #[test]
 #[ignore = "needs root"]
 fn tcp_and_udp_work_between_nodes() {
-    let pair = Pair::new();
+    check_tcp_and_udp(&Pair::new());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn tcp_and_udp_work_with_chacha20() {
+    let ca = Ca::preferring_chacha20();
+    check_tcp_and_udp(&Pair::with([ca.issue(node(0)), ca.issue(node(1))], 1500));
+}
+
+fn check_tcp_and_udp(pair: &Pair) {
     let (near, near_addresses) = pair.task(0, 2);
     let (far, far_addresses) = pair.task(1, 2);
     pair.wait_connected();

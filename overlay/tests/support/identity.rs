@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair, PKCS_ED25519,
 };
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use shoal_cluster::id::NodeId;
@@ -19,6 +20,7 @@ const ALPN: &[u8] = b"shoal-overlay/1";
 pub(crate) struct Ca {
     issuer: CertifiedIssuer<'static, KeyPair>,
     leaves: Arc<Mutex<BTreeMap<Vec<u8>, NodeId>>>,
+    provider: Arc<CryptoProvider>,
 }
 
 /// The mutual TLS configuration of one node.
@@ -31,10 +33,23 @@ pub(crate) struct Tls {
 
 impl Ca {
     pub(crate) fn new() -> Self {
+        Self::with(aws_lc_rs::default_provider())
+    }
+
+    /// Returns a CA whose nodes choose their cipher like processors without AES instructions.
+    pub(crate) fn preferring_chacha20() -> Self {
+        use aws_lc_rs::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256};
+
+        let cipher_suites = vec![TLS13_CHACHA20_POLY1305_SHA256, TLS13_AES_128_GCM_SHA256];
+        Self::with(CryptoProvider { cipher_suites, ..aws_lc_rs::default_provider() })
+    }
+
+    fn with(provider: CryptoProvider) -> Self {
         let mut params = CertificateParams::new(vec![]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
-        Self { issuer: CertifiedIssuer::self_signed(params, key).unwrap(), leaves: Arc::default() }
+        let issuer = CertifiedIssuer::self_signed(params, key).unwrap();
+        Self { issuer, leaves: Arc::default(), provider: Arc::new(provider) }
     }
 
     /// Issues a certificate for `node` and builds its TLS configuration.
@@ -51,7 +66,7 @@ impl Ca {
         self.leaves.lock().unwrap().insert(leaf.to_vec(), node);
         let secret = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
 
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let provider = Arc::clone(&self.provider);
         let mut roots = RootCertStore::empty();
         roots.add(trusted.issuer.as_ref().der().clone()).unwrap();
         let roots = Arc::new(roots);
