@@ -232,21 +232,22 @@ impl Cgroup {
 
 impl Hierarchy {
     fn create_group(&self, group: &Path) -> io::Result<()> {
+        // This comes first, because an exiting container removes empty parents together with their enabled controllers.
+        fs::create_dir_all(group)?;
+
         if self.kind == Kind::V2 {
             let controllers = fs::read_to_string(self.mount_point.join("cgroup.controllers"))?;
             let mut parents: Vec<&Path> = group.ancestors().skip(1).collect();
             parents.retain(|parent| parent.starts_with(&self.mount_point));
 
             for parent in parents.into_iter().rev() {
-                fs::create_dir_all(parent)?;
                 for controller in controllers.split_whitespace() {
                     // Some controllers cannot be enabled here. A limit that needs such a controller fails later.
                     let _ = fs::write(parent.join("cgroup.subtree_control"), format!("+{controller}"));
                 }
             }
         }
-
-        fs::create_dir_all(group)
+        Ok(())
     }
 }
 
