@@ -56,6 +56,12 @@ impl Cgroup {
         if !self.has_swap_limit() && resources.tuning.memory_swap.is_none_or(i64::is_negative) {
             settings.retain(|setting| setting.option != "memory-swap");
         }
+        // The BFQ scheduler ignores `io.weight`. Its own file exists only while its module is loaded.
+        if let Some(weight) = resources.tuning.blkio_weight
+            && self.group_with("io").is_some_and(|group| group.join("io.bfq.weight").exists())
+        {
+            settings.push(setting("blkio-weight", "io.bfq.weight", weight));
+        }
         for throttle in &resources.tuning.throttles {
             settings.push(throttle_setting(throttle, is_v1)?);
         }
@@ -108,8 +114,9 @@ impl Resources<'_> {
         let io_weight = self.tuning.blkio_weight.map(|weight| weight / 5);
 
         vec![
-            setting("memory", "memory.max", or(self.limits.memory_bytes, "max")),
+            // Swap comes first, because a lower memory limit kills a process if the excess cannot be swapped out.
             setting("memory-swap", "memory.swap.max", or(swap, "max")),
+            setting("memory", "memory.max", or(self.limits.memory_bytes, "max")),
             setting("memory-reservation", "memory.low", or(self.tuning.memory_reservation, "0")),
             setting("cpu-shares", "cpu.weight", or(cpu_weight, "100")),
             setting("cpu-quota", "cpu.max", format!("{} {period}", or(quota, "max"))),
@@ -185,6 +192,6 @@ mod tests {
         let values = |settings: Vec<Setting>| settings.into_iter().map(|setting| setting.value).collect::<Vec<_>>();
 
         assert_eq!(values(resources.v1()), ["100", "130", "-1", "512", "100000", "50000"]);
-        assert_eq!(values(resources.v2()), ["100", "30", "0", "50", "50000 100000", "100"]);
+        assert_eq!(values(resources.v2()), ["30", "100", "0", "50", "50000 100000", "100"]);
     }
 }
