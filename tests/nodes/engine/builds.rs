@@ -159,7 +159,10 @@ fn secrets_leave_no_trace(engines: &mut Engines) -> Result<()> {
 
 fn steps_are_confined(engines: &mut Engines) -> Result<()> {
     with_each_buildah(engines, |engines| {
-        let step = "FROM box:1\nRUN grep -E ' cgroup2? ro' /proc/mounts && ! grep -E ' cgroup2? rw' /proc/mounts";
+        // A host has at most one of the two files that limit swap.
+        let step = "FROM box:1\nRUN grep -E ' cgroup2? ro' /proc/mounts && ! grep -E ' cgroup2? rw' /proc/mounts \
+            && ! grep -svx 67108864 /sys/fs/cgroup/memory.swap.max \
+            && ! grep -svx 134217728 /sys/fs/cgroup/memory/memory.memsw.limit_in_bytes";
         engines.sh(ALONE, &build("--memory 64m", step)).map(drop)
     })?;
 

@@ -7,6 +7,7 @@ use axum::http::HeaderMap;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use shoal_builder::Options;
+use shoal_containers::HostFeatures;
 use shoal_images::registry::Login;
 use shoal_images::{ImageStore, Reference};
 
@@ -123,6 +124,14 @@ fn resources(params: &Params) -> Result<BTreeMap<&'static str, String>, ApiError
         if value > 0 || name == "memswap" && value == -1 {
             resources.insert(flag, value.to_string());
         }
+    }
+
+    // As in a container, a step can use as much swap as memory. buildah would leave swap unlimited.
+    let memory: i64 = json(params, "memory")?;
+    if let Some(total) = memory.checked_mul(2).filter(|total| *total > 0)
+        && HostFeatures::get().limits_swap
+    {
+        resources.entry("memory-swap").or_insert_with(|| total.to_string());
     }
 
     for (name, flag) in [("cpusetcpus", "cpuset-cpus"), ("cpusetmems", "cpuset-mems")] {
