@@ -10,8 +10,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use quinn::Connection;
-use shoal_sys::supervisor::supervised;
-use tokio::runtime::Handle;
+use shoal_sys::supervisor;
 use tokio::time::{sleep, timeout};
 
 use crate::tunnel::datagrams;
@@ -32,15 +31,13 @@ const PAUSE_AFTER_PROBES: Duration = Duration::from_millis(750);
 /// Watches one connection for losses while it carries long packets. An idle connection costs nothing.
 pub(super) struct Watcher {
     connection: Connection,
-    runtime: Handle,
     /// The watching task runs while this is not zero.
     checks_left: Arc<AtomicU8>,
 }
 
 impl Watcher {
-    /// Creates a watcher whose task runs in the current runtime.
     pub(super) fn new(connection: Connection) -> Self {
-        Self { connection, runtime: Handle::current(), checks_left: Arc::default() }
+        Self { connection, checks_left: Arc::default() }
     }
 
     /// Call this before sending a packet of `length` bytes.
@@ -49,7 +46,8 @@ impl Watcher {
         if is_long && self.checks_left.swap(CHECKS, Ordering::Relaxed) == 0 {
             let lost_bytes = self.connection.stats().path.lost_bytes;
             let work = watch(self.connection.clone(), Arc::clone(&self.checks_left), lost_bytes);
-            self.runtime.spawn(supervised("tunnel-mtu", work));
+            // The sending thread also runs the connection, so QUIC gets its turn between two probes.
+            supervisor::spawn("tunnel-mtu", work);
         }
     }
 }
