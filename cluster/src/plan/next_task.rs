@@ -65,7 +65,7 @@ pub fn after(task: &TaskReport) -> u64 {
 
 /// Returns the creation time of a task that starts now, and has been necessary since `needed_ms`.
 ///
-/// The time follows the slot's `earlier` tasks even if the clock has been set back, so that none of them has to change.
+/// The time follows the slot's `earlier` tasks even if the clock was set back, so that none of them has to change.
 pub(crate) fn creation_time(needed_ms: u64, earlier: &[&TaskReport], now_ms: u64) -> u64 {
     let latest_ms = now_ms.saturating_add(LEAD_MAX_MS);
     earlier.iter().map(|task| after(task)).filter(|ms| *ms <= latest_ms).fold(needed_ms.min(now_ms), u64::max)
