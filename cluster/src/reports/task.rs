@@ -74,8 +74,8 @@ impl TaskReport {
         self.occupies_slot() || self.held
     }
 
-    /// Returns `true` if the task has not exited, unless it is stopping with an error. Since format 17, a node gives up
-    /// a slot in that way when it has lost the task's generic resources.
+    /// Returns `true` if the task has not exited, unless it is stopping with an error. Since format 17, a node gives
+    /// up a slot in that way when it has lost the task's generic resources.
     pub(crate) fn occupies_slot(&self) -> bool {
         self.state < TaskState::Stopping || (self.state == TaskState::Stopping && self.error.is_empty())
     }

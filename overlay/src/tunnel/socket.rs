@@ -130,8 +130,8 @@ impl Socket {
         };
 
         match attempt(target) {
-            // The kernel stops at the first datagram that is too long. A short last datagram must still arrive, because
-            // QUIC blames the MTU only for losses that spare short packets.
+            // The kernel stops at the first datagram that is too long. A short last datagram must still arrive,
+            // because QUIC blames the MTU only for losses that spare short packets.
             Err(Errno::EMSGSIZE) if datagrams.len() > size && !datagrams.len().is_multiple_of(size) => {
                 let last = &datagrams[datagrams.len() / size * size..];
                 self.send_direct(target, last, last.len()).and(Err(Errno::EMSGSIZE))

@@ -232,7 +232,7 @@ impl Cgroup {
 
 impl Hierarchy {
     fn create_group(&self, group: &Path) -> io::Result<()> {
-        // This comes first, because an exiting container removes empty parents together with their enabled controllers.
+        // This comes first, because an exiting container removes empty parents with their enabled controllers.
         fs::create_dir_all(group)?;
 
         if self.kind == Kind::V2 {

@@ -255,7 +255,7 @@ impl Rule {
             pattern.as_deref().zip(name).is_some_and(|(pattern, name)| covers(pattern, name) || covers(name, pattern))
         });
 
-        // ufw replaces a rule that has the same conditions. A narrower denial keeps its effect, because it comes first.
+        // ufw replaces a rule that has the same conditions. A narrower denial still applies, because it comes first.
         if !self.accepts {
             return names_interface && self.matches(packets);
         }

@@ -178,8 +178,8 @@ impl Search {
             self.dial_direct(address, self.peer, OBSERVED_DELAY);
         }
 
-        // Without NAT, the regular dialler restores a missing tunnel to the advertised address. It would leave a stalled
-        // tunnel until the idle timeout, although only a new connection can move the accepting side to another port.
+        // Without NAT, the regular dialler restores a missing tunnel to the advertised address. It would leave a
+        // stalled tunnel until the idle timeout, but only a new connection moves the accepting side to another port.
         if hints.crosses_nat || self.need != Need::Missing {
             self.dial_direct(endpoint, self.peer, Duration::ZERO);
         }
