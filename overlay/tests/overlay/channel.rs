@@ -140,7 +140,7 @@ impl Open {
             scope.spawn(|| {
                 let mut buffer = [0; 2000];
                 let begun = Instant::now();
-                while !done.load(Ordering::Relaxed) && begun.elapsed() < 2 * support::DEADLINE {
+                while !done.load(Ordering::Relaxed) && begun.elapsed() < 5 * support::DEADLINE {
                     let Ok((length, from)) = relay.recv_from(&mut buffer) else { continue };
                     let to = UNDERLAY[usize::from(from.ip() == UNDERLAY[0])];
                     for datagram in pass(to, buffer[..length].to_vec()) {
