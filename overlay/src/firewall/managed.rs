@@ -2,7 +2,8 @@
 //!
 //! Both firewalls are recognised from the rules in the kernel, so an inactive firewall is left alone. The
 //! commands match interfaces instead of addresses. They cover both IP versions, and work before a cluster exists.
-//! They never widen a rule that admits only some addresses or interfaces.
+//! A command that might admit someone whom a rule of the operator keeps out is printed instead of run. That rule may
+//! be in force or only saved.
 
 mod access;
 mod firewalld;
@@ -31,6 +32,11 @@ use crate::link::netlink::LinkError;
 
 /// The maximum number of port ranges that are opened in one pass.
 const RANGES_MAX: usize = 64;
+
+/// Only the operator may enable IPv6, because it would admit clients to whom the existing rules do not apply.
+const UFW_DROPS_IPV6: &str = "ufw drops all IPv6 packets, also between tasks, and shoal does not enable IPv6 because \
+    your rules do not cover it: type `sed -i /^IPV6=/cIPV6=yes /etc/default/ufw && ufw reload`, and \
+    add your rules again";
 
 #[derive(Debug, thiserror::Error)]
 pub enum FirewallError {
@@ -75,6 +81,10 @@ struct Review {
 }
 
 impl Needs {
+    fn cluster_ports(&self) -> [Port; 2] {
+        [(Protocol::Tcp, self.cluster_port), (Protocol::Udp, self.cluster_port)]
+    }
+
     /// Describes the missing rules for `shoal doctor`. This call blocks.
     pub fn findings(&self) -> Vec<String> {
         let reviews = match self.reviews() {
@@ -132,12 +142,19 @@ impl Needs {
         };
 
         let mut reviews = Vec::new();
-        for firewall in Managed::find(ruleset.as_deref())? {
+        for mut firewall in Managed::find(ruleset.as_deref())? {
             let mut interfaces = Interfaces::read(&self.nodes)?;
             if let Some(name) = &self.interface {
                 interfaces.add_own(name);
             }
-            reviews.push((firewall.name(), firewall.review(self, &interfaces)?));
+
+            // The firewalls' programs start slowly, so the saved rules are read only before a change.
+            let mut review = firewall.review(self, &interfaces)?;
+            if !review.commands.is_empty() {
+                firewall.add_saved(&run(firewall.list_saved_command())?, &interfaces);
+                review = firewall.review(self, &interfaces)?;
+            }
+            reviews.push((firewall.name(), review));
         }
         Ok(reviews)
     }
@@ -165,14 +182,29 @@ impl Managed {
         }
     }
 
-    /// Returns `true` if `--fix-firewall` would add rules for our interfaces.
-    pub(super) fn can_allow_interfaces(&self, interfaces: &Interfaces) -> bool {
-        !self.allow_interfaces(interfaces).safe.is_empty()
+    fn list_saved_command(&self) -> &'static str {
+        match self {
+            Self::Ufw(_) => ufw::LIST_SAVED,
+            Self::Firewalld(_) => firewalld::LIST_SAVED,
+        }
     }
 
-    fn allow_interfaces(&self, interfaces: &Interfaces) -> InterfaceCommands {
+    /// Adds the saved rules. The kernel lacks them until the next reload, and for a moment during each reload.
+    fn add_saved(&mut self, listing: &str, interfaces: &Interfaces) {
         match self {
-            Self::Ufw(ufw) => ufw.allow_interfaces(interfaces),
+            Self::Ufw(ufw) => ufw.add_saved(listing),
+            Self::Firewalld(firewalld) => firewalld.add_saved(listing, interfaces),
+        }
+    }
+
+    /// Returns `true` if `--fix-firewall` would add rules for our interfaces.
+    pub(super) fn can_allow_interfaces(&self, interfaces: &Interfaces) -> bool {
+        !self.allow_interfaces(interfaces, &BTreeSet::new()).safe.is_empty()
+    }
+
+    fn allow_interfaces(&self, interfaces: &Interfaces, served: &BTreeSet<Port>) -> InterfaceCommands {
+        match self {
+            Self::Ufw(ufw) => ufw.allow_interfaces(interfaces, served),
             Self::Firewalld(firewalld) => {
                 InterfaceCommands { safe: firewalld.allow_interfaces(interfaces), withheld: Vec::new() }
             }
@@ -211,7 +243,9 @@ impl Managed {
     }
 
     fn review(&self, needs: &Needs, interfaces: &Interfaces) -> Result<Review, FirewallError> {
-        let InterfaceCommands { safe, withheld } = self.allow_interfaces(interfaces);
+        let cluster = needs.cluster_ports();
+        let served: BTreeSet<Port> = needs.published.iter().copied().chain(cluster).collect();
+        let InterfaceCommands { safe, withheld } = self.allow_interfaces(interfaces, &served);
         if !safe.is_empty()
             && let Some(name) = &interfaces.similar
         {
@@ -220,12 +254,13 @@ impl Managed {
 
         let mut review = Review { commands: safe, ..Review::default() };
         for command in withheld {
-            review.notes.push(format!("did not run `{command}`, because your own rules limit that traffic"));
+            review
+                .notes
+                .push(format!("did not run `{command}`, because it might admit traffic that your rules keep out"));
         }
 
-        let cluster = [(Protocol::Tcp, needs.cluster_port), (Protocol::Udp, needs.cluster_port)];
         let mut groups: BTreeMap<Access, BTreeSet<Port>> = BTreeMap::new();
-        for port in needs.published.iter().copied().chain(cluster) {
+        for port in served {
             groups.entry(self.access(port, interfaces)).or_default().insert(port);
         }
         for (access, group) in groups {
@@ -233,6 +268,9 @@ impl Managed {
         }
 
         if let Self::Ufw(ufw) = self {
+            if ufw.drops_ipv6() {
+                review.problems.push(UFW_DROPS_IPV6.to_owned());
+            }
             for port in cluster {
                 let command = format!("ufw allow out {}/{}", port.1, ports::name(port.0));
                 match ufw.access("output", port, interfaces) {

@@ -1,6 +1,6 @@
 //! What the operator's rules say about a port. Only a port that is [`Access::Closed`] may be opened for everyone.
 
-use super::ports::PortRange;
+use super::ports::{PortRange, SSH};
 
 /// The maximum number of rules or zones that one message names.
 const NAMED_MAX: usize = 4;
@@ -39,7 +39,7 @@ pub(super) fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     names.join(", ")
 }
 
-/// A rule in the listing of `nft` that accepts connections from selected addresses or interfaces.
+/// A rule that accepts connections only for selected addresses or interfaces.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::firewall) struct Grant {
     /// A description such as `from 192.0.2.0/24` or `on eth1`.
@@ -49,23 +49,54 @@ pub(in crate::firewall) struct Grant {
 }
 
 impl Grant {
+    /// Parses a rule in the listing of `nft`.
     pub(in crate::firewall) fn parse(words: &[&str]) -> Option<Self> {
-        if !words.contains(&"accept") || words.iter().any(|word| word.contains("icmp")) {
+        if words.contains(&"accept") { Self::parse_conditions(words) } else { None }
+    }
+
+    /// Parses a rule in the listing of `nft`, whatever its verdict is.
+    pub(super) fn parse_conditions(words: &[&str]) -> Option<Self> {
+        if words.iter().any(|word| word.contains("icmp")) {
             return None;
         }
 
         let sources = values_of(words, "saddr");
         let mut interfaces = [values_of(words, "iifname"), values_of(words, "iif")].concat();
         interfaces.retain(|name| *name != "lo");
-        let clients = match (sources.is_empty(), interfaces.is_empty()) {
-            (false, _) => format!("from {}", list(sources)),
-            (true, false) => format!("on {}", list(interfaces)),
-            (true, true) => return None,
-        };
+        let selectors = [("from", sources), ("on", interfaces), ("to", values_of(words, "daddr"))];
+        let (preposition, values) = selectors.into_iter().find(|(_, values)| !values.is_empty())?;
+        let clients = format!("{preposition} {}", list(values));
 
         // Only the numbers are compared, so the protocol does not matter.
         let ports = values_of(words, "dport").into_iter().filter_map(|range| PortRange::parse("tcp", range));
         Some(Self { clients, ports: ports.collect() })
+    }
+
+    /// Parses a rich rule of firewalld. Returns `None` if an open port would not undo it.
+    pub(super) fn parse_rich(words: &[&str]) -> Option<Self> {
+        let value = |key: &str| words.iter().find_map(|word| word.strip_prefix(key)).map(|text| text.trim_matches('"'));
+        let selects = words.contains(&"accept") && (words.contains(&"source") || words.contains(&"destination"));
+        // Denials come before the open ports, unless they have a positive priority.
+        let is_late = value("priority=").is_some_and(|priority| !priority.starts_with(['-', '0']));
+        let denies_late = is_late && (words.contains(&"drop") || words.contains(&"reject"));
+        if !(selects || denies_late) || words.iter().any(|word| word.contains("icmp")) {
+            return None;
+        }
+
+        // The listing does not show the ports of a service.
+        let ssh = SSH.to_string();
+        let range = match value("name=") {
+            Some("ssh") => Some(ssh.as_str()),
+            _ if words.contains(&"source-port") => None,
+            _ => value("port="),
+        };
+        let ports = range.and_then(|range| PortRange::parse("tcp", range));
+        Some(Self { clients: "by a saved rich rule".to_owned(), ports: ports.into_iter().collect() })
+    }
+
+    /// Turns the conditions of a denial into a description of the remaining clients.
+    pub(super) fn inverted(self) -> Self {
+        Self { clients: format!("not {}", self.clients), ..self }
     }
 
     pub(in crate::firewall) fn names(&self, number: u16) -> bool {

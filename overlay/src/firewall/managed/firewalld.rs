@@ -1,10 +1,12 @@
-//! Reads firewalld's rules from the listing of `nft`, and writes its commands.
+//! Reads firewalld's rules from the listings of `nft` and `firewall-cmd`, and writes its commands.
 
 use std::collections::BTreeSet;
 
 use super::access::{self, Access, Grant};
 use super::interfaces::{Interfaces, covers};
 use super::ports::{Port, PortRange};
+
+pub(super) const LIST_SAVED: &str = "firewall-cmd --permanent --list-all-zones";
 
 /// The prefix of the input chain of each zone and policy.
 const INPUT_CHAIN: &str = "filter_IN_";
@@ -18,8 +20,8 @@ pub(in crate::firewall) struct Firewalld {
     default_zone: String,
     /// The interface names and wildcards that are bound to a zone, each with that zone.
     bindings: Vec<(String, String)>,
-    /// The zones to which addresses are bound.
-    source_zones: BTreeSet<String>,
+    /// The zones to which addresses are bound, or to which the saved configuration binds anything.
+    other_zones: BTreeSet<String>,
     /// The zones with the target `ACCEPT`.
     accepting_zones: BTreeSet<String>,
     /// The rich rules that admit selected addresses.
@@ -45,6 +47,10 @@ impl Firewalld {
                 let matches = words.windows(3).filter(|words| words[1] == "dport");
                 firewalld.ports.extend(matches.filter_map(|words| PortRange::parse(words[0], words[2])));
                 firewalld.grants.extend(Grant::parse(&words));
+                // This chain comes after the open ports, so a new port would bypass its denials.
+                if zone.ends_with("_post") && (words.contains(&"drop") || words.contains(&"reject")) {
+                    firewalld.grants.extend(Grant::parse_conditions(&words).map(Grant::inverted));
+                }
                 if words == ["accept"] {
                     firewalld.accepting_zones.insert(zone.to_owned());
                 }
@@ -59,6 +65,30 @@ impl Firewalld {
         (!firewalld.default_zone.is_empty()).then_some(firewalld)
     }
 
+    /// Adds the restrictions in the output of [`LIST_SAVED`]. Open ports count only when they are in force.
+    pub(super) fn add_saved(&mut self, listing: &str, interfaces: &Interfaces) {
+        let mut zone = "";
+        for line in listing.lines() {
+            let words: Vec<&str> = line.split_whitespace().collect();
+            match words[..] {
+                [name, ..] if !line.starts_with(char::is_whitespace) => zone = name,
+                ["target:", "ACCEPT"] => self.accepting_zones.extend([zone.to_owned()]),
+                ["sources:", _, ..] => self.other_zones.extend([zone.to_owned()]),
+                ["interfaces:", ref names @ ..] => {
+                    for &name in names.iter().filter(|name| **name != "lo") {
+                        if !interfaces.is_own(name) {
+                            self.other_zones.insert(zone.to_owned());
+                        } else if zone != TRUSTED {
+                            self.bindings.push((name.to_owned(), zone.to_owned()));
+                        }
+                    }
+                }
+                ["rule", ..] => self.grants.extend(Grant::parse_rich(&words)),
+                _ => {}
+            }
+        }
+    }
+
     /// Reads a rule that sends packets to the chain of their zone, and returns that zone.
     fn read_binding(&mut self, words: &[&str]) -> Option<String> {
         let [condition @ .., "goto" | "jump", target] = words else { return None };
@@ -66,7 +96,7 @@ impl Firewalld {
         match condition {
             [] => zone.clone_into(&mut self.default_zone),
             ["iifname", name] => self.bindings.push((name.trim_matches('"').to_owned(), zone.to_owned())),
-            _ => self.source_zones.extend([zone.to_owned()]),
+            _ => self.other_zones.extend([zone.to_owned()]),
         }
         Some(zone.to_owned())
     }
@@ -88,7 +118,7 @@ impl Firewalld {
         }
 
         let bindings = self.bindings.iter().filter(|(name, _)| name != "lo" && !interfaces.is_own(name));
-        let bound_zones = bindings.map(|(_, zone)| zone).chain(&self.source_zones).map(String::as_str);
+        let bound_zones = bindings.map(|(_, zone)| zone).chain(&self.other_zones).map(String::as_str);
         zones.extend(bound_zones.filter(|zone| !IGNORED_ZONES.contains(zone)));
 
         let accepting = zones.iter().filter(|zone| self.accepts_all(zone));

@@ -1,8 +1,13 @@
 //! Port ranges in the rules and commands of other firewalls.
 
+use std::ops::RangeInclusive;
+
 use shoal_cluster::address::Protocol;
 
 pub(super) type Port = (Protocol, u16);
+
+/// Many hosts limit the clients of SSH. Such a rule says nothing about other ports.
+pub(super) const SSH: u16 = 22;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PortRange {
@@ -27,8 +32,12 @@ impl PortRange {
         self.protocol == protocol && self.has_number(number)
     }
 
+    pub(super) fn numbers(self) -> RangeInclusive<u16> {
+        self.first..=self.last
+    }
+
     pub(super) fn has_number(self, number: u16) -> bool {
-        (self.first..=self.last).contains(&number)
+        self.numbers().contains(&number)
     }
 
     pub(super) fn format(self, separator: char) -> String {

@@ -103,6 +103,7 @@ fn review_firewalld(bindings: &str, rules: &str) -> Review {
     }}
     chain filter_IN_public_allow {{
         tcp dport 22 accept
+        ip6 daddr fe80::/64 udp dport 546 accept
         {rules}
     }}
     chain filter_IN_office {{
@@ -120,6 +121,8 @@ fn firewalld_that_admits_selected_clients_is_not_opened() {
         ("iifname \"eth1\" goto filter_IN_office", "", "(in the zone office)"),
         ("ip saddr @vpn jump filter_IN_vpn\nip saddr @vpn accept", "", "(in the zone vpn)"),
         ("", "ip saddr 192.0.2.0/24 accept", "(from 192.0.2.0/24)"),
+        ("", "ip daddr 192.0.2.1 accept", "(to 192.0.2.1)"),
+        ("", "}\nchain filter_IN_public_post {\nip saddr 203.0.113.9 drop", "(not from 203.0.113.9)"),
         ("", "ip saddr 192.0.2.0/24 tcp dport 7946 accept", "open 7946/udp, because"),
     ] {
         let review = review_firewalld(bindings, rules);
@@ -142,10 +145,78 @@ fn only_the_operator_chooses_between_zones() {
 }
 
 #[test]
-fn ufw_without_ipv6_gets_its_rules_again() {
-    let ufw = Ufw::parse(&[UFW, UFW_INTERFACES].concat(), "-P INPUT DROP\n-P FORWARD DROP\n-P OUTPUT DROP\n");
-    let commands = ufw.allow_interfaces(&Interfaces::default()).safe;
-    assert_eq!(commands[1..3], ["ufw reload", "ufw route allow in on sh+"]);
+fn only_the_operator_enables_ipv6_in_ufw() {
+    for policy in ["DROP", "ACCEPT"] {
+        let v4 = UFW.replace("INPUT DROP", &format!("INPUT {policy}")) + UFW_INTERFACES;
+        let ufw = Ufw::parse(&v4, "-P INPUT DROP\n-P FORWARD DROP\n-P OUTPUT DROP\n");
+        let review = Managed::Ufw(ufw).review(&needs(&[]), &Interfaces::default()).unwrap();
+        assert!(review.commands.iter().all(|command| command.starts_with("ufw allow 7946")), "{review:?}");
+        assert!(review.problems.concat().contains("IPV6=yes"), "{review:?}");
+    }
+}
+
+#[test]
+fn clients_of_containers_do_not_bypass_incoming_rules_of_ufw() {
+    let command = "ufw route allow out on sh+";
+    for (rule, is_run) in [
+        ("-s 192.0.2.0/24 -j ACCEPT", false),
+        ("-s 203.0.113.9/32 -j DROP", false),
+        ("-p tcp -m tcp --dport 8080 -j DROP", false),
+        ("-p tcp -m multiport --dports 5432:5433 -j REJECT", false),
+        ("-i eth1 -p tcp -m tcp --dport 8080 -j ACCEPT", false),
+        ("-p tcp -m tcp --dport 8080 -j ACCEPT", true),
+        ("-p tcp -m tcp --dport 5432 -j DROP", true),
+        ("-s 192.0.2.0/24 -p tcp -m tcp --dport 22 -j ACCEPT", true),
+        ("-i sh+ -p udp -m udp --dport 53 -j ACCEPT", true),
+    ] {
+        let review = review_ufw(&[&format!("-A ufw-user-input {rule}")]);
+        assert_eq!(review.commands.iter().any(|run| run == command), is_run, "{rule}: {review:?}");
+        assert_eq!(review.notes.concat().contains(command), !is_run, "{rule}: {review:?}");
+    }
+}
+
+#[test]
+fn saved_rules_of_ufw_count_during_a_reload() {
+    let review = |saved: &str| {
+        let mut ufw = Managed::Ufw(Ufw::parse(UFW, ""));
+        let listing = format!("*filter\n{saved}\n-A ufw-user-input -i lo -p tcp --dport 9 -j ACCEPT\nCOMMIT\n");
+        ufw.add_saved(&listing, &Interfaces::default());
+        ufw.review(&needs(&[]), &Interfaces::default()).unwrap()
+    };
+
+    assert_eq!(review("").notes, [""; 0]);
+    for saved in ["-A ufw-user-input -s 192.0.2.0/24 -j ACCEPT", "-A ufw6-user-input -s 2001:db8::/32 -j ACCEPT"] {
+        let commands = review(saved).commands.concat();
+        assert!(!commands.contains("7946") && !commands.contains("allow out"), "{saved}: {commands}");
+    }
+}
+
+#[test]
+fn saved_rules_of_firewalld_count_before_a_reload() {
+    let ruleset = "table inet firewalld {\n chain filter_INPUT_ZONES {\n goto filter_IN_public\n }\n}";
+    let commands = |zone: &str, line: &str| {
+        let mut firewalld = Managed::Firewalld(Firewalld::parse(ruleset).unwrap());
+        let listing = format!("{zone} (active)\n  interfaces: \n  sources: \n  {line}\n\nwork\n  target: default\n");
+        firewalld.add_saved(&listing, &Interfaces::default());
+        firewalld.review(&needs(&[]), &Interfaces::default()).unwrap().commands.concat()
+    };
+
+    for (zone, line, is_opened) in [
+        ("trusted", "sources: 192.0.2.0/24", false),
+        ("internal", "interfaces: eth1", false),
+        ("public", r#"rule family="ipv6" source address="2001:db8::/32" accept"#, false),
+        ("public", r#"rule family="ipv4" destination address="192.0.2.1" accept"#, false),
+        ("public", r#"rule source ipset="office" port port="7946" protocol="tcp" accept"#, false),
+        ("public", r#"rule priority="10" source ipset="strangers" drop"#, false),
+        ("public", r#"rule source ipset="strangers" drop"#, true),
+        ("public", r#"rule source ipset="office" service name="ssh" accept"#, true),
+        ("public", "interfaces: eth0", true),
+        ("trusted", "interfaces: sh+", true),
+    ] {
+        assert_eq!(commands(zone, line).contains("--add-port"), is_opened, "{zone}: {line}");
+    }
+    assert!(commands("trusted", "interfaces: sh+").contains("--add-interface"));
+    assert!(!commands("dmz", "interfaces: sh+").contains("--add-interface"));
 }
 
 #[test]

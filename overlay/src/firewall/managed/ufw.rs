@@ -11,13 +11,15 @@ use super::{FirewallError, run};
 use crate::firewall::load_balancer::SPARE_DNS_PORT;
 use crate::link::sysctl;
 
-/// With `IPV6=no`, ufw drops all IPv6 packets, but service names also resolve to IPv6 addresses.
-const ENABLE_IPV6: [&str; 2] = ["sed -i /^IPV6=/cIPV6=yes /etc/default/ufw", "ufw reload"];
+/// Changes nothing. A dry run prints the saved rules of both IP versions in the syntax of iptables, with the ports of
+/// application profiles filled in. The rule that it adds to that listing is ignored, like all rules for `lo`.
+pub(super) const LIST_SAVED: &str = "ufw --dry-run allow in on lo to any port 9";
 
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::firewall) struct Ufw {
     /// The filter tables of IPv4 and IPv6.
     tables: [Table; 2],
+    saved: Vec<Rule>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -82,20 +84,32 @@ impl Ufw {
     }
 
     pub(super) fn parse(v4: &str, v6: &str) -> Self {
-        Self { tables: [v4, v6].map(Table::parse) }
+        Self { tables: [v4, v6].map(Table::parse), saved: Vec::new() }
     }
 
-    pub(super) fn allow_interfaces(&self, interfaces: &Interfaces) -> InterfaceCommands {
+    pub(super) fn add_saved(&mut self, listing: &str) {
+        self.saved = Table::parse(listing).rules;
+    }
+
+    /// Returns `true` for the setting `IPV6=no`.
+    pub(super) fn drops_ipv6(&self) -> bool {
+        !self.tables[1].is_active && self.tables[1].strict.contains("input")
+    }
+
+    /// `served` contains the ports on which the node itself listens.
+    pub(super) fn allow_interfaces(&self, interfaces: &Interfaces, served: &BTreeSet<Port>) -> InterfaceCommands {
         let mut commands = InterfaceCommands::default();
-        if self.tables.iter().any(|table| !table.is_active && table.strict.contains("input")) {
-            commands.safe.extend(ENABLE_IPV6.map(str::to_owned));
-        }
+        // The clients of standalone containers are forwarded, so they would bypass the rules for incoming traffic.
+        let limits_clients = self.rules("input").any(|rule| rule.may_protect_container(interfaces, served));
 
         for (packets, command) in interfaces.own().flat_map(|name| self.rules_for_interface(name)) {
-            if !self.tables.iter().any(|table| table.lacks(packets)) {
+            if !self.tables.iter().any(|table| table.is_active && table.lacks(packets)) {
                 continue;
             }
-            if self.rules(packets.hook).any(|rule| rule.restricts(packets, interfaces)) {
+            let admits_clients = packets.hook == "forward" && packets.to.is_some();
+            if (admits_clients && limits_clients)
+                || self.rules(packets.hook).any(|rule| rule.restricts(packets, interfaces))
+            {
                 commands.withheld.push(command);
             } else {
                 commands.safe.push(command);
@@ -151,9 +165,9 @@ impl Ufw {
         Access::limited(clients).unwrap_or(Access::Closed)
     }
 
-    /// Returns the rules of both IP versions, because a command without addresses changes both.
+    /// Returns the loaded and saved rules of both IP versions, because a command without addresses changes both.
     fn rules(&self, hook: &str) -> impl Iterator<Item = &Rule> {
-        self.tables.iter().flat_map(|table| &table.rules).filter(move |rule| rule.hook == hook)
+        self.tables.iter().flat_map(|table| &table.rules).chain(&self.saved).filter(move |rule| rule.hook == hook)
     }
 }
 
@@ -192,10 +206,10 @@ impl Rule {
         let rule = Self::parse("input", options)?;
         let selects_clients =
             options.iter().any(|option| matches!(*option, "-s" | "-i" | "--match-set" | "--src-range"));
-        (rule.accepts && selects_clients && rule.from_interface.as_deref() != Some("lo")).then_some(rule)
+        (rule.accepts && selects_clients).then_some(rule)
     }
 
-    /// Returns `None` if the rule decides nothing about TCP and UDP.
+    /// Returns `None` if the rule decides nothing about TCP and UDP from other hosts.
     fn parse(hook: &str, options: &[&str]) -> Option<Self> {
         let mut rule = Self { hook: hook.to_owned(), ..Self::default() };
         let mut scope = Vec::new();
@@ -224,7 +238,8 @@ impl Rule {
         }
 
         let only_records = matches!(target, "" | "LOG" | "RETURN") || target.contains("-logging-");
-        if only_records || !matches!(rule.protocol.as_str(), "" | "tcp" | "udp") {
+        let is_local = rule.from_interface.as_deref() == Some("lo");
+        if only_records || is_local || !matches!(rule.protocol.as_str(), "" | "tcp" | "udp") {
             return None;
         }
         // Any other chain may accept the packet, as the chain of `ufw limit` does.
@@ -235,6 +250,17 @@ impl Rule {
 
     fn names(&self, port: Port) -> bool {
         self.ports.iter().any(|range| range.contains(port))
+    }
+
+    /// Returns `true` if this rule for incoming traffic keeps anybody from a port that a container could publish.
+    fn may_protect_container(&self, interfaces: &Interfaces, served: &BTreeSet<Port>) -> bool {
+        let is_ours = self.from_interface.as_ref().is_some_and(|name| interfaces.is_own(name));
+        let is_taken = |number: u16| {
+            number == ports::SSH || [Protocol::Tcp, Protocol::Udp].iter().any(|&kind| served.contains(&(kind, number)))
+        };
+        let has_free_port = self.ports.is_empty() || !self.ports.iter().flat_map(|range| range.numbers()).all(is_taken);
+        let admits_everyone = self.accepts && self.scope.is_empty();
+        has_free_port && !is_ours && !admits_everyone
     }
 
     /// Returns `true` if the rule applies to all of the packets.
