@@ -20,6 +20,7 @@ use shoal_sys::cpu::{self, AesInstructions};
 
 use self::cipher::{OVERHEAD, Opener, Sealer};
 use self::key::Secret;
+pub(crate) use self::path::BUSY_TICKS;
 use self::path::Path;
 use crate::packet::forward::DropReason;
 use crate::packet::offload::{Checksum, Offload};

@@ -16,7 +16,7 @@ pub(crate) mod silence;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -125,6 +125,8 @@ pub(crate) struct Tunnel {
     since: Instant,
     /// Whether an outgoing packet has already requested the next tick of [`silence`].
     is_watched: AtomicBool,
+    /// The remaining ticks in which the tunnel is checked because a packet has arrived in a QUIC datagram.
+    busy_ticks: AtomicU8,
     /// The receive counter at the time when the tunnel was last found to have stopped answering.
     stalled_at: Mutex<Option<Received>>,
     /// The node that relays this tunnel.

@@ -43,14 +43,22 @@ fn settled_pair(framing: Framing) -> Pair {
     pair
 }
 
-fn check_new_port(framing: Framing, moved: u8) {
+fn check_new_port(framing: Framing, moved: u8, asking: u8) {
     let pair = settled_pair(framing);
     let other = 1 - moved;
-    let [client, server] = [moved, other].map(|own| {
+    let [client, server] = [asking, 1 - asking].map(|own| {
         let socket = pair.hosts[usize::from(own)].run(move || UdpSocket::bind((block(own).node().v6, 0))).unwrap();
         socket.set_nonblocking(true).unwrap();
         socket
     });
+
+    if asking != moved {
+        // The server does not answer yet, so that its node expects nothing when the port changes.
+        wait_until("a datagram arrives", || {
+            client.send_to(b"", server.local_addr().unwrap()).unwrap();
+            server.recv(&mut [0; 4]).is_ok()
+        });
+    }
 
     translate_port(&pair.hosts[usize::from(moved)]);
     let begin = Instant::now();
@@ -59,8 +67,10 @@ fn check_new_port(framing: Framing, moved: u8) {
         assert!(is_connected || begin.elapsed() < REPLACED_WITHIN, "the tunnel timed out with {framing:?}");
 
         client.send_to(b"ping", server.local_addr().unwrap()).unwrap();
-        if let Ok((_, from)) = server.recv_from(&mut [0; 4]) {
-            server.send_to(b"pong", from).unwrap();
+        while let Ok((length, from)) = server.recv_from(&mut [0; 4]) {
+            if length > 0 {
+                server.send_to(b"pong", from).unwrap();
+            }
         }
         client.recv(&mut [0; 4]).is_ok()
     });
@@ -75,13 +85,21 @@ fn check_new_port(framing: Framing, moved: u8) {
 #[test]
 #[ignore = "needs root"]
 fn follows_a_new_port_of_the_dialling_side() {
-    check_new_port(Framing::Quic, 0);
-    check_new_port(Framing::DataChannel, 0);
+    check_new_port(Framing::Quic, 0, 0);
+    check_new_port(Framing::DataChannel, 0, 0);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn follows_a_new_port_of_the_accepting_side() {
-    check_new_port(Framing::Quic, 1);
-    check_new_port(Framing::DataChannel, 1);
+    check_new_port(Framing::Quic, 1, 1);
+    check_new_port(Framing::DataChannel, 1, 1);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn follows_a_new_port_of_a_node_that_only_answers() {
+    check_new_port(Framing::Quic, 0, 1);
+    check_new_port(Framing::Quic, 1, 0);
+    check_new_port(Framing::DataChannel, 1, 0);
 }

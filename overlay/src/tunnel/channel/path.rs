@@ -3,7 +3,7 @@
 //! An idle channel sends no probes.
 
 /// Probing continues for this many ticks after the last packet, in case traffic stopped because our address changed.
-const BUSY_TICKS: u8 = 20;
+pub(crate) const BUSY_TICKS: u8 = 20;
 /// Probes are sent on every tick for this many ticks after the last packet, and then once per this many ticks.
 const CALM_TICKS: u8 = 4;
 /// The channel falls back to small datagrams when more than this many full-size probes are unanswered.

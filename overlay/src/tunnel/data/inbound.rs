@@ -43,12 +43,14 @@ pub(super) struct Inbound {
     joining: Option<(NodeId, Checksum)>,
     /// The channel of the previous datagram in this turn, cached to avoid a lookup.
     channel: Option<Arc<DataChannel>>,
+    /// Whether the QUIC datagrams of this turn contained a packet. Probes must not count, or they would never end.
+    has_quic_packet: bool,
 }
 
 impl Inbound {
     pub(super) fn new(shard: Shard) -> Self {
         let answers = Batch::new(&shard.socket, &shard.counters);
-        Self { shard, answers, joiner: Joiner::default(), joining: None, channel: None }
+        Self { shard, answers, joiner: Joiner::default(), joining: None, channel: None, has_quic_packet: false }
     }
 
     pub(super) async fn read_socket(mut self, socket: AsyncFd<OwnedFd>) {
@@ -81,6 +83,10 @@ impl Inbound {
                 }
             }
             self.flush();
+
+            if std::mem::take(&mut self.has_quic_packet) {
+                self.shard.peers.record_arrival(&peer);
+            }
         }
     }
 
@@ -205,10 +211,9 @@ impl Inbound {
             return Ok(());
         }
 
-        match datagrams::receive(datagram, reassembler)? {
-            Some(packet) => self.packet(peer, &packet, Checksum::Complete),
-            None => Ok(()),
-        }
+        let Some(packet) = datagrams::receive(datagram, reassembler)? else { return Ok(()) };
+        self.has_quic_packet = true;
+        self.packet(peer, &packet, Checksum::Complete)
     }
 
     fn datagram(&mut self, datagram: &mut [u8], meta: &RecvMeta) -> Result<(), DropReason> {

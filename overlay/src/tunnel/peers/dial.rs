@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
 
 use futures::future::select_all;
@@ -266,6 +266,7 @@ impl Peers {
             origin: ConnectionOrigin { epoch: other.epoch, dialled_by_lower },
             since: Instant::now(),
             is_watched: AtomicBool::new(false),
+            busy_ticks: AtomicU8::new(0),
             stalled_at: Mutex::default(),
             relay,
             traverses_nat: other.traverses_nat,

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use shoal_cluster::id::NodeId;
@@ -12,13 +13,13 @@ use shoal_cluster::id::NodeId;
 use super::search::{Need, SearchHandle};
 use super::{Peer, Peers, Tunnel};
 use crate::tunnel::budget::Budget;
-use crate::tunnel::channel::TICK;
+use crate::tunnel::channel::{BUSY_TICKS, TICK};
 use crate::tunnel::relay::Hop;
 use crate::tunnel::socket::Target;
 
 /// A peer counts as unreachable after this time without a working tunnel. A daemon restarts faster than that.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
-/// Tunnels through NAT or a relay are checked once in this many ticks, even if they are idle.
+/// Busy tunnels are checked once in this many ticks. So are tunnels through NAT or a relay, even if they are idle.
 const CHECK_TICKS: u32 = 4;
 
 /// The daemon's knowledge of how a peer may be reached, in addition to its advertised address.
@@ -78,6 +79,11 @@ impl Tunnel {
         self.connection.close_reason().is_none() && !self.is_stalled()
     }
 
+    /// Returns `true` if a packet has recently arrived in a QUIC datagram.
+    pub(super) fn is_busy(&self) -> bool {
+        self.busy_ticks.load(Ordering::Relaxed) > 0
+    }
+
     /// Returns the address from which the peer's datagrams arrive.
     pub(super) fn address(&self) -> SocketAddr {
         let address =
@@ -126,6 +132,16 @@ impl Peer {
 }
 
 impl Peers {
+    /// Records that packets have arrived in QUIC datagrams, so that the tunnel is checked for a while.
+    ///
+    /// If a router gives this node another port, only this node can tell the peer. Tasks that only answer would send
+    /// nothing, because their requests no longer arrive. A data channel has its own probes for this.
+    pub(crate) fn record_arrival(&self, id: &NodeId) {
+        if self.tunnel(id).is_some_and(|tunnel| tunnel.busy_ticks.swap(BUSY_TICKS, Ordering::Relaxed) == 0) {
+            self.needs_tick.notify_one();
+        }
+    }
+
     /// Starts and stops searches, and publishes the paths. Call this once per [`TICK`], with the tick's number.
     ///
     /// Returns `true` if no path needs a search or a regular check, so that the next call may be later.
@@ -157,7 +173,9 @@ impl Peers {
 
             peer.path.ticks_without_tunnel = 0;
             paths.insert(*id, tunnel.path(self.identity.mtu));
-            if tunnel.relay.is_some() || self.hints(id).crosses_nat {
+            let count_down = |ticks: u8| ticks.checked_sub(1);
+            let is_busy = tunnel.busy_ticks.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count_down).is_ok();
+            if is_busy || tunnel.relay.is_some() || self.hints(id).crosses_nat {
                 is_stable = false;
                 if tick.is_multiple_of(CHECK_TICKS) {
                     self.monitor.request(*id);

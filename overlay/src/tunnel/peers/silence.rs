@@ -1,7 +1,7 @@
 //! Finds the peers whose hosts have gone silent, by running a [`HostCheck`] whenever a tunnel does not answer.
 //!
-//! A tunnel is watched only while it carries outgoing packets, and when a check is requested, so idle tunnels cost
-//! nothing. See `docs/internals/membership.md#silent-hosts`.
+//! A tunnel is watched only while it is in use, and when a check is requested, so idle tunnels cost nothing.
+//! See `docs/internals/membership.md#silent-hosts`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -90,7 +90,7 @@ struct WatchedPeer {
     is_hidden: bool,
     /// Whether either node is behind NAT. A router that reconnects silences the peer for all nodes behind it.
     crosses_nat: bool,
-    /// Whether an outgoing packet waits for the answer. Otherwise, only a check was requested.
+    /// Whether packets have recently used the tunnel. Otherwise, only a check was requested.
     has_traffic: bool,
     has_kernel_answered: bool,
     unanswered_ticks: u32,
@@ -165,7 +165,7 @@ impl Peers {
             for id in &requested {
                 if let Some(tunnel) = self.open_tunnel(id) {
                     let peer = watched.entry(*id).or_insert_with(|| WatchedPeer::new(&tunnel));
-                    peer.has_traffic |= tunnel.is_watched.swap(false, Ordering::Relaxed);
+                    peer.has_traffic |= tunnel.is_watched.swap(false, Ordering::Relaxed) || tunnel.is_busy();
                 }
             }
 
