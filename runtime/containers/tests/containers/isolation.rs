@@ -118,10 +118,10 @@ fn cpu_limit_is_enforced(lab: &Lab) {
     lab.block_on(async {
         let runtime = lab.open().await;
         let limits = Limits { nano_cpus: Some(100_000_000), ..Limits::default() };
-        let script = "cat /sys/fs/cgroup/cpu/cpu.cfs_quota_us /sys/fs/cgroup/cpu.max; echo up; while :; do :; done";
+        let script = "cd /sys/fs/cgroup; cat cpu/cpu.cfs_quota_us cpu.max; echo spinning; while :; do :; done";
         runtime.create(&ContainerSpec { limits, ..lab.spec("greedy", script) }).await.unwrap();
         runtime.start("greedy").await.unwrap();
-        until_output(&runtime, "greedy", "up").await;
+        until_output(&runtime, "greedy", "spinning").await;
 
         let text = super::lab::output(&runtime, "greedy").await;
         assert!(text.contains("10000\n") || text.contains("10000 100000\n"), "{text}");
