@@ -14,6 +14,9 @@ use crate::http::error::ApiError;
 use crate::http::params::Params;
 use crate::lookup;
 
+const EARLIER_RELEASE: &str = "it runs an earlier release, which might open ports that your rules keep private: \
+    upgrade it, or add the rules yourself";
+
 /// Changes all nodes, or with `node=NAME` one node. A worker changes only itself.
 pub(crate) async fn fix(
     State(node): State<MonitoringAccess>,
@@ -33,8 +36,8 @@ pub(crate) async fn fix(
         if only.is_some_and(|only| only != member.id) || views.removed.contains_key(&member.id) {
             continue;
         }
-        if member.id != own && member.meta.rules() < Rules::V16 {
-            responses.push((member.id, Err("it runs an earlier release".to_owned())));
+        if member.id != own && !respects_restrictions(member.meta.rules()) {
+            responses.push((member.id, Err(EARLIER_RELEASE.to_owned())));
         } else {
             queries.insert(member.id, Query::FixFirewall);
         }
@@ -47,4 +50,20 @@ pub(crate) async fn fix(
         fixes.insert(lookup::node_name(&views, &id), fix);
     }
     Ok(Json(fixes))
+}
+
+/// Release 0.3.0 answers the query, but opens all ports even if the firewall admits only selected networks.
+fn respects_restrictions(rules: Rules) -> bool {
+    rules >= Rules::V17
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn release_that_widens_rules_is_not_asked() {
+        assert!(!respects_restrictions(Rules::V16));
+        assert!(respects_restrictions(Rules::V17));
+    }
 }
