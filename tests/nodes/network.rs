@@ -561,7 +561,7 @@ fn doctor_reports_blocked_node_pairs(network: &mut Network) -> Result<()> {
 
     until("the status shows the firewall command", || {
         let status = second.get("/shoal/status")?.to_string();
-        status.contains("ufw allow 7946/udp").then_some(()).context(status)
+        status.contains("Allow 7946/udp").then_some(()).context(status)
     })?;
 
     second.shell("nft delete table ip mine")?;

@@ -60,7 +60,7 @@ impl Traffic {
     }
 }
 
-/// A base chain that drops packets by default.
+/// A base chain that drops packets by default, through its policy or its last rule.
 #[derive(Debug)]
 struct StrictChain {
     /// The family and the name of the table.
@@ -137,6 +137,8 @@ impl Listing {
         let mut listing = Self { pools, ..Self::default() };
         let mut table = "";
         let mut chain = "";
+        // The base chain that is being read, and whether it drops by default.
+        let mut base: Option<(StrictChain, bool)> = None;
 
         for line in text.lines() {
             let words: Vec<&str> = line.split_whitespace().collect();
@@ -144,20 +146,16 @@ impl Listing {
                 ["table", ..] => table = line.trim_start_matches("table ").trim_end_matches(" {"),
                 ["chain", "DOCKER-USER", "{"] => listing.docker_tables.extend([table.to_owned()]),
                 ["chain", name, "{"] => chain = name,
-                ["type", "filter", "hook", hook, .., "policy", "drop;"] => {
-                    listing.strict.push(StrictChain {
-                        table: table.into(),
-                        name: chain.into(),
-                        hook: hook.into(),
-                        grants: Vec::new(),
-                    });
+                ["type", "filter", "hook", hook, .., "policy", policy] if !is_known(table) => {
+                    let read =
+                        StrictChain { table: table.into(), name: chain.into(), hook: hook.into(), grants: Vec::new() };
+                    base = Some((read, policy == "drop;"));
                 }
+                ["}"] => listing.strict.extend(base.take().and_then(|(read, drops)| drops.then_some(read))),
                 _ => {
-                    if let Some(last) = listing.strict.last_mut()
-                        && last.table == table
-                        && last.name == chain
-                    {
-                        last.grants.extend(Grant::parse(&words));
+                    if let Some((read, drops)) = &mut base {
+                        read.grants.extend(Grant::parse(&words));
+                        *drops |= drops_everything(&words);
                     }
                 }
             }
@@ -174,11 +172,12 @@ impl Listing {
         });
 
         let ports: BTreeSet<_> = ports.collect();
-        ports.into_iter().filter_map(|(port, protocol)| self.closed_port(protocol, port)).take(NAMED_MAX).collect()
+        ports.into_iter().flat_map(|(port, protocol)| self.closed_port(protocol, port)).take(NAMED_MAX).collect()
     }
 
-    /// Returns `None` if the operator has a rule for the port, because the blocked clients may be unwanted.
-    fn closed_port(&self, protocol: &str, number: u16) -> Option<String> {
+    /// Names each firewall that may have blocked the clients, because the counters do not show which one did. A
+    /// firewall with a rule for the port is left out, because the blocked clients may be unwanted.
+    fn closed_port(&self, protocol: &str, number: u16) -> Vec<String> {
         let closes = |cause: &str| {
             format!("another firewall of this host closes the published port {number}/{protocol} ({cause})")
         };
@@ -193,28 +192,31 @@ impl Listing {
         };
 
         let port = (if protocol == "tcp" { Protocol::Tcp } else { Protocol::Udp }, number);
+        let mut warnings = Vec::new();
         for firewall in &self.managed {
             let name = firewall.name();
-            match firewall.access(port, &self.interfaces) {
-                Access::Decided => {}
-                Access::Closed => return Some(for_everyone(name, firewall.open_port_command(port, &self.interfaces))),
-                Access::Limited(_) | Access::Unclear(_) => return Some(for_some(name, firewall.admit_command(port))),
-            }
+            warnings.extend(match firewall.access(port, &self.interfaces) {
+                Access::Decided => None,
+                Access::Closed => Some(for_everyone(name, firewall.open_port_command(port, &self.interfaces))),
+                Access::Limited(_) | Access::Unclear(_) => Some(for_some(name, firewall.admit_command(port))),
+            });
         }
 
         let has_ufw = self.managed.iter().any(|firewall| matches!(firewall, Managed::Ufw(_)));
         let inputs = self.strict.iter().filter(|chain| chain.hook == "input");
         let custom = inputs.filter(|chain| !has_ufw || chain.iptables().is_none());
         // Each IP version may have its own chain, so the most deliberate rule of any chain counts.
-        let chain = custom.min_by_key(|chain| chain.access(number))?;
-        let cause = chain.description();
-        match chain.access(number) {
-            Access::Decided => None,
-            Access::Closed => Some(for_everyone(&cause, chain.open_port_command(protocol, number, false))),
-            Access::Limited(_) | Access::Unclear(_) => {
-                Some(for_some(&cause, chain.open_port_command(protocol, number, true)))
-            }
+        if let Some(chain) = custom.min_by_key(|chain| chain.access(number)) {
+            let cause = chain.description();
+            warnings.extend(match chain.access(number) {
+                Access::Decided => None,
+                Access::Closed => Some(for_everyone(&cause, chain.open_port_command(protocol, number, false))),
+                Access::Limited(_) | Access::Unclear(_) => {
+                    Some(for_some(&cause, chain.open_port_command(protocol, number, true)))
+                }
+            });
         }
+        warnings
     }
 
     /// Returns warnings about the dropped traffic, each with a command that fixes the problem.
@@ -285,6 +287,21 @@ impl Listing {
             }
         }
         selectors
+    }
+}
+
+/// Returns `true` for our own tables and for firewalld's. Their chains may end with a drop, but need no custom rules.
+fn is_known(table: &str) -> bool {
+    table.split(' ').nth(1).is_some_and(|name| name == "firewalld" || name.starts_with("shoal"))
+}
+
+/// Returns `true` for a rule that drops or rejects packets, and has no condition.
+fn drops_everything(words: &[&str]) -> bool {
+    match words {
+        ["counter", "packets", _, "bytes", _, rest @ ..] => drops_everything(rest),
+        ["log", rest @ ..] => rest.iter().any(|word| matches!(*word, "drop" | "reject")),
+        [verdict, ..] => matches!(*verdict, "drop" | "reject"),
+        [] => false,
     }
 }
 
@@ -412,6 +429,35 @@ mod tests {
             assert!(warnings(table, rule).ends_with(command), "{}", warnings(table, rule));
         }
         assert_eq!(warnings("inet mine", "ip saddr { 192.0.2.1, 192.0.2.7 } tcp dport { 80, 5432 } accept"), "");
+    }
+
+    /// Returns a table whose input chain accepts by default, and ends with this rule.
+    fn ending_with(table: &str, rule: &str) -> String {
+        format!("table {table} {{\nchain in {{\ntype filter hook input priority 0; policy accept;\n{rule}\n}}\n}}\n")
+    }
+
+    #[test]
+    fn final_drop_closes_ports_like_a_policy() {
+        for (table, rule, count) in [
+            ("inet mine", "counter packets 3 bytes 180 drop", 1),
+            ("inet mine", "log prefix \"denied \" reject with icmpx admin-prohibited", 1),
+            ("inet mine", "ip saddr 203.0.113.9 drop", 0),
+            ("inet firewalld", "reject with icmpx admin-prohibited", 0),
+        ] {
+            let warnings = Listing::read(&ending_with(table, rule), Default::default()).closed_ports("tcp . 5432");
+            assert_eq!(warnings.len(), count, "{table}: {rule}: {warnings:?}");
+        }
+    }
+
+    #[test]
+    fn managed_firewall_does_not_hide_a_custom_chain() {
+        let firewalld = "table inet firewalld {\n chain filter_INPUT_ZONES {\n\
+                         ip saddr 192.0.2.0/24 goto filter_IN_trusted\n goto filter_IN_public\n }\n}\n";
+        let mut listing = Listing::read(&ending_with("inet mine", "drop"), Default::default());
+        listing.managed = Managed::find(Some(firewalld)).unwrap();
+
+        let warnings = listing.closed_ports("tcp . 5432").concat();
+        assert!(warnings.contains("(firewalld)") && warnings.contains("(chain in of table inet mine)"), "{warnings}");
     }
 
     #[test]

@@ -116,8 +116,8 @@ impl Doctor {
         if let Some(nodes) = self.node_list(with_tcp) {
             findings.push(format!(
                 "{NO_TUNNEL} {nodes}, so tasks there are unreachable: TCP works, but UDP is blocked, and task traffic \
-                 needs UDP. Allow it on both hosts and in any firewall between them, for example with \
-                 `ufw allow {port}/udp` or `firewall-cmd --add-port={port}/udp`"
+                 needs UDP. Allow {port}/udp on both hosts and in any firewall between them, for example \
+                 with `ufw allow proto udp from ADDRESS to any port {port}`"
             ));
         }
         if let Some(nodes) = self.node_list(without_tcp) {
