@@ -290,9 +290,10 @@ impl Listing {
     }
 }
 
-/// Returns `true` for our own tables and for firewalld's. Their chains may end with a drop, but need no custom rules.
+/// Returns `true` for our own tables and for firewalld's, including the table that drops packets during a reload.
+/// None of them needs custom rules.
 fn is_known(table: &str) -> bool {
-    table.split(' ').nth(1).is_some_and(|name| name == "firewalld" || name.starts_with("shoal"))
+    table.split(' ').nth(1).is_some_and(|name| name.starts_with("firewalld") || name.starts_with("shoal"))
 }
 
 /// Returns `true` for a rule that drops or rejects packets, and has no condition.
@@ -443,6 +444,7 @@ mod tests {
             ("inet mine", "log prefix \"denied \" reject with icmpx admin-prohibited", 1),
             ("inet mine", "ip saddr 203.0.113.9 drop", 0),
             ("inet firewalld", "reject with icmpx admin-prohibited", 0),
+            ("inet firewalld_policy_drop", "drop", 0),
         ] {
             let warnings = Listing::read(&ending_with(table, rule), Default::default()).closed_ports("tcp . 5432");
             assert_eq!(warnings.len(), count, "{table}: {rule}: {warnings:?}");
