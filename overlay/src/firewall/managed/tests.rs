@@ -166,6 +166,7 @@ fn clients_of_containers_do_not_bypass_incoming_rules_of_ufw() {
         ("-i eth1 -p tcp -m tcp --dport 8080 -j ACCEPT", false),
         ("-p tcp -m tcp --dport 8080 -j ACCEPT", true),
         ("-p tcp -m tcp --dport 5432 -j DROP", true),
+        ("-s fe80::/10 -d fe80::/10 -p udp -m udp --sport 547 --dport 546 -j ACCEPT", true),
         ("-s 192.0.2.0/24 -p tcp -m tcp --dport 22 -j ACCEPT", true),
         ("-i sh+ -p udp -m udp --dport 53 -j ACCEPT", true),
     ] {

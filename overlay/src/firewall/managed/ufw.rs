@@ -11,6 +11,9 @@ use super::{FirewallError, run};
 use crate::firewall::load_balancer::SPARE_DNS_PORT;
 use crate::link::sysctl;
 
+/// ufw's default rules admit only link-local addresses to this port.
+const DHCPV6_CLIENT: u16 = 546;
+
 /// Changes nothing. A dry run prints the saved rules of both IP versions in the syntax of iptables, with the ports of
 /// application profiles filled in. The rule that it adds to that listing is ignored, like all rules for `lo`.
 pub(super) const LIST_SAVED: &str = "ufw --dry-run allow in on lo to any port 9";
@@ -256,7 +259,8 @@ impl Rule {
     fn may_protect_container(&self, interfaces: &Interfaces, served: &BTreeSet<Port>) -> bool {
         let is_ours = self.from_interface.as_ref().is_some_and(|name| interfaces.is_own(name));
         let is_taken = |number: u16| {
-            number == ports::SSH || [Protocol::Tcp, Protocol::Udp].iter().any(|&kind| served.contains(&(kind, number)))
+            matches!(number, ports::SSH | DHCPV6_CLIENT)
+                || [Protocol::Tcp, Protocol::Udp].iter().any(|&kind| served.contains(&(kind, number)))
         };
         let has_free_port = self.ports.is_empty() || !self.ports.iter().flat_map(|range| range.numbers()).all(is_taken);
         let admits_everyone = self.accepts && self.scope.is_empty();
