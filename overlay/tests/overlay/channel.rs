@@ -50,7 +50,10 @@ impl Open {
 
     pub(super) fn with(mtu: u32, framing: [Framing; 2]) -> Self {
         let ca = Ca::new();
-        let pair = Pair::with_framing([ca.issue(node(0)), ca.issue(node(1))], mtu, framing);
+        Self::on(Pair::with_framing([ca.issue(node(0)), ca.issue(node(1))], mtu, framing), framing)
+    }
+
+    fn on(pair: Pair, framing: [Framing; 2]) -> Self {
         let (near, from) = pair.task(0, 2);
         let (far, to) = pair.task(1, 2);
 
@@ -381,7 +384,8 @@ fn follows_an_address_change_of_either_side(framing: Framing) {
 }
 
 fn follows_an_address_change(host: usize, framing: Framing) {
-    let open = Open::new(1500, framing);
+    // A late handshake would replace the channel with an idle one, which sends no probes.
+    let open = Open::on(rebinding::settled_pair(framing), [framing; 2]);
     let (from, to) = open.ways[0];
     let echo = (to, open.far.echo_udp(to)).into();
     let ping = || wait_until("a ping is answered", || open.near.ping_udp(from, echo, bytes(10)));

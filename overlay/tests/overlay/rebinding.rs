@@ -25,7 +25,7 @@ fn translate_port(host: &Host) {
 }
 
 /// Returns two nodes whose tunnel was dialled by node 0, with no other handshake in progress.
-fn settled_pair(framing: Framing) -> Pair {
+pub(super) fn settled_pair(framing: Framing) -> Pair {
     let ca = Ca::new();
     let pair = Pair::with_framing([ca.issue(node(0)), ca.issue(node(1))], 1500, [framing; 2]);
     pair.wait_connected();
