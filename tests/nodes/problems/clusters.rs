@@ -6,8 +6,20 @@ use super::case::Advice::{FixesAfter, Reveals};
 use super::case::{Case, DEFAULTS};
 use super::fixture::Fixture;
 
-/// The last case removes a node.
+/// The first case needs a node on which no stopping task holds the layers of the image. The last case removes a node.
 const CASES: &[Case] = &[
+    Case {
+        name: "full",
+        node: 3,
+        // Otherwise the node could free enough space by removing the image.
+        setup: "on 3 image prune --all --force",
+        breakage: "cat /dev/zero >$HOSTS/3/data/filler || truncate --size -5M $HOSTS/3/data/filler",
+        code: "disk-full",
+        subject: Some("node3"),
+        says: &["nearly full"],
+        advice: FixesAfter("rm $HOSTS/3/data/filler"),
+        ..DEFAULTS
+    },
     Case {
         name: "drained",
         setup: "on 3 volume create books; shoal status --wait 60; app --mount source=books,target=/data",
@@ -29,18 +41,6 @@ const CASES: &[Case] = &[
             repair: "shoal node update --availability active node3; update --constraint-add node.hostname==node3",
         },
         finally: "shoal service rm $NAME",
-        ..DEFAULTS
-    },
-    Case {
-        name: "full",
-        node: 3,
-        // Otherwise the node could free enough space by removing an image, once the previous case's task has stopped.
-        setup: r#"prune() { on 3 image prune --all --force && [ -z "$(on 3 image ls --all --quiet)" ]; }; retry prune"#,
-        breakage: "cat /dev/zero >$HOSTS/3/data/filler || truncate --size -5M $HOSTS/3/data/filler",
-        code: "disk-full",
-        subject: Some("node3"),
-        says: &["nearly full"],
-        advice: FixesAfter("rm $HOSTS/3/data/filler"),
         ..DEFAULTS
     },
     Case {
