@@ -17,6 +17,7 @@ pub(crate) const TESTS: &[(&str, Test<Engines>)] = named_by_function![
     websocket_carries_input_and_output,
     container_can_join_the_namespaces_of_a_task,
     concurrent_commands_leave_nothing_behind,
+    paused_container_can_exit_while_it_is_removed,
 ];
 
 fn run_passes_streams_and_status_on_every_node(engines: &mut Engines) -> Result<()> {
@@ -165,4 +166,16 @@ fn concurrent_commands_leave_nothing_behind(engines: &mut Engines) -> Result<()>
     done";
     engines.sh(ALONE, script)?;
     engines.prints(ALONE, "docker ps -aq; find data/standalone/{,runtime/}containers -mindepth 1", "")
+}
+
+/// The shim is stopped, so that it receives the request to resume the container and exits without a reply.
+fn paused_container_can_exit_while_it_is_removed(engines: &mut Engines) -> Result<()> {
+    let script = "docker run -d --name frozen box:1 sleep 600
+        docker pause frozen
+        shim=$(awk '/^PPid:/ { print $2 }' /proc/$(docker inspect --format {{.State.Pid}} frozen)/status)
+        kill -STOP $shim
+        (sleep 1; kill -KILL $shim) &
+        docker rm --force frozen";
+    engines.sh(ALONE, script)?;
+    engines.prints(ALONE, "docker ps -aq", "")
 }

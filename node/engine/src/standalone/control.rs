@@ -62,13 +62,15 @@ impl Standalone {
             container.check_running()?;
         }
 
+        if signal == KILL {
+            suspend_policy(container, &locked).await;
+            return self.end_run(container, locked, StopOptions { signal: Some(KILL), timeout_s: Some(1) }).await;
+        }
+
         // Other signals, such as the one that reloads a configuration, leave the restart policy in force.
-        if signal == KILL || signal == record.stop_signal() {
+        if signal == record.stop_signal() {
             suspend_policy(container, &locked).await;
             self.thaw(container, &locked).await?;
-        }
-        if signal == KILL {
-            return self.end_run(container, locked, StopOptions { signal: Some(KILL), timeout_s: Some(1) }).await;
         }
 
         self.emit_with(container, "kill", &[("signal", signal.to_string())]);
@@ -91,7 +93,10 @@ impl Standalone {
         let signal = options.signal.unwrap_or_else(|| record.stop_signal());
         let seconds = options.timeout_s.or(record.config.stop_timeout).unwrap_or(DEFAULT_TIMEOUT_S);
         let grace = u64::try_from(seconds).map_or(TIMEOUT_MAX, Duration::from_secs).min(TIMEOUT_MAX);
-        self.thaw(container, &locked).await?;
+        // The container may have exited while it was paused. Otherwise it is killed after the grace period.
+        if let Err(error) = self.thaw(container, &locked).await {
+            tracing::debug!(container = container.id, %error, "cannot resume a container before it stops");
+        }
         self.emit_with(container, "kill", &[("signal", signal.to_string())]);
 
         // Other commands, such as `kill`, must work during the grace period.
