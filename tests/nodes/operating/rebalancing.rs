@@ -13,7 +13,8 @@ use crate::support::hosts::Hosts;
 use crate::support::{tools, until};
 
 const SERVICES: usize = 9;
-const TASKS: usize = 18;
+const REPLICAS: usize = 2;
+const TASKS: usize = SERVICES * REPLICAS;
 const DELAY: Duration = Duration::from_secs(6);
 /// Longer than a move that should not happen would take to begin.
 const QUIET: Duration = Duration::from_secs(3);
@@ -21,10 +22,12 @@ const QUIET: Duration = Duration::from_secs(3);
 /// The name of the node of each running task, by task ID.
 type Tasks = BTreeMap<String, String>;
 
+/// Two nodes spread these services evenly, so the third node gets a task back only if it asks for one. The number that
+/// it gets depends on the hashes of random IDs.
 pub(crate) fn only_the_tasks_of_a_lost_node_move(hosts: &mut Hosts) -> Result<()> {
     let names: Vec<String> = (0..SERVICES).map(|number| format!("stays{number}")).collect();
-    for (number, name) in names.iter().enumerate() {
-        hosts.hosts[0].ok(&format!("service create --detach --name {name} --replicas {} {IDLE}", number % 3 + 1))?;
+    for name in &names {
+        hosts.hosts[0].ok(&format!("service create --detach --name {name} --replicas {REPLICAS} {IDLE}"))?;
     }
     let names = names.join(" ");
 
@@ -34,7 +37,7 @@ pub(crate) fn only_the_tasks_of_a_lost_node_move(hosts: &mut Hosts) -> Result<()
     check_kept(&first, &drained)?;
 
     hosts.hosts[0].ok("node update --availability active node3")?;
-    let active = settled(hosts, &names, |on_third| on_third >= 4)?;
+    let active = settled(hosts, &names, |on_third| on_third > 0)?;
     check_kept(&active, &drained)?;
 
     hosts.hosts[2].die();
@@ -48,7 +51,7 @@ pub(crate) fn only_the_tasks_of_a_lost_node_move(hosts: &mut Hosts) -> Result<()
         Ok(())
     })?;
     ensure!(started.elapsed() >= DELAY, "a task moved after {:?}", started.elapsed());
-    let returned = settled(hosts, &names, |on_third| on_third >= 4)?;
+    let returned = settled(hosts, &names, |on_third| on_third > 0)?;
     check_kept(&returned, &lost)?;
 
     hosts.hosts[0].ok(&format!("service rm {names}")).map(drop)
@@ -91,6 +94,10 @@ fn settled(hosts: &Hosts, names: &str, is_expected: fn(usize) -> bool) -> Result
 
         thread::sleep(QUIET);
         ensure!(running(hosts, names)? == tasks, "the tasks still move");
+
+        // On a busy machine, the new task of a move can take longer than `QUIET` to start.
+        let wanted = hosts.hosts[0].ok(&format!("service ps --quiet --filter desired-state=running {names}"))?;
+        ensure!(wanted.lines().count() == TASKS, "a task is starting: {wanted}");
         Ok(tasks)
     })
 }
