@@ -9,7 +9,6 @@
 mod access;
 mod alert;
 mod audit;
-mod backup;
 mod backups;
 mod build;
 mod ca;
@@ -46,6 +45,7 @@ pub mod manual;
 mod messages;
 mod network;
 mod node;
+mod node_backup;
 mod objects;
 mod outline;
 mod output;

@@ -13,7 +13,7 @@ pub(crate) const CRATES: &[(&str, &[&str])] = &[
     ("proxy", &[]),
     ("runtime/images", &[]),
     ("runtime/containers", &[]),
-    ("node/sys", &["cluster"]),
+    ("sys", &["cluster"]),
     ("runtime/builder", &["api", "images", "sys"]),
     ("node/mesh", &["api", "cluster", "images", "sys"]),
     ("node/engine", &["api", "builder", "cluster", "containers", "dns", "images", "mesh", "overlay", "proxy", "sys"]),

@@ -14,11 +14,11 @@ use shoal_api::status::Stored;
 use shoal_client::Client;
 use shoal_client::options::Resource;
 
-use super::backup::{self, BackupArgs};
 use super::examples;
 use super::format::InspectArgs;
 use super::input::confirm;
 use super::join_token::Role;
+use super::node_backup::{self, BackupArgs};
 use super::objects::{self, ListArgs};
 use super::output::Output;
 use super::service::{TaskListArgs, all_services, labels, tasks_where};
@@ -205,7 +205,7 @@ pub(super) async fn run(
             }
             objects::remove_each(&nodes, async |node| client.remove_node(node, force).await.map(Some), output).await
         }
-        NodeCommand::Backup(args) => backup::run(&args, client, output).await,
+        NodeCommand::Backup(args) => node_backup::run(&args, client, output).await,
         NodeCommand::Salvage { force } => salvage(force, client, output).await,
         NodeCommand::Ps(args) => ps(&args, client, output).await,
         NodeCommand::Inspect { pretty: true, nodes, .. } => {

@@ -13,6 +13,7 @@ mod remote;
 mod serve;
 #[cfg(test)]
 mod tests;
+mod transfers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

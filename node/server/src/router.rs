@@ -35,7 +35,7 @@ use crate::images::{self, distribution};
 use crate::monitoring::{alerts, audit, canary, dashboard, firewall, metrics, problems, requests, resources};
 use crate::networks;
 use crate::shoal::{
-    backup, backups, ca, certificates, doctor, failover, grants, plan, port_forward, status, tokens, validate,
+    backups, ca, certificates, doctor, failover, grants, node_backup, plan, port_forward, status, tokens, validate,
 };
 use crate::state::ApiState;
 use crate::swarm::{
@@ -169,7 +169,7 @@ fn cluster_routes() -> Router<ApiState> {
         .route("/shoal/tasks/{id}/debug", post(exec::create_debug))
         .route("/shoal/status", get(status::status))
         .route("/shoal/join", get(tokens::show).merge(post(tokens::change)))
-        .route("/shoal/backup", post(backup::create))
+        .route("/shoal/backup", post(node_backup::create))
         .route("/shoal/ca", get(ca::show).merge(post(ca::rotate)))
         .route("/shoal/ca/request", post(ca::request))
         .route("/shoal/certificates", get(certificates::list))

@@ -1,6 +1,5 @@
 //! The endpoints under `/shoal/`, which have no equivalent in Docker.
 
-pub(crate) mod backup;
 pub(crate) mod backups;
 pub mod ca;
 pub mod certificates;
@@ -8,6 +7,7 @@ pub mod doctor;
 pub(crate) mod failover;
 pub(crate) mod grants;
 mod health;
+pub(crate) mod node_backup;
 pub mod plan;
 pub(crate) mod port_forward;
 mod privileges;

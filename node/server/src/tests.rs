@@ -1,13 +1,13 @@
 //! Tests the API through the real router, on top of a fake cluster with three nodes.
 
 mod access;
-mod backup;
 mod cluster;
 mod connections;
 mod disk;
 mod docker;
 mod images;
 mod live;
+mod node_backup;
 mod older;
 mod own;
 mod ports;

@@ -8,7 +8,7 @@ use shoal_client::Client;
 use shoal_client::streams::body_from;
 use tokio::fs::File;
 
-use crate::commands::backup::{ArchiveArgs, download};
+use crate::commands::node_backup::{ArchiveArgs, download};
 use crate::commands::output::Output;
 
 #[derive(Debug, Args)]

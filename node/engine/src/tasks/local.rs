@@ -1,12 +1,8 @@
 //! Reaches this node's own tasks through the runtime.
 
-mod backup;
 mod debug;
 mod exec;
 mod logs;
-mod snapshot;
-mod storage;
-mod volume;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -24,6 +20,7 @@ use shoal_sys::error_chain::chain;
 use shoal_sys::host;
 
 use super::files::{self, FileRequest};
+use super::transfers::{storage, volume};
 use super::{
     AttachRequest, Details, ExecRequest, LogEvent, LogRequest, Sample, Session, StorageRequest, TaskError, TaskRequest,
     TaskResponse, Tasks, VolumeRequest,

@@ -36,6 +36,10 @@ const SPLIT: &[(&str, &str)] = &[
     ("shoal_node::volumes", "shoal_engine::volumes"),
 ];
 
+/// The modules that have moved since then and write to the log, as `(old path, new path)`.
+const AFTER_SPLIT: &[(&str, &str)] =
+    &[("shoal_engine::tasks::local::snapshot", "shoal_engine::tasks::transfers::snapshot")];
+
 /// Modules with a new name, as `(old path, new path)`.
 const RENAMED: &[(&str, &str)] = &[
     ("shoal::api::engine", "shoal_node::api::swarm::membership"),
@@ -74,16 +78,33 @@ const MOVED: &[(&str, &str, &[&str])] = &[
 /// The plain target `shoal` needs no translation, because targets match by prefix.
 pub(super) fn translate(filter: &str) -> String {
     let mut directives = Vec::new();
+    for directive in filter.split(',') {
+        let (target, rest) = split_directive(directive);
+        let target = path_before_split(target).unwrap_or_else(|| target.to_owned());
+        directives.push(format!("{target}{rest}"));
+    }
+
+    let directives = follow_moves(&directives, SPLIT);
+    follow_moves(&directives, AFTER_SPLIT).join(",")
+}
+
+/// Separates the target from the rest. A directive has the form `target[span]=level`, and every part is optional.
+fn split_directive(directive: &str) -> (&str, &str) {
+    let (target, rest) = directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()));
+    (target.trim(), rest)
+}
+
+/// Returns directives that select the same code after the modules in `moves` have moved.
+fn follow_moves(directives: &[String], moves: &[(&str, &str)]) -> Vec<String> {
+    let mut translated = Vec::new();
     // Directives for the modules that have moved out of a target.
     let mut implied = Vec::new();
-    for directive in filter.split(',') {
-        // A directive has the form `target[span]=level`, and every part is optional.
-        let (target, rest) = directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()));
-        let target = path_before_split(target.trim()).unwrap_or_else(|| target.trim().to_owned());
-        directives.push(format!("{}{rest}", path_after_split(&target)));
+    for directive in directives {
+        let (target, rest) = split_directive(directive);
+        translated.push(format!("{}{rest}", path_after(moves, target)));
 
-        for (old, new) in SPLIT {
-            if target.starts_with("shoal_node") && old.starts_with(&target) {
+        for (old, new) in moves {
+            if old.starts_with(target) && !new.starts_with(target) {
                 implied.push((target.len(), format!("{new}{rest}")));
             }
         }
@@ -91,11 +112,11 @@ pub(super) fn translate(filter: &str) -> String {
 
     // The last directive for a target wins, so the most specific one comes last.
     implied.sort_by_key(|(length, _)| *length);
-    implied.into_iter().map(|(_, directive)| directive).chain(directives).collect::<Vec<_>>().join(",")
+    implied.into_iter().map(|(_, directive)| directive).chain(translated).collect()
 }
 
-fn path_after_split(target: &str) -> String {
-    for (old, new) in SPLIT.iter().rev() {
+fn path_after(moves: &[(&str, &str)], target: &str) -> String {
+    for (old, new) in moves.iter().rev() {
         if let Some(children) = target.strip_prefix(old) {
             return format!("{new}{children}");
         }
@@ -141,6 +162,10 @@ mod tests {
             ("shoal::up::enter", "shoal_node::daemon::bootstrap"),
             ("shoal::api::services", "shoal_server::swarm::services"),
             ("shoal::api::images::save", "shoal_server::images::save"),
+            ("shoal_node::tasks::local", "shoal_engine::tasks::transfers::snapshot"),
+            ("shoal_engine::tasks::local", "shoal_engine::tasks::local::logs"),
+            ("shoal_engine::tasks::local", "shoal_engine::tasks::transfers::snapshot"),
+            ("shoal_engine::tasks::local::snapshot", "shoal_engine::tasks::transfers::snapshot"),
             ("shoal_overlay::peers", "shoal_overlay::tunnel::peers::dial"),
         ] {
             let filter: Targets = translate(&format!("info,{old}=debug")).parse().unwrap();
@@ -175,13 +200,14 @@ mod tests {
             paths.extend(names.iter().map(|name| format!("{parent}::{name}")));
         }
 
-        let split = SPLIT.iter().map(|(_, new)| new.to_string());
+        let split = SPLIT.iter().chain(AFTER_SPLIT).map(|(_, new)| new.to_string());
 
-        for path in paths.iter().map(|path| path_after_split(path)).chain(split) {
+        for path in paths.iter().map(|path| path_after(SPLIT, path)).chain(split) {
             let (name, module) = path.split_once("::").unwrap_or((&path, "lib"));
             let folder = match name.trim_start_matches("shoal_") {
                 "node" => ".",
                 "overlay" => "../overlay",
+                "sys" => "../sys",
                 "builder" => "../runtime/builder",
                 other => other,
             };

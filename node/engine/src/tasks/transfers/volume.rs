@@ -36,7 +36,11 @@ const TAR_BYTES_MAX: u64 = 2 << 30;
 const STDERR_BYTES_MAX: u64 = 1_000;
 
 /// Starts a volume operation and returns its session.
-pub(super) fn open(runtime: Runtime, volumes: Arc<Volumes>, request: VolumeRequest) -> Result<Session, TaskError> {
+pub(in crate::tasks) fn open(
+    runtime: Runtime,
+    volumes: Arc<Volumes>,
+    request: VolumeRequest,
+) -> Result<Session, TaskError> {
     check(&volumes, &request).map_err(|error| TaskError::Refused(error.to_string()))?;
 
     let (input, received) = mpsc::channel(WAITING_MAX);

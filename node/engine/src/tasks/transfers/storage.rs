@@ -23,7 +23,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 const COMMIT_MAX: Duration = Duration::from_secs(60);
 
 /// Starts an operation and returns its session. `holds` is `None` while the node is not in a cluster.
-pub(super) fn open(volumes: Arc<Volumes>, holds: Option<Holds>, request: StorageRequest) -> Session {
+pub(in crate::tasks) fn open(volumes: Arc<Volumes>, holds: Option<Holds>, request: StorageRequest) -> Session {
     let (input, received) = mpsc::channel(WAITING_MAX);
     let (sender, output) = mpsc::channel(WAITING_MAX);
     tokio::spawn(async move {
