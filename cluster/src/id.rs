@@ -38,7 +38,7 @@ impl NodeId {
     }
 
     /// Returns the 128 bits that users see and type. They are a hash of the key.
-    pub(crate) fn shown(&self) -> [u8; 16] {
+    pub fn shown(&self) -> [u8; 16] {
         hash::id128("node", &[&self.0])
     }
 }
@@ -76,6 +76,30 @@ pub(crate) fn parse(text: &str) -> Option<[u8; 16]> {
         value = value.checked_mul(36)?.checked_add(u128::from(digit))?;
     }
     Some(value.to_be_bytes())
+}
+
+/// The start of a displayed id. Comparing ids with it is much faster than formatting them.
+#[derive(Clone, Copy, Debug)]
+pub struct IdPrefix {
+    /// The lowest and the highest id that start with the text.
+    first: u128,
+    last: u128,
+}
+
+impl IdPrefix {
+    /// Returns `None` if no id starts with `text`.
+    pub fn parse(text: &str) -> Option<Self> {
+        let missing = ID_TEXT_LENGTH.checked_sub(text.len())?;
+        let padded = |digit: &str| parse(&[text, digit.repeat(missing).as_str()].concat()).map(u128::from_be_bytes);
+
+        // Not every number with 25 digits fits into 128 bits.
+        Some(Self { first: padded("0")?, last: padded("z").unwrap_or(u128::MAX) })
+    }
+
+    /// Returns `true` if these bits are displayed with this prefix.
+    pub fn matches(self, bits: [u8; 16]) -> bool {
+        (self.first..=self.last).contains(&u128::from_be_bytes(bits))
+    }
 }
 
 /// The id of a rollout, which is a hash of the write that started it.
@@ -133,11 +157,19 @@ impl_ord!(ObjectId, |id| (u128::from_be_bytes(id.0), 0));
 /// Formats 128 bits as 25 digits in base 36, padded with leading zeros.
 fn base36(bits: [u8; 16]) -> String {
     const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
+    /// The number of digits that fit into 64 bits, which are much faster to divide than 128.
+    const GROUP_DIGITS: usize = 12;
+    const GROUP: u128 = 36_u128.pow(GROUP_DIGITS as u32);
+
     let mut value = u128::from_be_bytes(bits);
     let mut text = [b'0'; ID_TEXT_LENGTH];
-    for place in text.iter_mut().rev() {
-        *place = DIGITS[(value % 36) as usize];
-        value /= 36;
+    for places in text.rchunks_mut(GROUP_DIGITS) {
+        let mut group = (value % GROUP) as u64;
+        value /= GROUP;
+        for place in places.iter_mut().rev() {
+            *place = DIGITS[(group % 36) as usize];
+            group /= 36;
+        }
     }
     text.iter().map(|&byte| char::from(byte)).collect()
 }
@@ -183,6 +215,20 @@ mod tests {
             prop_assert_eq!(TaskId(half(one)).cmp(&TaskId(half(other))), half(one).cmp(&half(other)));
             prop_assert_eq!(parse(&ObjectId(half(one)).to_string()), Some(half(one)));
         }
+
+        #[test]
+        fn prefixes_match_like_text(
+            id in any::<u128>(),
+            other in any::<u128>(),
+            shift in 0_u32..128,
+            length in 0_usize..26,
+        ) {
+            let text = TaskId(id.to_be_bytes()).to_string();
+            let prefix = IdPrefix::parse(&text[..length]).unwrap();
+            for near in [id, id ^ (other >> shift), 0, u128::MAX].map(u128::to_be_bytes) {
+                prop_assert_eq!(prefix.matches(near), TaskId(near).to_string().starts_with(&text[..length]));
+            }
+        }
     }
 
     #[test]
@@ -194,5 +240,9 @@ mod tests {
         for bad in ["", "0", "f5lxx1zz5pnorynqglhzmsp34", &"Z".repeat(25), &"ä".repeat(25), &"-".repeat(25)] {
             assert_eq!(parse(bad), None, "{bad}");
         }
+        for bad in ["g", "A", "ä", "-", "f5lxx1zz5pnorynqglhzmsp34", &"0".repeat(26)] {
+            assert!(IdPrefix::parse(bad).is_none(), "{bad}");
+        }
+        assert!(IdPrefix::parse("f5").unwrap().matches([0xff; 16]));
     }
 }

@@ -4,6 +4,7 @@
 //! same IPv4 address, the older service gets it and the other service has only an IPv6 address.
 
 use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
 use core::net::{Ipv4Addr, Ipv6Addr};
 
 use crate::address::{Addresses, BLOCK_PREFIX_V4, BLOCK_PREFIX_V6, Block, Pool};
@@ -39,6 +40,19 @@ pub fn virtual_addresses<'a>(
     vip_services.map(addresses).collect()
 }
 
+/// Returns the entry of one service in [`virtual_addresses`], without computing the other entries.
+pub fn virtual_address<'a>(
+    id: &ServiceId,
+    services: impl Iterator<Item = &'a Service>,
+    blocks: &BTreeMap<NodeId, Block>,
+    own: &Block,
+    pool: Pool,
+) -> Option<Addresses> {
+    let wanted = v4(id, pool);
+    let claimants: Vec<&Service> = services.filter(|service| v4(&service.id, pool) == wanted).collect();
+    virtual_addresses(claimants.iter().copied(), blocks, own, pool).remove(id)
+}
+
 /// Returns the network of all virtual IPv6 addresses: the cluster's prefix with all node bits set to one.
 pub fn network_v6(own: &Block) -> (Ipv6Addr, u8) {
     let mut octets = own.v6.octets();
@@ -61,8 +75,6 @@ fn v6(service: &ServiceId, own: &Block) -> Ipv6Addr {
 
 #[cfg(test)]
 mod tests {
-    use alloc::vec::Vec;
-
     use super::*;
 
     fn service(id: [u8; 16], created_ms: u64) -> Service {
@@ -80,6 +92,9 @@ mod tests {
 
         let has_v4: Vec<bool> = services.iter().map(|service| found[&service.id].v4.is_some()).collect();
         assert_eq!(has_v4, [false, true, true]);
+        for Service { id, .. } in &services {
+            assert_eq!(virtual_address(id, services.iter(), &blocks, &own, Pool::default()), Some(found[id]));
+        }
 
         let addresses: BTreeSet<Ipv6Addr> = found.values().map(|addresses| addresses.v6).collect();
         assert_eq!(addresses.len(), 3);

@@ -28,6 +28,13 @@ impl Services {
         self.0.iter().map(AsRef::as_ref)
     }
 
+    /// Looks up a service by name, ignoring case.
+    pub fn named(&self, name: &str) -> Option<&Service> {
+        let folded = name.to_ascii_lowercase();
+        let index = self.0.binary_search_by(|service| service.spec.name.folded().cmp(folded.as_str())).ok()?;
+        Some(&self[index])
+    }
+
     /// Returns the services that were created, updated or removed since the `earlier` list.
     pub fn changed(&self, earlier: &Self) -> BTreeSet<ServiceId> {
         let pairs = self.0.iter().merge_join_by(&earlier.0, |one, other| {
@@ -46,8 +53,10 @@ impl Services {
         self.0.iter_mut().map(Arc::make_mut)
     }
 
+    /// Adds a service at its place in the order of names.
     pub fn push(&mut self, service: Service) {
-        self.0.push(Arc::new(service));
+        let index = self.0.partition_point(|other| other.spec.name < service.spec.name);
+        self.0.insert(index, Arc::new(service));
     }
 
     pub fn retain(&mut self, mut wanted: impl FnMut(&Service) -> bool) {
