@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::https::options::HEADER_LABEL_PREFIX;
+use shoal_cluster::intent::model::switch;
 use shoal_cluster::plan::https::KEYS_LABEL;
 
 use crate::{escape, typos};
@@ -188,8 +189,10 @@ fn reason(place: Place, key: &str, labels: &BTreeMap<&str, &str>) -> Option<Stri
         return Some(format!(" without the label {needed}"));
     }
     // The values of all other labels are validated.
-    if key == KEYS_LABEL && !matches!(labels[key], "on" | "true" | "off" | "false") {
-        return Some(": its value must be on or off".to_owned());
+    if key == KEYS_LABEL
+        && let Err(error) = switch::parse(labels[key])
+    {
+        return Some(format!(": {error}"));
     }
     None
 }

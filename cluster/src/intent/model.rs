@@ -20,6 +20,7 @@ pub mod runs;
 pub mod schedule;
 pub mod service;
 pub mod share;
+pub mod switch;
 pub mod table;
 pub mod update;
 pub mod verbatim;

@@ -15,6 +15,7 @@ use crate::intent::model::service::Service;
 use crate::intent::model::service::https::options::{BASIC_AUTH_LABEL, OptionError};
 use crate::intent::model::service::https::passwords::PasswordError;
 use crate::intent::model::service::https::{HTTPS_LABEL, LabelError, Route, Target};
+use crate::intent::model::switch;
 use crate::name::Name;
 
 /// The port that redirects to HTTPS and answers HTTP-01 challenges.
@@ -133,5 +134,5 @@ impl Https {
 /// Returns `true` if a node terminates TLS, and may therefore have the private keys of certificates.
 pub fn terminates_tls(is_manager: bool, node: Option<&NodeIntent>) -> bool {
     let label = node.filter(|node| !node.removed).and_then(|node| node.spec.labels.get(KEYS_LABEL));
-    is_manager || label.is_some_and(|value| value == "on" || value == "true")
+    is_manager || switch::is_on(label)
 }

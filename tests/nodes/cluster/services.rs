@@ -246,7 +246,7 @@ fn places(lab: &Lab, service: &str) -> Result<Vec<(i64, String)>> {
 pub(crate) fn rebalance_off_keeps_placement(lab: &mut Lab) -> Result<()> {
     lab.ok("node update --availability drain node3")?;
     let printed = lab.fails("service create --label shoal.rebalance=never page:1")?;
-    ensure!(printed.contains("it may be \"on\" (the default) or \"off\""), "{printed}");
+    ensure!(printed.contains("expected on or off"), "{printed}");
 
     lab.ok(&format!("service create --name still --replicas 4 --rebalance off --update-monitor 500ms {PAGE}"))?;
     let before = places(lab, "still")?;

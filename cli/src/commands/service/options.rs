@@ -276,9 +276,11 @@ enum Partition {
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Rebalance {
-    /// Move a share of the tasks to a node that joins.
+    /// Move some of the tasks to a node that joins.
+    #[value(alias = "true")]
     On,
     /// Keep a task on its node while that node is up, accepts tasks and has capacity.
+    #[value(alias = "false")]
     Off,
 }
 

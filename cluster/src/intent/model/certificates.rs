@@ -14,6 +14,7 @@ use self::zones::{InternalRoot, TxtRecord, Zone, is_within};
 use super::edits::{self, Editable, changes_field};
 use super::object::{Data, ObjectName};
 use super::service::settings::Combiner;
+use super::switch;
 use super::table::{Row, Table};
 use crate::crdt::Register;
 use crate::hash;
@@ -365,7 +366,7 @@ impl Order {
 
 /// Returns `true` if a secret is labelled as a certificate.
 pub fn is_certificate(secret: &Data) -> bool {
-    secret.labels.get(CERTIFICATE_LABEL).is_some_and(|value| value == "true" || value == "on")
+    switch::is_on(secret.labels.get(CERTIFICATE_LABEL))
 }
 
 /// Returns a precedence that prefers the highest generation, and then the earliest creation.

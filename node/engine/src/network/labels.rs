@@ -9,11 +9,11 @@ use shoal_cluster::intent::model::service::https::options::PROXY_PROTOCOL_LABEL;
 /// A comma-separated list of the networks from which clients may connect.
 pub const ALLOW: &str = "shoal.allow";
 /// `on` prefers tasks on the node that the client connected to.
-const PREFER_LOCAL: &str = "shoal.prefer-local";
+pub const PREFER_LOCAL: &str = "shoal.prefer-local";
 /// `on` sends all connections from one address to the same task.
-const SESSIONS: &str = "shoal.sticky";
+pub const SESSIONS: &str = "shoal.sticky";
 /// `on` or `off` declares whether the tasks listen on IPv6.
-const IPV6: &str = "shoal.ipv6";
+pub const IPV6: &str = "shoal.ipv6";
 /// A comma-separated list of the networks whose `X-Forwarded-*` headers the HTTPS proxy keeps.
 const TRUSTED_PROXIES: &str = "shoal.https.trusted-proxies";
 
@@ -47,7 +47,7 @@ pub fn load_balancers(labels: &Labels) -> Vec<IpNet> {
     labels.get(PROXY_PROTOCOL_LABEL).and_then(|list| networks(list).ok()).unwrap_or_default()
 }
 
-/// Validates the labels.
+/// Validates the lists of networks.
 ///
 /// # Errors
 /// Returns the name of the invalid label and the reason.
@@ -55,17 +55,10 @@ pub fn check_labels(labels: &Labels) -> Result<(), (&'static str, String)> {
     for label in [ALLOW, TRUSTED_PROXIES, PROXY_PROTOCOL_LABEL] {
         labels.get(label).map(|list| networks(list)).transpose().map_err(|reason| (label, reason))?;
     }
-
-    for label in [PREFER_LOCAL, SESSIONS, IPV6] {
-        if let Some(value) = labels.get(label)
-            && switch(labels, label).is_none()
-        {
-            return Err((label, format!("{value:?} is neither on nor off")));
-        }
-    }
     Ok(())
 }
 
+/// Reads a stored value. The API stores only `on` and `off`, and all releases ignore any other word.
 fn switch(labels: &Labels, label: &str) -> Option<bool> {
     labels.get(label).filter(|value| ["on", "off"].contains(&value.as_str())).map(|value| value == "on")
 }

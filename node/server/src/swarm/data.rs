@@ -16,6 +16,7 @@ use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_api::versions::{DEPLOYMENT_HEADER, DataCreated};
 use shoal_cluster::intent::model::certificates::{CERTIFICATE_LABEL, is_certificate};
 use shoal_cluster::intent::model::object::{Data, DataKind, ObjectName};
+use shoal_cluster::intent::model::switch;
 use shoal_cluster::membership::member::Role;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Command, NewObject, ObjectId, Views};
@@ -309,14 +310,14 @@ fn opened(cluster: &ClusterAccess, views: &Views, data: &Data) -> Option<Vec<u8>
 
 /// Rejects a secret that is labelled as a certificate but cannot be served.
 fn check_certificate(labels: &BTreeMap<String, String>, contents: &[u8]) -> Result<(), ApiError> {
-    let reason = match labels.get(CERTIFICATE_LABEL).map(String::as_str) {
-        None | Some("false") => return Ok(()),
-        Some("true") => match Bundle::parse(contents) {
+    let reason = match labels.get(CERTIFICATE_LABEL).map(|value| switch::parse(value)) {
+        None | Some(Ok(false)) => return Ok(()),
+        Some(Ok(true)) => match Bundle::parse(contents) {
             Ok(bundle) if bundle.until_ms > now_ms() => return Ok(()),
             Ok(bundle) => format!("it expired at {}", rfc3339(bundle.until_ms)),
             Err(reason) => reason,
         },
-        Some(_) => return Err(ApiError::BadRequest(format!("the label {CERTIFICATE_LABEL} must be true or false"))),
+        Some(Err(error)) => return Err(ApiError::BadRequest(format!("invalid {CERTIFICATE_LABEL}: {error}"))),
     };
 
     Err(ApiError::BadRequest(format!(

@@ -18,6 +18,7 @@ mod profiles;
 mod refuse;
 mod rolling;
 mod show;
+mod switches;
 mod templates;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -19,8 +19,8 @@ use shoal_images::Reference;
 
 use super::uses::{self, KnownObjects};
 use super::{
-    NS_PER_MS, container as options, driver, generic, health, mode, mount, place, refuse, rolling, show, verbatim,
-    volume_names,
+    NS_PER_MS, container as options, driver, generic, health, mode, mount, place, refuse, rolling, show, switches,
+    verbatim, volume_names,
 };
 use crate::http::spec_error::AcceptError;
 
@@ -28,7 +28,13 @@ use crate::http::spec_error::AcceptError;
 pub(crate) fn accept(known: &KnownObjects, mut spec: DockerSpec) -> Result<ServiceSpec, AcceptError> {
     refuse::service(&spec)?;
     super::templates::check_cost(&spec)?;
-    let given = spec.clone();
+    let mut given = spec.clone();
+    switches::normalize(&mut spec)?;
+    // Clients write back what they read, and a manager with an earlier release rejects the other words.
+    if Rules::of(known.format) < Rules::V17 {
+        given.clone_from(&spec);
+    }
+
     let volume_templates = volume_names::take(&mut spec)?;
     let outline = outline(&spec)?;
     check_rolling(&spec, outline.mode)?;
@@ -91,6 +97,7 @@ pub fn validate_offline(spec: &DockerSpec) -> Result<(), AcceptError> {
 /// Returns an error if one of these fields is invalid or unsupported.
 pub fn accept_outline(spec: &DockerSpec) -> Result<ServiceSpec, AcceptError> {
     let mut spec = spec.clone();
+    switches::normalize(&mut spec)?;
     let volume_templates = volume_names::take(&mut spec)?;
     let mut outline = outline(&spec)?;
     outline.task.container.volume_templates = volume_templates;

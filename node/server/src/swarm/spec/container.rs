@@ -11,6 +11,7 @@ use shoal_api::extra_hosts::parse_address;
 use shoal_cluster::intent::model::service::container::{
     ContainerOptions, Dns, ExtraHost, Ulimit, VolumeName, VolumeOptions,
 };
+use shoal_cluster::intent::model::switch;
 
 use super::accept::{map, texts};
 use super::uses::{self, KnownObjects};
@@ -20,7 +21,7 @@ use crate::http::spec_error::AcceptError;
 
 /// The container label that allows set-uid programs to gain privileges. `NoNewPrivileges: false` cannot express this,
 /// because Docker clients send that value by default.
-const NEW_PRIVILEGES: &str = "shoal.new-privileges";
+pub(super) const NEW_PRIVILEGES: &str = "shoal.new-privileges";
 
 /// Converts a container's options. Labels that stand for an option are removed from `spec`.
 pub(super) fn options(
@@ -90,15 +91,12 @@ fn volume_options(mounts: &[Mount]) -> Result<BTreeMap<VolumeName, VolumeOptions
 
 fn new_privileges(spec: &mut TaskSpecContainerSpec, privileges: &Privileges) -> Result<bool, AcceptError> {
     let label = spec.labels.as_mut().and_then(|labels| labels.remove(NEW_PRIVILEGES));
-    let invalid = |reason: &str| AcceptError::Invalid { field: "ContainerSpec.Labels", reason: reason.to_owned() };
-    match label.as_deref() {
-        None | Some("false") => Ok(false),
-        Some("true") if privileges.no_new_privileges == Some(true) => {
-            Err(invalid("the label shoal.new-privileges=true contradicts Privileges.NoNewPrivileges"))
-        }
-        Some("true") => Ok(true),
-        Some(_) => Err(invalid("the label shoal.new-privileges is neither true nor false")),
+    let is_on = switch::is_on(label.as_ref());
+    if is_on && privileges.no_new_privileges == Some(true) {
+        let reason = "the label shoal.new-privileges=true contradicts Privileges.NoNewPrivileges".to_owned();
+        return Err(AcceptError::Invalid { field: "ContainerSpec.Labels", reason });
     }
+    Ok(is_on)
 }
 
 /// Parses a hosts entry of the form `ADDRESS NAME…`.

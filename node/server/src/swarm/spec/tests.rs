@@ -218,7 +218,7 @@ fn only_the_label_allows_new_privileges() {
     assert_eq!(accept(&KnownObjects::default(), show(&asked)).unwrap(), asked);
 
     let wrong = accepted(with(&format!("{container}/Labels"), json!({ "shoal.new-privileges": "yes" })));
-    assert!(wrong.unwrap_err().to_string().contains("neither true nor false"));
+    assert!(wrong.unwrap_err().to_string().contains("expected on or off"));
 }
 
 #[test]

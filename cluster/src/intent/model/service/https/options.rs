@@ -9,6 +9,7 @@ use super::{QUOTED_CHARS_MAX, Route, Target};
 use crate::intent::model::deployment::STACK_LABEL;
 use crate::intent::model::object::{Data, DataSpec, ObjectName, Objects};
 use crate::intent::model::service::ServiceSpec;
+use crate::intent::model::switch::{self, InvalidSwitch};
 
 /// Names the secret with the users who may send requests.
 pub const BASIC_AUTH_LABEL: &str = "shoal.https.basic-auth";
@@ -163,11 +164,7 @@ fn serves(routes: &[(Route, Target)], host: &str, path: &str) -> bool {
 }
 
 fn switch(value: &str) -> Result<bool, &'static str> {
-    match value {
-        "on" | "true" => Ok(true),
-        "off" | "false" => Ok(false),
-        _ => Err("expected on or off"),
-    }
+    switch::parse(value).map_err(|InvalidSwitch| InvalidSwitch::REASON)
 }
 
 #[cfg(test)]
