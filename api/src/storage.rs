@@ -32,6 +32,8 @@ pub struct ClusterVolume {
     pub bytes: Option<u64>,
     /// The names of the services that mount the volume.
     pub services: Vec<String>,
+    /// The number of standalone containers that mount the volume, including stopped containers.
+    pub containers: usize,
     pub labels: BTreeMap<String, String>,
     /// The path of the data, if it is on the node that sent this response.
     pub mountpoint: String,

@@ -9,7 +9,7 @@ use shoal_api::timestamp::rfc3339;
 
 use super::{Content, Context};
 use crate::address::matches;
-use crate::format::bytes;
+use crate::format::{bytes, counted};
 use crate::widgets::{Badge, Empty, Pager, Search};
 
 #[derive(Template)]
@@ -31,6 +31,8 @@ struct Row<'a> {
     badge: Badge,
     size: String,
     services: &'a [String],
+    /// The number of standalone containers in words, unless it is 0 or unknown.
+    containers: Option<String>,
     backed_up: Option<&'a str>,
 }
 
@@ -53,21 +55,21 @@ pub(super) fn render(context: &Context<'_>) -> Content {
             (&found.volumes, notes.collect())
         }
     };
-    let sizes: BTreeMap<&str, u64> = measured
-        .iter()
-        .filter(|volume| volume.assigned)
-        .filter_map(|volume| Some((volume.name.as_str(), volume.bytes?)))
-        .collect();
+    let readings: BTreeMap<&str, &ClusterVolume> =
+        measured.iter().filter(|volume| volume.assigned).map(|volume| (volume.name.as_str(), volume)).collect();
 
     let assigned = snapshot.volumes.iter().map(|volume| {
         let node = volume.node.map(|node| &snapshot.nodes[node]);
+        let reading = readings.get(volume.name.as_str());
+        let containers = reading.map(|reading| reading.containers);
         Row {
             name: &volume.name,
             driver: "local",
             node: node.map(|node| node.name.as_str()),
-            badge: badge(!node.is_some_and(|node| node.state.is_up()), &volume.services),
-            size: sizes.get(volume.name.as_str()).copied().map(bytes).unwrap_or_default(),
+            badge: badge(!node.is_some_and(|node| node.state.is_up()), &volume.services, containers),
+            size: reading.and_then(|reading| reading.bytes).map(bytes).unwrap_or_default(),
             services: &volume.services,
+            containers: containers.and_then(describe_containers),
             backed_up: volume.backed_up.as_deref(),
         }
     });
@@ -75,10 +77,11 @@ pub(super) fn render(context: &Context<'_>) -> Content {
         name: &volume.name,
         driver: &volume.driver,
         node: volume.node.as_deref(),
-        badge: badge(volume.lost, &volume.services),
+        badge: badge(volume.lost, &volume.services, Some(volume.containers)),
         size: volume.bytes.map(bytes).unwrap_or_default(),
         backed_up: None,
         services: &volume.services,
+        containers: describe_containers(volume.containers),
     });
 
     let mut rows: Vec<Row<'_>> = assigned.chain(others).collect();
@@ -104,12 +107,18 @@ pub(super) fn render(context: &Context<'_>) -> Content {
     )
 }
 
-fn badge(is_lost: bool, services: &[String]) -> Badge {
-    match services {
+/// Only the volume's node knows its standalone containers, so `containers` is `None` until the nodes have been asked.
+fn badge(is_lost: bool, services: &[String], containers: Option<usize>) -> Badge {
+    match (services, containers) {
         _ if is_lost => Badge::new("bad", "Node is down"),
-        [] => Badge::new("idle", "Unused"),
+        ([], None) => Badge::new("idle", "Unknown"),
+        ([], Some(0)) => Badge::new("idle", "Unused"),
         _ => Badge::new("ok", "In use"),
     }
+}
+
+fn describe_containers(count: usize) -> Option<String> {
+    (count > 0).then(|| counted(count, "container"))
 }
 
 fn backup_row(schedule: &ShownSchedule) -> BackupRow<'_> {
@@ -129,5 +138,18 @@ fn backup_row(schedule: &ShownSchedule) -> BackupRow<'_> {
         size: success.map(|success| bytes(success.bytes)).unwrap_or_default(),
         verified: schedule.verified_ms.map(rfc3339),
         error: schedule.trouble(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volume_is_unused_only_without_services_and_containers() {
+        assert_eq!(badge(false, &[], Some(0)).text, "Unused");
+        assert_eq!(badge(false, &[], Some(1)).text, "In use");
+        assert_eq!(badge(false, &[], None).text, "Unknown");
+        assert_eq!(badge(false, &["db".to_owned()], None).text, "In use");
     }
 }

@@ -73,7 +73,7 @@ pub(crate) fn every_view_fits_and_escapes(fixture: &mut Fixture) -> Result<()> {
         ("what-if", "/what-if?fail=node2&fail=node3", ".verdict", "db would stop"),
         ("logs", "/logs?of=web", "#log .line", MARKUP),
         ("jobs", "/jobs", "table", "Scheduled"),
-        ("volumes", "/volumes", "table", "In use"),
+        ("volumes", "/volumes", "tbody tr", "notes local In use node2"),
         ("networks", "/networks", "tbody tr", "back"),
         ("events", "/events", "table", "service create"),
         ("conflicts", "/conflicts", ".empty", "No conflicts"),

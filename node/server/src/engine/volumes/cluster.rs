@@ -37,10 +37,7 @@ pub(crate) async fn list(State(node): State<VolumeAccess>, params: Params) -> Re
     let mut volumes = merge(&views, node.cluster.about.id, &inventories, &local.volumes);
     let names = volumes.iter().map(|volume| volume.name.clone()).collect();
     let named = filters.matching("name", names).await?;
-    let in_containers = used_by_containers(&views, &inventories);
-    let is_dangling = |volume: &ClusterVolume| {
-        volume.services.is_empty() && !in_containers.contains(&(volume.name.clone(), volume.node.clone()))
-    };
+    let is_dangling = |volume: &ClusterVolume| volume.services.is_empty() && volume.containers == 0;
     volumes.retain(|volume| {
         only.as_ref().is_none_or(|only| only.as_str() == volume.name)
             && named(&volume.name)
@@ -55,18 +52,17 @@ pub(crate) async fn list(State(node): State<VolumeAccess>, params: Params) -> Re
     Ok(Json(ClusterVolumes { volumes, unanswered: failed.collect() }))
 }
 
-/// Returns the name and the node of each volume that a standalone container refers to.
-fn used_by_containers(views: &Views, inventories: &Inventories) -> BTreeSet<(String, Option<String>)> {
-    let mut used = BTreeSet::new();
+/// Counts the standalone containers that refer to each volume, by the volume's name and node. A share has no node.
+fn count_containers(views: &Views, inventories: &Inventories) -> BTreeMap<(String, Option<String>), usize> {
+    let mut counts = BTreeMap::new();
     for (id, inventory) in inventories {
         for (name, copy) in inventory.iter().flat_map(|inventory| &inventory.volumes) {
-            if copy.containers > 0 {
-                let node = (copy.is_local || !views.shares.contains_key(name)).then(|| lookup::node_name(views, id));
-                used.insert((name.to_string(), node));
-            }
+            let node = (copy.is_local || !views.shares.contains_key(name)).then(|| lookup::node_name(views, id));
+            let count: &mut usize = counts.entry((name.to_string(), node)).or_default();
+            *count = count.saturating_add(copy.containers);
         }
     }
-    used
+    counts
 }
 
 /// Combines the locations in intent with the directories that nodes have reported. `local` is this node's own list,
@@ -134,6 +130,12 @@ fn merge(views: &Views, own: NodeId, inventories: &Inventories, local: &[ShownVo
 
     // No service uses a local volume that only has the same name as a volume of the cluster.
     volumes.extend(namesakes.into_iter().map(|(name, id, copy)| on_node(name, id, Some(copy))));
+
+    let containers = count_containers(views, inventories);
+    for volume in &mut volumes {
+        volume.containers = containers.get(&(volume.name.clone(), volume.node.clone())).copied().unwrap_or(0);
+    }
+
     volumes.sort_by(|one, other| (&one.name, &one.node).cmp(&(&other.name, &other.node)));
     volumes
 }
@@ -190,5 +192,18 @@ mod tests {
         assert_eq!(volumes[2].services, ["db"]);
         assert_eq!(volumes[2].copies, [VolumeCopy { node: "node-a".to_owned(), here: true, bytes: Some(1) }]);
         assert!(volumes[3].lost && !volumes[2].lost);
+    }
+
+    #[test]
+    fn containers_count_only_for_the_volume_on_their_node() {
+        let inventory = |containers| {
+            let copy = StoredCopy { is_local: true, containers, ..StoredCopy::default() };
+            Ok(Inventory { volumes: [(VolumeName::new("notes").unwrap(), copy)].into(), ..Default::default() })
+        };
+        let inventories = [(node(1), inventory(0)), (node(2), inventory(2))].into();
+
+        let volumes = merge(&views(), node(1), &inventories, &[]);
+        let counts: Vec<_> = volumes.iter().map(|volume| (volume.node.as_deref(), volume.containers)).collect();
+        assert_eq!(counts, [(Some("node-a"), 0), (Some("node-b"), 2)]);
     }
 }
