@@ -46,6 +46,21 @@ pub struct ShownGrant {
     pub browsers: usize,
 }
 
+impl ShownGrant {
+    /// Describes each permission in the scope other than the stacks, such as `port 8080`.
+    pub fn also_allowed(&self) -> Vec<String> {
+        let Scope { stacks: _, images, domains, ports, may_build } = &self.scope;
+
+        let mut allowed: Vec<String> = images.iter().map(|image| format!("image {image}")).collect();
+        allowed.extend(domains.iter().map(|domain| format!("domain {domain}")));
+        allowed.extend(ports.iter().map(|port| format!("port {port}")));
+        if *may_build {
+            allowed.push("builds".to_owned());
+        }
+        allowed
+    }
+}
+
 /// Returns the socket for SSH keys. Each connection starts with a line that contains the ID of a grant.
 pub fn keys_socket(api_socket: &Path) -> PathBuf {
     let mut path = api_socket.as_os_str().to_owned();

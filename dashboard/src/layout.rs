@@ -9,7 +9,7 @@ use crate::assets;
 use crate::pages::{Content, Context};
 
 /// The name, the path and the keyboard shortcut of each section. The shortcut follows the key `g`.
-const SECTIONS: [(&str, &str, char); 18] = [
+const SECTIONS: [(&str, &str, char); 20] = [
     ("Overview", "/", 'o'),
     ("Search", "/search", 'f'),
     ("Nodes", "/nodes", 'n'),
@@ -24,6 +24,8 @@ const SECTIONS: [(&str, &str, char); 18] = [
     ("Networks", "/networks", 't'),
     ("Secrets & configs", "/secrets", 'k'),
     ("Certificates", "/certificates", 'h'),
+    ("Access", "/access", 'u'),
+    ("Alerts", "/alerts", 'b'),
     ("History", "/history", 'p'),
     ("Events", "/events", 'e'),
     ("Conflicts", "/conflicts", 'c'),
@@ -142,5 +144,20 @@ impl IntoResponse for Notice<'_> {
         let body = self.to_string();
         let document = Document { title: self.title, version: &assets::VERSION, is_live: false, retries, body: &body };
         (status, Html(document.to_string())).into_response()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_section_has_its_own_icon() {
+        let page = Document { title: "", version: "", is_live: false, retries: false, body: "" }.to_string();
+
+        for (name, _, key) in SECTIONS {
+            assert!(page.contains(&format!(r#"<symbol id="icon-{key}""#)), "{name} has no icon");
+            assert_eq!(SECTIONS.iter().filter(|section| section.2 == key).count(), 1, "{name} shares its key");
+        }
     }
 }

@@ -1,10 +1,12 @@
 //! Chooses and renders the content of a page.
 
+mod alerts;
 mod audit;
 mod certificates;
 mod conflicts;
 mod containers;
 mod events;
+mod grants;
 mod history;
 mod images;
 mod jobs;
@@ -120,6 +122,8 @@ pub(crate) async fn render(context: &Context<'_>) -> Content {
         ["volumes"] => Ok(volumes::render(context)),
         ["networks"] => Ok(networks::render(context)),
         ["certificates"] => certificates::render(context).await,
+        ["access"] => grants::render(context).await,
+        ["alerts"] => alerts::render(context).await,
         ["history"] => Ok(history::render(context)),
         ["events"] => events::render(context).await,
         ["conflicts"] => conflicts::render(context).await,
@@ -128,6 +132,10 @@ pub(crate) async fn render(context: &Context<'_>) -> Content {
         _ => Ok(Content::not_found("This page")),
     };
     rendered.unwrap_or_else(|error| {
-        Content::message(StatusCode::SERVICE_UNAVAILABLE, "Cannot show this page", &error.to_string())
+        if error.is_status(403) {
+            Content::message(StatusCode::FORBIDDEN, "Your role cannot see this page", &error.to_string())
+        } else {
+            Content::message(StatusCode::SERVICE_UNAVAILABLE, "Cannot show this page", &error.to_string())
+        }
     })
 }

@@ -34,6 +34,7 @@ const TESTS: &[(&str, harness::Test<Fixture>)] = named_by_function![
     views::keyboard_and_theme_work,
     access::link_works_once_and_other_sites_are_rejected,
     access::read_only_login_changes_nothing,
+    access::only_administrators_see_keys_and_receivers,
     changes::actions_need_confirmation,
     changes::rollout_is_shown_live,
     changes::canary_is_shown_and_promoted,
@@ -83,7 +84,8 @@ impl Fixture {
             )?;
             office.create_service("--name nightly --mode replicated-job --schedule @daily", Some("true"))?;
             office.cluster.settle("web", 6)?;
-            office.ok(1, &["run", "--detach", "--name", "lonely", IMAGE, "/bin/sh", "-c", IDLE])?;
+            let lonely = ["run", "--detach", "--name", "lonely", "--volume", "notes:/notes"];
+            office.ok(1, &[&lonely[..], &[IMAGE, "/bin/sh", "-c", IDLE]].concat())?;
             office.cluster.settle("db", 1)?;
         }
         Ok((&self.browser, &mut self.office))

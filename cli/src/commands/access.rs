@@ -130,14 +130,7 @@ async fn list(format: &FormatArgs, quiet: bool, client: &Client, output: &mut Ou
 }
 
 fn row(grant: ShownGrant) -> [String; 7] {
-    let Scope { stacks, images, domains, ports, may_build } = grant.scope;
-    let mut allowed: Vec<String> = images.iter().map(|image| format!("image {image}")).collect();
-    allowed.extend(domains.iter().map(|domain| format!("domain {domain}")));
-    allowed.extend(ports.iter().map(|port| format!("port {port}")));
-    if may_build {
-        allowed.push("builds".to_owned());
-    }
-
+    let allowed = grant.also_allowed();
     let expires = match grant.expires_at {
         Some(_) if grant.expired => "expired".to_owned(),
         Some(time) => format!("{time:.19}Z"),
@@ -146,7 +139,7 @@ fn row(grant: ShownGrant) -> [String; 7] {
     [
         grant.name,
         grant.role.word().to_owned(),
-        stacks.iter().map(ObjectName::as_str).collect::<Vec<_>>().join(", "),
+        grant.scope.stacks.iter().map(ObjectName::as_str).collect::<Vec<_>>().join(", "),
         allowed.join(", "),
         expires,
         grant.browsers.to_string(),

@@ -4,9 +4,14 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::dashboard::Fixture;
-use crate::support::office::{Office, Reply, curl};
+use crate::dashboard::browser::{DESKTOP, PHONE};
+use crate::dashboard::views::check_page;
+use crate::dashboard::{Fixture, PASSWORD};
+use crate::monitoring::receiver::Receiver;
+use crate::support::office::{ADDRESS, Office, Reply, curl};
 use crate::support::{PROGRAM, text, until};
+
+const SSH_KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKFYkkx6eoOOdo5olJXbFB2/sdLvJm6I4RNeYlmffxhX";
 
 /// Signs in with a new link, and returns the link and the `Cookie` header.
 pub(crate) fn sign_in(office: &Office, flags: &[&str]) -> Result<(String, String)> {
@@ -102,6 +107,47 @@ pub(super) fn read_only_login_changes_nothing(fixture: &mut Fixture) -> Result<(
     }
     ensure!(scale(office, origin, &[&cookie, &format!("Origin: {origin}")])? == 403);
     Ok(())
+}
+
+pub(super) fn only_administrators_see_keys_and_receivers(fixture: &mut Fixture) -> Result<()> {
+    let Fixture { browser, office, .. } = fixture;
+    let receiver = Receiver::start(office, &[])?;
+    let url = format!("{}/{PASSWORD}", receiver.url);
+    until("the cluster uses the format of alerts", || {
+        office.ok(0, &["alert", "add", "--name", "on-call", "--delay", "1h", &url])
+    })?;
+
+    let add = "access add --role deploy --stack shop --port 8443 --ssh-key - pipeline";
+    until("the cluster uses the format of keys", || office.cluster.hosts[0].run_with(PROGRAM.as_ref(), add, SSH_KEY))?;
+    office.ok(0, &["access", "add", "--role", "read", "support"])?;
+
+    // `check_page` fails if a page contains the password in the receiver's URL.
+    browser.errors()?;
+    for screen in [PHONE, DESKTOP] {
+        browser.resize(screen)?;
+
+        browser.open("/alerts")?;
+        browser.shows("tbody tr", &format!("on-call {ADDRESS}"))?;
+        browser.screenshot(&format!("{}-alerts", screen.0))?;
+        check_page(browser)?;
+
+        browser.open("/access")?;
+        browser.shows("tbody tr", "pipeline SHA256:")?;
+        browser.shows("tbody tr", "Deploy stack shop, port 8443 Valid")?;
+        browser.screenshot(&format!("{}-access", screen.0))?;
+        check_page(browser)?;
+    }
+
+    for user in ["support", "pipeline"] {
+        let (_, cookie) = sign_in(office, &["--as", user])?;
+        for (path, hidden) in [("/alerts", "on-call"), ("/access", "SHA256:")] {
+            let page = office.curl(&["--header", &cookie, &format!("{}{path}", browser.origin)])?;
+            ensure!(page.status == 403 && !page.body.contains(hidden), "{user} opens {path}: {page:?}");
+        }
+    }
+
+    office.ok(0, &["alert", "rm", "on-call"])?;
+    office.ok(0, &["access", "rm", "pipeline", "support"]).map(drop)
 }
 
 pub(super) fn revoking_closes_open_pages(fixture: &mut Fixture) -> Result<()> {

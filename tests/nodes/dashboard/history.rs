@@ -21,6 +21,10 @@ pub(crate) fn problem_and_its_alerts_survive_a_restart(fixture: &mut Fixture) ->
     browser.shows(".past tr", &format!("Ongoing {SUMMARY}"))?;
     browser.shows(".past tr", &format!("Alert {SUMMARY}"))?;
 
+    browser.open("/alerts")?;
+    browser.shows("tbody tr", SUMMARY)?;
+    browser.open("/history?q=lost")?;
+
     office.ok(0, &["service", "rm", "lost"])?;
     browser.shows(".past tr", &format!("Ended {SUMMARY}"))?;
     browser.shows(".past tr", &format!("Resolved: {SUMMARY}"))?;
