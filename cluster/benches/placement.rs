@@ -2,8 +2,8 @@
 //! greedy spread.
 //!
 //! `cargo bench -p shoal-cluster --bench placement` prints the results as tables. With
-//! `-- --quick` it measures only a small cluster. The benchmark fails if movement or load exceeds its limit, or if a
-//! node is over capacity.
+//! `-- --quick` it measures clusters of up to 1,000 nodes. The benchmark fails if movement or load exceeds its limit, or
+//! if a node is over capacity.
 
 #![allow(clippy::disallowed_types, clippy::print_stdout, reason = "a benchmark measures time and prints")]
 #![allow(clippy::unwrap_used, reason = "a panic fails the benchmark")]
@@ -420,8 +420,11 @@ fn main() {
         "   tasks  nodes  cpu   full plan      peak   loss: median     longest  moved/minimum      max/mean pending"
     );
 
-    let sizes: &[(u64, u64, u64)] =
-        if quick { &[(20_000, 200, 20)] } else { &[(20_000, 200, 40), (1_000_000, 5_000, 60)] };
+    let sizes: &[(u64, u64, u64)] = if quick {
+        &[(1_000, 50, 20), (20_000, 200, 20), (20_000, 1_000, 20)]
+    } else {
+        &[(20_000, 200, 40), (1_000_000, 5_000, 60)]
+    };
     for (tasks, nodes, losses) in sizes {
         for percent in [50, 70, 85, 95] {
             let (ratio, most) = row(*tasks, *nodes, percent, *losses, percent == 70);
