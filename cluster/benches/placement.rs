@@ -359,11 +359,7 @@ fn row(tasks: u64, count: u64, percent: u64, losses: u64, others: bool) -> (u64,
 
         let after = table(&followed);
         if loss < 3 {
-            assert_eq!(
-                after,
-                table(&Placement::of(without(&inputs, &gone))),
-                "the incremental plan differs from a full plan"
-            );
+            assert_eq!(after, table(&Placement::of(without(&inputs, &gone))), "the plan depends on the previous plan");
         }
         let (now, needed) = moved(&before, &after, &gone);
         ratios.push(now as u64 * 100 / needed.max(1) as u64);

@@ -22,8 +22,6 @@
 //! 8. [`rebalance`] moves a few slots at a time towards the target, if that improves the balance.
 //! 9. [`runners`] of a job that are still pending take the places of its finished runners.
 //!
-//! When a node fails, [`loss`] updates an existing target. That is much faster and gives the same result.
-//!
 //! For speed, nodes, services and slots are referred to by their index in sorted vectors. The exact rules, and the
 //! proof that they have a unique result, are in `docs/internals/placement.md#the-target`.
 
@@ -38,7 +36,6 @@ mod layout;
 mod leftover;
 mod limits;
 mod load;
-mod loss;
 mod number;
 mod rebalance;
 mod ring;
@@ -60,7 +57,7 @@ pub use self::bound::{Binding, VolumeObstacle};
 pub use self::exclusive::Exclusive;
 use self::exclusive::Ledger;
 pub use self::follow::Placed;
-use self::homes::{Skipped, SlotCounts};
+use self::homes::SlotCounts;
 pub use self::input::{Amounts, Inputs, Job, Location, NodeInput, Phase, ServiceInput};
 use self::keep::Adjusted;
 use self::limits::Limits;
@@ -155,13 +152,10 @@ struct Slots {
     home: Vec<u16>,
     /// The pool of the branch in which the slot has its home.
     leaf: Vec<u32>,
-    /// The share that applied when the slot chose its home. See [`number::share`].
-    share: Vec<u32>,
     /// The position that the slot has reached in its walk: 0 at home, [`tier::POSITIONS`] if rejected, or [`PINNED`].
     position: Vec<u8>,
     /// The slot's node in the target, or [`NOWHERE`].
     node: Vec<u16>,
-    skipped: Skipped,
     /// The slots that are pinned to an active node. All other pinned slots are on paused nodes, or are pending.
     pinned_active: BTreeSet<u32>,
 }
@@ -170,15 +164,13 @@ struct Slots {
 const PINNED: u8 = u8::MAX;
 
 impl Slots {
-    fn new(count: usize, nodes: usize) -> Self {
+    fn new(count: usize) -> Self {
         Self {
             service: Vec::with_capacity(count),
             home: alloc::vec![NOWHERE; count],
             leaf: alloc::vec![0; count],
-            share: alloc::vec![0; count],
             position: alloc::vec![0; count],
             node: alloc::vec![NOWHERE; count],
-            skipped: Skipped::new(nodes),
             pinned_active: BTreeSet::new(),
         }
     }
@@ -192,7 +184,7 @@ impl Slots {
     }
 }
 
-/// The node of each slot, plus the intermediate state that is needed to explain it and to update it after a loss.
+/// The node of each slot, plus the intermediate state that is needed to explain it and to follow the tasks.
 #[derive(Clone, Debug, Default)]
 pub struct Placement {
     inputs: Arc<Inputs>,
@@ -206,14 +198,8 @@ pub struct Placement {
     rooms: Vec<Room>,
     /// The free capacity of each node after all slots. It is computed only if there are leftovers.
     remaining: Vec<Room>,
-    /// The slots that no node on their walk kept, largest first.
-    leftovers: Vec<u32>,
     /// The nodes that run each global service, by service index.
     globals: BTreeMap<u16, Vec<u16>>,
-    /// The highest number of replicas of any service, or `None` if the replicas of some service had to be capped.
-    replicas_max: Option<u32>,
-    /// The services that limit their replicas per node.
-    limited_services: Vec<u16>,
     ledger: Ledger,
     /// The result of the last three steps, or `None` if every task is on its node in the target.
     adjusted: Option<Adjusted>,
@@ -223,6 +209,18 @@ impl Placement {
     /// Places every slot. Only the first [`NODES_MAX`] nodes and [`SERVICES_MAX`] services in order of id are used.
     pub fn of(inputs: Inputs) -> Self {
         Self::default().recompute(inputs)
+    }
+
+    /// Switches to new inputs. The result equals [`Placement::of`].
+    pub fn follow(&mut self, inputs: Inputs) {
+        *self = self.recompute(inputs);
+    }
+
+    /// Returns the placement of the same inputs without one node.
+    pub fn without(&self, id: &NodeId) -> Self {
+        let mut inputs = Inputs::clone(&self.inputs);
+        inputs.nodes.retain(|node| node.id != *id);
+        self.recompute(inputs)
     }
 
     /// Like [`Placement::of`], but reuses the hashes and the ring of this placement.
@@ -302,15 +300,7 @@ impl Placement {
             self.services.push(service);
         }
 
-        let mut replicated =
-            self.services.iter().zip(self.inputs.services.iter()).filter(|(service, _)| !service.global);
-        self.replicas_max = replicated.try_fold(0, |highest, (service, input)| {
-            (service.replicas == input.replicas).then_some(highest.max(service.replicas))
-        });
-        let limited = (0..).zip(&self.services).filter(|(_, service)| service.per_node_max > 0);
-        self.limited_services = limited.map(|(index, _)| index).collect();
-
-        self.slots = Slots::new(slot_count, self.topology.nodes.len());
+        self.slots = Slots::new(slot_count);
         for (index, service) in self.services.iter().enumerate() {
             self.slots.service.extend(core::iter::repeat_n(index as u16, service.replicas as usize));
         }

@@ -20,18 +20,8 @@ impl Placement {
 
         let mut leftovers: Vec<u32> = rejected.map(|index| index as u32).collect();
         leftovers.sort_by_key(|slot| (Reverse(self.service_of(*slot).reserved.size()), *slot));
-        self.leftovers = leftovers;
-        self.replace_leftovers();
-    }
-
-    /// Places all slots in `leftovers` again. The list must be complete and sorted.
-    pub(super) fn replace_leftovers(&mut self) {
-        self.remaining.clear();
-        if self.leftovers.is_empty() {
+        if leftovers.is_empty() {
             return;
-        }
-        for slot in &self.leftovers {
-            self.slots.node[*slot as usize] = NOWHERE;
         }
 
         let mut rooms = self.rooms.clone();
@@ -41,7 +31,6 @@ impl Placement {
             }
         }
 
-        let leftovers = core::mem::take(&mut self.leftovers);
         let mut rest = leftovers.as_slice();
         while let Some(first) = rest.first() {
             let service = self.service_of(*first);
@@ -51,7 +40,6 @@ impl Placement {
             rest = others;
         }
 
-        self.leftovers = leftovers;
         self.remaining = rooms;
     }
 
@@ -85,7 +73,7 @@ impl Placement {
         }
     }
 
-    pub(super) fn service_of(&self, slot: u32) -> &super::Service {
+    fn service_of(&self, slot: u32) -> &super::Service {
         &self.services[usize::from(self.slots.service[slot as usize])]
     }
 }

@@ -10,12 +10,12 @@
 //! The limits leave some slack, so that few slots have to leave their homes. The totals that they depend on are
 //! rounded, so that losing a node rarely changes them. See `docs/internals/placement.md#offers`.
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use super::input::Amounts;
 use super::number::{ceil_to, near_to};
-use super::topology::{Closed, Node, Topology};
+use super::topology::{Node, Topology};
 use super::{NOWHERE, Placement};
 
 /// The size class of small slots. Class 0 reserves nothing, and classes above this one hold large slots.
@@ -49,15 +49,6 @@ pub(super) struct Limits {
     mean: u64,
     /// The level of each node, which is the total reservation up to which it accepts small slots.
     pub(super) levels: Vec<Amounts>,
-}
-
-/// The nodes whose limits may have changed because of a loss.
-#[derive(Debug, Default)]
-pub(super) struct Changed {
-    /// The nodes whose count limits must be recomputed.
-    concerned: Vec<u16>,
-    /// The nodes whose level has changed.
-    levels: Vec<u16>,
 }
 
 /// Returns the bit length of a size.
@@ -137,14 +128,11 @@ impl Placement {
     pub(super) fn set_limits(&mut self) {
         self.sum_pool_loads();
         self.limits.mean = self.mean();
-
-        let nodes = self.topology.nodes.len() as u16;
-        self.limits.levels = self.levels(0..nodes).into_iter().map(|(_, level)| level).collect();
+        self.limits.levels = self.levels();
 
         // Pinned slots make no offers, so they are subtracted from the limits up front.
         for tier in 0..self.tiers.len() {
-            for (node, limit) in self.count_limits(tier, 0..nodes) {
-                let node = usize::from(node);
+            for (node, limit) in self.count_limits(tier).into_iter().enumerate() {
                 let tier = &mut self.tiers[tier];
                 let node_offers = &mut tier.nodes[node];
                 node_offers.limit =
@@ -198,29 +186,27 @@ impl Placement {
         near_to(8, all.fraction_of(self.topology.total.nano_cpus, self.topology.total.memory_bytes))
     }
 
-    /// Computes the levels of these nodes. A node expects a part of each pool's load in proportion to its points.
-    fn levels(&self, nodes: impl Iterator<Item = u16>) -> Vec<(u16, Amounts)> {
+    /// Computes the levels of all nodes. A node expects a part of each pool's load in proportion to its points.
+    fn levels(&self) -> Vec<Amounts> {
         let mut load_per_point: Vec<Option<PoolLoad>> = alloc::vec![None; self.topology.pools.len()];
-        let level = |index: u16| {
-            let node = &self.topology.nodes[usize::from(index)];
+        let level = |node: &Node| {
             let mut expected = PoolLoad::default();
             for pool in node.pools.iter().map(|pool| *pool as usize) {
                 let load = || self.limits.loads[pool].divided(self.topology.pools[pool].weight());
                 expected = expected.plus(*load_per_point[pool].get_or_insert_with(load), u64::from(node.points));
             }
-            (index, expected.level(node, self.limits.mean))
+            expected.level(node, self.limits.mean)
         };
 
-        nodes.map(level).collect()
+        self.topology.nodes.iter().map(level).collect()
     }
 
-    /// Computes how many slots of a tier each of these nodes may keep.
+    /// Computes how many slots of a tier each node may keep.
     ///
     /// The limit is the node's expected number of slots, plus a slack of an eighth or of the square root plus one,
     /// whichever is more.
-    fn count_limits(&self, tier: usize, nodes: impl Iterator<Item = u16>) -> Vec<(u16, u32)> {
-        let limit = |index: u16| {
-            let node = &self.topology.nodes[usize::from(index)];
+    fn count_limits(&self, tier: usize) -> Vec<u32> {
+        let limit = |node: &Node| {
             let mut expected = 0_u64;
             for pool in node.pools.iter().map(|pool| *pool as usize) {
                 let count = self.limits.counts.get(&(tier, pool)).copied().unwrap_or(0);
@@ -230,51 +216,9 @@ impl Placement {
 
             let expected = expected.div_ceil(1 << FRACTION);
             let slack = (expected.isqrt() + 1).max(expected / 8);
-            (index, u32::try_from(expected + slack).unwrap_or(u32::MAX))
+            u32::try_from(expected + slack).unwrap_or(u32::MAX)
         };
 
-        nodes.map(limit).collect()
-    }
-
-    /// Updates the levels after a loss, and returns the nodes whose limits may have changed.
-    pub(super) fn limits_after(&mut self, closed: &Closed) -> Changed {
-        let mean = self.mean();
-        let mut concerned: Vec<u16> = Vec::new();
-        if mean == self.limits.mean {
-            concerned.extend(closed.reweighted.iter().flat_map(|pool| &self.topology.pools[*pool].nodes));
-            concerned.sort_unstable();
-            concerned.dedup();
-        } else {
-            self.limits.mean = mean;
-            concerned.extend((0..).zip(&self.topology.nodes).filter(|(_, node)| node.open).map(|(node, _)| node));
-        }
-
-        let mut changed_levels = Vec::new();
-        for (node, level) in self.levels(concerned.iter().copied()) {
-            let stored = &mut self.limits.levels[usize::from(node)];
-            if *stored != level {
-                *stored = level;
-                changed_levels.push(node);
-            }
-        }
-
-        Changed { concerned, levels: changed_levels }
-    }
-
-    /// Updates the limits of one tier after a loss. Nodes that must evaluate their offers again are added to `dirty`.
-    pub(super) fn update_limits(&mut self, tier: usize, changed: &Changed, dirty: &mut BTreeSet<(u8, u16)>) {
-        if self.tiers[tier].is_small {
-            let touched = changed.levels.iter().filter(|node| self.is_affected_by_room(tier, **node));
-            dirty.extend(touched.map(|node| (0, *node)));
-            return;
-        }
-
-        for (node, limit) in self.count_limits(tier, changed.concerned.iter().copied()) {
-            let node_offers = &mut self.tiers[tier].nodes[usize::from(node)];
-            if node_offers.limit != limit {
-                node_offers.limit = limit;
-                dirty.insert((0, node));
-            }
-        }
+        self.topology.nodes.iter().map(limit).collect()
     }
 }

@@ -6,14 +6,13 @@
 //! rejects all further offers.
 //!
 //! Slots and nodes both prefer offers of lower rank, so there is exactly one stable result, in whatever order the
-//! offers are made. [`super::loss`] relies on this. The proof is in
-//! `docs/internals/placement.md#why-the-result-is-unique`.
+//! offers are made. The proof is in `docs/internals/placement.md#why-the-result-is-unique`.
 
 use alloc::vec::Vec;
 
 use super::number::mix;
 use super::topology::Topology;
-use super::{Amounts, NOWHERE, Room, Service, Slots};
+use super::{NOWHERE, Room, Service, Slots};
 
 /// The length of a walk: the home, then nodes in the slot's own leaf branch, then nodes in the service's whole pool.
 pub(super) const POSITIONS: u8 = 1 + PART_STEPS + POOL_STEPS;
@@ -62,51 +61,12 @@ pub(super) struct NodeOffers {
     pub(super) limit: u32,
     /// The total of the kept offers.
     pub(super) used: Room,
-    /// Whether the node has rejected any offer.
-    pub(super) has_refused: bool,
-    /// Whether offers were added or removed since the last evaluation.
-    pub(super) is_stale: bool,
-    /// The reservation of the offer at which the node stopped, if that offer did not fit into the node's room. `None`
-    /// if the node did not stop, or stopped only because of `limit`.
-    pub(super) unfit: Option<Amounts>,
 }
 
 impl NodeOffers {
     /// Returns the number of a service's slots that are pinned to the node.
     pub(super) fn pinned_count(&self, service: u16) -> usize {
         self.pinned.iter().filter(|pinned| **pinned == service).count()
-    }
-
-    pub(super) fn put(&mut self, offer: Offer) {
-        self.offers.insert(self.offers.partition_point(|other| *other < offer), offer);
-    }
-
-    /// Stores the result of evaluating all offers.
-    pub(super) fn store_result(&mut self, evaluation: &Evaluation) {
-        self.used = evaluation.used;
-        self.unfit = evaluation.unfit;
-        self.has_refused = evaluation.has_refused;
-        self.is_stale = false;
-    }
-
-    /// Returns `true` if the node certainly keeps a new offer without changing any other decision. If this returns
-    /// `false`, a full evaluation is needed.
-    pub(super) fn certainly_keeps(&self, offer: &Offer, service: &Service, room: &Room) -> bool {
-        let used = self.used.with(service.reserved);
-        let has_room = !self.has_refused && !self.is_stale && used.tasks <= self.limit && used.fits(room);
-        if !has_room {
-            return false;
-        }
-
-        let is_same_service = |other: &&Offer| other.service == offer.service;
-        if offer.position() == 0 {
-            // The new offer outranks the displaced slots of its service, which could now exceed their share.
-            let mut displaced = self.offers.iter().rev().take_while(|other| other.position() > 0);
-            !displaced.any(|other| is_same_service(&other))
-        } else {
-            self.offers.last().is_none_or(|last| last < offer)
-                && self.offers.iter().filter(is_same_service).count() < service.displaced_max as usize
-        }
     }
 }
 
@@ -125,8 +85,6 @@ pub(super) struct Evaluation {
     pub(super) used: Room,
     /// Whether an offer did not fit, so that all further offers are rejected.
     closed: bool,
-    has_refused: bool,
-    pub(super) unfit: Option<Amounts>,
 }
 
 impl Evaluation {
@@ -141,15 +99,12 @@ impl Evaluation {
         siblings: impl Fn() -> usize,
     ) -> bool {
         if self.closed || (offer.position() > 0 && siblings() >= service.displaced_max as usize) {
-            self.has_refused = true;
             return false;
         }
 
         let used = self.used.with(service.reserved);
-        self.unfit = (!used.fits(room)).then_some(service.reserved);
-        if used.tasks > limit || self.unfit.is_some() {
+        if used.tasks > limit || !used.fits(room) {
             self.closed = true;
-            self.has_refused = true;
             return false;
         }
 
@@ -172,26 +127,6 @@ pub(super) fn walk(topology: &Topology, service: &Service, slots: &Slots, slot: 
 }
 
 impl Tier {
-    /// Evaluates all offers to one node. Returns whether each offer is kept, and the final state.
-    pub(super) fn evaluate(&self, node: usize, room: &Room, services: &[Service]) -> (Vec<bool>, Evaluation) {
-        let node_offers = &self.nodes[node];
-        let mut kept = Vec::with_capacity(node_offers.offers.len());
-        let mut evaluation = Evaluation::default();
-
-        for offer in &node_offers.offers {
-            let service = &services[usize::from(offer.service)];
-            let siblings = || {
-                let before = node_offers.offers.iter().zip(&kept);
-                node_offers.pinned_count(offer.service)
-                    + before.filter(|(other, kept)| **kept && other.service == offer.service).count()
-            };
-            let keeps = evaluation.keeps(offer, service, node_offers.limit, room, siblings);
-            kept.push(keeps);
-        }
-
-        (kept, evaluation)
-    }
-
     /// Makes and evaluates the offers of the slots in `own`, one walk position at a time.
     ///
     /// `rooms` holds the capacity that each node has left for this tier. A slot that no node keeps ends with the
@@ -239,7 +174,7 @@ impl Tier {
         }
 
         for (node_offers, evaluation) in self.nodes.iter_mut().zip(evaluations) {
-            node_offers.store_result(&evaluation);
+            node_offers.used = evaluation.used;
         }
     }
 }

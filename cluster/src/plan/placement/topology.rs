@@ -81,19 +81,6 @@ pub(super) struct Branch {
     pub(super) pool: usize,
     /// The hash of each label value and the index of its sub-branch, sorted by label value. Empty for a leaf.
     pub(super) parts: Vec<(u64, usize)>,
-    /// The indices of the services that have this branch as their root, in ascending order.
-    services: Vec<u16>,
-}
-
-/// The effects of removing a node from its pools.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Closed {
-    /// Whether any pool has become empty.
-    pub(super) is_emptied: bool,
-    /// The pools whose [`Pool::weight`] changed.
-    pub(super) reweighted: Vec<usize>,
-    /// The pools whose [`Pool::count`] changed.
-    pub(super) recounted: BTreeSet<usize>,
 }
 
 /// Everything that determines a service's pool. Services with equal keys share a pool.
@@ -142,7 +129,7 @@ impl Topology {
         let mut pools: BTreeMap<PoolKey, usize> = BTreeMap::new();
         let mut roots: BTreeMap<(PoolKey, Vec<Spread>), usize> = BTreeMap::new();
         let mut branches = Vec::with_capacity(services.len());
-        for (index, service) in services.iter().enumerate() {
+        for service in services {
             let key = PoolKey::new(service, &least);
             let branch = *roots.entry((key.clone(), service.spread.clone())).or_insert_with(|| {
                 let pool = *pools.entry(key).or_insert_with(|| {
@@ -152,7 +139,6 @@ impl Topology {
                 topology.add_branch(pool, inputs, &service.spread)
             });
 
-            topology.branches[branch].services.push(index as u16);
             branches.push(branch);
         }
 
@@ -203,58 +189,8 @@ impl Topology {
             }
         }
 
-        self.branches.push(Branch { pool, parts, services: Vec::new() });
+        self.branches.push(Branch { pool, parts });
         self.branches.len() - 1
-    }
-
-    /// Removes a node from all pools and returns the effects on their rounded sizes.
-    pub(super) fn close(&mut self, node: u16) -> Closed {
-        let closing = &mut self.nodes[usize::from(node)];
-        let points = u64::from(closing.points);
-        let pools = core::mem::take(&mut closing.pools);
-        closing.open = false;
-        self.total.remove(&closing.capacity);
-
-        let mut closed = Closed::default();
-        for index in pools.into_iter().map(|pool| pool as usize) {
-            let pool = &mut self.pools[index];
-            let count_before = pool.count();
-            let weight_before = pool.weight();
-
-            pool.members[usize::from(node)] = false;
-            if let Ok(position) = pool.nodes.binary_search(&node) {
-                pool.nodes.remove(position);
-            }
-            pool.points -= points;
-
-            closed.is_emptied |= pool.nodes.is_empty();
-            if weight_before != pool.weight() {
-                closed.reweighted.push(index);
-            }
-            if count_before != pool.count() {
-                closed.recounted.insert(index);
-            }
-        }
-
-        closed
-    }
-
-    /// Returns `true` if any leaf below a branch has one of these pools.
-    pub(super) fn has_leaf(&self, branch: usize, pools: &BTreeSet<usize>) -> bool {
-        let branch = &self.branches[branch];
-        match branch.parts.as_slice() {
-            [] => pools.contains(&branch.pool),
-            parts => parts.iter().any(|(_, part)| self.has_leaf(*part, pools)),
-        }
-    }
-
-    /// Returns the indices of the services whose root branch matches `filter`, in ascending order.
-    pub(super) fn services(&self, filter: impl Fn(usize) -> bool) -> Vec<usize> {
-        let branches = self.branches.iter().enumerate().filter(|(index, _)| filter(*index));
-        let mut services: Vec<usize> =
-            branches.flat_map(|(_, branch)| &branch.services).map(|service| usize::from(*service)).collect();
-        services.sort_unstable();
-        services
     }
 
     /// Returns the branches from `branch` down to the leaf that contains `node`, including both ends.
@@ -303,13 +239,6 @@ impl Total {
         self.memory_bytes += u128::from(capacity.memory_bytes);
         self.size += capacity.size();
         self.nodes += 1;
-    }
-
-    fn remove(&mut self, capacity: &Amounts) {
-        self.nano_cpus -= u128::from(capacity.nano_cpus);
-        self.memory_bytes -= u128::from(capacity.memory_bytes);
-        self.size -= capacity.size();
-        self.nodes -= 1;
     }
 }
 

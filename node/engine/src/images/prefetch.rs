@@ -129,9 +129,7 @@ fn images_after_a_loss(views: &Views, placement_now: &Placement, own: NodeId) ->
             break;
         }
 
-        let mut placement = placement_now.clone();
-        placement.without(lost);
-        add_images(&mut images, views, &placement, own);
+        add_images(&mut images, views, &placement_now.without(lost), own);
     }
     images
 }

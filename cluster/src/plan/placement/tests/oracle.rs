@@ -482,6 +482,25 @@ fn decide<'a>(slots: &[&'a Slot<'a>], limits: &Limits) -> (Vec<(&'a Slot<'a>, No
     (decided, waiting)
 }
 
+/// Evaluates all offers to one node. Returns whether each offer is kept, and the final state.
+fn evaluate(node_offers: &tier::NodeOffers, room: &Room, services: &[Service]) -> (Vec<bool>, tier::Evaluation) {
+    let mut kept = Vec::with_capacity(node_offers.offers.len());
+    let mut evaluation = tier::Evaluation::default();
+
+    for offer in &node_offers.offers {
+        let service = &services[usize::from(offer.service)];
+        let siblings = || {
+            let before = node_offers.offers.iter().zip(&kept);
+            node_offers.pinned_count(offer.service)
+                + before.filter(|(other, kept)| **kept && other.service == offer.service).count()
+        };
+        let keeps = evaluation.keeps(offer, service, node_offers.limit, room, siblings);
+        kept.push(keeps);
+    }
+
+    (kept, evaluation)
+}
+
 /// Repeats a placement with the offers made one at a time, in a random order drawn from `seed`.
 ///
 /// Each node keeps the best offers that it has received so far, and rejected slots continue their walk. When no slot
@@ -521,7 +540,7 @@ pub(super) fn offered_in_any_order(placement: &Placement, seed: u64) -> Vec<u16>
             other.slots.node[slot as usize] = node;
 
             let room = other.room(tier, usize::from(node));
-            let (kept, evaluation) = other.tiers[tier].evaluate(usize::from(node), &room, &other.services);
+            let (kept, evaluation) = evaluate(&other.tiers[tier].nodes[usize::from(node)], &room, &other.services);
             other.tiers[tier].nodes[usize::from(node)].used = evaluation.used;
             let offers = other.tiers[tier].nodes[usize::from(node)].offers.clone();
             for (offer, _) in offers.iter().zip(kept).filter(|(_, kept)| !kept) {
