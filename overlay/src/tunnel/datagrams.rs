@@ -124,7 +124,8 @@ fn split(packet: &[u8], fits: usize, next: &AtomicU64) -> impl Iterator<Item = V
 
 /// Returns a datagram that receivers ignore, also in older releases: the first half of a packet that never completes.
 pub(super) fn padding(length: usize) -> Vec<u8> {
-    let (index, count) = (0, 2);
+    let index = 0;
+    let count = 2;
     let mut datagram = [&[FRAGMENT][..], &u64::MAX.to_be_bytes(), &[index, count]].concat();
     datagram.resize(length, 0);
     datagram

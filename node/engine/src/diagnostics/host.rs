@@ -49,7 +49,13 @@ fn try_exchange(directory: &Path) -> io::Result<()> {
 
     let created = fs::create_dir_all(&first).and_then(|()| fs::create_dir(&second));
     let exchanged = created.and_then(|()| Ok(renameat_with(CWD, &first, CWD, &second, RenameFlags::EXCHANGE)?));
-    let _ = fs::remove_dir_all(&trial);
+
+    // The directory is missing if its creation has failed, which the caller reports.
+    if let Err(error) = fs::remove_dir_all(&trial)
+        && trial.exists()
+    {
+        tracing::warn!(directory = %trial.display(), %error, "cannot remove a temporary directory");
+    }
     exchanged
 }
 
