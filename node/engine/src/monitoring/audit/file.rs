@@ -47,9 +47,15 @@ impl LogFile {
             file = self.open_current()?;
         }
 
+        // The directory only changes when a file is new, so `sync` can leave it out.
+        let length = file.metadata()?.len();
+        if length == 0 {
+            file::sync_directory(file::parent(&self.current))?;
+        }
+
         // A crash or a full disk can leave half a line, which must not swallow the next line.
         let mut last_byte = [b'\n'];
-        if let Some(offset) = file.metadata()?.len().checked_sub(1) {
+        if let Some(offset) = length.checked_sub(1) {
             file.read_exact_at(&mut last_byte, offset)?;
         }
         let mut bytes = if last_byte == [b'\n'] { Vec::new() } else { vec![b'\n'] };
@@ -68,8 +74,7 @@ impl LogFile {
 
     /// Makes the appended lines durable.
     pub(super) fn sync(&self) -> io::Result<()> {
-        File::open(&self.current)?.sync_data()?;
-        file::sync_directory(file::parent(&self.current))
+        File::open(&self.current)?.sync_data()
     }
 
     /// Returns the sequence number of the last line, or 0 if the log is empty.
