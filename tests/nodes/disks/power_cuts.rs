@@ -62,7 +62,24 @@ pub(super) fn acknowledged_commands_survive(_: &mut ()) -> Result<()> {
         };
         checked.with_context(|| format!("after `{command}`"))?;
     }
+    containers_with_rm_leave_nothing(host, &disk)?;
     cluster_commands_survive(host, &disk)
+}
+
+fn containers_with_rm_leave_nothing(host: &mut Host, disk: &Disk) -> Result<()> {
+    let volumes = host.ok("volume ls --quiet")?;
+    host.ok(&format!("run --detach --rm --volume filled:/kept {IDLE}"))?;
+    // The syncs of this container also store the name of the first container's record, but not its contents.
+    host.ok(&format!("run --detach --rm --volume /data {IDLE}"))?;
+    disk.power_cycle(host, &[])?;
+
+    let containers = host.node.directory.join("data/standalone/containers");
+    until("the containers and the anonymous volume are gone", || {
+        ensure!(fs::read_dir(&containers)?.next().is_none(), "a directory is left");
+        ensure!(host.ok("volume ls --quiet")? == volumes, "the volumes have changed");
+        Ok(())
+    })?;
+    shows(host, "run --rm --volume filled:/kept box:1 cat /kept/seed", "from the image")
 }
 
 fn layers_stay_unpacked(host: &mut Host, disk: &Disk) -> Result<()> {

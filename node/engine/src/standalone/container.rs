@@ -1,5 +1,8 @@
 //! One standalone container in memory: its record, its lock, and the clients that wait for it.
 
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -156,6 +159,24 @@ impl Container {
         let saved = on_disk("save the container", write).await;
         self.is_unsaved.store(saved.is_err(), Ordering::Relaxed);
         saved
+    }
+
+    /// Writes the first record of a [disposable](Record::is_disposable) container, without a sync.
+    pub(super) async fn save_disposable(&self) -> Result<(), Error> {
+        let record = self.record();
+        let directory = self.directory.clone();
+        let write = move || {
+            // The marker comes first, so that the next boot can delete a record whose contents were lost.
+            File::create(directory.join(record::DISPOSABLE))?;
+
+            // The daemon can also die without a reboot. The rename keeps it from leaving half a record.
+            let path = directory.join(record::FILE);
+            let draft = path.with_extension("new");
+            let mut file = File::options().write(true).create_new(true).mode(file::SECRET_MODE).open(&draft)?;
+            file.write_all(&serde_json::to_vec(&*record)?)?;
+            fs::rename(draft, path)
+        };
+        on_disk("save the container", write).await
     }
 
     /// Repeats a failed write of the record, unless the container is busy.

@@ -102,6 +102,10 @@ impl Standalone {
             self.mounts.check_restricted(&container.record().mounts).await?;
         }
 
+        if container.record().is_disposable() {
+            return container.save_disposable().await;
+        }
+
         container.save(&container.lock().await?).await?;
         let parent = self.directory.join(CONTAINERS);
         on_disk("save the container", move || file::sync_directory(&parent)).await

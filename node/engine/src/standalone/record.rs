@@ -12,6 +12,8 @@ use crate::container::{Settings, State};
 
 /// The name of the record in a container's directory. The container exists once this file does.
 pub(super) const FILE: &str = "container.json";
+/// The name of an empty file that says that the record may never have been synced. See [`Record::is_disposable`].
+pub(super) const DISPOSABLE: &str = "disposable";
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Record {
@@ -39,6 +41,14 @@ impl Record {
             config: self.config.clone(),
             host: self.host.clone(),
         }
+    }
+
+    /// Returns `true` if the container's creation and removal need no sync, because a power cut may lose its record.
+    ///
+    /// A container with `--rm` is removed at the next boot, so the result is the same whether its record is intact,
+    /// damaged or missing. Anonymous volumes are the exception: only the record says that they must be removed too.
+    pub(super) fn is_disposable(&self) -> bool {
+        self.host.auto_remove && !self.mounts.iter().any(MountPoint::is_anonymous_volume)
     }
 
     pub fn log_options(&self) -> Result<LogOptions, Error> {

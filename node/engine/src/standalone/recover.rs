@@ -24,9 +24,12 @@ const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 impl Standalone {
     /// Loads the containers, adopts those that run, finishes removals and applies restart policies.
     pub async fn recover(self: &Arc<Self>) -> Result<(), Error> {
+        let boot_id = fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let is_boot = !fs::read(self.directory.join(BOOT_ID)).is_ok_and(|stored| stored == boot_id);
+
         let top = self.directory.join(CONTAINERS);
         let reading = top.clone();
-        for (id, mut record) in on_disk("read the containers", move || read_records(&reading)).await? {
+        for (id, mut record) in on_disk("read the containers", move || read_records(&reading, is_boot)).await? {
             self.mounts.update_paths(&mut record.mounts);
             let image = self.hold_image(record.image_id.clone()).await;
             let container = Container::new(id.clone(), top.join(id), record, image);
@@ -52,8 +55,6 @@ impl Standalone {
         self.mounts.recover(mounts).await;
         self.networks.recover(members).await;
 
-        let boot_id = fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        let is_boot = !fs::read(self.directory.join(BOOT_ID)).is_ok_and(|stored| stored == boot_id);
         for container in &containers {
             self.resume(container, is_boot).await?;
         }
@@ -202,9 +203,10 @@ fn shutdown_timeout_s(container: &Container) -> i64 {
     if seconds < 0 { UNLIMITED_TIMEOUT_S } else { seconds }
 }
 
-/// Reads all records, and deletes the directories that have none. A damaged record and its files are left alone.
-fn read_records(top: &Path) -> io::Result<Vec<(String, Record)>> {
-    let mut records = Vec::new();
+/// Reads all records, and deletes the directories that have none. A damaged record and its files are left alone,
+/// unless the boot would have removed the container anyway.
+fn read_records(top: &Path, is_boot: bool) -> io::Result<Vec<(String, Record)>> {
+    let mut records: Vec<(String, Record)> = Vec::new();
     for entry in fs::read_dir(top)? {
         let entry = entry?;
         let directory = entry.path();
@@ -213,14 +215,67 @@ fn read_records(top: &Path) -> io::Result<Vec<(String, Record)>> {
             continue;
         }
 
-        let handled = match fs::read(directory.join(record::FILE)) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map(|record| records.push((id, record))).map_err(Into::into),
+        let handled = match read_record(&directory) {
+            Ok(record) => {
+                records.push((id, record));
+                Ok(())
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => remove_tree(&directory),
+            Err(_) if is_boot && directory.join(record::DISPOSABLE).exists() => remove_tree(&directory),
             Err(error) => Err(error),
         };
         if let Err(error) = handled {
             tracing::error!(directory = %directory.display(), %error, "cannot load a container; its files are kept");
         }
     }
+
+    // A power cut can bring back a disposable container whose name has been used again. The last record gets the name.
+    records.sort_by_key(|(_, record)| !record.is_disposable());
     Ok(records)
+}
+
+fn read_record(directory: &Path) -> io::Result<Record> {
+    Ok(serde_json::from_slice(&fs::read(directory.join(record::FILE))?)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Creates a container's directory with these files, and returns its path.
+    fn store(top: &Path, digit: &str, files: &[(&str, &str)]) -> std::path::PathBuf {
+        let directory = top.join(digit.repeat(64));
+        fs::create_dir(&directory).unwrap();
+        for (name, contents) in files {
+            fs::write(directory.join(name), contents).unwrap();
+        }
+        directory
+    }
+
+    #[test]
+    fn damaged_record_is_deleted_only_at_boot_and_only_if_disposable() {
+        let top = tempfile::tempdir().unwrap();
+        let durable = store(top.path(), "a", &[(record::FILE, "")]);
+        let disposable = store(top.path(), "b", &[(record::FILE, "\0\0"), (record::DISPOSABLE, "")]);
+
+        assert!(read_records(top.path(), false).unwrap().is_empty());
+        assert!(durable.exists() && disposable.exists());
+
+        assert!(read_records(top.path(), true).unwrap().is_empty());
+        assert!(durable.exists() && !disposable.exists());
+    }
+
+    #[test]
+    fn disposable_containers_are_loaded_first() {
+        let top = tempfile::tempdir().unwrap();
+        for number in 0..10 {
+            let mut stored = Record::default();
+            stored.host.auto_remove = number % 2 == 1;
+            store(top.path(), &number.to_string(), &[(record::FILE, &serde_json::to_string(&stored).unwrap())]);
+        }
+
+        let records = read_records(top.path(), true).unwrap();
+        let are_disposable: Vec<bool> = records.iter().map(|(_, record)| record.is_disposable()).collect();
+        assert_eq!(are_disposable, [[true; 5], [false; 5]].concat());
+    }
 }

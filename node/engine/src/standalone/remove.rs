@@ -1,6 +1,6 @@
-//! Removes containers. The record is marked first and deleted last, so the next daemon can finish a removal.
+//! Removes containers. The first step changes the record, so that the next daemon can finish a removal.
 
-use std::io;
+use std::{fs, io};
 
 use shoal_containers::remove_tree;
 
@@ -53,7 +53,7 @@ impl Standalone {
             record.state.status = Status::Removing;
             record.state.removes_volumes = volumes;
         });
-        container.save_or_warn(locked).await;
+        mark_for_removal(container, locked).await;
 
         let deleted = match self.delete(container, volumes).await {
             Ok(deleted) => deleted,
@@ -86,6 +86,20 @@ impl Standalone {
         };
         on_disk("delete the container's files", delete).await?;
         Ok(Deleted { volume_error })
+    }
+}
+
+/// Makes the next daemon finish a removal that is interrupted.
+async fn mark_for_removal(container: &Container, locked: &Locked) {
+    if !container.record().is_disposable() {
+        return container.save_or_warn(locked).await;
+    }
+
+    // The next daemon deletes a directory without a record, and there is no volume that it would have to remove. If a
+    // power cut brings the record back, the boot removes the container again, so this needs no sync.
+    let path = container.directory.join(record::FILE);
+    if let Err(error) = on_disk("delete the record", move || unless_missing(fs::remove_file(path))).await {
+        tracing::warn!(container = container.id, %error, "the stored state of a container is out of date");
     }
 }
 

@@ -84,6 +84,10 @@ impl MountPoint {
         }
     }
 
+    pub fn is_anonymous_volume(&self) -> bool {
+        self.volume().is_some_and(|volume| volume.is_anonymous)
+    }
+
     /// Adds the mount to a container's spec.
     pub(super) fn apply(self, spec: &mut ContainerSpec) {
         let source = match self.source {
