@@ -17,6 +17,7 @@ pub mod trust;
 
 mod digest;
 mod entry;
+mod features;
 mod merge;
 mod served;
 mod superseded;
@@ -28,6 +29,7 @@ use alloc::vec::Vec;
 use core::ops::Bound;
 
 pub use self::entry::Entry;
+pub(crate) use self::features::Feature;
 
 use self::conflict::Conflicted;
 use self::digest::VersionSum;
@@ -139,6 +141,11 @@ impl Intent {
     /// Like [`Self::services`], but returns shared pointers that the caller can keep without copying the services.
     pub(crate) fn shared_services(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.served.services()
+    }
+
+    /// Returns the services that use a feature, sorted by name.
+    pub(crate) fn services_with(&self, feature: Feature) -> impl Iterator<Item = &Service> {
+        self.served.features.services(feature)
     }
 
     pub fn service_count(&self) -> usize {

@@ -104,8 +104,8 @@ impl StateRef<'_> {
 pub struct Plan {
     /// The node that runs each slot. Empty while no node is up.
     pub assignments: Assignments,
-    /// The names that DNS answers.
-    pub names: Names,
+    /// The names that DNS answers. The pointer changes only with the records.
+    pub names: Arc<Names>,
     /// The overlay address block of each member, including members that are down.
     pub blocks: BTreeMap<NodeId, Block>,
     /// The pool of the IPv4 blocks. It is carried over from the earlier plan.
@@ -316,10 +316,8 @@ fn with_placement(
 ) -> Plan {
     let mut plan = with_blocks(plan, placement_changed, shoal, intent, membership);
 
-    let names = names::names(intent, membership, reports, owners(plan.rules(), &plan.blocks, &plan.assignments));
-    let names_changed = names != plan.names;
-    plan.names = names;
-
+    let owners = owners(plan.rules(), &plan.blocks, &plan.assignments);
+    let names_changed = names::recompute(&mut plan.names, intent, membership, reports, owners);
     with_digest(plan, names_changed)
 }
 

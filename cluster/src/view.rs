@@ -14,7 +14,7 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 pub use self::reported::Reported;
-pub use self::services::Services;
+pub use self::services::{ServiceChange, Services};
 pub use self::tasks::Tasks;
 use crate::address::Block;
 use crate::id::{NodeId, ServiceId, TaskId};
@@ -29,6 +29,7 @@ use crate::intent::model::job::SlotSet;
 use crate::intent::model::monitoring::Monitoring;
 use crate::intent::model::node::{NodeIntent, NodeTimes};
 use crate::intent::model::object::{DataKind, DataSpec, Encrypted, NetworkSpec, Objects};
+use crate::intent::model::service::Service;
 use crate::intent::model::service::container::{VolumeName, VolumeOptions};
 use crate::intent::model::service::driver::VolumeDriver;
 use crate::intent::model::table::Table;
@@ -158,11 +159,11 @@ pub struct Views {
     /// The standalone containers on cluster networks, even if their node is down.
     pub containers: Vec<ContainerView>,
     /// The records that the DNS server serves.
-    pub names: Names,
+    pub names: Arc<Names>,
     /// The services that claim each published port. The first claim holds the port.
     pub ports: Ports,
     /// The services that claim each route of the HTTPS proxy. The first claim holds the route.
-    pub https: Https,
+    pub https: Arc<Https>,
     /// The routes of the overlay.
     pub routes: Routes,
     /// The comparison of this node's state with the state of its peers.
@@ -335,7 +336,11 @@ impl Views {
         self.tasks.of(service)
     }
 
+    pub fn service(&self, id: &ServiceId) -> Option<&Service> {
+        self.services.get(id)
+    }
+
     pub fn task(&self, id: &TaskId) -> Option<&TaskView> {
-        self.tasks.iter().find(|task| task.report.id == *id)
+        self.tasks.get(id)
     }
 }

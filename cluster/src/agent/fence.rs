@@ -10,6 +10,7 @@ use core::time::Duration;
 use super::{Agent, Slot};
 use crate::clock::{Instant, Now};
 use crate::id::NodeId;
+use crate::intent::Feature;
 use crate::intent::model::service::Service;
 use crate::limits::FENCE;
 use crate::membership::member::{Member, MemberState};
@@ -110,7 +111,7 @@ impl Agent {
 
         let assigned = |slot: &Slot| cluster.plan.assignments.get(slot) == Some(&self.own);
         fence.assigned.retain(|slot, _| assigned(slot));
-        for service in cluster.intent.services().filter(|service| service.spec.is_fenced()) {
+        for service in cluster.intent.services_with(Feature::Fenced) {
             let slots = cluster.plan.assignments.slots(&service.id).filter(|(_, node)| *node == self.own);
             for (slot, _) in slots {
                 fence.assigned.entry((service.id, slot)).or_insert(Hold { since: now.mono, asked: None, free: None });

@@ -3,7 +3,6 @@
 //! A stack that is removed and deployed again gets new services, while its old tasks may still be shutting down.
 
 use alloc::collections::BTreeMap;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
@@ -14,6 +13,7 @@ use crate::intent::model::service::{Service, TaskSpec};
 use crate::mutation::{self, Mutation};
 use crate::plan::StateRef;
 use crate::reports::task::{TaskReport, TaskState};
+use crate::view::Services;
 
 /// How long after its start a daemon assumes that a service which it has never seen writes to all storage.
 const UNKNOWN: Duration = Duration::from_secs(60);
@@ -21,8 +21,10 @@ const UNKNOWN: Duration = Duration::from_secs(60);
 /// Remembers the specs of removed services, because reports do not list the mounts of tasks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RemovedWriters {
-    /// The current services, and the removed services whose tasks have not all exited.
-    services: BTreeMap<ServiceId, Arc<Service>>,
+    /// The services at the last update.
+    current: Services,
+    /// The removed services whose tasks have not all exited.
+    removed: BTreeMap<ServiceId, Service>,
     /// The change counter of the specs at the last update.
     seen: Option<u64>,
     /// The time of the first update.
@@ -37,8 +39,16 @@ impl RemovedWriters {
             return;
         }
 
-        self.services.retain(|id, _| cluster.intent.service(id).is_some() || has_live_task(cluster, *id));
-        self.services.extend(cluster.intent.shared_services().map(|service| (service.id, Arc::clone(service))));
+        let earlier = self.current.clone();
+        self.current.follow(cluster.intent);
+
+        let is_needed = |id: ServiceId| cluster.intent.service(&id).is_none() && has_live_task(cluster, id);
+        self.removed.retain(|id, _| is_needed(*id));
+        for service in self.current.changes(&earlier).filter_map(|change| change.before) {
+            if is_needed(service.id) {
+                self.removed.insert(service.id, service.clone());
+            }
+        }
     }
 
     /// Returns `true` if a task on another node belongs to a removed service and may write to the storage of `spec`.
@@ -46,7 +56,7 @@ impl RemovedWriters {
         if cluster.intent.service(&task.service).is_some() || cluster.intent.is_frozen(&task.service) {
             return false;
         }
-        let Some(removed) = self.services.get(&task.service) else {
+        let Some(removed) = self.removed.get(&task.service).or_else(|| self.current.get(&task.service)) else {
             return self.began.is_some_and(|began| now.mono.since(began) < UNKNOWN);
         };
 

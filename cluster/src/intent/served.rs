@@ -5,6 +5,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use super::features::FeatureIndex;
 use super::format::Formats;
 use super::index::index;
 use super::key::{Key, Kind};
@@ -46,6 +47,7 @@ pub(super) struct Served {
     services: BTreeMap<String, Arc<Service>>,
     /// The names under which each id is served. An id has exactly one name unless its author is faulty or malicious.
     ids: BTreeMap<ServiceId, BTreeSet<String>>,
+    pub(super) features: FeatureIndex,
     /// The services that are merged from concurrent versions, and whether those versions conflict.
     merged: BTreeMap<String, bool>,
     blocks: BTreeMap<u16, NodeId>,
@@ -235,6 +237,7 @@ impl Served {
         for name in self.ids.get(&id).into_iter().flatten() {
             if let Some(job) = self.services.get_mut(name).filter(|service| service.scheduled.is_some()) {
                 Arc::make_mut(job).apply_runs(self.runs.get(&id).cloned().unwrap_or_default());
+                self.features.refresh(name, Some(&*job));
             }
         }
     }
@@ -243,6 +246,7 @@ impl Served {
         let before = self.services.get(name).map(|service| service.id);
         let needs = self.replace_service(name, register);
         let after = self.services.get(name).map(|service| service.id);
+        self.features.refresh(name, self.services.get(name));
 
         for id in before.into_iter().chain(after) {
             self.refresh_rolling(&id);

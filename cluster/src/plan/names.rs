@@ -2,6 +2,7 @@
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::placement::Assignments;
@@ -41,24 +42,42 @@ pub(super) struct Owners<'a> {
 /// The most tasks that a slot can have on its assigned node: an old task and its replacement.
 const TASKS_PER_SLOT_MAX: usize = 2;
 
-/// Computes the records of all services. A record lists the running tasks that are on nodes that are up and in slots
-/// that still exist. While a slot moves, its old task is listed until the new task is running.
-pub(super) fn names(intent: &Intent, membership: &Membership, reports: &Reports, owners: Owners<'_>) -> Names {
+/// Updates the records of all services, and returns `true` if any record changed. A record lists the running tasks
+/// that are on nodes that are up and in slots that still exist. While a slot moves, its old task is listed until the
+/// new task is running.
+pub(super) fn recompute(
+    names: &mut Arc<Names>,
+    intent: &Intent,
+    membership: &Membership,
+    reports: &Reports,
+    owners: Owners<'_>,
+) -> bool {
     if mutation::on(Mutation::LoneNodeSilent) && membership.others_up().is_empty() {
-        return Names::default();
+        return *core::mem::take(names) != Names::default();
     }
 
     let running = Answering::of(membership, reports, owners, None);
+    let networks = networks(intent);
+    let is_current = names.networks == networks
+        && names.services.len() == intent.service_count()
+        && intent.services().zip(&names.services).all(|(service, (name, known))| {
+            service.spec.name.folded() == name.as_str() && running.answers(service).eq(known.iter().copied())
+        });
+    if is_current {
+        return false;
+    }
+
     let services = intent
         .services()
         .map(|service| (service.spec.name.folded().to_string(), running.answers(service).collect::<Vec<_>>()));
-    Names { services: services.collect(), networks: networks(intent) }
+    *names = Arc::new(Names { services: services.collect(), networks });
+    true
 }
 
 /// Updates the records after a change that left all service specs unchanged. Returns `true` if any record changed. If
 /// `only` is given, only those services are checked.
 pub(super) fn follow(
-    names: &mut Names,
+    names: &mut Arc<Names>,
     intent: &Intent,
     membership: &Membership,
     reports: &Reports,
@@ -66,16 +85,16 @@ pub(super) fn follow(
     only: Option<&BTreeSet<ServiceId>>,
 ) -> bool {
     if mutation::on(Mutation::LoneNodeSilent) {
-        let before = core::mem::replace(names, self::names(intent, membership, reports, owners));
-        return before != *names;
+        return recompute(names, intent, membership, reports, owners);
     }
 
     let running = Answering::of(membership, reports, owners, only);
     let mut changed = false;
     for service in intent.services().filter(|service| only.is_none_or(|only| only.contains(&service.id))) {
-        let Some(known) = names.services.get_mut(service.spec.name.folded()) else { continue };
+        let name = service.spec.name.folded();
+        let Some(known) = names.services.get(name) else { continue };
         if !running.answers(service).eq(known.iter().copied()) {
-            *known = running.answers(service).collect();
+            Arc::make_mut(names).services.insert(name.to_string(), running.answers(service).collect());
             changed = true;
         }
     }

@@ -9,8 +9,8 @@ use alloc::vec::Vec;
 
 use super::placement::Exclusive;
 use crate::id::ServiceId;
-use crate::intent::Intent;
 use crate::intent::model::service::network::{Outside, PublishMode};
+use crate::intent::{Feature, Intent};
 use crate::mutation::{self, Mutation};
 use crate::name::Name;
 use crate::rules::Rules;
@@ -67,7 +67,7 @@ pub enum PortError {
 /// claim comes after the claims of all other services.
 pub fn ports(intent: &Intent) -> Ports {
     let mut ranked: BTreeMap<Outside, Vec<(bool, Claim)>> = BTreeMap::new();
-    for service in intent.services() {
+    for service in intent.services_with(Feature::Ports) {
         let spec = intent.in_force(service);
         let written = (spec.endpoint != service.spec.endpoint).then(|| service.spec.endpoint.published());
         for port in &spec.endpoint.ports {
@@ -100,7 +100,8 @@ pub fn holders(claims: &[Claim], rules: Rules) -> impl Iterator<Item = &Claim> +
 /// Returns the ports that each service shares with other services, as inputs of placement.
 pub(super) fn shared(intent: &Intent) -> BTreeMap<ServiceId, Exclusive> {
     let mut shared: BTreeMap<ServiceId, Exclusive> = BTreeMap::new();
-    if intent.services().filter(|service| intent.in_force(service).endpoint.is_on_hosts()).count() < 2 {
+    let with_ports = intent.services_with(Feature::Ports);
+    if with_ports.filter(|service| intent.in_force(service).endpoint.is_on_hosts()).count() < 2 {
         return shared;
     }
 

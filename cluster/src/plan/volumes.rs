@@ -15,10 +15,10 @@ pub use self::slots::SlotAffinities;
 use super::placement::{NodeInput, ServiceInput};
 use super::plugins::Plugins;
 use crate::id::{NodeId, ServiceId};
-use crate::intent::Intent;
 use crate::intent::model::constraint::Constraint;
 use crate::intent::model::service::container::{ContainerOptions, VolumeName};
 use crate::intent::model::service::{Mode, Service, ServiceSpec};
+use crate::intent::{Feature, Intent};
 use crate::mutation::{self, Mutation};
 
 /// The restriction that volumes put on the placement of a service, or of a slot that has its own volumes.
@@ -86,7 +86,7 @@ impl Affinities {
         };
 
         // First handle the services that an existing volume ties to a node. They create new volumes first.
-        for service in intent.services().filter(is_affected) {
+        for service in intent.services_with(Feature::Mounts).filter(is_affected) {
             let container = tied(&service.effective(intent.verdict(service)).1.container);
             if container.volumes().next().is_some() {
                 let Some(affinity) = existing_affinity(intent, service, &container, &mut makers) else {

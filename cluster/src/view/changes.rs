@@ -2,6 +2,7 @@
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;
+use alloc::sync::Arc;
 
 use super::Views;
 use crate::id::ServiceId;
@@ -20,9 +21,9 @@ impl Views {
             changed.extend(tasks.map(|task| task.report.service));
         }
 
-        let names: BTreeSet<&str> =
-            changed_keys(&self.names.services, &earlier.names.services).map(String::as_str).collect();
-        if !names.is_empty() {
+        if !Arc::ptr_eq(&self.names, &earlier.names) {
+            let names: BTreeSet<&str> =
+                changed_keys(&self.names.services, &earlier.names.services).map(String::as_str).collect();
             let services = self.services.iter().filter(|service| names.contains(service.spec.name.folded()));
             changed.extend(services.map(|service| service.id));
         }

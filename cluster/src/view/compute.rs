@@ -12,6 +12,7 @@ use crate::control::{Context, upgrade};
 use crate::crdt::Dot;
 use crate::gossip::rounds::{Rounds, Settling};
 use crate::id::{NodeId, RolloutId, ServiceId};
+use crate::intent::Feature;
 use crate::intent::conflict::Conflict;
 use crate::intent::key::Key;
 use crate::intent::model::object::{BUILT_IN, DataKind, ObjectName};
@@ -45,7 +46,7 @@ pub(crate) fn views(ctx: &Context, reported: &Reported, conflicts: Vec<Conflict>
         failovers: failovers(cluster),
         members: cluster.membership.members().values().map(|member| with_current_role(cluster, member)).collect(),
         blocks: cluster.plan.blocks.clone(),
-        services: cluster.intent.shared_services().cloned().collect(),
+        services: reported.services.clone(),
         rollouts: rollouts(cluster),
         removed: cluster.intent.out().clone(),
         nodes: cluster.intent.nodes().clone(),
@@ -82,9 +83,9 @@ pub(crate) fn views(ctx: &Context, reported: &Reported, conflicts: Vec<Conflict>
         listening: Arc::clone(&reported.listening),
         host_addresses: host_addresses(cluster),
         containers: containers(cluster),
-        names: cluster.plan.names.clone(),
+        names: Arc::clone(&cluster.plan.names),
         ports: plan::ports::ports(cluster.intent),
-        https: plan::https::Https::of(cluster.intent.services()),
+        https: Arc::clone(&reported.https),
         routes: plan::routes(&cluster.intent.actor().node, cluster.plan, cluster.membership),
         agreement: agreement(cluster, rounds, now.mono),
         upgrade: upgrade::status(cluster.intent, cluster.membership),
@@ -123,7 +124,7 @@ fn attempts(cluster: StateRef<'_>) -> BTreeMap<(ServiceId, u32), Attempts> {
 }
 
 fn rollouts(cluster: StateRef<'_>) -> BTreeMap<ServiceId, RolloutView> {
-    let services = cluster.intent.services().filter(|service| service.rollout.is_some() && !service.spec.mode.is_job());
+    let services = cluster.intent.services_with(Feature::Rollout).filter(|service| !service.spec.mode.is_job());
     services.map(|service| (service.id, rollout(cluster, service))).collect()
 }
 

@@ -1,4 +1,4 @@
-//! Keeps the parts of the views that grow with the number of tasks, and rebuilds only what has changed.
+//! Keeps the parts of the views that grow with the number of services and tasks, and rebuilds only what has changed.
 //!
 //! The sequence numbers of a report show which of its items are new. See `docs/internals/replication.md#shared-views`.
 
@@ -8,9 +8,13 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
-use super::{TaskView, Tasks};
+use super::{Services, TaskView, Tasks};
 use crate::id::{NodeId, ServiceId, TaskId};
+use crate::intent::Intent;
+use crate::intent::model::service::Service;
+use crate::intent::model::service::https::{Route, Target};
 use crate::plan::StateRef;
+use crate::plan::https::Https;
 use crate::plan::placement::Assignments;
 use crate::reports::item::ItemKey;
 use crate::reports::listening::Listeners;
@@ -20,6 +24,8 @@ use crate::reports::{Head, NodeReport};
 /// The fields of [`Views`](super::Views) that have the same names, and the state that they were computed from.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Reported {
+    pub(super) services: Services,
+    pub(super) https: Arc<Https>,
     pub(super) tasks: Tasks,
     pub(super) listening: Arc<BTreeMap<TaskId, Listeners>>,
     pub(super) usage: Arc<BTreeMap<TaskId, Usage>>,
@@ -91,6 +97,7 @@ impl Source {
 impl Reported {
     /// Catches up with the state of a core. The result does not depend on the earlier updates from that core.
     pub fn update(&mut self, cluster: StateRef<'_>) {
+        self.follow_services(cluster.intent);
         let mut outdated = self.follow_reports(cluster);
 
         // Whether a job's task is desired depends on more than its assignment, so jobs are always rebuilt.
@@ -116,6 +123,15 @@ impl Reported {
         }
         if outdated.images {
             self.images = Arc::new(images(cluster, true));
+        }
+    }
+
+    fn follow_services(&mut self, intent: &Intent) {
+        let earlier = self.services.clone();
+        self.services.follow(intent);
+
+        if self.services.changes(&earlier).any(|change| https_claims(change.before).ne(https_claims(change.after))) {
+            self.https = Arc::new(Https::of(intent.services()));
         }
     }
 
@@ -148,6 +164,10 @@ impl Reported {
         }
         outdated
     }
+}
+
+fn https_claims(service: Option<&Service>) -> impl Iterator<Item = (ServiceId, (Route, Target, u64))> {
+    service.into_iter().flat_map(|service| service.https_claims().map(move |claim| (service.id, claim)))
 }
 
 /// Returns the tasks that a service has on these nodes.

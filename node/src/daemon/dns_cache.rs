@@ -208,7 +208,7 @@ fn add_unreported(views: &mut Views, last: &Names, reported: &mut BTreeSet<u128>
     reported.extend(views.tasks.iter().filter(|task| task.reachable).map(|task| block_of(&task.report.addresses)));
     let own = block_of(&views.routes.own.node());
 
-    for (name, addresses) in &mut views.names.services {
+    for (name, addresses) in &mut Arc::make_mut(&mut views.names).services {
         // A node that is still silent when the views have settled may be down, so its tasks are only a last resort.
         let includes_all = !views.settled || addresses.is_empty();
         let cached = last.services.get(name).into_iter().flatten();
@@ -249,9 +249,9 @@ mod tests {
         let last = names(&[local, remote]);
         let mut reported = BTreeSet::new();
         let mut fill = |views: &Views, tasks: &[Addresses]| {
-            let mut views = Views { names: names(tasks), ..views.clone() };
+            let mut views = Views { names: Arc::new(names(tasks)), ..views.clone() };
             add_unreported(&mut views, &last, &mut reported);
-            views.names
+            Arc::unwrap_or_clone(views.names)
         };
 
         assert_eq!(fill(&views, &[]), last);

@@ -12,7 +12,7 @@ use super::service::{Mode, Service};
 use crate::crdt::Version;
 use crate::id::{NodeId, ServiceId};
 use crate::intent::key::Key;
-use crate::intent::{Entry, Intent};
+use crate::intent::{Entry, Feature, Intent};
 use crate::limits::REPLICAS_MAX;
 use crate::wire::extension::{self, Extensible};
 
@@ -105,7 +105,7 @@ impl Intent {
 
     /// Returns the services that are jobs.
     pub fn jobs(&self) -> impl Iterator<Item = &Service> {
-        self.services().filter(|service| service.spec.mode.is_job())
+        self.services_with(Feature::Job)
     }
 
     /// Returns the removed jobs for which this node's completions are still stored.

@@ -183,7 +183,7 @@ impl Service {
 impl Intent {
     /// Returns the jobs that have an active schedule, each with its state.
     pub fn scheduled_jobs(&self) -> impl Iterator<Item = (&Service, &Scheduled)> {
-        self.services().filter_map(|service| Some((service, service.scheduled.as_ref()?)))
+        self.jobs().filter_map(|service| Some((service, service.scheduled.as_ref()?)))
     }
 
     /// Returns the services whose runs are still stored although they were removed or have no schedule any more.

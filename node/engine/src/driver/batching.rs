@@ -117,6 +117,10 @@ pub fn pause(members: usize) -> Duration {
 
 /// Returns `true` if no service has lost a ready task, and no service has gained its first one.
 pub(crate) fn only_adds_backends(applied: &Names, next: &Names) -> bool {
+    if std::ptr::eq(applied, next) {
+        return true;
+    }
+
     applied.networks == next.networks
         && applied.services.keys().eq(next.services.keys())
         && applied.services.values().zip(next.services.values()).all(|(before, after)| {
@@ -131,11 +135,13 @@ pub(crate) fn isolates(own: &NodeId, views: &Views) -> bool {
     let mut local = views.tasks.iter().filter(|task| task.node == *own && !task.report.state.is_final());
     !views.names.networks.is_empty()
         || !views.containers.is_empty()
-        || local.any(|task| views.services.iter().all(|service| service.id != task.report.service))
+        || local.any(|task| views.service(&task.report.service).is_none())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use shoal_cluster::plan::Plan;
     use shoal_cluster::reports::Reports;
 
@@ -162,7 +168,9 @@ mod tests {
 
         fn set_backends(&mut self, hosts: &[u8]) {
             let block = *self.plan.blocks.values().next().unwrap();
-            self.plan.names.services.insert("web".to_owned(), hosts.iter().map(|host| block.host(*host)).collect());
+            Arc::make_mut(&mut self.plan.names)
+                .services
+                .insert("web".to_owned(), hosts.iter().map(|host| block.host(*host)).collect());
         }
     }
 
@@ -182,7 +190,9 @@ mod tests {
         state.receive_remote_report();
         state.set_backends(&[2, 3]);
         if has_networks {
-            state.plan.names.networks.insert("web".to_owned(), [("vault".to_owned(), Default::default())].into());
+            Arc::make_mut(&mut state.plan.names)
+                .networks
+                .insert("web".to_owned(), [("vault".to_owned(), Default::default())].into());
         }
 
         let mut views = core.views().clone();

@@ -18,7 +18,6 @@ use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::limits::IMAGES_PER_NODE_MAX;
 use shoal_cluster::membership::member::{Member, MemberState, NodeMeta, Role};
 use shoal_cluster::name::Name;
-use shoal_cluster::plan::names::Names;
 use shoal_cluster::plan::placement::{Amounts, Inputs, NodeInput, Placement, ServiceInput};
 use shoal_cluster::plan::routes::Routes;
 use shoal_cluster::reports::standing::Standing;
@@ -178,7 +177,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         conditions: BTreeMap::new(),
         shares: BTreeMap::new(),
         usage: Arc::default(),
-        names: Names::default(),
+        names: Arc::default(),
         ports: BTreeMap::new(),
         https: Default::default(),
         networks: Arc::default(),

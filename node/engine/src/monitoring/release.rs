@@ -142,7 +142,7 @@ mod tests {
         views.tasks = [task].into_iter().collect();
 
         let name = views.services[0].spec.name.folded().to_owned();
-        views.names.services.insert(name, ready.iter().map(|host| block.host(*host)).collect());
+        Arc::make_mut(&mut views.names).services.insert(name, ready.iter().map(|host| block.host(*host)).collect());
         Some(Arc::new(views))
     }
 

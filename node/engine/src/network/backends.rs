@@ -52,8 +52,7 @@ impl Default for PortTracker {
 impl PortTracker {
     /// Returns the ports that node `own` must open.
     pub(super) fn follow(&mut self, own: &NodeId, views: &Views, now: Instant) -> BTreeMap<Outside, ServedPort> {
-        let claimants: BTreeSet<ServiceId> = views.ports.values().flatten().map(|claim| claim.service).collect();
-        let services = views.services.iter().filter(|service| claimants.contains(&service.id));
+        let services = views.ports.values().flatten().filter_map(|claim| views.service(&claim.service));
         let services: HashMap<ServiceId, &Service> = services.map(|service| (service.id, service)).collect();
         let owners = views.blocks.iter().map(|(node, block)| (network(block.v6), *node)).collect();
 

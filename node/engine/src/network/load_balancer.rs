@@ -259,7 +259,13 @@ mod tests {
                 add_task(views, NEW_REVISION, 8000, Families::BOTH);
             },
             |views| views.listening = Arc::default(),
-            |views| views.names.services.get_mut(views.services[0].spec.name.folded()).unwrap().truncate(1),
+            |views| {
+                Arc::make_mut(&mut views.names)
+                    .services
+                    .get_mut(views.services[0].spec.name.folded())
+                    .unwrap()
+                    .truncate(1)
+            },
             |views| views.services.retain(|_| false),
         ];
 

@@ -384,12 +384,16 @@ mod tests {
     #[tokio::test]
     async fn followed_records_equal_rebuilt_records() {
         let changes: [fn(&mut Views); 8] = [
-            |views| views.names.services.extend([("web".to_owned(), vec![views.tasks[1].report.addresses])]),
+            |views| {
+                Arc::make_mut(&mut views.names)
+                    .services
+                    .extend([("web".to_owned(), vec![views.tasks[1].report.addresses])])
+            },
             |views| views.listening = Arc::new([(views.tasks[1].report.id, listeners(&[(80, V4)]))].into()),
             |views| views.tasks[1].report.slot = 9,
             |views| views.services[0].spec.labels.extend([(STACK_LABEL.to_owned(), "other".to_owned())]),
             |views| views.services[0].id = ServiceId([19; 16]),
-            |views| views.names.services.clear(),
+            |views| Arc::make_mut(&mut views.names).services.clear(),
             |views| views.services.retain(|service| service.spec.name.folded() == "web"),
             |views| views.services = crate::testing::views().services,
         ];
@@ -421,7 +425,7 @@ mod tests {
         views.tasks.to_mut().truncate(1);
         views.tasks[0].report.service = service.id;
         views.tasks[0].report.addresses = addresses;
-        views.names.services.insert(service.spec.name.folded().to_owned(), vec![addresses]);
+        Arc::make_mut(&mut views.names).services.insert(service.spec.name.folded().to_owned(), vec![addresses]);
         Arc::make_mut(&mut views.listening).insert(views.tasks[0].report.id, listeners(&[(80, V4)]));
 
         let before = withheld(&views, &service, Some(virtual_address), &HashSet::new());

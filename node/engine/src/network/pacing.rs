@@ -110,7 +110,7 @@ mod tests {
 
     fn names(views: &mut Views, service: &str, hosts: &[u8]) {
         let addresses = hosts.iter().map(|host| address(views, *host)).collect();
-        views.names.services.insert(service.to_owned(), addresses);
+        Arc::make_mut(&mut views.names).services.insert(service.to_owned(), addresses);
     }
 
     fn add_remote_task(views: &mut Views) {
@@ -163,7 +163,9 @@ mod tests {
     #[test]
     fn isolation_never_waits() {
         let mut with_network = views();
-        with_network.names.networks.insert("db".to_owned(), [("vault".to_owned(), Default::default())].into());
+        Arc::make_mut(&mut with_network.names)
+            .networks
+            .insert("db".to_owned(), [("vault".to_owned(), Default::default())].into());
         assert_eq!(urgency_of(&with_network, add_remote_task), Urgency::Now);
         assert_eq!(urgency_of(&with_network, |views| names(views, "web", &[2, 3, 4])), Urgency::Later);
 

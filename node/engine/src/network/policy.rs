@@ -36,7 +36,7 @@ impl Policies {
     /// Returns the policy for node `own`. The caller fills in the virtual services.
     pub fn follow(&mut self, own: &NodeId, views: &Views) -> Policy {
         let with_tasks: BTreeSet<ServiceId> = views.tasks.iter().map(|task| task.report.service).collect();
-        let with_tasks = views.services.iter().filter(|service| with_tasks.contains(&service.id));
+        let with_tasks = with_tasks.iter().filter_map(|id| views.service(id));
         self.known.extend(with_tasks.map(|service| (service.id, policy(views, &service.spec))));
 
         let mut services: BTreeMap<ServiceId, ServicePolicy> = BTreeMap::new();
@@ -99,6 +99,8 @@ pub fn is_internal(views: &Views, network: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use shoal_cluster::reports::task::TaskState;
 
     use super::*;
@@ -113,7 +115,7 @@ mod tests {
         views.tasks[0].report.service = web.id;
         views.tasks[0].report.addresses = addresses;
         let vault = BTreeMap::from([("vault".to_owned(), Default::default())]);
-        views.names.networks.insert(web.spec.name.folded().to_owned(), vault);
+        Arc::make_mut(&mut views.names).networks.insert(web.spec.name.folded().to_owned(), vault);
 
         let mut policies = Policies::default();
         let before = policies.follow(&own, &views);
@@ -122,7 +124,7 @@ mod tests {
         assert_eq!(before.services, [expected]);
 
         views.services.retain(|_| false);
-        views.names.networks.clear();
+        Arc::make_mut(&mut views.names).networks.clear();
         assert_eq!(policies.follow(&own, &views), before);
 
         views.tasks[0].report.state = TaskState::Failed;

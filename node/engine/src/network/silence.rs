@@ -76,7 +76,7 @@ pub fn without_silent_nodes(views: &Arc<Views>, silent: &SilentPeers) -> Arc<Vie
 
     let mut reachable = Arc::clone(views);
     if !blocks.is_empty() {
-        for tasks in Arc::make_mut(&mut reachable).names.services.values_mut() {
+        for tasks in Arc::make_mut(&mut Arc::make_mut(&mut reachable).names).services.values_mut() {
             if tasks.iter().any(is_reachable) {
                 tasks.retain(is_reachable);
             }
@@ -94,7 +94,8 @@ mod tests {
         let mut views = crate::testing::views();
         let nodes = [0, 1, 2].map(|number| views.members[number].id);
         let tasks = nodes.map(|node| views.blocks[&node].host(2));
-        views.names.services = [("web".to_owned(), tasks.to_vec()), ("db".to_owned(), tasks[1..].to_vec())].into();
+        Arc::make_mut(&mut views.names).services =
+            [("web".to_owned(), tasks.to_vec()), ("db".to_owned(), tasks[1..].to_vec())].into();
 
         let views = Arc::new(views);
         let without = |silent: &[NodeId]| {

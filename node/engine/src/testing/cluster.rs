@@ -13,7 +13,6 @@ use shoal_cluster::intent::model::object::Encrypted;
 use shoal_cluster::intent::model::service::{ImageRef, Service, ServiceSpec, TaskSpec};
 use shoal_cluster::membership::member::{Member, MemberState, NodeMeta, Role};
 use shoal_cluster::name::Name;
-use shoal_cluster::plan::names::Names;
 use shoal_cluster::plan::placement::{Amounts, NodeInput};
 use shoal_cluster::plan::routes::Routes;
 use shoal_cluster::reports::task::{TaskReport, TaskState};
@@ -192,7 +191,7 @@ pub fn views() -> Views {
         conditions: BTreeMap::new(),
         shares: BTreeMap::new(),
         usage: Arc::default(),
-        names: Names::default(),
+        names: Arc::default(),
         ports: BTreeMap::new(),
         https: Default::default(),
         networks: Arc::default(),

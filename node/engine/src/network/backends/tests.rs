@@ -44,7 +44,7 @@ pub(in crate::network) fn views() -> Views {
 
 pub(in crate::network) fn remove_tasks(views: &mut Views) {
     views.tasks.to_mut().clear();
-    views.names.services.clear();
+    Arc::make_mut(&mut views.names).services.clear();
 }
 
 /// Adds a ready task on the first node, which listens on `port` in `families`.
@@ -57,7 +57,7 @@ pub(in crate::network) fn add_task(views: &mut Views, revision: u64, port: u16, 
     let example = crate::testing::views().tasks.to_mut().remove(0).report;
     let id = TaskId([host; 16]);
     let report = TaskReport { id, service: service.id, revision, addresses, state: TaskState::Running, ..example };
-    views.names.services.entry(service.spec.name.folded().to_owned()).or_default().push(addresses);
+    Arc::make_mut(&mut views.names).services.entry(service.spec.name.folded().to_owned()).or_default().push(addresses);
     Arc::make_mut(&mut views.listening)
         .insert(id, [Listener { protocol: Protocol::Tcp, port, families }].into_iter().collect());
     views.tasks.to_mut().push(TaskView { node, report, reachable: true, desired: true });
@@ -128,7 +128,7 @@ fn host_port_opens_before_its_task_is_ready() {
     views.ports.entry(PORT).or_default()[0].mode = PublishMode::Host;
     add_task(&mut views, NEW_REVISION, 8000, Families::NONE);
     views.tasks[0].report.state = TaskState::Starting;
-    views.names.services.clear();
+    Arc::make_mut(&mut views.names).services.clear();
 
     let port = follow(&mut PortTracker::default(), &views, Instant::now()).unwrap();
     assert!(port.open.v4 && !port.backends[0].is_ready());

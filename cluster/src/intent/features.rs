@@ -1,0 +1,55 @@
+//! Indexes the services by their features, so that the work for a feature skips the services that do not use it.
+
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::sync::Arc;
+
+use super::model::service::Service;
+
+/// A property of a service that depends on nothing but the service itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Feature {
+    Job,
+    Fenced,
+    /// The service has had a rollout.
+    Rollout,
+    /// The current version or an earlier version has ports.
+    Ports,
+    /// The current version or an earlier version has mounts.
+    Mounts,
+}
+
+impl Feature {
+    const ALL: [Self; 5] = [Self::Job, Self::Fenced, Self::Rollout, Self::Ports, Self::Mounts];
+
+    fn is_used_by(self, service: &Service) -> bool {
+        match self {
+            Self::Job => service.spec.mode.is_job(),
+            Self::Fenced => service.spec.is_fenced(),
+            Self::Rollout => service.rollout.is_some(),
+            Self::Ports => service.versions().any(|(_, spec)| !spec.endpoint.ports.is_empty()),
+            Self::Mounts => service.versions().any(|(_, spec)| !spec.task.container.mounts.is_empty()),
+        }
+    }
+}
+
+/// The services that use each feature, by folded name.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FeatureIndex([BTreeMap<String, Arc<Service>>; Feature::ALL.len()]);
+
+impl FeatureIndex {
+    pub(super) fn services(&self, feature: Feature) -> impl Iterator<Item = &Service> {
+        self.0[feature as usize].values().map(AsRef::as_ref)
+    }
+
+    /// Records the service that now has a name, or that no service has it.
+    pub(super) fn refresh(&mut self, name: &str, service: Option<&Arc<Service>>) {
+        for feature in Feature::ALL {
+            let users = &mut self.0[feature as usize];
+            match service.filter(|service| feature.is_used_by(service)) {
+                Some(service) => users.insert(String::from(name), Arc::clone(service)),
+                None => users.remove(name),
+            };
+        }
+    }
+}
