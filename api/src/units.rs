@@ -55,6 +55,20 @@ pub fn size(bytes: u64) -> String {
     format!("{number}{}", UNITS[unit])
 }
 
+/// Formats an amount of memory as Docker does, with four significant digits and a binary unit, such as `32MiB`.
+pub fn memory_size(bytes: u64) -> String {
+    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    let unit = bytes.max(1).ilog2() / 10;
+    let shift = 10 * unit;
+
+    let decimals = 3 - (bytes >> shift).max(1).ilog10();
+    let scale = 10_u128.pow(decimals);
+    let rounded = (u128::from(bytes) * scale + (1_u128 << shift) / 2) >> shift;
+
+    let number = format!("{}.{:0width$}", rounded / scale, rounded % scale, width = decimals as usize);
+    format!("{}{}", number.trim_end_matches('0').trim_end_matches('.'), UNITS[unit as usize])
+}
+
 /// Parses a duration in Go's syntax, which Docker's options use: `1.5s`, `500ms`, `1m30s`, `0`. `1d` is 24 hours.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if text == "0" {
@@ -185,6 +199,21 @@ mod tests {
             (4_200_000_000, "4.2GB"),
         ] {
             assert_eq!(size(bytes), text, "{bytes}");
+        }
+    }
+
+    #[test]
+    fn memory_has_binary_units() {
+        for (bytes, text) in [
+            (0, "0B"),
+            (1_000, "1000B"),
+            (1_536, "1.5KiB"),
+            (4_000_000, "3.815MiB"),
+            (32 << 20, "32MiB"),
+            (100 << 20, "100MiB"),
+            (u64::MAX, "16EiB"),
+        ] {
+            assert_eq!(memory_size(bytes), text, "{bytes}");
         }
     }
 

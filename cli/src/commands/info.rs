@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::Value;
-use shoal_api::units::size;
+use shoal_api::units::memory_size;
 use shoal_client::Client;
 
 use super::format;
@@ -57,7 +57,7 @@ pub(super) async fn run(args: &InfoArgs, client: &Client, output: &mut Output) -
         }
     }
     if let Some(bytes) = info["MemTotal"].as_u64() {
-        output.line(&format!("Total Memory: {}", size(bytes)))?;
+        output.line(&format!("Total Memory: {}", memory_size(bytes)))?;
     }
 
     for warning in info["Warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {

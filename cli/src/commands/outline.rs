@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use shoal_api::escape;
-use shoal_api::units::size;
+use shoal_api::units::memory_size;
 
 /// Top-level objects whose fields are shown without a heading of their own.
 const FLAT: [&str; 4] = ["Spec", "TaskTemplate", "Description", "Engine"];
@@ -60,7 +60,7 @@ fn text(name: &str, value: &Value) -> String {
             fields.iter().map(|(name, value)| format!("{name}={}", text(name, value))).collect::<Vec<_>>().join(" ")
         }
         (_, Some(ns)) if DURATIONS.contains(&name) => format!("{:?}", Duration::from_nanos(ns)),
-        (_, Some(bytes)) if name.ends_with("Bytes") => size(bytes),
+        (_, Some(bytes)) if name.ends_with("Bytes") => memory_size(bytes),
         _ => value.to_string(),
     }
 }

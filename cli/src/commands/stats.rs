@@ -7,7 +7,7 @@ use std::time::Duration;
 use bollard::models::{ContainerBlkioStatEntry, ContainerCpuStats, ContainerStatsResponse, TaskState};
 use clap::Args;
 use futures::StreamExt;
-use shoal_api::units::size;
+use shoal_api::units::{memory_size, size};
 use shoal_client::options::Filters;
 use shoal_client::{Client, ClientError};
 use shoal_cluster::reports::usage::Usage;
@@ -142,7 +142,7 @@ fn name_or_id(names: &HashMap<String, String>, id: Option<String>) -> String {
 /// Formats the usage that a task's node last gossiped. A `~` marks the values as approximate.
 fn last_reported(usage: &Usage) -> [String; 5] {
     let cpu = format!("~{}.{}%", usage.millicpus / 10, usage.millicpus % 10);
-    [cpu, format!("~{}", size(u64::from(usage.memory_mib) << 20)), String::new(), String::new(), String::new()]
+    [cpu, format!("~{}", memory_size(u64::from(usage.memory_mib) << 20)), String::new(), String::new(), String::new()]
 }
 
 /// Returns the CPU, memory, network, block I/O and PID cells, computed and formatted as in the Docker CLI.
@@ -158,7 +158,7 @@ fn cells(before: ContainerStatsResponse, sample: ContainerStatsResponse) -> [Str
 
     [
         cpu_percent(&before.cpu_stats.unwrap_or_default(), &sample.cpu_stats.unwrap_or_default()),
-        format!("{} / {}", size(used), size(memory.limit.unwrap_or_default())),
+        format!("{} / {}", memory_size(used), memory_size(memory.limit.unwrap_or_default())),
         format!("{} / {}", size(received), size(sent)),
         format!("{} / {}", size(block_bytes(&blocks, "read")), size(block_bytes(&blocks, "write"))),
         sample.pids_stats.and_then(|pids| pids.current).unwrap_or_default().to_string(),
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn gossiped_usage_is_marked_approximate() {
         let cells = last_reported(&Usage { millicpus: 1_255, memory_mib: 100 });
-        assert_eq!(cells[..2], ["~125.5%", "~105MB"]);
+        assert_eq!(cells[..2], ["~125.5%", "~100MiB"]);
     }
 
     #[test]
@@ -208,7 +208,7 @@ mod tests {
         });
         let before = json!({ "cpu_stats": { "cpu_usage": { "total_usage": 100 }, "system_cpu_usage": 2_000 } });
         let [before, sample, empty] = [before, sample, json!({})].map(|value| serde_json::from_value(value).unwrap());
-        assert_eq!(cells(before, sample), ["50.00%", "4MB / 64MB", "1kB / 2kB", "4kB / 7kB", "3"]);
+        assert_eq!(cells(before, sample), ["50.00%", "3.815MiB / 61.04MiB", "1kB / 2kB", "4kB / 7kB", "3"]);
         assert_eq!(cells(empty.clone(), empty)[0], "0.00%");
     }
 }
