@@ -13,7 +13,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 pub use self::attempt::{Failure, FailureKind};
-pub use self::method::{Method, NoMethod, is_rejected_wildcard};
+pub use self::method::{Method, NoMethod, is_rejected_wildcard, private_domain};
 pub use self::rate_limits::Limit;
 use super::https::Https;
 use crate::clock::is_in_future;

@@ -43,8 +43,7 @@ impl<'a> Schedule<'a> {
 
     /// Any CA other than Let's Encrypt may be a private CA, which does issue certificates for private names.
     fn is_refused_as_private(&self, host: &str) -> bool {
-        let is_private = !host.contains('.') || PRIVATE_DOMAINS.iter().any(|domain| is_within(host, domain));
-        is_private && is_within(server_of(&self.settings.directory), "api.letsencrypt.org")
+        private_domain(host).is_some() && is_within(server_of(&self.settings.directory), "api.letsencrypt.org")
     }
 
     /// Returns the directory of the CA that is responsible for a host.
@@ -95,6 +94,14 @@ impl<'a> Schedule<'a> {
         let is_wanted = self.https.hosts().any(|host| host == record.host) && self.next_attempt(&order).is_some();
         !is_wanted || order.open.is_none_or(|open| open.url != record.order_url)
     }
+}
+
+/// Returns the domain of a host that does not exist in the public DNS, such as `lan` for `app.lan`.
+pub fn private_domain(host: &str) -> Option<&str> {
+    if !host.contains('.') {
+        return Some(host);
+    }
+    PRIVATE_DOMAINS.into_iter().find(|domain| is_within(host, domain))
 }
 
 /// Returns `true` for a wildcard directly under a public suffix, such as `*.lan`, `*.home.arpa` or `*.co.uk`.

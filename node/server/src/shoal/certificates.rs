@@ -45,6 +45,7 @@ pub(crate) async fn explain(
     if shown.secret.is_none() && shown.state != CertificateState::Valid && method == Ok(Method::Ports) {
         shown.diagnosis = probe::diagnose(&views, host).await;
     }
+    status::suggest_internal_ca(&mut shown, method);
     Ok(Json(shown))
 }
 

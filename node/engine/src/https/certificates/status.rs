@@ -4,7 +4,7 @@ use shoal_api::certificates::{CertificateState, ShownCertificate};
 use shoal_cluster::Views;
 use shoal_cluster::clock::is_in_future;
 use shoal_cluster::intent::model::certificates::{Certificate, Source};
-use shoal_cluster::plan::certificates::{Method, Schedule, is_rejected_wildcard};
+use shoal_cluster::plan::certificates::{Method, NoMethod, Schedule, is_rejected_wildcard, private_domain};
 
 use super::maintenance::outdated_accounts;
 use super::{managers, txt, with_schedule};
@@ -56,6 +56,25 @@ pub fn of_host(views: &Views, schedule: Schedule<'_>, host: &str) -> ShownCertif
         shown.diagnosis = Some(format!("{}: {advice}", rejection(wildcard)));
     }
     shown
+}
+
+/// Names the internal CA as the fix if a private name gets no certificate.
+pub fn suggest_internal_ca(shown: &mut ShownCertificate, method: Result<Method, NoMethod>) {
+    let is_missing = matches!(shown.state, CertificateState::Missing | CertificateState::Ordering);
+    let has_problem = shown.error.is_some() || shown.diagnosis.is_some();
+    if !is_missing || !has_problem || shown.secret.is_some() || matches!(method, Ok(Method::InternalCa | Method::Dns)) {
+        return;
+    }
+    let Some(domain) = private_domain(&shown.name) else { return };
+
+    let advice = format!(
+        "public CAs issue no certificates for a private name: run `shoal cert ca add {domain}` to use the internal CA"
+    );
+    // The configured CA may be a private one, which does need DNS and port 80.
+    shown.diagnosis = Some(match &shown.diagnosis {
+        Some(finding) => format!("{advice}. If you run your own ACME CA instead: {finding}"),
+        None => advice,
+    });
 }
 
 /// Returns the warning for a route whose host is a wildcard that browsers reject.
@@ -150,6 +169,35 @@ mod tests {
     use shoal_cluster::intent::model::object::ObjectName;
 
     use super::*;
+
+    fn cause(host: &str, method: Result<Method, NoMethod>, finding: Option<&str>) -> Option<String> {
+        let mut shown = ShownCertificate {
+            name: host.to_owned(),
+            state: CertificateState::Missing,
+            error: Some("the order failed".to_owned()),
+            diagnosis: finding.map(str::to_owned),
+            ..ShownCertificate::default()
+        };
+        suggest_internal_ca(&mut shown, method);
+        shown.diagnosis
+    }
+
+    #[test]
+    fn private_name_is_pointed_to_the_internal_ca() {
+        let ordered = cause("app.lan", Ok(Method::Ports), Some("DNS has no address")).unwrap();
+        let (fix, alternative) = ordered.split_once("your own ACME CA").unwrap();
+        assert!(fix.contains("`shoal cert ca add lan`") && alternative.contains("DNS"), "{ordered}");
+
+        assert!(cause("nas", Err(NoMethod::AcmeOff), None).unwrap().contains("add nas`"));
+        assert!(cause("*.a.home.arpa", Err(NoMethod::WildcardWithoutZone), None).unwrap().contains("add home.arpa`"));
+    }
+
+    #[test]
+    fn other_causes_are_kept() {
+        assert_eq!(cause("example.com", Ok(Method::Ports), Some("DNS")).as_deref(), Some("DNS"));
+        assert_eq!(cause("app.lan", Ok(Method::InternalCa), None), None);
+        assert_eq!(cause("app.lan", Ok(Method::Dns), None), None);
+    }
 
     #[test]
     fn certificate_is_not_valid_before_its_start() {
