@@ -8,6 +8,7 @@
 
 mod access;
 mod alert;
+mod aliases;
 mod audit;
 mod backups;
 mod build;
@@ -157,7 +158,7 @@ pub struct DemoArgs {
 pub enum ClientCommand {
     #[command(flatten)]
     Container(container::ContainerCommand),
-    /// Manage the containers on this node.
+    /// Start, stop, remove and inspect the containers on this node.
     #[command(subcommand, name = "container")]
     ContainerGroup(ContainerGroup),
     /// Manage the cluster with the commands of `docker swarm`.
@@ -179,7 +180,7 @@ pub enum ClientCommand {
     /// Upload an image to a registry, and print its name with its digest.
     #[command(after_help = examples::PUSH)]
     Push(push::PushArgs),
-    /// Manage images.
+    /// List, pull, load, tag and remove images.
     #[command(subcommand)]
     Image(image::ImageCommand),
     /// Manage services.

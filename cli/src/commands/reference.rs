@@ -5,42 +5,39 @@
 
 use std::path::Path;
 
-use clap::{Arg, Command, CommandFactory, Subcommand};
+use clap::{Arg, Command, CommandFactory};
 
 use super::Cli;
-use super::container::ContainerCommand;
+use super::aliases::ALIASES;
 
 const PAGE: &str = "../docs/reference/cli.md";
 const UPDATE_COMMAND: &str = "SHOAL_UPDATE_DOCS=1 cargo test -p shoal --lib command_reference";
 
 /// Returns `root` and all of its visible subcommands in depth-first order, each with a path like `shoal node ls`.
+/// Aliases are left out.
 pub(super) fn visible_commands(root: &Command) -> Vec<(String, &Command)> {
-    let mut commands = vec![(root.get_name().to_owned(), root)];
-    for subcommand in subcommands(root) {
-        if is_repeated(root, subcommand) {
-            continue;
-        }
-        for (path, command) in visible_commands(subcommand) {
-            commands.push((format!("{} {path}", root.get_name()), command));
-        }
+    commands_below(root.get_name().to_owned(), root)
+}
+
+fn commands_below(path: String, parent: &Command) -> Vec<(String, &Command)> {
+    let mut commands = Vec::new();
+    for command in subcommands(&path, parent) {
+        commands.extend(commands_below(format!("{path} {}", command.get_name()), command));
     }
+    commands.insert(0, (path, parent));
     commands
 }
 
-/// Returns `true` for a command such as `container run`, which is described at the top level.
-fn is_repeated(parent: &Command, command: &Command) -> bool {
-    parent.get_name() == "container" && ContainerCommand::has_subcommand(command.get_name())
-}
-
-/// Returns the heading of the section that describes a subcommand of `parent`.
-fn section_of(parent_path: &str, parent: &Command, command: &Command) -> String {
-    let parent_path = if is_repeated(parent, command) { "shoal" } else { parent_path };
-    format!("{parent_path} {}", command.get_name())
+/// Returns the paths of each alias and of its main spelling.
+fn alias_paths() -> impl Iterator<Item = (String, String)> {
+    ALIASES.iter().map(|(alias, main)| (format!("shoal {alias}"), format!("shoal {main}")))
 }
 
 /// Returns the visible subcommands in alphabetical order.
-fn subcommands(command: &Command) -> Vec<&Command> {
-    let is_visible = |command: &&Command| !command.is_hide_set() && command.get_name() != "help";
+fn subcommands<'a>(path: &str, command: &'a Command) -> Vec<&'a Command> {
+    let is_alias = |name: &str| alias_paths().any(|(alias, _)| alias == format!("{path} {name}"));
+    let is_visible =
+        |command: &&Command| !command.is_hide_set() && command.get_name() != "help" && !is_alias(command.get_name());
     let mut subcommands: Vec<_> = command.get_subcommands().filter(is_visible).collect();
     subcommands.sort_by_key(|command| command.get_name());
     subcommands
@@ -58,6 +55,11 @@ fn page() -> String {
             .to_owned(),
         "## Contents".to_owned(),
         contents(&root),
+        "## Aliases".to_owned(),
+        "These spellings of Docker also work, although `--help` does not list them as commands. The same applies to \
+         [`shoal swarm`](#shoal-swarm)."
+            .to_owned(),
+        alias_table(),
     ];
     for (path, command) in &commands {
         blocks.extend(section(path, command));
@@ -65,15 +67,20 @@ fn page() -> String {
     blocks.join("\n\n") + "\n"
 }
 
+fn alias_table() -> String {
+    let rows: Vec<_> = alias_paths().map(|(alias, main)| [format!("`{alias}`"), link(&main, &main)]).collect();
+    table(["Alias", "Command"], &rows)
+}
+
 /// Returns a table with one row for each top-level command.
 fn contents(root: &Command) -> String {
     let name = root.get_name();
     let mut rows = vec![[link(name, name), "Global options".to_owned(), String::new()]];
-    for command in subcommands(root) {
+    for command in subcommands(name, root) {
         let path = format!("{name} {}", command.get_name());
-        let links: Vec<String> = subcommands(command)
+        let links: Vec<String> = subcommands(&path, command)
             .iter()
-            .map(|subcommand| link(subcommand.get_name(), &section_of(&path, command, subcommand)))
+            .map(|subcommand| link(subcommand.get_name(), &format!("{path} {}", subcommand.get_name())))
             .collect();
         rows.push([link(&path, &path), summary(command), links.join(", ")]);
     }
@@ -92,7 +99,8 @@ fn section(path: &str, command: &Command) -> Vec<String> {
         format!("```text\n{}\n```", usage.trim_start_matches("Usage:").trim()),
     ];
 
-    let aliases: Vec<String> = command.get_visible_aliases().map(|alias| format!("`{alias}`")).collect();
+    let mut aliases: Vec<String> = command.get_visible_aliases().map(|alias| format!("`{alias}`")).collect();
+    aliases.extend(alias_paths().filter(|(_, main)| main == path).map(|(alias, _)| format!("`{alias}`")));
     if !aliases.is_empty() {
         blocks.push(format!("Aliases: {}", aliases.join(", ")));
     }
@@ -101,9 +109,9 @@ fn section(path: &str, command: &Command) -> Vec<String> {
     if depth > 0 && command.has_subcommands() {
         let row = |subcommand: &Command| {
             let text = format!("{path} {}", subcommand.get_name());
-            [link(&text, &section_of(path, command, subcommand)), summary(subcommand)]
+            [link(&text, &text), summary(subcommand)]
         };
-        let rows: Vec<_> = subcommands(command).into_iter().map(row).collect();
+        let rows: Vec<_> = subcommands(path, command).into_iter().map(row).collect();
         blocks.push(table(["Command", "Description"], &rows));
     }
 
