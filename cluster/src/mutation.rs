@@ -4,271 +4,208 @@
 //! simulator's own build has the `mutations` feature. Without it, [`on`] is always `false` and costs nothing. See
 //! `docs/internals/testing.md#mutations`.
 
-/// One deliberate bug.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-pub enum Mutation {
-    /// Every fifth pushed entry is marked as known and then dropped.
-    DroppedDelta = 1,
-    /// Every fourth write of a node reuses the previous dot.
-    ReusedDot,
-    /// The version vector advances over gaps.
-    VectorOverHole,
-    /// Nodes never send their version vectors, so anti-entropy repairs nothing.
-    NoAntiEntropy,
-    /// A plan depends on the node that computes it.
-    PlanByOwner,
-    /// Some changes do not lead to a new plan.
-    StalePlan,
-    /// A compacted log has no tombstones.
-    TombstoneCollectedEarly,
-    /// A suspected node does not refute the suspicion.
-    MissingRefutation,
-    /// Suspicions never time out.
-    LostSuspicionTimer,
-    /// A node's incarnation is not persisted.
-    IncarnationNotPersisted,
-    /// Members that are down are never pinged again.
-    NoRedial,
-    /// A restarted node keeps its first epoch.
-    EpochReused,
-    /// Writes are acknowledged without being persisted.
-    AcknowledgeBeforeDurable,
-    /// A task that has moved keeps running on its old node.
-    DoublePlacement,
-    /// A task that has moved stops on its old node before it runs on the new node.
-    BreakBeforeMake,
-    /// A task that has moved stops as soon as its successor is reported as running.
-    HandedOverAtOnce,
-    /// The third slot of a service is never started.
-    LostSlot,
-    /// DNS returns tasks on nodes that are down.
-    NamesOfTheDead,
-    /// All nodes have the same IPv6 block.
-    SharedBlock,
-    /// If two services claim the same port, the later claim wins.
-    PortStolen,
-    /// Drained nodes get tasks.
-    DrainIgnored,
-    /// Placement constraints are ignored.
-    ConstraintsIgnored,
-    /// Resource reservations are ignored, so every task fits on every node.
-    RoomIgnored,
-    /// A node acknowledges the writes of other nodes without persisting them.
-    StoredNowhere,
-    /// A node assumes that every member that is up has stored its writes.
-    CopiesOverstated,
-    /// Tombstones are collected before all members know them.
-    CollectedUnheard,
-    /// Tombstones are never collected.
-    NeverCollected,
-    /// A forecast ignores that a node is lost or drained.
-    ForecastOfNothing,
-    /// An update changes all slots at once.
-    ParallelismIgnored,
-    /// A rollback changes all slots at once.
-    RollbackParallelismIgnored,
-    /// A node does not merge the verdicts of other nodes.
-    VerdictNotJoined,
-    /// An updated task is considered stable as soon as it runs.
-    MonitorIgnored,
-    /// Failures of updated tasks are forgotten.
-    FailuresForgotten,
-    /// In a start-first update, the old task stops before the new task has run for long enough.
-    StartFirstIgnored,
-    /// An updated plan gets a new digest but keeps the previous assignments.
-    AssignmentsKept,
-    /// A node that comes up is assumed to run the tasks that it reported before.
-    StaleReportBelieved,
-    /// Two managers that start the same tick of a scheduled job write different runs.
-    TickRepeated,
-    /// Completions of jobs are not recorded.
-    CompletionsForgotten,
-    /// A member that was slow once is considered slow for the full ten minutes.
-    SlowForLong,
-    /// Fenced services are treated like all other services.
-    FenceIgnored,
-    /// Slots are rebalanced even if their services do not allow it.
-    RebalanceForced,
-    /// A node ignores the restart history and restarts slots that other nodes have given up or completed.
-    AttemptsForgotten,
-    /// Entries of unknown kinds are marked as known but not stored.
-    UnknownDropped,
-    /// A node that sees all other members down rejects commands.
-    LoneNodeRefuses,
-    /// A node that sees all other members down resolves no names.
-    LoneNodeSilent,
-    /// Tasks keep their addresses when their node has lost its block to another.
-    LostBlockKept,
-    /// A node accepts writes without checking their signatures.
-    SignaturesIgnored,
-    /// Only the latest of several concurrent writes is kept.
-    RivalDropped,
-    /// The plan ignores the locations of volumes.
-    VolumesUnplanned,
-    /// A node starts tasks whose volumes are on another node.
-    VolumesElsewhere,
-    /// A node creates volumes without claiming them.
-    VolumesUnclaimed,
-    /// A member's address is never updated.
-    AddressKept,
-    /// A message from a newer release is rejected if it has an additional field.
-    NewerRefused,
-    /// A node writes a format that members on the previous release cannot read.
-    FormatIgnored,
-    /// Removed nodes remain members.
-    RemovalIgnored,
-    /// A client can overwrite a version that it has not read if that version has the same write count.
-    OverwrittenUnread,
-    /// Writes that a manager makes after its revocation are accepted.
-    CutIgnored,
-    /// Workers get keys only for their current tasks.
-    StandbyForgotten,
-    /// Certificates are never renewed.
-    NeverRenewed,
-    /// A service that writes to a volume moves like a stateless one, so its old and new tasks overlap.
-    WritersOverlap,
-    /// Placement ignores where tasks run, so a failure also moves the tasks of other nodes.
-    LocationsIgnored,
-    /// Rebalancing ignores the update parallelism.
-    RebalancedAtOnce,
-    /// Placement ignores the tasks that keep running in pending slots.
-    StrandedIgnored,
-    /// The latest claim of a volume wins, even over an established volume.
-    LaterClaimWins,
-    /// A task does not wait for the tasks of removed services on the same data.
-    RemovedWritersIgnored,
-    /// Tasks with anonymous volumes are rebalanced.
-    AnonymousDataMoved,
-    /// The latest of several concurrent versions of a service wins as a whole.
-    LaterServiceWins,
-    /// A job's slot starts while its previous task is stopping on another node.
-    StoppingJobIgnored,
-    /// A job's task is replaced as soon as its daemon is down.
-    JobReplacedAtOnce,
-    /// A schedule continues from the time of a clock that was in the past.
-    PastClockTrusted,
-    /// Removing a manager discards all its writes that the removing manager lacks.
-    NoWitnesses,
-    /// A running task counts with a raised reservation that fits nowhere.
-    NewestReservationCounts,
-    /// A command may take the room of running tasks.
-    RoomTaken,
-    /// A node that boots alone acts as if it had seen the others fail.
-    DiskTrusted,
-    /// A node whose link is down acts as if it had seen the others fail.
-    LinkIgnored,
-    /// An isolated worker starts all replicas.
-    WorkerTakesOver,
-    /// A minority takes over jobs and writers to shares.
-    MinorityTakesAll,
-    /// Only the node that has finished a slot stores that.
-    FinishedSlotsNotStored,
-    /// The failover delay has no effect.
-    FailoverDelayIgnored,
-    /// The blocks, reports and keys of removed nodes are kept forever.
-    RemovedNodesKept,
+/// Declares the mutations in their groups, so that the simulator tests every mutation.
+macro_rules! mutations {
+    (
+        checkers { $($(#[$checked_doc:meta])* $checked:ident,)* }
+        incidents { $($(#[$incident_doc:meta])* $incident:ident,)* }
+    ) => {
+        /// One deliberate bug.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[repr(u8)]
+        pub enum Mutation {
+            $($(#[$checked_doc])* $checked,)*
+            $($(#[$incident_doc])* $incident,)*
+        }
+
+        impl Mutation {
+            /// The mutations that the checkers of random runs must catch.
+            pub const OF_CHECKERS: &[Self] = &[$(Self::$checked),*];
+            /// The mutations that the model of incidents must catch.
+            pub const OF_INCIDENTS: &[Self] = &[$(Self::$incident),*];
+        }
+    };
 }
 
-impl Mutation {
-    /// The mutations that the model of incidents must catch.
-    pub const OF_INCIDENTS: [Self; 18] = [
-        Self::HandedOverAtOnce,
-        Self::LaterClaimWins,
-        Self::RemovedWritersIgnored,
-        Self::AnonymousDataMoved,
-        Self::LaterServiceWins,
-        Self::StoppingJobIgnored,
-        Self::JobReplacedAtOnce,
-        Self::PastClockTrusted,
-        Self::NoWitnesses,
-        Self::NewestReservationCounts,
-        Self::RoomTaken,
-        Self::DiskTrusted,
-        Self::LinkIgnored,
-        Self::WorkerTakesOver,
-        Self::MinorityTakesAll,
-        Self::FinishedSlotsNotStored,
-        Self::FailoverDelayIgnored,
-        Self::RemovedNodesKept,
-    ];
-
-    /// The mutations that the checkers of random runs must catch.
-    pub const ALL: [Self; 62] = [
-        Self::DroppedDelta,
-        Self::ReusedDot,
-        Self::VectorOverHole,
-        Self::NoAntiEntropy,
-        Self::PlanByOwner,
-        Self::StalePlan,
-        Self::TombstoneCollectedEarly,
-        Self::MissingRefutation,
-        Self::LostSuspicionTimer,
-        Self::IncarnationNotPersisted,
-        Self::NoRedial,
-        Self::EpochReused,
-        Self::AcknowledgeBeforeDurable,
-        Self::DoublePlacement,
-        Self::BreakBeforeMake,
-        Self::LostSlot,
-        Self::NamesOfTheDead,
-        Self::SharedBlock,
-        Self::PortStolen,
-        Self::DrainIgnored,
-        Self::ConstraintsIgnored,
-        Self::RoomIgnored,
-        Self::StoredNowhere,
-        Self::CopiesOverstated,
-        Self::CollectedUnheard,
-        Self::NeverCollected,
-        Self::ForecastOfNothing,
-        Self::ParallelismIgnored,
-        Self::RollbackParallelismIgnored,
-        Self::VerdictNotJoined,
-        Self::MonitorIgnored,
-        Self::FailuresForgotten,
-        Self::StartFirstIgnored,
-        Self::AssignmentsKept,
-        Self::StaleReportBelieved,
-        Self::TickRepeated,
-        Self::CompletionsForgotten,
-        Self::SlowForLong,
-        Self::FenceIgnored,
-        Self::RebalanceForced,
-        Self::AttemptsForgotten,
-        Self::UnknownDropped,
-        Self::LoneNodeRefuses,
-        Self::LoneNodeSilent,
-        Self::LostBlockKept,
-        Self::SignaturesIgnored,
-        Self::RivalDropped,
-        Self::VolumesUnplanned,
-        Self::VolumesElsewhere,
-        Self::VolumesUnclaimed,
-        Self::AddressKept,
-        Self::NewerRefused,
-        Self::FormatIgnored,
-        Self::RemovalIgnored,
-        Self::OverwrittenUnread,
-        Self::CutIgnored,
-        Self::StandbyForgotten,
-        Self::NeverRenewed,
-        Self::WritersOverlap,
-        Self::LocationsIgnored,
-        Self::RebalancedAtOnce,
-        Self::StrandedIgnored,
-    ];
+mutations! {
+    checkers {
+        /// Every fifth pushed entry is marked as known and then dropped.
+        DroppedDelta,
+        /// Every fourth write of a node reuses the previous dot.
+        ReusedDot,
+        /// The version vector advances over gaps.
+        VectorOverHole,
+        /// Nodes never send their version vectors, so anti-entropy repairs nothing.
+        NoAntiEntropy,
+        /// A plan depends on the node that computes it.
+        PlanByOwner,
+        /// Some changes do not lead to a new plan.
+        StalePlan,
+        /// A compacted log has no tombstones.
+        TombstoneCollectedEarly,
+        /// A suspected node does not refute the suspicion.
+        MissingRefutation,
+        /// Suspicions never time out.
+        LostSuspicionTimer,
+        /// A node's incarnation is not persisted.
+        IncarnationNotPersisted,
+        /// Members that are down are never pinged again.
+        NoRedial,
+        /// A restarted node keeps its first epoch.
+        EpochReused,
+        /// Writes are acknowledged without being persisted.
+        AcknowledgeBeforeDurable,
+        /// A task that has moved keeps running on its old node.
+        DoublePlacement,
+        /// A task that has moved stops on its old node before it runs on the new node.
+        BreakBeforeMake,
+        /// The third slot of a service is never started.
+        LostSlot,
+        /// DNS returns tasks on nodes that are down.
+        NamesOfTheDead,
+        /// All nodes have the same IPv6 block.
+        SharedBlock,
+        /// If two services claim the same port, the later claim wins.
+        PortStolen,
+        /// Drained nodes get tasks.
+        DrainIgnored,
+        /// Placement constraints are ignored.
+        ConstraintsIgnored,
+        /// Resource reservations are ignored, so every task fits on every node.
+        RoomIgnored,
+        /// A node acknowledges the writes of other nodes without persisting them.
+        StoredNowhere,
+        /// A node assumes that every member that is up has stored its writes.
+        CopiesOverstated,
+        /// Tombstones are collected before all members know them.
+        CollectedUnheard,
+        /// Tombstones are never collected.
+        NeverCollected,
+        /// A forecast ignores that a node is lost or drained.
+        ForecastOfNothing,
+        /// An update changes all slots at once.
+        ParallelismIgnored,
+        /// A rollback changes all slots at once.
+        RollbackParallelismIgnored,
+        /// A node does not merge the verdicts of other nodes.
+        VerdictNotJoined,
+        /// An updated task is considered stable as soon as it runs.
+        MonitorIgnored,
+        /// Failures of updated tasks are forgotten.
+        FailuresForgotten,
+        /// In a start-first update, the old task stops before the new task has run for long enough.
+        StartFirstIgnored,
+        /// An updated plan gets a new digest but keeps the previous assignments.
+        AssignmentsKept,
+        /// A node that comes up is assumed to run the tasks that it reported before.
+        StaleReportBelieved,
+        /// Two managers that start the same tick of a scheduled job write different runs.
+        TickRepeated,
+        /// Completions of jobs are not recorded.
+        CompletionsForgotten,
+        /// A member that was slow once is considered slow for the full ten minutes.
+        SlowForLong,
+        /// Fenced services are treated like all other services.
+        FenceIgnored,
+        /// Slots are rebalanced even if their services do not allow it.
+        RebalanceForced,
+        /// A node ignores the restart history and restarts slots that other nodes have given up or completed.
+        AttemptsForgotten,
+        /// Entries of unknown kinds are marked as known but not stored.
+        UnknownDropped,
+        /// A node that sees all other members down rejects commands.
+        LoneNodeRefuses,
+        /// A node that sees all other members down resolves no names.
+        LoneNodeSilent,
+        /// Tasks keep their addresses when their node has lost its block to another.
+        LostBlockKept,
+        /// A node accepts writes without checking their signatures.
+        SignaturesIgnored,
+        /// Only the latest of several concurrent writes is kept.
+        RivalDropped,
+        /// The plan ignores the locations of volumes.
+        VolumesUnplanned,
+        /// A node starts tasks whose volumes are on another node.
+        VolumesElsewhere,
+        /// A node creates volumes without claiming them.
+        VolumesUnclaimed,
+        /// A member's address is never updated.
+        AddressKept,
+        /// A message from a newer release is rejected if it has an additional field.
+        NewerRefused,
+        /// A node writes a format that members on the previous release cannot read.
+        FormatIgnored,
+        /// Removed nodes remain members.
+        RemovalIgnored,
+        /// A client can overwrite a version that it has not read if that version has the same write count.
+        OverwrittenUnread,
+        /// Writes that a manager makes after its revocation are accepted.
+        CutIgnored,
+        /// Workers get keys only for their current tasks.
+        StandbyForgotten,
+        /// Certificates are never renewed.
+        NeverRenewed,
+        /// A service that writes to a volume moves like a stateless one, so its old and new tasks overlap.
+        WritersOverlap,
+        /// Placement ignores where tasks run, so a failure also moves the tasks of other nodes.
+        LocationsIgnored,
+        /// Rebalancing ignores the update parallelism.
+        RebalancedAtOnce,
+        /// Placement ignores the tasks that keep running in pending slots.
+        StrandedIgnored,
+    }
+    incidents {
+        /// A task that has moved stops as soon as its successor is reported as running.
+        HandedOverAtOnce,
+        /// The latest claim of a volume wins, even over an established volume.
+        LaterClaimWins,
+        /// A task does not wait for the tasks of removed services on the same data.
+        RemovedWritersIgnored,
+        /// Tasks with anonymous volumes are rebalanced.
+        AnonymousDataMoved,
+        /// The latest of several concurrent versions of a service wins as a whole.
+        LaterServiceWins,
+        /// A job's slot starts while its previous task is stopping on another node.
+        StoppingJobIgnored,
+        /// A job's task is replaced as soon as its daemon is down.
+        JobReplacedAtOnce,
+        /// A schedule continues from the time of a clock that was in the past.
+        PastClockTrusted,
+        /// Removing a manager discards all its writes that the removing manager lacks.
+        NoWitnesses,
+        /// A running task counts with a raised reservation that fits nowhere.
+        NewestReservationCounts,
+        /// A command may take the room of running tasks.
+        RoomTaken,
+        /// A node that boots alone acts as if it had seen the others fail.
+        DiskTrusted,
+        /// A node whose link is down acts as if it had seen the others fail.
+        LinkIgnored,
+        /// An isolated worker starts all replicas.
+        WorkerTakesOver,
+        /// A minority takes over jobs and writers to shares.
+        MinorityTakesAll,
+        /// Only the node that has finished a slot stores that.
+        FinishedSlotsNotStored,
+        /// The failover delay has no effect.
+        FailoverDelayIgnored,
+        /// The blocks, reports and keys of removed nodes are kept forever.
+        RemovedNodesKept,
+    }
 }
 
 #[cfg(feature = "mutations")]
 mod switch {
     use core::sync::atomic::{AtomicU8, Ordering};
 
-    static ACTIVE: AtomicU8 = AtomicU8::new(0);
+    /// No mutation has this number.
+    const NONE: u8 = u8::MAX;
+
+    static ACTIVE: AtomicU8 = AtomicU8::new(NONE);
 
     /// Enables one mutation for the whole process, or disables all with `None`.
     pub fn set(mutation: Option<super::Mutation>) {
-        ACTIVE.store(mutation.map_or(0, |mutation| mutation as u8), Ordering::SeqCst);
+        ACTIVE.store(mutation.map_or(NONE, |mutation| mutation as u8), Ordering::SeqCst);
     }
 
     pub(super) fn active() -> u8 {

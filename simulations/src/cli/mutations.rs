@@ -71,7 +71,7 @@ pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
     let mut known = read(&args.known);
     let mut tried = 0;
     let mut missed = Vec::new();
-    for mutation in Mutation::ALL.into_iter().chain(Mutation::OF_INCIDENTS) {
+    for &mutation in Mutation::OF_CHECKERS.iter().chain(Mutation::OF_INCIDENTS) {
         let name = format!("{mutation:?}");
         if args.only.as_ref().is_some_and(|only| !name.to_lowercase().contains(&only.to_lowercase())) {
             continue;
@@ -127,7 +127,7 @@ fn catch_in_incident(mutation: Mutation, name: &str) -> bool {
 
 /// Parses the name of a mutation.
 pub(crate) fn named(name: &str) -> Result<Mutation, String> {
-    let all = Mutation::ALL.into_iter();
+    let all = Mutation::OF_CHECKERS.iter().copied();
     all.clone().find(|mutation| format!("{mutation:?}") == name).ok_or_else(|| {
         let names: Vec<String> = all.map(|mutation| format!("{mutation:?}")).collect();
         format!("unknown mutation; the valid names are {}", names.join(", "))
