@@ -2,14 +2,20 @@
 
 use alloc::vec::Vec;
 
-use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{RngCore, SeedableRng};
+use chacha20::ChaCha8Rng;
+use chacha20::rand_core::{Rng, SeedableRng};
 
 use crate::hash;
 
 /// A reproducible stream of random numbers for one purpose.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Stream(ChaCha8Rng);
+
+impl Clone for Stream {
+    fn clone(&self) -> Self {
+        Self(ChaCha8Rng::deserialize_state(&self.0.serialize_state()))
+    }
+}
 
 impl Stream {
     /// Creates the stream for one purpose. Drawing from the streams of other purposes does not affect it.
@@ -47,5 +53,23 @@ impl Stream {
 
         self.shuffle(&mut indices);
         indices.into_iter().map(|index| items[index].clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Recorded seeds of the simulator reproduce their runs only while these numbers stay the same.
+    #[test]
+    fn stream_and_its_clone_follow_chacha8() {
+        let mut stream = Stream::new(&[7; 32], "test");
+        assert_eq!(stream.next(), 0x9b2c_4460_aa32_ced0);
+
+        let mut clone = stream.clone();
+        for _ in 1..40 {
+            assert_eq!(clone.next(), stream.next());
+        }
+        assert_eq!(stream.next(), 0x04cf_a98d_b8ff_9a47);
     }
 }

@@ -27,10 +27,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
 use shoal_cluster::{NodeId, TaskId, Views};
 use shoal_containers::{Runtime, RuntimeError};
-use shoal_images::ImageStore;
+use shoal_images::{Digest, ImageStore};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -145,7 +144,7 @@ impl Standalone {
             opened.map_err(|error| Error::Failed(format!("cannot open {}: {error}", directory.display())))?;
 
         // Each daemon on a host needs its own cgroup, and the node's ID changes when it joins a cluster.
-        let hash = format!("{:x}", Sha256::digest(directory.as_os_str().as_encoded_bytes()));
+        let hash = Digest::of(directory.as_os_str().as_encoded_bytes()).hex();
 
         Ok(Arc::new(Self {
             networks: Networks::open(directory.join("networks"), Arc::clone(&events))?,

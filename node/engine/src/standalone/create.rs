@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bollard::models::NetworkingConfig;
-use sha2::{Digest, Sha256};
 use shoal_api::access::API_LABEL;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::TaskOrder;
+use shoal_images::Digest;
 use shoal_sys::file;
 use shoal_sys::random::random;
 
@@ -35,7 +35,7 @@ impl NewContainer {
 /// Generates an ID. Its short form is the host name, which programs would read as an address if it had only digits.
 fn new_id() -> String {
     loop {
-        let id = format!("{:x}", Sha256::digest(random::<32>()));
+        let id = Digest::of(&random::<32>()).hex();
         if id[..12].contains(char::is_alphabetic) {
             return id;
         }

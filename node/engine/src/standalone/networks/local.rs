@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest};
 use ipnet::IpNet;
-use sha2::{Digest, Sha256};
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_cluster::address::BLOCK_PREFIX_V4;
+use shoal_images::Digest;
 use shoal_overlay::local::{Bridge, BridgePolicy, host_subnets};
 use shoal_sys::file;
 use shoal_sys::host::BRIDGE_PREFIX;
@@ -206,7 +206,7 @@ fn default_network(directory: &Path, used: &[IpNet]) -> Result<Arc<LocalNetwork>
 
 /// Returns the ID of a pre-defined network. Each daemon on a host has different IDs.
 pub(super) fn predefined_id(directory: &Path, name: &str) -> String {
-    format!("{:x}", Sha256::digest(directory.join(name).as_os_str().as_encoded_bytes()))
+    Digest::of(directory.join(name).as_os_str().as_encoded_bytes()).hex()
 }
 
 fn subnets_of(networks: &ByName) -> impl Iterator<Item = IpNet> {
