@@ -144,6 +144,7 @@ async fn run_node(args: &mut UpArgs) -> anyhow::Result<()> {
     if let Err(error) = audit.set_aside() {
         tracing::warn!(%error, "cannot move the audit log of the old cluster to audit.old");
     }
+    shoal_containers::stop_spawner().await;
     if args.engine { Err(engine::re_execute(&socket)) } else { Ok(()) }
 }
 

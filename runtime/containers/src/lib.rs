@@ -48,7 +48,9 @@ pub use etc::long_id;
 pub use features::HostFeatures;
 pub use files::{ContainerFiles, PathStat, write_changes, write_layer};
 pub use network::{is_interface_sysctl, set_interface_sysctls};
-pub use runtime::{Exec, ExecEnd, ExecExit, ExecOutput, ExecTerminal, LogStream, Pause, Runtime, ShimCommand};
+pub use runtime::{
+    Exec, ExecEnd, ExecExit, ExecOutput, ExecTerminal, LogStream, Pause, Runtime, ShimCommand, stop_spawner,
+};
 pub use shim::shim_main;
 pub use spec::{
     AppArmor, ContainerSpec, Device, ExecSpec, FileSystem, Hook, HookStage, Lease, Limits, LogLimits, LogStorage,

@@ -5,12 +5,29 @@
 //! status. Shims keep running while the daemon is upgraded, so existing names and fields must not change, and new
 //! fields need a default.
 
+use std::ffi::OsString;
+
 use serde::{Deserialize, Serialize};
 
 use super::{ExecSpec, FailureKind, Limits, Stats, Tuning, WindowSize};
 
 /// Maximum line length in bytes. The longest lines carry the arguments and environment of an exec.
 pub(super) const LINE_BYTES_MAX: usize = 256 * 1024;
+
+/// The first message on the socket that the daemon has passed to the spawner.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Forked {
+    Process { pid: i32 },
+    Failed { errno: i32 },
+}
+
+/// The daemon's answer to [`Forked::Process`]. Carries two descriptors: the bundle's listening socket and `shim.log`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Assignment {
+    pub(super) bundle: OsString,
+    /// The path of an external OCI runtime, if any.
+    pub(super) oci_runtime: Option<OsString>,
+}
 
 /// The state of the container when a connection is accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -31,11 +31,13 @@ mod exec;
 mod files;
 mod follow;
 mod pause;
+mod spawner;
 mod throttle;
 
 use connection::ShimConnection;
 pub use exec::{Exec, ExecEnd, ExecExit, ExecOutput, ExecTerminal, LogStream};
 pub use pause::Pause;
+pub use spawner::stop_spawner;
 
 /// The subdirectory of the state directory that contains the bundles.
 const CONTAINERS: &str = "containers";

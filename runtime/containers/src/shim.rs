@@ -1,9 +1,8 @@
 //! Implements the shim, a small single-threaded process that runs one container and outlives the daemon.
 //!
-//! The daemon starts `shim <bundle> run [<runtime>]` with a connected socket as standard input and a listening socket
-//! as standard output. The shim creates the container, serves requests and writes the log. When the container's
-//! process exits, the shim writes `exit.json`, removes the mounts and the cgroup, and exits. The daemon detects this
-//! when the connection closes.
+//! The daemon starts `shim spawn` once, and that process forks the shims (see [`spawner`]). A shim creates the
+//! container, serves requests and writes the log. When the container's process exits, the shim writes `exit.json`,
+//! removes the mounts and the cgroup, and exits. The daemon detects this when the connection closes.
 //!
 //! If the shim is killed, the kernel kills the container too. `shim <bundle> sweep` then removes the remains.
 
@@ -11,21 +10,16 @@ use std::env;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, FromRawFd, OwnedFd};
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use nix::fcntl::{FcntlArg, fcntl};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
-use nix::sys::prctl;
-use nix::sys::socket::{Backlog, listen};
-use nix::sys::stat::{Mode, umask};
-use nix::unistd::{dup2_stdin, dup2_stdout, setgroups, setsid};
 
 use self::shared_mounts::SharedMounts;
+use self::spawner::NewShim;
 use super::cgroup::{self, Cgroup};
 use super::oci_runtime::OciRuntime;
 use super::protocol::{Failure, Greeting, line};
@@ -35,6 +29,7 @@ use super::{ContainerSpec, Exit, FailureKind, bundle, classic_mounts, rootfs};
 const RESERVE_BYTES: usize = 16 * 1024;
 
 mod clients;
+mod command_line;
 mod create;
 mod devices;
 mod exec;
@@ -43,6 +38,7 @@ mod lease;
 mod serve;
 mod share;
 mod shared_mounts;
+mod spawner;
 mod subpath;
 mod taps;
 mod view;
@@ -55,10 +51,9 @@ pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let bundle = arguments.next();
     let mode = arguments.next();
     let option = arguments.next();
-    let oci_runtime = option.clone().map_or(OciRuntime::Native, |path| OciRuntime::External(path.into()));
 
     let result = match (bundle, mode.as_ref().and_then(|mode| mode.to_str())) {
-        (Some(bundle), Some("run")) => run(Path::new(&bundle), &oci_runtime),
+        (Some(word), _) if word == "spawn" => spawner::fork_shims().and_then(|shim| shim.map_or(Ok(()), run)),
         (Some(bundle), Some("sweep")) => sweep(Path::new(&bundle)),
         (Some(bundle), Some("freeze")) => freeze::hold(Path::new(&bundle), &option.unwrap_or_default()),
         (Some(bundle), Some("thaw")) => freeze::thaw(Path::new(&bundle)),
@@ -66,14 +61,14 @@ pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         (Some(directory), Some("view")) => view::send(Path::new(&directory)),
         _ => Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            "usage: shim BUNDLE run|sweep|mount|freeze|thaw|view (internal command, started by the daemon)",
+            "usage: shim spawn, or shim BUNDLE sweep|mount|freeze|thaw|view (internal commands of the daemon)",
         )),
     };
 
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // Standard error is a file in the bundle.
+            // Standard error is a file in the bundle, except in the spawner.
             let _ = io::Write::write_all(&mut io::stderr(), format!("shim: {error}\n").as_bytes());
             ExitCode::FAILURE
         }
@@ -85,9 +80,11 @@ pub(super) fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
 }
 
-fn run(bundle: &Path, oci_runtime: &OciRuntime) -> io::Result<()> {
-    let (daemon, listener) = take_sockets()?;
-    env::set_current_dir(bundle)?;
+fn run(shim: NewShim) -> io::Result<()> {
+    let NewShim { assignment, daemon, listener } = shim;
+    let oci_runtime = &assignment.oci_runtime.map_or(OciRuntime::Native, |path| OciRuntime::External(path.into()));
+
+    env::set_current_dir(assignment.bundle)?;
     let spec: ContainerSpec = bundle::read(Path::new(""), bundle::SPEC)?;
     fs::write(bundle::RESERVE, [0; RESERVE_BYTES])?;
 
@@ -182,37 +179,6 @@ fn sweep(bundle: &Path) -> io::Result<()> {
         Err(_) => {}
     }
     fs::remove_file(bundle::SOCKET).or_else(ignore_missing)
-}
-
-/// Takes the daemon connection from standard input and the listening socket from standard output. Also closes all
-/// other descriptors except standard error, and detaches from the daemon's session.
-#[expect(unsafe_code, reason = "descriptors inherited through exec have no owner yet")]
-fn take_sockets() -> io::Result<(UnixStream, UnixListener)> {
-    // SAFETY: Nothing in this process owns a descriptor above 2 yet. On older kernels the call fails harmlessly.
-    unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_int::MAX, 0) };
-
-    let socket = fcntl(io::stdin(), FcntlArg::F_DUPFD_CLOEXEC(3))?;
-    let listener = fcntl(io::stdout(), FcntlArg::F_DUPFD_CLOEXEC(3))?;
-    // SAFETY: The descriptor was created just above, and nothing else owns it.
-    let socket = unsafe { OwnedFd::from_raw_fd(socket) };
-    // SAFETY: The descriptor was created just above, and nothing else owns it.
-    let listener = UnixListener::from(unsafe { OwnedFd::from_raw_fd(listener) });
-
-    // Calling `listen` again puts this process into the socket's credentials, which the daemon uses to kill the shim.
-    listen(&listener, Backlog::MAXCONN)?;
-
-    let null = File::options().read(true).write(true).open("/dev/null")?;
-    dup2_stdin(&null)?;
-    dup2_stdout(null.as_fd())?;
-
-    // This fails if the process already leads a process group, which also separates it from the daemon.
-    let _ = setsid();
-    prctl::set_child_subreaper(true)?;
-    let _ = prctl::set_name(c"shoal-shim");
-    // libcontainer lets a user without supplementary groups inherit the shim's groups, which may be root's groups.
-    setgroups(&[])?;
-    umask(Mode::from_bits_truncate(0o022));
-    Ok((UnixStream::from(socket), listener))
 }
 
 /// Enters a new mount namespace. Its mounts are invisible to other processes and disappear when the shim exits.

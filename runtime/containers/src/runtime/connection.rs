@@ -29,22 +29,12 @@ pub(super) struct ShimConnection {
 impl ShimConnection {
     /// Connects and reads the greeting. An error means that the shim has exited or is about to exit.
     pub(super) async fn connect(bundle: &Path) -> io::Result<(Self, Greeting)> {
-        Self::greeted(connect(bundle).await?).await
-    }
-
-    /// Wraps the daemon's end of a new shim's standard input socket, and reads the greeting.
-    pub(super) async fn inherited(stream: StdUnixStream) -> io::Result<(Self, Greeting)> {
-        stream.set_nonblocking(true)?;
-        Self::greeted(UnixStream::from_std(stream)?).await
-    }
-
-    async fn greeted(stream: UnixStream) -> io::Result<(Self, Greeting)> {
-        let mut connection = Self { stream, received: Vec::new() };
+        let mut connection = Self { stream: connect(bundle).await?, received: Vec::new() };
         let greeting = connection.read().await?;
         Ok((connection, greeting))
     }
 
-    /// Wraps a connection whose greeting has already been read.
+    /// Wraps a connection without reading a greeting.
     pub(super) fn from_std(stream: StdUnixStream) -> io::Result<Self> {
         stream.set_nonblocking(true)?;
         Ok(Self { stream: UnixStream::from_std(stream)?, received: Vec::new() })

@@ -5,23 +5,20 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream as StdUnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
-use super::super::protocol::Greeting;
+use super::super::protocol::{Assignment, Greeting};
 use super::super::shim::now_ms;
 use super::super::{ContainerSpec, Exit, RuntimeError, StartError, bundle};
 use super::connection::{self, ShimConnection};
+use super::spawner::{self, ShimProcess};
 use super::throttle::throttled;
 use super::{Handle, Phase, REPLY_TIMEOUT, Runtime, ShimCommand, io_error, start_error};
 
@@ -72,7 +69,7 @@ pub(super) async fn create(
     bundle::create_private_dir(&bundle).map_err(start_error("create", &bundle))?;
     let marker = bundle.join(bundle::CREATING);
     let created = match bundle::write(&bundle, bundle::SPEC, spec).and_then(|()| fs::write(&marker, "")) {
-        Ok(()) => throttled(spec, start_shim(shim, &bundle, REPLY_TIMEOUT)).await,
+        Ok(()) => throttled(spec, start_shim(shim, &bundle)).await,
         Err(error) => Err(start_error("write to", &bundle)(error)),
     };
 
@@ -89,51 +86,43 @@ pub(super) async fn create(
     }
 }
 
-async fn start_shim(
-    shim: &ShimCommand,
+async fn start_shim(shim: &ShimCommand, bundle: &Path) -> Result<(ShimConnection, Greeting, i32), StartError> {
+    let listener = connection::listen(bundle).map_err(start_error("open the socket of", bundle))?;
+    let log = open_log(bundle).map_err(start_error("open the shim's log in", bundle))?;
+    let assignment = Assignment { bundle: bundle.into(), oci_runtime: shim.runtime.clone().map(Into::into) };
+
+    let process = spawner::spawn(&shim.exe, &assignment, listener, log).await;
+    let process = process.map_err(start_error("start the shim", &shim.exe))?;
+    wait_for_container(process, bundle, REPLY_TIMEOUT).await
+}
+
+/// Waits until a new shim has created its container. After a failure, also waits until the shim has exited.
+async fn wait_for_container(
+    mut process: ShimProcess,
     bundle: &Path,
     reply_timeout: Duration,
 ) -> Result<(ShimConnection, Greeting, i32), StartError> {
-    let (ours, theirs) = StdUnixStream::pair().map_err(start_error("open a socket to the shim of", bundle))?;
-    let listener = connection::listen(bundle).map_err(start_error("open the socket of", bundle))?;
-    let child = command(shim, bundle, Stdio::from(OwnedFd::from(theirs))).and_then(|mut command| {
-        command.stdout(OwnedFd::from(listener)).arg("run").args(&shim.runtime);
-        command.spawn()
-    });
-    let child = child.map_err(start_error("start the shim", &shim.exe))?;
-
-    match timeout(reply_timeout, ShimConnection::inherited(ours)).await {
-        Ok(Ok((connection, greeting))) => match greeting {
-            Greeting::Created { pid } | Greeting::Running { pid, .. } => {
-                // The connection reports the exit and tokio reaps the child. Waiting would cost another descriptor.
-                drop(child);
-                Ok((connection, greeting, pid))
-            }
+    let reply = timeout(reply_timeout, process.connection.next::<Greeting>()).await;
+    match reply {
+        Ok(Ok(greeting)) => match greeting {
+            Greeting::Created { pid } | Greeting::Running { pid, .. } => Ok((process.connection, greeting, pid)),
             Greeting::Failed(failure) => {
-                connection.closed().await;
-                wait_for_exit(child).await;
+                process.exited().await;
                 Err(StartError::Failed { kind: failure.kind, message: failure.message })
             }
         },
         Ok(Err(error)) => {
-            let status = wait_for_exit(child).await;
-            Err(StartError::Shim(format!("exited unexpectedly ({status}): {}", shim_errors(bundle, &error))))
+            process.exited().await;
+            let silent = io::Error::other(format!("it left no message, and may have been killed ({error})"));
+            Err(StartError::Shim(format!("exited unexpectedly: {}", shim_errors(bundle, &silent))))
         }
         Err(_) => {
-            // Kill the whole process group. The shim's children are not in a cgroup yet and would wait forever.
-            if let Some(group) = child.id() {
-                let _ = killpg(Pid::from_raw(group.cast_signed()), Signal::SIGKILL);
-            }
-            // A process that waits for a hung file system may not exit.
-            let _ = timeout(super::KILL_TIMEOUT, wait_for_exit(child)).await;
+            process.kill();
+            process.exited().await;
             let seconds = reply_timeout.as_secs();
             Err(StartError::Shim(format!("did not respond within {seconds} s: check the file systems of its mounts")))
         }
     }
-}
-
-async fn wait_for_exit(mut child: Child) -> String {
-    child.wait().await.map_or_else(|error| error.to_string(), |status: ExitStatus| status.to_string())
 }
 
 /// Returns the tail of the shim's standard error, such as a panic message. Falls back to `error` if that is empty.
@@ -143,12 +132,16 @@ fn shim_errors(bundle: &Path, error: &io::Error) -> String {
     if text.is_empty() { error.to_string() } else { text }
 }
 
-/// Builds the shim command. The shim inherits no environment, and no descriptors except its sockets and error log.
+fn open_log(bundle: &Path) -> io::Result<File> {
+    File::options().create(true).append(true).open(bundle.join(bundle::SHIM_LOG))
+}
+
+/// Builds the command for a short-lived helper, such as `shim <bundle> sweep`. It inherits no environment.
 pub(super) fn command(shim: &ShimCommand, bundle: &Path, stdin: Stdio) -> io::Result<Command> {
     let mut command = Command::new(&shim.exe);
-    let log = File::options().create(true).append(true).open(bundle.join(bundle::SHIM_LOG))?;
+    let log = open_log(bundle)?;
     command.arg("shim").arg(bundle).env_clear().stdin(stdin).stdout(Stdio::null()).stderr(log);
-    // A separate process group keeps Ctrl-C in the daemon's terminal from reaching the shim.
+    // A separate process group keeps Ctrl-C in the daemon's terminal from reaching the helper.
     command.process_group(0);
     Ok(command)
 }
@@ -236,29 +229,27 @@ pub(super) async fn discard(shim: &ShimCommand, bundle: &Path) -> io::Result<()>
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::net::UnixStream;
+
     use tokio::io::AsyncReadExt;
 
     use super::*;
 
     #[tokio::test]
     async fn hung_shim_is_killed_with_its_children() {
-        let bundle = tempfile::tempdir().unwrap();
-        let script = bundle.path().join("hang");
-        let pipe = bundle.path().join("pipe");
-        nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
-        fs::write(&script, "#!/bin/sh\n(echo forked; exec sleep 30) > \"$2/pipe\" &\nwait\n").unwrap();
-        fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
-        let mut fork = tokio::net::unix::pipe::OpenOptions::new().open_receiver(&pipe).unwrap();
+        let mut command = Command::new("sh");
+        command.args(["-c", "(echo forked; exec sleep 300) & wait"]).process_group(0).stdout(Stdio::piped());
+        let mut shim = command.spawn().unwrap();
+        let mut output = shim.stdout.take().unwrap();
+        output.read_u8().await.unwrap();
 
-        let shim = ShimCommand { exe: script, runtime: None };
-        let started = start_shim(&shim, bundle.path(), Duration::from_secs(3)).await;
-        assert!(matches!(started, Err(StartError::Shim(why)) if why.contains("did not respond")));
+        let (ours, _silent) = UnixStream::pair().unwrap();
+        let connection = ShimConnection::from_std(ours).unwrap();
+        let process = ShimProcess::new(shim.id().unwrap().cast_signed(), connection).unwrap();
+        let created = wait_for_container(process, Path::new("unused"), Duration::from_millis(1)).await;
+        assert!(matches!(created, Err(StartError::Shim(why)) if why.contains("did not respond")));
 
-        let mut output = String::new();
-        timeout(Duration::from_secs(10), fork.read_to_string(&mut output))
-            .await
-            .expect("the child was killed")
-            .unwrap();
-        assert_eq!(output, "forked\n");
+        // The pipe closes when the child has exited too.
+        timeout(REPLY_TIMEOUT, output.read_to_end(&mut Vec::new())).await.expect("the child was killed").unwrap();
     }
 }

@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 use shoal_containers::{ContainerState, Runtime, RuntimeError, ShimCommand};
 
 use super::Case;
-use super::lab::{Lab, eventually, open, output, processes_with, until_output, within};
+use super::lab::{Lab, eventually, open, output, parent_of, processes_with, until_output, within};
 
 pub(crate) const CASES: &[Case] = cases![
     containers_survive_a_daemon_crash,
@@ -58,8 +58,14 @@ fn containers_survive_a_daemon_crash(lab: &Lab) {
     BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
     assert_eq!(line, "ready\n");
 
+    // The container's first process has the command line of its shim until it starts.
+    let waiting = processes_with(lab.state_dir().join("containers/waiting").to_str().unwrap());
+    let spawner = waiting.iter().map(|pid| parent_of(*pid)).find(|parent| !waiting.contains(parent)).unwrap();
+    assert_eq!(parent_of(spawner), child.id().cast_signed());
+
     child.kill().unwrap();
     child.wait().unwrap();
+    eventually("the spawner has exited", || fs::read_link(format!("/proc/{spawner}/exe")).is_err());
 
     lab.block_on(async {
         let runtime = lab.open().await;

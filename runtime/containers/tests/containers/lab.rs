@@ -154,6 +154,11 @@ pub(crate) fn processes_with(text: &str) -> Vec<i32> {
     numbers.filter(|pid| *pid != own).filter(mentions).collect()
 }
 
+pub(crate) fn parent_of(pid: i32) -> i32 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    status.lines().find_map(|line| line.strip_prefix("PPid:")).unwrap().trim().parse().unwrap()
+}
+
 pub(crate) fn cgroups_named(name: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for hierarchy in fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten() {

@@ -25,6 +25,7 @@ mod lifecycle;
 mod oci;
 mod oci_runtimes;
 mod old_kernel;
+mod spawner;
 mod standalone;
 mod users;
 
@@ -73,6 +74,7 @@ fn main() -> ExitCode {
         oci_runtimes::CASES,
         old_kernel::CASES,
         adoption::CASES,
+        spawner::CASES,
         faults::CASES,
         figures::CASES,
     ];
