@@ -34,7 +34,7 @@ pub struct DashboardArgs {
     /// Do not let this browser change the cluster. It can still read logs.
     #[arg(long)]
     read_only: bool,
-    /// Sign in with a name and role from `shoal access ls` [default: your own access].
+    /// Sign in with a name and role that `shoal access add` has created [default: your own access].
     #[arg(long = "as", value_name = "NAME", conflicts_with = "revoke")]
     grant: Option<String>,
     /// How long the browser stays signed in.

@@ -16,7 +16,7 @@ pub enum FailoverCommand {
     /// Confirm that the missing nodes are off, and take over all their work.
     ///
     /// A node without a majority cannot tell whether the others have failed or are only disconnected. If they are
-    /// still running, this command makes jobs run twice and gives shared volumes a second writer. It applies until
+    /// still running, this command makes jobs run twice and gives shares a second writer. It applies until
     /// the missing nodes return, also after a restart of this node, but not while another node is down.
     #[command(after_help = examples::FAILOVER_NOW)]
     Now,

@@ -24,20 +24,20 @@ use super::service::labels;
 pub enum VolumeCommand {
     /// List the volumes of the cluster with their nodes, sizes, services and other copies.
     ///
-    /// With --quiet or --format, only this node's volumes and shared volumes are listed, unless you add --cluster or
+    /// With --quiet or --format, only this node's volumes and the shares are listed, unless you add --cluster or
     /// the template uses .Node, .Size, .Services or .Copies.
     #[command(visible_alias = "list", after_help = examples::VOLUME_LS)]
     Ls(list::VolumeListArgs),
     /// Create a volume.
     ///
-    /// The volume is created on this node, and services that mount it run on this node. With --opt, it is a shared
-    /// volume, such as an NFS export, that is not tied to any node.
+    /// The volume is created on this node, and services that mount it run on this node. With --opt, it is a share: a
+    /// network volume, such as an NFS export, that is not tied to any node.
     #[command(after_help = examples::VOLUME_CREATE)]
     Create {
         /// Volume driver: local, or the name of a volume plugin.
         #[arg(short, long, default_value = "local")]
         driver: String,
-        /// Option of the volume plugin, or mount option of a shared volume, such as type=nfs, device=:/films or
+        /// Option of the volume plugin, or mount option of a share, such as type=nfs, device=:/films or
         /// o=addr=192.0.2.9 (repeatable).
         #[arg(short, long, value_name = "OPTION=VALUE")]
         opt: Vec<String>,

@@ -195,7 +195,7 @@ struct HostFlags {
     /// Add GPUs: all, a number, or a list such as device=0,1.
     #[arg(long, value_name = "COUNT|all|device=LIST")]
     gpus: Option<DeviceRequest>,
-    /// Share a PID namespace: host or container:NAME.
+    /// Join a PID namespace: host or container:NAME.
     #[arg(long = "pid", value_name = "MODE")]
     pid_mode: Option<String>,
     /// IPC mode: private, shareable, host or container:NAME.

@@ -15,7 +15,8 @@ pub(super) struct DeviceFlags {
     /// replaces the current devices, and an empty value removes them.
     #[arg(long, value_name = "DEVICE")]
     device: Vec<String>,
-    /// Reserve this number of GPUs for each task, or share GPUs with `all` or `device=0,1`. On update, 0 removes them.
+    /// Reserve this number of GPUs for each task. `all` and `device=0,1` use GPUs without reserving them. On update, 0
+    /// removes them.
     #[arg(long, value_name = "COUNT|all|device=LIST")]
     gpus: Option<DeviceRequest>,
 }
