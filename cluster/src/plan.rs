@@ -8,6 +8,7 @@
 //! plan.
 
 pub mod attempts;
+pub mod backups;
 pub mod canary;
 pub mod certificates;
 pub mod forecast;

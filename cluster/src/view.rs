@@ -1,5 +1,6 @@
 //! Views are a snapshot of the replicated state and the plan, for the rest of the daemon to read.
 
+mod backups;
 mod changes;
 pub(crate) mod compute;
 mod jobs;
@@ -287,6 +288,11 @@ impl Views {
 
     pub fn member(&self, id: &NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.id == *id)
+    }
+
+    /// Returns `true` if a node is up and has not been removed.
+    pub fn is_up(&self, id: &NodeId) -> bool {
+        !self.removed.contains_key(id) && self.member(id).is_some_and(|member| member.state.is_up())
     }
 
     /// Returns `true` if a node is a manager and has not been removed. Roles are verified, so they can be trusted.

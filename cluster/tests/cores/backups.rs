@@ -1,4 +1,4 @@
-//! Tests who gets the credentials of a backup schedule, and who can record its results.
+//! Tests who runs a backup schedule, who gets its credentials, and who can record its results.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use shoal_cluster::io::BackupCommand;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::wire::extension::FORMAT;
-use shoal_cluster::{Command, CommandError, ObjectId, TrustCommand};
+use shoal_cluster::{Command, CommandError, NodeId, ObjectId, TrustCommand};
 
 use crate::support::{World, node_id};
 
@@ -38,20 +38,32 @@ fn scheduled() -> (World, ObjectId) {
         apply(&mut world, 0, Command::Trust(TrustCommand::Demote(node_id(worker))));
     }
     place(&mut world, 1);
-    apply(&mut world, 0, add_target());
+    let id = add_schedule(&mut world, VolumeName::new("data").ok());
+    (world, id)
+}
+
+fn add_schedule(world: &mut World, volume: Option<VolumeName>) -> ObjectId {
+    apply(world, 0, add_target());
 
     let spec = BackupSpec {
         target: target(),
-        volume: VolumeName::new("data").ok(),
+        volume,
         cron: "@daily".into(),
         timezone: None,
         keep: Retention::default(),
         pause_ms: None,
         verify_ms: None,
     };
-    apply(&mut world, 0, Command::Backup(BackupCommand::WriteSchedule { spec, credentials: Plain(vec![2]) }));
-    let id = world.views(0).backups.schedules.iter().next().unwrap().id;
-    (world, id)
+    apply(world, 0, Command::Backup(BackupCommand::WriteSchedule { spec, credentials: Plain(vec![2]) }));
+    world.views(0).backups.schedules.iter().next().unwrap().id
+}
+
+/// Returns the runner of the only schedule, as each node sees it.
+fn runners(world: &mut World) -> [Option<NodeId>; 3] {
+    [0, 1, 2].map(|number| {
+        let views = world.views(number);
+        views.backup_status(views.backups.schedules.iter().next().unwrap(), 0).runner()
+    })
 }
 
 fn readers(world: &mut World, id: ObjectId) -> [bool; 3] {
@@ -83,6 +95,29 @@ fn worker_records_its_own_results_without_a_manager() {
     world.run_until("the result arrives", |world| !world.views(2).backups.results.is_empty());
     assert!(world.views(2).backups.results.iter().map(|result| result.node).eq([node_id(1)]));
     assert!(world.views(1).backups.results.iter().all(|result| result.findings == findings && result.run == 1));
+}
+
+#[test]
+fn only_the_majority_backs_up_the_state_in_a_partition() {
+    let mut world = World::newest(3);
+    add_schedule(&mut world, None);
+    let first = Some(node_id(0));
+    let second = Some(node_id(1));
+    assert_eq!(runners(&mut world), [first; 3]);
+
+    world.side.insert(0);
+    world.run_until("the majority takes over", |world| runners(world) == [None, second, second]);
+
+    world.heal();
+    world.run_until("the first manager is the runner again", |world| runners(world) == [first; 3]);
+}
+
+#[test]
+fn isolated_node_still_backs_up_its_volume() {
+    let (mut world, _) = scheduled();
+    world.side.insert(1);
+    world.run_until("the node is isolated", |world| world.views(1).standing.is_isolated());
+    assert_eq!(runners(&mut world), [Some(node_id(1)); 3]);
 }
 
 #[test]

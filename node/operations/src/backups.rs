@@ -18,7 +18,6 @@ pub mod runner;
 pub mod setup;
 mod slots;
 mod state;
-pub mod status;
 pub mod summary;
 mod target;
 #[cfg(test)]
@@ -35,7 +34,6 @@ use shoal_engine::images::sources::Sources;
 use shoal_images::ImageStore;
 use tokio::sync::Notify;
 
-use self::status::Status;
 use crate::cluster::ClusterAccess;
 use crate::describe::names::hex;
 use crate::volumes::VolumeAccess;
@@ -66,7 +64,7 @@ impl BackupAccess {
     fn last_snapshot(&self, id: ObjectId) -> Option<String> {
         let views = self.cluster().views();
         let schedule = views.backups.schedules.iter().find(|schedule| schedule.id == id)?;
-        Some(Status::of(&views, schedule, now_ms()).last_success()?.snapshot.clone())
+        Some(views.backup_status(schedule, now_ms()).last_success()?.snapshot.clone())
     }
 
     /// Logs an error, and returns the text that the other nodes show.

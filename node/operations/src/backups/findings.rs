@@ -7,13 +7,12 @@ use shoal_cluster::{Command, ObjectId};
 
 use super::BackupAccess;
 use super::catalog::Catalog;
-use super::status::Status;
 
 /// Changes the last findings. Does nothing if the schedule was removed, or the cluster's format has no findings.
 pub(super) async fn record(node: &BackupAccess, id: ObjectId, change: impl FnOnce(&mut Findings)) {
     let views = node.cluster().views();
     let Some(schedule) = views.backups.schedules.iter().find(|schedule| schedule.id == id) else { return };
-    let last = Status::of(&views, schedule, now_ms()).findings();
+    let last = views.backup_status(schedule, now_ms()).findings();
 
     let mut findings = last.clone();
     change(&mut findings);

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use shoal_cluster::NodeId;
 use shoal_cluster::intent::model::backups::BackupMark;
+use shoal_cluster::plan::backups::Status;
 use shoal_sys::random::random;
 
 use super::catalog::{Backup, Catalog, Origin, Position, derived_branch};
@@ -16,6 +18,19 @@ pub(super) struct Memory {
     /// The other marks, because a target can be renamed, and each manager has its own mark.
     pub(super) others: Vec<BackupMark>,
     pub(super) without_marks: WithoutMarks,
+}
+
+impl Memory {
+    /// Returns what the cluster's state remembers about its backups. The results are a part of that state.
+    pub(super) fn of_state(status: &Status<'_>, own: NodeId) -> Self {
+        let others: Vec<_> = status.results().iter().filter_map(|result| result.mark.clone()).collect();
+        let successes = status.results().iter().filter_map(|result| result.success.as_ref());
+        let successes: BTreeSet<String> = successes.map(|success| success.snapshot.clone()).collect();
+
+        let is_new = successes.is_empty() && others.is_empty();
+        let without_marks = if is_new { WithoutMarks::SameCluster } else { WithoutMarks::Listed(successes) };
+        Self { own: status.result_of(own).and_then(|result| result.mark.clone()), others, without_marks }
+    }
 }
 
 /// The backups from which data descends although it has no mark of them.

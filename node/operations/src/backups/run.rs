@@ -15,7 +15,6 @@ use super::lineage::{self, Memory};
 use super::repository::{Contents, Saved};
 use super::restic::Restic;
 use super::retention::{self, Policy};
-use super::status::Status;
 use super::volume::Source;
 use super::{BackupAccess, findings, state};
 
@@ -47,7 +46,7 @@ impl Run {
         };
 
         // A failure stays a problem until a run has succeeded.
-        let status = Status::of(views, schedule, now_ms());
+        let status = views.backup_status(schedule, now_ms());
         let last = status.last();
         let result = BackupResult {
             run: last.map_or(0, |last| last.run).saturating_add(1),
@@ -69,7 +68,7 @@ impl Run {
             origin: Origin { cluster: node.cluster_id(), node: about.name.to_string(), volume },
             result,
             paused_ms: 0,
-            memory_of_state: status.memory(about.id),
+            memory_of_state: Memory::of_state(&status, about.id),
             source: None,
         })
     }
@@ -240,7 +239,7 @@ fn retention(views: &Views, schedule: ObjectId) -> Result<Retention, Obstacle> {
     if let Some(doubt) = views.knowledge.doubt(if has_periods { Step::ByClock } else { Step::Irreversible }) {
         return Err(Obstacle::Doubt(doubt));
     }
-    if Status::of(views, current, now_ms()).findings().error.is_some() {
+    if views.backup_status(current, now_ms()).findings().error.is_some() {
         return Err(Obstacle::Damaged);
     }
     Ok(keep)

@@ -7,6 +7,7 @@ use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::backups::{BackupResult, BackupSchedule};
 use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::knowledge::Step;
+use shoal_cluster::plan::backups::Work;
 use shoal_cluster::{ObjectId, Views};
 use shoal_engine::clock::CheckedClock;
 use tokio_util::task::AbortOnDropHandle;
@@ -14,7 +15,6 @@ use tracing::Instrument;
 
 use super::restic::Restic;
 use super::run::{self, Run};
-use super::status::{Status, Work};
 use super::{BackupAccess, slots, verify};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -86,7 +86,7 @@ fn due<'a>(node: &BackupAccess, views: &'a Views, clock: &mut CheckedClock) -> V
             continue;
         }
 
-        let status = Status::of(views, schedule, now_ms);
+        let status = views.backup_status(schedule, now_ms);
         if let Some(work) = status.due_on(own)
             && (trusts_clock || status.is_due_at_any_time())
         {

@@ -15,7 +15,6 @@ use shoal_engine::volumes::inventory::{InventoryRequest, find_restic};
 use shoal_engine::volumes::users;
 
 use super::restic::{INSTALL, Restic};
-use super::status::Status;
 use super::target::Target;
 use super::{BackupAccess, slots, summary};
 use crate::cluster::ClusterAccess;
@@ -233,6 +232,6 @@ fn changed(
 ) -> Changed {
     let views = cluster.views();
     let schedules = views.backups.schedules.iter().filter(|schedule| is_changed(&schedule.spec));
-    let schedules = schedules.map(|schedule| summary::show(&Status::of(&views, schedule, now_ms()))).collect();
+    let schedules = schedules.map(|schedule| summary::show(&views, schedule, now_ms())).collect();
     Changed { schedules, warnings, stored: applied.into() }
 }

@@ -1,8 +1,11 @@
 //! Describes the backup schedules, and how much of each volume its backups would save.
 
+#[cfg(test)]
+mod tests;
+
 use std::time::Duration;
 
-use shoal_api::backups::{BackupList, ShownSchedule, ShownTarget};
+use shoal_api::backups::{BackupList, BackupState, ShownSchedule, ShownTarget};
 use shoal_api::escape::short_line;
 use shoal_api::units::duration;
 use shoal_cluster::Views;
@@ -10,9 +13,9 @@ use shoal_cluster::clock::is_in_future;
 use shoal_cluster::intent::model::backups::{BackupFailure, BackupSchedule};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::plan::backups::Status;
 
 use super::ERROR_BYTES_MAX;
-use super::status::Status;
 use crate::describe::names::node_name;
 use crate::volumes::inventories::is_up;
 
@@ -20,22 +23,37 @@ const NO_CURRENT_MANAGER: &str = "no manager has caught up with a majority of th
                                   outdated (if the missing nodes are off, run `shoal failover now`)";
 
 /// Explains why no node can run a backup at the moment.
-fn obstacle(status: &Status<'_>) -> Option<String> {
+fn obstacle(views: &Views, status: &Status<'_>) -> Option<String> {
     match (&status.schedule.spec.volume, status.runner()) {
-        (_, Some(node)) if is_up(status.views, &node) => None,
-        (_, Some(node)) => Some(format!("the volume is on node {}, which is not up", node_name(status.views, &node))),
+        (_, Some(node)) if is_up(views, &node) => None,
+        (_, Some(node)) => Some(format!("the volume is on node {}, which is not up", node_name(views, &node))),
         (Some(volume), None) => Some(format!("the cluster has no volume {volume}")),
         (None, None) => Some(NO_CURRENT_MANAGER.to_owned()),
     }
 }
 
-pub fn show(status: &Status<'_>) -> ShownSchedule {
-    let spec = &status.schedule.spec;
+fn state(status: &Status<'_>) -> BackupState {
+    if status.last().is_some_and(|last| last.failure.is_some()) {
+        BackupState::Failed
+    } else if status.is_overdue() {
+        BackupState::Overdue
+    } else if status.is_running() {
+        BackupState::Running
+    } else if status.last_success().is_some() {
+        BackupState::Ok
+    } else {
+        BackupState::Pending
+    }
+}
+
+pub fn show(views: &Views, schedule: &BackupSchedule, now_ms: u64) -> ShownSchedule {
+    let status = views.backup_status(schedule, now_ms);
+    let spec = &schedule.spec;
     let last = status.last();
     let findings = status.findings();
 
     ShownSchedule {
-        id: status.schedule.id.to_string(),
+        id: schedule.id.to_string(),
         volume: spec.volume.as_ref().map(VolumeName::to_string),
         target: spec.target.to_string(),
         cron: spec.cron.clone(),
@@ -43,14 +61,14 @@ pub fn show(status: &Status<'_>) -> ShownSchedule {
         keep: spec.keep,
         pause_ms: spec.pause_ms,
         verify_ms: spec.verify_ms,
-        node: status.runner().map(|node| node_name(status.views, &node)),
-        state: status.state(),
+        node: status.runner().map(|node| node_name(views, &node)),
+        state: state(&status),
         last_success: status.last_success().cloned(),
         next_ms: status.next_ms(),
         error: last.and_then(|last| last.failure.as_ref()).map(error_text),
         cleanup_error: last.and_then(|last| last.cleanup_failure.as_ref()).map(error_text),
-        obstacle: obstacle(status),
-        requests: status.schedule.requests,
+        obstacle: obstacle(views, &status),
+        requests: schedule.requests,
         finished_requests: last.map_or(0, |last| last.requests),
         branches: findings.branches,
         verified_ms: findings.verified_ms,
@@ -65,7 +83,7 @@ pub fn list(views: &Views, now_ms: u64) -> BackupList {
         targets: targets
             .map(|one| ShownTarget { name: one.name.to_string(), repository: one.location.clone() })
             .collect(),
-        schedules: views.backups.schedules.iter().map(|schedule| show(&Status::of(views, schedule, now_ms))).collect(),
+        schedules: views.backups.schedules.iter().map(|schedule| show(views, schedule, now_ms)).collect(),
         unscheduled: unscheduled.map(VolumeName::to_string).collect(),
     }
 }
@@ -76,7 +94,7 @@ pub fn last_of_volume<'a>(views: &'a Views, volume: &VolumeName, now_ms: u64) ->
     let created_ms = views.backed_up_volumes.get(volume).map_or(0, |identity| identity.since_ms);
     let created_ms = if is_in_future(created_ms, now_ms) { 0 } else { created_ms };
     schedules_of(views, volume)
-        .filter_map(|schedule| Some((Status::of(views, schedule, now_ms).last_success()?.started_ms, schedule)))
+        .filter_map(|schedule| Some((views.backup_status(schedule, now_ms).last_success()?.started_ms, schedule)))
         .filter(|(started_ms, _)| *started_ms >= created_ms)
         .max_by_key(|(started_ms, _)| *started_ms)
 }

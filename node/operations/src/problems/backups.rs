@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use shoal_api::backups::{BackupState, ShownSchedule, subject};
 use shoal_api::problems::{Problem, ProblemKind};
+use shoal_cluster::plan::backups::Status;
 use shoal_cluster::{NodeId, Views};
 
 use super::{Fix, problem};
-use crate::backups::status::Status;
 use crate::backups::summary::{ago, show};
 
 pub(super) fn all(views: &Views, now_ms: u64) -> impl Iterator<Item = Problem> {
     views.backups.schedules.iter().flat_map(move |schedule| {
-        let status = Status::of(views, schedule, now_ms);
-        let shown = show(&status);
+        let status = views.backup_status(schedule, now_ms);
+        let shown = show(views, schedule, now_ms);
         [damaged(&shown), diverged(&shown), missing(&status, shown, now_ms)].into_iter().flatten()
     })
 }
@@ -22,7 +22,7 @@ pub(super) fn all(views: &Views, now_ms: u64) -> impl Iterator<Item = Problem> {
 pub(super) fn volume_holders(views: &Views, now_ms: u64) -> BTreeMap<String, NodeId> {
     let holders = views.backups.schedules.iter().filter_map(|schedule| {
         let holder = views.volumes.get(schedule.spec.volume.as_ref()?)?;
-        Some((name(&show(&Status::of(views, schedule, now_ms))), *holder))
+        Some((name(&show(views, schedule, now_ms)), *holder))
     });
     holders.collect()
 }

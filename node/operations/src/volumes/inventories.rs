@@ -48,7 +48,7 @@ pub enum InventoryError {
 }
 
 pub fn is_up(views: &Views, node: &NodeId) -> bool {
-    !views.removed.contains_key(node) && views.member(node).is_some_and(|member| member.state.is_up())
+    views.is_up(node)
 }
 
 /// Returns `true` if a node's release supports storage requests.

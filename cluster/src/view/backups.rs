@@ -1,0 +1,42 @@
+//! Collects the facts from which the plan decides where and when a backup runs.
+
+use alloc::vec::Vec;
+
+use super::Views;
+use crate::id::NodeId;
+use crate::intent::model::backups::BackupSchedule;
+use crate::knowledge::{Knowledge, Step};
+use crate::plan::backups::{Facts, Status};
+
+impl Views {
+    /// Returns the status of a backup schedule at this time.
+    pub fn backup_status<'a>(&'a self, schedule: &'a BackupSchedule, now_ms: u64) -> Status<'a> {
+        let results = self.backups.results.iter().filter(|result| result.schedule == schedule.id);
+        let results: Vec<_> = results.filter(|result| may_report(self, schedule, &result.node)).collect();
+        let up = results.iter().map(|result| result.node).filter(|node| self.is_up(node)).collect();
+
+        let candidates = match &schedule.spec.volume {
+            Some(volume) => self.volumes.get(volume).copied().into_iter().collect(),
+            None => self.members.iter().map(|member| member.id).filter(|id| may_save_state(self, id)).collect(),
+        };
+
+        Status::new(schedule, Facts { results, up, candidates, rules: self.upgrade.rules() }, now_ms)
+    }
+}
+
+/// Any worker can write a result, so only the nodes that have had the credentials are believed.
+fn may_report(views: &Views, schedule: &BackupSchedule, node: &NodeId) -> bool {
+    schedule.spec.volume.as_ref().is_some_and(|volume| views.volumes.get(volume) == Some(node))
+        || views.is_manager(node)
+        || views.encrypted.current(&schedule.id).is_some_and(|content| views.encrypted.had_key(&content, node))
+}
+
+/// A backup of an outdated state would start a branch, or take the place of the current state.
+///
+/// All nodes must choose the same runner, so this uses only the standing that a node has reported. The runner checks
+/// the rest of its knowledge itself.
+fn may_save_state(views: &Views, node: &NodeId) -> bool {
+    let standing = views.failovers.get(node).map(|failover| failover.standing).unwrap_or_default();
+    let reported = Knowledge { standing, ..Knowledge::default() };
+    views.is_manager(node) && views.is_up(node) && reported.doubt(Step::Backup).is_none()
+}
