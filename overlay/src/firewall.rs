@@ -1,9 +1,10 @@
 //! The nftables tables for outbound access, network isolation and load balancing.
 
 mod batch;
-mod changes;
+pub(crate) mod changes;
 mod cleanup;
 mod conntrack;
+mod contacted;
 pub(crate) mod foreign;
 pub(crate) mod load_balancer;
 pub(crate) mod local;
@@ -15,5 +16,5 @@ pub(crate) mod probe;
 pub(crate) mod requirements;
 pub(crate) mod rules;
 #[cfg(test)]
-mod testing;
+pub(crate) mod testing;
 pub(crate) mod worker;

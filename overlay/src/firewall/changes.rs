@@ -9,7 +9,7 @@ use std::net::IpAddr;
 /// The name of the tables for tasks.
 pub(super) const TABLE: &str = "shoal";
 /// The prefix of the names of [`RoundRobin`] chains.
-pub(super) const ROUND_ROBIN: &str = "round_robin_";
+pub(crate) const ROUND_ROBIN: &str = "round_robin_";
 
 /// The address family of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,7 +7,7 @@ use nix::sched::{CloneFlags, unshare};
 use super::nft;
 
 /// Runs `work` in a new network namespace that has only a loopback interface. This needs root.
-pub(super) fn in_new_namespace(work: impl FnOnce() + Send + 'static) {
+pub(crate) fn in_new_namespace(work: impl FnOnce() + Send + 'static) {
     let thread = std::thread::spawn(|| {
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());

@@ -11,6 +11,7 @@ use futures::TryStreamExt;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use rtnetlink::packet_route::route::RouteMessage;
+use rtnetlink::sys::AsyncSocket;
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 use shoal_cluster::address::Block;
 use tokio::task::JoinHandle;
@@ -77,6 +78,8 @@ pub enum LinkError {
 #[derive(Debug)]
 pub(crate) struct Netlink {
     pub(crate) handle: Handle,
+    /// The socket's address, which the kernel puts into the notifications about the routes that it changes.
+    pub(crate) port: u32,
     driver: JoinHandle<()>,
 }
 
@@ -89,8 +92,9 @@ impl Drop for Netlink {
 impl Netlink {
     /// Opens a connection in the caller's network namespace. Must be called inside a Tokio runtime.
     pub(crate) fn open() -> Result<Self, LinkError> {
-        let (connection, handle, _) = rtnetlink::new_connection().map_err(LinkError::Socket)?;
-        Ok(Self { handle, driver: tokio::spawn(connection) })
+        let (mut connection, handle, _) = rtnetlink::new_connection().map_err(LinkError::Socket)?;
+        let address = connection.socket_mut().socket_mut().bind_auto().map_err(LinkError::Socket)?;
+        Ok(Self { handle, port: address.port_number(), driver: tokio::spawn(connection) })
     }
 
     /// Finds an interface by its name.

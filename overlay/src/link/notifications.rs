@@ -1,7 +1,7 @@
 //! Notifications from the kernel about interfaces, addresses, routes and packet rules.
 //!
-//! A notification only says what to check. Our own changes are reported too, so a repair of something that is intact
-//! must not cause another notification that counts here.
+//! A notification only says what to check. Most of our own changes cannot be told from those of other programs, so a
+//! repair of something that is intact must not cause another notification that counts here.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,6 +14,7 @@ use rtnetlink::packet_core::{NetlinkBuffer, NlasIterator};
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, sleep_until};
 
+use crate::firewall::changes::ROUND_ROBIN;
 use crate::thread;
 
 /// Changes are collected for this long. This also limits the cost of a program that keeps undoing our repairs.
@@ -24,6 +25,9 @@ const DATAGRAM_BYTES: usize = 8192;
 const INTERFACES_MAX: usize = 1024;
 /// The attribute that contains the interface of a changed kernel setting. See `linux/netconf.h`.
 const NETCONFA_IFINDEX: u16 = 1;
+/// The attributes that name a chain, and the chain of a rule. See `linux/netfilter/nf_tables.h`.
+const NFTA_CHAIN_NAME: u16 = 3;
+const NFTA_RULE_CHAIN: u16 = 2;
 
 const ADDRESS_GROUPS: [u32; 2] = [libc::RTNLGRP_IPV4_IFADDR, libc::RTNLGRP_IPV6_IFADDR];
 const ROUTING_GROUPS: [u32; 10] = [
@@ -50,7 +54,7 @@ impl AddressChanges {
 
     /// Waits until an address has been added or removed since the last call. It may also return without a change.
     pub async fn changed(&self) {
-        self.0.receive().await;
+        self.0.receive(None).await;
     }
 }
 
@@ -62,13 +66,15 @@ pub struct Changed {
     interfaces: BTreeSet<u32>,
     /// Whether a routing rule was deleted, or a setting for all interfaces has changed.
     routing: bool,
+    /// Whether another program has added or deleted an IPv4 route. Only [`HostWatcher::for_links`] reports this.
+    routes: bool,
     /// Whether an nftables table, chain or rule was deleted.
     packet_rules: bool,
 }
 
 impl Changed {
     pub fn everything() -> Self {
-        Self { is_everything: true, interfaces: BTreeSet::new(), routing: true, packet_rules: true }
+        Self { is_everything: true, interfaces: BTreeSet::new(), routing: true, routes: true, packet_rules: true }
     }
 
     pub fn has_interface(&self, index: u32) -> bool {
@@ -87,18 +93,33 @@ impl Changed {
         self.routing
     }
 
+    pub(crate) fn has_routes(&self) -> bool {
+        self.routes
+    }
+
     fn merge(&mut self, other: Self) {
         self.interfaces.extend(other.interfaces);
         self.routing |= other.routing;
+        self.routes |= other.routes;
         self.packet_rules |= other.packet_rules;
         if other.is_everything || self.interfaces.len() > INTERFACES_MAX {
             *self = Self::everything();
         }
     }
 
-    fn add_datagram(&mut self, mut rest: &[u8]) {
+    fn add_datagram(&mut self, mut rest: &[u8], own_port: Option<u32>) {
         while let Ok(message) = NetlinkBuffer::new_checked(rest) {
-            self.add_message(message.message_type(), message.payload());
+            let kind = message.message_type();
+            let payload = message.payload();
+            match own_port {
+                Some(port) if [libc::RTM_NEWROUTE, libc::RTM_DELROUTE].contains(&kind) => {
+                    if message.port_number() != port {
+                        self.routes |= payload.first() == Some(&(libc::AF_INET as u8));
+                        self.add_message(kind, payload);
+                    }
+                }
+                _ => self.add_message(kind, payload),
+            }
             rest = rest.get((message.length() as usize).next_multiple_of(4)..).unwrap_or_default();
         }
     }
@@ -117,13 +138,22 @@ impl Changed {
                 Some(index) if index.cast_signed() > 0 => self.interfaces.extend([index]),
                 _ => self.routing = true,
             },
-            _ => {
-                let [subsystem, message] = kind.to_be_bytes().map(i32::from);
-                let deletions = [libc::NFT_MSG_DELTABLE, libc::NFT_MSG_DELCHAIN, libc::NFT_MSG_DELRULE];
-                self.packet_rules |= subsystem == libc::NFNL_SUBSYS_NFTABLES && deletions.contains(&message);
-            }
+            _ => self.packet_rules |= removes_packet_rules(kind, payload),
         }
     }
+}
+
+/// Round-robin chains do not count, because they come and go with the number of tasks.
+fn removes_packet_rules(kind: u16, payload: &[u8]) -> bool {
+    let chain_name = match kind.to_be_bytes().map(i32::from) {
+        [libc::NFNL_SUBSYS_NFTABLES, libc::NFT_MSG_DELTABLE] => return true,
+        [libc::NFNL_SUBSYS_NFTABLES, libc::NFT_MSG_DELCHAIN] => NFTA_CHAIN_NAME,
+        [libc::NFNL_SUBSYS_NFTABLES, libc::NFT_MSG_DELRULE] => NFTA_RULE_CHAIN,
+        _ => return false,
+    };
+
+    let mut attributes = NlasIterator::new(payload.get(4..).unwrap_or_default()).map_while(Result::ok);
+    !attributes.any(|attribute| attribute.kind() == chain_name && attribute.value().starts_with(ROUND_ROBIN.as_bytes()))
 }
 
 fn number(bytes: &[u8]) -> Option<u32> {
@@ -140,6 +170,8 @@ fn attribute(payload: &[u8], header_bytes: usize, kind: u16) -> Option<u32> {
 pub struct HostWatcher {
     routing: Option<Subscription>,
     packet_rules: Option<Subscription>,
+    /// The netlink port whose changes to routes are ignored.
+    own_port: Option<u32>,
     collected: Changed,
     due: Option<Instant>,
 }
@@ -147,13 +179,27 @@ pub struct HostWatcher {
 impl HostWatcher {
     /// Watches interfaces, routing and packet rules. Must be called inside a Tokio runtime.
     pub fn start() -> Self {
-        let packet_rules = subscribe_or_warn(SockProtocol::NetlinkNetFilter, &[libc::NFNLGRP_NFTABLES as u32]);
-        Self { packet_rules, ..Self::without_packet_rules() }
+        Self::new(&ROUTING_GROUPS).with_packet_rules()
     }
 
-    pub(crate) fn without_packet_rules() -> Self {
-        let routing = subscribe_or_warn(SockProtocol::NetlinkRoute, &ROUTING_GROUPS);
-        Self { routing, packet_rules: None, collected: Changed::default(), due: None }
+    /// Watches interfaces and packet rules.
+    pub(crate) fn for_packet_rules() -> Self {
+        Self::new(&[libc::RTNLGRP_LINK]).with_packet_rules()
+    }
+
+    /// Watches interfaces and routing, except for the routes that the netlink socket with this port changes.
+    pub(crate) fn for_links(own_port: u32) -> Self {
+        Self { own_port: Some(own_port), ..Self::new(&ROUTING_GROUPS) }
+    }
+
+    fn new(routing_groups: &[u32]) -> Self {
+        let routing = subscribe_or_warn(SockProtocol::NetlinkRoute, routing_groups);
+        Self { routing, packet_rules: None, own_port: None, collected: Changed::default(), due: None }
+    }
+
+    fn with_packet_rules(self) -> Self {
+        let packet_rules = subscribe_or_warn(SockProtocol::NetlinkNetFilter, &[libc::NFNLGRP_NFTABLES as u32]);
+        Self { packet_rules, ..self }
     }
 
     /// Waits for changes. No change is lost if the call is cancelled.
@@ -161,8 +207,8 @@ impl HostWatcher {
         loop {
             let changed = tokio::select! {
                 () = sleep_until(self.due.unwrap_or_else(Instant::now)), if self.due.is_some() => break,
-                changed = receive(self.routing.as_ref()) => changed,
-                changed = receive(self.packet_rules.as_ref()) => changed,
+                changed = receive(self.routing.as_ref(), self.own_port) => changed,
+                changed = receive(self.packet_rules.as_ref(), None) => changed,
             };
             if !changed.is_empty() {
                 self.collected.merge(changed);
@@ -183,9 +229,9 @@ fn subscribe_or_warn(protocol: SockProtocol, groups: &[u32]) -> Option<Subscript
     subscription.ok()
 }
 
-async fn receive(subscription: Option<&Subscription>) -> Changed {
+async fn receive(subscription: Option<&Subscription>, own_port: Option<u32>) -> Changed {
     match subscription {
-        Some(subscription) => subscription.receive().await,
+        Some(subscription) => subscription.receive(own_port).await,
         None => std::future::pending().await,
     }
 }
@@ -203,7 +249,7 @@ impl Subscription {
     }
 
     /// Waits for notifications, and reads all that have arrived.
-    async fn receive(&self) -> Changed {
+    async fn receive(&self, own_port: Option<u32>) -> Changed {
         // This fails only while the runtime shuts down.
         let Ok(mut ready) = self.0.readable().await else { return std::future::pending().await };
 
@@ -211,7 +257,7 @@ impl Subscription {
         let mut buffer = vec![0; DATAGRAM_BYTES];
         loop {
             match recv(self.0.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
-                Ok(length) => changed.add_datagram(&buffer[..length]),
+                Ok(length) => changed.add_datagram(&buffer[..length], own_port),
                 // The kernel has dropped some notifications.
                 Err(Errno::ENOBUFS) => changed = Changed::everything(),
                 Err(_) => break,

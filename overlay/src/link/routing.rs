@@ -11,7 +11,7 @@ use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::route::RouteScope;
 use shoal_cluster::address::{BLOCK_COUNT, BLOCK_PREFIX_V4, Pool};
 
-use crate::link::netlink::{LinkError, Netlink, netlink_error};
+use crate::link::netlink::{LinkError, Netlink, errno, netlink_error};
 use crate::link::veth;
 
 /// The routes in the host's main table that overlap an address pool.
@@ -62,9 +62,17 @@ impl HostNetworks {
         self.others.iter().find(|(network, _)| self.pool.contains(network) && overlap(network, wanted))
     }
 
+    /// Returns `true` if the routes must be read again before they are set to `in_use`, even if no notification has
+    /// reported a change.
+    pub(crate) fn needs_reading_for(&self, in_use: &BTreeSet<Ipv4Net>) -> bool {
+        // The kernel sends no notification for the routes of an interface that goes down. The route to a new block
+        // could replace a route of the host whose notification is still on its way.
+        !self.others.is_empty() || in_use.iter().any(|to| to.prefix_len() == BLOCK_PREFIX_V4 && !self.ours.contains(to))
+    }
+
     /// Sets the TUN's routes to `in_use`, except those that would hide a host network. Returns warnings for operators.
     pub(crate) async fn route(
-        &self,
+        &mut self,
         netlink: &Netlink,
         tun: u32,
         in_use: &BTreeSet<Ipv4Net>,
@@ -82,9 +90,15 @@ impl HostNetworks {
         for network in self.ours.difference(&wanted) {
             let mut route = route(network);
             route.header.protocol = Default::default();
-            let removed = netlink.handle.route().del(route).execute().await;
-            removed.map_err(|error| netlink_error(format!("remove the route to {network}"), error))?;
+            match netlink.handle.route().del(route).execute().await {
+                Err(error) if errno(&error) != Some(libc::ESRCH) => {
+                    return Err(netlink_error(format!("remove the route to {network}"), error));
+                }
+                // Another program may have been faster.
+                _ => {}
+            }
         }
+        self.ours = wanted;
 
         let advice = "to use another pool, create the cluster with `shoal up --address-pool CIDR`";
         let hides = self

@@ -34,6 +34,9 @@ const DETACHED_AT_ONCE: usize = 64;
 /// The minimum interval between checks of unchanged addresses and routes.
 const OWN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The routes are read again after this time, in case notifications do not work.
+const ROUTES_GOOD_FOR: Duration = Duration::from_secs(60);
+
 type Reply = oneshot::Sender<Result<(), LinkError>>;
 
 /// The node's block and all IPv4 networks that the cluster uses.
@@ -66,6 +69,8 @@ struct Worker {
     /// The time of the last complete check of `own`, unless a step has failed since.
     checked: Option<Instant>,
     own_warnings: Vec<String>,
+    /// The host's routes with our later changes, and the time at which they were read. Reading takes milliseconds.
+    routes: Option<(HostNetworks, Instant)>,
     /// The indexes of the shortcut's interfaces.
     shortcut: Option<[u32; 2]>,
     tasks: TaskLinks,
@@ -131,7 +136,7 @@ async fn work(started: Result<Worker, LinkError>, mut requests: mpsc::Receiver<(
         Ok(worker) => worker,
         Err(error) => return ready.report(Err(error.into())),
     };
-    let mut watcher = HostWatcher::without_packet_rules();
+    let mut watcher = HostWatcher::for_links(worker.netlink.port);
     ready.report(Ok(()));
 
     let mut next = None;
@@ -190,6 +195,7 @@ impl Worker {
             own: None,
             checked: None,
             own_warnings: Vec::new(),
+            routes: None,
             shortcut: None,
             tasks: TaskLinks::default(),
             name,
@@ -217,7 +223,12 @@ impl Worker {
 
     async fn repair(&mut self, changed: &Changed) {
         let mut interfaces = self.shortcut.into_iter().flatten().chain([self.interface]);
-        if (changed.has_routing() || interfaces.any(|index| changed.has_interface(index)))
+        let is_damaged = changed.has_routing() || interfaces.any(|index| changed.has_interface(index));
+        if is_damaged || changed.has_routes() {
+            self.routes = None;
+        }
+
+        if is_damaged
             && let Some(own) = self.own.clone()
             && let Err(error) = self.check_own(&own).await
         {
@@ -234,6 +245,7 @@ impl Worker {
     /// Makes the next request start over.
     fn record_failure(&mut self, error: &LinkError) {
         self.checked = None;
+        self.routes = None;
         self.own_warnings = vec![chain(error)];
     }
 
@@ -268,8 +280,15 @@ impl Worker {
     }
 
     async fn route(&mut self, networks: &BTreeSet<Ipv4Net>) -> Result<(), LinkError> {
-        let host_networks = HostNetworks::read(self.pool, &self.name);
-        self.own_warnings = host_networks.route(&self.netlink, self.interface, networks).await?;
+        let (mut routes, read) = match self.routes.take() {
+            Some((routes, read)) if read.elapsed() < ROUTES_GOOD_FOR && !routes.needs_reading_for(networks) => {
+                (routes, read)
+            }
+            _ => (HostNetworks::read(self.pool, &self.name), Instant::now()),
+        };
+
+        self.own_warnings = routes.route(&self.netlink, self.interface, networks).await?;
+        self.routes = Some((routes, read));
         Ok(())
     }
 
@@ -295,5 +314,78 @@ impl Worker {
                 shortcut::remove(&self.netlink).await
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+    use crate::firewall::testing::in_new_namespace;
+
+    fn ip(arguments: &str) -> String {
+        let output = Command::new("ip").args(arguments.split(' ')).output().unwrap();
+        assert!(output.status.success(), "{arguments}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    fn own(networks: &[&str]) -> Own {
+        let block = Block { v4: Some([10, 64, 0, 0].into()), v6: "fd00::".parse().unwrap() };
+        (block, networks.iter().map(|network| network.parse().unwrap()).collect())
+    }
+
+    fn with_worker(test: impl AsyncFnOnce(Worker) + Send + 'static) {
+        in_new_namespace(|| {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(async {
+                let tun = Arc::new(Tun::inherit_or_open(None, "test0").unwrap());
+                let started = Worker::start(tun, "test0".to_owned(), 1350, Pool::default(), Warnings::default());
+                let mut worker = started.await.unwrap();
+                worker.set_own(own(&["10.112.0.1/32"])).await.unwrap();
+                test(worker).await;
+            });
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn virtual_addresses_change_without_reading_the_routes() {
+        with_worker(async |mut worker: Worker| {
+            // This time lies in the future, so that the routes do not expire on a slow machine.
+            let marker = Instant::now() + Duration::from_secs(3_600);
+            worker.routes.as_mut().unwrap().1 = marker;
+
+            for address in ["10.112.0.2", "10.112.0.1"] {
+                worker.set_own(own(&[format!("{address}/32").as_str()])).await.unwrap();
+                let routes = ip("route show root 10.112.0.0/12");
+                assert!(routes.starts_with(address) && routes.lines().count() == 1, "{routes}");
+            }
+            assert_eq!(worker.routes.as_ref().unwrap().1, marker);
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn only_routes_of_other_programs_are_reported() {
+        with_worker(async |mut worker: Worker| {
+            let mut watcher = HostWatcher::for_links(worker.netlink.port);
+            worker.route(&own(&["10.112.0.2/32"]).1).await.unwrap();
+            ip("link set lo mtu 9000");
+            let mut changed = watcher.changed().await;
+            while !changed.has_interface(1) {
+                assert!(!changed.has_routes());
+                changed = watcher.changed().await;
+            }
+            assert!(!changed.has_routes());
+
+            ip("route add 10.112.0.0/24 dev lo");
+            while !changed.has_routes() {
+                changed = watcher.changed().await;
+            }
+            worker.repair(&changed).await;
+            worker.route(&own(&["10.112.0.2/32"]).1).await.unwrap();
+            assert_eq!(ip("route show 10.112.0.2/32"), "");
+        });
     }
 }
