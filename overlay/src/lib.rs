@@ -185,8 +185,10 @@ impl Overlay {
 
     /// Applies `policy` to the firewall rules in the background. Rules that other programs remove are restored.
     pub fn set_policy(&self, policy: Policy) {
-        self.ingress.set(&policy.virtual_services, &policy.own);
-        self.firewall.set(policy);
+        if !self.firewall.has(&policy) {
+            self.ingress.set(&policy.virtual_services, &policy.own);
+            self.firewall.set(policy);
+        }
     }
 
     /// Waits until the last policy is in force or has been rejected.

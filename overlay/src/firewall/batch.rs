@@ -127,6 +127,17 @@ pub(super) fn has_elements(netfilter: &mut Netfilter, family: Family, set: &str)
     }
 }
 
+/// Returns `true` if one of our sets exists and contains `key`.
+pub(super) fn has_element(netfilter: &mut Netfilter, family: Family, set: &str, key: Field) -> io::Result<bool> {
+    let list = [element(&Element { key: vec![key], value: Value::None })];
+    let attributes = [string(NFTA_SET_ELEM_LIST_SET, set), nested(NFTA_SET_ELEM_LIST_ELEMENTS, &list)];
+
+    match netfilter.request(&request(TABLE, libc::NFT_MSG_GETSETELEM, 0, family, &attributes)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        found => found.map(|()| true),
+    }
+}
+
 fn request(table: &str, kind: libc::c_int, flags: u16, family: Family, attributes: &[Vec<u8>]) -> Request {
     Request {
         kind: (libc::NFNL_SUBSYS_NFTABLES << 8 | kind) as u16,

@@ -4,8 +4,10 @@
 //! stopped task for as long as the client sends, and a TCP connection to a dead node would stay open for minutes.
 //!
 //! A pass makes the kernel walk its whole hash table, which takes milliseconds even if the table is empty. Changes
-//! that cannot make a connection obsolete, such as an additional task, therefore cause no pass.
+//! that cannot make a connection obsolete, such as an additional task, therefore cause no pass. Neither do changes to
+//! a virtual address that this host has never [contacted](super::contacted).
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,6 +18,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::conntrack::{self, Entry, Selection, Tuple};
+use super::contacted::Contacted;
 use super::load_balancer::{Elements, Layout};
 use crate::ingress::raw_sockets::{Clients, host_addresses};
 use crate::packet::{TCP, UDP, segment};
@@ -24,7 +27,7 @@ use crate::warnings::Warnings;
 /// The minimum time between two passes, each of which reads the whole conntrack table.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Each change is followed by a second pass after this time, for packets that were in flight during the first.
-const SECOND_PASS: Duration = Duration::from_secs(1);
+pub(super) const SECOND_PASS: Duration = Duration::from_secs(1);
 
 /// The cleanup that a change of the tables needs, in order of effort.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,6 +44,14 @@ pub(super) enum Cleanup {
 pub(super) struct Loaded {
     pub(super) layout: Layout,
     pub(super) elements: Arc<Elements>,
+    pub(super) contacted: Arc<Contacted>,
+}
+
+impl Loaded {
+    /// Describes tables that have just been created.
+    pub(super) fn new(layout: Layout, elements: Arc<Elements>) -> Self {
+        Self { layout, elements, contacted: Arc::new(Contacted::new(std::time::Instant::now())) }
+    }
 }
 
 #[derive(Debug)]
@@ -131,21 +142,36 @@ pub(super) fn delete_stale_flows(
     let selections: Vec<_> =
         resets.map(|_| Selection::Tcp).into_iter().chain([Selection::Udp, Selection::Connecting]).collect();
 
-    conntrack::delete(&selections, |selection, entry| match selection {
-        Selection::Tcp => {
-            if let Some(clients) = resets {
-                reset_if_dead(entry, &loaded.elements, clients);
-            }
-            false
+    let started = std::time::Instant::now();
+    let mut destinations = BTreeSet::new();
+    let result = conntrack::delete(&selections, |selection, entry| {
+        let destination = entry.request.destination.ip();
+        if loaded.layout.is_virtual(destination) {
+            destinations.insert(destination);
         }
-        Selection::Udp => under_both(&mut |rules| is_stale(entry, rules, &mut is_own)),
-        // The retransmissions of a client that was sent to a task which has just died must be balanced again.
-        Selection::Connecting => under_both(&mut |rules| has_wrong_task(entry, TCP, rules) == Some(true)),
-    })
+
+        match selection {
+            Selection::Tcp => {
+                if let Some(clients) = resets {
+                    reset_if_dead(entry, &loaded.elements, clients);
+                }
+                false
+            }
+            Selection::Udp => under_both(&mut |rules| is_stale(entry, rules, &mut is_own)),
+            // The retransmissions of a client that was sent to a task which has just died must be balanced again.
+            Selection::Connecting => under_both(&mut |rules| has_wrong_task(entry, TCP, rules) == Some(true)),
+        }
+    });
+
+    match result {
+        Ok(()) => loaded.contacted.record_pass(started, destinations),
+        Err(_) => loaded.contacted.record_failure(),
+    }
+    result
 }
 
 /// Returns whether the rules would no longer choose an entry's task, or `None` if the entry is not load balanced.
-fn has_wrong_task(entry: &Entry, protocol: u8, Loaded { layout, elements }: &Loaded) -> Option<bool> {
+fn has_wrong_task(entry: &Entry, protocol: u8, Loaded { layout, elements, .. }: &Loaded) -> Option<bool> {
     let contacted = entry.request.destination;
     let server = entry.reply.source;
     if let Some(mut tasks) = elements.tasks_behind(contacted.ip()) {
@@ -163,7 +189,7 @@ fn is_stale(entry: &Entry, loaded: &Loaded, mut is_own: impl FnMut(IpAddr) -> bo
     if let Some(is_wrong) = has_wrong_task(entry, UDP, loaded) {
         return is_wrong;
     }
-    let Loaded { layout, elements } = loaded;
+    let Loaded { layout, elements, .. } = loaded;
     let client = entry.request.source.ip();
 
     // A task's outbound flow from the number of a published port also receives the datagrams for that port.
@@ -197,7 +223,7 @@ mod tests {
 
     #[test]
     fn only_flows_that_contradict_the_rules_are_stale() {
-        let loaded = Loaded { layout: layout(), elements: Arc::new(elements(&[2, 3])) };
+        let loaded = Loaded::new(layout(), Arc::new(elements(&[2, 3])));
         let is_own = |address| address == IpAddr::from([192, 0, 2, 1]);
 
         for (client, contacted, server, expected, case) in [
@@ -222,7 +248,7 @@ mod tests {
 
     #[test]
     fn outbound_flow_from_a_published_port_ends_with_its_task() {
-        let loaded = Loaded { layout: layout(), elements: Arc::new(elements(&[2])) };
+        let loaded = Loaded::new(layout(), Arc::new(elements(&[2])));
         for (task, masqueraded, expected) in [
             ("10.64.0.2:8080", "192.0.2.1:8080", false),
             ("10.64.0.3:8080", "192.0.2.1:8080", true),
@@ -238,7 +264,7 @@ mod tests {
     fn flow_ends_when_its_client_is_no_longer_allowed() {
         let mut services = services(&[2]);
         services.ports.entry((UDP, 8080)).or_default().allowed = Some(vec!["198.51.100.7/32".parse().unwrap()]);
-        let loaded = Loaded { layout: layout(), elements: Arc::new(Elements::new(&services, &block(0))) };
+        let loaded = Loaded::new(layout(), Arc::new(Elements::new(&services, &block(0))));
 
         for (client, expected) in [("198.51.100.7:1", false), ("198.51.100.8:1", true)] {
             assert_eq!(is_stale(&entry(client, "192.0.2.1:8080", "10.64.0.2:80"), &loaded, |_| false), expected);

@@ -8,6 +8,7 @@ mod layout;
 mod services;
 #[cfg(test)]
 pub(super) mod tests;
+mod update;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -19,6 +20,7 @@ use self::buckets::{Buckets, Target};
 pub(super) use self::layout::Layout;
 use self::layout::{NETMASK_V4, NETMASK_V6};
 pub use self::services::{Backend, ForwardedPort, Phase, PublishedPort, VirtualService, VirtualServices};
+pub(super) use self::update::Update;
 use super::changes::{Chain, Changes, Family, Field, RoundRobin, Value, Verb, map_difference, set_difference};
 use super::cleanup::Cleanup;
 use crate::packet::{TCP, UDP};
@@ -45,7 +47,8 @@ pub(super) struct Elements {
     virtual_addresses: BTreeSet<Addresses>,
     tasks: BTreeMap<IpAddr, Buckets>,
     no_task: BTreeMap<IpAddr, Value>,
-    same: BTreeSet<IpAddr>,
+    /// Each local task with its virtual address. Two services can list a task address while it is being reused.
+    same: BTreeSet<(IpAddr, IpAddr)>,
     down: BTreeSet<IpAddr>,
     here: BTreeMap<Port, Buckets>,
     /// The ports in `here` whose tasks are ready.
@@ -88,7 +91,8 @@ impl Elements {
         for address in service.address.iter() {
             let accepting = service.tasks.iter().filter(|(_, families)| families.contains(address));
             let tasks: Vec<Target> = accepting.filter_map(|(task, _)| target(task, Family::of(address), 0)).collect();
-            self.same.extend(tasks.iter().map(|task| task.address.ip()).filter(|task| own.contains(*task)));
+            let local = tasks.iter().map(|task| task.address.ip()).filter(|task| own.contains(*task));
+            self.same.extend(local.map(|task| (task, address)));
 
             // With tasks, a packet gets none only if the rules change while it passes them.
             let waits = !tasks.is_empty() || service.waits && service.tasks.is_empty();
@@ -145,13 +149,13 @@ impl Elements {
         }
     }
 
-    pub(super) fn virtual_addresses(&self) -> BTreeSet<Addresses> {
-        self.virtual_addresses.clone()
+    pub(super) fn virtual_addresses(&self) -> &BTreeSet<Addresses> {
+        &self.virtual_addresses
     }
 
     /// Returns the tasks behind an address, or `None` if it is not a virtual address.
     pub(super) fn tasks_behind(&self, address: IpAddr) -> Option<impl Iterator<Item = IpAddr>> {
-        let tasks = self.tasks.get(&address).into_iter().flat_map(|buckets| &buckets.tasks);
+        let tasks = self.tasks.get(&address).into_iter().flat_map(|buckets| buckets.tasks.iter());
         self.no_task.contains_key(&address).then(|| tasks.map(|task| task.address.ip()))
     }
 
@@ -186,39 +190,59 @@ impl Elements {
     }
 
     /// Returns the cleanup that the tracked connections need after the tables have changed from `earlier` to `self`.
-    pub(super) fn cleanup_after(&self, earlier: &Self) -> Option<Cleanup> {
+    /// `has_clients` may return `false` for a virtual address that no tracked connection has as its destination.
+    pub(super) fn cleanup_after(&self, earlier: &Self, mut has_clients: impl FnMut(IpAddr) -> bool) -> Option<Cleanup> {
         if !self.down.is_subset(&earlier.down) {
             return Some(Cleanup::Reset);
         }
-
-        let keeps_tasks = |(address, buckets): (&IpAddr, &Buckets)| {
-            if self.tasks.get(address).is_some_and(|now| now.tasks.starts_with(&buckets.tasks)) {
-                return true;
-            }
-            let tasks: BTreeSet<IpAddr> = self.tasks_behind(*address).into_iter().flatten().collect();
-            buckets.tasks.iter().all(|task| tasks.contains(&task.address.ip()))
-        };
-        let has_same_ports = self.here == earlier.here
-            && self.ready_here == earlier.ready_here
-            && self.ports == earlier.ports
-            && self.senders == earlier.senders
-            && self.allowed == earlier.allowed;
-        let allows_old_connections = has_same_ports
-            && earlier.nodes.is_subset(&self.nodes)
-            && earlier.virtual_addresses.is_subset(&self.virtual_addresses)
-            && earlier.tasks.iter().all(keeps_tasks);
-        if !allows_old_connections {
+        if !self.has_udp_ports_of(earlier) || !self.keeps_tcp_ports_of(earlier) {
+            return Some(Cleanup::Now);
+        }
+        if earlier.no_task.keys().any(|address| !self.keeps_service_of(earlier, *address) && has_clients(*address)) {
             return Some(Cleanup::Now);
         }
 
         // A client may have sent to a virtual address before the address led anywhere.
-        let serves_more = self.no_task.len() > earlier.no_task.len() || self.tasks.len() > earlier.tasks.len();
-        serves_more.then_some(Cleanup::Later)
+        let new = self.no_task.keys().filter(|address| !earlier.no_task.contains_key(address));
+        let with_first_task = self.tasks.keys().filter(|address| !earlier.tasks.contains_key(address));
+        new.chain(with_first_task).any(|address| has_clients(*address)).then_some(Cleanup::Later)
     }
 
-    /// Returns `true` if a UDP port is open that was not open in `earlier`.
-    pub(super) fn opens_udp_port_after(&self, earlier: &Self) -> bool {
-        self.ports.difference(&earlier.ports).any(|(set, (_, (protocol, _)))| *set == "open" && *protocol == UDP)
+    /// Returns `true` if a virtual address still exists and has all tasks that it has in `earlier`.
+    fn keeps_service_of(&self, earlier: &Self, address: IpAddr) -> bool {
+        let Some(tasks) = self.tasks_behind(address) else { return false };
+        let tasks: BTreeSet<IpAddr> = tasks.collect();
+        earlier.tasks_behind(address).into_iter().flatten().all(|task| tasks.contains(&task))
+    }
+
+    /// Any change of a UDP port counts, because it also affects flows that were not translated.
+    fn has_udp_ports_of(&self, earlier: &Self) -> bool {
+        let is_udp = |(_, (protocol, _)): &Port| *protocol == UDP;
+        let here = [self, earlier].map(|elements| elements.here.iter().filter(|(port, _)| is_udp(port)));
+        let ready = [self, earlier].map(|elements| elements.ready_here.iter().filter(|port| is_udp(port)));
+        let allowed = [self, earlier].map(|elements| elements.allowed.iter().filter(|(port, _)| port.0 == UDP));
+
+        are_equal(here)
+            && are_equal(ready)
+            && are_equal(allowed)
+            && self.udp_ports().eq(earlier.udp_ports())
+            && self.senders == earlier.senders
+            && earlier.nodes.is_subset(&self.nodes)
+    }
+
+    fn udp_ports(&self) -> impl Iterator<Item = &(&'static str, Port)> {
+        self.ports.iter().filter(|(_, (_, (protocol, _)))| *protocol == UDP)
+    }
+
+    /// Only the node of a task translates a TCP port, so a port that had no local task has no obsolete connections.
+    fn keeps_tcp_ports_of(&self, earlier: &Self) -> bool {
+        earlier.here.iter().filter(|((_, (protocol, _)), _)| *protocol == TCP).all(|(key, buckets)| {
+            let (_, port) = *key;
+            let is_same = self.here.get(key) == Some(buckets)
+                && self.ready_here.contains(key) == earlier.ready_here.contains(key);
+            let keeps_tasks = is_same || buckets.tasks.iter().all(|task| self.is_ready_behind(port, task.address));
+            keeps_tasks && self.allowed.get(&port) == earlier.allowed.get(&port)
+        })
     }
 
     /// Keeps the tasks in the buckets that they have in `loaded`, so that a change rewrites only a few elements.
@@ -242,6 +266,14 @@ impl Elements {
 
     /// Returns the changes that turn the tables from `self` into `next`.
     pub(super) fn changes(&self, next: &Self) -> Changes {
+        let mut changes = self.shared_changes(next);
+        self.change_services(next, &mut changes);
+        self.change_ports(next, &mut changes);
+        changes
+    }
+
+    /// Returns the changes to the chains and elements that do not belong to a single service or port.
+    fn shared_changes(&self, next: &Self) -> Changes {
         let current_chains = self.chains();
         let next_chains = next.chains();
         let mut changes = Changes {
@@ -250,8 +282,10 @@ impl Elements {
             ..Changes::default()
         };
 
-        self.change_services(next, &mut changes);
-        self.change_ports(next, &mut changes);
+        let local_tasks = |elements: &Self| elements.same.iter().map(|(task, _)| *task).collect::<BTreeSet<_>>();
+        for (verb, task) in set_difference(&local_tasks(self), &local_tasks(next)) {
+            changes.push(verb, Family::of(*task), "same", &[Field::Address(*task); 2], Value::None);
+        }
 
         for (set, current, next) in [("down", &self.down, &next.down), ("nodes", &self.nodes, &next.nodes)] {
             for (verb, address) in set_difference(current, next) {
@@ -282,9 +316,6 @@ impl Elements {
         for (verb, address, verdict) in map_difference(&self.no_task, &next.no_task) {
             changes.push(verb, Family::of(*address), "no_task", &[Field::Address(*address)], *verdict);
         }
-        for (verb, task) in set_difference(&self.same, &next.same) {
-            changes.push(verb, Family::of(*task), "same", &[Field::Address(*task); 2], Value::None);
-        }
     }
 
     fn change_ports(&self, next: &Self, changes: &mut Changes) {
@@ -314,12 +345,18 @@ impl Elements {
     }
 
     fn chains(&self) -> BTreeSet<RoundRobin> {
-        let round_robin = |buckets: &Buckets| match buckets.chain {
-            Chain::RoundRobin(chain) => Some(chain),
-            Chain::Fixed(_) => None,
-        };
-        self.tasks.values().chain(self.here.values()).filter_map(round_robin).collect()
+        let mut chains = BTreeSet::new();
+        for buckets in self.tasks.values().chain(self.here.values()) {
+            if let Chain::RoundRobin(chain) = buckets.chain {
+                chains.insert(chain);
+            }
+        }
+        chains
     }
+}
+
+fn are_equal<Item: PartialEq>([one, other]: [impl Iterator<Item = Item>; 2]) -> bool {
+    one.eq(other)
 }
 
 /// Returns a task as a target in one address family, if it has an address in that family.

@@ -6,6 +6,7 @@
 //! after the thread exits, because the tasks keep running.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,7 @@ use tokio::time::sleep;
 
 use super::changes::{Changes, Family, TABLE};
 use super::cleanup::{self, Cleaner, Cleanup};
-use super::load_balancer::{self, Elements, Layout};
+use super::load_balancer::{self, Elements, Layout, Update};
 use super::netlink::Netfilter;
 use super::nft::{self, NftError};
 use super::rules::{self, Policy, Rules};
@@ -115,19 +116,20 @@ impl Firewall {
         Ok(Self { wanted: Some(wanted), applied, warnings, virtual_addresses, _thread: thread })
     }
 
+    /// Returns `true` if `policy` is the last policy that was set.
+    pub(crate) fn has(&self, policy: &Policy) -> bool {
+        self.wanted.as_ref().is_some_and(|wanted| matches!(&*wanted.borrow(), Wanted::Rules(last) if **last == *policy))
+    }
+
     /// Applies `policy` in the background, unless the tables are being removed.
     pub(crate) fn set(&self, policy: Policy) {
         let Some(wanted) = &self.wanted else { return };
         wanted.send_if_modified(|current| {
-            let differ = match current {
-                Wanted::Unknown => true,
-                Wanted::Rules(current) => **current != policy,
-                Wanted::Removed => false,
-            };
-            if differ {
+            let is_removed = matches!(current, Wanted::Removed);
+            if !is_removed {
                 *current = Wanted::Rules(Arc::new(policy));
             }
-            differ
+            !is_removed
         });
     }
 
@@ -186,6 +188,12 @@ impl Drop for Firewall {
     }
 }
 
+/// The load balancing tables, and the policy that they were made from.
+struct Balancing {
+    loaded: cleanup::Loaded,
+    policy: Arc<Policy>,
+}
+
 struct Worker {
     config: FirewallConfig,
     /// The socket for changes. It stays open, because closing it waits for the kernel to free the deleted elements.
@@ -193,7 +201,7 @@ struct Worker {
     /// The contents of the isolation table, if known.
     rules: Option<Rules>,
     /// The contents of the load balancing tables, if known.
-    balancing: Option<cleanup::Loaded>,
+    balancing: Option<Balancing>,
     /// The number of rules that the isolation table had when it was created.
     isolation_rules: usize,
     /// The same for the load balancing tables.
@@ -213,7 +221,7 @@ struct Worker {
 
 impl Worker {
     async fn run(mut self, mut wanted: watch::Receiver<Wanted>) {
-        let mut watcher = HostWatcher::start();
+        let mut watcher = HostWatcher::for_packet_rules();
         loop {
             let current = wanted.borrow_and_update().clone();
             match current {
@@ -243,7 +251,7 @@ impl Worker {
             if watcher.changed().await.has_packet_rules() && self.forget_incomplete_tables() {
                 return log_removal();
             }
-            if self.balancing.take_if(|loaded| loaded.layout.has_replaced_interface()).is_some() {
+            if self.balancing.take_if(|tables| tables.loaded.layout.has_replaced_interface()).is_some() {
                 return;
             }
         }
@@ -274,7 +282,7 @@ impl Worker {
         }
 
         let isolated = self.isolate(Rules::new(&policy));
-        let balanced = self.balance(layout, Elements::new(&policy.virtual_services, &policy.own));
+        let balanced = self.balance(layout, &policy);
         let is_outdated = isolated.is_err() && batch::has_table(Family::Inet);
         let warning = match (isolated, balanced) {
             (Err(error), _) if is_outdated => Some(format!("new tasks wait until the firewall rules work: {error}")),
@@ -286,14 +294,17 @@ impl Worker {
         };
         self.warnings.set(warning.into_iter().collect());
 
-        let loaded = self.balancing.as_ref().map(|loaded| loaded.elements.virtual_addresses()).unwrap_or_default();
-        self.in_force.send_if_modified(|current| std::mem::replace(current, loaded.clone()) != loaded);
+        let none = BTreeSet::new();
+        let loaded = self.balancing.as_ref().map_or(&none, |tables| tables.loaded.elements.virtual_addresses());
+        if *self.in_force.borrow() != *loaded {
+            self.in_force.send_replace(loaded.clone());
+        }
         self.applied.send_replace(Applied { policy: Some(policy), is_outdated });
     }
 
     /// Forgets the contents of tables that another program has removed or that no longer fit the host.
     fn forget_lost_tables(&mut self, layout: &Layout) {
-        self.balancing.take_if(|loaded| loaded.layout != *layout);
+        self.balancing.take_if(|tables| tables.loaded.layout != *layout);
         if self.last_check.elapsed() < CHECK_INTERVAL {
             return;
         }
@@ -316,18 +327,40 @@ impl Worker {
         Ok(())
     }
 
-    fn balance(&mut self, layout: Layout, mut next: Elements) -> Result<(), NftError> {
-        let is_first = self.loaded.borrow().is_none() && !batch::has_table(Family::V4);
-        let current = self.balancing.take();
-        if let Some(current) = &current {
-            next.keep_buckets_of(&current.elements);
-        }
+    fn balance(&mut self, layout: Layout, policy: &Arc<Policy>) -> Result<(), NftError> {
+        let Some(current) = self.balancing.take() else {
+            let elements = Arc::new(Elements::new(&policy.virtual_services, &policy.own));
+            return self.create_balancing(layout, elements, policy);
+        };
 
-        let next = cleanup::Loaded { layout, elements: Arc::new(next) };
+        let loaded = &current.loaded.elements;
+        let update = Update::new(loaded, &current.policy.virtual_services, &policy.virtual_services, &policy.own);
+        let (elements, changes) = update.apply_to(loaded);
+        let next = cleanup::Loaded { elements: Arc::new(elements), ..current.loaded };
         self.upcoming.send_replace(Some(next.clone()));
 
-        let is_changed = current.as_ref().is_some_and(|current| self.change(&current.elements.changes(&next.elements)));
-        if !is_changed && let Err(error) = nft::load(&next.elements.script(&next.layout)) {
+        if self.change(&changes) {
+            let cleanup = update.cleanup(|address| self.has_clients(&next, address));
+            self.publish(next.clone(), policy, cleanup);
+        } else {
+            self.create_balancing(layout, Arc::clone(&next.elements), policy)?;
+        }
+
+        // The daemon opens its socket as soon as this policy is applied. A client that was already sending would reach
+        // the proxy, which hides its address, until its conntrack entry is gone.
+        if update.opens_udp_port() {
+            // The cleaner repeats this pass, and reports an error.
+            let _ = cleanup::delete_stale_flows(&next, &self.upcoming.subscribe(), None);
+        }
+        Ok(())
+    }
+
+    /// Creates the load balancing tables, replacing any existing ones.
+    fn create_balancing(&mut self, layout: Layout, next: Arc<Elements>, policy: &Arc<Policy>) -> Result<(), NftError> {
+        let is_first = self.loaded.borrow().is_none() && !batch::has_table(Family::V4);
+        self.upcoming.send_replace(Some(cleanup::Loaded::new(layout.clone(), Arc::clone(&next))));
+
+        if let Err(error) = nft::load(&next.script(&layout)) {
             // Outdated rules would send clients to stopped tasks. Without rules, the daemon proxies them.
             if batch::has_table(Family::V4)
                 && let Err(error) = nft::load(load_balancer::REMOVE)
@@ -336,32 +369,40 @@ impl Worker {
             }
             return Err(error);
         }
-        if !is_changed {
-            self.balancing_rules = batch::count_rules(TABLE, BALANCING_FAMILIES).max(1);
-        }
+        self.balancing_rules = batch::count_rules(TABLE, BALANCING_FAMILIES).max(1);
 
-        // The daemon opens its socket as soon as this policy is applied. A client that was already sending would reach
-        // the proxy, which hides its address, until its conntrack entry is gone.
-        if current.as_ref().is_some_and(|current| next.elements.opens_udp_port_after(&current.elements)) {
-            // The cleaner repeats this pass, and reports an error.
-            let _ = cleanup::delete_stale_flows(&next, &self.upcoming.subscribe(), None);
-        }
-
-        let cleanup = match current.filter(|_| is_changed) {
-            Some(current) => next.elements.cleanup_after(&current.elements),
+        let cleanup = match next.cleanup_after(&Elements::default(), |_| true) {
             // Without earlier tables and without services, no connection can be obsolete.
-            None if is_first && next.elements.cleanup_after(&Elements::default()).is_none() => None,
+            None if is_first => None,
             // Any connection may have been created while the tables were missing or outdated.
-            None => next.elements.cleanup_after(&Elements::default()).max(Some(Cleanup::Now)),
+            cleanup => cleanup.max(Some(Cleanup::Now)),
         };
-        self.loaded.send_replace(Some(next.clone()));
-        self.balancing = Some(next);
+        self.publish(cleanup::Loaded::new(layout, next), policy, cleanup);
+        Ok(())
+    }
+
+    /// Records the tables that are now in the kernel, and requests the cleanup that they need.
+    fn publish(&mut self, loaded: cleanup::Loaded, policy: &Arc<Policy>, cleanup: Option<Cleanup>) {
+        self.loaded.send_replace(Some(loaded.clone()));
+        self.balancing = Some(Balancing { loaded, policy: Arc::clone(policy) });
 
         if let Some(cleanup) = cleanup {
             // The cleaner runs for as long as this thread.
             let _ = self.cleanups.send(cleanup);
         }
-        Ok(())
+    }
+
+    /// Returns `true` unless it is certain that no flow to a virtual address can be obsolete.
+    fn has_clients(&mut self, loaded: &cleanup::Loaded, address: IpAddr) -> bool {
+        let Some(netfilter) = &mut self.netfilter else { return true };
+        match loaded.contacted.is_unused(netfilter, &loaded.layout, address) {
+            Ok(is_unused) => !is_unused,
+            Err(error) => {
+                tracing::debug!(%error, %address, "cannot tell whether a virtual address has clients");
+                self.netfilter = None;
+                true
+            }
+        }
     }
 
     /// Applies changes over netlink. Returns `false` if that fails, in which case the table must be created again.
@@ -388,114 +429,4 @@ fn without_rules(error: &NftError) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::net::UdpSocket;
-
-    use futures::FutureExt;
-
-    use super::*;
-    use crate::firewall::conntrack::{self, Selection};
-    use crate::firewall::load_balancer::tests::{elements, layout};
-    use crate::firewall::testing::in_new_namespace;
-
-    const TASK: TaskId = TaskId([1; 16]);
-
-    fn policy(tasks: &[TaskId]) -> Policy {
-        let own = Block { v4: None, v6: 0.into() };
-        Policy {
-            own,
-            tasks: tasks.iter().copied().collect(),
-            services: Vec::new(),
-            virtual_services: Default::default(),
-        }
-    }
-
-    /// Returns a handle whose thread does nothing, with the thread's ends of its channels.
-    fn idle() -> (Firewall, watch::Receiver<Wanted>, watch::Sender<Applied>) {
-        let (wanted, unread) = watch::channel(Wanted::Unknown);
-        let (publish, applied) = watch::channel(Applied::default());
-        let firewall = Firewall {
-            wanted: Some(wanted),
-            applied,
-            warnings: Default::default(),
-            virtual_addresses: watch::channel(BTreeSet::new()).1,
-            _thread: thread::start("idle", async |ready| ready.report(Ok(()))).expect("a thread"),
-        };
-        (firewall, unread, publish)
-    }
-
-    fn worker_without_cleaner() -> Worker {
-        let clients = Arc::new(Clients::open());
-        Worker {
-            config: FirewallConfig { tun: "lo".to_owned(), mtu: 1350, pool: Pool::default(), clients },
-            netfilter: None,
-            rules: None,
-            balancing: None,
-            isolation_rules: 0,
-            balancing_rules: 0,
-            last_check: Instant::now(),
-            applied: watch::Sender::default(),
-            in_force: watch::Sender::default(),
-            loaded: watch::Sender::default(),
-            upcoming: watch::Sender::default(),
-            cleanups: mpsc::unbounded_channel().0,
-            warnings: Warnings::default(),
-        }
-    }
-
-    fn udp_flows() -> usize {
-        let mut count = 0;
-        conntrack::list(Selection::Udp, |_| count += 1).unwrap();
-        count
-    }
-
-    #[test]
-    fn late_policy_does_not_cancel_removal() {
-        let (firewall, unread, _publish) = idle();
-        assert_eq!(firewall.remove().now_or_never(), None);
-        firewall.set(policy(&[]));
-        assert!(matches!(*unread.borrow(), Wanted::Removed));
-    }
-
-    #[test]
-    #[ignore = "needs root"]
-    fn earlier_udp_flows_are_gone_before_their_port_is_reported_open() {
-        in_new_namespace(|| {
-            let mut worker = worker_without_cleaner();
-            worker.balance(layout(), Elements::default()).unwrap();
-
-            // Any address in 127.0.0.0/8 can send, but only 127.0.0.1 is assigned to this host.
-            UdpSocket::bind("127.0.0.9:0").unwrap().send_to(b"x", "127.0.0.1:8080").unwrap();
-            assert_eq!(udp_flows(), 1);
-
-            worker.balance(layout(), elements(&[2])).unwrap();
-            assert_eq!(udp_flows(), 0);
-        });
-    }
-
-    #[test]
-    #[ignore = "needs root"]
-    fn empty_tables_need_a_cleanup_only_after_earlier_tables() {
-        in_new_namespace(|| {
-            for expected in [None, Some(Cleanup::Now)] {
-                let (cleanups, mut requests) = mpsc::unbounded_channel();
-                let mut worker = Worker { cleanups, ..worker_without_cleaner() };
-
-                worker.balance(layout(), Elements::default()).unwrap();
-                assert_eq!(requests.try_recv().ok(), expected);
-            }
-        });
-    }
-
-    #[test]
-    fn task_waits_until_its_rules_are_applied() {
-        let (firewall, _unread, publish) = idle();
-        firewall.set(policy(&[TASK]));
-
-        for (tasks, is_outdated, may_start) in [(&[][..], false, false), (&[TASK], true, false), (&[TASK], false, true)]
-        {
-            publish.send_replace(Applied { policy: Some(Arc::new(policy(tasks))), is_outdated });
-            assert_eq!(firewall.covers(&TASK).now_or_never().is_some(), may_start);
-        }
-    }
-}
+mod tests;

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 
 use crate::firewall::changes::{Chain, Family, RoundRobin};
 use crate::ingress::{mix, session_rank};
@@ -16,7 +17,8 @@ const COUNTERS: u64 = 16;
 /// The tasks behind a virtual address or a port, in one address family.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Buckets {
-    pub(super) tasks: Vec<Target>,
+    /// Shared, because each change copies the buckets of all other services.
+    pub(super) tasks: Arc<[Target]>,
     /// The chain that picks a bucket.
     pub(super) chain: Chain,
     count: u32,
@@ -45,7 +47,7 @@ impl Buckets {
                 (Chain::RoundRobin(RoundRobin { family, buckets, counter }), buckets)
             }
         };
-        Some(Self { tasks, chain, count })
+        Some(Self { tasks: tasks.into(), chain, count })
     }
 
     /// Reorders the tasks so that as many as possible stay in the bucket that they have in `previous`.
@@ -55,12 +57,12 @@ impl Buckets {
         }
 
         let mut unplaced: BTreeMap<Target, usize> = BTreeMap::new();
-        for task in &self.tasks {
+        for task in self.tasks.iter() {
             *unplaced.entry(*task).or_default() += 1;
         }
 
         let mut kept = vec![None; self.tasks.len()];
-        for (bucket, task) in kept.iter_mut().zip(&previous.tasks) {
+        for (bucket, task) in kept.iter_mut().zip(previous.tasks.iter()) {
             if let Some(count @ 1..) = unplaced.get_mut(task) {
                 *count -= 1;
                 *bucket = Some(*task);

@@ -60,6 +60,24 @@ impl Layout {
         is_in_pool && !self.own.node().iter().any(|node| node == address)
     }
 
+    /// Returns `true` if a service can have this address.
+    pub(in crate::firewall) fn is_virtual(&self, address: IpAddr) -> bool {
+        match address {
+            IpAddr::V4(address) => self.virtual_v4().contains(&address),
+            IpAddr::V6(address) => self.virtual_v6().contains(&address),
+        }
+    }
+
+    /// Returns the last quarter of the pool.
+    fn virtual_v4(&self) -> Ipv4Net {
+        Ipv4Net::new_assert(self.pool.virtual_address(0), self.pool.prefix() + 2)
+    }
+
+    fn virtual_v6(&self) -> Ipv6Net {
+        let (network, prefix) = virtual_addresses::network_v6(&self.own);
+        Ipv6Net::new_assert(network, prefix)
+    }
+
     /// Returns the definitions of both tables, without elements.
     pub(super) fn tables(&self) -> String {
         let block = self.own.v4.unwrap_or(self.pool.network());
@@ -68,6 +86,7 @@ impl Layout {
             ("ADDRESS", "ipv4_addr".to_owned()),
             ("BLOCK", Ipv4Net::new_assert(block, BLOCK_PREFIX_V4).to_string()),
             ("NETMASK", NETMASK_V4.to_string()),
+            ("VIRTUAL", self.virtual_v4().to_string()),
             ("UNROUTABLE", "169.254.0.0/16".to_owned()),
             ("GATEWAY", block.to_string()),
             ("JUMBO", routes::JUMBO_V4.to_string()),
@@ -78,6 +97,7 @@ impl Layout {
             ("ADDRESS", "ipv6_addr".to_owned()),
             ("BLOCK", Ipv6Net::new_assert(self.own.v6, BLOCK_PREFIX_V6).to_string()),
             ("NETMASK", NETMASK_V6.to_string()),
+            ("VIRTUAL", self.virtual_v6().to_string()),
             ("UNROUTABLE", "fe80::/10".to_owned()),
             ("GATEWAY", virtual_addresses::network_v6(&self.own).0.to_string()),
             ("JUMBO", routes::JUMBO_V6.to_string()),

@@ -111,12 +111,103 @@ fn only_changes_that_affect_connections_need_a_cleanup() {
     for (case, change, expected) in cases {
         let mut next = services(&[2, 3]);
         change(&mut next);
-        assert_eq!(Elements::new(&next, &block(0)).cleanup_after(&elements(&[2, 3])), expected, "{case}");
+        assert_eq!(update(&services(&[2, 3]), &next).cleanup(|_| true), expected, "{case}");
     }
 
-    let without_ports =
-        |tasks| Elements::new(&VirtualServices { ports: BTreeMap::new(), ..services(tasks) }, &block(0));
-    assert_eq!(without_ports(&[2]).cleanup_after(&without_ports(&[])), Some(Cleanup::Later));
+    let without_ports = |tasks| VirtualServices { ports: BTreeMap::new(), ..services(tasks) };
+    assert_eq!(update(&without_ports(&[]), &without_ports(&[2])).cleanup(|_| true), Some(Cleanup::Later));
+}
+
+fn update(earlier: &VirtualServices, next: &VirtualServices) -> Update {
+    Update::new(&Elements::new(earlier, &block(0)), earlier, next, &block(0))
+}
+
+#[test]
+fn ports_and_nodes_need_a_cleanup_even_if_no_virtual_address_has_clients() {
+    let without_nodes = VirtualServices { nodes: BTreeSet::new(), ..services(&[2]) };
+    let none_down = VirtualServices { down: BTreeMap::new(), ..services(&[2]) };
+
+    assert_eq!(update(&services(&[2]), &services(&[3])).cleanup(|_| false), Some(Cleanup::Now));
+    assert_eq!(update(&services(&[2]), &without_nodes).cleanup(|_| false), Some(Cleanup::Now));
+    assert_eq!(update(&none_down, &services(&[2])).cleanup(|_| false), Some(Cleanup::Reset));
+}
+
+#[test]
+fn tcp_port_needs_a_cleanup_only_if_a_local_task_loses_clients() {
+    let with_port = |tasks: &[u8], change: fn(&mut ForwardedPort)| {
+        let mut all = services(tasks);
+        all.ports.remove(&(UDP, 8080));
+        change(all.ports.entry((TCP, 8080)).or_default());
+        all
+    };
+    let local = with_port(&[2], |_| ());
+    let remote = with_port(&[2], |port| port.backends[0].addresses = block(1).host(2));
+    let unpublished = VirtualServices { ports: BTreeMap::new(), ..services(&[2]) };
+
+    for (case, earlier, next, expected) in [
+        ("published", &unpublished, &local, None),
+        ("a second task", &local, &with_port(&[2, 3], |_| ()), None),
+        ("unpublished on another node", &remote, &unpublished, None),
+        ("unpublished", &local, &unpublished, Some(Cleanup::Now)),
+        ("moved", &local, &remote, Some(Cleanup::Now)),
+        ("stopping", &local, &with_port(&[2], |port| port.backends[0].phase = Phase::Stopping), Some(Cleanup::Now)),
+        ("a new target", &local, &with_port(&[2], |port| port.backends[0].port = 81), Some(Cleanup::Now)),
+        ("restricted", &local, &with_port(&[2], |port| port.allowed = Some(Vec::new())), Some(Cleanup::Now)),
+    ] {
+        assert_eq!(update(earlier, next).cleanup(|_| false), expected, "{case}");
+    }
+}
+
+/// Like [`services`], but adds services that have task 2 and these numbers.
+fn beside_others(tasks: &[u8], others: impl IntoIterator<Item = u8>) -> VirtualServices {
+    let mut all = services(tasks);
+    for number in others {
+        let address = block(254).host(number);
+        all.services.push(VirtualService { address, ..services(&[2]).services.remove(0) });
+        all.ports.insert((TCP, number.into()), services(&[2]).ports[&(TCP, 8080)].clone());
+    }
+    all
+}
+
+#[test]
+fn update_builds_only_the_changed_services_and_ports() {
+    let Update { before, after } = update(&beside_others(&[3], 1..100), &beside_others(&[4], 1..101));
+    assert_eq!([before.virtual_addresses.len(), after.virtual_addresses.len()], [1, 2]);
+    // Each port has an entry in both families.
+    assert_eq!([before.here.len(), after.here.len()], [4, 6]);
+}
+
+#[test]
+fn update_has_the_same_result_as_building_everything() {
+    let mut restricted = beside_others(&[3, 2], [2, 1]);
+    restricted.services[0].has_sessions = true;
+    restricted.ports.entry((UDP, 8080)).or_default().allowed = Some(Vec::new());
+    restricted.uses_spare_dns_port = true;
+    let states = [
+        VirtualServices::default(),
+        services(&[]),
+        services(&[2, 3, 4]),
+        services(&[5, 4, 3]),
+        beside_others(&[2], [1, 2, 3]),
+        beside_others(&[3], [1, 3]),
+        restricted,
+    ];
+
+    let mut earlier = &states[0];
+    let mut loaded = Elements::default();
+    for next in states.iter().flat_map(|one| states.iter().flat_map(move |other| [one, other])) {
+        let mut expected = Elements::new(next, &block(0));
+        expected.keep_buckets_of(&loaded);
+
+        let update = Update::new(&loaded, earlier, next, &block(0));
+        let (elements, changes) = update.apply_to(&loaded);
+        assert_eq!(elements, expected);
+        assert_eq!(changes, loaded.changes(&expected));
+        assert_eq!(update.cleanup(|_| true), expected.cleanup_after(&loaded, |_| true));
+
+        earlier = next;
+        loaded = elements;
+    }
 }
 
 #[test]
