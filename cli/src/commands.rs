@@ -5,6 +5,9 @@
 //!
 //! Doc comments on clap types are help text. After changing them, update `docs/reference/cli.md` by running this
 //! crate's unit tests with `SHOAL_UPDATE_DOCS=1`.
+//!
+//! Each enum of commands has `defer = true`, so that a call only builds the options of its own command. A doc comment
+//! on a struct of options would then replace the description of that command, so these structs have none.
 
 mod access;
 mod alert;
@@ -98,6 +101,7 @@ pub struct Cli {
 }
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum Command {
     /// Run a node: create a cluster, or join a cluster with --seed and --token.
     #[cfg(feature = "node")]
@@ -155,6 +159,7 @@ pub struct DemoArgs {
 
 /// The commands that call the API of a running node.
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum ClientCommand {
     #[command(flatten)]
     Container(container::ContainerCommand),
@@ -507,6 +512,17 @@ mod tests {
     #[test]
     fn clap_definitions_are_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn parsing_builds_no_options_of_other_commands() {
+        let mut root = Cli::command();
+        root.try_get_matches_from_mut(["shoal", "ps"]).unwrap();
+
+        for path in ["run", "container run", "service create", "volume create"] {
+            let command = path.split(' ').try_fold(&root, |parent, name| parent.find_subcommand(name)).unwrap();
+            assert!(command.get_arguments().all(clap::Arg::is_global_set), "{path}");
+        }
     }
 
     #[test]

@@ -18,6 +18,7 @@ use super::{examples, input, report};
 const KEY_FILE_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum AccessCommand {
     /// Give a person or a program a role on all managers.
     ///

@@ -14,6 +14,7 @@ use super::output::Output;
 use super::{examples, input, report};
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum AlertCommand {
     /// Send alerts to a URL.
     ///

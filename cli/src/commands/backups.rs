@@ -19,6 +19,7 @@ use super::output::Output;
 use super::upgrade::needs_newer_node;
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum BackupCommand {
     /// Manage the locations that store backups.
     #[command(subcommand)]

@@ -20,6 +20,7 @@ use super::table::table;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum CaCommand {
     /// Show the root CA, the node certificates and the progress of a rotation.
     Show {

@@ -22,6 +22,7 @@ use super::table::table;
 const ERROR_BYTES_MAX: usize = 60;
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum CertCommand {
     /// List the host names of all services, with their certificates and last errors.
     #[command(visible_alias = "list")]

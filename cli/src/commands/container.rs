@@ -25,6 +25,7 @@ pub use list::PsArgs;
 const CONCURRENT_REQUESTS_MAX: usize = 32;
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum ContainerCommand {
     /// Create and run a container on this node.
     ///

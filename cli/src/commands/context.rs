@@ -15,6 +15,7 @@ use crate::remote::host::SshHost;
 use crate::remote::target::{Target, TargetArgs};
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum ContextCommand {
     /// Create a context from the managers of a cluster.
     ///

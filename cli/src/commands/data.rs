@@ -26,6 +26,7 @@ use super::service::{WaitArgs, labels};
 use crate::commands::words::{ago, joined};
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum DataCommand {
     /// Create a secret or config from a file or standard input.
     ///

@@ -17,6 +17,7 @@ use super::{ca, disk, exec, join_token, lock, logs, node, objects, stats};
 const ROTATION_FLAGS: [&str; 5] = ["ca_cert", "ca_key", "distrust_old", "detach", "timeout"];
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum ContainerGroup {
     #[command(flatten)]
     Shared(ContainerCommand),
@@ -47,6 +48,7 @@ pub enum ContainerGroup {
 }
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum SwarmCommand {
     /// Create a cluster on a running node that is in no cluster. To start a node as well, use `shoal up`.
     Init {

@@ -680,7 +680,9 @@ mod tests {
 
     /// Returns the path and the examples of each command that has examples.
     fn all_examples() -> Vec<(String, String)> {
-        let root = Cli::command();
+        let mut root = Cli::command();
+        root.build();
+
         let mut examples = Vec::new();
         for (path, command) in visible_commands(&root) {
             if let Some(text) = command.get_after_long_help().or(command.get_after_help()) {

@@ -12,6 +12,7 @@ use super::examples;
 use super::output::Output;
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum FailoverCommand {
     /// Confirm that the missing nodes are off, and take over all their work.
     ///

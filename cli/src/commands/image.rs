@@ -38,6 +38,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 const BAR_CHARS: u64 = 30;
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum ImageCommand {
     /// Load images from a tar archive.
     ///
@@ -89,6 +90,7 @@ pub enum ImageCommand {
 
 /// The image commands that Docker also has at the top level.
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum ImageShortcut {
     /// List the images on this node.
     Images(ImageListArgs),

@@ -53,7 +53,7 @@ pub struct LogsArgs {
     grep_context: Option<u32>,
 }
 
-/// The options for logs in which each line names its task.
+// The options for logs in which each line names its task.
 #[derive(Clone, Debug, Default, Args)]
 pub struct TaskLogsArgs {
     #[command(flatten)]

@@ -23,6 +23,7 @@ use crate::commands::words::{joined, short_id};
 pub(super) const DRIVER: &str = "overlay";
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum NetworkCommand {
     /// Create a network. Attach services to it with `shoal service create --network`.
     #[command(after_help = examples::NETWORK_CREATE)]

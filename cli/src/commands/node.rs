@@ -25,6 +25,7 @@ use super::service::{TaskListArgs, all_services, labels, tasks_where};
 use crate::remote::target::Target;
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum NodeCommand {
     /// Install shoal on a machine through SSH, and add the machine to the cluster.
     ///

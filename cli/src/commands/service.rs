@@ -54,6 +54,7 @@ pub(super) use reload::Reloading;
 pub(super) use restart::force_update;
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum ServiceCommand {
     /// Create a service and wait until its tasks are running.
     #[command(after_help = examples::SERVICE_CREATE)]
@@ -148,7 +149,7 @@ impl WaitArgs {
     }
 }
 
-/// Flags of the Docker CLI that shoal accepts but does not need.
+// Flags of the Docker CLI that shoal accepts but does not need.
 #[derive(Clone, Copy, Debug, Args)]
 struct CompatibilityArgs {
     /// Ignored, for compatibility with Docker. Registry credentials are always sent to the node that runs the command.

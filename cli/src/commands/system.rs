@@ -26,6 +26,7 @@ const SERVICE_LINK: &str = "/run/shoal-docker-socket";
 const BUFFER_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum SystemCommand {
     /// Show the disk usage of the images, containers, volumes and build cache on this node.
     Df(FormatArgs),
@@ -47,6 +48,7 @@ pub enum SystemCommand {
 
 /// The commands that always use the node on this machine.
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum HostCommand {
     /// Connect standard input and output to the API of the node on this machine.
     ///

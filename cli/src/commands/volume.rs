@@ -21,6 +21,7 @@ use super::output::Output;
 use super::service::labels;
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum VolumeCommand {
     /// List the volumes of the cluster with their nodes, sizes, services and other copies.
     ///

@@ -16,6 +16,7 @@ use crate::commands::output::Output;
 use crate::commands::{examples, input};
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum TargetCommand {
     /// Add a location for backups, or connect to existing backups.
     ///

@@ -14,6 +14,7 @@ use crate::commands::table::table;
 use crate::commands::{examples, input};
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum DnsCommand {
     /// Use DNS-01 for all names in a zone, or replace the zone's settings.
     ///
@@ -54,6 +55,7 @@ pub struct AddArgs {
 }
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum CaCommand {
     /// Print the root certificate that clients must trust, in PEM format.
     #[command(after_help = examples::CERT_CA_EXPORT)]

@@ -21,6 +21,7 @@ use crate::remote::ssh::quote;
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum SshAccessCommand {
     /// Create the account `shoal`, and make sshd accept the cluster's keys for it.
     ///
