@@ -226,7 +226,7 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
     existing.images.extend(built.into_iter().map(|(name, digest)| (name, Ok(digest))));
 
     let options = PlanOptions { prune: args.prune };
-    let steps = plan::deploy(&stack, args.stack.as_str(), &existing, options)?;
+    let mut steps = plan::deploy(&stack, args.stack.as_str(), &existing, options)?;
     for (image, resolved) in &existing.images {
         if let Err(why) = resolved {
             output.warning(format!("cannot resolve the image {image}: {why}"));
@@ -247,6 +247,13 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
     }
     if args.dry_run {
         return Ok(ExitCode::SUCCESS);
+    }
+
+    if args.resolve_image != ResolveImage::Always {
+        // The node would ask the registry again for each service, one after the other. It also reports the failures.
+        let unpinned = plan::unpinned_images(&steps);
+        let digests = query::images(&stack, |image| unpinned.contains(image), client, output).await;
+        plan::pin_images(&mut steps, &digests);
     }
 
     let client = &client.in_deployment(args.stack.as_str());

@@ -2,7 +2,7 @@
 //!
 //! Planning has no side effects, so the steps that `--dry-run` prints are the steps that a deployment executes.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use anyhow::{bail, ensure};
 use bollard::models::{Secret, ServiceSpec, ServiceUpdateStatus, ServiceUpdateStatusStateEnum as UpdateState};
@@ -14,7 +14,7 @@ use super::step::{Change, Step};
 use super::{diff, ports};
 use crate::commands::data::decoded;
 use crate::commands::objects::ObjectKind;
-use crate::commands::service::{Progress, force_update, is_job, reloads_files};
+use crate::commands::service::{Progress, force_update, image_of, is_job, reloads_files};
 
 /// The service label of a job that has not run since a deployment changed one of its secrets or configs.
 pub(super) const RERUN_LABEL: &str = "shoal.stack.rerun";
@@ -64,9 +64,7 @@ pub(super) fn deploy(
         }
     }
 
-    for step in &mut steps {
-        pin_image(step, existing);
-    }
+    pin_images(&mut steps, &existing.images);
 
     let declared = declared(stack);
     for owned in existing.of_stack(name) {
@@ -91,14 +89,34 @@ pub(super) fn is_ordered(stack: &Stack, steps: &[Step]) -> bool {
     steps.iter().filter(changes).any(|step| stack.dependencies.contains_key(&step.name))
 }
 
-/// Pins the image of a step to the digest that its tag had when the deployment began. The node would resolve the tag
-/// when the step is executed, so a service could get another image than its build or its migration.
-fn pin_image(step: &mut Step, existing: &Existing) {
+/// Returns the images without a digest that the steps give to services.
+pub(super) fn unpinned_images(steps: &[Step]) -> BTreeSet<String> {
+    let mut images = BTreeSet::new();
+    for step in steps {
+        if let Change::CreateService(spec) | Change::UpdateService { spec, .. } = &step.change
+            && let Some(image) = image_of(spec)
+            && !image.contains("sha256:")
+        {
+            images.insert(image.to_owned());
+        }
+    }
+    images
+}
+
+/// Pins the image of each step to the digest that its tag had when the deployment began. The node would resolve the
+/// tag when the step is executed, so a service could get another image than its build or its migration.
+pub(super) fn pin_images(steps: &mut [Step], digests: &BTreeMap<String, Result<String, String>>) {
+    for step in steps {
+        pin_image(step, digests);
+    }
+}
+
+fn pin_image(step: &mut Step, digests: &BTreeMap<String, Result<String, String>>) {
     let (Change::CreateService(spec) | Change::UpdateService { spec, .. }) = &mut step.change else { return };
     let container = spec.task_template.as_mut().and_then(|task| task.container_spec.as_mut());
     let Some(image) = container.and_then(|container| container.image.as_mut()) else { return };
 
-    if let Some(Ok(digest)) = existing.images.get(image.as_str())
+    if let Some(Ok(digest)) = digests.get(image.as_str())
         && !digest.is_empty()
         && !image.contains("sha256:")
     {

@@ -20,6 +20,11 @@ fn published(spec: &ServiceSpec) -> BTreeMap<String, bool> {
     ports.filter_map(|port| Some((key(port)?, port.publish_mode == Some(PublishMode::HOST)))).collect()
 }
 
+/// Returns `true` if a service publishes a port whose number it has chosen itself.
+pub(super) fn claims_any(spec: &ServiceSpec) -> bool {
+    !published(spec).is_empty()
+}
+
 fn name_of(spec: &ServiceSpec) -> &str {
     spec.name.as_deref().unwrap_or_default()
 }

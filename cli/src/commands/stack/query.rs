@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use anyhow::Context;
-use bollard::models::{Secret, Service, Task};
+use bollard::models::{Network, Secret, Service, Task};
 use futures::StreamExt;
 use shoal_client::Client;
 use shoal_client::options::Filters;
@@ -12,6 +12,7 @@ use shoal_compose::{IMAGE_LABEL, NAMESPACE_LABEL, SecretOrConfig, Stack};
 
 use super::existing::{Existing, stack_of};
 use super::name::StackName;
+use super::ports;
 use crate::commands::data;
 use crate::commands::objects::ObjectKind;
 use crate::commands::output::Output;
@@ -24,8 +25,9 @@ const CONCURRENT_REQUESTS_MAX: usize = 8;
 pub(super) async fn existing(name: &StackName, stack: &Stack, client: &Client) -> anyhow::Result<Existing> {
     let secrets = data(DataKind::Secret, name, &stack.secrets, client).await?;
     let configs = data(DataKind::Config, name, &stack.configs, client).await?;
+    let services = relevant_services(name, stack, client).await?;
 
-    let mut existing = all(secrets, configs, client).await?;
+    let mut existing = Existing::new(networks(client).await?, secrets, configs, services);
     existing.tasks = tasks(name.as_str(), client).await?;
     existing.outdated = client.outdated_files(name.as_str()).await?;
     for secret in &stack.secrets {
@@ -68,20 +70,30 @@ pub(super) async fn tasks(stack: &str, client: &Client) -> anyhow::Result<BTreeM
     Ok(tasks)
 }
 
-/// Fetches all objects of a stack. The result also includes the networks and services of other stacks.
+/// Fetches all objects of a stack. The result also includes the networks of other stacks.
 pub(super) async fn objects_of(name: &StackName, client: &Client) -> anyhow::Result<Existing> {
     let secrets = data(DataKind::Secret, name, &[], client).await?;
     let configs = data(DataKind::Config, name, &[], client).await?;
-    all(secrets, configs, client).await
+    let services = client.services_with_status(&in_stack(name.as_str())).await?;
+    Ok(Existing::new(networks(client).await?, secrets, configs, services))
 }
 
-async fn all(secrets: Vec<Secret>, configs: Vec<Secret>, client: &Client) -> anyhow::Result<Existing> {
+/// Fetches the services of the stack, and the services whose name or port the stack could claim.
+async fn relevant_services(name: &StackName, stack: &Stack, client: &Client) -> anyhow::Result<Vec<Service>> {
+    if stack.services.iter().any(ports::claims_any) {
+        return Ok(client.services_with_status(&Filters::none()).await?);
+    }
+
+    let mut found = client.services_with_status(&in_stack(name.as_str())).await?;
+    found.extend(client.services_with_status(&Filters::by("name", &format!("{name}_"))).await?);
+    Ok(found)
+}
+
+async fn networks(client: &Client) -> anyhow::Result<Vec<Network>> {
     // Services cannot use this node's local networks, such as the networks of a Compose project.
     let mut networks = client.networks(&Filters::none()).await?;
     networks.retain(|network| network.scope.as_deref() != Some("local") || network.name.as_deref() == Some("host"));
-
-    let services = client.services_with_status(&Filters::none()).await?;
-    Ok(Existing::new(networks, secrets, configs, services))
+    Ok(networks)
 }
 
 /// Fetches the secrets or configs that belong to the stack or are `declared`. Listing all of them would be expensive,

@@ -205,6 +205,17 @@ fn ordered_services_get_the_same_image() {
 }
 
 #[test]
+fn only_new_image_names_are_left_to_resolve() {
+    let existing = deployed("services: { db: { image: db }, web: { image: 'web:1' } }");
+    let file = "services: { db: { image: db, user: db }, web: { image: 'web:2' }, www: { image: 'web:2' } }";
+    let mut steps = plan(file, &existing).unwrap();
+    assert_eq!(Vec::from_iter(unpinned_images(&steps)), ["web:2"]);
+
+    pin_images(&mut steps, &[("web:2".to_owned(), Ok("sha256:88".to_owned()))].into());
+    assert!(unpinned_images(&steps).is_empty());
+}
+
+#[test]
 fn incomplete_update_is_retried() {
     let db = "services: { db: { image: db } }";
     let again = "update service shop_db (TaskTemplate.ContainerSpec.Image, its last update did not complete)";
