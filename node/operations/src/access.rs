@@ -83,8 +83,7 @@ impl Permissions {
     }
 
     pub fn manages_service(&self, views: &Views, id: &ServiceId) -> bool {
-        self.is_admin()
-            || views.services.iter().any(|service| service.id == *id && self.manages(stack_of(&service.spec.labels)))
+        self.is_admin() || views.service(id).is_some_and(|service| self.manages(stack_of(&service.spec.labels)))
     }
 
     /// Checks that the caller may read the logs of a service, or with `None`, logs that belong to no single service.
@@ -106,7 +105,7 @@ impl Permissions {
             return None;
         }
 
-        let service = views.services.iter().find(|service| service.id == *id)?;
+        let service = views.service(id)?;
         commands::keep_locked(&service.in_force(views.verdict(id).is_back()), spec)
     }
 

@@ -130,5 +130,5 @@ pub(crate) async fn find(node: &MonitoringAccess, text: &str) -> Result<Archived
             }
         }
     }
-    lookup::find("task", text, found.iter(), |task| task.view.report.id.to_string(), None).cloned()
+    lookup::find("task", text, found.iter(), |task| task.view.report.id.0, None).cloned()
 }

@@ -21,6 +21,7 @@ use shoal_engine::standalone::Standalone;
 use shoal_images::ImageStore;
 use shoal_operations::cluster::ClusterAccess;
 
+use containers::SettingsCache;
 use exec::Instances;
 
 /// The containers of tasks and the standalone containers. Cheap to clone.
@@ -31,6 +32,7 @@ pub(crate) struct ContainerAccess {
     pub(crate) standalone: Arc<Standalone>,
     /// Health check results of this node's tasks.
     pub(crate) health: Arc<HealthStates>,
+    pub(crate) task_settings: Arc<SettingsCache>,
     /// The `docker exec` commands that clients created through this node.
     pub(crate) execs: Arc<Instances>,
     pub(crate) images: Arc<ImageStore>,

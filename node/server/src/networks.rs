@@ -7,7 +7,7 @@ pub(crate) mod ingress;
 mod inspect;
 mod warnings;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use axum::extract::State;
@@ -19,7 +19,6 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde_json::json;
 use shoal_api::timestamp::rfc3339;
 use shoal_cluster::intent::model::object::{BUILT_IN, Network as StoredNetwork, NetworkSpec, ObjectName};
-use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::host_network::NAME as HOST;
 use shoal_cluster::intent::model::verbatim::Verbatim;
 use shoal_cluster::membership::member::Role;
@@ -42,7 +41,7 @@ use crate::http::error::{ApiError, abbreviate};
 use crate::http::filters::{Filters, in_map};
 use crate::http::params::{Params, Segment};
 use crate::http::trace;
-use crate::lookup;
+use crate::lookup::{self, TypedId};
 
 const FILTERS: &[&str] = &["id", "name", "driver", "scope", "type", "label", "dangling"];
 const PRUNE_FILTERS: &[&str] = &["label", "label!", "until"];
@@ -81,9 +80,14 @@ pub(crate) async fn list(State(node): State<NetworkAccess>, params: Params) -> R
     let dangling = filters.flag("dangling")?;
     filters.check("type", |kind| ["builtin", "custom"].contains(&kind))?;
     let views = node.cluster.views();
-    let networks = all(&node, &views);
+    let ids: Vec<TypedId> = filters.values("id").map(TypedId::new).collect();
+    let networks = all(&node, &views, |stored| {
+        (ids.is_empty() || ids.iter().any(|id| id.is_prefix_of(stored.id.0)))
+            && filters.labels("label", |key| stored.labels.get(key).map(String::as_str))
+    });
     let names = networks.iter().map(|network| network.name.clone().unwrap_or_default()).collect();
     let named = filters.matching("name", names).await?;
+    let used = if dangling.is_some() { used_by_services(&views) } else { BTreeSet::new() };
 
     let matches = |network: &Network| {
         let id = network.id.as_deref().unwrap_or_default();
@@ -96,17 +100,18 @@ pub(crate) async fn list(State(node): State<NetworkAccess>, params: Params) -> R
             && filters.any("scope", |scope| network.scope.as_deref() == Some(scope))
             && filters.any("type", |kind| kind == if is_predefined { "builtin" } else { "custom" })
             && filters.labels("label", in_map(network.labels.as_ref().unwrap_or(&HashMap::new())))
-            && dangling.is_none_or(|dangling| dangling != (is_permanent || has_users(&node, &views, network)))
+            && dangling.is_none_or(|dangling| dangling != (is_permanent || has_users(&node, &views, &used, network)))
     };
 
     Ok(Json(networks.into_iter().filter(matches).collect()))
 }
 
-/// Returns all networks that this node shows. The local networks come after the user-defined cluster networks.
-fn all(node: &NetworkAccess, views: &Views) -> Vec<Network> {
+/// Returns the networks that this node shows, except for the user-defined cluster networks that `is_wanted` rejects.
+/// The local networks come last.
+fn all(node: &NetworkAccess, views: &Views, is_wanted: impl Fn(&StoredNetwork) -> bool) -> Vec<Network> {
     let mut networks = Vec::new();
     if check_member(&node.cluster).is_ok() {
-        for stored in views.networks.values() {
+        for stored in views.networks.values().filter(|stored| is_wanted(stored)) {
             let network = show(views, stored);
             let bridge = node.standalone.networks.ipam_of(id(&network));
             let ipam = bridge.map(|ipam| Ipam { options: kept(&stored.spec, IPAM_OPTIONS), ..ipam }).or(network.ipam);
@@ -126,7 +131,8 @@ fn all(node: &NetworkAccess, views: &Views) -> Vec<Network> {
 /// Finds a network by its ID, its name or a prefix of its ID. If two networks have the name, a user-defined network is
 /// preferred, and then a local network.
 fn find(node: &NetworkAccess, views: &Views, text: &str, scope: Option<&str>) -> Result<Network, ApiError> {
-    let mut networks = all(node, views);
+    let typed = TypedId::new(text);
+    let mut networks = all(node, views, |stored| stored.name.as_str() == text || typed.is_prefix_of(stored.id.0));
     networks.retain(|network| id(network) != host_network::id());
     networks.retain(|network| scope.is_none() || network.scope.as_deref() == scope);
     // Services can use the host network too, so it is in every scope.
@@ -134,7 +140,12 @@ fn find(node: &NetworkAccess, views: &Views, text: &str, scope: Option<&str>) ->
 
     let named = networks.iter().filter(|network| name(network) == text);
     let named = named.min_by_key(|network| (is_predefined(network), !is_local(network)));
-    lookup::find("network", text, networks.iter(), |network| id(network).to_owned(), named).cloned()
+    match networks.iter().find(|network| id(network) == text).or(named) {
+        Some(found) => Ok(found.clone()),
+        None => {
+            lookup::unique("network", text, networks.iter().filter(|network| id(network).starts_with(text))).cloned()
+        }
+    }
 }
 
 /// `POST /networks/create`
@@ -144,7 +155,7 @@ pub(crate) async fn create(
 ) -> Result<(StatusCode, Json<NetworkCreateResponse>), ApiError> {
     refuse(&request)?;
     let wants_local = wants_local(&node.cluster, &request);
-    let mut others = all(&node, &node.cluster.views());
+    let mut others = all(&node, &node.cluster.views(), |stored| stored.name.as_str() == request.name);
     others.retain(|other| is_local(other) != wants_local && (wants_local || !is_predefined(other)));
     if others.iter().any(|other| name(other) == request.name) {
         return Err(ApiError::Conflict(format!("network with name {} already exists", request.name)));
@@ -297,7 +308,7 @@ pub(crate) async fn remove(State(node): State<NetworkAccess>, Segment(text): Seg
         return Err(ApiError::Forbidden(ingress::IS_AUTOMATIC));
     }
 
-    match views.networks.values().find(|stored| stored.id.to_string() == id(&network)) {
+    match stored_named(&views, name).filter(|stored| stored.id.to_string() == id(&network)) {
         Some(_) if has_containers(&node, &views, &network) => {
             let reason = format!("network {name} has active endpoints: stop or disconnect its containers on all nodes");
             return Err(Error::Forbidden(reason).into());
@@ -340,9 +351,10 @@ pub(crate) async fn prune(
     }
 
     let is_manager = node.cluster.role() == Role::Manager && !node.cluster.is_removed();
+    let used = used_by_services(&views);
     for network in views.networks.values().filter(|network| is_manager && network.created_ms < until_ms) {
         let shown = show(&views, network);
-        if !has_users(&node, &views, &shown) && filters.prunes(&shown.labels.unwrap_or_default()) {
+        if !has_users(&node, &views, &used, &shown) && filters.prunes(&shown.labels.unwrap_or_default()) {
             node.cluster.apply(Command::RemoveNetwork(network.id)).await?;
             deleted.push(network.name.to_string());
         }
@@ -365,7 +377,12 @@ pub(crate) fn id_of(views: &Views, name: &str) -> Option<String> {
     if host_network::is_named(views, name) {
         return Some(host_network::id());
     }
-    Some(views.networks.get(&ObjectName::new(name).ok()?)?.id.to_string())
+    Some(stored_named(views, name)?.id.to_string())
+}
+
+/// Returns the user-defined cluster network with this name.
+fn stored_named<'a>(views: &'a Views, name: &str) -> Option<&'a StoredNetwork> {
+    views.networks.get(&ObjectName::new(name).ok()?)
 }
 
 /// Runs a change to its end even if the client disconnects.
@@ -399,9 +416,9 @@ fn is_predefined(network: &Network) -> bool {
     if is_local(network) { [BRIDGE, HOST, NONE].contains(&name(network)) } else { name(network) == BUILT_IN }
 }
 
-/// Returns `true` if a service or a running container uses a network.
-fn has_users(node: &NetworkAccess, views: &Views, network: &Network) -> bool {
-    has_containers(node, views, network) || !is_local(network) && is_used(views, name(network))
+/// Returns `true` if a service or a running container uses a network. `used` is from [`used_by_services`].
+fn has_users(node: &NetworkAccess, views: &Views, used: &BTreeSet<&str>, network: &Network) -> bool {
+    has_containers(node, views, network) || !is_local(network) && used.contains(name(network))
 }
 
 /// Returns `true` if a standalone container runs on a network, on this node or on another node that is up.
@@ -412,12 +429,16 @@ fn has_containers(node: &NetworkAccess, views: &Views, network: &Network) -> boo
         || !is_local(network) && remote.any(|container| container.report.networks.contains_key(name(network)))
 }
 
-fn is_used(views: &Views, name: &str) -> bool {
-    let on = |spec: &ServiceSpec| match spec.networks.as_slice() {
-        [] => name == BUILT_IN && !spec.task.container.host_network,
-        networks => networks.iter().any(|attachment| attachment.network.as_str() == name),
-    };
-    views.services.iter().flat_map(|service| service.in_use(views.verdict(&service.id))).any(on)
+/// Returns the names of the cluster networks that services use.
+fn used_by_services(views: &Views) -> BTreeSet<&str> {
+    let mut names = BTreeSet::new();
+    for spec in views.services.iter().flat_map(|service| service.in_use(views.verdict(&service.id))) {
+        names.extend(spec.networks.iter().map(|attachment| attachment.network.as_str()));
+        if spec.networks.is_empty() && !spec.task.container.host_network {
+            names.insert(BUILT_IN);
+        }
+    }
+    names
 }
 
 /// Returns the named network in Docker's format.
@@ -425,7 +446,7 @@ pub(crate) fn named(views: &Views, name: &str) -> Option<Network> {
     match name {
         BUILT_IN => Some(built_in(views)),
         _ if host_network::is_named(views, name) => Some(host_network::show()),
-        _ => Some(show(views, views.networks.get(&ObjectName::new(name).ok()?)?)),
+        _ => Some(show(views, stored_named(views, name)?)),
     }
 }
 

@@ -23,6 +23,7 @@ use shoal_operations::volumes::VolumeAccess;
 use tokio::sync::Notify;
 
 use crate::engine::ContainerAccess;
+use crate::engine::containers::SettingsCache;
 use crate::engine::exec::Instances;
 use crate::images::ImageAccess;
 use crate::networks::NetworkAccess;
@@ -39,6 +40,7 @@ pub struct ApiState {
     pub images_changed: Arc<Notify>,
     pub sources: Arc<dyn Sources>,
     pub standalone: Arc<Standalone>,
+    pub task_settings: Arc<SettingsCache>,
     pub execs: Arc<Instances>,
     pub events: Arc<Events>,
     pub copies: Arc<DuplicateNodes>,
@@ -78,6 +80,7 @@ impl FromRef<ApiState> for ContainerAccess {
             cluster: state.cluster.clone(),
             standalone: Arc::clone(&state.standalone),
             health: Arc::clone(&state.health),
+            task_settings: Arc::clone(&state.task_settings),
             execs: Arc::clone(&state.execs),
             images: Arc::clone(&state.images),
             events: Arc::clone(&state.events),

@@ -593,6 +593,7 @@ impl HandleParts {
             images: Arc::clone(self.images.store()),
             images_changed,
             sources: Arc::new(ImageSources(self.images)),
+            task_settings: Arc::default(),
             execs: Arc::default(),
             events: Arc::clone(&self.standalone.events),
             standalone: self.standalone,

@@ -88,7 +88,8 @@ enum Entry {
 #[derive(Debug)]
 struct Handle {
     id: String,
-    labels: BTreeMap<String, String>,
+    /// The contents of the bundle's spec file.
+    spec: watch::Sender<ContainerSpec>,
     bundle: PathBuf,
     /// The directory with the writable layer and the log. It is the bundle unless the spec names another.
     storage: PathBuf,
@@ -256,11 +257,13 @@ impl Runtime {
     pub async fn update(&self, id: &str, limits: &Limits, tuning: &Tuning) -> Result<(), RuntimeError> {
         let failed = || io_error(format!("update container {id}"));
         let handle = self.require(id)?;
-        let spec = ContainerSpec { limits: *limits, tuning: tuning.clone(), ..self.spec(id).await? };
+        let spec = ContainerSpec { limits: *limits, tuning: tuning.clone(), ..self.spec(id)? };
         check::spec(&spec).map_err(|reason| failed()(io::Error::new(io::ErrorKind::InvalidInput, reason)))?;
 
         self.request_done(id, Request::Update { limits: *limits, tuning: Box::new(tuning.clone()) }).await?;
-        bundle::write(&handle.bundle, bundle::SPEC, &spec).map_err(failed())
+        bundle::write(&handle.bundle, bundle::SPEC, &spec).map_err(failed())?;
+        handle.spec.send_replace(spec);
+        Ok(())
     }
 
     /// Sends a signal to a container's first process. Any signal kills a container that has not been started. Does
@@ -341,7 +344,8 @@ impl Runtime {
         let ContainerState::Running { pid } = handle.status().state else { return Ok(0) };
 
         let path = socket.to_owned();
-        let rebind = move || rebind::socket(&bundle::read(&handle.bundle, bundle::SPEC)?, pid, &path);
+        let spec = self.spec(id)?;
+        let rebind = move || rebind::socket(&spec, pid, &path);
         let result = tokio::task::spawn_blocking(rebind).await.unwrap_or_else(|error| Err(io::Error::other(error)));
         result.map_err(io_error(format!("mount {} in container {id}", socket.display())))
     }
@@ -361,6 +365,18 @@ impl Runtime {
     #[must_use]
     pub fn status(&self, id: &str) -> Option<ContainerStatus> {
         self.find(id).map(|handle| handle.status())
+    }
+
+    /// Returns the state and the start time of a container. Unlike [`status`](Self::status), this reads no file.
+    #[must_use]
+    pub fn state(&self, id: &str) -> Option<(ContainerState, u64)> {
+        let phase = self.find(id)?.phase.borrow().clone();
+        Some((phase.state, phase.started_at_ms))
+    }
+
+    /// Returns the spec that a container was created with, and its current resource settings.
+    pub fn spec(&self, id: &str) -> Result<ContainerSpec, RuntimeError> {
+        Ok(self.require(id)?.spec.borrow().clone())
     }
 
     /// Returns the directory that holds a container's writable layer. `state_dir` is the directory that was passed to
@@ -437,7 +453,7 @@ impl Handle {
         let phase = self.phase.borrow();
         ContainerStatus {
             id: self.id.clone(),
-            labels: self.labels.clone(),
+            labels: self.spec.borrow().labels.clone(),
             state: phase.state.clone(),
             started_at_ms: phase.started_at_ms,
             exit_acknowledged: self.bundle.join(bundle::ACKNOWLEDGED).exists(),

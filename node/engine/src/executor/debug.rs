@@ -32,7 +32,7 @@ impl DebugContainer {
         let (tools, layers) = executor.images.ensure(&image.reference, image.digest.as_deref()).await?;
 
         let runtime = executor.runtime.clone();
-        let target = runtime.spec(&task.to_string()).await?;
+        let target = runtime.spec(&task.to_string())?;
         let Some(ContainerState::Running { pid }) = runtime.status(&target.id).map(|status| status.state) else {
             bail!("task {task} is not running");
         };

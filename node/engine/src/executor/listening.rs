@@ -58,7 +58,7 @@ impl Observer {
             task: order.id,
             addresses: order.addresses,
             table,
-            exposed: exposed_ports(executor, &order.id).await,
+            exposed: exposed_ports(executor, &order.id),
             symptoms: executor.symptoms(),
             started: Instant::now(),
             history: parking_lot::Mutex::default(),
@@ -120,8 +120,8 @@ async fn open_table(task: &TaskId, pid: i32) -> Option<SocketTable> {
     opened.inspect_err(|error| tracing::debug!(%task, %error, "cannot open the socket table of a task")).ok()
 }
 
-async fn exposed_ports(executor: &Executor, task: &TaskId) -> BTreeSet<u16> {
-    let spec = executor.runtime.spec(&task.to_string()).await.ok();
+fn exposed_ports(executor: &Executor, task: &TaskId) -> BTreeSet<u16> {
+    let spec = executor.runtime.spec(&task.to_string()).ok();
     let Some(settings) = spec.and_then(|spec| settings::stored(&spec)) else { return BTreeSet::new() };
 
     let exposed = settings.config.exposed_ports.keys();

@@ -91,7 +91,7 @@ impl Standalone {
         let locked = container.lock().await?;
         let record = container.record();
         if record.state.is_running() {
-            return Ok(Files { spec: self.runtime.spec(&container.id).await?, stopped: None, writing: None });
+            return Ok(Files { spec: self.runtime.spec(&container.id)?, stopped: None, writing: None });
         }
 
         let spec = self.spec(container).await?;
@@ -160,7 +160,7 @@ impl Standalone {
             None => None,
         };
         self.networks.prepare(id, &record.config, &record.host, &mut spec).await?;
-        self.join_namespaces(&record, &mut spec).await?;
+        self.join_namespaces(&record, &mut spec)?;
         self.cdi.inject(&record.host, &mut spec).await.map_err(Error::Failed)?;
 
         let created = self.runtime.create(&spec).await?;

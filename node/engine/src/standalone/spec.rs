@@ -52,7 +52,7 @@ impl Standalone {
     }
 
     /// Applies the modes of the form `container:ID`.
-    pub(super) async fn join_namespaces(&self, record: &Record, spec: &mut ContainerSpec) -> Result<(), Error> {
+    pub(super) fn join_namespaces(&self, record: &Record, spec: &mut ContainerSpec) -> Result<(), Error> {
         if let Some(id) = security::joined(&record.host.pid_mode) {
             spec.namespaces.pid = Namespace::Of(self.process_of(id)?.1);
         }
@@ -62,7 +62,7 @@ impl Standalone {
 
         if let Some(id) = security::joined(&record.host.network_mode) {
             let (runtime, pid) = self.process_of(id)?;
-            let other = runtime.spec(id).await?;
+            let other = runtime.spec(id)?;
             spec.namespaces.network = if other.host_network { Namespace::Private } else { Namespace::Of(pid) };
             spec.host_network = other.host_network;
             spec.hostname = other.hostname;

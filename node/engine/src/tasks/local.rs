@@ -94,7 +94,7 @@ impl LocalTasks {
         let id = task.to_string();
         let failed = |error: RuntimeError| task_error(task, &error);
         match request {
-            TaskRequest::Details => self.details(task).await.map(|details| TaskResponse::Details(Box::new(details))),
+            TaskRequest::Details => self.details(task).map(|details| TaskResponse::Details(Box::new(details))),
             TaskRequest::Sample => {
                 self.running(task)?;
                 let stats = self.runtime.stats(&id).await.map_err(failed)?;
@@ -138,7 +138,7 @@ impl LocalTasks {
         self.running(task)?;
         let failed = |error: RuntimeError| task_error(task, &error);
 
-        let spec = self.runtime.spec(&id).await.map_err(failed)?;
+        let spec = self.runtime.spec(&id).map_err(failed)?;
         self.lifecycle.record(task, Step::Attached);
         exec::attach_task(&self.runtime, &spec, request.stdin).await.map_err(failed)
     }
@@ -152,20 +152,20 @@ impl LocalTasks {
         }
     }
 
-    async fn details(&self, task: TaskId) -> Result<Details, TaskError> {
+    fn details(&self, task: TaskId) -> Result<Details, TaskError> {
         let id = task.to_string();
-        let status = self.runtime.status(&id).ok_or(TaskError::Missing(task))?;
-        let mut spec = self.runtime.spec(&id).await.map_err(|error| task_error(task, &error))?;
+        let (state, started_at_ms) = self.runtime.state(&id).ok_or(TaskError::Missing(task))?;
+        let mut spec = self.runtime.spec(&id).map_err(|error| task_error(task, &error))?;
         spec.layers.clear();
         spec.labels.remove(ORDER_LABEL);
 
-        let (pid, exit) = match status.state {
+        let (pid, exit) = match state {
             ContainerState::Created { .. } => (None, None),
             ContainerState::Running { pid } => (Some(pid), None),
             ContainerState::Exited(exit) => (None, Some(exit)),
         };
         let health = self.health.of(&task);
-        Ok(Details { spec, pid, started_at_ms: status.started_at_ms, exit, health })
+        Ok(Details { spec, pid, started_at_ms, exit, health })
     }
 }
 

@@ -151,7 +151,7 @@ fn deny_removal(noun: &str, name: &str, setting: &str) -> Checked {
 }
 
 fn own_service<'a>(ownership: &Ownership<'a>, id: &ServiceId) -> Checked<&'a Service> {
-    let service = ownership.views.services.iter().find(|service| service.id == *id);
+    let service = ownership.views.service(id);
     let service = service.ok_or(CommandError::NoSuchService(*id))?;
     check_own(ownership, "service", service.spec.name.as_str(), &service.spec.labels)?;
     Ok(service)
@@ -297,7 +297,7 @@ fn check_stack_rollback(ownership: &Ownership<'_>, deployment: &Deployment) -> C
 
     let restored = Ownership::new(&views, ownership.scope);
     for undo in changes {
-        let current = views.services.iter().find(|service| Some(&service.spec.name) == undo.change.service());
+        let current = undo.change.service().and_then(|name| views.services.named(name.as_str()));
         if let Some(service) = current {
             own_service(&restored, &service.id)?;
         }
@@ -387,7 +387,7 @@ pub(super) fn check_overlap(views: &Views, command: &Command) -> Checked {
         _ => return Ok(()),
     };
     let Some(stack) = stack_of(&spec.labels) else { return Ok(()) };
-    let current = views.services.iter().find(|service| service.spec.name == spec.name);
+    let current = views.services.named(spec.name.as_str());
 
     let scopes = views.monitoring.grants.iter().map(|grant| &grant.scope).filter(|scope| !scope.has_stack(stack));
     for shorter in scopes.flat_map(|scope| &scope.stacks).filter(|other| has_prefix(stack, other.as_str(), &['_'])) {

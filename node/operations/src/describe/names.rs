@@ -13,7 +13,7 @@ pub fn node_name(views: &Views, id: &NodeId) -> String {
 
 /// Returns the service of a task, if the service still exists.
 pub fn service_of<'a>(views: &'a Views, task: &TaskView) -> Option<&'a Service> {
-    views.services.iter().find(|service| service.id == task.report.service)
+    views.service(&task.report.service)
 }
 
 /// Returns a task's container name as in Swarm: `SERVICE.SLOT.TASK`, or `SERVICE.NODE.TASK` for a global service.
@@ -31,13 +31,12 @@ pub fn container_name(views: &Views, task: &TaskView) -> String {
 
 /// Returns a service's name, or its ID if the service no longer exists.
 pub fn service_name(views: &Views, id: &ServiceId) -> String {
-    let service = views.services.iter().find(|service| service.id == *id);
-    service.map_or_else(|| id.to_string(), |service| service.spec.name.to_string())
+    views.service(id).map_or_else(|| id.to_string(), |service| service.spec.name.to_string())
 }
 
 /// Returns the name of a slot, such as `web.1`. A global service has one slot on a node, so it gets no number.
 pub fn slot_name(views: &Views, (id, slot): &(ServiceId, u32)) -> String {
-    let is_global = views.services.iter().any(|service| service.id == *id && service.spec.mode.is_global());
+    let is_global = views.service(id).is_some_and(|service| service.spec.mode.is_global());
     if is_global { service_name(views, id) } else { format!("{}.{slot}", service_name(views, id)) }
 }
 

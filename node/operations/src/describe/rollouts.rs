@@ -43,7 +43,7 @@ fn is_held_up(views: &Views, service: &Service) -> bool {
 /// Returns a warning if an earlier update or rollback of the service is still paused.
 pub fn still_paused(views: &Views, service: &ServiceId) -> Option<String> {
     let view = views.rollouts.get(service).filter(|view| view.verdict.is_paused())?;
-    let name = &views.services.iter().find(|found| found.id == *service)?.spec.name;
+    let name = &views.service(service)?.spec.name;
     let what = if view.verdict == Verdict::Paused { "update" } else { "rollback" };
     Some(format!(
         "an earlier {what} of {name} is still paused, and tasks keep their current version: run \
@@ -53,7 +53,7 @@ pub fn still_paused(views: &Views, service: &ServiceId) -> Option<String> {
 
 /// Returns a warning if `service rollback` is about to return to a version that has never worked.
 pub fn unproven_target_warning(views: &Views, id: &ServiceId, to: Option<u64>) -> Option<String> {
-    let service = views.services.iter().find(|service| service.id == *id)?;
+    let service = views.service(id)?;
     let target = service.rollback_target(to, views.undecided_canary(id).is_some())?;
     if service.has_worked(target, views.verdict(id)) {
         return None;

@@ -58,7 +58,7 @@ pub fn waits_for(views: &Views, service: &Service, slot: u32) -> Option<String> 
             Some(format!("waits for volume {volume}, which the service's first task creates"))
         }
         VolumeAffinity::Waits { volume, maker } => {
-            let maker = views.services.iter().find(|service| service.id == *maker);
+            let maker = views.service(maker);
             let maker = maker.map(|maker| maker.spec.name.to_string()).unwrap_or_default();
             Some(format!("waits for volume {volume}, which service {maker} creates"))
         }

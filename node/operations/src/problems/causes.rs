@@ -116,7 +116,7 @@ fn possible_causes(effect: ProblemKind) -> &'static [ProblemKind] {
 }
 
 fn lacks_node(views: &Views, name: &str) -> bool {
-    let Some(service) = views.services.iter().find(|service| service.spec.name.as_str() == name) else { return false };
+    let Some(service) = views.services.named(name) else { return false };
     tasks::numbers(views, service).into_iter().any(|slot| {
         let slot = (service.id, slot);
         views.assignments.get(&slot).is_none() && !views.attempts.get(&slot).is_some_and(Attempts::is_over)

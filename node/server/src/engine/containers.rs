@@ -4,10 +4,12 @@
 
 mod control;
 mod describe;
+mod entry;
 mod filter;
 mod inspect;
 mod list;
 mod remove;
+mod settings_cache;
 mod stats;
 mod target;
 
@@ -25,6 +27,7 @@ pub(crate) use control::{kill, stop, stop_options, top, wait};
 pub(crate) use inspect::inspect;
 pub(crate) use list::{list, summaries};
 pub(crate) use remove::{prune, remove};
+pub use settings_cache::SettingsCache;
 pub(crate) use stats::stats;
 pub(crate) use target::{Target, exec_target, target};
 

@@ -4,7 +4,7 @@
 
 mod totals;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 
 use axum::Json;
@@ -69,15 +69,21 @@ pub(crate) async fn list_images(
     let Json(mut images) = images::list(image_access, params).await?;
     if version >= ApiVersion(1, 51) {
         let containers = containers::summaries(&container_access, &Params::with("all", "1"), false).await?;
+        let users = count_users(&containers);
         for image in &mut images {
-            image.containers = count_users(image, &containers);
+            image.containers = users.get(image.id.as_str()).copied().unwrap_or_default();
         }
     }
     Ok(Json(images))
 }
 
-fn count_users(image: &ImageSummary, containers: &[Summary]) -> i64 {
-    signed(containers.iter().filter(|one| one.container.image_id.as_ref() == Some(&image.id)).count())
+/// Returns the number of containers for each image ID.
+fn count_users(containers: &[Summary]) -> HashMap<&str, i64> {
+    let mut users = HashMap::new();
+    for id in containers.iter().filter_map(|one| one.container.image_id.as_deref()) {
+        *users.entry(id).or_default() += 1;
+    }
+    users
 }
 
 /// `GET /system/df?type=KIND&verbose`
@@ -137,9 +143,10 @@ fn of_images(node: &ImageAccess, shown: Vec<ImageSummary>, containers: &[Summary
 
     let alone: u64 = images.iter().map(|(image, _)| image.size_bytes - shared(image)).sum();
     let common: u64 = layers.values().filter(|(_, images)| *images > 1).map(|(bytes, _)| bytes).sum();
+    let users = count_users(containers);
     let shown = images.into_iter().map(|(image, mut summary)| {
         summary.shared_size = signed(shared(&image));
-        summary.containers = count_users(&summary, containers);
+        summary.containers = users.get(summary.id.as_str()).copied().unwrap_or_default();
         ImageUsage { virtual_size: summary.size, summary }
     });
 
@@ -148,14 +155,27 @@ fn of_images(node: &ImageAccess, shown: Vec<ImageSummary>, containers: &[Summary
 
 fn of_volumes(node: &VolumeAccess, shown: Vec<ShownVolume>, caller: &Caller) -> Vec<VolumeUsage> {
     let views = node.cluster.views();
-    let counted = shown.into_iter().map(|shown| {
-        let services = views.services.iter().map(|service| &service.spec);
-        let name = VolumeName::new(&shown.name);
-        let mounts = |spec: &&ServiceSpec| name.as_ref().is_ok_and(|name| spec.mounts_volume(name));
-        let containers = name.as_ref().map_or(0, |name| node.volumes.references.count(name));
 
+    // Only the services with templates in their volume names have to be compared with each volume.
+    let mut templated: Vec<&ServiceSpec> = Vec::new();
+    let mut mounted: BTreeMap<&VolumeName, usize> = BTreeMap::new();
+    for spec in views.services.iter().map(|service| &service.spec) {
+        if spec.task.container.volume_templates.is_empty() {
+            for name in BTreeSet::from_iter(spec.task.container.volumes()) {
+                *mounted.entry(name).or_default() += 1;
+            }
+        } else {
+            templated.push(spec);
+        }
+    }
+
+    let users = |name: VolumeName| {
+        let by_template = templated.iter().filter(|spec| spec.mounts_volume(&name)).count();
+        mounted.get(&name).copied().unwrap_or_default() + by_template + node.volumes.references.count(&name)
+    };
+    let counted = shown.into_iter().map(|shown| {
         let size = signed(tree_bytes_until(Path::new(&shown.mountpoint), || caller.has_left()));
-        let ref_count = signed(services.filter(mounts).count() + containers);
+        let ref_count = signed(VolumeName::new(&shown.name).map_or(0, users));
         VolumeUsage { volume: shown, usage_data: VolumeUsageData { size, ref_count } }
     });
 

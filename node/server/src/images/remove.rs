@@ -134,8 +134,8 @@ fn apply_removal(
 fn in_use(node: &ImageAccess) -> BTreeSet<Digest> {
     let views = node.cluster.views();
     let here = |service: &&Service| {
-        let of_it = |task: &&TaskView| task.report.service == service.id && !task.report.state.is_final();
-        views.tasks.iter().filter(of_it).any(|task| task.node == node.cluster.about.id)
+        let is_live_here = |task: &TaskView| task.node == node.cluster.about.id && !task.report.state.is_final();
+        views.tasks_of(&service.id).iter().any(is_live_here)
     };
     let specs = views.services.iter().filter(here).flat_map(|service| service.in_use(views.verdict(&service.id)));
     specs.filter_map(|spec| spec.task.image.digest.as_ref()?.parse().ok()).collect()

@@ -13,7 +13,7 @@ pub(crate) fn is_named(views: &Views, text: &str) -> bool {
 
 /// Returns `true` if an overlay network has the name `host`.
 pub(super) fn is_hidden(views: &Views) -> bool {
-    views.networks.keys().any(|name| name.as_str() == NAME)
+    super::stored_named(views, NAME).is_some()
 }
 
 pub(crate) fn id() -> String {

@@ -22,7 +22,7 @@ pub(crate) fn is_ingress(text: &str) -> bool {
 
 /// Returns the network, unless a user-defined network has its name.
 pub(super) fn show(views: &Views) -> Option<Network> {
-    let is_hidden = views.networks.keys().any(|name| name.as_str() == NAME);
+    let is_hidden = super::stored_named(views, NAME).is_some();
     (!is_hidden).then(|| Network {
         name: Some(NAME.to_owned()),
         id: Some(id()),

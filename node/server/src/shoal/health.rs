@@ -31,8 +31,8 @@ pub(super) async fn failed_probe(
     Permissions::current().check_logs(views, Some(&slot.0)).ok()?;
 
     // The views list the live tasks of a slot first, and then the finished tasks. Each group starts with the newest.
-    let in_slot = |task: &&TaskView| (task.report.service, task.report.slot) == slot && task.reachable;
-    let tasks: Vec<&TaskView> = views.tasks.iter().filter(in_slot).collect();
+    let in_slot = |task: &&TaskView| task.report.slot == slot.1 && task.reachable;
+    let tasks: Vec<&TaskView> = views.tasks_of(&slot.0).iter().filter(in_slot).collect();
     let (finished, live): (Vec<_>, Vec<_>) = tasks.into_iter().partition(|task| task.report.state.is_final());
 
     if let Some(task) = live.iter().find(|task| task.desired).or(live.first()) {

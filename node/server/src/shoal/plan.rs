@@ -98,9 +98,10 @@ pub(crate) async fn why(State(cluster): State<ClusterAccess>, params: Params) ->
         _ => "",
     };
 
-    let runs = views.tasks.iter().any(|task| {
-        (task.report.service, task.report.slot) == (id, slot) && task.reachable && !task.report.state.is_final()
-    });
+    let runs = views
+        .tasks_of(&id)
+        .iter()
+        .any(|task| task.report.slot == slot && task.reachable && !task.report.state.is_final());
     let past = if runs { None } else { attempts::words(&views, service, slot, now_ms()) };
     let error = past.as_ref().and_then(|_| attempts::last_error(&views, (id, slot)));
     let fence = fence.filter(|_| !runs).map(str::to_owned);
@@ -167,7 +168,7 @@ fn missing_data_note(views: &Views, service: &Service, slot: u32) -> String {
 /// would lose.
 fn loss_note(views: &Views, moved: &Move, changes: &[Change]) -> String {
     let (id, slot) = moved.slot;
-    let Some(service) = views.services.iter().find(|service| service.id == id) else { return String::new() };
+    let Some(service) = views.service(&id) else { return String::new() };
 
     let mut notes = vec![String::new()];
     if moved.to.is_some() {
@@ -268,7 +269,7 @@ fn explain(views: &Views, slot: &(ServiceId, u32), why: &Why) -> String {
             Some(state) => format!("waits for volume {volume}, whose node {state}"),
             None => why.to_string(),
         },
-        (Why::Pending(obstacles), _) => match views.services.iter().find(|service| service.id == slot.0) {
+        (Why::Pending(obstacles), _) => match views.service(&slot.0) {
             Some(service) => pending::describe_obstacles(views, service, obstacles),
             None => why.to_string(),
         },

@@ -74,7 +74,7 @@ pub(crate) fn forward(upgrade: OnUpgrade, stream: TcpStream) -> Response {
 
 /// Lists the addresses to try. The order is stable, so that consecutive connections reach the same task.
 fn addresses(views: &Views, own: NodeId, service: &Service) -> Vec<IpAddr> {
-    let of_service = views.tasks.iter().filter(|task| task.report.service == service.id);
+    let of_service = views.tasks_of(&service.id).iter();
     let mut tasks: Vec<_> =
         of_service.filter(|task| task.reachable && task.report.state == TaskState::Running).collect();
     tasks.sort_by_key(|task| (!task.desired, task.node != own, task.report.slot));

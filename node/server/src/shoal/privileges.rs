@@ -27,8 +27,8 @@ const CAPABILITY_MESSAGES: [&str; 3] = ["operation not permitted", "are you root
 /// Returns advice if the output of a slot's last failed task suggests that a program needed new privileges.
 pub(super) async fn hint(cluster: &ClusterAccess, views: &Views, service: &Service, slot: u32) -> Option<String> {
     // The views list the finished tasks of a slot with the newest first.
-    let in_slot = |task: &&TaskView| (task.report.service, task.report.slot) == (service.id, slot) && task.reachable;
-    let last = views.tasks.iter().filter(in_slot).find(|task| task.report.state.is_final())?;
+    let in_slot = |task: &&TaskView| task.report.slot == slot && task.reachable;
+    let last = views.tasks_of(&service.id).iter().filter(in_slot).find(|task| task.report.state.is_final())?;
     if last.report.state != TaskState::Failed || service.spec.task.container.new_privileges {
         return None;
     }

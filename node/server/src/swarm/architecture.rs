@@ -37,7 +37,7 @@ pub(super) async fn record(images: &ImageAccess, spec: &mut ServiceSpec, login: 
 /// Copies the architecture from the last version with this image, because a change would replace the tasks. Returns
 /// `false` if there is no such version, if no eligible node has it, or if it is unknown and the update is forced.
 fn inherit(views: &Views, spec: &mut ServiceSpec) -> bool {
-    let Some(service) = views.services.iter().find(|service| service.spec.name == spec.name) else { return false };
+    let Some(service) = views.services.named(spec.name.as_str()) else { return false };
     let mut tasks = service.versions().map(|(_, earlier)| &earlier.task);
     let Some(earlier) = tasks.find(|task| task.image.digest == spec.task.image.digest) else { return false };
 

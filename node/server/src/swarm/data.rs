@@ -30,10 +30,10 @@ use shoal_sys::random::random;
 use crate::access::denied;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
-use crate::http::filters::{Filters, in_map};
+use crate::http::filters::Filters;
 use crate::http::params::{Params, Segment};
 use crate::http::trace;
-use crate::lookup;
+use crate::lookup::{self, TypedId};
 
 const FILTERS: &[&str] = &["id", "name", "names", "label"];
 const TEMPLATE_DRIVER: &str = "golang";
@@ -90,12 +90,12 @@ async fn list(
 ) -> Result<Json<Vec<Shown>>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let views = cluster.views();
+    let ids: Vec<TypedId> = filters.values("id").map(TypedId::new).collect();
     let matches = |data: &&Data| {
-        let labels = data.labels.clone().into_iter().collect();
-        filters.any("id", |prefix| data.id.to_string().starts_with(prefix))
+        (ids.is_empty() || ids.iter().any(|id| id.is_prefix_of(data.id.0)))
             && filters.any("name", |prefix| data.name.as_str().starts_with(prefix))
             && filters.any("names", |name| data.name.as_str() == name)
-            && filters.labels("label", in_map(&labels))
+            && filters.labels("label", |key| data.labels.get(key).map(String::as_str))
     };
 
     Ok(Json(views.data(kind).values().filter(matches).map(|data| show(kind, &cluster, &views, data)).collect()))
@@ -279,8 +279,8 @@ async fn remove(
 
 pub(super) fn find<'a>(kind: DataKind, views: &'a Views, text: &str) -> Result<&'a Data, ApiError> {
     let objects = views.data(kind);
-    let named = objects.values().find(|data| data.name.as_str() == text);
-    lookup::find(kind.word(), text, objects.values(), |data| data.id.to_string(), named)
+    let named = ObjectName::new(text).ok().and_then(|name| objects.get(&name));
+    lookup::find(kind.word(), text, objects.values(), |data| data.id.0, named)
 }
 
 fn show(kind: DataKind, cluster: &ClusterAccess, views: &Views, data: &Data) -> Shown {

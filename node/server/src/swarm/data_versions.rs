@@ -149,7 +149,7 @@ fn user(views: &Views, service: &Service, content: &ContentRef) -> Option<DataUs
 
 /// Returns a warning if a service does not have the current version of each of its secrets and configs.
 pub(super) fn outdated_warning(views: &Views, id: &ServiceId) -> Option<String> {
-    let service = views.services.iter().find(|service| service.id == *id)?;
+    let service = views.service(id)?;
     let outdated = views.encrypted.outdated(&service.spec.task);
     let word = outdated.first()?.kind.word();
 
@@ -163,7 +163,7 @@ pub(super) fn outdated_warning(views: &Views, id: &ServiceId) -> Option<String> 
 
 /// Returns a warning if the contents that a version of a service has had were overwritten before format 16.
 pub(super) fn overwritten_warning(views: &Views, id: &ServiceId, to: Option<u64>) -> Option<String> {
-    let service = views.services.iter().find(|service| service.id == *id)?;
+    let service = views.service(id)?;
     let target = service.history.iter().find(|kept| to.is_none_or(|version| kept.version == version))?;
     let task = &target.spec.task;
 

@@ -49,7 +49,7 @@ pub(super) async fn check_deployment(
     spec: &ServiceSpec,
 ) -> Result<(), ApiError> {
     let views = cluster.views();
-    let Some(current) = views.services.iter().find(|service| service.id == id) else { return Ok(()) };
+    let Some(current) = views.service(&id) else { return Ok(()) };
     let command = Command::DeployService { id, version: current.index, spec: spec.clone() };
     Permissions::current().check_command(&views, &command)?;
 

@@ -38,11 +38,11 @@ use super::{conflicts, data_versions, ports, protection, schedules, volume_owner
 use crate::http::audit;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
-use crate::http::filters::{Filters, in_map};
+use crate::http::filters::Filters;
 use crate::http::params::{Params, Segment};
 use crate::images::distribution::pin;
 use crate::images::{ImageAccess, login};
-use crate::lookup;
+use crate::lookup::{self, TypedId};
 use crate::networks::{NetworkAccess, convert};
 
 const FILTERS: &[&str] = &["id", "name", "label", "mode", "runtime"];
@@ -51,9 +51,14 @@ const FILTERS: &[&str] = &["id", "name", "label", "mode", "runtime"];
 pub(crate) async fn list(State(cluster): State<ClusterAccess>, params: Params) -> Result<Response, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let views = cluster.views();
-    let addresses = VirtualAddresses::of(&views);
+    let selected = select(&views, &filters);
+    let addresses = match selected[..] {
+        [] => VirtualAddresses::default(),
+        [service] => VirtualAddresses::of_service(&views, service),
+        _ => VirtualAddresses::of(&views),
+    };
 
-    let chosen = views.services.iter().filter(|service| matches(&filters, service)).map(|service| Inspected {
+    let chosen = selected.into_iter().map(|service| Inspected {
         service: DockerService {
             service_status: params.switch("status").then(|| status(&views, service)),
             ..shown(&views, &addresses, service, false)
@@ -88,13 +93,19 @@ fn instead_of_failed_update(service: &Service) -> Option<&Kept> {
     service.base().filter(|_| has_failed)
 }
 
-fn matches(filters: &Filters, service: &Service) -> bool {
-    let labels = service.spec.labels.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
-    filters.any("id", |id| service.id.to_string().starts_with(id))
-        && filters.any("name", |name| service.spec.name.folded().starts_with(&name.to_ascii_lowercase()))
-        && filters.labels("label", in_map(&labels))
-        && filters.any("mode", |mode| mode == mode_word(service.spec.mode))
-        && filters.any("runtime", |runtime| runtime == "container")
+fn select<'a>(views: &'a Views, filters: &Filters) -> Vec<&'a Service> {
+    let ids: Vec<TypedId> = filters.values("id").map(TypedId::new).collect();
+    let names: Vec<String> = filters.values("name").map(str::to_ascii_lowercase).collect();
+
+    let matches = |service: &&Service| {
+        let spec = &service.spec;
+        (ids.is_empty() || ids.iter().any(|id| id.is_prefix_of(service.id.0)))
+            && (names.is_empty() || names.iter().any(|name| spec.name.folded().starts_with(name.as_str())))
+            && filters.labels("label", |key| spec.labels.get(key).map(String::as_str))
+            && filters.any("mode", |mode| mode == mode_word(spec.mode))
+            && filters.any("runtime", |runtime| runtime == "container")
+    };
+    views.services.iter().filter(matches).collect()
 }
 
 /// `GET /services/{id or name}`: returns Docker's response, plus `Conflict` if there are concurrent writes.
@@ -110,7 +121,7 @@ pub(crate) async fn inspect(
         service: DockerService {
             // The shoal CLI reads this field when it waits for a job.
             service_status: service.spec.mode.is_job().then(|| status(&views, service)),
-            ..shown(&views, &VirtualAddresses::of(&views), service, params.switch("insertDefaults"))
+            ..shown(&views, &VirtualAddresses::of_service(&views, service), service, params.switch("insertDefaults"))
         },
         previous: previous(&views, service),
         conflict: conflicts::of_service(&views, &service.spec.name),
@@ -288,7 +299,7 @@ pub(crate) async fn update(
 }
 
 fn spec_in_force(views: &Views, id: &ServiceId) -> Option<ServiceSpec> {
-    let service = views.services.iter().find(|service| service.id == *id)?;
+    let service = views.service(id)?;
     Some(service.in_force(views.verdict(id).is_back()).into_owned())
 }
 
@@ -366,10 +377,7 @@ pub(crate) fn running(views: &Views, service: ServiceId) -> u64 {
     // A task keeps serving if its slot has room on no node.
     let is_stranded = |slot: u32| {
         views.assignments.get(&(service, slot)).is_none()
-            && views
-                .services
-                .iter()
-                .any(|it| it.id == service && it.spec.mode == Mode::Replicated && it.spec.has_slot(slot))
+            && views.service(&service).is_some_and(|it| it.spec.mode == Mode::Replicated && it.spec.has_slot(slot))
     };
     let tasks =
         views.tasks_of(&service).iter().filter(|task| task.reachable && task.report.state == TaskState::Running);

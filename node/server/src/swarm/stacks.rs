@@ -182,7 +182,7 @@ fn step(views: &Views, undo: &Undo, warnings: &mut Vec<String>) -> RollbackStep 
 }
 
 fn service_step(views: &Views, undo: &Undo, name: &Name, warnings: &mut Vec<String>) -> RollbackStep {
-    let service = views.services.iter().find(|service| service.spec.name == *name);
+    let service = views.services.named(name.as_str());
     let current = service.map(|service| service.in_force(views.verdict(&service.id).is_back()));
     let tasks = service.map(|service| views.tasks_of(&service.id)).unwrap_or_default();
     let states: Vec<TaskState> = tasks.iter().map(|task| task.report.outcome()).collect();

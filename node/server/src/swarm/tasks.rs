@@ -32,9 +32,9 @@ use super::ports;
 use super::spec::{answer, answer_each, show_spec_of_task};
 use crate::archived_tasks::{self, Archived, Collected};
 use crate::http::error::ApiError;
-use crate::http::filters::{Filters, in_map};
+use crate::http::filters::Filters;
 use crate::http::params::{Params, Segment};
-use crate::lookup;
+use crate::lookup::{self, TypedId};
 use crate::networks::attachments;
 
 const FILTERS: &[&str] =
@@ -46,7 +46,10 @@ const PENDING_MAX: usize = 10_000;
 #[derive(Debug, Default)]
 struct TaskFilter {
     services: Option<BTreeSet<ServiceId>>,
+    slot: Option<u32>,
     nodes: Option<BTreeSet<NodeId>>,
+    /// Empty if every ID matches.
+    ids: Vec<TypedId>,
     up_to_date: Option<bool>,
     /// Whether `--task-history-limit` applies.
     limits_history: bool,
@@ -101,8 +104,7 @@ pub(crate) async fn list(State(node): State<MonitoringAccess>, params: Params) -
     if filter.filters.has("history") {
         let services = filter.services.clone().map(Vec::from_iter);
         archived = archived_tasks::collect(&node, Selection { services, ..Selection::default() }).await;
-        let listed: BTreeSet<TaskId> = views.tasks.iter().map(|task| task.report.id).collect();
-        archived.tasks.retain(|task| !listed.contains(&task.view.report.id));
+        archived.tasks.retain(|task| views.task(&task.view.report.id).is_none());
         archived.tasks.sort_by_key(|task| Reverse(task.view.report.since_ms));
     }
 
@@ -146,6 +148,7 @@ fn visit_archived(
         let shown = TaskWithNetworks { task, networks: Vec::new(), unassigned_id: lookup::unassigned_id(view) };
         if filter.service(view.report.service)
             && filter.node(Some(view.node))
+            && filter.id(view.report.id, shown.unassigned_id)
             && filter.revision(views, view.report.revision, service)
             && filter.task(&shown, service.map(|service| service.spec.name.as_str()))
         {
@@ -173,10 +176,21 @@ fn show_archived(views: &Views, archived: &Archived, dates: &mut Dates) -> Task 
 
 /// Returns the task with this ID or short ID. Passing the task's node makes the search faster.
 pub(crate) fn find(views: &Views, id: &str, on: Option<NodeId>) -> Option<impl Serialize + use<>> {
+    let typed = TypedId::new(id);
+    // The IDs of pending tasks are not indexed, so they have to be searched in all slots.
+    let reported = lookup::task_with_id(views, id).map(|task| &task.report);
+    let filter = TaskFilter {
+        services: reported.map(|report| [report.service].into()),
+        slot: reported.map(|report| report.slot),
+        nodes: on.map(|node| [node].into()),
+        ids: vec![typed],
+        ..TaskFilter::default()
+    };
+
     let mut found = None;
-    visit(views, &TaskFilter { nodes: on.map(|node| [node].into()), ..TaskFilter::default() }, &mut |shown| {
-        let own_id = shown.task.id.as_deref().and_then(ObjectId::parse).map(|id| TaskId(id.0));
-        if lookup::is_short_for(own_id, id) || (found.is_none() && lookup::is_short_for(shown.unassigned_id, id)) {
+    visit(views, &filter, &mut |shown| {
+        let is_own = shown.task.id.as_deref().and_then(ObjectId::parse).is_some_and(|id| typed.is_short_for(id.0));
+        if is_own || (found.is_none() && shown.unassigned_id.is_some_and(|id| typed.is_short_for(id.0))) {
             found = Some(shown);
         }
     });
@@ -186,19 +200,20 @@ pub(crate) fn find(views: &Views, id: &str, on: Option<NodeId>) -> Option<impl S
 impl TaskFilter {
     fn read(params: &Params, views: &Views, own: NodeId) -> Result<Self, ApiError> {
         let filters = Filters::read(params, FILTERS)?;
-        let services: BTreeSet<_> = filters
-            .values("service")
-            .map(|text| Ok(lookup::service(views, text)?.id))
-            .collect::<Result<_, ApiError>>()?;
+        let named: Vec<&Service> =
+            filters.values("service").map(|text| lookup::service(views, text)).collect::<Result<_, _>>()?;
 
         // As in Swarm, label filters match the service's labels. Clients use this to find the tasks of a stack.
-        let labelled = |service: &&Service| {
-            let labels = service.spec.labels.clone().into_iter().collect();
-            filters.labels("label", in_map(&labels)) && (services.is_empty() || services.contains(&service.id))
+        let labelled =
+            |service: &&Service| filters.labels("label", |key| service.spec.labels.get(key).map(String::as_str));
+        let services = if !named.is_empty() {
+            Some(named.into_iter().filter(labelled).map(|service| service.id).collect())
+        } else if filters.has("label") {
+            Some(views.services.iter().filter(labelled).map(|service| service.id).collect())
+        } else {
+            None
         };
 
-        let chosen = filters.values("label").next().is_some() || !services.is_empty();
-        let services = views.services.iter().filter(labelled).map(|service| service.id).collect();
         let nodes: BTreeSet<_> = filters
             .values("node")
             .map(|text| Ok(lookup::node(views, own, text)?.id))
@@ -207,8 +222,10 @@ impl TaskFilter {
         filters.check("desired-state", is_desired_state)?;
         filters.check("history", |extent| extent == "all")?;
         Ok(Self {
-            services: chosen.then_some(services),
+            services,
+            slot: None,
             nodes: (!nodes.is_empty()).then_some(nodes),
+            ids: filters.values("id").map(TypedId::new).collect(),
             up_to_date: filters.flag("_up-to-date")?,
             limits_history: !filters.has("history"),
             filters,
@@ -217,6 +234,33 @@ impl TaskFilter {
 
     fn service(&self, id: ServiceId) -> bool {
         self.services.as_ref().is_none_or(|services| services.contains(&id))
+    }
+
+    fn slot(&self, slot: u32) -> bool {
+        self.slot.is_none_or(|only| only == slot)
+    }
+
+    fn id(&self, id: TaskId, unassigned_id: Option<TaskId>) -> bool {
+        let matches =
+            |typed: &TypedId| typed.is_prefix_of(id.0) || unassigned_id.is_some_and(|id| typed.is_short_for(id.0));
+        self.ids.is_empty() || self.ids.iter().any(matches)
+    }
+
+    /// Returns the reported tasks of the selected slots, in the order of the views.
+    fn reported<'a>(&self, views: &'a Views) -> Vec<&'a TaskView> {
+        let is_selected = |task: &&TaskView| self.slot(task.report.slot);
+        match &self.services {
+            Some(services) => services.iter().flat_map(|id| views.tasks_of(id)).filter(is_selected).collect(),
+            None => views.tasks.iter().filter(is_selected).collect(),
+        }
+    }
+
+    /// Returns the selected services, in the order of the views.
+    fn existing_services<'a>(&self, views: &'a Views) -> Vec<&'a Service> {
+        let Some(ids) = &self.services else { return views.services.iter().collect() };
+        let mut services: Vec<&Service> = ids.iter().filter_map(|id| views.service(id)).collect();
+        services.sort_by(|one, other| one.spec.name.cmp(&other.spec.name));
+        services
     }
 
     /// Returns `true` if the node filter matches. `None` stands for a task that has no node yet.
@@ -235,11 +279,9 @@ impl TaskFilter {
 
     fn task(&self, shown: &TaskWithNetworks, service_name: Option<&str>) -> bool {
         let task = &shown.task;
-        let id = task.id.as_deref().unwrap_or_default();
         let name = format!("{}.{}", service_name.unwrap_or_default(), task.slot.unwrap_or_default());
         let desired = task.desired_state.map_or(String::new(), |state| word(state).to_owned());
-        self.filters.any("id", |prefix| id.starts_with(prefix) || lookup::is_short_for(shown.unassigned_id, prefix))
-            && self.filters.any("name", |prefix| name.starts_with(prefix))
+        self.filters.any("name", |prefix| name.starts_with(prefix))
             && self.filters.any("desired-state", |state| state.eq_ignore_ascii_case(&desired))
             && self.filters.any("runtime", |runtime| runtime == "container")
     }
@@ -278,23 +320,21 @@ fn visit(views: &Views, filter: &TaskFilter, show: &mut dyn FnMut(TaskWithNetwor
 type Show<'a> = dyn FnMut(Option<&Service>, TaskWithNetworks) + 'a;
 
 fn visit_reported(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) -> Dates {
-    let services: HashMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();
     // Live tasks come first, and the other tasks keep their order from the views, newest first.
-    let mut order: Vec<&TaskView> = views.tasks.iter().collect();
+    let mut order = filter.reported(views);
     order.sort_by_key(|task| (task.report.service, task.report.slot, !is_live(task)));
     if filter.limits_history {
         limit_history(&mut order, &views.settings.verbatim);
     }
-    order.retain(|task| filter.service(task.report.service));
 
     let mut dates = Dates::default();
     let created_ms = dates.of_all(&order);
     for view in order {
         let report = &view.report;
-        let service = services.get(&report.service).copied();
+        let service = views.service(&report.service);
         let revision = filter.revision(views, report.revision, service);
 
-        if revision && filter.node(Some(view.node)) {
+        if revision && filter.node(Some(view.node)) && filter.id(report.id, lookup::unassigned_id(view)) {
             let task = show(views, view, service, created_ms[&report.id]);
             let networks = service.map(|service| attachments::of_task(views, service, view)).unwrap_or_default();
             shown(service, TaskWithNetworks { task, networks, unassigned_id: lookup::unassigned_id(view) });
@@ -416,26 +456,22 @@ fn status(views: &Views, task: &TaskView, service: Option<&Service>) -> TaskStat
 
 /// Shows slots without a task as pending tasks. Skips slots whose last task is listed and will not be restarted.
 fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
-    let taken: BTreeSet<(ServiceId, u32)> = views
-        .tasks
-        .iter()
-        .filter(|task| task.desired && task.reachable)
-        .map(|task| (task.report.service, task.report.slot))
-        .collect();
-
+    let mut taken: BTreeSet<(ServiceId, u32)> = BTreeSet::new();
     let mut earlier: HashMap<(ServiceId, u32), Vec<&TaskReport>> = HashMap::new();
-    for TaskView { report, .. } in views.tasks.iter().filter(|task| filter.service(task.report.service)) {
-        earlier.entry((report.service, report.slot)).or_default().push(report);
+    for task in filter.reported(views) {
+        let slot = (task.report.service, task.report.slot);
+        earlier.entry(slot).or_default().push(&task.report);
+        if task.desired && task.reachable {
+            taken.insert(slot);
+        }
     }
 
     let revision = |service: &Service| service.effective(views.verdict(&service.id)).0;
-    let services = views
-        .services
-        .iter()
-        .filter(|service| filter.service(service.id) && filter.revision(views, revision(service), Some(service)));
+    let services = filter.existing_services(views).into_iter();
+    let services = services.filter(|service| filter.revision(views, revision(service), Some(service)));
 
     let slots = services.flat_map(|service| numbers(views, service).into_iter().map(move |slot| (service, slot)));
-    let free = slots.filter(|(service, slot)| !taken.contains(&(service.id, *slot)));
+    let free = slots.filter(|(service, slot)| filter.slot(*slot) && !taken.contains(&(service.id, *slot)));
     let free = free.filter(|(service, slot)| !attempts::is_finished_with_task(views, (service.id, *slot)));
 
     let mut reasons = PendingReasons::new(views);
@@ -443,13 +479,15 @@ fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
         let state = attempts::state(views, (service.id, slot));
         let over = matches!(state, Some(DockerState::FAILED | DockerState::COMPLETE));
         let at = views.assignments.get(&(service.id, slot));
-        let error = reasons.of(service, slot);
 
         let earlier = earlier.get(&(service.id, slot)).map(Vec::as_slice).unwrap_or_default();
         let Some(stand_in) = stand_in(service, views.members.iter()) else { continue };
         let unassigned = NextTask::of(service, slot, stand_in, earlier);
         let assignee = at.and_then(|node| views.member(node));
         let next = assignee.map_or(unassigned, |member| NextTask::of(service, slot, member, earlier));
+        if !filter.id(next.id, Some(unassigned.id)) {
+            continue;
+        }
 
         // Clients must sort the task after the slot's other tasks, even if those were dated by a fast clock.
         let after_earlier = earlier.iter().map(|task| after(task));
@@ -458,7 +496,7 @@ fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
 
         // The Docker CLI reads the nodes of a global job's tasks only once, so they must be set from the start.
         let node_id = at.filter(|_| service.spec.mode.is_global() || state.is_some()).map(ToString::to_string);
-        let status = pending_status(since, state, error);
+        let status = pending_status(since, state, reasons.of(service, slot));
         let desired_state = if over { Some(DockerState::SHUTDOWN) } else { task.desired_state };
         let task = Task { status: Some(status), desired_state, node_id, ..task };
         shown(Some(service), TaskWithNetworks { task, networks: Vec::new(), unassigned_id: Some(unassigned.id) });

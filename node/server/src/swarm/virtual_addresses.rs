@@ -5,16 +5,23 @@ use std::collections::BTreeMap;
 use bollard::models::ServiceEndpointVirtualIps;
 use shoal_cluster::address::Addresses;
 use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::plan::virtual_addresses::virtual_address;
 use shoal_cluster::{ServiceId, Views};
 
 use crate::networks::{self, attachments, host_network};
 
-/// The virtual addresses of all services.
+/// The virtual addresses of the services that a response shows.
+#[derive(Default)]
 pub(crate) struct VirtualAddresses(BTreeMap<ServiceId, Addresses>);
 
 impl VirtualAddresses {
     pub(crate) fn of(views: &Views) -> Self {
         Self(views.virtual_addresses())
+    }
+
+    pub(crate) fn of_service(views: &Views, service: &Service) -> Self {
+        let found = virtual_address(&service.id, views.services.iter(), &views.blocks, &views.routes.own, views.pool);
+        Self(found.map(|addresses| (service.id, addresses)).into_iter().collect())
     }
 
     /// Returns a service's virtual address in CIDR notation, once for each of its networks.
@@ -42,6 +49,7 @@ mod tests {
         let all = VirtualAddresses::of(&views);
         for service in views.services.iter() {
             let shown = all.show(&views, service).expect("the service has a virtual address");
+            assert_eq!(VirtualAddresses::of_service(&views, service).show(&views, service).as_ref(), Some(&shown));
             assert_eq!(shown.len(), service.spec.networks.len().max(1));
             assert!(shown.iter().all(|one| one.network_id.is_some()));
             let address = shown[0].addr.as_deref().expect("the entry has an address");

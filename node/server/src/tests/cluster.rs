@@ -76,6 +76,7 @@ impl TestCluster {
             images,
             images_changed: Arc::new(Notify::new()),
             sources,
+            task_settings: Arc::default(),
             execs: Arc::default(),
             events: Arc::clone(&parts.events),
             standalone: shoal_engine::standalone::Standalone::open(parts).unwrap(),
@@ -271,7 +272,9 @@ fn create_service(views: &mut Views, spec: ServiceSpec) -> Result<Receipt, Comma
         return Err(CommandError::NameTaken(spec.name));
     }
     let id = ServiceId([views.services.len() as u8 + 50; 16]);
-    views.services.push(new_service(id, spec));
+    let mut services: Vec<_> = views.services.iter().cloned().chain([new_service(id, spec)]).collect();
+    services.sort_by(|one, other| one.spec.name.cmp(&other.spec.name));
+    views.services = services.into();
     Ok(Receipt::Service { id, version: 1 })
 }
 

@@ -19,8 +19,8 @@ use tokio::time::timeout;
 
 use super::super::protocol::{Failure, Reply, Request, line};
 use super::super::{
-    ContainerProcess, ContainerSpec, ContainerState, ExecSpec, FailureKind, RuntimeError, StartError, Stats,
-    WindowSize, bundle, console, stats,
+    ContainerProcess, ContainerState, ExecSpec, FailureKind, RuntimeError, StartError, Stats, WindowSize, bundle,
+    console, stats,
 };
 use super::connection::{self, ShimConnection};
 use super::{Handle, REPLY_TIMEOUT, Runtime, check, io_error};
@@ -126,7 +126,7 @@ pub struct LogStream {
 }
 
 impl LogStream {
-    /// Reads the existing lines in a [storage directory](ContainerSpec::storage), which needs no container.
+    /// Reads the existing lines in a [storage directory](crate::ContainerSpec::storage), which needs no container.
     pub async fn stored(storage: &Path, query: LogQuery) -> Result<Self, RuntimeError> {
         let path = storage.join(bundle::LOG);
         let failed = io_error(format!("read the log {}", path.display()));
@@ -244,14 +244,6 @@ impl Runtime {
     /// Returns the directory that holds the log files of a container.
     pub fn log_directory(&self, id: &str) -> Option<std::path::PathBuf> {
         Some(self.find(id)?.storage.clone())
-    }
-
-    /// Reads the spec that a container was created with.
-    pub async fn spec(&self, id: &str) -> Result<ContainerSpec, RuntimeError> {
-        let path = self.require(id)?.bundle.clone();
-        let read = tokio::task::spawn_blocking(move || bundle::read(&path, bundle::SPEC)).await;
-        let failed = io_error(format!("read the spec of container {id}"));
-        read.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(failed)
     }
 
     /// Reads the last lines of a container's output.

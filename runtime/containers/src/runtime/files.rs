@@ -39,7 +39,7 @@ impl Runtime {
     ///
     /// Its volumes may then be moved or removed, so the spec mounts the remaining ones read-only.
     pub async fn spec_for_files(&self, id: &str) -> Result<ContainerSpec, RuntimeError> {
-        let mut spec = self.spec(id).await?;
+        let mut spec = self.spec(id)?;
         spec.storage = Some(self.require(id)?.storage.clone());
 
         // The source of a mount can hang.

@@ -149,7 +149,7 @@ pub(super) fn command(shim: &ShimCommand, bundle: &Path, stdin: Stdio) -> io::Re
 pub(super) fn handle(bundle: PathBuf, spec: &ContainerSpec, phase: Phase) -> Handle {
     Handle {
         id: spec.id.clone(),
-        labels: spec.labels.clone(),
+        spec: watch::Sender::new(spec.clone()),
         storage: spec.storage.clone().unwrap_or_else(|| bundle.clone()),
         bundle,
         phase: watch::Sender::new(phase),

@@ -112,7 +112,7 @@ async fn add_writers(
         if matches!(container.state, ContainerState::Exited(_)) {
             continue;
         }
-        let spec = match runtime.spec(&container.id).await {
+        let spec = match runtime.spec(&container.id) {
             Ok(spec) => spec,
             Err(RuntimeError::Missing(_)) => continue,
             Err(error) => return Err(error.into()),

@@ -27,11 +27,21 @@ use crate::swarm::ports;
 /// The exit code of a finished task whose real code is unknown.
 const KILLED: i32 = 137;
 
-pub(super) async fn task(node: &ContainerAccess, views: &Views, task: &TaskView, details: &Details) -> Description {
+/// `stored` has the container's [stored settings](settings::stored), if there are any.
+pub(super) async fn task(
+    node: &ContainerAccess,
+    views: &Views,
+    task: &TaskView,
+    details: &Details,
+    stored: Option<Settings>,
+) -> Description {
     let id = task.report.id.to_string();
     let spec = &details.spec;
     let options = spec_of_task(views, task).map(|spec| &spec.container);
-    let mut settings = settings_of(node, views, task, spec).await;
+    let mut settings = match stored {
+        Some(stored) => stored,
+        None => reconstruct(node, views, task, spec).await,
+    };
     let network = network(views, task, &settings, details.pid);
 
     // Lookups and events take these from the views, where they change when the service is removed.
@@ -47,7 +57,7 @@ pub(super) async fn task(node: &ContainerAccess, views: &Views, task: &TaskView,
 
     let about = &node.cluster.about;
     Description {
-        created_ms: if details.started_at_ms > 0 { details.started_at_ms } else { task.report.since_ms },
+        created_ms: created_ms(task, details),
         settings,
         state: state(&task.report, details),
         mounts: spec.mounts.iter().map(|one| mount(one, options)).collect(),
@@ -60,11 +70,11 @@ pub(super) async fn task(node: &ContainerAccess, views: &Views, task: &TaskView,
     }
 }
 
-async fn settings_of(node: &ContainerAccess, views: &Views, task: &TaskView, spec: &ContainerSpec) -> Settings {
-    if let Some(stored) = settings::stored(spec) {
-        return stored;
-    }
+pub(super) fn created_ms(task: &TaskView, details: &Details) -> u64 {
+    if details.started_at_ms > 0 { details.started_at_ms } else { task.report.since_ms }
+}
 
+async fn reconstruct(node: &ContainerAccess, views: &Views, task: &TaskView, spec: &ContainerSpec) -> Settings {
     let requested = spec_of_task(views, task);
     let image = match requested {
         Some(requested) => image_named(node, &image_text(&requested.image)).await,

@@ -1,6 +1,6 @@
 //! The filters of `docker ps`.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use bollard::models::PortSummary;
@@ -8,6 +8,7 @@ use shoal_engine::container::Status;
 use shoal_engine::container::description::Description;
 use shoal_images::Image;
 
+use super::entry::Entry;
 use super::{image_named, target};
 use crate::engine::ContainerAccess;
 use crate::http::error::ApiError;
@@ -37,15 +38,15 @@ const STATES: [&str; 7] = ["created", "restarting", "running", "removing", "paus
 /// The parsed filters of a container list request.
 pub(super) struct ContainerFilter {
     filters: Filters,
-    named: Box<dyn Fn(&str) -> bool + Send + Sync>,
-    /// The IDs of the images that match `ancestor`.
-    descendants: BTreeSet<String>,
-    before: Option<(u64, String)>,
-    since: Option<(u64, String)>,
+    /// The names or IDs of the containers that bound the list.
+    before: Option<String>,
+    since: Option<String>,
+    /// Whether an image matches `ancestor`, for the image IDs that have been checked.
+    descendants: BTreeMap<String, bool>,
 }
 
 impl ContainerFilter {
-    pub(super) async fn read(node: &ContainerAccess, params: &Params, all: &[Description]) -> Result<Self, ApiError> {
+    pub(super) fn read(params: &Params) -> Result<Self, ApiError> {
         let filters = Filters::read(params, FILTERS)?;
         filters.check("status", |state| STATES.contains(&state))?;
         filters.check("exited", |code| code.parse::<i32>().is_ok())?;
@@ -54,20 +55,14 @@ impl ContainerFilter {
             filters.check(name, |text| port_range(text).is_some())?;
         }
 
-        let descendants = descendants(node, filters.values("ancestor").collect(), all).await;
-        let order_of = |text: &str| {
-            let id = target(node, text)?.id();
-            let here = all.iter().find(|container| container.id == id);
-            here.map(position).ok_or_else(|| ApiError::not_found("container", text))
-        };
+        let bound = |name| filters.values(name).next().or(params.text(name)).map(str::to_owned);
+        let before = bound("before");
+        let since = bound("since");
+        Ok(Self { filters, before, since, descendants: BTreeMap::new() })
+    }
 
-        let bound = |name| filters.values(name).next().or(params.text(name)).map(order_of).transpose();
-        let before = bound("before")?;
-        let since = bound("since")?;
-
-        let names = all.iter().flat_map(|one| [one.settings.name.clone(), format!("/{}", one.settings.name)]).collect();
-        let named = filters.matching("name", names).await?;
-        Ok(Self { named: Box::new(named), filters, descendants, before, since })
+    pub(super) fn has_bounds(&self) -> bool {
+        self.before.is_some() || self.since.is_some()
     }
 
     /// Returns `true` if the filters select by state. Exited containers are then included even without `all`.
@@ -75,48 +70,76 @@ impl ContainerFilter {
         self.filters.has("status")
     }
 
-    pub(super) fn matches(&self, container: &Description) -> bool {
-        let Description { id, settings, state, .. } = container;
+    /// Applies the filters that need no description.
+    pub(super) async fn preselect(&self, node: &ContainerAccess, entries: &mut Vec<Entry>) -> Result<(), ApiError> {
+        let filters = &self.filters;
+        let before = self.before.as_deref().map(|text| position_of(node, entries, text)).transpose()?;
+        let since = self.since.as_deref().map(|text| position_of(node, entries, text)).transpose()?;
+
+        entries.retain(|entry| {
+            filters.any("id", |prefix| entry.id.starts_with(prefix))
+                && filters.any("is-task", |task| matches!(task, "1" | "true") == entry.is_task())
+                && before.as_ref().is_none_or(|(ms, id)| entry.position() < (*ms, id.as_str()))
+                && since.as_ref().is_none_or(|(ms, id)| entry.position() > (*ms, id.as_str()))
+        });
+
+        if filters.has("name") {
+            let names = entries.iter().flat_map(|entry| [entry.name.clone(), format!("/{}", entry.name)]).collect();
+            let named = filters.matching("name", names).await?;
+            entries.retain(|entry| named(&entry.name) || named(&format!("/{}", entry.name)));
+        }
+        Ok(())
+    }
+
+    /// Applies the filters that [`Self::preselect`] leaves out.
+    pub(super) async fn matches(&mut self, node: &ContainerAccess, container: &Description) -> bool {
+        let Description { settings, state, .. } = container;
         let filters = &self.filters;
         let health = state.health.as_ref().map_or("none", |health| health.status.word());
 
-        filters.any("id", |prefix| id.starts_with(prefix))
-            && ((self.named)(&settings.name) || (self.named)(&format!("/{}", settings.name)))
-            && filters.any("status", |word| word == state.status.word())
+        let is_match = filters.any("status", |word| word == state.status.word())
             && filters.any("exited", |code| state.status == Status::Exited && code.parse() == Ok(state.exit_code))
             && filters.any("health", |word| word == health)
-            && filters.any("is-task", |task| matches!(task, "1" | "true") == container.is_task)
             && filters.any("isolation", |isolation| isolation == "default")
-            && filters.any("ancestor", |_| self.descendants.contains(&settings.image_id))
             && filters.any("expose", |text| has_port(container, text, |port| Some(port.private_port)))
             && filters.any("publish", |text| has_port(container, text, |port| port.public_port))
             && filters.any("network", |text| is_on_network(container, text))
             && filters.any("volume", |text| has_mount(container, text))
             && filters.labels("label", |name| settings.config.labels.get(name).map(String::as_str))
-            && filters.labels("annotation", |name| settings.host.annotations.as_ref()?.get(name).map(String::as_str))
-            && self.before.as_ref().is_none_or(|before| position(container) < *before)
-            && self.since.as_ref().is_none_or(|since| position(container) > *since)
+            && filters.labels("annotation", |name| settings.host.annotations.as_ref()?.get(name).map(String::as_str));
+        is_match && self.matches_ancestor(node, &settings.image_id).await
+    }
+
+    async fn matches_ancestor(&mut self, node: &ContainerAccess, image_id: &str) -> bool {
+        if !self.filters.has("ancestor") {
+            return true;
+        }
+        if let Some(known) = self.descendants.get(image_id) {
+            return *known;
+        }
+
+        let is_match = is_descendant(node, image_id, self.filters.values("ancestor").collect()).await;
+        self.descendants.insert(image_id.to_owned(), is_match);
+        is_match
     }
 }
 
-/// Returns the key by which containers are ordered.
-pub(super) fn position(container: &Description) -> (u64, String) {
-    (container.created_ms, container.id.clone())
+/// Returns the [position](Entry::position) of the named container, which must be on this node.
+fn position_of(node: &ContainerAccess, entries: &[Entry], text: &str) -> Result<(u64, String), ApiError> {
+    let id = target(node, text)?.id();
+    let entry = entries.iter().find(|entry| entry.id == id).ok_or_else(|| ApiError::not_found("container", text))?;
+    Ok((entry.position().0, id))
 }
 
-/// Returns the IDs of the containers' images that are built on one of the named images.
-async fn descendants(node: &ContainerAccess, names: Vec<&str>, all: &[Description]) -> BTreeSet<String> {
-    let ids: BTreeSet<&String> = all.iter().map(|container| &container.settings.image_id).collect();
-    let mut found = BTreeSet::new();
-    for name in names {
-        let Some(ancestor) = image_named(node, name).await else { continue };
-        for &id in &ids {
-            if image_named(node, id).await.is_some_and(|image| is_built_on(&image, &ancestor)) {
-                found.insert(id.clone());
-            }
+/// Returns `true` if an image is built on one of the named images.
+async fn is_descendant(node: &ContainerAccess, image_id: &str, ancestors: Vec<&str>) -> bool {
+    let Some(image) = image_named(node, image_id).await else { return false };
+    for name in ancestors {
+        if image_named(node, name).await.is_some_and(|ancestor| is_built_on(&image, &ancestor)) {
+            return true;
         }
     }
-    found
+    false
 }
 
 fn has_port(container: &Description, text: &str, number_of: fn(&PortSummary) -> Option<u16>) -> bool {

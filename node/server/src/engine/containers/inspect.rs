@@ -10,6 +10,7 @@ use shoal_cluster::Views;
 use shoal_cluster::view::TaskView;
 use shoal_engine::container::config::Mount;
 use shoal_engine::container::description::{Description, Inspection};
+use shoal_engine::executor::settings;
 use shoal_engine::tasks::{TaskRequest, TaskResponse};
 use shoal_operations::describe::tasks::spec_of_task;
 
@@ -84,7 +85,7 @@ pub(crate) async fn inspect(
 async fn describe_task(node: &ContainerAccess, task: &TaskView) -> Result<Description, ApiError> {
     let details = details(&node.cluster, task).await?;
     let views = node.cluster.views();
-    let mut description = describe::task(node, &views, task, &details).await;
+    let mut description = describe::task(node, &views, task, &details, settings::stored(&details.spec)).await;
     description.settings.host.mounts = requested_mounts(&views, task);
 
     // The kernel may have killed a process other than the first one.

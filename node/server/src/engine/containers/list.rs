@@ -4,16 +4,16 @@ use std::collections::btree_map::{BTreeMap, Entry};
 
 use axum::Json;
 use axum::extract::State;
-use shoal_cluster::reports::task::TaskState;
 use shoal_engine::container::description::{Description, Size, Summary};
-use shoal_engine::container::{Status, signed};
+use shoal_engine::container::signed;
 use shoal_images::disk::tree_bytes_until;
 use shoal_operations::access::Permissions;
 use shoal_sys::readers;
 use tokio::sync::Semaphore;
 
-use super::filter::{ContainerFilter, position};
-use super::{Target, describe, details, image_named, was_started};
+use super::entry::entries;
+use super::filter::ContainerFilter;
+use super::{Target, image_named};
 use crate::engine::ContainerAccess;
 use crate::http::error::ApiError;
 use crate::http::params::Params;
@@ -29,21 +29,30 @@ pub(crate) async fn list(State(node): State<ContainerAccess>, params: Params) ->
 /// Lists the requested containers, newest first. If `sized` is set, each entry includes its disk usage.
 pub(crate) async fn summaries(node: &ContainerAccess, params: &Params, sized: bool) -> Result<Vec<Summary>, ApiError> {
     let limit = params.bound("limit")?.filter(|limit| *limit > 0);
+    let mut filter = ContainerFilter::read(params)?;
+    let ended_too = params.flag("all") || limit.is_some() || filter.asks_for_states();
+    let limit = limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX);
+
     let _permit = LISTS.acquire().await;
+    // A container that has ended can still be the bound of a list.
+    let mut entries = entries(node, ended_too || filter.has_bounds()).await?;
+    filter.preselect(node, &mut entries).await?;
+    entries.sort_by(|one, other| other.position().cmp(&one.position()));
+
     let mut containers = Vec::new();
-    for (target, mut description) in all(node).await? {
-        if !is_managed_by_caller(node, &target) {
+    for entry in entries {
+        if containers.len() == limit {
+            break;
+        }
+
+        let mut description = entry.describe(node).await;
+        if !is_managed_by_caller(node, &entry.into_target()) {
             description.hide_confidential();
         }
-        containers.push(description);
+        if (ended_too || description.state.is_active()) && filter.matches(node, &description).await {
+            containers.push(description);
+        }
     }
-    containers.sort_by_cached_key(position);
-    containers.reverse();
-
-    let filter = ContainerFilter::read(node, params, &containers).await?;
-    let ended_too = params.flag("all") || limit.is_some() || filter.asks_for_states();
-    containers.retain(|one| (ended_too || one.state.is_active()) && filter.matches(one));
-    containers.truncate(limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX));
 
     if sized {
         for container in &mut containers {
@@ -77,41 +86,6 @@ async fn replace_moved_tags(node: &ContainerAccess, containers: &mut [Descriptio
             settings.image_name.clone_from(&settings.image_id);
         }
     }
-}
-
-/// Describes all containers of this node.
-pub(super) async fn all(node: &ContainerAccess) -> Result<Vec<(Target, Description)>, ApiError> {
-    let views = node.cluster.views();
-    let mut containers = Vec::new();
-    for task in views.tasks.iter() {
-        if task.node != node.cluster.about.id || !was_started(node, task) {
-            continue;
-        }
-
-        let mut details = match details(&node.cluster, task).await {
-            Ok(details) => details,
-            // The container has been removed or is being removed.
-            Err(ApiError::NotFound(_)) => continue,
-            Err(_) if task.report.state >= TaskState::Stopping => continue,
-            Err(error) => return Err(error),
-        };
-        details.health = node.health.of(&task.report.id);
-
-        let mut description = describe::task(node, &views, task, &details).await;
-        // A container cannot be removed until its task has finished, so it is listed as running until then.
-        if !task.report.state.is_final() {
-            description.state.status = Status::Running;
-            // Unlike the start time, this is also known if the runtime has no record of the start.
-            description.state.started_ms = description.created_ms;
-        }
-        containers.push((Target::Task(task.clone()), description));
-    }
-
-    for container in node.standalone.list() {
-        let description = node.standalone.describe(&container);
-        containers.push((Target::Standalone(container), description));
-    }
-    Ok(containers)
 }
 
 /// Returns the disk usage of a container, unless it is on another node.

@@ -11,6 +11,7 @@ use bollard::models::ContainerPruneResponse;
 use shoal_engine::standalone::Error;
 use shoal_engine::tasks::TaskRequest;
 
+use super::entry::entries;
 use super::{Target, ask, control, list, target};
 use crate::engine::ContainerAccess;
 use crate::engine::standalone::complete;
@@ -74,14 +75,15 @@ pub(crate) async fn prune(
     let mut deleted = Vec::new();
     let mut bytes = 0;
 
-    for (target, container) in list::all(&node).await? {
+    for entry in entries(&node, true).await? {
+        let container = entry.describe(&node).await;
         let labels: HashMap<String, String> = container.settings.config.labels.clone().into_iter().collect();
         if container.state.is_active() || container.created_ms >= until_ms || !filters.prunes(&labels) {
             continue;
         }
 
         let size = list::measure(&node, &container).await;
-        let removed = match target {
+        let removed = match entry.into_target() {
             Target::Task(task) => ask(&node.cluster, &task, TaskRequest::Remove).await.map(drop),
             Target::Standalone(one) => complete(&node, |all| async move { all.remove(&one, false, false).await }).await,
         };

@@ -41,10 +41,19 @@ impl Scope {
         }
     }
 
+    /// Returns the listed tasks that this scope holds.
+    fn tasks(self, views: &Views) -> impl Iterator<Item = &TaskView> {
+        let service = match self {
+            Self::Service(id) => Some(id),
+            Self::Task(id) => views.task(&id).map(|task| task.report.service),
+        };
+        service.into_iter().flat_map(move |id| views.tasks_of(&id)).filter(move |task| self.holds(task))
+    }
+
     /// Returns `true` if new tasks can still appear in this scope.
     fn lasts(self, views: &Views) -> bool {
         match self {
-            Self::Service(id) => views.services.iter().any(|service| service.id == id),
+            Self::Service(id) => views.service(&id).is_some(),
             Self::Task(_) => false,
         }
     }
@@ -185,7 +194,7 @@ impl LogCollector {
     fn begin(&mut self, views: &Views) {
         let now = Instant::now();
         let mut wanted: BTreeMap<(NodeId, bool), Vec<&TaskView>> = BTreeMap::new();
-        for task in views.tasks.iter().filter(|task| self.scope.holds(task) && has_log(task)) {
+        for task in self.scope.tasks(views).filter(|task| has_log(task)) {
             if !self.options.selects(task) || views.removed.contains_key(&task.node) {
                 continue;
             }

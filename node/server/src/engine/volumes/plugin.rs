@@ -20,10 +20,7 @@ use crate::lookup;
 fn all(node: &VolumeAccess) -> BTreeMap<VolumeName, PluginVolume> {
     let declared = plugins::volumes(&node.cluster.views()).into_iter();
     let declared = declared.map(|(name, driver)| (name, PluginVolume { driver, about: About::default() }));
-
-    // A directory with data on this node takes precedence, so that it can still be listed, exported and removed.
-    let declared = declared.filter(|(name, _)| !node.volumes.has_contents(name) && !node.volumes.is_local(name));
-    declared.chain(node.volumes.plugins.list()).collect()
+    declared.filter(|(name, _)| !is_directory(node, name)).chain(node.volumes.plugins.list()).collect()
 }
 
 pub(super) fn list(node: &VolumeAccess) -> BTreeMap<VolumeName, ShownVolume> {
@@ -31,7 +28,15 @@ pub(super) fn list(node: &VolumeAccess) -> BTreeMap<VolumeName, ShownVolume> {
 }
 
 pub(super) fn find(node: &VolumeAccess, name: &VolumeName) -> Option<PluginVolume> {
-    all(node).remove(name)
+    node.volumes.plugins.find(name).or_else(|| {
+        let driver = plugins::volumes(&node.cluster.views()).remove(name)?;
+        (!is_directory(node, name)).then(|| PluginVolume { driver, about: About::default() })
+    })
+}
+
+/// A directory with data on this node takes precedence, so that it can still be listed, exported and removed.
+fn is_directory(node: &VolumeAccess, name: &VolumeName) -> bool {
+    node.volumes.has_contents(name) || node.volumes.is_local(name)
 }
 
 /// Rejects a command that needs the files of a volume, if a plugin manages them.

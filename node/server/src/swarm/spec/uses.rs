@@ -93,8 +93,14 @@ impl KnownObjects {
         if self.has_everything {
             return ObjectName::new(target).ok();
         }
-        let named = self.networks.keys().find(|name| name.as_str() == target);
-        named.or_else(|| Some(&self.networks.values().find(|network| network.id.to_string() == target)?.name)).cloned()
+        if let Ok(name) = ObjectName::new(target)
+            && self.networks.contains_key(&name)
+        {
+            return Some(name);
+        }
+
+        let id = ObjectId::parse(target)?;
+        self.networks.values().find(|network| network.id == id).map(|network| network.name.clone())
     }
 
     /// Finds a secret or config by ID, or by name if the ID is empty. Returns its ID and name.
