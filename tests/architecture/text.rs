@@ -61,6 +61,24 @@ fn pages_cited_in_code_exist() {
     assert!(problems.is_empty(), "these pages or sections do not exist:\n{}", problems.join("\n"));
 }
 
+/// Comments and pages cite a source file in backticks. They may leave out the first folders of its path.
+#[test]
+fn cited_source_files_exist() {
+    let sources = rust_files();
+    let pages = files(&root().join("docs"), "md");
+
+    let mut problems = Vec::new();
+    for file in sources.iter().chain(&pages).chain([&root().join("CONTRIBUTING.md")]) {
+        for cited in read(file).split('`') {
+            let is_path = cited.contains('/') && cited.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
+            if is_path && cited.ends_with(".rs") && !sources.iter().any(|source| source.ends_with(cited)) {
+                problems.push(format!("{}: {cited}", file.display()));
+            }
+        }
+    }
+    assert!(problems.is_empty(), "these source files do not exist:\n{}", problems.join("\n"));
+}
+
 #[test]
 fn links_in_the_documentation_work() {
     let mut pages = files(&root().join("docs"), "md");

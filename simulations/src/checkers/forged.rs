@@ -1,6 +1,6 @@
 //! Promise 7: an unauthorised member cannot change intent, even with forged gossip.
 //!
-//! The TLS tests in `node/src/transport/tests.rs` check that non-members cannot connect at all.
+//! The TLS tests in `node/mesh/src/transport/tests.rs` check that non-members cannot connect at all.
 
 use super::assertions::Assertion;
 use crate::world::World;
