@@ -3,12 +3,13 @@
 //! A task can resolve the names and aliases of the services that share a network with it. Other clients can resolve
 //! all service names, but no aliases. If a name matches several services, a task gets the services of its own stack.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockUpgradableReadGuard};
 use shoal_cluster::intent::model::object::BUILT_IN;
+use shoal_cluster::maps::changed_keys;
 use shoal_cluster::plan::names::Names;
 use smallvec::SmallVec;
 
@@ -50,18 +51,23 @@ impl Client {
 pub(crate) struct Scopes {
     /// The local tasks and containers, by address.
     clients: RwLock<HashMap<IpAddr, Client>>,
-    index: RwLock<Arc<Index>>,
+    index: RwLock<Index>,
     filters: RwLock<Arc<Filters>>,
 }
 
 /// An index of services by network and name. An unlisted service is on the built-in network and has no aliases.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Index {
+    /// The [`Names::networks`] that are indexed.
+    indexed: BTreeMap<String, Aliases>,
     /// The networks of each service.
     networks: HashMap<String, Vec<String>>,
     /// For each network, the services that have each name or alias.
     services: HashMap<String, HashMap<String, BTreeSet<String>>>,
 }
+
+/// The aliases of one service on each of its networks.
+type Aliases = BTreeMap<String, BTreeSet<String>>;
 
 impl Scopes {
     /// Records which service an address belongs to. `None` removes the address.
@@ -92,13 +98,21 @@ impl Scopes {
 
     /// Replaces the networks of all services. Returns `true` if anything changed.
     pub(crate) fn replace(&self, names: &Names) -> bool {
-        let index = Index::new(names);
-        let mut current = self.index.write();
-        let differ = **current != index;
-        if differ {
-            *current = Arc::new(index);
+        // Queries go on during the comparison, and wait only while the changed services are indexed.
+        let index = self.index.upgradable_read();
+        let changed: Vec<String> = changed_keys(&index.indexed, &names.networks).cloned().collect();
+        if changed.is_empty() {
+            return false;
         }
-        differ
+
+        let mut index = RwLockUpgradableReadGuard::upgrade(index);
+        for service in &changed {
+            index.remove(service);
+            if let Some(networks) = names.networks.get(service) {
+                index.insert(service, networks);
+            }
+        }
+        true
     }
 
     pub(crate) fn set_filters(&self, filters: Filters) {
@@ -157,18 +171,33 @@ impl Scopes {
 }
 
 impl Index {
-    fn new(names: &Names) -> Self {
-        let mut index = Self::default();
-        for (service, networks) in &names.networks {
-            for (network, aliases) in networks {
-                let by_name = index.services.entry(network.clone()).or_default();
-                for name in aliases.iter().chain([service]) {
-                    by_name.entry(name.clone()).or_default().insert(service.clone());
+    fn insert(&mut self, service: &str, networks: &Aliases) {
+        for (network, aliases) in networks {
+            let by_name = self.services.entry(network.clone()).or_default();
+            for name in aliases.iter().map(String::as_str).chain([service]) {
+                by_name.entry(name.to_owned()).or_default().insert(service.to_owned());
+            }
+        }
+        self.networks.insert(service.to_owned(), networks.keys().cloned().collect());
+        self.indexed.insert(service.to_owned(), networks.clone());
+    }
+
+    fn remove(&mut self, service: &str) {
+        self.networks.remove(service);
+        for (network, aliases) in self.indexed.remove(service).unwrap_or_default() {
+            let Some(by_name) = self.services.get_mut(&network) else { continue };
+            for name in aliases.iter().map(String::as_str).chain([service]) {
+                let Some(services) = by_name.get_mut(name) else { continue };
+                services.remove(service);
+                if services.is_empty() {
+                    by_name.remove(name);
                 }
             }
-            index.networks.insert(service.clone(), networks.keys().cloned().collect());
+
+            if by_name.is_empty() {
+                self.services.remove(&network);
+            }
         }
-        index
     }
 
     /// Returns the networks of a client, or `None` if it is on the built-in network.
@@ -270,6 +299,26 @@ mod tests {
         );
         assert_eq!(resolve(&scopes, Some("shop_app"), "blog_db"), ["blog_db"]);
         assert_eq!(resolve(&scopes, Some("wiki_app"), "db"), ["blog_db", "db"], "this stack has no db");
+    }
+
+    #[test]
+    fn followed_index_equals_rebuilt_index() {
+        let states: [&[&str]; 5] = [
+            &[],
+            &["blue: n/web", "green: n/web m"],
+            &["blue: n/blue,web"],
+            &["blue: m/green", "green: n", "web: n/web"],
+            &["green: n/web m"],
+        ];
+        for before in states {
+            for after in states {
+                let [followed, rebuilt] = [(); 2].map(|()| Scopes::default());
+                followed.replace(&names(before));
+                assert_eq!(followed.replace(&names(after)), before != after);
+                rebuilt.replace(&names(after));
+                assert_eq!(*followed.index.read(), *rebuilt.index.read());
+            }
+        }
     }
 
     #[test]

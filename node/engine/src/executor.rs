@@ -210,7 +210,7 @@ impl Executor {
 
     /// Returns the values for a task's templates that come from this node and from the current service.
     fn template_context<'a>(&'a self, views: &'a Views, order: &TaskOrder) -> template::Context<'a> {
-        let service = views.services.iter().find(|service| service.id == order.service);
+        let service = views.service(&order.service);
         template::Context { node: self.node, node_name: &self.node_name, service }
     }
 }

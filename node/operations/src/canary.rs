@@ -57,7 +57,8 @@ fn has_work(views: &Views, own: NodeId) -> bool {
 }
 
 fn undecided(views: &Views) -> impl Iterator<Item = (&Service, Canary)> {
-    views.services.iter().filter_map(|service| Some((service, views.undecided_canary(&service.id)?)))
+    let with_canary = views.rollouts.iter().filter(|(_, rollout)| rollout.canary.is_some());
+    with_canary.filter_map(|(id, _)| Some((views.service(id)?, views.undecided_canary(id)?)))
 }
 
 /// Adds up the requests that all nodes and routes have counted for the current rollout of a service.

@@ -93,7 +93,7 @@ fn local_source(task: IpAddr) -> Option<IpAddr> {
 }
 
 fn service_of<'a>(views: &'a Views, task: &TaskView) -> Option<&'a Service> {
-    views.services.iter().find(|service| service.id == task.report.service)
+    views.service(&task.report.service)
 }
 
 #[cfg(test)]

@@ -59,7 +59,7 @@ pub(super) async fn becomes_unused(executor: &Executor, id: TaskId, confirm: Con
 /// Returns `true` if a task has the default delay, and its service lets shoal choose the task for each client.
 fn is_eligible(views: &Views, id: &TaskId) -> bool {
     let Some(task) = views.task(id) else { return false };
-    let Some(service) = views.services.iter().find(|service| service.id == task.report.service) else { return false };
+    let Some(service) = views.service(&task.report.service) else { return false };
     let mut own_versions = service.history.iter().filter(|version| version.revision == task.report.revision);
 
     // A node that shuts down closes its ports after its last task, and external load balancers need time to notice.

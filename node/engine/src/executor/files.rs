@@ -95,7 +95,7 @@ fn pinning_spec<'a>(views: &'a Views, order: &'a TaskOrder) -> &'a TaskSpec {
     if reload_signal(order).is_none() {
         return &order.spec;
     }
-    let Some(service) = views.services.iter().find(|service| service.id == order.service) else { return &order.spec };
+    let Some(service) = views.service(&order.service) else { return &order.spec };
 
     let effective = std::iter::once(service.effective(views.verdict(&service.id)));
     let mut specs = effective.chain(service.history.iter().map(|kept| (kept.revision, &kept.spec.task)));
@@ -115,7 +115,7 @@ fn is_available(executor: &Executor, views: &Views, order: &TaskOrder, file: &Fi
 }
 
 fn required_revision(views: &Views, order: &TaskOrder, file: &FileMount) -> u64 {
-    let service = views.services.iter().find(|service| service.id == order.service);
+    let service = views.service(&order.service);
     service.and_then(|service| service.contents.get(&file.id).copied()).unwrap_or(0)
 }
 

@@ -37,7 +37,7 @@ pub(super) fn outcome(executor: &Executor, container: &ContainerStatus, exit: &E
 ///
 /// Such a task must not be adopted. The agent would stop it before its exit is reported again, and call it shut down.
 pub(super) fn past_completion(views: &Views, order: &TaskOrder, exit: &Exit) -> Option<TaskOutcome> {
-    let job = views.services.iter().find(|service| service.id == order.service && service.spec.mode.is_job())?;
+    let job = views.service(&order.service).filter(|service| service.spec.mode.is_job())?;
     let is_recorded = views.completed.get(&job.id).is_some_and(|slots| slots.contains(order.slot));
     let is_past = is_recorded || job.revision != order.revision || job.is_idle();
 

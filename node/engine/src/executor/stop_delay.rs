@@ -38,7 +38,7 @@ pub fn of_service(spec: &ServiceSpec) -> Result<Duration, String> {
 /// Returns the stop delay of a task. It is the default if the service has been removed, or if an older release has
 /// accepted an invalid label.
 pub fn of_task(views: &Views, task: &TaskView) -> Duration {
-    let service = views.services.iter().find(|service| service.id == task.report.service);
+    let service = views.service(&task.report.service);
     service.and_then(|service| of_service(&service.spec).ok()).unwrap_or(DRAIN)
 }
 
@@ -47,8 +47,7 @@ pub fn of_task(views: &Views, task: &TaskView) -> Duration {
 /// It is just long enough that new connections wait for the replacement instead of being refused by the stopping task.
 /// A fenced task gets no delay, because it may have to exit before another node replaces it.
 pub(super) fn of_last_task(views: &Views, id: &TaskId) -> Duration {
-    let service =
-        views.task(id).and_then(|task| views.services.iter().find(|service| service.id == task.report.service));
+    let service = views.task(id).and_then(|task| views.service(&task.report.service));
     let spec = service.map(|service| &service.spec).filter(|spec| !spec.is_fenced() && !spec.mode.is_job());
     spec.map_or(Duration::ZERO, |spec| of_service(spec).unwrap_or(DRAIN).min(PROPAGATION))
 }

@@ -131,7 +131,7 @@ fn check_drivers(volumes: &Volumes, container: &ContainerOptions) -> Result<(), 
 /// This can happen when a slot runs an older revision that still mounts a volume which the service no longer uses.
 /// Global services are exempt, because they use a separate volume on each node.
 fn check(views: &Views, node: NodeId, order: &TaskOrder) -> Result<(), String> {
-    let global = views.services.iter().any(|service| service.id == order.service && service.spec.mode.is_global());
+    let global = views.service(&order.service).is_some_and(|service| service.spec.mode.is_global());
     let mut volumes = order.spec.container.volumes().filter(|_| !global);
     let away = volumes.find_map(|name| Some((name, views.volumes.get(name).filter(|holder| **holder != node)?)));
     let Some((name, holder)) = away else { return Ok(()) };

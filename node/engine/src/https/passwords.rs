@@ -1,8 +1,9 @@
 //! Decrypts the password files of the services that use basic authentication.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context;
+use shoal_cluster::intent::model::object::{DataSpec, Objects};
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::https::options::BASIC_AUTH_LABEL;
 use shoal_cluster::intent::model::service::https::passwords::{self, PasswordError};
@@ -13,9 +14,13 @@ use super::Sources;
 
 type Users = BTreeMap<String, String>;
 
-/// The files that have been decrypted, by the id of their secret.
 #[derive(Default)]
-pub(super) struct Passwords(BTreeMap<ObjectId, Opened>);
+pub(super) struct Passwords {
+    /// The files that have been decrypted, by the id of their secret.
+    files: BTreeMap<ObjectId, Opened>,
+    /// The secrets in the last views. All `files` belong to them.
+    secrets: Objects<DataSpec>,
+}
 
 struct Opened {
     /// The id of the encrypted parts, which changes whenever the contents change.
@@ -27,15 +32,19 @@ impl Passwords {
     /// Fills in the users of each service. Returns a warning for each service that therefore admits nobody.
     pub(super) fn add_to(&mut self, table: &mut Table, views: &Views, sources: &Sources) -> Vec<String> {
         if table.pass_on_to.is_some() {
-            self.0.clear();
+            self.files.clear();
             return Vec::new();
         }
-        self.0.retain(|id, _| views.secrets.values().any(|secret| secret.id == *id));
+        if self.secrets != views.secrets {
+            let ids: BTreeSet<ObjectId> = views.secrets.values().map(|secret| secret.id).collect();
+            self.files.retain(|id, _| ids.contains(id));
+        }
+        self.secrets.clone_from(&views.secrets);
 
         let mut warnings = Vec::new();
-        for service in views.services.iter() {
-            let name = service.spec.name.as_str();
-            let Some(users) = table.options.get_mut(name).and_then(|options| options.users.as_mut()) else { continue };
+        for (name, options) in &mut table.options {
+            let Some(users) = &mut options.users else { continue };
+            let Some(service) = views.services.named(name) else { continue };
             match self.users(&service.spec, views, sources) {
                 Ok(found) => *users = found,
                 Err(error) => warnings.push(format!(
@@ -52,11 +61,11 @@ impl Passwords {
         let parts = views.encrypted.current(&id).map(|content| content.parts);
 
         // The key of new contents arrives a moment after them. The previous users stay valid until then.
-        if self.0.get(&id).is_none_or(|opened| opened.parts != parts)
+        if self.files.get(&id).is_none_or(|opened| opened.parts != parts)
             && let Some(plain) = views.encrypted.open(&id, &sources.own, &*sources.vault)
         {
-            self.0.insert(id, Opened { parts, users: passwords::parse(&plain.0) });
+            self.files.insert(id, Opened { parts, users: passwords::parse(&plain.0) });
         }
-        Ok(self.0.get(&id).context("this node has not received it yet")?.users.clone()?)
+        Ok(self.files.get(&id).context("this node has not received it yet")?.users.clone()?)
     }
 }

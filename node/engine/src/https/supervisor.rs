@@ -22,7 +22,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use super::outages::Outages;
 use super::passwords::Passwords;
 use super::process::ProxyProcess;
-use super::{DIRECTORY, Sources, table};
+use super::table::Tables;
+use super::{DIRECTORY, Sources};
 use crate::network::names::are_all_reported;
 use crate::network::ports;
 use crate::network::reconcile::REPORTS_WAIT_MAX;
@@ -60,6 +61,7 @@ pub(super) struct Supervisor {
     retired: Vec<ProxyProcess>,
     /// Whether the last table made this node terminate TLS.
     terminates_tls: bool,
+    tables: Tables,
     passwords: Passwords,
     outages: Outages,
     /// Whether the table will change even if the views do not.
@@ -87,6 +89,7 @@ impl Supervisor {
             outdated: Vec::new(),
             retired: Vec::new(),
             terminates_tls: false,
+            tables: Tables::default(),
             passwords: Passwords::default(),
             outages: Outages::default(),
             has_recent_outage: false,
@@ -167,13 +170,13 @@ impl Supervisor {
         }
     }
 
-    async fn serve(&mut self, views: &Views, credentials: Arc<Credentials>) {
+    async fn serve(&mut self, views: &Arc<Views>, credentials: Arc<Credentials>) {
         self.open_ports(views);
         let mut warnings: Vec<String> = self.closed.values().map(|(reason, _)| reason.clone()).collect();
 
         // A node gets the keys a moment after it has joined, was promoted or was labelled.
         let awaits_keys = !self.terminates_tls && credentials.certificates.is_empty();
-        let mut table = table::of(&self.sources.own, views, awaits_keys);
+        let mut table = self.tables.follow(&self.sources.own, views, awaits_keys);
         self.has_recent_outage = self.outages.keep_lasting(&mut table.unreachable, Instant::now());
         self.terminates_tls = table.pass_on_to.is_none();
         warnings.extend(self.passwords.add_to(&mut table, views, &self.sources));

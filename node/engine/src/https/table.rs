@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use shoal_cluster::address::Addresses;
@@ -9,6 +10,7 @@ use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::https::{Route, Target};
 use shoal_cluster::intent::model::service::network::Protocol;
+use shoal_cluster::maps::changed_keys;
 use shoal_cluster::reports::listening::Families;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, Views};
@@ -17,35 +19,91 @@ use shoal_proxy::{CanaryPeriod, Options, Table, Task};
 use super::certificates::with_schedule;
 use crate::network::labels;
 
-/// If `awaits_keys` is set, the node passes its connections on as long as other nodes have certificates to serve.
-pub(super) fn of(own: &NodeId, views: &Views, awaits_keys: bool) -> Table {
-    let services: HashMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();
+/// Derives the tables of one node. It derives the routes of a service again only if their sources have changed.
+#[derive(Default)]
+pub(super) struct Tables {
+    followed: Option<Arc<Views>>,
+    services: HashMap<ServiceId, ServiceRoutes>,
+}
+
+/// The part of the table that one service contributes.
+struct ServiceRoutes {
+    options: Options,
+    /// The routes that the service holds.
+    routes: BTreeMap<Route, shoal_proxy::Route>,
+    unreachable: Vec<IpAddr>,
+}
+
+impl Tables {
+    /// If `awaits_keys` is set, the node passes its connections on as long as other nodes have certificates to serve.
+    pub(super) fn follow(&mut self, own: &NodeId, views: &Arc<Views>, awaits_keys: bool) -> Table {
+        self.forget_changed(views);
+
+        let mut table = without_routes(own, views, awaits_keys);
+        for (route, claim) in views.https.holders() {
+            let Some(service) = views.service(&claim.service) else { continue };
+            let known = self.services.entry(service.id).or_insert_with(|| ServiceRoutes::new(views, service));
+            if !known.routes.contains_key(route) {
+                known.routes.insert(route.clone(), proxy_route(own, views, service, route, claim.target));
+            }
+
+            table.routes.push(known.routes[route].clone());
+            table.options.entry(service.spec.name.to_string()).or_insert_with(|| known.options.clone());
+            table.unreachable.extend(known.unreachable.iter().copied());
+        }
+        table
+    }
+
+    fn forget_changed(&mut self, views: &Arc<Views>) {
+        // The name of a task contains the name of its node.
+        let node_names = |views: &Views| -> Vec<_> {
+            views.members.iter().map(|member| (member.id, member.meta.name.to_string())).collect()
+        };
+
+        match self.followed.replace(Arc::clone(views)) {
+            Some(earlier) if earlier.blocks == views.blocks && node_names(&earlier) == node_names(views) => {
+                for service in
+                    views.changed_services(&earlier).iter().chain(changed_keys(&views.rollouts, &earlier.rollouts))
+                {
+                    self.services.remove(service);
+                }
+            }
+            _ => self.services.clear(),
+        }
+    }
+}
+
+impl ServiceRoutes {
+    fn new(views: &Views, service: &Service) -> Self {
+        let lost = views.tasks_of(&service.id).iter().filter(|task| !task.reachable);
+        let unreachable = lost.flat_map(|task| task.report.addresses.iter()).collect();
+        Self { options: options(service), routes: BTreeMap::new(), unreachable }
+    }
+}
+
+fn proxy_route(own: &NodeId, views: &Views, service: &Service, route: &Route, target: Target) -> shoal_proxy::Route {
+    let labels = &service.spec.labels;
+    let tasks = ready_tasks(own, views, service, route, target);
+    shoal_proxy::Route {
+        host: route.host.clone(),
+        path: route.path.clone(),
+        service: service.spec.name.to_string(),
+        rollout: canary_period(views, service, &tasks),
+        tasks,
+        allowed: labels::allowed(labels).map(shown),
+        trusted_proxies: shown(labels::trusted_proxies(labels)),
+        prefers_local: labels::prefers_local(labels),
+        is_sticky: labels::has_sessions(labels),
+    }
+}
+
+/// Returns the part of the table that describes the nodes.
+fn without_routes(own: &NodeId, views: &Views, awaits_keys: bool) -> Table {
     let mut table = Table {
         own_address: node_address(views, own),
         passing_nodes: views.blocks.keys().filter_map(|node| node_address(views, node)).collect(),
         ..Table::default()
     };
-
-    for (route, claim) in views.https.holders() {
-        let Some(service) = services.get(&claim.service) else { continue };
-        let labels = &service.spec.labels;
-        let tasks = ready_tasks(own, views, service, route, claim.target);
-        table.options.entry(service.spec.name.to_string()).or_insert_with(|| options(service));
-        table.routes.push(shoal_proxy::Route {
-            host: route.host.clone(),
-            path: route.path.clone(),
-            service: service.spec.name.to_string(),
-            rollout: canary_period(views, service, &tasks),
-            tasks,
-            allowed: labels::allowed(labels).map(shown),
-            trusted_proxies: shown(labels::trusted_proxies(labels)),
-            prefers_local: labels::prefers_local(labels),
-            is_sticky: labels::has_sessions(labels),
-        });
-
-        let lost = views.tasks_of(&service.id).iter().filter(|task| !task.reachable);
-        table.unreachable.extend(lost.flat_map(|task| task.report.addresses.iter()));
-    }
 
     for member in &views.members {
         let is_drained = views.nodes.get(&member.id).is_some_and(|node| node.spec.availability == Availability::Drain);
@@ -147,4 +205,51 @@ fn preferred(addresses: Addresses) -> IpAddr {
 
 fn shown(networks: Vec<IpNet>) -> Vec<String> {
     networks.iter().map(IpNet::to_string).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
+    use shoal_cluster::name::Name;
+    use shoal_cluster::plan::https::Https;
+
+    use super::*;
+
+    fn set_route(views: &mut Views, service: usize, route: &str, since_ms: u64) {
+        views.services[service].spec.labels.insert(HTTPS_LABEL.to_owned(), route.to_owned());
+        views.services[service].https_ms = [since_ms].into_iter().collect();
+        views.https = Arc::new(Https::of(views.services.iter()));
+    }
+
+    #[test]
+    fn followed_table_equals_rebuilt_table() {
+        let changes: [fn(&mut Views); 8] = [
+            |views| set_route(views, 1, "example.com:80", 2),
+            |views| {
+                views.tasks[1].report.addresses = views.blocks[&views.members[0].id].host(7);
+                Arc::make_mut(&mut views.names)
+                    .services
+                    .insert("web".to_owned(), vec![views.tasks[1].report.addresses]);
+            },
+            |views| views.tasks[1].report.slot = 9,
+            |views| Arc::make_mut(&mut views.members[0].meta).name = Name::new("renamed").unwrap(),
+            |views| set_route(views, 1, "example.com:81", 2),
+            |views| set_route(views, 0, "example.com:82", 1),
+            |views| set_route(views, 0, "example.org:82", 1),
+            |views| views.services.retain(|service| service.spec.name.folded() == "web"),
+        ];
+
+        let mut views = crate::testing::views();
+        let own = views.members[0].id;
+        let mut tables = Tables::default();
+        let mut before = tables.follow(&own, &Arc::new(views.clone()), false);
+        for change in changes {
+            change(&mut views);
+            let views = Arc::new(views.clone());
+            let rebuilt = Tables::default().follow(&own, &views, false);
+            assert_ne!(rebuilt, before);
+            assert_eq!(tables.follow(&own, &views, false), rebuilt);
+            before = rebuilt;
+        }
+    }
 }

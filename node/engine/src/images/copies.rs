@@ -33,6 +33,7 @@ const USED_PERCENT_MAX: u8 = 95;
 pub async fn run(images: Arc<Images>) {
     let mut checked: Option<Arc<Views>> = None;
     let mut due: BTreeMap<Digest, Instant> = BTreeMap::new();
+    let mut needs = Needs::default();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let views = images.views.borrow().clone();
@@ -45,14 +46,14 @@ pub async fn run(images: Arc<Images>) {
             continue;
         }
 
-        let turns = turns(&views, images.own);
+        needs.follow(&views);
+        let turns = turns(&needs, &views, images.own);
         due.retain(|digest, _| turns.contains_key(digest));
         for (digest, turn) in turns {
             due.entry(digest).or_insert_with(|| Instant::now() + TURN * turn);
         }
 
         // One copy at a time, because the views are outdated afterwards.
-        let needs = Needs::of(&views);
         let ready = due.iter_mut().filter(|(_, at)| **at <= Instant::now());
         if let Some((digest, at)) = ready.min_by_key(|(digest, at)| (Reverse(needs.of_digest(digest)), **at)) {
             if let Err(error) = copy(&images, &views, *digest).await {
@@ -65,8 +66,7 @@ pub async fn run(images: Arc<Images>) {
 }
 
 /// Returns the images that lack a copy, each with the number of candidates that rank before node `own`.
-pub(super) fn turns(views: &Views, own: NodeId) -> BTreeMap<Digest, u32> {
-    let needs = Needs::of(views);
+pub(super) fn turns(needs: &Needs, views: &Views, own: NodeId) -> BTreeMap<Digest, u32> {
     let mut turns = BTreeMap::new();
     for (digest, holders) in by_digest(&views.images) {
         let Some(need) = needs.of_digest(&digest) else { continue };

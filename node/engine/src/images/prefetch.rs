@@ -7,11 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::plan::placement::{Inputs, Job, Placement};
-use shoal_cluster::{NodeId, Views};
+use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_images::Digest;
 use shoal_sys::error_chain::chain;
 
+use super::retention::digest_of;
 use super::{Images, space};
 
 /// How long the plan must be stable before prefetching starts. A plan that is still changing may need other images.
@@ -25,6 +27,8 @@ const WORK_MAX: usize = 2_000_000;
 /// Prefetches images until the views channel is closed.
 pub async fn run(images: Arc<Images>, high_water_percent: u8) {
     let mut views = images.views.clone();
+    let mut upcoming = BTreeMap::new();
+    let mut computed_from: Option<Arc<Views>> = None;
     loop {
         let current = views.borrow_and_update().clone();
         let changed = views.wait_for(|views| plan_digests(views) != plan_digests(&current));
@@ -34,12 +38,16 @@ pub async fn run(images: Arc<Images>, high_water_percent: u8) {
             Err(_) => {}
         }
 
-        let own = images.own;
-        let snapshot = Arc::clone(&current);
-        let upcoming = tokio::task::spawn_blocking(move || failover_images(&snapshot, own)).await.unwrap_or_default();
+        if computed_from.as_ref().is_none_or(|earlier| may_need_other_images(earlier, &current)) {
+            let own = images.own;
+            let snapshot = Arc::clone(&current);
+            upcoming = tokio::task::spawn_blocking(move || failover_images(&snapshot, own)).await.unwrap_or_default();
+        }
+        computed_from = Some(Arc::clone(&current));
+
         let mut is_done = true;
-        for (digest, reference) in upcoming {
-            is_done &= fetch(&images, &digest, &reference, high_water_percent).await;
+        for (digest, reference) in &upcoming {
+            is_done &= fetch(&images, digest, reference, high_water_percent).await;
         }
 
         if !is_done {
@@ -54,6 +62,18 @@ pub async fn run(images: Arc<Images>, high_water_percent: u8) {
 /// are never stable for long.
 fn plan_digests(views: &Views) -> ([u8; 32], [u8; 32]) {
     (views.agreement.intent, views.agreement.plan)
+}
+
+/// Returns `false` if [`failover_images`] is the same for both views.
+pub(super) fn may_need_other_images(before: &Views, now: &Views) -> bool {
+    let is_harmless = |(old, new): (&Service, &Service)| {
+        old.id == new.id && old.spec.task.image == new.spec.task.image && !old.is_idle() && !new.is_idle()
+    };
+    before.inputs != now.inputs
+        || !now
+            .services
+            .changes(&before.services)
+            .all(|change| change.before.zip(change.after).is_some_and(is_harmless))
 }
 
 /// Fetches and unpacks one image. Returns `false` if the fetch should be retried later.
@@ -137,11 +157,12 @@ fn images_after_a_loss(views: &Views, placement_now: &Placement, own: NodeId) ->
 /// Adds the images of the slots that a placement assigns to node `own`.
 fn add_images(images: &mut BTreeMap<Digest, String>, views: &Views, placement: &Placement, own: NodeId) {
     let assignments = placement.assignments();
-    for service in views.services.iter() {
-        let digest = service.spec.task.image.digest.as_ref().and_then(|digest| digest.parse().ok());
-        let Some(digest) = digest.filter(|digest| !images.contains_key(digest)) else { continue };
-        if assignments.slots(&service.id).any(|(_, node)| node == own) {
-            images.insert(digest, service.spec.task.image.reference.clone());
+    let local: BTreeSet<ServiceId> =
+        assignments.iter().filter(|(_, node)| *node == own).map(|(slot, _)| slot.0).collect();
+    for service in local.iter().filter_map(|id| views.service(id)) {
+        let image = &service.spec.task.image;
+        if let Some(digest) = digest_of(image) {
+            images.entry(digest).or_insert_with(|| image.reference.clone());
         }
     }
 }

@@ -4,10 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_cluster::intent::conflict::{Conflict, Written};
+use shoal_cluster::intent::model::deployment::Undo;
 use shoal_cluster::intent::model::history::Ended;
 use shoal_cluster::intent::model::service::{ImageRef, Service, ServiceSpec};
+use shoal_cluster::intent::model::table::Table;
+use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::limits::HISTORY_MAX;
-use shoal_cluster::{NodeId, Views};
+use shoal_cluster::maps::changed_keys;
+use shoal_cluster::view::{RolloutView, Services};
+use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_images::{Deployed, Digest, Reference, Registered, Usage};
 
 use super::source_order;
@@ -30,101 +35,158 @@ pub enum Need {
     Current,
 }
 
-/// The images that services need.
-#[derive(Debug, Default)]
+/// The images that services need. [`Self::follow`] updates them for the services that have changed.
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct Needs {
-    images: BTreeMap<Digest, Need>,
-    /// A name under which each image is needed.
-    names: BTreeMap<Digest, String>,
-    /// For each service and name of an image, the number of the service's versions that are newer than its last use.
-    uses: BTreeMap<Digest, BTreeMap<(String, Reference), usize>>,
-    services: BTreeSet<String>,
+    /// The services that use each image, by their displayed ids. No entry is empty.
+    uses: BTreeMap<Digest, BTreeMap<String, Use>>,
+    /// The images of every service, by its displayed id.
+    services: BTreeMap<String, BTreeSet<Digest>>,
+    /// The images of earlier deployments and of lost writes, each with a name.
+    restorable: BTreeMap<Digest, (Need, String)>,
+    sources: Sources,
+}
+
+/// How one service uses one image.
+#[derive(Debug, PartialEq, Eq)]
+struct Use {
+    need: Need,
+    /// The lowercase name of the service.
+    service: String,
+    /// The name of the image in the newest version that has it.
+    reference: String,
+    /// For each name of the image, the number of the service's versions that are newer than its last use.
+    positions: BTreeMap<Reference, usize>,
+}
+
+/// The parts of the views from which the needs were computed.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Sources {
+    services: Services,
+    rollouts: BTreeMap<ServiceId, RolloutView>,
+    deployments: Table<Undo>,
+    conflicts: Vec<Conflict>,
+    revoked_writes: Vec<Conflict>,
 }
 
 impl Needs {
     pub fn of(views: &Views) -> Self {
         let mut needs = Self::default();
-        for service in views.services.iter() {
-            let id = service.id.to_string();
-            let verdict = views.verdict(&service.id);
-            for (position, (_, spec)) in service.versions().enumerate() {
-                needs.add(spec, Need::Stored);
-                needs.add_use(&id, &spec.task.image, position);
-            }
-
-            // Updates that keep the image must not push out the last image that worked before it.
-            let working = service.last_working(verdict);
-            needs.add(&working, Need::Previous);
-            let mut completed = service.history.iter().filter(|kept| kept.ended == Ended::Completed);
-            let before = completed.find(|kept| kept.spec.task.image.digest != working.task.image.digest);
-            for kept in [service.history.first(), before].into_iter().flatten() {
-                needs.add(&kept.spec, Need::Previous);
-            }
-
-            for spec in service.in_use(verdict) {
-                needs.add(spec, Need::Current);
-            }
-            needs.services.insert(id);
-        }
-
-        for spec in views.deployments.iter().filter_map(|undo| undo.change.spec()) {
-            needs.add(spec, Need::Stored);
-        }
-        for spec in views.deployments.restorable_specs() {
-            needs.add(spec, Need::Previous);
-        }
-
-        // An operator may repeat an update that has lost. A revoked manager cannot make other nodes copy its images.
-        for (writes, need) in [(&views.conflicts, Need::Previous), (&views.revoked_writes, Need::Stored)] {
-            for service in writes.iter().flat_map(written_services) {
-                needs.add(&service.spec, need);
-                for kept in &service.history {
-                    needs.add(&kept.spec, Need::Stored);
-                }
-            }
-        }
+        needs.follow(views);
         needs
     }
 
-    fn add(&mut self, spec: &ServiceSpec, need: Need) {
-        if let Some(digest) = digest_of(&spec.task.image) {
-            let strongest = self.images.entry(digest).or_insert(need);
-            *strongest = need.max(*strongest);
-            self.names.entry(digest).or_insert_with(|| spec.task.image.reference.clone());
+    /// Catches up with any other views. The result is the same as from [`Self::of`].
+    pub(super) fn follow(&mut self, views: &Views) {
+        let current = Sources {
+            services: views.services.clone(),
+            rollouts: views.rollouts.clone(),
+            deployments: views.deployments.clone(),
+            conflicts: views.conflicts.clone(),
+            revoked_writes: views.revoked_writes.clone(),
+        };
+        let earlier = std::mem::replace(&mut self.sources, current);
+
+        let mut changed = views.services.changed(&earlier.services);
+        changed.extend(changed_keys(&views.rollouts, &earlier.rollouts));
+        for id in &changed {
+            self.remove_service(&id.to_string());
+        }
+        // A faulty manager can give two services one id, and a lookup would miss the images of the second.
+        for service in views.services.iter().filter(|service| changed.contains(&service.id)) {
+            self.add_service(service, views.verdict(&service.id));
+        }
+
+        if views.deployments != earlier.deployments
+            || views.conflicts != earlier.conflicts
+            || views.revoked_writes != earlier.revoked_writes
+        {
+            self.restorable = restorable(views);
         }
     }
 
-    fn add_use(&mut self, service: &str, image: &ImageRef, position: usize) {
-        if let (Some(digest), Ok(name)) = (digest_of(image), image.reference.parse()) {
-            self.uses.entry(digest).or_default().entry((service.to_owned(), name)).or_insert(position);
+    fn remove_service(&mut self, id: &str) {
+        for digest in self.services.remove(id).unwrap_or_default() {
+            let users = self.uses.get_mut(&digest).expect("each image of a service has a use");
+            users.remove(id);
+            if users.is_empty() {
+                self.uses.remove(&digest);
+            }
+        }
+    }
+
+    fn add_service(&mut self, service: &Service, verdict: Verdict) {
+        let id = service.id.to_string();
+        let digests = self.services.entry(id.clone()).or_default();
+        let mut add = |spec: &ServiceSpec, need: Need, position: Option<usize>| {
+            let image = &spec.task.image;
+            let Some(digest) = digest_of(image) else { return };
+            digests.insert(digest);
+
+            let known = self.uses.entry(digest).or_default().entry(id.clone()).or_insert_with(|| Use {
+                need,
+                service: service.spec.name.folded().to_owned(),
+                reference: image.reference.clone(),
+                positions: BTreeMap::new(),
+            });
+            known.need = need.max(known.need);
+            if let Some(position) = position
+                && let Ok(name) = image.reference.parse::<Reference>()
+            {
+                known.positions.entry(name).or_insert(position);
+            }
+        };
+
+        for (position, (_, spec)) in service.versions().enumerate() {
+            add(spec, Need::Stored, Some(position));
+        }
+
+        // Updates that keep the image must not push out the last image that worked before it.
+        let working = service.last_working(verdict);
+        add(&working, Need::Previous, None);
+        let mut completed = service.history.iter().filter(|kept| kept.ended == Ended::Completed);
+        let before = completed.find(|kept| kept.spec.task.image.digest != working.task.image.digest);
+        for kept in [service.history.first(), before].into_iter().flatten() {
+            add(&kept.spec, Need::Previous, None);
+        }
+
+        for spec in service.in_use(verdict) {
+            add(spec, Need::Current, None);
         }
     }
 
     /// Returns the images that are needed for this reason or a stronger reason.
     pub fn at_least(&self, weakest: Need) -> BTreeSet<Digest> {
-        self.images.iter().filter(|(_, need)| **need >= weakest).map(|(digest, _)| *digest).collect()
+        let digests = self.uses.keys().chain(self.restorable.keys());
+        digests.filter(|digest| self.of_digest(digest) >= Some(weakest)).copied().collect()
     }
 
     pub(super) fn of_digest(&self, digest: &Digest) -> Option<Need> {
-        self.images.get(digest).copied()
+        let of_services = self.uses.get(digest).into_iter().flatten().map(|(_, known)| known.need).max();
+        of_services.max(self.restorable.get(digest).map(|(need, _)| *need))
     }
 
     /// Returns the name under which a service uses an image.
     pub(super) fn name_of(&self, digest: &Digest) -> Option<&str> {
-        self.names.get(digest).map(String::as_str)
+        let uses = self.uses.get(digest).into_iter().flat_map(BTreeMap::values);
+        let first = uses.min_by_key(|known| known.service.as_str()).map(|known| known.reference.as_str());
+        first.or_else(|| self.restorable.get(digest).map(|(_, name)| name.as_str()))
     }
 
     /// Returns the usage to record for an image. `observed` is the time that has not been counted yet.
     pub(super) fn usage_of(&self, image: &Registered, observed: Duration) -> Usage {
         let need = self.of_image(image);
         let mut deployed = BTreeSet::new();
-        for ((service, name), position) in image.digests().filter_map(|digest| self.uses.get(digest)).flatten() {
-            let is_oldest = need == Some(Need::Stored) && position + 1 >= HISTORY_MAX;
-            deployed.insert(Deployed { service: service.clone(), name: name.clone(), is_oldest });
+        let mut current = BTreeSet::new();
+        for (service, known) in image.digests().filter_map(|digest| self.uses.get(digest)).flatten() {
+            for (name, position) in &known.positions {
+                let is_oldest = need == Some(Need::Stored) && position + 1 >= HISTORY_MAX;
+                deployed.insert(Deployed { service: service.clone(), name: name.clone(), is_oldest });
+                current.insert(name);
+            }
         }
 
         // While the image is in use, an earlier record is needed only to explain another tag.
-        let current: BTreeSet<Reference> = deployed.iter().map(|deployed| deployed.name.clone()).collect();
         for earlier in &image.usage.deployed {
             if current.is_empty() || (image.references.contains(&earlier.name) && !current.contains(&earlier.name)) {
                 deployed.insert(earlier.clone());
@@ -158,7 +220,7 @@ impl Needs {
 
     /// Returns how long an image is kept for a service that no longer refers to it.
     fn grace(&self, deployed: &Deployed, is_full: bool) -> Duration {
-        if !self.services.contains(&deployed.service) {
+        if !self.services.contains_key(&deployed.service) {
             return if is_full { GRACE_WHEN_FULL } else { GRACE_OF_REMOVED };
         }
 
@@ -172,6 +234,35 @@ impl Needs {
         let retaining_nodes = source_order::retaining_nodes(views, &image.digest);
         self.of_image(image) < Some(Need::Previous) && !retaining_nodes.is_empty() && !retaining_nodes.contains(&own)
     }
+}
+
+/// Returns the images to which an operator can return although no service may refer to them.
+fn restorable(views: &Views) -> BTreeMap<Digest, (Need, String)> {
+    let mut images: BTreeMap<Digest, (Need, String)> = BTreeMap::new();
+    let mut add = |spec: &ServiceSpec, need: Need| {
+        if let Some(digest) = digest_of(&spec.task.image) {
+            let (strongest, _) = images.entry(digest).or_insert_with(|| (need, spec.task.image.reference.clone()));
+            *strongest = need.max(*strongest);
+        }
+    };
+
+    for spec in views.deployments.iter().filter_map(|undo| undo.change.spec()) {
+        add(spec, Need::Stored);
+    }
+    for spec in views.deployments.restorable_specs() {
+        add(spec, Need::Previous);
+    }
+
+    // An operator may repeat an update that has lost. A revoked manager cannot make other nodes copy its images.
+    for (writes, need) in [(&views.conflicts, Need::Previous), (&views.revoked_writes, Need::Stored)] {
+        for service in writes.iter().flat_map(written_services) {
+            add(&service.spec, need);
+            for kept in &service.history {
+                add(&kept.spec, Need::Stored);
+            }
+        }
+    }
+    images
 }
 
 /// Returns `false` if an image has a name that no service has used, because it may be the next release.

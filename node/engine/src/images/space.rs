@@ -39,6 +39,7 @@ pub async fn watch(images: Arc<Images>, policy: Policy) {
     let mut checked_at = Instant::now();
     let mut checked_intent = None;
     let mut uncounted = Duration::ZERO;
+    let mut needs = Needs::default();
     loop {
         tokio::time::sleep(BUSY_INTERVAL).await;
 
@@ -57,15 +58,27 @@ pub async fn watch(images: Arc<Images>, policy: Policy) {
 
         let observed = if uncounted >= COUNTING_STEP { std::mem::take(&mut uncounted) } else { Duration::ZERO };
         let images = Arc::clone(&images);
-        match tokio::task::spawn_blocking(move || check(&images, &views, policy, observed)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(error = chain(&error), "cannot remove old images"),
+        let mut followed = std::mem::take(&mut needs);
+        let checked = tokio::task::spawn_blocking(move || {
+            if let Err(error) = check(&images, &mut followed, &views, policy, observed) {
+                tracing::warn!(error = chain(&error), "cannot remove old images");
+            }
+            followed
+        });
+        match checked.await {
+            Ok(followed) => needs = followed,
             Err(error) => tracing::warn!(%error, "pruning panicked"),
         }
     }
 }
 
-fn check(images: &Images, views: &Views, policy: Policy, observed: Duration) -> Result<(), StoreError> {
+fn check(
+    images: &Images,
+    needs: &mut Needs,
+    views: &Views,
+    policy: Policy,
+    observed: Duration,
+) -> Result<(), StoreError> {
     let store = images.store();
     let is_full = is_full(store.root(), policy.high_water_percent);
     images.partial_blobs.forget(is_full);
@@ -73,7 +86,7 @@ fn check(images: &Images, views: &Views, policy: Policy, observed: Duration) -> 
         prune_build_cache(store);
     }
 
-    let pruned = prune_unneeded(store, views, images.own, policy, observed)?;
+    let pruned = prune_unneeded(store, needs, views, images.own, policy, observed)?;
     if !pruned.images.is_empty() {
         tracing::info!(images = ?pruned.images, bytes = pruned.bytes, is_full, "removed old images");
     }
@@ -101,15 +114,16 @@ fn prune_build_cache(store: &ImageStore) {
 /// Records which services use the images, and removes the expired images. While the disk is full, this then removes
 /// spare copies, and finally the images of older versions, oldest first.
 ///
-/// `observed` is the time by which unused images age.
+/// `needs` may stem from any earlier views, and is updated first. `observed` is the time by which unused images age.
 pub(super) fn prune_unneeded(
     store: &ImageStore,
+    needs: &mut Needs,
     views: &Views,
     own: NodeId,
     policy: Policy,
     observed: Duration,
 ) -> Result<Pruned, StoreError> {
-    let needs = Needs::of(views);
+    needs.follow(views);
     let observed = if policy.keeps_old_images { Duration::ZERO } else { observed };
     store.update_usage(|image| needs.usage_of(image, observed))?;
 

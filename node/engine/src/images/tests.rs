@@ -5,6 +5,8 @@ use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use proptest::arbitrary::any;
+use proptest::collection::vec;
 use shoal_cluster::address::{Addresses, Block};
 use shoal_cluster::clock::Stamp;
 use shoal_cluster::crdt::{Actor, Dot};
@@ -37,12 +39,12 @@ const ROOMY: space::Policy = space::Policy { high_water_percent: 101, ..FULL };
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 fn prune(store: &ImageStore, views: &Views, own: NodeId, policy: space::Policy) -> Pruned {
-    space::prune_unneeded(store, views, own, policy, Duration::ZERO).unwrap()
+    space::prune_unneeded(store, &mut Needs::default(), views, own, policy, Duration::ZERO).unwrap()
 }
 
 fn pass_days(store: &ImageStore, views: &Views, days: u32) {
     for _ in 0..days {
-        space::prune_unneeded(store, views, node(1), ROOMY, DAY).unwrap();
+        space::prune_unneeded(store, &mut Needs::default(), views, node(1), ROOMY, DAY).unwrap();
     }
 }
 
@@ -412,7 +414,7 @@ fn nodes_take_turns_to_make_the_second_copy() {
     for (holders, expected) in [(&[][..], 0..0), (&[1], 0..9), (&[1, 2], 0..0)] {
         let views = views(1, holders);
         let mut turns: Vec<u32> =
-            (1..=10).filter_map(|own| copies::turns(&views, node(own)).remove(&image())).collect();
+            (1..=10).filter_map(|own| copies::turns(&Needs::of(&views), &views, node(own)).remove(&image())).collect();
         turns.sort_unstable();
         assert_eq!(turns, expected.collect::<Vec<_>>(), "{holders:?}");
     }
@@ -529,7 +531,7 @@ fn drain(views: &mut Views, number: u8) {
 }
 
 fn copiers(views: &Views, digest: &Digest) -> Vec<u8> {
-    (1..=10).filter(|own| copies::turns(views, node(*own)).contains_key(digest)).collect()
+    (1..=10).filter(|own| copies::turns(&Needs::of(views), views, node(*own)).contains_key(digest)).collect()
 }
 
 #[test]
@@ -565,4 +567,99 @@ fn leaving_node_hands_over_older_versions() {
     assert_eq!(copiers(&views, &oldest).len(), 8);
     assert!(copies::lost_with(&views, &node(1), &held, Need::Stored)[0].starts_with("app:1 "));
     assert!(copies::lost_with(&views, &node(1), &held, Need::Previous).is_empty());
+}
+
+/// Returns a spec of one of four services with one of four images, under one of two names.
+fn spec_with(service: u8, image: u8) -> ServiceSpec {
+    let digest = format!("sha256:{}", (image % 4).to_string().repeat(64));
+    let image = ImageRef { reference: format!("app:{}", image / 4 % 2), digest: Some(digest) };
+    ServiceSpec::new(Name::new(&format!("s{}", service % 4)).unwrap(), 1, TaskSpec::new(image))
+}
+
+/// Makes a change that the three numbers select. Two of the services have the same id.
+fn change_needs(views: &mut Views, (kind, number, value): (u8, u8, u8)) {
+    let id = ServiceId([number % 4 % 3; 16]);
+    let mut service = crate::testing::cluster::new_service(id, spec_with(number, value));
+    let mut services: BTreeMap<String, Service> =
+        views.services.iter().map(|known| (known.spec.name.to_string(), known.clone())).collect();
+
+    let write = ConflictingWrite {
+        dot: Dot { actor: Actor { node: node(1), epoch: 1 }, counter: 1 },
+        author: node(1),
+        stamp: Stamp { wall_ms: 0, logical: 0 },
+        value: Some(extension::encode(&service)),
+    };
+    let lost = Vec::from_iter(
+        (value < 192).then(|| Conflict { key: Key::service(&service.spec.name), versions: vec![write] }),
+    );
+
+    match kind % 8 {
+        0 => drop(services.remove(service.spec.name.as_str())),
+        1 => views.conflicts = lost,
+        2 => views.revoked_writes = lost,
+        3 => {
+            let verdicts = [Verdict::Progressing, Verdict::RollbackCompleted, Verdict::Completed];
+            let rollout = RolloutView {
+                verdict: verdicts[usize::from(value % 3)],
+                task: None,
+                ruled_ms: None,
+                written_since: false,
+                authority: Default::default(),
+                slots: 1,
+                arrived: 0,
+                failed: 0,
+                canary: None,
+            };
+            views.rollouts.insert(id, rollout);
+        }
+        _ => {
+            if let Some(Service { version, revision, spec, history, .. }) = services.remove(service.spec.name.as_str())
+            {
+                let replaced =
+                    Kept { version, revision, author: node(1), written_ms: 0, ended: Ended::Completed, spec };
+                service.history = std::iter::once(replaced).chain(history).take(3).collect();
+                service.version = version + 1;
+                service.revision = revision + 1;
+            }
+            services.insert(service.spec.name.to_string(), service);
+        }
+    }
+    views.services = Vec::from_iter(services.into_values()).into();
+}
+
+proptest::proptest! {
+    #![proptest_config(proptest::test_runner::Config::with_cases(64))]
+
+    /// A reader can skip views, so each step makes several changes.
+    #[test]
+    fn followed_needs_equal_rebuilt_needs(
+        steps in vec(vec(any::<(u8, u8, u8)>(), 1..4), 1..16),
+    ) {
+        let mut views = views(1, &[]);
+        let mut needs = Needs::default();
+        for changes in steps {
+            for change in changes {
+                change_needs(&mut views, change);
+            }
+            needs.follow(&views);
+            assert_eq!(needs, Needs::of(&views));
+        }
+    }
+}
+
+#[test]
+fn failover_images_are_kept_only_if_they_are_equal() {
+    let changes: [fn(&mut Views); 4] = [
+        |views| views.services[0].spec.labels.extend([("tier".to_owned(), "front".to_owned())]),
+        |views| views.services[0].spec.task.image = spec_with(0, 1).task.image,
+        |views| views.services.retain(|_| false),
+        |views| views.inputs = Arc::default(),
+    ];
+    for change in changes {
+        let before = views(10, &[]);
+        let mut now = before.clone();
+        change(&mut now);
+        let differ = prefetch::failover_images(&before, node(1)) != prefetch::failover_images(&now, node(1));
+        assert_eq!(prefetch::may_need_other_images(&before, &now), differ);
+    }
 }

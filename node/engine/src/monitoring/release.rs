@@ -99,7 +99,7 @@ async fn until_withdrawn(applied: &AppliedViews, id: TaskId) -> String {
 fn withdrawn_from(views: &Views, id: &TaskId) -> Option<String> {
     // A task that is merely unknown or unreachable could still appear in the names.
     let task = views.task(id).filter(|task| task.report.state >= TaskState::Stopping)?;
-    let service = views.services.iter().find(|service| service.id == task.report.service)?;
+    let service = views.service(&task.report.service)?;
     let name = service.spec.name.folded();
     let ready = views.names.services.get(name)?;
     (!ready.is_empty() && !ready.contains(&task.report.addresses)).then(|| name.to_owned())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use shoal_cluster::reports::task::TaskState;
-use shoal_cluster::view::TaskView;
+use shoal_cluster::view::{TaskView, Tasks};
 use shoal_cluster::{NodeId, ServiceId, TaskId, Views};
 use tokio::sync::watch;
 
@@ -35,9 +35,13 @@ impl TaskCounts {
 
     /// Follows the views until the driver stops. `started_ms` is the start time of this daemon.
     pub async fn follow(self: Arc<Self>, own: NodeId, mut views: watch::Receiver<Arc<Views>>, started_ms: u64) {
+        let mut observed = Tasks::default();
         while views.changed().await.is_ok() {
             let current = Arc::clone(&views.borrow_and_update());
-            self.0.lock().observe(&current, own, started_ms);
+            if current.tasks != observed {
+                self.0.lock().observe(&current, own, started_ms);
+            }
+            observed.clone_from(&current.tasks);
         }
     }
 }
@@ -65,7 +69,7 @@ impl State {
         }
 
         if seen.len() < self.seen.len() {
-            self.counts.retain(|id, _| views.services.iter().any(|service| service.id == *id));
+            self.counts.retain(|id, _| views.service(id).is_some());
         }
         self.seen = seen;
     }
@@ -74,8 +78,7 @@ impl State {
 /// Returns `true` if the previous task of a slot had the same revision and was not stopped by the plan.
 fn is_restart(views: &Views, task: &TaskView) -> bool {
     let new = &task.report;
-    let in_slot =
-        views.tasks.iter().map(|task| &task.report).filter(|old| (old.service, old.slot) == (new.service, new.slot));
+    let in_slot = views.tasks_of(&new.service).iter().map(|task| &task.report).filter(|old| old.slot == new.slot);
     let earlier = in_slot.filter(|old| old.id != new.id && old.state.is_final() && old.since_ms <= new.since_ms);
     let previous = earlier.max_by_key(|old| old.since_ms);
     previous.is_some_and(|old| old.revision == new.revision && old.state != TaskState::Shutdown)

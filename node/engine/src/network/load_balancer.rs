@@ -30,6 +30,8 @@ pub(super) struct LoadBalancer {
     /// The last views, and the result of [`with_families`] for each of their services that has a ready task.
     followed: Option<Arc<Views>>,
     ready: BTreeMap<ServiceId, Vec<(Addresses, Families)>>,
+    /// The services that send all connections from one address to one task.
+    with_sessions: BTreeSet<ServiceId>,
     /// The services that have a ready task or have just lost their last one.
     with_tasks: Linger<ServiceId>,
     /// The ports that this node serves, and the ones among them that it could open.
@@ -46,6 +48,7 @@ impl LoadBalancer {
         Self {
             followed: None,
             ready: BTreeMap::new(),
+            with_sessions: BTreeSet::new(),
             with_tasks: Linger::new(WAIT_FOR_TASK),
             published: Linger::new(FINISH_CONNECTIONS),
             held: Linger::new(FINISH_CONNECTIONS),
@@ -67,7 +70,7 @@ impl LoadBalancer {
 
         let endpoints = views.members.iter().flat_map(|member| [member.meta.gossip.ip(), member.meta.tunnel.ip()]);
         VirtualServices {
-            services: self.services(views, virtual_addresses),
+            services: self.services(virtual_addresses),
             ports: self.ports(views, served, open, now),
             nodes: endpoints.chain(views.host_addresses.values().flatten().copied()).collect(),
             down: self.down(views, now),
@@ -89,25 +92,29 @@ impl LoadBalancer {
             None => views.services.iter().map(|service| service.id).collect(),
         };
 
-        self.ready.retain(|service, _| !changed.contains(service));
-        for service in views.services.iter() {
-            if changed.contains(&service.id) && !ready_tasks(views, service).is_empty() {
-                self.ready.insert(service.id, with_families(views, service));
+        for id in changed {
+            self.ready.remove(&id);
+            self.with_sessions.remove(&id);
+
+            let Some(service) = views.service(&id) else { continue };
+            if !ready_tasks(views, service).is_empty() {
+                self.ready.insert(id, with_families(views, service));
+            }
+            if labels::has_sessions(&service.spec.labels) {
+                self.with_sessions.insert(id);
             }
         }
         self.with_tasks.update(self.ready.keys().copied(), now);
     }
 
-    fn services(&self, views: &Views, addresses: &BTreeMap<ServiceId, Addresses>) -> Vec<VirtualService> {
-        let virtual_service = |service: &Service| {
-            Some(VirtualService {
-                address: *addresses.get(&service.id)?,
-                tasks: self.ready.get(&service.id).cloned().unwrap_or_default(),
-                has_sessions: labels::has_sessions(&service.spec.labels),
-                waits: self.with_tasks.contains(&service.id),
-            })
-        };
-        views.services.iter().filter_map(virtual_service).collect()
+    fn services(&self, addresses: &BTreeMap<ServiceId, Addresses>) -> Vec<VirtualService> {
+        let services = addresses.iter().map(|(id, address)| VirtualService {
+            address: *address,
+            tasks: self.ready.get(id).cloned().unwrap_or_default(),
+            has_sessions: self.with_sessions.contains(id),
+            waits: self.with_tasks.contains(id),
+        });
+        services.collect()
     }
 
     fn ports(

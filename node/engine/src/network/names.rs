@@ -46,11 +46,15 @@ impl Sources {
 
     fn changed_services(&self, earlier: &Self) -> BTreeSet<ServiceId> {
         let mut changed = self.views.changed_services(&earlier.views);
-        changed.extend(changed_keys(&self.virtual_addresses, &earlier.virtual_addresses));
+        if !Arc::ptr_eq(&self.virtual_addresses, &earlier.virtual_addresses) {
+            changed.extend(changed_keys(&self.virtual_addresses, &earlier.virtual_addresses));
+        }
 
-        let switched = &self.in_force ^ &earlier.in_force;
-        let addresses = self.virtual_addresses.iter();
-        changed.extend(addresses.filter(|(_, address)| switched.contains(*address)).map(|(service, _)| *service));
+        if self.in_force != earlier.in_force {
+            let switched = &self.in_force ^ &earlier.in_force;
+            let addresses = self.virtual_addresses.iter();
+            changed.extend(addresses.filter(|(_, address)| switched.contains(*address)).map(|(service, _)| *service));
+        }
         changed
     }
 }
@@ -59,6 +63,8 @@ impl Sources {
 #[derive(Default)]
 pub(super) struct Records {
     applied: Option<Sources>,
+    /// The names that the DNS server has.
+    names: Arc<Names>,
     /// The part of the filters that each service contributes, by lowercase name.
     filters: HashMap<String, ServiceFilters>,
 }
@@ -74,16 +80,18 @@ impl Records {
     ///
     /// The names of services lead to the tasks in `reachable`. The name of a single task has no alternative, so it
     /// keeps resolving while its node is silent.
-    pub(super) fn apply(&mut self, dns: &DnsServer, sources: Sources, reachable: &Names, hostname_of: HostnameOf) {
+    pub(super) fn apply(&mut self, dns: &DnsServer, sources: Sources, reachable: &Arc<Names>, hostname_of: HostnameOf) {
         let Sources { views, virtual_addresses, in_force } = &sources;
         let earlier = self.applied.take().filter(|earlier| sources.has_same_cluster(earlier));
-        let changed = earlier.as_ref().map(|earlier| sources.changed_services(earlier));
-        let is_changed = |service: &&Service| changed.as_ref().is_none_or(|changed| changed.contains(&service.id));
+        let changed = match &earlier {
+            Some(earlier) => sources.changed_services(earlier),
+            None => views.services.iter().map(|service| service.id).collect(),
+        };
 
         let previous = dns.filters();
         let mut filters = HashMap::new();
         let mut details = HashMap::new();
-        for service in views.services.iter().filter(is_changed) {
+        for service in changed.iter().filter_map(|id| views.service(id)) {
             let name = service.spec.name.folded();
             let address = virtual_addresses.get(&service.id).copied();
             let stack = service.spec.labels.get(STACK_LABEL).cloned();
@@ -96,10 +104,12 @@ impl Records {
 
         // The filters come first, so that no answer contains a new address that they exclude.
         if let Some(earlier) = earlier {
-            let outdated = earlier.views.services.iter().filter(is_changed);
+            let outdated = changed.iter().filter_map(|id| earlier.views.service(id));
             let outdated: Vec<&str> = outdated.map(|service| service.spec.name.folded()).collect();
             self.update_filters(dns, &outdated, filters);
-            dns.set_names(reachable);
+            if self.names != *reachable {
+                dns.set_names(reachable);
+            }
             dns.update_details(&outdated, details);
         } else {
             self.filters = filters;
@@ -107,6 +117,7 @@ impl Records {
             dns.set_names(reachable);
             dns.set_details(Details::new(details, views.blocks.values().copied().collect()));
         }
+        self.names = Arc::clone(reachable);
         self.applied = Some(sources);
     }
 

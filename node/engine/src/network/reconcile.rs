@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use shoal_cluster::address::{Addresses, BLOCK_PREFIX_V4};
+use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::plan::routes::Routes;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_dns::DnsServer;
@@ -79,7 +80,7 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>, hostn
         for node in distrusted(&previous, &current, &targets) {
             targets.transport.close(node);
         }
-        if current.services != previous.services || current.blocks != previous.blocks {
+        if may_change_virtual_addresses(&previous, &current) {
             virtual_addresses = Arc::new(current.virtual_addresses());
         }
         previous = Arc::clone(&current);
@@ -168,6 +169,13 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>, hostn
     }
 }
 
+/// Returns `false` if [`Views::virtual_addresses`] is the same for both views. Most updates of services keep them.
+fn may_change_virtual_addresses(before: &Views, now: &Views) -> bool {
+    let claim = |service: &Service| (service.id, service.created_ms, service.spec.endpoint.mode);
+    before.blocks != now.blocks
+        || now.services.changes(&before.services).any(|change| change.before.map(claim) != change.after.map(claim))
+}
+
 /// Returns the peers whose connections must be closed, along with all requests on them.
 ///
 /// These are demoted managers and peers that authenticated with a CA root that is no longer trusted. Connections to
@@ -241,4 +249,29 @@ async fn apply(targets: &Targets, routing: &Routing, listening: &mut Vec<SocketA
     }
 
     listening.len() == wanted.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_cluster::intent::model::service::network::EndpointMode;
+
+    use super::*;
+
+    #[test]
+    fn virtual_addresses_are_kept_only_if_they_are_equal() {
+        let changes: [fn(&mut Views); 5] = [
+            |views| views.services[0].spec.labels.clear(),
+            |views| views.services[0].spec.replicas += 1,
+            |views| views.services[0].id = ServiceId([19; 16]),
+            |views| views.services[0].spec.endpoint.mode = EndpointMode::DnsRr,
+            |views| views.services.retain(|service| service.spec.name.folded() == "web"),
+        ];
+        for change in changes {
+            let before = crate::testing::views();
+            let mut now = before.clone();
+            change(&mut now);
+            let differ = before.virtual_addresses() != now.virtual_addresses();
+            assert_eq!(may_change_virtual_addresses(&before, &now), differ);
+        }
+    }
 }

@@ -27,7 +27,7 @@ pub fn global_service<'a>(views: &'a Views, name: &VolumeName) -> Option<&'a Ser
 pub fn live_tasks<'a>(views: &'a Views, name: &VolumeName) -> Vec<&'a TaskView> {
     let may_mount = |task: &&TaskView| {
         let report = &task.report;
-        let Some(service) = views.services.iter().find(|service| service.id == report.service) else { return true };
+        let Some(service) = views.service(&report.service) else { return true };
         let earlier = service.history.iter().find(|kept| kept.revision == report.revision);
         let spec = earlier.map_or(&service.spec, |kept| &kept.spec);
         spec.task.container.volumes_of_slot(report.slot).any(|mounted| mounted == *name)

@@ -30,7 +30,9 @@ pub(super) fn compare(before: &Views, after: &Views, own: NodeId) -> Vec<Event> 
     objects(Kind::Secret, &before.secrets, &after.secrets, &mut events);
     objects(Kind::Config, &before.configs, &after.configs, &mut events);
     services(before, after, &mut events);
-    volumes(before, after, own, &mut events);
+    if before.volumes != after.volumes {
+        volumes(before, after, own, &mut events);
+    }
     events
 }
 
@@ -108,13 +110,15 @@ fn availability(views: &Views, node: &NodeId) -> &'static str {
     }
 }
 
-fn objects<T>(kind: Kind, before: &Objects<T>, after: &Objects<T>, events: &mut Vec<Event>) {
+fn objects<T: PartialEq>(kind: Kind, before: &Objects<T>, after: &Objects<T>, events: &mut Vec<Event>) {
     if Arc::ptr_eq(before, after) {
         return;
     }
 
+    let changed: Vec<_> = changed_keys(before, after).collect();
     let by_id = |objects: &Objects<T>| -> BTreeMap<String, (u64, Attributes)> {
-        objects.values().map(|object| (object.id.to_string(), (object.index, named(&object.name)))).collect()
+        let objects = changed.iter().filter_map(|name| objects.get(*name));
+        objects.map(|object| (object.id.to_string(), (object.index, named(&object.name)))).collect()
     };
     let mut old = by_id(before);
     let new = by_id(after);
@@ -137,7 +141,7 @@ fn services(before: &Views, after: &Views, events: &mut Vec<Event>) {
     let mut changed = after.services.changed(&before.services);
     changed.extend(changed_keys(&before.rollouts, &after.rollouts));
     let [old, new] = [before, after].map(|views| {
-        let services = views.services.iter().filter(|service| changed.contains(&service.id));
+        let services = changed.iter().filter_map(|id| views.service(id));
         services.map(|service| (service.id, service)).collect::<BTreeMap<_, _>>()
     });
 

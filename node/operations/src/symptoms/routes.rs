@@ -45,7 +45,7 @@ impl RouteErrors {
     }
 
     fn count(&mut self, views: &Views, key: &SeriesKey, counts: &Counts, now_ms: u64) {
-        let Some(service) = views.services.iter().find(|service| service.spec.name.as_str() == key.service) else {
+        let Some(service) = views.services.named(&key.service) else {
             return;
         };
 
@@ -61,8 +61,7 @@ impl RouteErrors {
     pub(super) fn symptoms(&mut self, views: &Views, now_ms: u64) -> Symptoms {
         self.windows.retain(|(id, version, _), window| {
             window.trim(now_ms);
-            !window.0.is_empty()
-                && views.services.iter().any(|service| service.id == *id && service.version == *version)
+            !window.0.is_empty() && views.service(id).is_some_and(|service| service.version == *version)
         });
 
         let mut failing: BTreeMap<ServiceId, Vec<&str>> = BTreeMap::new();

@@ -65,7 +65,7 @@ impl TaskFailures {
     /// Returns the ongoing failures, and forgets the slots that were updated or removed or have moved.
     pub(super) fn symptoms(&mut self, views: &Views, now_ms: u64) -> Symptoms {
         self.slots.retain(|(id, slot, revision), _| {
-            let service = views.services.iter().find(|service| service.id == *id);
+            let service = views.service(id);
             let is_current = service.is_some_and(|service| service.effective(views.verdict(id)).0 == *revision);
             is_current && views.assignments.get(&(*id, *slot)) == Some(&self.own)
         });

@@ -61,16 +61,19 @@ impl Obstacles {
         let conditions = views.conditions.get(&self.own).into_iter().flatten();
         let reported: BTreeSet<&ServiceId> = conditions.flat_map(|condition| &condition.blocks).collect();
 
+        let mut suspects: BTreeSet<&ServiceId> = failed.keys().chain(&self.blocked).chain(reported).collect();
+        if !closed.is_empty() {
+            let services = views.services.iter();
+            let with_closed = services.filter(|service| ports::on_host(service).any(|port| closed.contains(&port)));
+            suspects.extend(with_closed.map(|service| &service.id));
+        }
+        let suspects: Vec<&Service> = suspects.into_iter().filter_map(|id| views.service(id)).collect();
+
         let mut found = BTreeMap::new();
-        for service in views.services.iter() {
+        for service in suspects {
             let failure = failed.get(&service.id).copied();
-            let has_closed = || ports::on_host(service).any(|port| closed.contains(&port));
-            if failure.is_some() || self.blocked.contains(&service.id) || reported.contains(&service.id) || has_closed()
-            {
-                let reason = self.probe(views, service).or_else(|| self.unexplained(views, service, failure));
-                if let Some(reason) = reason {
-                    found.insert(service.id, reason);
-                }
+            if let Some(reason) = self.probe(views, service).or_else(|| self.unexplained(views, service, failure)) {
+                found.insert(service.id, reason);
             }
         }
 

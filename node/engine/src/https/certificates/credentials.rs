@@ -55,7 +55,7 @@ fn has_changed(node: &LocalNode, old: &Views, new: &Views) -> bool {
     old.certificates != new.certificates
         || old.encrypted != new.encrypted
         || old.revoked != new.revoked
-        || !old.https.hosts().eq(new.https.hosts())
+        || (old.https != new.https && !old.https.hosts().eq(new.https.hosts()))
         || old.terminates_tls(&node.own) != new.terminates_tls(&node.own)
 }
 
