@@ -1,7 +1,7 @@
 //! Simulates admission with join tokens, and the TLS checks between nodes.
 //!
-//! As in `node/mesh/src/identity/credentials.rs`, a node accepts a peer if intent has a certificate for the peer's key,
-//! if the peer is a manager or a contact, or if the peer presents a currently valid certificate from a trusted root.
+//! As in `node/mesh/src/identity/credentials.rs`, a node accepts a peer if intent has a certificate for the peer's
+//! key, if the peer is a manager or a contact, or if it presents a currently valid certificate from a trusted root.
 
 use shoal_cluster::io::TrustError;
 use shoal_cluster::signer::HashSigner;
