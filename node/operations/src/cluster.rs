@@ -35,7 +35,7 @@ pub struct ClusterAccess {
     pub commands: mpsc::Sender<CommandRequest>,
     pub about: Arc<NodeInfo>,
     /// Whether the node is a cluster member, is locked, or waits to create or join a cluster.
-    pub standing: MembershipState,
+    pub membership: MembershipState,
     /// Reaches tasks and volumes on any node.
     pub task_router: TaskRouter,
 }
@@ -107,12 +107,12 @@ impl ClusterAccess {
 
     /// Returns `true` if this node has not joined a cluster yet or is locked.
     pub fn is_waiting(&self) -> bool {
-        !matches!(self.standing, MembershipState::Member(_))
+        !matches!(self.membership, MembershipState::Member(_))
     }
 
     /// Returns `true` if this node is waiting for its unlock key.
     pub fn is_locked(&self) -> bool {
-        matches!(self.standing, MembershipState::Locked(_))
+        matches!(self.membership, MembershipState::Locked(_))
     }
 
     /// Returns this node's current role. A node that is not an active member counts as a worker.

@@ -190,7 +190,7 @@ pub(super) fn re_execute(socket: &ApiSocket) -> anyhow::Error {
 
 /// Builds the API's handle for a node that is locked or not in a cluster. The views come from an empty core that never
 /// runs.
-pub(super) fn handle(args: &UpArgs, stores: &Stores, standing: MembershipState) -> anyhow::Result<ApiState> {
+pub(super) fn handle(args: &UpArgs, stores: &Stores, membership: MembershipState) -> anyhow::Result<ApiState> {
     let id = NodeId(random());
     let name = args.name.clone().unwrap_or_else(host::name);
     let data = &args.data_dir;
@@ -201,7 +201,7 @@ pub(super) fn handle(args: &UpArgs, stores: &Stores, standing: MembershipState) 
     let views = watch::channel(core.shared_views()).1;
 
     // A locked node has a cluster, but cannot compare its clock.
-    if matches!(standing, MembershipState::Waits(_)) {
+    if matches!(membership, MembershipState::Waits(_)) {
         stores.standalone.events.expire_by(ExpiryClock::new(None));
     }
 
@@ -239,7 +239,7 @@ pub(super) fn handle(args: &UpArgs, stores: &Stores, standing: MembershipState) 
         views,
         view_refresh: ViewThrottle::default().view_refresh(),
         commands: mpsc::channel(1).0,
-        standing,
+        membership,
         about,
         images,
         health,

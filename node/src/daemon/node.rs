@@ -240,7 +240,7 @@ impl Node {
             views,
             view_refresh,
             commands,
-            standing: MembershipState::Member(leave_sender),
+            membership: MembershipState::Member(leave_sender),
             about,
             images,
             health,
@@ -552,7 +552,7 @@ pub(super) struct HandleParts {
     pub(super) views: watch::Receiver<Arc<Views>>,
     pub(super) view_refresh: ViewRefresh,
     pub(super) commands: mpsc::Sender<CommandRequest>,
-    pub(super) standing: MembershipState,
+    pub(super) membership: MembershipState,
     pub(super) about: NodeInfo,
     pub(super) images: Arc<Images>,
     pub(super) health: Arc<HealthStates>,
@@ -583,7 +583,7 @@ impl HandleParts {
             commands: self.commands,
             about: Arc::new(self.about),
             task_router: self.task_router,
-            standing: self.standing,
+            membership: self.membership,
         };
         ApiState {
             cluster,

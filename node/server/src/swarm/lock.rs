@@ -39,7 +39,7 @@ pub(crate) async fn unlock(
 /// Sends the unlock key to a locked node. Without a key, the node leaves its cluster.
 pub(crate) async fn ask(cluster: &ClusterAccess, key: Option<UnlockKey>) -> Result<(), ApiError> {
     let is_open = || ApiError::Conflict("swarm is not locked".to_owned());
-    let MembershipState::Locked(daemon) = &cluster.standing else { return Err(is_open()) };
+    let MembershipState::Locked(daemon) = &cluster.membership else { return Err(is_open()) };
     let (answer, answered) = oneshot::channel();
     daemon.send(Unlock { key, answer }).await.map_err(|_| is_open())?;
     answered.await.map_err(|_| is_open())?.map_err(ApiError::BadRequest)

@@ -92,7 +92,7 @@ async fn enter(
     body: JoinBody,
     join: Option<(Vec<String>, Token)>,
 ) -> Result<NodeId, ApiError> {
-    let MembershipState::Waits(daemon) = &cluster.standing else { return Err(ApiError::AlreadyInCluster) };
+    let MembershipState::Waits(daemon) = &cluster.membership else { return Err(ApiError::AlreadyInCluster) };
     let trust = if join.is_none() { settings::changes(cluster, &body.spec, true)? } else { Vec::new() };
     let reachable = |field, text| match address(field, text)? {
         Some(address) if address.ip().is_unspecified() => Err(no_address(field, text)),
@@ -126,7 +126,7 @@ async fn enter(
 
 /// `POST /swarm/leave`: hands over this node's tasks and images, leaves the cluster permanently, and then responds.
 pub(crate) async fn leave(State(cluster): State<ClusterAccess>, params: Params) -> Result<impl IntoResponse, ApiError> {
-    let MembershipState::Member(daemon) = &cluster.standing else {
+    let MembershipState::Member(daemon) = &cluster.membership else {
         if cluster.is_locked() {
             if !params.flag("force") {
                 return Err(ApiError::Locked);

@@ -66,7 +66,7 @@ impl TestCluster {
             commands,
             about: Arc::new(about()),
             task_router: Arc::new(|on| Arc::new(tasks(on))),
-            standing: crate::MembershipState::Member(mpsc::channel(1).0),
+            membership: crate::MembershipState::Member(mpsc::channel(1).0),
         };
         let handle = ApiState {
             cluster,
