@@ -157,33 +157,77 @@ pub(crate) async fn create(
         spec.name = Some(generate_name(&spec));
     }
 
-    let converted = convert::for_service(&networks, &mut spec).await?;
-    let ignored = without_effect(&spec);
-    let labels = label_warnings(&spec).into_iter().map(Some);
-    let mut spec = accept(&KnownObjects::of(&cluster.views()), spec)?;
-    schedules::check(None, &spec)?;
-    check_access_labels(&cluster.views(), None, &spec)?;
-    volume_owners::check(&volumes, None, &spec).await?;
-    let (image, image_warning) = pin(&images, spec.task.image, None, login(&headers)?).await?;
-    spec.task.image = image;
-    let foreign = super::architecture::record(&images, &mut spec, login(&headers)?).await;
+    let Checked { spec, warnings } = check(&volumes, &images, &networks, &headers, None, spec).await?;
     let name = spec.name.clone();
-    let warning = ports::not_served(&spec.endpoint.ports);
-    let used = ports::used_by_container(&networks, &spec.endpoint.ports);
-    let socket = docker_socket_warning(&spec);
-    let writers = super::writers::warning(&spec, None);
-    let room = waits::fits_nowhere(&cluster.views(), &spec);
 
     let applied = cluster.apply(Command::CreateService(spec)).await?;
     match applied.receipt {
         Receipt::Service { id, .. } => {
-            let warnings = [image_warning, foreign, warning, used, converted, ignored, socket, writers, room];
-            let stored = warnings.into_iter().chain(labels).fold(Stored::from(applied), Stored::and);
+            let stored = warnings.into_iter().fold(Stored::from(applied), Stored::and);
             let created = Created { id: id.to_string(), stored };
             Ok((StatusCode::CREATED, Extension(audit::Created(name.to_string())), Json(created)))
         }
         Receipt::Done => Err(ApiError::Internal(format!("service {name} was created, but its ID is unknown"))),
     }
+}
+
+/// The service that an update replaces.
+struct Current {
+    id: ServiceId,
+    spec: ServiceSpec,
+}
+
+/// A spec that is ready for the core, and the warnings for the client.
+struct Checked {
+    spec: ServiceSpec,
+    warnings: Vec<Option<String>>,
+}
+
+/// Converts and checks the spec of a new or an updated service, and pins its image.
+async fn check(
+    volumes: &VolumeAccess,
+    images: &ImageAccess,
+    networks: &NetworkAccess,
+    headers: &HeaderMap,
+    current: Option<&Current>,
+    mut spec: DockerSpec,
+) -> Result<Checked, ApiError> {
+    let cluster = &volumes.cluster;
+    let previous = current.map(|current| &current.spec);
+
+    let converted = convert::for_service(networks, &mut spec).await?;
+    let ignored = without_effect(&spec);
+    let labels = label_warnings(&spec);
+
+    let mut spec = accept(&KnownObjects::of(&cluster.views()), spec)?;
+    schedules::check(previous, &spec)?;
+    check_access_labels(&cluster.views(), previous, &spec)?;
+    let kept_image =
+        current.and_then(|current| Permissions::current().keep_locked(&cluster.views(), &current.id, &mut spec));
+    volume_owners::check(volumes, previous, &spec).await?;
+
+    // The image comes last, so that a spec which is rejected above does not wait for a registry.
+    let previous_image = previous.map(|previous| &previous.task.image);
+    let (image, image_warning) = pin(images, spec.task.image, previous_image, login(headers)?).await?;
+    spec.task.image = image;
+    let foreign = super::architecture::record(images, &mut spec, login(headers)?).await;
+
+    let socket = if previous.is_some_and(mounts_docker_socket) { None } else { docker_socket_warning(&spec) };
+    let mut warnings = vec![
+        kept_image,
+        image_warning,
+        foreign,
+        ports::not_served(&spec.endpoint.ports),
+        ports::used_by_container(networks, &spec.endpoint.ports),
+        converted,
+        ignored,
+        socket,
+        super::writers::warning(&spec, previous),
+        waits::fits_nowhere(&cluster.views(), &spec),
+    ];
+    warnings.extend(labels.into_iter().map(Some));
+
+    Ok(Checked { spec, warnings })
 }
 
 fn check_access_labels(views: &Views, previous: Option<&ServiceSpec>, spec: &ServiceSpec) -> Result<(), ApiError> {
@@ -223,7 +267,7 @@ pub(crate) async fn update(
     Segment(id): Segment,
     params: Params,
     headers: HeaderMap,
-    Parsed(mut spec): Parsed<DockerSpec>,
+    Parsed(spec): Parsed<DockerSpec>,
 ) -> Result<Json<Stored>, ApiError> {
     let cluster = &volumes.cluster;
     let version = params.number("version")?;
@@ -231,8 +275,7 @@ pub(crate) async fn update(
     let service = lookup::service(&views, &id)?;
     let id = service.id;
     let name = service.spec.name.clone();
-    let current = service.spec.task.image.clone();
-    let previous = service.spec.clone();
+    let current = Current { id, spec: service.spec.clone() };
     let working_version = instead_of_failed_update(service).map(|kept| kept.version);
 
     // Do not keep the snapshot alive while waiting for the registry.
@@ -250,23 +293,8 @@ pub(crate) async fn update(
         return Ok(Json(Stored::from(applied).and(replaced).and(overwritten).and(unproven).and(opened)));
     }
 
-    let converted = convert::for_service(&networks, &mut spec).await?;
-    let ignored = without_effect(&spec);
-    let labels = label_warnings(&spec).into_iter().map(Some);
-    let mut spec = accept(&KnownObjects::of(&cluster.views()), spec)?;
-    schedules::check(Some(&lookup::service(&cluster.views(), &id.to_string())?.spec), &spec)?;
-    check_access_labels(&cluster.views(), Some(&previous), &spec)?;
-    let kept_image = Permissions::current().keep_locked(&cluster.views(), &id, &mut spec);
-    volume_owners::check(&volumes, Some(&previous), &spec).await?;
-    let (image, image_warning) = pin(&images, spec.task.image, Some(&current), login(&headers)?).await?;
-    spec.task.image = image;
-    let foreign = super::architecture::record(&images, &mut spec, login(&headers)?).await;
-    let warning = ports::not_served(&spec.endpoint.ports);
-    let used = ports::used_by_container(&networks, &spec.endpoint.ports);
-    let socket = docker_socket_warning(&spec).filter(|_| !mounts_docker_socket(&previous));
+    let Checked { spec, mut warnings } = check(&volumes, &images, &networks, &headers, Some(&current), spec).await?;
     let canary = canary_warning(&spec);
-    let writers = super::writers::warning(&spec, Some(&previous));
-    let room = waits::fits_nowhere(&cluster.views(), &spec);
     let replaced = conflicts::replaced(&cluster.views(), &name);
     let command = if params.flag("currentContents") {
         super::reloads::check_deployment(cluster, id, &spec).await?;
@@ -279,23 +307,8 @@ pub(crate) async fn update(
     let outdated = if is_deployment { None } else { data_versions::outdated_warning(&cluster.views(), &id) };
     let paused = still_paused(&cluster.views(), &id);
 
-    let warnings = [
-        kept_image,
-        image_warning,
-        foreign,
-        warning,
-        used,
-        converted,
-        ignored,
-        socket,
-        writers,
-        room,
-        replaced,
-        paused,
-        canary,
-        outdated,
-    ];
-    Ok(Json(warnings.into_iter().chain(labels).fold(Stored::from(applied), Stored::and)))
+    warnings.extend([replaced, paused, canary, outdated]);
+    Ok(Json(warnings.into_iter().fold(Stored::from(applied), Stored::and)))
 }
 
 fn spec_in_force(views: &Views, id: &ServiceId) -> Option<ServiceSpec> {
