@@ -1,8 +1,9 @@
-//! Tests the API through the real router, on top of a fake cluster with three nodes.
+//! Tests the API through the real router, in a cluster of three nodes.
 
 mod access;
 mod cluster;
 mod connections;
+mod cores;
 mod disk;
 mod docker;
 mod images;
@@ -23,17 +24,18 @@ use serde_json::{Value, json};
 use shoal_cluster::ServiceId;
 use shoal_cluster::reports::attempts::{Attempts, Next};
 use shoal_cluster::reports::origin::Origin;
-use shoal_engine::testing::cluster::FAR_DIGEST;
+use shoal_engine::testing::cluster::{FAR_DIGEST, node};
 use shoal_engine::testing::{archive, views};
 use tower::ServiceExt;
 
 use crate::router::router;
 use cluster::TestCluster;
+use cores::Cores;
 
 /// The characters in the tests' JSON filters that a URI cannot contain.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'{').add(b'}');
 
-/// Sends a request to a fresh test cluster, and returns the status and the body.
+/// Sends a request to a node with the default hand-made views, and returns the status and the body.
 async fn send(method: Method, path: &str, body: impl Into<Body>) -> (StatusCode, Value) {
     ask(&TestCluster::new(), method, path, body).await
 }
@@ -89,10 +91,15 @@ async fn conflicts_list_authors_and_times() {
 
 #[tokio::test]
 async fn writes_report_their_number_of_copies() {
-    let (status, response) = send(Method::DELETE, "/services/web", "").await;
+    let (status, response) = ask(&TestCluster::running(), Method::DELETE, "/services/web", "").await;
     assert_eq!(status, StatusCode::OK);
-    let warning = "stored on this node's disk only: no other node is up";
-    assert_eq!(response, json!({ "Warnings": [warning], "StoredOn": 1 }));
+    assert_eq!((&response["Warnings"], &response["StoredOn"]), (&Value::Null, &json!(2)));
+
+    let mut cores = Cores::new();
+    cores.stop(node(2));
+    let (status, response) = ask(&TestCluster::with_cores(cores), Method::DELETE, "/services/web", "").await;
+    assert_eq!((status, &response["StoredOn"]), (StatusCode::OK, &json!(1)));
+    assert_eq!(response["Warnings"][0], "stored on this node's disk only: no other node is up");
 }
 
 #[tokio::test]
@@ -279,7 +286,7 @@ async fn empty_slot_shows_its_restart_state() {
 
 #[tokio::test]
 async fn service_lifecycle() {
-    let cluster = TestCluster::new();
+    let cluster = TestCluster::running();
     let spec = json!({
         "Name": "new",
         "TaskTemplate": { "ContainerSpec": { "Image": "far:1" } },
@@ -301,24 +308,26 @@ async fn service_lifecycle() {
     changed["Mode"]["Replicated"]["Replicas"] = json!(5);
     let version = service["Version"]["Index"].as_u64().unwrap();
     let path = |version| format!("/services/new/update?version={version}");
+
+    let rollback = format!("{}&rollback=previous", path(version));
+    let (status, refused) = ask(&cluster, Method::POST, &rollback, changed.to_string()).await;
+    assert_eq!(status, StatusCode::BAD_REQUEST);
+    assert!(refused["message"].as_str().unwrap().contains("does not have a previous spec"), "{refused}");
+
     let (status, response) = ask(&cluster, Method::POST, &path(version), changed.to_string()).await;
-    assert_eq!((status, &response["StoredOn"]), (StatusCode::OK, &json!(1)));
+    assert_eq!((status, &response["StoredOn"]), (StatusCode::OK, &json!(2)));
 
     let (status, stale) = ask(&cluster, Method::POST, &path(version), changed.to_string()).await;
     assert_eq!(status, StatusCode::INTERNAL_SERVER_ERROR);
     assert!(stale["message"].as_str().unwrap().ends_with("update out of sequence"), "{stale}");
     assert_eq!(stale["code"], "out-of-sequence");
 
-    let rollback = format!("{}&rollback=previous", path(version + 1));
-    let (status, refused) = ask(&cluster, Method::POST, &rollback, changed.to_string()).await;
-    assert_eq!(status, StatusCode::BAD_REQUEST);
-    assert!(refused["message"].as_str().unwrap().contains("does not have a previous spec"), "{refused}");
-
-    let rollback = format!("{}&rollback=yesterday", path(version + 1));
+    let version = ask(&cluster, Method::GET, "/services/new", "").await.1["Version"]["Index"].as_u64().unwrap();
+    let rollback = format!("{}&rollback=yesterday", path(version));
     assert_eq!(ask(&cluster, Method::POST, &rollback, changed.to_string()).await.0, StatusCode::BAD_REQUEST);
 
     // Docker CLI 29 sends this parameter with every ordinary update.
-    let update = format!("{}&rollback=none", path(version + 1));
+    let update = format!("{}&rollback=none", path(version));
     changed["Labels"] = json!({ "changed": "again" });
     assert_eq!(ask(&cluster, Method::POST, &update, changed.to_string()).await.0, StatusCode::OK);
     assert_eq!(ask(&cluster, Method::GET, "/services/new", "").await.1["Spec"]["Labels"], changed["Labels"]);
@@ -362,7 +371,7 @@ async fn rejects_invalid_bodies() {
 
 #[tokio::test]
 async fn image_lifecycle() {
-    let cluster = TestCluster::new();
+    let cluster = TestCluster::running();
     let archive = archive::small();
     let (status, loaded) = ask(&cluster, Method::POST, "/images/load?quiet=1", archive.clone()).await;
     assert_eq!((status, &loaded), (StatusCode::OK, &json!({ "stream": "Loaded image: small:1\n" })));

@@ -1,24 +1,20 @@
-//! A fake cluster with three nodes. Its state changes only through the commands that the API sends.
+//! The node whose API is tested. Tests that only read use hand-made views, and tests that write use real cores.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use shoal_api::status::TrafficTotals;
-use shoal_cluster::crdt::Actor;
-use shoal_cluster::intent::Intent;
-use shoal_cluster::intent::model::node::NodeIntent;
-use shoal_cluster::intent::model::object::{DataKind, DataSpec, Object};
-use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::name::Name;
 use shoal_cluster::signer::HashSigner;
-use shoal_cluster::{Command, CommandError, NewObject, NodeId, Receipt, ServiceId, TaskId, Views};
-use shoal_engine::driver::commands::{Applied, ApplyError, CommandRequest};
+use shoal_cluster::{NodeId, TaskId, Views};
+use shoal_engine::driver::commands::{ApplyError, CommandRequest};
 use shoal_engine::executor::health::HealthStates;
 use shoal_engine::images::sources::{Found, PullError, Pulled, Sources};
 use shoal_engine::monitoring::Monitoring;
 use shoal_engine::monitoring::audit::AuditLog;
-use shoal_engine::testing::cluster::{CLUSTER_ID, FAR_DIGEST, NOW_MS, new_service, node, views};
+use shoal_engine::tasks::TaskRouter;
+use shoal_engine::testing::cluster::{CLUSTER_ID, FAR_DIGEST, NOW_MS, node, views};
 use shoal_engine::testing::tasks::{Scripted, line};
 use shoal_engine::volumes::Volumes;
 use shoal_images::progress::{Progress, Step};
@@ -27,6 +23,7 @@ use shoal_images::{Digest, ImageStore, Reference};
 use shoal_operations::cluster::{ClusterAccess, NodeInfo, Tokens};
 use tokio::sync::{Notify, mpsc, watch};
 
+use super::cores::Cores;
 use crate::state::ApiState;
 
 /// The node under test, with its temporary data directory.
@@ -36,17 +33,40 @@ pub(super) struct TestCluster {
 }
 
 impl TestCluster {
+    /// Returns a node with the default hand-made views. It accepts no commands.
     pub(super) fn new() -> Self {
         Self::with(views())
     }
 
+    /// Returns a node with fixed views. It accepts no commands.
     pub(super) fn with(views: Views) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let images = Arc::new(ImageStore::open(&directory.path().join("images")).unwrap());
         let (publish, views) = watch::channel(Arc::new(views));
         let (commands, requests) = mpsc::channel(8);
-        tokio::spawn(run_commands(publish, requests));
+        tokio::spawn(refuse_commands(publish, requests));
+        Self::open(views, commands, Arc::new(|on| Arc::new(tasks(on))))
+    }
 
+    /// Returns a node of the cluster that [`Cores::new`] creates.
+    pub(super) fn running() -> Self {
+        Self::with_cores(Cores::new())
+    }
+
+    pub(super) fn with_cores(mut cores: Cores) -> Self {
+        let (publish, views) = watch::channel(cores.views());
+        let (commands, requests) = mpsc::channel(8);
+        tokio::spawn(run_commands(cores, publish, requests));
+
+        let reported = views.clone();
+        Self::open(views, commands, Arc::new(move |on| Arc::new(reported_tasks(&reported.borrow(), on))))
+    }
+
+    fn open(
+        views: watch::Receiver<Arc<Views>>,
+        commands: mpsc::Sender<CommandRequest>,
+        task_router: TaskRouter,
+    ) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let images = Arc::new(ImageStore::open(&directory.path().join("images")).unwrap());
         let sources = Arc::new(FakeSources(Arc::clone(&images)));
         let volumes = Arc::new(Volumes::open(directory.path().join("volumes")).unwrap());
         let shim = shoal_containers::ShimCommand { exe: "/bin/false".into(), runtime: None };
@@ -65,7 +85,7 @@ impl TestCluster {
             views,
             commands,
             about: Arc::new(about()),
-            task_router: Arc::new(|on| Arc::new(tasks(on))),
+            task_router,
             membership: crate::MembershipState::Member(mpsc::channel(1).0),
         };
         let handle = ApiState {
@@ -102,6 +122,12 @@ fn tasks(on: NodeId) -> Scripted {
     };
 
     Scripted { logs: logs.into_iter().collect(), refusal: None }
+}
+
+/// Returns scripted responses for the tasks that a node has reported. Their logs are empty.
+fn reported_tasks(views: &Views, on: NodeId) -> Scripted {
+    let own = views.tasks.iter().filter(|task| task.node == on);
+    Scripted { logs: own.map(|task| (task.report.id, Vec::new())).collect(), refusal: None }
 }
 
 /// Fake image sources. They have the image `far:1`, and `docker.io` accepts one password. Resolving a local image
@@ -163,178 +189,25 @@ impl Sources for FakeSources {
     }
 }
 
-async fn run_commands(publish: watch::Sender<Arc<Views>>, mut requests: mpsc::Receiver<CommandRequest>) {
-    let mut intent = Intent::new(Actor { node: node(1), epoch: 1 }, HashSigner::manager());
-    while let Some(CommandRequest { command, answer: response }) = requests.recv().await {
-        let mut views = Views::clone(&publish.borrow());
-        let result = apply(&mut views, &mut intent, command);
-        publish.send_replace(Arc::new(views));
-        let applied = |receipt| Applied {
-            receipt,
-            copies: 0,
-            others_up: 0,
-            others: 1,
-            standing: Default::default(),
-            keeps_destroyed: false,
-        };
-        let _ = response.send(result.map(applied).map_err(ApplyError::from));
+async fn run_commands(
+    mut cores: Cores,
+    publish: watch::Sender<Arc<Views>>,
+    mut requests: mpsc::Receiver<CommandRequest>,
+) {
+    while let Some(CommandRequest { command, answer }) = requests.recv().await {
+        let result = cores.apply(command);
+        publish.send_replace(cores.views());
+        // Some handlers do not wait for the result.
+        let _ = answer.send(result.map_err(ApplyError::from));
     }
 }
 
-fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Receipt, CommandError> {
-    match command {
-        Command::ByUser { command, .. } | Command::InDeployment { command, .. } => apply(views, intent, *command),
-        Command::CreateService(spec) => create_service(views, spec),
-        Command::ClaimVolume(name) => {
-            let holder = *views.volumes.entry(name.clone()).or_insert(node(1));
-            if holder == node(1) {
-                Ok(Receipt::Done)
-            } else {
-                Err(CommandError::VolumeElsewhere { volume: name, node: holder })
-            }
-        }
-        Command::PlaceVolume { name, node } => {
-            views.volumes.insert(name, node);
-            Ok(Receipt::Done)
-        }
-        Command::ReleaseVolume(name) => {
-            views.volumes.remove(&name);
-            Ok(Receipt::Done)
-        }
-        Command::UpdateNode { node, version, spec } => {
-            let current = views.nodes.get(&node).map_or(0, |intent| intent.index);
-            if current != version {
-                return Err(out_of_sequence("node", &node, version));
-            }
-            let next = current + 1;
-            views.nodes.insert(node, NodeIntent { node, version: next, index: next, removed: false, spec });
-            Ok(Receipt::Done)
-        }
-        Command::RemoveNode { node, force: false } => Err(CommandError::NodeIsUp(node)),
-        Command::RemoveNode { node, force: true } => {
-            views.removed.insert(node, self::node(1));
-            Ok(Receipt::Done)
-        }
-        Command::UpdateService { id, version, spec } | Command::DeployService { id, version, spec } => {
-            update_service(views, id, version, spec)
-        }
-        Command::RollbackService { id, version: _, to } => roll_back_service(views, id, to),
-        Command::RemoveService(id) => {
-            views.services.retain(|service| service.id != id);
-            Ok(Receipt::Done)
-        }
-        Command::CreateNetwork { .. }
-        | Command::RemoveNetwork(_)
-        | Command::CreateData { .. }
-        | Command::LabelData { .. }
-        | Command::RemoveData { .. } => {
-            write_object(intent, command);
-            views.networks = intent.networks().clone();
-            views.secrets = intent.data(DataKind::Secret).clone();
-            views.configs = intent.data(DataKind::Config).clone();
-            views.encrypted = intent.encrypted().clone();
-            Ok(Receipt::Done)
-        }
-        Command::UpdateSettings { verbatim, .. } => {
-            views.settings.verbatim = verbatim;
-            Ok(Receipt::Done)
-        }
-        Command::UpdateData { .. }
-        | Command::RollbackStack(_)
-        | Command::DestroyContents(_)
-        | Command::Trust(_)
-        | Command::Backup(_)
-        | Command::Monitoring(_)
-        | Command::Certificate(_)
-        | Command::RunJob(_)
-        | Command::PromoteCanary(_)
-        | Command::JudgeCanary { .. }
-        | Command::HoldFormat(_)
-        | Command::HandOver
-        | Command::TakeOver
-        | Command::Salvage
-        | Command::PlaceVolumes { .. }
-        | Command::HoldVolumes(_)
-        | Command::RecordVolumes(_)
-        | Command::WriteShare { .. }
-        | Command::TagImage(_)
-        | Command::WritePluginVolume { .. }
-        | Command::Move { .. }
-        | Command::Relabel(_)
-        | Command::Leave
-        | Command::Retire
-        | Command::Compare { .. } => Ok(Receipt::Done),
-    }
-}
-
-fn create_service(views: &mut Views, spec: ServiceSpec) -> Result<Receipt, CommandError> {
-    if views.services.iter().any(|service| service.spec.name == spec.name) {
-        return Err(CommandError::NameTaken(spec.name));
-    }
-    let id = ServiceId([views.services.len() as u8 + 50; 16]);
-    let mut services: Vec<_> = views.services.iter().cloned().chain([new_service(id, spec)]).collect();
-    services.sort_by(|one, other| one.spec.name.cmp(&other.spec.name));
-    views.services = services.into();
-    Ok(Receipt::Service { id, version: 1 })
-}
-
-fn update_service(views: &mut Views, id: ServiceId, version: u64, spec: ServiceSpec) -> Result<Receipt, CommandError> {
-    let service = views.services.iter_mut().find(|service| service.id == id);
-    let service = service.ok_or(CommandError::NoSuchService(id))?;
-    if service.index != version {
-        return Err(out_of_sequence("service", &service.spec.name, version));
-    }
-
-    service.version += 1;
-    service.index += 1;
-    service.spec = spec;
-    Ok(Receipt::Service { id, version: service.version })
-}
-
-fn out_of_sequence(what: &'static str, name: &dyn std::fmt::Display, named: u64) -> CommandError {
-    CommandError::OutOfSequence { what, name: name.to_string(), named }
-}
-
-fn roll_back_service(views: &mut Views, id: ServiceId, to: Option<u64>) -> Result<Receipt, CommandError> {
-    let service = views.services.iter_mut().find(|service| service.id == id);
-    let service = service.ok_or(CommandError::NoSuchService(id))?;
-    let kept = service.history.iter().find(|kept| to.is_none_or(|to| kept.version == to));
-    let name = || service.spec.name.clone();
-    let spec = kept.ok_or_else(|| CommandError::NotKept { name: name(), version: to })?.spec.clone();
-    service.version += 1;
-    service.spec = spec;
-    Ok(Receipt::Service { id, version: service.version })
-}
-
-/// Applies a network, secret or config command to the intent without validating it.
-fn write_object(intent: &mut Intent, command: Command) {
-    fn object<T>(NewObject { id, name, labels }: NewObject, spec: T) -> Object<T> {
-        let author = node(1);
-        Object { id, name, version: 1, index: 0, created_ms: NOW_MS, updated_ms: NOW_MS, author, labels, spec }
-    }
-
-    match command {
-        Command::CreateNetwork { new, spec } => {
-            intent.write_network(NOW_MS, &object(new, spec));
-        }
-        Command::RemoveNetwork(id) => {
-            let found = intent.networks().values().find(|network| network.id == id).map(|network| network.name.clone());
-            intent.remove_network(NOW_MS, &found.unwrap());
-        }
-        Command::CreateData { kind, new, plain, is_template } => {
-            let bytes = plain.0.len() as u32;
-            intent.write_parts(NOW_MS, new.id, &plain.0);
-            intent.write_data(NOW_MS, kind, &object(new, DataSpec { bytes, is_template }));
-        }
-        Command::LabelData { kind, id, version: _, labels } => {
-            let current = intent.data(kind).values().find(|data| data.id == id).unwrap().clone();
-            intent.write_data(NOW_MS, kind, &Object { version: current.version + 1, labels, ..current });
-        }
-        Command::RemoveData { kind, id } => {
-            let found = intent.data(kind).values().find(|data| data.id == id).map(|data| data.name.clone());
-            intent.remove_data(NOW_MS, kind, &found.unwrap());
-        }
-        other => panic!("not an object command: {other:?}"),
+/// Fails every command. Handlers stop following the views when their sender is dropped, so this keeps it.
+async fn refuse_commands(_publish: watch::Sender<Arc<Views>>, mut requests: mpsc::Receiver<CommandRequest>) {
+    while let Some(request) = requests.recv().await {
+        let error = ApplyError::Store("the views of this test are fixed, use `TestCluster::running`".to_owned());
+        // Some handlers do not wait for the result.
+        let _ = request.answer.send(Err(error));
     }
 }
 

@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test]
 async fn disk_usage_counts_shared_layers_once() {
-    let cluster = TestCluster::new();
+    let cluster = TestCluster::running();
     for name in ["one:1", "two:1"] {
         let (status, loaded) = ask(&cluster, Method::POST, "/images/load?quiet=1", archive::named(name)).await;
         assert_eq!(status, StatusCode::OK, "{loaded}");
@@ -12,8 +12,10 @@ async fn disk_usage_counts_shared_layers_once() {
 
     let (_, known) = ask(&cluster, Method::GET, "/distribution/one:1/json", "").await;
     let image = format!("one:1@{}", known["Descriptor"]["digest"].as_str().unwrap());
-    let spec = json!({ "Name": "web", "TaskTemplate": { "ContainerSpec": { "Image": image } } });
-    let (status, updated) = ask(&cluster, Method::POST, "/services/web/update?version=7", spec.to_string()).await;
+    let (_, mut web) = ask(&cluster, Method::GET, "/services/web", "").await;
+    web["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"] = image.into();
+    let update = format!("/services/web/update?version={}", web["Version"]["Index"]);
+    let (status, updated) = ask(&cluster, Method::POST, &update, web["Spec"].to_string()).await;
     assert_eq!(status, StatusCode::OK, "{updated}");
 
     let (_, volume) = ask(&cluster, Method::POST, "/volumes/create", r#"{"Name":"mine"}"#).await;
@@ -26,7 +28,7 @@ async fn disk_usage_counts_shared_layers_once() {
     let image = |name: &str| images.iter().find(|image| image["RepoTags"][0] == name).unwrap();
     let one = image("one:1");
     let two = image("two:1");
-    // The node's other task runs the previous revision.
+    // The node's other task has ended, and ran the previous image.
     assert_eq!((&one["Containers"], &two["Containers"]), (&json!(1), &json!(0)));
 
     let shared = number(&one["SharedSize"]);

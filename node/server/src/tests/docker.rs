@@ -48,10 +48,9 @@ impl Docker {
     }
 }
 
-async fn served(test: impl AsyncFnOnce(Docker)) {
+async fn served(cluster: TestCluster, test: impl AsyncFnOnce(Docker)) {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("shoal.sock");
-    let cluster = TestCluster::new();
     let bound = crate::bind(&socket).await.unwrap();
     let serving = tokio::spawn(super::serve(bound, cluster.handle.clone()));
     test(Docker { socket, directory }).await;
@@ -61,7 +60,7 @@ async fn served(test: impl AsyncFnOnce(Docker)) {
 #[tokio::test]
 #[ignore = "needs docker"]
 async fn docker_cli_shows_the_cluster() {
-    served(async |docker| {
+    served(TestCluster::new(), async |docker| {
         let version = docker.out("version").await;
         assert!(version.contains("Server: shoal") && version.contains("1.53 (minimum version 1.24)"), "{version}");
         let info = docker.out("info").await;
@@ -107,7 +106,7 @@ async fn docker_cli_shows_the_cluster() {
 #[tokio::test]
 #[ignore = "needs docker"]
 async fn docker_cli_manages_networks_secrets_configs() {
-    served(async |docker| {
+    served(TestCluster::running(), async |docker| {
         let file = docker.directory.path().join("bytes");
         std::fs::write(&file, "the bytes").unwrap();
         let file = file.display();
@@ -178,7 +177,7 @@ async fn docker_cli_manages_networks_secrets_configs() {
 #[tokio::test]
 #[ignore = "needs docker"]
 async fn docker_cli_sets_all_container_options() {
-    served(async |docker| {
+    served(TestCluster::running(), async |docker| {
         let create = "service create --detach --name new --init --tty --read-only --group video --host db:10.0.0.7 \
                       --dns 10.0.0.53 --dns-search example.org --dns-option timeout:3 --cap-add NET_ADMIN --cap-drop ALL \
                       --ulimit nofile=100:200 --sysctl net.core.somaxconn=512 --stop-signal SIGINT --stop-grace-period 3s \
@@ -242,7 +241,7 @@ async fn docker_cli_sets_all_container_options() {
 #[tokio::test]
 #[ignore = "needs docker"]
 async fn docker_cli_manages_volumes() {
-    served(async |docker| {
+    served(TestCluster::running(), async |docker| {
         assert_eq!(docker.out("volume create --label a=b mine").await, "mine\n");
         docker.out("volume create mine").await;
         let usage = docker.out("system df").await;
@@ -281,7 +280,7 @@ async fn docker_cli_manages_volumes() {
 #[tokio::test]
 #[ignore = "needs docker"]
 async fn docker_cli_manages_services() {
-    served(async |docker| {
+    served(TestCluster::running(), async |docker| {
         let create = "service create --detach --name new --replicas 2 --env A=1 --env NOT_SET_HERE --limit-memory 64m \
                       --restart-condition on-failure --network shoal far:1 serve --port 80";
         docker.out(create).await;
@@ -295,7 +294,7 @@ async fn docker_cli_manages_services() {
         docker.out("service scale --detach new=5").await;
         docker.out("service update --detach --env-add B=2 --image far:1 new").await;
         docker.out("service update --detach --force new").await;
-        assert!(docker.out("service ls").await.contains("0/5"));
+        assert!(docker.out("service ls").await.contains("5/5"));
 
         docker.out("service rm new").await;
 

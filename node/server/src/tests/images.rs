@@ -148,7 +148,7 @@ async fn incomplete_save_ends_with_an_error() {
 
 #[tokio::test]
 async fn possibly_stale_image_causes_a_warning() {
-    let cluster = TestCluster::new();
+    let cluster = TestCluster::running();
     ask(&cluster, Method::POST, "/images/load?quiet=1", archive::small()).await;
     for (image, is_warned) in [("small:1", true), ("far:1", false)] {
         let spec = json!({ "TaskTemplate": { "ContainerSpec": { "Image": image } } });
@@ -166,7 +166,7 @@ async fn possibly_stale_image_causes_a_warning() {
 
 #[tokio::test]
 async fn prune_keeps_images_that_services_use() {
-    let cluster = TestCluster::new();
+    let cluster = TestCluster::running();
     for name in ["wanted:1", "spare:1"] {
         ask(&cluster, Method::POST, "/images/load?quiet=1", archive::named(name)).await;
     }

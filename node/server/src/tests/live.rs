@@ -84,10 +84,12 @@ async fn container_shows_the_revision_it_runs() {
 
 #[tokio::test]
 async fn running_task_protects_its_volume() {
-    let mut without = views();
-    without.tasks.to_mut().clear();
-    for (views, is_kept) in [(views(), true), (without, false)] {
-        let cluster = TestCluster::with(views);
+    for is_kept in [true, false] {
+        let cluster = TestCluster::running();
+        if !is_kept {
+            assert_eq!(ask(&cluster, Method::DELETE, "/services/web", "").await.0, StatusCode::OK);
+        }
+
         let volume = json!({ "Name": VOLUME }).to_string();
         assert_eq!(ask(&cluster, Method::POST, "/volumes/create", volume.clone()).await.0, StatusCode::CREATED);
         let (status, output) = ask(&cluster, Method::DELETE, &format!("/volumes/{VOLUME}"), "").await;

@@ -81,7 +81,7 @@ impl Cli {
 }
 
 async fn served(test: impl AsyncFnOnce(&Cli)) {
-    let cli = Cli { cluster: TestCluster::new(), folder: tempfile::tempdir().unwrap() };
+    let cli = Cli { cluster: TestCluster::running(), folder: tempfile::tempdir().unwrap() };
     let socket: &Path = &cli.folder.path().join("shoal.sock");
     let bound = crate::bind(socket).await.unwrap();
     let serving = tokio::spawn(super::serve(bound, cli.cluster.handle.clone()));
@@ -205,7 +205,7 @@ async fn stack_lifecycle() {
         cli.succeeds("shoal stack deploy -c DIR/shop.yml -d shop").await;
         assert_eq!(cli.get("/services/shop_web").await, changed);
 
-        // Without `-d`, the command waits for the services. They have no desired tasks here, so it returns.
+        // Without `-d`, the command waits until the tasks run.
         cli.succeeds("shoal stack deploy -c DIR/shop.yml --prune shop").await;
         assert_eq!(
             names(&cli.get("/networks").await, "/Name"),

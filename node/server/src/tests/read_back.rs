@@ -2,16 +2,11 @@
 
 use std::sync::Arc;
 
-use shoal_cluster::intent::model::history::{Ended, Kept};
+use shoal_cluster::Command;
 use shoal_cluster::intent::model::service::ServiceSpec;
 
+use super::cores::BROKEN;
 use super::*;
-
-fn cluster() -> TestCluster {
-    let mut views = views();
-    views.upgrade.in_force = 5;
-    TestCluster::with(views)
-}
 
 async fn read(cluster: &TestCluster, path: &str) -> Value {
     let (status, body) = ask(cluster, Method::GET, path, "").await;
@@ -27,7 +22,7 @@ async fn post(cluster: &TestCluster, path: &str, body: Value) -> Value {
 
 #[tokio::test]
 async fn defaults_appear_only_on_request() {
-    let cluster = cluster();
+    let cluster = TestCluster::running();
     let task = json!({ "ContainerSpec": { "Image": "far:1" } });
     post(&cluster, "/services/create", json!({ "Name": "plain", "TaskTemplate": task })).await;
 
@@ -62,29 +57,26 @@ async fn task_spec_equals_the_template_of_its_service() {
 
 #[tokio::test]
 async fn rollback_skips_an_update_that_was_rolled_back() {
-    let mut views = views();
-    let author = views.members[0].id;
-    let service = &mut views.services[0];
-    for (version, ended, argument) in [(2, Ended::RolledBack, "broken"), (1, Ended::Completed, "working")] {
-        let mut spec = service.spec.clone();
-        spec.task.args = vec![argument.to_owned()];
-        service.history.push(Kept { version, revision: version + 10, author, written_ms: 0, ended, spec });
+    let cluster = TestCluster::running();
+    let path = "/services/web";
+    for argument in ["working", BROKEN, "latest"] {
+        let mut web = read(&cluster, path).await;
+        web["Spec"]["TaskTemplate"]["ContainerSpec"]["Args"] = json!([argument]);
+        web["Spec"]["UpdateConfig"] = json!({ "FailureAction": "rollback" });
+        post(&cluster, &format!("{path}/update?version={}", web["Version"]["Index"]), web["Spec"].clone()).await;
     }
-    service.version = 3;
 
-    let path = format!("/services/{}", service.id);
-    let cluster = TestCluster::with(views);
-    let before = read(&cluster, &path).await;
+    let before = read(&cluster, path).await;
     assert_eq!(before["PreviousSpec"]["TaskTemplate"]["ContainerSpec"]["Args"], json!(["working"]));
 
     let rollback = format!("{path}/update?version={}&rollback=previous", before["Version"]["Index"]);
     post(&cluster, &rollback, before["Spec"].clone()).await;
-    assert_eq!(read(&cluster, &path).await["Spec"]["TaskTemplate"]["ContainerSpec"]["Args"], json!(["working"]));
+    assert_eq!(read(&cluster, path).await["Spec"]["TaskTemplate"]["ContainerSpec"]["Args"], json!(["working"]));
 }
 
 #[tokio::test]
 async fn service_fields_read_back_as_written() {
-    let cluster = cluster();
+    let cluster = TestCluster::running();
     let ulimits = json!([{ "Name": "NOFILE", "Soft": 1, "Hard": 2 }]);
     let container = json!({ "Image": "far:1", "Init": false, "Ulimits": ulimits, "StopSignal": "SIGRTMIN+3" });
     let restart = json!({ "Condition": "any", "MaxAttempts": 0, "Window": 0 });
@@ -110,7 +102,7 @@ fn stored(cluster: &TestCluster, name: &str) -> ServiceSpec {
 
 #[tokio::test]
 async fn echoed_fields_change_no_setting() {
-    let cluster = cluster();
+    let cluster = TestCluster::running();
     let mount = json!({ "Type": "bind", "Source": "/a", "Target": "/a" });
     let plain = json!({ "Image": "far:1", "Mounts": [mount], "Privileges": {} });
     post(&cluster, "/services/create", json!({ "Name": "same", "TaskTemplate": { "ContainerSpec": plain } })).await;
@@ -131,7 +123,7 @@ async fn echoed_fields_change_no_setting() {
 
 #[tokio::test]
 async fn spelling_does_not_make_a_spec_too_large() {
-    let cluster = cluster();
+    let cluster = TestCluster::running();
     let labels = json!({ "large": "x".repeat(30_000), "shoal.new-privileges": "false" });
     let task = json!({ "ContainerSpec": { "Image": "far:1", "Labels": labels } });
     post(&cluster, "/services/create", json!({ "Name": "large", "TaskTemplate": task })).await;
@@ -140,16 +132,14 @@ async fn spelling_does_not_make_a_spec_too_large() {
 
 #[tokio::test]
 async fn network_has_ipv6_on_request_or_from_an_earlier_release() {
-    let cluster = cluster();
+    let cluster = TestCluster::running();
     for (name, ipv6) in [("unset", json!(null)), ("off", json!(false)), ("on", json!(true))] {
         post(&cluster, "/networks/create", json!({ "Name": name, "Driver": "overlay", "EnableIPv6": ipv6 })).await;
         assert_eq!(read(&cluster, &format!("/networks/{name}")).await["EnableIPv6"], ipv6 == true, "{name}");
     }
 
     // Without verbatim fields, a network is stored as earlier releases stored it.
-    let mut views = views();
-    views.upgrade.in_force = 1;
-    let cluster = TestCluster::with(views);
+    let cluster = TestCluster::with_cores(Cores::of_format(1));
     post(&cluster, "/networks/create", json!({ "Name": "earlier", "Driver": "overlay" })).await;
     assert_eq!(read(&cluster, "/networks/earlier").await["EnableIPv6"], true);
 }
@@ -157,7 +147,7 @@ async fn network_has_ipv6_on_request_or_from_an_earlier_release() {
 #[tokio::test]
 async fn new_node_has_a_usable_version() {
     for version in [0, 1] {
-        let cluster = cluster();
+        let cluster = TestCluster::running();
         assert_eq!(read(&cluster, "/nodes/node-b").await["Version"]["Index"], 1);
         let updated = post(&cluster, &format!("/nodes/node-b/update?version={version}"), json!({ "Name": "b" })).await;
         assert!(updated["Warnings"].to_string().contains("Name has no effect"), "{updated}");
@@ -166,9 +156,11 @@ async fn new_node_has_a_usable_version() {
 
 #[tokio::test]
 async fn swarm_settings_read_back_with_warnings() {
-    let mut views = views();
-    views.settings.verbatim.insert("DataPathPort".to_owned(), "7789".to_owned());
-    let cluster = TestCluster::with(views);
+    let mut cores = Cores::new();
+    let version = cores.views().settings.index;
+    let verbatim = [("DataPathPort".to_owned(), "7789".to_owned())].into();
+    cores.apply(Command::UpdateSettings { version, verbatim }).unwrap();
+    let cluster = TestCluster::with_cores(cores);
 
     let spec = json!({ "CAConfig": { "ForceRotate": 5 }, "Raft": { "ElectionTick": 20 } });
     let version = read(&cluster, "/swarm").await["Version"]["Index"].clone();
@@ -197,7 +189,7 @@ async fn generic_resources_are_not_engine_labels() {
 
 #[tokio::test]
 async fn network_options_are_kept_with_a_warning() {
-    let cluster = cluster();
+    let cluster = TestCluster::running();
     let options = json!({ "com.docker.network.driver.mtu": "1400", "encrypted": "" });
     let created = post(&cluster, "/networks/create", json!({ "Name": "small", "Options": options })).await;
     assert!(created["Warning"].as_str().unwrap().ends_with(": com.docker.network.driver.mtu"), "{created}");
@@ -218,7 +210,7 @@ async fn ingress_network_is_pre_defined() {
 
 #[tokio::test]
 async fn prune_removes_only_anonymous_volumes() {
-    let cluster = cluster();
+    let cluster = TestCluster::running();
     let anonymous = post(&cluster, "/volumes/create", json!({})).await;
     post(&cluster, "/volumes/create", json!({ "Name": "named" })).await;
     std::fs::write(format!("{}/file", anonymous["Mountpoint"].as_str().unwrap()), [1; 10_000]).unwrap();

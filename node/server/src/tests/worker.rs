@@ -24,13 +24,17 @@ const ENCODED: &str = "c2VzYW1l";
 
 /// Returns the worker `node-a` in a cluster that has the config `conf`.
 async fn worker() -> TestCluster {
+    let manager = TestCluster::running();
+    let config = json!({ "Name": "conf", "Data": ENCODED }).to_string();
+    assert_eq!(ask(&manager, Method::POST, "/configs/create", config).await.0, StatusCode::CREATED);
+    let stored = manager.handle.cluster.views();
+
     let mut views = views();
+    views.configs = Arc::clone(&stored.configs);
+    views.encrypted = stored.encrypted.clone();
     Arc::make_mut(&mut views.members[0].meta).role = Role::Worker;
     views.services[1].spec.task.env = vec![format!("KEY={SECRET}")];
-    let cluster = TestCluster::with(views);
-    let config = json!({ "Name": "conf", "Data": ENCODED }).to_string();
-    assert_eq!(ask(&cluster, Method::POST, "/configs/create", config).await.0, StatusCode::CREATED);
-    cluster
+    TestCluster::with(views)
 }
 
 #[tokio::test]
