@@ -17,10 +17,12 @@ pub(crate) enum Feature {
     Ports,
     /// The current version or an earlier version has mounts.
     Mounts,
+    /// The current version or an earlier version has secrets or configs.
+    Files,
 }
 
 impl Feature {
-    const ALL: [Self; 5] = [Self::Job, Self::Fenced, Self::Rollout, Self::Ports, Self::Mounts];
+    const ALL: [Self; 6] = [Self::Job, Self::Fenced, Self::Rollout, Self::Ports, Self::Mounts, Self::Files];
 
     fn is_used_by(self, service: &Service) -> bool {
         match self {
@@ -29,6 +31,7 @@ impl Feature {
             Self::Rollout => service.rollout.is_some(),
             Self::Ports => service.versions().any(|(_, spec)| !spec.endpoint.ports.is_empty()),
             Self::Mounts => service.versions().any(|(_, spec)| !spec.task.container.mounts.is_empty()),
+            Self::Files => service.versions().any(|(_, spec)| !spec.task.container.files.is_empty()),
         }
     }
 }

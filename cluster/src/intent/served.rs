@@ -45,8 +45,8 @@ use crate::wire::{self, extension};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Served {
     services: BTreeMap<String, Arc<Service>>,
-    /// The names under which each id is served. An id has exactly one name unless its author is faulty or malicious.
-    ids: BTreeMap<ServiceId, BTreeSet<String>>,
+    /// The same services by id and name. An id has exactly one name unless its author is faulty or malicious.
+    ids: BTreeMap<ServiceId, BTreeMap<String, Arc<Service>>>,
     pub(super) features: FeatureIndex,
     /// The services that are merged from concurrent versions, and whether those versions conflict.
     merged: BTreeMap<String, bool>,
@@ -95,7 +95,7 @@ impl Served {
     }
 
     pub(super) fn service(&self, id: &ServiceId) -> Option<&Service> {
-        self.services.get(self.ids.get(id)?.first()?).map(AsRef::as_ref)
+        self.ids.get(id)?.values().next().map(AsRef::as_ref)
     }
 
     pub(super) fn service_named(&self, folded: &str) -> Option<&Service> {
@@ -234,9 +234,10 @@ impl Served {
             None => self.runs.remove(&id),
         };
 
-        for name in self.ids.get(&id).into_iter().flatten() {
-            if let Some(job) = self.services.get_mut(name).filter(|service| service.scheduled.is_some()) {
+        for (name, job) in self.ids.get_mut(&id).into_iter().flatten() {
+            if job.scheduled.is_some() {
                 Arc::make_mut(job).apply_runs(self.runs.get(&id).cloned().unwrap_or_default());
+                self.services.insert(name.clone(), Arc::clone(job));
                 self.features.refresh(name, Some(&*job));
             }
         }
@@ -328,8 +329,9 @@ impl Served {
             service.apply_runs(self.runs.get(&service.id).cloned().unwrap_or_default());
         }
 
-        self.ids.entry(service.id).or_default().insert(String::from(name));
-        self.services.insert(String::from(name), Arc::new(service));
+        let service = Arc::new(service);
+        self.ids.entry(service.id).or_default().insert(String::from(name), Arc::clone(&service));
+        self.services.insert(String::from(name), service);
         needs
     }
 

@@ -9,12 +9,12 @@ use super::{write_item, write_value};
 use crate::control::Context;
 use crate::hash;
 use crate::id::{NodeId, ObjectId};
-use crate::intent::Intent;
 use crate::intent::key::{Key, Kind};
 use crate::intent::model::contents::ContentRef;
 use crate::intent::model::object::DataKind;
 use crate::intent::trust::credentials::Item;
 use crate::intent::trust::keyring::{Content, Handed, Purpose, Wrapped};
+use crate::intent::{Feature, Intent};
 use crate::signer::vault::{Plain, SecretKey};
 use crate::{plan, wire};
 
@@ -250,7 +250,7 @@ pub(super) fn reencrypt_legacy_data(ctx: &mut Context) {
     }
 
     let objects = [DataKind::Secret, DataKind::Config].into_iter().flat_map(|kind| ctx.intent.data(kind).values());
-    let mounted = ctx.intent.services().flat_map(|service| &service.spec.task.container.files);
+    let mounted = ctx.intent.services_with(Feature::Files).flat_map(|service| &service.spec.task.container.files);
     let ids = objects.map(|data| data.id).chain(mounted.map(|file| file.id));
     let legacy: BTreeSet<ObjectId> = ids.filter(|id| ctx.intent.encrypted().is_under_data_key(id)).collect();
 

@@ -12,6 +12,7 @@ use alloc::vec::Vec;
 use super::{is_first_manager, keys};
 use crate::control::Context;
 use crate::id::{NodeId, ObjectId, ServiceId};
+use crate::intent::Feature;
 use crate::intent::key::Key;
 use crate::intent::model::contents::ContentRef;
 use crate::intent::model::object::DataKind;
@@ -140,18 +141,18 @@ impl Readers {
 
     /// Grants the workers that terminate TLS the keys of all certificates and password files.
     fn grant_certificates(&mut self, ctx: &mut Context) {
-        let secrets = ctx.intent.data(DataKind::Secret);
-        let passwords = ctx.intent.services().filter_map(|service| service.spec.password_secret(secrets));
-        let mut ids: Vec<ObjectId> = passwords.map(|secret| secret.id).collect();
-        ids.extend(ctx.intent.certificates().stored.iter().map(|certificate| certificate.contents));
-        if ids.is_empty() {
-            return;
-        }
-
         let labelled = ctx.intent.nodes().values().filter(|node| terminates_tls(false, Some(node)));
         let is_worker =
             |node: &NodeId| !ctx.intent.role_log().manages(*node, false) && !ctx.intent.out().contains_key(node);
         let workers: Vec<NodeId> = labelled.map(|node| node.node).filter(is_worker).collect();
+        if workers.is_empty() {
+            return;
+        }
+
+        let secrets = ctx.intent.data(DataKind::Secret);
+        let passwords = ctx.intent.services().filter_map(|service| service.spec.password_secret(secrets));
+        let mut ids: Vec<ObjectId> = passwords.map(|secret| secret.id).collect();
+        ids.extend(ctx.intent.certificates().stored.iter().map(|certificate| certificate.contents));
 
         for id in ids {
             let current = ctx.intent.encrypted().current(&id);
@@ -215,7 +216,7 @@ fn files_by_service(ctx: &Context, rings: &BTreeSet<ObjectId>) -> BTreeMap<Servi
     let encrypted = ctx.intent.encrypted();
 
     let mut by_service = BTreeMap::new();
-    for service in ctx.intent.services() {
+    for service in ctx.intent.services_with(Feature::Files) {
         let mounted = service.in_use(ctx.intent.verdict(service)).flat_map(|spec| encrypted.all_mounted(&spec.task));
         let stored = mounted.filter_map(|content| encrypted.stored(&content.id, &content.parts));
         let files: BTreeSet<ContentRef> = stored.filter(|content| rings.contains(&content.ring)).collect();

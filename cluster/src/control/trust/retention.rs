@@ -8,10 +8,10 @@ use core::time::Duration;
 use crate::clock::Instant;
 use crate::control::Context;
 use crate::id::ObjectId;
-use crate::intent::Intent;
 use crate::intent::key::{Key, Kind};
 use crate::intent::model::contents::{ContentRef, ContentState, ContentVersion};
 use crate::intent::model::table::Row;
+use crate::intent::{Feature, Intent};
 use crate::knowledge::Step;
 use crate::limits::UNUSED_CONTENTS_MAX;
 use crate::plan;
@@ -93,7 +93,7 @@ fn forget(ctx: &mut Context, version: &ContentVersion) {
 fn unused(intent: &Intent) -> Vec<ContentVersion> {
     let encrypted = intent.encrypted();
     let mut used = Vec::new();
-    for service in intent.services() {
+    for service in intent.services_with(Feature::Files) {
         used.extend(service.versions().flat_map(|(_, spec)| encrypted.all_mounted(&spec.task)));
     }
     for undo in intent.deployments().iter() {

@@ -157,8 +157,7 @@ fn images_after_a_loss(views: &Views, placement_now: &Placement, own: NodeId) ->
 /// Adds the images of the slots that a placement assigns to node `own`.
 fn add_images(images: &mut BTreeMap<Digest, String>, views: &Views, placement: &Placement, own: NodeId) {
     let assignments = placement.assignments();
-    let local: BTreeSet<ServiceId> =
-        assignments.iter().filter(|(_, node)| *node == own).map(|(slot, _)| slot.0).collect();
+    let local: BTreeSet<ServiceId> = assignments.of(&own).map(|(service, _)| service).collect();
     for service in local.iter().filter_map(|id| views.service(id)) {
         let image = &service.spec.task.image;
         if let Some(digest) = digest_of(image) {
