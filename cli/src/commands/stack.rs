@@ -47,6 +47,7 @@ use plan::PlanOptions;
 pub(super) use {files::read_with, variables::EnvFileArgs};
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum StackCommand {
     /// Validate Compose files and print the result as Docker API objects.
     ///
@@ -59,6 +60,7 @@ pub enum StackCommand {
 
 /// The stack commands that call the API of a running node.
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum StackClientCommand {
     /// Deploy or update a stack, and wait until its services are running.
     ///
