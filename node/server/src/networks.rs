@@ -5,6 +5,7 @@ pub(crate) mod convert;
 pub(crate) mod host_network;
 pub(crate) mod ingress;
 mod inspect;
+pub(crate) mod virtual_addresses;
 mod warnings;
 
 use std::collections::{BTreeSet, HashMap};

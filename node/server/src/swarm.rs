@@ -19,6 +19,5 @@ pub(crate) mod spec;
 pub(crate) mod stacks;
 pub(crate) mod tasks;
 pub(crate) mod trust;
-pub(crate) mod virtual_addresses;
 mod volume_owners;
 pub(crate) mod writers;

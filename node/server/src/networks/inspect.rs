@@ -15,6 +15,7 @@ use shoal_cluster::intent::model::service::network::{Port, PublishMode};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 
+use super::virtual_addresses::VirtualAddresses;
 use super::{HOST, NetworkAccess, attachments, convert, find, host_network, id, is_local, name, pools};
 use crate::http::error::ApiError;
 use crate::http::json::SortedJson;
@@ -76,9 +77,11 @@ fn ingress_ports(views: &Views, service: &Service) -> Vec<Port> {
 
 /// Returns the services with their running tasks, by name.
 fn services(views: &Views, network: &Network) -> BTreeMap<String, ServiceInfo> {
-    let virtual_addresses = views.virtual_addresses();
+    let attached: Vec<&Service> = services_on(views, network).collect();
+    let virtual_addresses = VirtualAddresses::of(views, &attached);
+
     let mut services = BTreeMap::new();
-    for service in services_on(views, network) {
+    for service in attached {
         let ports = if network.ingress == Some(true) { ingress_ports(views, service) } else { Vec::new() };
         let tasks = views.tasks_of(&service.id).iter();
         let running = tasks.filter(|task| task.reachable && task.report.state == TaskState::Running);
@@ -113,11 +116,12 @@ fn preferred_address(addresses: &Addresses) -> String {
 /// Counts the addresses on a network. All networks share the pools, so they have the same free addresses: those that
 /// are left in the blocks of the nodes.
 fn status(views: &Views, network: &Network) -> NetworkStatus {
-    let virtual_addresses = views.virtual_addresses();
+    let attached: Vec<&Service> = services_on(views, network).collect();
+    let virtual_addresses = VirtualAddresses::of(views, &attached);
     let is_active = |task: &&TaskView| !task.report.state.is_final();
 
     let mut used: BTreeSet<IpAddr> = BTreeSet::new();
-    for service in services_on(views, network) {
+    for service in attached {
         used.extend(virtual_addresses.get(&service.id).iter().flat_map(|addresses| addresses.iter()));
         used.extend(views.tasks_of(&service.id).iter().filter(is_active).flat_map(|task| task.report.addresses.iter()));
     }

@@ -33,7 +33,6 @@ use super::spec::{
     KnownObjects, accept, answer, answer_each, hide_defaults, label_warnings, mode_word, show, show_template_of,
     with_network_ids, without_effect,
 };
-use super::virtual_addresses::VirtualAddresses;
 use super::{conflicts, data_versions, ports, protection, schedules, volume_owners};
 use crate::http::audit;
 use crate::http::body::Parsed;
@@ -43,6 +42,7 @@ use crate::http::params::{Params, Segment};
 use crate::images::distribution::pin;
 use crate::images::{ImageAccess, login};
 use crate::lookup::{self, TypedId};
+use crate::networks::virtual_addresses::VirtualAddresses;
 use crate::networks::{NetworkAccess, convert};
 
 const FILTERS: &[&str] = &["id", "name", "label", "mode", "runtime"];
@@ -52,11 +52,7 @@ pub(crate) async fn list(State(cluster): State<ClusterAccess>, params: Params) -
     let filters = Filters::read(&params, FILTERS)?;
     let views = cluster.views();
     let selected = select(&views, &filters);
-    let addresses = match selected[..] {
-        [] => VirtualAddresses::default(),
-        [service] => VirtualAddresses::of_service(&views, service),
-        _ => VirtualAddresses::of(&views),
-    };
+    let addresses = VirtualAddresses::of(&views, &selected);
 
     let chosen = selected.into_iter().map(|service| Inspected {
         service: DockerService {
@@ -121,7 +117,7 @@ pub(crate) async fn inspect(
         service: DockerService {
             // The shoal CLI reads this field when it waits for a job.
             service_status: service.spec.mode.is_job().then(|| status(&views, service)),
-            ..shown(&views, &VirtualAddresses::of_service(&views, service), service, params.switch("insertDefaults"))
+            ..shown(&views, &VirtualAddresses::of(&views, &[service]), service, params.switch("insertDefaults"))
         },
         previous: previous(&views, service),
         conflict: conflicts::of_service(&views, &service.spec.name),
