@@ -19,7 +19,7 @@ node_ids=()
 step() { printf '\n== %s (at %s s)\n' "$1" "$SECONDS"; }
 on_host() { nsenter --net="/run/netns/$prefix-$1" "${@:2}"; }
 shoal_on() { timeout 300 "$shoal" --socket "$work/$1/sock" "${@:2}"; }
-api() { curl --silent --fail --max-time 10 --unix-socket "$work/$1/sock" "http://localhost$2"; }
+api() { command curl --silent --fail --max-time 10 --unix-socket "$work/$1/sock" "http://localhost$2"; }
 
 wait_until() {
     local deadline=$((SECONDS + 180))
@@ -107,10 +107,14 @@ create_hosts() {
     done
 }
 
-# Runs `shoal up` on node $1 with the options that follow. The node's mounts disappear with its processes.
+# Runs `shoal up` on node $1 with the options that follow. The node's mounts disappear with its processes. Each node has
+# its own /var/backups, so that a backup to that folder stays out of the real one.
 start_node() {
     local node=$1 id
-    on_host "$node" setsid --fork unshare --mount "$shoal" --socket "$work/$node/sock" up --name "$node" \
+    mkdir -p "$work/$node/backups"
+    # shellcheck disable=SC2016 # The inner shell expands these.
+    on_host "$node" setsid --fork unshare --mount sh -c 'mount --bind "$0" /var/backups && exec "$@"' \
+        "$work/$node/backups" "$shoal" --socket "$work/$node/sock" up --name "$node" \
         --data-dir "$work/$node/data" --listen "$subnet.${node#node}:7946" --upstream 127.0.0.1:9 "${@:2}" \
         >> "$work/$node/log" 2>&1 < /dev/null
     wait_until shoal_on "$node" node ls

@@ -1,8 +1,9 @@
 """A small shop that stores orders in PostgreSQL.
 
-GET /         shows the version of the application and the container that answered
-GET /orders   lists the orders
-POST /orders  stores the request body as an order
+GET /           shows the version of the application and the container that answered
+GET /orders     lists the orders
+POST /orders    stores the request body as an order
+DELETE /orders  deletes all orders
 """
 
 import os
@@ -36,6 +37,9 @@ def respond(request: WSGIEnvironment) -> tuple[str, str]:
         case "POST", "/orders":
             item = request["wsgi.input"].read(1000).decode(errors="replace")
             return "201 Created", query("INSERT INTO orders (item) VALUES (%s) RETURNING id, item", item)
+        case "DELETE", "/orders":
+            deleted = query("DELETE FROM orders RETURNING id, item").splitlines()
+            return "200 OK", f"deleted {len(deleted)} orders\n"
         case _:
             return "404 Not Found", "not found\n"
 
