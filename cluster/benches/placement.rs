@@ -1,9 +1,9 @@
 //! Measures the time, memory, balance and task movement of placement, and compares it with rendezvous hashing and a
 //! greedy spread.
 //!
-//! `cargo bench -p shoal-cluster --bench placement` prints the results as tables. With
-//! `-- --quick` it measures clusters of up to 1,000 nodes. The benchmark fails if movement or load exceeds its limit, or
-//! if a node is over capacity.
+//! `cargo bench -p shoal-cluster --bench placement` prints the results as tables. With `-- --quick` it measures only
+//! clusters of up to 1,000 nodes. The benchmark fails if movement or load exceeds its limit, or if a node is over
+//! capacity.
 
 #![allow(clippy::disallowed_types, clippy::print_stdout, reason = "a benchmark measures time and prints")]
 #![allow(clippy::unwrap_used, reason = "a panic fails the benchmark")]

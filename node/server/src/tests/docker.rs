@@ -38,6 +38,12 @@ impl Docker {
         out
     }
 
+    /// Returns the current spec of a service as JSON. The whole output of `inspect` also has the previous spec.
+    async fn spec_of(&self, service: &str) -> String {
+        let inspected = self.out(&format!("service inspect {service}")).await;
+        serde_json::from_str::<serde_json::Value>(&inspected).unwrap()[0]["Spec"].to_string()
+    }
+
     /// Runs a command that must fail and returns its standard error.
     async fn error(&self, line: &str) -> String {
         let output = self.run(line).await;
@@ -138,10 +144,10 @@ async fn docker_cli_manages_networks_secrets_configs() {
             .out("service update -d --network-add front --secret-rm key --config-rm conf --publish-rm 80/udp new")
             .await;
 
-        let shown = docker.out("service inspect new").await;
+        let shown = docker.spec_of("new").await;
         assert!(shown.contains(network.trim()) && !shown.contains("8080") && !shown.contains("conf"), "{shown}");
         docker.out("service update -d --network-rm back new").await;
-        assert!(!docker.out("service inspect new").await.contains(network.trim()));
+        assert!(!docker.spec_of("new").await.contains(network.trim()));
 
         docker.out("secret rm key").await;
         docker.out("config rm conf").await;
@@ -216,7 +222,7 @@ async fn docker_cli_sets_all_container_options() {
         for (field, value) in expected.as_object().unwrap() {
             assert_eq!(made["ContainerSpec"][field], *value, "{field}");
         }
-        assert_eq!(made["LogDriver"]["Options"], serde_json::json!({ "max-size": "1000000", "max-file": "3" }));
+        assert_eq!(made["LogDriver"]["Options"], serde_json::json!({ "max-size": "1m", "max-file": "3" }));
         // Scaling sends the whole task template back unchanged.
         docker.out("service scale --detach new=2").await;
         assert_eq!(inspect().await, made);

@@ -61,7 +61,8 @@ async fn pending_slot_explains_why_it_waits() {
     let mut task = full.tasks[1].clone();
     task.report.service = ServiceId([20; 16]);
     task.desired = false;
-    full.tasks.to_mut().extend(std::iter::repeat_n(task, 252));
+    // The tasks must stay sorted by service.
+    full.tasks.to_mut().splice(0..0, std::iter::repeat_n(task, 252));
 
     let why = "waits for an address: node node-a runs 253 tasks, which is the limit for one node";
     assert_eq!(pending_error(full).await, why);
