@@ -30,7 +30,8 @@ Examples:
   # Wait for `docker swarm init` or `docker swarm join`
   sudo shoal up --engine";
 
-/// The options of a node. The defaults are suitable for one node per machine.
+// The options of a node. The defaults are suitable for one node per machine. A doc comment here would replace the
+// description of `shoal up` in its help.
 #[derive(Clone, Debug, Parser)]
 #[command(after_help = EXAMPLES)]
 pub struct UpArgs {
