@@ -245,6 +245,8 @@ impl Agent {
         self.record_completions(cluster);
         self.update_pinned(cluster);
         let mut goals = Goals::new(cluster);
+
+        // Observe first, because the steps that stop and start tasks read what these steps record.
         self.count_early(cluster, &mut goals);
         self.watch_standing(now, cluster);
         self.reset_abandoned(cluster);
@@ -254,14 +256,16 @@ impl Agent {
         self.watch_fence(now, cluster);
         self.watch_takeover(now, cluster);
         self.watch_writers(now, cluster, &mut goals);
-
         self.removed_writers.update(now, cluster);
+
+        // Stop before starting. For example, a writer that gives up its slot makes the slot's next task wait.
         self.stop_outnumbered_writers(now, cluster);
         self.stop_held(now, cluster);
         self.stop_unwanted(now, cluster, block, &mut goals);
         self.replace_outdated(now, cluster, block, &mut goals);
         self.start_missing(now, cluster, block, &mut goals);
 
+        // These steps follow the starts, so that they cover the tasks that were started and the slots that had to wait.
         self.watch_servers(now, cluster, &mut goals);
         self.await_successors(cluster);
         self.report_given_up(cluster, &mut goals);

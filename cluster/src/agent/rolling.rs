@@ -217,15 +217,7 @@ impl Agent {
         for (id, slot, revision) in given_up {
             let Some(service) = cluster.intent.service(&id) else { continue };
             let goal = goals.of(service);
-            let is_here = cluster.plan.assignments.get(&(id, slot)) == Some(&self.own);
-            let is_overridden = attempts::known(cluster.reports, service, slot, revision)
-                .is_none_or(|known| known.next != Next::GivenUp);
-            // A slot that may have been given up because of its host says nothing about the revision.
-            if !is_here
-                || is_overridden
-                || revision != goal.target.revision
-                || self.suspends_update(cluster, id, revision)
-            {
+            if revision != goal.target.revision || !self.counts_against_revision(cluster, service, slot, revision) {
                 continue;
             }
 
@@ -237,6 +229,22 @@ impl Agent {
                 self.report_failed_slot((id, slot), direction, task);
             }
         }
+    }
+
+    /// Returns `true` if a slot that this node has given up is evidence that the revision does not work.
+    fn counts_against_revision(&self, cluster: StateRef<'_>, service: &Service, slot: u32, revision: u64) -> bool {
+        if cluster.plan.assignments.get(&(service.id, slot)) != Some(&self.own) {
+            return false;
+        }
+
+        // Another node's history of the slot may override this node's history.
+        let known = attempts::known(cluster.reports, service, slot, revision);
+        if known.is_none_or(|known| known.next != Next::GivenUp) {
+            return false;
+        }
+
+        // A slot that may have been given up because of its host says nothing about the revision.
+        !self.suspends_update(cluster, service.id, revision)
     }
 
     /// Reports that a slot has failed in a rollout.

@@ -131,9 +131,10 @@ impl Agent {
         task: &TaskSpec,
     ) -> bool {
         let Takeover { resident, handed_over, delayed, .. } = &self.takeover;
-        let is_allowed = resident.contains(&slot)
-            || handed_over.contains(&slot)
+        let belongs_here = resident.contains(&slot) || handed_over.contains(&slot);
+        let is_allowed = belongs_here
             || (!delayed.contains(&slot) && self.is_allowed_by_standing(now, cluster, service, slot, task));
+        // The check for another writer applies to every slot, including a slot that belongs here.
         let may_start = is_allowed && !self.may_write_on_other_side(cluster, service, slot, task);
 
         if !may_start {

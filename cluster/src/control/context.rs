@@ -10,7 +10,7 @@ use crate::id::NodeId;
 use crate::intent::key::Key;
 use crate::intent::model::deployment::Deployment;
 use crate::intent::{Entry, Intent};
-use crate::knowledge::{ClockWatch, Knowledge};
+use crate::knowledge::{ClockWatch, Knowledge, Step};
 use crate::membership::Membership;
 use crate::membership::member::{Member, MemberState};
 use crate::outbox::Outbox;
@@ -123,6 +123,11 @@ impl Context {
             clock_check: self.clock.check,
             is_clock_settling: self.clock.is_settling(),
         }
+    }
+
+    /// Returns `true` if this node knows the replicated state well enough to take a step that cannot be undone.
+    pub(crate) fn may_decide(&self) -> bool {
+        self.knowledge().doubt(Step::Irreversible).is_none()
     }
 
     /// Returns the time by which records are deleted for their age.

@@ -11,7 +11,6 @@ use super::{Context, verdicts};
 use crate::id::{NodeId, RolloutId};
 use crate::intent::model::service::Service;
 use crate::intent::model::update::Ruling;
-use crate::knowledge::Step;
 use crate::plan::rollout;
 
 #[derive(Debug, Default)]
@@ -48,9 +47,10 @@ impl RolloutController {
             trust: ctx.intent.trust_changes(),
             running: ctx.reports.running_changes(),
             rollouts: ctx.reports.rollout_changes(),
-            has_doubt: ctx.knowledge().doubt(Step::Irreversible).is_some(),
+            has_doubt: !ctx.may_decide(),
         };
-        if !ctx.is_ready() || (changes == self.seen && !plan_changed && !self.is_waiting) {
+        let is_due = changes != self.seen || plan_changed || self.is_waiting;
+        if !is_due || !ctx.is_ready() {
             return false;
         }
 
@@ -59,6 +59,7 @@ impl RolloutController {
         self.update_owners(ctx, same_managers);
 
         let proposed: Vec<Ruling> = ctx.intent.rolling().filter_map(|service| self.ruling(ctx, service)).collect();
+        // This comes before `permitted`, which drops the premature verdicts.
         self.is_waiting = proposed.iter().any(|ruling| verdicts::is_premature(ctx, ruling));
 
         let mut rulings: Vec<Ruling> =

@@ -6,7 +6,6 @@ use super::Context;
 use crate::id::NodeId;
 use crate::intent::model::service::Service;
 use crate::intent::model::update::{Authority, Basis, Ruling, Verdict};
-use crate::knowledge::Step;
 use crate::membership::member::MemberState;
 use crate::reports::standing::Standing;
 use crate::rules::Rules;
@@ -14,7 +13,7 @@ use crate::rules::Rules;
 /// Returns this node's right to decide about the rollout of a service.
 fn authority(ctx: &Context, service: &Service) -> Authority {
     let author = service.changes.rollout_author().unwrap_or(service.author);
-    if may_decide(ctx) {
+    if ctx.may_decide() {
         // The operator may be wrong about the other nodes, which may have reported an outcome of their own.
         if ctx.knowledge().standing == Standing::TakenOver { Authority::Operator } else { Authority::Full }
     } else if author == ctx.own || has_reported(ctx, &author) {
@@ -22,10 +21,6 @@ fn authority(ctx: &Context, service: &Service) -> Authority {
     } else {
         Authority::CutOff
     }
-}
-
-fn may_decide(ctx: &Context) -> bool {
-    ctx.knowledge().doubt(Step::Irreversible).is_none()
 }
 
 /// After a start, a member counts as up although it has sent nothing.
@@ -71,7 +66,7 @@ pub(super) fn may_promote(ctx: &Context, service: &Service) -> bool {
 ///
 /// Every manager does that at once, so that no client takes the pause for the outcome.
 pub(super) fn resumptions(ctx: &Context) -> Vec<Ruling> {
-    if ctx.intent.signatory().is_none() || !may_decide(ctx) {
+    if ctx.intent.signatory().is_none() || !ctx.may_decide() {
         return Vec::new();
     }
 

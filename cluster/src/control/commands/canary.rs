@@ -5,7 +5,7 @@ use crate::control::{Context, verdicts};
 use crate::id::{RolloutId, ServiceId};
 use crate::intent::key::Key;
 use crate::intent::model::canary::{Phase, Policy};
-use crate::intent::model::service::ServiceSpec;
+use crate::intent::model::service::{Service, ServiceSpec};
 use crate::intent::model::update::{Ruling, Verdict};
 use crate::io::{CommandError, Receipt};
 use crate::knowledge::{Doubt, Step};
@@ -43,14 +43,25 @@ pub(super) fn judge(ctx: &mut Context, id: ServiceId, rollout: RolloutId, eviden
     {
         let phase = next_phase(service, &canary, evidence, ctx.state(), ctx.now.wall_ms);
         if phase != canary.phase
-            && (matches!(phase, Phase::Rejected(_)) || can_time_hold(ctx, canary.phase))
-            && (phase != Phase::Promoted || verdicts::may_promote(ctx, service))
+            && may_advance(ctx, service, canary.phase, phase)
             && let Some(ruling) = verdicts::permitted(ctx, ruling(id, rollout, phase))
         {
             verdicts::write(ctx, &ruling);
         }
     }
     Receipt::Done
+}
+
+/// Returns `true` if this node knows enough to move a canary to the phase `next`.
+fn may_advance(ctx: &Context, service: &Service, current: Phase, next: Phase) -> bool {
+    // A rejection does not wait for the clock. `verdicts::permitted` decides whether it rolls the update back.
+    if matches!(next, Phase::Rejected(_)) {
+        return true;
+    }
+    if !can_time_hold(ctx, current) {
+        return false;
+    }
+    next != Phase::Promoted || verdicts::may_promote(ctx, service)
 }
 
 /// A clock that disagrees with the others may have changed since the hold began, for example during a restart. A start

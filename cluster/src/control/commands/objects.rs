@@ -240,8 +240,10 @@ pub(super) fn remove_data(ctx: &mut Context, kind: DataKind, id: &ObjectId) -> R
     // The contents stay for the rollback of a deployment, or for a service that this node does not know yet, unless
     // several objects have the name.
     let key = Key::object(kind.kind(), &name);
-    if (ctx.deployment.is_some() || removed::needs_copy(ctx))
-        && values::<Data>(ctx.intent.versions(&key)).all(|other| other.id == *id)
+    let may_return = ctx.deployment.is_some() || removed::needs_copy(ctx);
+    let is_name_unique = values::<Data>(ctx.intent.versions(&key)).all(|other| other.id == *id);
+    if may_return
+        && is_name_unique
         && let Some(content) = contents::retainable(ctx, id)
     {
         deployments::record_data(ctx, kind, &data)?;

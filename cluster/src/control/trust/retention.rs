@@ -12,7 +12,6 @@ use crate::intent::key::{Key, Kind};
 use crate::intent::model::contents::{ContentRef, ContentState, ContentVersion};
 use crate::intent::model::table::Row;
 use crate::intent::{Feature, Intent};
-use crate::knowledge::Step;
 use crate::limits::UNUSED_CONTENTS_MAX;
 use crate::plan;
 
@@ -54,13 +53,13 @@ impl Retention {
 /// Returns `true` if a manager may have written services that this node does not know. A majority does not rule
 /// that out, because the other managers accept writes too.
 pub(crate) fn may_lack_services(ctx: &Context) -> bool {
-    ctx.knowledge().doubt(Step::Irreversible).is_some()
+    !ctx.may_decide()
         || ctx.membership.insiders().any(|member| !member.state.is_up() && plan::manages(&ctx.intent, member))
 }
 
 /// Deletes the oldest unused versions of a secret or config that has too many, without a grace period.
 pub(crate) fn trim(ctx: &mut Context, id: &ObjectId) {
-    if ctx.knowledge().doubt(Step::Irreversible).is_some() {
+    if !ctx.may_decide() {
         return;
     }
 

@@ -96,12 +96,7 @@ impl Service {
 
         let keys: BTreeSet<&String> = self.spec.labels.keys().chain(base.spec.labels.keys()).collect();
         for key in keys {
-            let affects_plan = key == PARTITION_LABEL || key == REBALANCE_LABEL;
-            // Like the update settings, the canary settings must also protect the next attempt.
-            if (affects_plan && plan_labels == PlanLabels::Keep)
-                || canary::LABELS.contains(&key.as_str())
-                || self.changes.is_label_set_alone(key)
-            {
+            if self.label_survives_rollback(key, plan_labels) {
                 continue;
             }
 
@@ -111,6 +106,17 @@ impl Service {
             };
         }
         labels
+    }
+
+    /// Returns `true` if a rollback leaves a label as it is, instead of restoring its value from the base.
+    fn label_survives_rollback(&self, key: &str, plan_labels: PlanLabels) -> bool {
+        let affects_plan = key == PARTITION_LABEL || key == REBALANCE_LABEL;
+        if affects_plan && plan_labels == PlanLabels::Keep {
+            return true;
+        }
+
+        // Like the update settings, the canary settings must also protect the next attempt.
+        canary::LABELS.contains(&key) || self.changes.is_label_set_alone(key)
     }
 
     /// Makes the rollback return to the base with the new contents of [`Self::kept_secrets`]. The original base stays

@@ -64,7 +64,13 @@ fn kept(times: &[u64], keep: Retention, now_ms: u64) -> BTreeSet<usize> {
         let mut seen = BTreeSet::new();
         for (index, time_ms) in newest_first() {
             // A backup from the future belongs to an unknown period. It stays, and takes no other backup's place.
-            if time_ms > now_ms + HOUR_MS || (seen.len() < count as usize && seen.insert(period_of(time_ms))) {
+            if time_ms > now_ms + HOUR_MS {
+                kept.insert(index);
+                continue;
+            }
+
+            let needs_more_periods = seen.len() < count as usize;
+            if needs_more_periods && seen.insert(period_of(time_ms)) {
                 kept.insert(index);
             }
         }

@@ -95,6 +95,7 @@ impl Run {
     }
 
     async fn back_up(&mut self) -> anyhow::Result<BackupSuccess> {
+        // The last run may have failed because the repository is full, so this comes before anything is written.
         if self.result.failure.is_some()
             && let Err(error) = self.make_room().await
         {
@@ -111,6 +112,8 @@ impl Run {
         let saved = self.restic.save(&self.origin, &position, archive, &manifest, || self.check_current()).await;
         let saved = saved.inspect_err(|_| self.restic.discard_cache())?;
         let snapshot = short(&saved.ids[0]);
+
+        // This comes before the retention, because an incomplete backup must not displace a complete backup.
         ensure!(omissions.is_empty(), "snapshot {snapshot} lacks {}", omissions.join(", "));
 
         let cleaned = self.clean_up(catalog, &position, &saved).await;
@@ -119,6 +122,7 @@ impl Run {
             self.result.cleanup_failure = Some(failure(&self.node, previous.as_ref(), &error));
         }
 
+        // This comes last, so that the run also fails if the cleanup has removed the new backup.
         ensure!(self.restic.has(&saved).await?, "the repository has lost the new snapshot {snapshot}");
         Ok(BackupSuccess {
             snapshot,
