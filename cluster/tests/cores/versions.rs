@@ -122,6 +122,21 @@ fn service_from_a_partition_keeps_its_contents() {
 }
 
 #[test]
+fn many_updates_keep_the_contents_of_a_cut_off_manager() {
+    let mut world = world(3);
+    world.side.insert(2);
+    world.run(AFTER_GRACE);
+    world.apply(2, Command::CreateService(with_secret("web"))).unwrap();
+    for byte in 1..=UNUSED_CONTENTS_MAX + 3 {
+        world.apply(0, replace(u8::try_from(byte).unwrap())).unwrap();
+    }
+
+    world.side.clear();
+    world.run(AFTER_GRACE);
+    assert_eq!(secrets(&world, "web"), [0]);
+}
+
+#[test]
 fn concurrent_scale_keeps_the_new_contents() {
     let mut world = world(2);
     world.apply(0, Command::CreateService(with_secret("web"))).unwrap();

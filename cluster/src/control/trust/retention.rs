@@ -59,7 +59,7 @@ pub(crate) fn may_lack_services(ctx: &Context) -> bool {
 
 /// Deletes the oldest unused versions of a secret or config that has too many, without a grace period.
 pub(crate) fn trim(ctx: &mut Context, id: &ObjectId) {
-    if !ctx.may_decide() {
+    if may_lack_services(ctx) {
         return;
     }
 
