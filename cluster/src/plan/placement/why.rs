@@ -18,7 +18,7 @@ use crate::intent::model::service::devices::DeviceName;
 pub enum Why {
     /// The node is the slot's first choice, given the spread over nodes and labels.
     Home,
-    /// The nodes that the slot prefers are full or already have their share.
+    /// The nodes that the slot prefers are full or have reached their quota.
     Displaced {
         /// The nodes that rejected the slot, starting with its first choice.
         refused: Vec<NodeId>,
@@ -291,9 +291,9 @@ impl fmt::Display for Why {
         match self {
             Self::Home => f.write_str("this node is its first choice"),
             Self::Displaced { refused } => {
-                write!(f, "{} preferred node(s) are full or already have their share", refused.len())
+                write!(f, "{} preferred node(s) are full or have reached their quota", refused.len())
             }
-            Self::LastRoom => f.write_str("all its preferred nodes are full or already have their share"),
+            Self::LastRoom => f.write_str("all its preferred nodes are full or have reached their quota"),
             Self::Kept => f.write_str("it was started on this node and has had no reason to move"),
             Self::Spread => f.write_str("this node has room and few other tasks of the service"),
             Self::Paused => f.write_str("its node is paused and keeps its running tasks"),
