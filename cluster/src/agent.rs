@@ -265,7 +265,7 @@ impl Agent {
         self.replace_outdated(now, cluster, block, &mut goals);
         self.start_missing(now, cluster, block, &mut goals);
 
-        // These steps follow the starts, so that they cover the tasks that were started and the slots that had to wait.
+        // These steps follow the starts, so that they cover the new tasks and the slots that had to wait.
         self.watch_servers(now, cluster, &mut goals);
         self.await_successors(cluster);
         self.report_given_up(cluster, &mut goals);

@@ -1,7 +1,7 @@
 //! Obtains shim processes from the spawner (see `shim/spawner.rs`), and replaces a spawner that has died or hangs.
 //!
-//! A forked process does nothing until it receives its assignment, and exits when its socket closes. A request that got
-//! no reply can therefore be repeated, and never results in a second shim for a container.
+//! A forked process does nothing until it receives its assignment, and exits when its socket closes. A request that
+//! got no reply can therefore be repeated, and never results in a second shim for a container.
 
 use std::fs::File;
 use std::io;
@@ -162,8 +162,8 @@ impl ShimProcess {
         Ok(Self { connection, pid, pidfd: pidfd_open(pid, PidfdFlags::empty())? })
     }
 
-    /// Kills the shim and its children, which are not in a cgroup yet and would wait forever. The connection must still
-    /// be open, which shows that the ID of the process group has not been reused.
+    /// Kills the shim and its children, which are not in a cgroup yet and would wait forever. The connection must
+    /// still be open, which shows that the ID of the process group has not been reused.
     pub(super) fn kill(&self) {
         if let Err(error) = kill_process_group(self.pid, Signal::KILL) {
             tracing::warn!(%error, "cannot kill a shim");

@@ -3,8 +3,8 @@
 //! The loader modifies about 2 MiB of the program when it relocates it, and forked shims share these pages.
 //!
 //! For each shim, the daemon sends one byte with a connected socket to the spawner's standard input. The new process
-//! reports its PID on that socket, and only then receives its [`Assignment`]. The spawner therefore never holds data or
-//! files of a container. It must not use random numbers or hash maps, because all shims would inherit their seeds.
+//! reports its PID on that socket, and only then receives its [`Assignment`]. The spawner therefore never holds data
+//! or files of a container. It must not use random numbers or hash maps, because all shims would inherit their seeds.
 
 use std::ffi::OsStr;
 use std::fs::File;
