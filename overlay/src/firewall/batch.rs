@@ -11,6 +11,7 @@ use super::netlink::{Netfilter, Request, attribute, find, nested, number, string
 
 /// The table's name is attribute 1 of tables, chains, rules, element lists and objects.
 const NFTA_TABLE: u16 = 1;
+const NFTA_TABLE_HANDLE: u16 = 4;
 const NFTA_LIST_ELEM: u16 = 1;
 const NFTA_CHAIN_NAME: u16 = 3;
 const NFTA_RULE_CHAIN: u16 = 2;
@@ -80,9 +81,41 @@ pub(super) fn has_named_table(table: &str, family: Family) -> bool {
     Netfilter::open().and_then(|mut netfilter| netfilter.request(&request)).is_ok()
 }
 
-/// Counts the rules that `nft` has loaded into the tables with this name and these `NFPROTO_` families. If the number
-/// falls, another program has removed rules. Returns 0 if the kernel cannot list them.
-pub(super) fn count_rules(table: &str, families: &[libc::c_int]) -> usize {
+/// Describes tables that `nft` has just created, to detect later that another program has damaged them.
+#[derive(Debug, Default)]
+pub(super) struct Fingerprint {
+    table: &'static str,
+    families: &'static [libc::c_int],
+    handles: Vec<Option<u64>>,
+    rules: usize,
+}
+
+impl Fingerprint {
+    /// Reads the tables with this name and these `NFPROTO_` families.
+    pub(super) fn read(table: &'static str, families: &'static [libc::c_int]) -> Self {
+        Self { table, families, handles: handles(table, families), rules: count_rules(table, families).max(1) }
+    }
+
+    /// Returns `true` if a table has lost rules or was replaced. A saved copy has all rules, but outdated elements.
+    pub(super) fn is_damaged(&self) -> bool {
+        handles(self.table, self.families) != self.handles || count_rules(self.table, self.families) < self.rules
+    }
+}
+
+/// Returns the handle of each table, if it can be read. The kernel never gives a handle to a second table.
+fn handles(table: &str, families: &[libc::c_int]) -> Vec<Option<u64>> {
+    let handle = |family: &libc::c_int| {
+        let request = Request { family: *family as u8, ..request(table, libc::NFT_MSG_GETTABLE, 0, Family::Inet, &[]) };
+        let mut handle: Option<[u8; 8]> = None;
+        let read = |reply: &[u8]| handle = find(reply, NFTA_TABLE_HANDLE).and_then(|bytes| bytes.try_into().ok());
+        Netfilter::open().ok()?.query(&request, read).ok()?;
+        handle.map(u64::from_be_bytes)
+    };
+    families.iter().map(handle).collect()
+}
+
+/// Counts the rules that `nft` has loaded. Returns 0 if the kernel cannot list them.
+fn count_rules(table: &str, families: &[libc::c_int]) -> usize {
     let Ok(mut netfilter) = Netfilter::open() else { return 0 };
 
     let mut count = 0;

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use super::batch::Fingerprint;
 use super::changes::{Changes, Family, Field, Value, map_difference, set_difference};
 use super::load_balancer::SPARE_DNS_PORT;
 use super::netlink::Netfilter;
@@ -67,8 +68,7 @@ pub struct LocalFirewall {
     /// The socket stays open, because closing it waits for the kernel to free the deleted elements.
     netfilter: Option<Netfilter>,
     loaded: Option<LocalPolicy>,
-    /// The number of rules that the tables had when they were created.
-    rules: usize,
+    fingerprint: Fingerprint,
 }
 
 impl LocalFirewall {
@@ -82,7 +82,7 @@ impl LocalFirewall {
         let current = self.loaded.take().filter(|current| self.change(&current.changes(&next)));
         if current.is_none() {
             nft::load(&next.script()).map_err(|error| RulesError(error.to_string()))?;
-            self.rules = batch::count_rules(NAME, FAMILIES).max(1);
+            self.fingerprint = Fingerprint::read(NAME, FAMILIES);
         }
 
         // A UDP client that keeps sending would otherwise stay with its previous destination.
@@ -99,7 +99,7 @@ impl LocalFirewall {
         Ok(())
     }
 
-    /// Restores IP forwarding, and makes the next call of [`Self::apply`] restore the tables if they lack rules.
+    /// Restores IP forwarding, and makes the next call of [`Self::apply`] restore the tables if they are damaged.
     /// `changed` is empty for a periodic check.
     pub fn check(&mut self, changed: &Changed) {
         if self.loaded.is_some()
@@ -108,9 +108,9 @@ impl LocalFirewall {
             tracing::warn!(%error, "containers have no outbound access");
         }
 
-        let is_incomplete = changed.has_packet_rules() && batch::count_rules(NAME, FAMILIES) < self.rules;
+        let is_damaged = changed.has_packet_rules() && self.fingerprint.is_damaged();
         let is_missing = changed.is_empty() && !batch::has_named_table(NAME, Family::Inet);
-        if (is_incomplete || is_missing) && self.loaded.take().is_some() {
+        if (is_damaged || is_missing) && self.loaded.take().is_some() {
             tracing::warn!("another program removed the firewall rules for containers: restoring them");
         }
     }

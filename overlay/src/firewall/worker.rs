@@ -16,6 +16,7 @@ use shoal_sys::supervisor;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
+use super::batch::Fingerprint;
 use super::changes::{Changes, Family, TABLE};
 use super::cleanup::{self, Cleaner, Cleanup};
 use super::load_balancer::{self, Elements, Layout, Update};
@@ -96,8 +97,8 @@ impl Firewall {
             netfilter: None,
             rules: None,
             balancing: None,
-            isolation_rules: 0,
-            balancing_rules: 0,
+            isolation_fingerprint: Fingerprint::default(),
+            balancing_fingerprint: Fingerprint::default(),
             last_check: Instant::now(),
             applied: publish_applied,
             in_force,
@@ -202,10 +203,8 @@ struct Worker {
     rules: Option<Rules>,
     /// The contents of the load balancing tables, if known.
     balancing: Option<Balancing>,
-    /// The number of rules that the isolation table had when it was created.
-    isolation_rules: usize,
-    /// The same for the load balancing tables.
-    balancing_rules: usize,
+    isolation_fingerprint: Fingerprint,
+    balancing_fingerprint: Fingerprint,
     last_check: Instant,
     applied: watch::Sender<Applied>,
     /// The virtual addresses that are currently loaded.
@@ -245,10 +244,10 @@ impl Worker {
         }
     }
 
-    /// Waits until a table has lost rules or refers to an interface that was replaced, and forgets its contents.
+    /// Waits until a table is damaged or refers to an interface that was replaced, and forgets its contents.
     async fn wait_for_damage(&mut self, watcher: &mut HostWatcher) {
         loop {
-            if watcher.changed().await.has_packet_rules() && self.forget_incomplete_tables() {
+            if watcher.changed().await.has_packet_rules() && self.forget_damaged_tables() {
                 return log_removal();
             }
             if self.balancing.take_if(|tables| tables.loaded.layout.has_replaced_interface()).is_some() {
@@ -257,11 +256,10 @@ impl Worker {
         }
     }
 
-    /// Returns `true` if any table has lost rules.
-    fn forget_incomplete_tables(&mut self) -> bool {
-        let rules = self.rules.take_if(|_| batch::count_rules(TABLE, ISOLATION_FAMILIES) < self.isolation_rules);
-        let balancing =
-            self.balancing.take_if(|_| batch::count_rules(TABLE, BALANCING_FAMILIES) < self.balancing_rules);
+    /// Returns `true` if any table has lost rules or was replaced.
+    fn forget_damaged_tables(&mut self) -> bool {
+        let rules = self.rules.take_if(|_| self.isolation_fingerprint.is_damaged());
+        let balancing = self.balancing.take_if(|_| self.balancing_fingerprint.is_damaged());
         rules.is_some() || balancing.is_some()
     }
 
@@ -321,7 +319,7 @@ impl Worker {
         let is_changed = self.rules.take().is_some_and(|current| self.change(&current.changes(&next)));
         if !is_changed {
             nft::load(&next.script())?;
-            self.isolation_rules = batch::count_rules(TABLE, ISOLATION_FAMILIES).max(1);
+            self.isolation_fingerprint = Fingerprint::read(TABLE, ISOLATION_FAMILIES);
         }
         self.rules = Some(next);
         Ok(())
@@ -369,7 +367,7 @@ impl Worker {
             }
             return Err(error);
         }
-        self.balancing_rules = batch::count_rules(TABLE, BALANCING_FAMILIES).max(1);
+        self.balancing_fingerprint = Fingerprint::read(TABLE, BALANCING_FAMILIES);
 
         let cleanup = match next.cleanup_after(&Elements::default(), |_| true) {
             // Without earlier tables and without services, no connection can be obsolete.

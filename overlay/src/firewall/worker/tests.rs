@@ -42,8 +42,8 @@ fn worker_without_cleaner() -> Worker {
         netfilter: None,
         rules: None,
         balancing: None,
-        isolation_rules: 0,
-        balancing_rules: 0,
+        isolation_fingerprint: Fingerprint::default(),
+        balancing_fingerprint: Fingerprint::default(),
         last_check: Instant::now(),
         applied: watch::Sender::default(),
         in_force: watch::Sender::default(),
@@ -244,6 +244,24 @@ fn every_service_needs_a_cleanup_if_the_clients_are_unknown() {
             assert_eq!(node.set(&[(1, 3)]), Some(Cleanup::Now), "case {case}");
         });
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn saved_copy_of_the_tables_is_replaced() {
+    in_new_namespace(|| {
+        let mut node = Node::start(&[(1, 2)]);
+        let saved = nft::run(&["list", "ruleset"], "").unwrap();
+        send_to(virtual_address(1).v6.into());
+        assert!(!node.worker.forget_damaged_tables());
+
+        // The copy has all rules, but its set `contacted` lacks the flow.
+        nft::load(&format!("flush ruleset\n{saved}")).unwrap();
+        assert!(node.worker.forget_damaged_tables());
+        assert_eq!(node.set(&[(1, 3)]), Some(Cleanup::Now));
+        assert_eq!(udp_flows(), 0);
+        assert!(!node.worker.forget_damaged_tables());
+    });
 }
 
 #[test]
