@@ -631,6 +631,7 @@ pub async fn stop_all(executor: &Arc<Executor>, will_return: bool) {
     executor.supervisors.close();
     executor.supervisors.wait().await;
 
+    // The containers are listed only now, because a supervisor can create a container until it ends.
     let mut containers = executor.runtime.list();
     if will_return {
         containers.retain(|container| !has_left_data(executor, container));
@@ -643,6 +644,7 @@ pub async fn stop_all(executor: &Arc<Executor>, will_return: bool) {
             if let Err(error) = executor.runtime.remove(&container.id).await {
                 tracing::warn!(task = container.id, error = chain(&error), "cannot remove a container");
             } else if let Some(order) = order_of(&container) {
+                // A container that could not be removed may still use its volumes, so they are removed last.
                 executor.lifecycle.record(order.id, Step::Removed);
                 remove_anonymous_volumes(&executor, order.id).await;
             }

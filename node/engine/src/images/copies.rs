@@ -90,10 +90,7 @@ pub(super) fn turns(needs: &Needs, views: &Views, own: NodeId) -> BTreeMap<Diges
 fn candidates(views: &Views, need: Need, holders: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let best = holders.iter().map(|holder| permanence(views, holder)).max();
     let lacks_second = need >= Need::Previous && holders.len() == 1;
-    // A manager can be drained for years, and its old versions would return to other nodes after each prune.
-    let must_move =
-        if need >= Need::Previous { best < Some(Permanence::Staying) } else { best == Some(Permanence::Leaving) };
-    if !lacks_second && !must_move {
+    if !lacks_second && !must_move(need, best) {
         return Vec::new();
     }
 
@@ -106,6 +103,15 @@ fn candidates(views: &Views, need: Need, holders: &BTreeSet<NodeId>) -> Vec<Node
         }
     }
     candidates
+}
+
+/// Returns `true` if an image needs a safer holder. `best` is the permanence of its safest holder.
+fn must_move(need: Need, best: Option<Permanence>) -> bool {
+    match need {
+        Need::Previous | Need::Current => best < Some(Permanence::Staying),
+        // A manager can be drained for years, and its old versions would return to other nodes after each prune.
+        Need::Stored => best == Some(Permanence::Leaving),
+    }
 }
 
 /// Returns `true` if a node is more likely to stay than all holders of an image.

@@ -66,14 +66,21 @@ fn plan_digests(views: &Views) -> ([u8; 32], [u8; 32]) {
 
 /// Returns `false` if [`failover_images`] is the same for both views.
 pub(super) fn may_need_other_images(before: &Views, now: &Views) -> bool {
-    let is_harmless = |(old, new): (&Service, &Service)| {
-        old.id == new.id && old.spec.task.image == new.spec.task.image && !old.is_idle() && !new.is_idle()
-    };
-    before.inputs != now.inputs
-        || !now
-            .services
-            .changes(&before.services)
-            .all(|change| change.before.zip(change.after).is_some_and(is_harmless))
+    if before.inputs != now.inputs {
+        return true;
+    }
+
+    now.services.changes(&before.services).any(|change| match (change.before, change.after) {
+        (Some(old), Some(new)) => !needs_same_image(old, new),
+        // The service was created or removed.
+        _ => true,
+    })
+}
+
+/// Returns `true` if a change of a service is known to have no effect on the image that its tasks need.
+fn needs_same_image(old: &Service, new: &Service) -> bool {
+    let has_same_image = old.id == new.id && old.spec.task.image == new.spec.task.image;
+    has_same_image && !old.is_idle() && !new.is_idle()
 }
 
 /// Fetches and unpacks one image. Returns `false` if the fetch should be retried later.

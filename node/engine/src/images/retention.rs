@@ -188,13 +188,16 @@ impl Needs {
 
         // While the image is in use, an earlier record is needed only to explain another tag.
         for earlier in &image.usage.deployed {
-            if current.is_empty() || (image.references.contains(&earlier.name) && !current.contains(&earlier.name)) {
+            let explains_other_tag = image.references.contains(&earlier.name) && !current.contains(&earlier.name);
+            if current.is_empty() || explains_other_tag {
                 deployed.insert(earlier.clone());
             }
         }
 
+        let is_in_use = need.is_some() || image.is_held;
+        let is_aging = !is_in_use && can_expire(image);
         let unused_for = match image.usage.unused_for {
-            _ if need.is_some() || image.is_held || !can_expire(image) => None,
+            _ if !is_aging => None,
             Some(counted) => Some(counted.saturating_add(observed)),
             // The image may have been in use for most of the observed time.
             None => (!observed.is_zero()).then_some(Duration::ZERO),
@@ -232,7 +235,9 @@ impl Needs {
     /// Returns `true` if no task or rollback needs an image soon, and another node keeps it.
     pub(super) fn is_spare(&self, image: &Registered, views: &Views, own: NodeId) -> bool {
         let retaining_nodes = source_order::retaining_nodes(views, &image.digest);
-        self.of_image(image) < Some(Need::Previous) && !retaining_nodes.is_empty() && !retaining_nodes.contains(&own)
+        let is_kept_elsewhere = !retaining_nodes.is_empty() && !retaining_nodes.contains(&own);
+        let is_needed_soon = self.of_image(image) >= Some(Need::Previous);
+        is_kept_elsewhere && !is_needed_soon
     }
 }
 

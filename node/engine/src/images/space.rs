@@ -8,7 +8,7 @@ use shoal_builder::Cache;
 use shoal_cluster::knowledge::Step;
 use shoal_cluster::limits::IMAGES_PER_NODE_MAX;
 use shoal_cluster::{NodeId, Views};
-use shoal_images::{ImageStore, Pruned, StoreError};
+use shoal_images::{ImageStore, Pruned, Registered, StoreError};
 use shoal_sys::error_chain::chain;
 use shoal_sys::host::DiskSpace;
 
@@ -32,6 +32,14 @@ pub struct Policy {
     pub high_water_percent: u8,
     /// Whether images never expire. A full disk then only loses images that another node keeps.
     pub keeps_old_images: bool,
+}
+
+/// When a check removes an image.
+#[derive(Clone, Copy, Debug)]
+enum Removal {
+    Now,
+    /// Only if the disk is still full after all other removals.
+    AsLastResort,
 }
 
 /// Removes old images periodically. Never returns.
@@ -123,29 +131,31 @@ pub(super) fn prune_unneeded(
     policy: Policy,
     observed: Duration,
 ) -> Result<Pruned, StoreError> {
+    // The usage is recorded first, because the decisions below read it from the store.
     needs.follow(views);
     let observed = if policy.keeps_old_images { Duration::ZERO } else { observed };
     store.update_usage(|image| needs.usage_of(image, observed))?;
 
-    // The other nodes may have deployed an image that looks unused here.
-    let may_expire = !policy.keeps_old_images && views.knowledge.doubt(Step::Irreversible).is_none();
     let was_full = is_full(store.root(), policy.high_water_percent);
     let mut removed = Vec::new();
     let mut last_resort = Vec::new();
     for image in store.registered() {
-        let has_expired = may_expire && needs.has_expired(&image, false);
-        if has_expired || (was_full && needs.is_spare(&image, views, own)) {
-            if store.expire(&image)? {
-                removed.push(image.digest);
+        let Some(removal) = removal_of(&image, needs, views, own, policy, was_full) else { continue };
+        match removal {
+            Removal::Now => {
+                let is_removed = store.expire(&image)?;
+                if is_removed {
+                    removed.push(image.digest);
+                }
             }
-        } else if may_expire && needs.has_expired(&image, true) {
-            last_resort.push((store.age(&image.digest), image));
+            Removal::AsLastResort => last_resort.push((store.age(&image.digest), image)),
         }
     }
     if removed.is_empty() && !was_full {
         return Ok(Pruned::default());
     }
 
+    // Only a sweep frees space, so one must precede each check of the disk. Otherwise too many images are removed.
     let kept = needs.at_least(Need::Previous);
     let mut bytes = store.sweep(&kept)?.bytes;
     last_resort.sort_by_key(|(age, _)| *age);
@@ -159,6 +169,30 @@ pub(super) fn prune_unneeded(
         }
     }
     Ok(Pruned { images: removed, bytes, ..Pruned::default() })
+}
+
+/// Returns when an image is removed, or `None` if it is kept.
+fn removal_of(
+    image: &Registered,
+    needs: &Needs,
+    views: &Views,
+    own: NodeId,
+    policy: Policy,
+    is_disk_full: bool,
+) -> Option<Removal> {
+    // The other nodes may have deployed an image that looks unused here.
+    let may_expire = !policy.keeps_old_images && views.knowledge.doubt(Step::Irreversible).is_none();
+    if may_expire && needs.has_expired(image, false) {
+        return Some(Removal::Now);
+    }
+
+    // Another node keeps a spare image, so the image need not have expired, and is removed before any last copy.
+    if is_disk_full && needs.is_spare(image, views, own) {
+        return Some(Removal::Now);
+    }
+
+    let expires_on_full_disk = may_expire && needs.has_expired(image, true);
+    expires_on_full_disk.then_some(Removal::AsLastResort)
 }
 
 /// Returns `true` if the disk usage has reached the high-water mark.

@@ -24,6 +24,7 @@ const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 impl Standalone {
     /// Loads the containers, adopts those that run, finishes removals and applies restart policies.
     pub async fn recover(self: &Arc<Self>) -> Result<(), Error> {
+        // This comes first, because it decides whether a damaged record may be deleted.
         let boot_id = fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let is_boot = !fs::read(self.directory.join(BOOT_ID)).is_ok_and(|stored| stored == boot_id);
 
@@ -58,6 +59,7 @@ impl Standalone {
         for container in &containers {
             self.resume(container, is_boot).await?;
         }
+        // The ID is saved last, so that the next daemon repeats the steps of a boot if this one fails before here.
         if is_boot && let Err(error) = fs::write(self.directory.join(BOOT_ID), boot_id) {
             tracing::warn!(%error, "cannot save the boot ID, so the next daemon will behave as after a reboot");
         }
@@ -221,7 +223,7 @@ fn read_records(top: &Path, is_boot: bool) -> io::Result<Vec<(String, Record)>> 
                 Ok(())
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => remove_tree(&directory),
-            Err(_) if is_boot && directory.join(record::DISPOSABLE).exists() => remove_tree(&directory),
+            Err(_) if is_removed_by_boot(&directory, is_boot) => remove_tree(&directory),
             Err(error) => Err(error),
         };
         if let Err(error) = handled {
@@ -232,6 +234,12 @@ fn read_records(top: &Path, is_boot: bool) -> io::Result<Vec<(String, Record)>> 
     // A power cut can bring back a disposable container whose name has been used again. The last record gets the name.
     records.sort_by_key(|(_, record)| !record.is_disposable());
     Ok(records)
+}
+
+/// Returns `true` if a container would be removed now whatever its record says. See [`Record::is_disposable`].
+fn is_removed_by_boot(directory: &Path, is_boot: bool) -> bool {
+    // Without a boot, the container may still be running.
+    is_boot && directory.join(record::DISPOSABLE).exists()
 }
 
 fn read_record(directory: &Path) -> io::Result<Record> {

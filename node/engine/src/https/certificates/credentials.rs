@@ -52,11 +52,19 @@ pub(super) fn follow(mut node: LocalNode) -> watch::Receiver<Arc<Credentials>> {
 }
 
 fn has_changed(node: &LocalNode, old: &Views, new: &Views) -> bool {
-    old.certificates != new.certificates
-        || old.encrypted != new.encrypted
-        || old.revoked != new.revoked
-        || (old.https != new.https && !old.https.hosts().eq(new.https.hosts()))
+    has_other_records(old, new)
+        || has_other_hosts(old, new)
         || old.terminates_tls(&node.own) != new.terminates_tls(&node.own)
+}
+
+/// Returns `true` if the records from which certificates and their keys are read have changed.
+fn has_other_records(old: &Views, new: &Views) -> bool {
+    old.certificates != new.certificates || old.encrypted != new.encrypted || old.revoked != new.revoked
+}
+
+fn has_other_hosts(old: &Views, new: &Views) -> bool {
+    // The first comparison only saves work. A route can change without a change of the hosts.
+    old.https != new.https && !old.https.hosts().eq(new.https.hosts())
 }
 
 impl Served {

@@ -40,10 +40,9 @@ impl Maintenance {
         }
 
         for record in views.certificates.txt_records.iter() {
-            if schedule.trusts_clock
-                && schedule.is_obsolete(record)
-                && schedule.manager(&schedule.order(&record.host), &managers) == Some(own)
-            {
+            // A record can become obsolete by its age, so a wrong clock could withdraw a record that is in use.
+            let may_withdraw = schedule.trusts_clock && schedule.is_obsolete(record);
+            if may_withdraw && schedule.manager(&schedule.order(&record.host), &managers) == Some(own) {
                 found.push(Self::Withdraw(Box::new(record.clone())));
             }
         }

@@ -62,7 +62,9 @@ pub fn of_host(views: &Views, schedule: Schedule<'_>, host: &str) -> ShownCertif
 pub fn suggest_internal_ca(shown: &mut ShownCertificate, method: Result<Method, NoMethod>) {
     let is_missing = matches!(shown.state, CertificateState::Missing | CertificateState::Ordering);
     let has_problem = shown.error.is_some() || shown.diagnosis.is_some();
-    if !is_missing || !has_problem || shown.secret.is_some() || matches!(method, Ok(Method::InternalCa | Method::Dns)) {
+    let is_stuck = is_missing && has_problem;
+    let has_other_source = shown.secret.is_some() || matches!(method, Ok(Method::InternalCa | Method::Dns));
+    if !is_stuck || has_other_source {
         return;
     }
     let Some(domain) = private_domain(&shown.name) else { return };
