@@ -39,6 +39,11 @@ impl TypedId {
     }
 }
 
+/// Returns `true` if an ID passes the `id` filter of a list. A filter without values selects everything.
+pub(crate) fn passes_id_filter(filter: &[TypedId], id: [u8; 16]) -> bool {
+    filter.is_empty() || filter.iter().any(|typed| typed.is_prefix_of(id))
+}
+
 pub(super) fn service<'a>(views: &'a Views, text: &str) -> Result<&'a Service, ApiError> {
     match ObjectId::parse(text).and_then(|id| views.service(&ServiceId(id.0))) {
         Some(service) => Ok(service),

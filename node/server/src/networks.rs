@@ -83,7 +83,7 @@ pub(crate) async fn list(State(node): State<NetworkAccess>, params: Params) -> R
     let views = node.cluster.views();
     let ids: Vec<TypedId> = filters.values("id").map(TypedId::new).collect();
     let networks = all(&node, &views, |stored| {
-        (ids.is_empty() || ids.iter().any(|id| id.is_prefix_of(stored.id.0)))
+        lookup::passes_id_filter(&ids, stored.id.0)
             && filters.labels("label", |key| stored.labels.get(key).map(String::as_str))
     });
     let names = networks.iter().map(|network| network.name.clone().unwrap_or_default()).collect();
@@ -94,14 +94,13 @@ pub(crate) async fn list(State(node): State<NetworkAccess>, params: Params) -> R
         let id = network.id.as_deref().unwrap_or_default();
         let name = network.name.as_deref().unwrap_or_default();
         let is_predefined = is_predefined(network);
-        let is_permanent = is_predefined && is_local(network) || network.ingress == Some(true);
         filters.any("id", |prefix| id.starts_with(prefix))
             && named(name)
             && filters.any("driver", |driver| network.driver.as_deref() == Some(driver))
             && filters.any("scope", |scope| network.scope.as_deref() == Some(scope))
             && filters.any("type", |kind| kind == if is_predefined { "builtin" } else { "custom" })
             && filters.labels("label", in_map(network.labels.as_ref().unwrap_or(&HashMap::new())))
-            && dangling.is_none_or(|dangling| dangling != (is_permanent || has_users(&node, &views, &used, network)))
+            && dangling.is_none_or(|dangling| dangling == is_dangling(&node, &views, &used, network))
     };
 
     Ok(Json(networks.into_iter().filter(matches).collect()))
@@ -415,6 +414,12 @@ fn is_local(network: &Network) -> bool {
 
 fn is_predefined(network: &Network) -> bool {
     if is_local(network) { [BRIDGE, HOST, NONE].contains(&name(network)) } else { name(network) == BUILT_IN }
+}
+
+/// Returns `true` if the filter `dangling=true` selects a network. `used` is from [`used_by_services`].
+fn is_dangling(node: &NetworkAccess, views: &Views, used: &BTreeSet<&str>, network: &Network) -> bool {
+    let is_permanent = (is_predefined(network) && is_local(network)) || network.ingress == Some(true);
+    !is_permanent && !has_users(node, views, used, network)
 }
 
 /// Returns `true` if a service or a running container uses a network. `used` is from [`used_by_services`].

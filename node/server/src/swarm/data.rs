@@ -92,7 +92,7 @@ async fn list(
     let views = cluster.views();
     let ids: Vec<TypedId> = filters.values("id").map(TypedId::new).collect();
     let matches = |data: &&Data| {
-        (ids.is_empty() || ids.iter().any(|id| id.is_prefix_of(data.id.0)))
+        lookup::passes_id_filter(&ids, data.id.0)
             && filters.any("name", |prefix| data.name.as_str().starts_with(prefix))
             && filters.any("names", |name| data.name.as_str() == name)
             && filters.labels("label", |key| data.labels.get(key).map(String::as_str))

@@ -95,7 +95,7 @@ fn select<'a>(views: &'a Views, filters: &Filters) -> Vec<&'a Service> {
 
     let matches = |service: &&Service| {
         let spec = &service.spec;
-        (ids.is_empty() || ids.iter().any(|id| id.is_prefix_of(service.id.0)))
+        lookup::passes_id_filter(&ids, service.id.0)
             && (names.is_empty() || names.iter().any(|name| spec.name.folded().starts_with(name.as_str())))
             && filters.labels("label", |key| spec.labels.get(key).map(String::as_str))
             && filters.any("mode", |mode| mode == mode_word(spec.mode))

@@ -34,10 +34,9 @@ pub(super) async fn entries(node: &ContainerAccess, ended_too: bool) -> Result<V
 
     let mut entries = Vec::new();
     for task in views.tasks.iter() {
-        if task.node != node.cluster.about.id
-            || !was_started(node, task)
-            || (task.report.state.is_final() && !ended_too)
-        {
+        let has_local_container = task.node == node.cluster.about.id && was_started(node, task);
+        let is_wanted = ended_too || !task.report.state.is_final();
+        if !has_local_container || !is_wanted {
             continue;
         }
 
