@@ -222,12 +222,14 @@ impl Elements {
         let ready = [self, earlier].map(|elements| elements.ready_here.iter().filter(|port| is_udp(port)));
         let allowed = [self, earlier].map(|elements| elements.allowed.iter().filter(|(port, _)| port.0 == UDP));
 
-        are_equal(here)
-            && are_equal(ready)
-            && are_equal(allowed)
-            && self.udp_ports().eq(earlier.udp_ports())
-            && self.senders == earlier.senders
-            && earlier.nodes.is_subset(&self.nodes)
+        let has_same_tasks = are_equal(here) && are_equal(ready);
+        if !has_same_tasks {
+            return false;
+        }
+
+        let has_same_access = are_equal(allowed) && self.udp_ports().eq(earlier.udp_ports());
+        // A removed node becomes an external client, whose flows `is_open` selects. A new node makes no flow obsolete.
+        has_same_access && self.senders == earlier.senders && earlier.nodes.is_subset(&self.nodes)
     }
 
     fn udp_ports(&self) -> impl Iterator<Item = &(&'static str, Port)> {

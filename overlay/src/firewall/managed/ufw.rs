@@ -109,10 +109,8 @@ impl Ufw {
             if !self.tables.iter().any(|table| table.is_active && table.lacks(packets)) {
                 continue;
             }
-            let admits_clients = packets.hook == "forward" && packets.to.is_some();
-            if (admits_clients && limits_clients)
-                || self.rules(packets.hook).any(|rule| rule.restricts(packets, interfaces))
-            {
+            let bypasses_input_rules = packets.are_forwarded_to_containers() && limits_clients;
+            if bypasses_input_rules || self.rules(packets.hook).any(|rule| rule.restricts(packets, interfaces)) {
                 commands.withheld.push(command);
             } else {
                 commands.safe.push(command);
@@ -154,7 +152,7 @@ impl Ufw {
             }
 
             let has_protocol = rule.protocol.is_empty() || rule.protocol == ports::name(port.0);
-            let accepts_all = rule.accepts && rule.scope.is_empty() && rule.ports.is_empty() && has_protocol;
+            let accepts_all = rule.admits_everyone() && rule.ports.is_empty() && has_protocol;
             if rule.names(port) || accepts_all {
                 return Access::Decided;
             }
@@ -171,6 +169,13 @@ impl Ufw {
     /// Returns the loaded and saved rules of both IP versions, because a command without addresses changes both.
     fn rules(&self, hook: &str) -> impl Iterator<Item = &Rule> {
         self.tables.iter().flat_map(|table| &table.rules).chain(&self.saved).filter(move |rule| rule.hook == hook)
+    }
+}
+
+impl Packets<'_> {
+    /// Returns `true` for the packets with which clients reach the ports of standalone containers.
+    fn are_forwarded_to_containers(self) -> bool {
+        self.hook == "forward" && self.to.is_some()
     }
 }
 
@@ -255,16 +260,23 @@ impl Rule {
         self.ports.iter().any(|range| range.contains(port))
     }
 
+    /// Returns `true` if the rule accepts packets whatever their addresses and interfaces are.
+    fn admits_everyone(&self) -> bool {
+        self.accepts && self.scope.is_empty()
+    }
+
+    fn is_from_own_interface(&self, interfaces: &Interfaces) -> bool {
+        self.from_interface.as_ref().is_some_and(|name| interfaces.is_own(name))
+    }
+
     /// Returns `true` if this rule for incoming traffic keeps anybody from a port that a container could publish.
     fn may_protect_container(&self, interfaces: &Interfaces, served: &BTreeSet<Port>) -> bool {
-        let is_ours = self.from_interface.as_ref().is_some_and(|name| interfaces.is_own(name));
         let is_taken = |number: u16| {
             matches!(number, ports::SSH | DHCPV6_CLIENT)
                 || [Protocol::Tcp, Protocol::Udp].iter().any(|&kind| served.contains(&(kind, number)))
         };
         let has_free_port = self.ports.is_empty() || !self.ports.iter().flat_map(|range| range.numbers()).all(is_taken);
-        let admits_everyone = self.accepts && self.scope.is_empty();
-        has_free_port && !is_ours && !admits_everyone
+        has_free_port && !self.is_from_own_interface(interfaces) && !self.admits_everyone()
     }
 
     /// Returns `true` if the rule applies to all of the packets.
@@ -291,10 +303,9 @@ impl Rule {
         }
 
         // Clients reach the ports of standalone containers by forwarding, so such a rule selects their clients too.
-        let selects_clients = packets.hook == "forward"
-            && packets.to.is_some()
+        let selects_clients = packets.are_forwarded_to_containers()
             && self.to_interface.is_none()
-            && !self.from_interface.as_ref().is_some_and(|name| interfaces.is_own(name));
+            && !self.is_from_own_interface(interfaces);
         let has_port = self.ports.is_empty() || packets.port.is_none_or(|port| self.names(port));
         (names_interface || selects_clients) && has_port && !self.matches(packets)
     }
