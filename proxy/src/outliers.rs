@@ -158,7 +158,7 @@ impl Outliers {
             return;
         }
 
-        if task.outcomes.trailing_zeros() >= STREAK {
+        if task.has_success_streak() {
             task.is_outlier = false;
             task.recovered = Some(now);
             self.ejected -= usize::from(task.ejection.take().is_some());
@@ -198,7 +198,7 @@ impl Outliers {
 
         // The review comes first, because this failure may show that an ejected task is no worse than the others.
         let reference = self.review();
-        let has_room = self.ejected < self.tasks.len() / 2;
+        let has_room = self.ejected < self.ejected_max();
         let Some(task) = self.tasks.get_mut(&address) else { return };
         task.is_outlier |= task.is_failing() && task.failures() >= reference * OUTLIER_FACTOR;
 
@@ -206,7 +206,7 @@ impl Outliers {
             // The requests that were already open when the delay began are no trials.
             Some(ejection) if sent < ejection.since => {}
             Some(_) => task.eject(self.first_delay, now),
-            None if task.is_outlier && task.may_be_ejected && has_room => {
+            None if task.qualifies_for_ejection() && has_room => {
                 if task.recovered.is_none_or(|at| now.saturating_duration_since(at) >= PROBATION) {
                     task.delay = Duration::ZERO;
                 }
@@ -225,7 +225,7 @@ impl Outliers {
             let has_just_recovered =
                 task.recovered.is_some_and(|at| now.saturating_duration_since(at) < REPORT_AFTER_RECOVERY);
             let is_outlier = task.is_outlier || has_just_recovered;
-            let still_fails = task.is_failing() && task.outcomes.trailing_zeros() < STREAK;
+            let still_fails = task.is_failing() && !task.has_success_streak();
 
             if (is_outlier || still_fails) && now.saturating_duration_since(failed) < REPORT_MAX {
                 let is_ejected = task.ejection.is_some();
@@ -241,6 +241,11 @@ impl Outliers {
         failing
     }
 
+    /// Returns how many tasks may be ejected at once. At least half of the tasks always get requests.
+    fn ejected_max(&self) -> usize {
+        self.tasks.len() / 2
+    }
+
     /// Ends the ejections that are no longer justified or allowed. Returns the highest number of failures in the
     /// better half of the tasks.
     fn review(&mut self) -> u32 {
@@ -250,10 +255,12 @@ impl Outliers {
         // A single task is compared with itself, so it is never an outlier.
         let reference = failures.get(half.saturating_sub(1)).copied().unwrap_or_default();
 
+        let ejected_max = self.ejected_max();
         self.ejected = 0;
         for task in self.tasks.values_mut() {
             task.is_outlier &= task.failures() > reference * REMAINING_FACTOR;
-            if !task.is_outlier || !task.may_be_ejected || self.ejected == half {
+            let has_room = self.ejected < ejected_max;
+            if !task.qualifies_for_ejection() || !has_room {
                 task.ejection = None;
             }
             self.ejected += usize::from(task.ejection.is_some());
@@ -285,6 +292,15 @@ impl History {
 
     fn is_failing(&self) -> bool {
         self.outcomes.trailing_ones() >= STREAK || self.failures() >= FAILURES_MIN
+    }
+
+    fn has_success_streak(&self) -> bool {
+        self.outcomes.trailing_zeros() >= STREAK
+    }
+
+    /// Returns `true` if the task should be ejected, or stay ejected, provided that enough other tasks remain.
+    fn qualifies_for_ejection(&self) -> bool {
+        self.is_outlier && self.may_be_ejected
     }
 
     fn has_just_hung(&self) -> bool {
