@@ -93,8 +93,14 @@ impl ImageStore {
     pub fn expire(&self, image: &Registered) -> Result<bool, StoreError> {
         self.shrink(|index| {
             let Some(record) = index.images.get(&image.digest) else { return false };
+
+            // The comparison includes `is_held`, so it also notices a hold that was taken after the listing.
             let is_unchanged = self.entry(image.digest, record) == *image;
-            is_unchanged && !image.is_held && index.images.remove(&image.digest).is_some()
+            if !is_unchanged || image.is_held {
+                return false;
+            }
+
+            index.images.remove(&image.digest).is_some()
         })
     }
 }
