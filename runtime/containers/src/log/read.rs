@@ -163,7 +163,11 @@ impl LogReader {
         loop {
             let has_more = self.step(&mut selected)?;
             let is_late = Instant::now() >= deadline;
-            if !has_more || (!selected.is_empty() && (is_late || self.unfiltered.is_empty())) {
+            let is_chunk_done = self.unfiltered.is_empty();
+            let is_batch_ready = !selected.is_empty() && (is_late || is_chunk_done);
+
+            // An empty batch means that the log has no more lines, so a late reader without lines is `Unfinished`.
+            if !has_more || is_batch_ready {
                 return Ok(Progress::Lines(selected));
             }
             if is_late {
