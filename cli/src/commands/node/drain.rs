@@ -168,6 +168,8 @@ async fn wait(args: &DrainArgs, client: &Client, output: &mut Output) -> anyhow:
         }
 
         let is_late = started.elapsed() >= args.timeout;
+        // A reboot does not lose the images, so a timeout fails the command only if tasks are pending.
+        let waits_for_images = !images.is_empty() && !is_late && images_changed.elapsed() < IMAGE_WAIT_MAX;
         let pending = match pending(&status) {
             Some(pending) if is_late => {
                 output.clear_progress();
@@ -176,8 +178,8 @@ async fn wait(args: &DrainArgs, client: &Client, output: &mut Output) -> anyhow:
                 );
             }
             Some(pending) => pending,
-            None if images.is_empty() || is_late || images_changed.elapsed() >= IMAGE_WAIT_MAX => return Ok(status),
-            None => format!("copying {} image(s) to other nodes", images.len()),
+            None if waits_for_images => format!("copying {} image(s) to other nodes", images.len()),
+            None => return Ok(status),
         };
 
         output.progress(&pending);

@@ -241,15 +241,14 @@ impl Progress {
         self.error = failed.and_then(|task| task.status.as_ref()?.err.clone());
         self.failed_task = failed.and_then(|task| task.id.clone());
 
-        // A rollout decides by itself whether a failure stops it. A global service does not count a slot that has
-        // ended, so it appears to be done even if no task runs.
-        let is_given_up = |task: &&Task| failure::has_failed(task) && failure::error_of(task).contains(GIVEN_UP);
+        // A global service does not count a slot that has ended, so it appears to be done even if no task runs.
+        let given_up = self.given_up(&ended);
         let is_incomplete = !self.is_done() || self.arrived() == 0;
-        self.has_given_up = ended.iter().any(is_given_up) && !self.is_rolling_out && is_incomplete;
+        self.has_given_up = !given_up.is_empty() && is_incomplete;
 
         // A start-first update that is paused still has all its old tasks, and a global service has no missing ones.
-        let is_stuck = |task: &&Task| is_given_up(task) && (self.paused.is_some() || failure::is_stopped_server(task));
-        self.needs_forced_update = self.has_given_up || (ended.iter().any(is_stuck) && !self.is_rolling_out);
+        let has_stuck_slot = given_up.iter().any(|task| self.paused.is_some() || failure::is_stopped_server(task));
+        self.needs_forced_update = self.has_given_up || has_stuck_slot;
 
         let completed = ended.iter().filter(|task| state(task) == Some(TaskState::COMPLETE)).count();
         self.has_completed = if self.job {
@@ -258,6 +257,17 @@ impl Progress {
         } else {
             completed == ended.len() && completed >= self.wanted.max(1)
         };
+    }
+
+    /// Returns the failed tasks among `ended` that nothing will replace.
+    fn given_up<'a>(&self, ended: &[&'a Task]) -> Vec<&'a Task> {
+        // A rollout decides by itself whether a failure stops it.
+        if self.is_rolling_out {
+            return Vec::new();
+        }
+
+        let failed = ended.iter().copied().filter(|task| failure::has_failed(task));
+        failed.filter(|task| failure::error_of(task).contains(GIVEN_UP)).collect()
     }
 
     /// Returns the IDs of the starting tasks. Only its node knows whether such a task already runs its command.
@@ -288,7 +298,8 @@ impl Progress {
     /// Returns `true` if every task that has a node is done, and the rollout monitors no task.
     pub(in crate::commands) fn waits_only_for_pending_tasks(&self) -> bool {
         let is_monitoring = self.is_rolling_out && self.running > 0;
-        self.pending > 0 && self.arrived() + self.pending >= self.wanted && self.leftover == 0 && !is_monitoring
+        let are_others_done = self.arrived() + self.pending >= self.wanted && self.leftover == 0;
+        self.pending > 0 && are_others_done && !is_monitoring
     }
 
     /// Returns `true` if a task waits because the nodes are full.

@@ -89,13 +89,18 @@ pub(super) fn is_ordered(stack: &Stack, steps: &[Step]) -> bool {
     steps.iter().filter(changes).any(|step| stack.dependencies.contains_key(&step.name))
 }
 
+/// Returns `true` if an image is given by its digest or ID, so that there is no tag to resolve.
+fn is_pinned(image: &str) -> bool {
+    image.contains("sha256:")
+}
+
 /// Returns the images without a digest that the steps give to services.
 pub(super) fn unpinned_images(steps: &[Step]) -> BTreeSet<String> {
     let mut images = BTreeSet::new();
     for step in steps {
         if let Change::CreateService(spec) | Change::UpdateService { spec, .. } = &step.change
             && let Some(image) = image_of(spec)
-            && !image.contains("sha256:")
+            && !is_pinned(image)
         {
             images.insert(image.to_owned());
         }
@@ -118,7 +123,7 @@ fn pin_image(step: &mut Step, digests: &BTreeMap<String, Result<String, String>>
 
     if let Some(Ok(digest)) = digests.get(image.as_str())
         && !digest.is_empty()
-        && !image.contains("sha256:")
+        && !is_pinned(image)
     {
         // The node adds the default tag only to a name without a digest.
         let has_tag = image.rsplit('/').next().is_some_and(|last| last.contains(':'));
@@ -340,8 +345,11 @@ fn service(
     let id = found.id.clone().unwrap_or_else(|| name.clone());
     let progress = Progress::of(found, existing.tasks.get(&id).map(Vec::as_slice).unwrap_or_default());
 
+    // A one-shot service is expected to exit, so its exit is neither a failed update nor a reason to run it again.
+    let has_done_its_work = one_shot && progress.has_completed;
+
     // After a failed update the image is resolved again, because a rollback has restored the previous image.
-    let is_applied = found.update_status.as_ref().is_none_or(is_update_applied) || (one_shot && progress.has_completed);
+    let is_applied = found.update_status.as_ref().is_none_or(is_update_applied) || has_done_its_work;
     let digest = resolved.and_then(|resolved| resolved.as_ref().ok());
     carry_over(&mut spec, &current, |pinned| is_applied && digest.is_none_or(|digest| digest == pinned));
 
@@ -352,7 +360,7 @@ fn service(
     }
 
     let files = changed_files(&spec, &id, existing, edited);
-    if progress.needs_forced_update && !(one_shot && progress.has_completed) {
+    if progress.needs_forced_update && !has_done_its_work {
         differ.push("its last run failed".to_owned());
         force_update(&mut spec);
     } else if runs_when_deployed(&spec) && (is_marked || !files.is_empty()) {
