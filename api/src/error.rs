@@ -22,6 +22,8 @@ pub enum ErrorCode {
     InUse,
     /// An update would change more than the labels of a secret or config.
     Immutable,
+    /// The backup storage is available, but has no repository for this volume.
+    NoRepository,
     /// A code of a later release.
     #[serde(other)]
     Unknown,

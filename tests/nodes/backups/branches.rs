@@ -8,6 +8,7 @@ use crate::support::until;
 
 pub(super) const STEPS: &[(&str, harness::Test<Site>)] = named_by_function![
     quotes_are_no_part_of_the_password,
+    only_a_missing_repository_has_nothing_to_remove,
     backup_from_the_future_expires,
     unreadable_file_removes_nothing,
     moved_volume_continues_its_branch,
@@ -39,6 +40,17 @@ fn quotes_are_no_part_of_the_password(site: &mut Site) -> Result<()> {
     )?;
     ensure!(printed.matches("ends with a quote").count() == 1, "{printed}");
     Ok(())
+}
+
+fn only_a_missing_repository_has_nothing_to_remove(site: &mut Site) -> Result<()> {
+    const DRY_RUN: &str = "shoal backup schedule --dry-run data";
+    let printed = site.run(DRY_RUN)?;
+    ensure!(printed.contains("0 backup(s) to remove") && !printed.contains("cannot tell"), "{printed}");
+
+    site.set_fault(MANAGER, "refuse")?;
+    let printed = site.run(DRY_RUN)?;
+    ensure!(printed.contains("cannot tell which backups") && printed.contains("an unknown number of"), "{printed}");
+    site.set_fault(MANAGER, "")
 }
 
 fn backup_from_the_future_expires(site: &mut Site) -> Result<()> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use shoal_api::backups::{AddSchedule, Retention, Selection, ShownSchedule, subject};
+use shoal_api::error::ErrorCode;
 use shoal_api::timestamp::rfc3339;
 use shoal_api::units::parse_duration;
 use shoal_client::Client;
@@ -116,7 +117,7 @@ impl ScheduleArgs {
 pub(super) async fn run(args: &ScheduleArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let existing = client.backups().await?.schedules;
     let mut requests = Vec::new();
-    let mut expiring = 0;
+    let mut expiring = Some(0);
     for selection in args.subjects.selections() {
         let current = existing.iter().find(|schedule| {
             schedule.volume == selection.volume && selection.target.as_ref().is_none_or(|name| *name == schedule.target)
@@ -130,16 +131,18 @@ pub(super) async fn run(args: &ScheduleArgs, client: &Client, output: &mut Outpu
             ));
         }
         if args.dry_run || current.is_none_or(|current| current.keep != request.keep) {
-            expiring += preview(&request, current.is_none(), client, output).await?;
+            let count = preview(&request, current.is_none(), client, output).await;
+            expiring = expiring.zip(count).map(|(sum, count)| sum + count);
         }
         requests.push(request);
     }
 
+    let number = expiring.map_or_else(|| "an unknown number of".to_owned(), |count| count.to_string());
     if args.dry_run {
-        output.line(&format!("{expiring} backup(s) to remove"))?;
+        output.line(&format!("{number} backup(s) to remove"))?;
         return Ok(ExitCode::SUCCESS);
     }
-    input::confirm(expiring == 0, &format!("This will remove {expiring} backup(s)"))?;
+    input::confirm(expiring == Some(0), &format!("This will remove {number} backup(s)"))?;
 
     let mut requested = Vec::new();
     for request in &requests {
@@ -158,20 +161,31 @@ pub(super) async fn run(args: &ScheduleArgs, client: &Client, output: &mut Outpu
     if args.detach { Ok(ExitCode::SUCCESS) } else { wait::for_runs(requested, client, output).await }
 }
 
-/// Says what a schedule would do to the backups that are already stored. Returns the number that it would remove.
-async fn preview(request: &AddSchedule, is_new: bool, client: &Client, output: &mut Output) -> anyhow::Result<usize> {
-    if !is_new && request.keep == Retention::default() {
-        return Ok(0);
+/// Says what a schedule would do to the backups that are already stored. Returns the number that it would remove,
+/// or `None` if that is unknown.
+async fn preview(request: &AddSchedule, is_new: bool, client: &Client, output: &mut Output) -> Option<usize> {
+    let keeps_all = request.keep == Retention::default();
+    if !is_new && keeps_all {
+        return Some(0);
     }
 
     let subject = subject(request.selection.volume.as_deref());
     let snapshots = match client.backup_snapshots(&request.selection, Some(request.keep)).await {
         Ok(snapshots) => snapshots,
-        // A new schedule usually has no repository yet.
-        Err(_) if is_new => return Ok(0),
+        Err(error) if error.has_code(ErrorCode::NoRepository) => {
+            // Only a new schedule is expected to have no repository.
+            if !is_new {
+                output.warning(error);
+            }
+            return Some(0);
+        }
+        Err(error) if keeps_all => {
+            output.warning(format!("cannot tell whether another cluster uses this location: {error}"));
+            return Some(0);
+        }
         Err(error) => {
             output.warning(format!("cannot tell which backups the new retention removes: {error}"));
-            return Ok(0);
+            return None;
         }
     };
     if is_new && snapshots.iter().any(|snapshot| snapshot.is_newest && !snapshot.is_own_cluster) {
@@ -192,5 +206,5 @@ async fn preview(request: &AddSchedule, is_new: bool, client: &Client, output: &
             rfc3339(last.time_ms)
         ));
     }
-    Ok(expiring.len())
+    Some(expiring.len())
 }

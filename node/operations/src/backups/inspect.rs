@@ -14,6 +14,11 @@ use super::retention::{self, Policy};
 use super::setup::{check_ready, volume_of};
 use super::target::Target;
 
+/// The context of an error whose cause is known to be a missing repository.
+#[derive(Debug, thiserror::Error)]
+#[error("the repository does not exist")]
+pub struct NoRepository;
+
 /// A repository with its catalog.
 pub(super) struct Opened {
     pub(super) target: Target,
@@ -32,7 +37,10 @@ impl Opened {
         let volume = volume_of(selection)?;
         let target = Target::select(cluster, &views, selection.target.as_deref(), volume.as_ref())?;
         let restic = node.cached(target.repository(volume.as_ref()));
-        let catalog = restic.catalog().await;
+        let catalog = match restic.catalog().await {
+            Err(error) if target.lacks(&restic, &error).await => Err(error.context(NoRepository)),
+            other => other,
+        };
         let catalog =
             catalog.with_context(|| format!("cannot list the backups of {}", subject(selection.volume.as_deref())))?;
 

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, ensure};
 use bytes::{Bytes, BytesMut};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
@@ -29,6 +29,8 @@ pub(super) const STALL_MAX: Duration = Duration::from_secs(20 * 60);
 const PROGRESS_BYTES_MIN: u64 = 64 << 10;
 /// The oldest version of restic that has all the options which shoal uses.
 const VERSION_MIN: [u32; 2] = [0, 14];
+/// The exit code for a missing repository. Before version 0.17, restic exits with 1 for every error.
+const EXIT_NO_REPOSITORY: i32 = 10;
 /// The maximum size of the output of a command, except for archives.
 const OUTPUT_BYTES_MAX: u64 = 512 << 20;
 const STDERR_BYTES_MAX: u64 = 64 << 10;
@@ -67,6 +69,20 @@ pub(super) struct Restic {
     pub(super) key: Option<String>,
     #[serde(skip)]
     pub(super) cache: Option<PathBuf>,
+}
+
+/// restic has failed or stalled.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub(super) struct Failure {
+    exit_code: Option<i32>,
+    message: String,
+}
+
+impl Failure {
+    pub(super) fn is_missing_repository(&self) -> bool {
+        self.exit_code == Some(EXIT_NO_REPOSITORY)
+    }
 }
 
 /// A running restic, which is killed when this is dropped.
@@ -182,7 +198,8 @@ impl Restic {
 impl Process {
     /// Closes the input, and waits for a successful exit for as long as restic makes progress within `stall_max`.
     async fn finish(mut self, stall_max: Duration) -> anyhow::Result<()> {
-        let outcome = match self.wait(stall_max).await? {
+        let status = self.wait(stall_max).await?;
+        let outcome = match status {
             Some(status) if status.success() => return Ok(()),
             Some(status) => format!("failed ({status})"),
             None => {
@@ -192,10 +209,11 @@ impl Process {
         };
 
         // A helper such as ssh can keep the pipe open.
-        match timeout(Duration::from_secs(5), self.stderr).await {
-            Ok(Ok(stderr)) if !stderr.is_empty() => Err(anyhow!("restic {outcome}: {}", self.restic.message(&stderr))),
-            _ => Err(anyhow!("restic {outcome}")),
-        }
+        let message = match timeout(Duration::from_secs(5), self.stderr).await {
+            Ok(Ok(stderr)) if !stderr.is_empty() => format!("restic {outcome}: {}", self.restic.message(&stderr)),
+            _ => format!("restic {outcome}"),
+        };
+        Err(Failure { exit_code: status.and_then(|status| status.code()), message }.into())
     }
 
     /// Returns `None` if restic stalls.
@@ -296,6 +314,16 @@ mod tests {
             let process =
                 Process { child: child.unwrap(), stderr: read(None::<tokio::io::Empty>, 0), restic: Restic::default() };
             assert_eq!(process.finish(Duration::from_secs(2)).await.is_ok(), finishes, "{script}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_exit_code_10_means_a_missing_repository() {
+        for (script, is_missing) in [("exit 10", true), ("exit 1", false), ("exit 12", false)] {
+            let child = Command::new("sh").args(["-c", script]).spawn().unwrap();
+            let process = Process { child, stderr: read(None::<tokio::io::Empty>, 0), restic: Restic::default() };
+            let error = process.finish(QUICK).await.unwrap_err();
+            assert_eq!(error.downcast_ref::<Failure>().unwrap().is_missing_repository(), is_missing, "{script}");
         }
     }
 

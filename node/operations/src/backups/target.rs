@@ -16,7 +16,7 @@ use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Command, Views, hash};
 use tokio::time::timeout;
 
-use super::restic::{QUICK, Restic, password_in};
+use super::restic::{Failure, QUICK, Restic, password_in};
 use crate::cluster::ClusterAccess;
 use crate::describe::names::hex;
 
@@ -135,6 +135,19 @@ impl Target {
     /// Fails unless the storage answers soon.
     pub(super) async fn probe(&self) -> anyhow::Result<()> {
         open(&self.repository(None)).await.map(drop)
+    }
+
+    /// Returns `true` if opening a repository has failed with `error` because the repository does not exist.
+    pub(super) async fn lacks(&self, repository: &Restic, error: &anyhow::Error) -> bool {
+        // Older versions of restic have no exit code for this, but a path can be checked directly.
+        let is_missing = if self.is_path() {
+            matches!(tokio::fs::try_exists(repository.location.trim_start_matches("local:")).await, Ok(false))
+        } else {
+            error.downcast_ref::<Failure>().is_some_and(Failure::is_missing_repository)
+        };
+
+        // Storage that is not mounted looks the same, but also lacks the cluster's repository.
+        is_missing && self.probe().await.is_ok()
     }
 
     /// Decrypts a target. Without a name, it selects the only target that can have backups of `volume`.

@@ -43,6 +43,9 @@ pub enum ApiError {
     /// The request conflicts with the current state.
     #[error("{0}")]
     Conflict(String),
+    /// The backup storage has no repository for a volume.
+    #[error("{0}")]
+    NoRepository(String),
     /// A limit on connections or streams was reached.
     #[error("{0}")]
     Busy(String),
@@ -113,6 +116,7 @@ impl ApiError {
         match self {
             Self::NoSuchPath => Some(ErrorCode::NoSuchEndpoint),
             Self::Immutable(_) => Some(ErrorCode::Immutable),
+            Self::NoRepository(_) => Some(ErrorCode::NoRepository),
             Self::Apply(ApplyError::Refused(CommandError::OutOfSequence { .. })) => Some(ErrorCode::OutOfSequence),
             Self::Apply(ApplyError::Refused(CommandError::ObjectInUse { .. } | CommandError::SecretOfZone { .. })) => {
                 Some(ErrorCode::InUse)
@@ -128,7 +132,7 @@ impl ApiError {
             Self::Forbidden(_) => StatusCode::FORBIDDEN,
             Self::NotFound(_) | Self::NoSuchPath => StatusCode::NOT_FOUND,
             Self::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
-            Self::Conflict(_) => StatusCode::CONFLICT,
+            Self::Conflict(_) | Self::NoRepository(_) => StatusCode::CONFLICT,
             Self::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             Self::TooSlow(_) => StatusCode::REQUEST_TIMEOUT,
             Self::Busy(_)

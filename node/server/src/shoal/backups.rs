@@ -151,5 +151,8 @@ fn selection(params: &Params) -> Result<Selection, ApiError> {
 }
 
 fn refused(error: anyhow::Error) -> ApiError {
+    if error.is::<inspect::NoRepository>() {
+        return ApiError::NoRepository(format!("{error:#}"));
+    }
     error.downcast::<ApplyError>().map_or_else(|other| ApiError::Conflict(format!("{other:#}")), ApiError::Apply)
 }
