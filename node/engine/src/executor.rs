@@ -653,18 +653,45 @@ pub async fn stop_all(executor: &Arc<Executor>, will_return: bool) {
     futures::future::join_all(removing).await;
 }
 
-/// Returns `true` if a finished task has written to a host path, and its slot has moved to another node. The task must
-/// stay in this node's history, or nothing would show that its successor runs without that data.
+/// Returns `true` if a finished task has written to a host path, and its slot may continue on another node. The task
+/// must stay in this node's history, or nothing would show that its successor runs without that data.
 fn has_left_data(executor: &Executor, container: &ContainerStatus) -> bool {
     let Some(order) = order_of(container) else { return false };
-    let views = executor.views.borrow();
-    let has_moved = views.assignments.get(&(order.service, order.slot)).is_some_and(|node| *node != executor.node);
-    container.exit_acknowledged && has_moved && !order.spec.written_host_paths().is_empty()
+    let stays = stays_on(&executor.views.borrow(), executor.node, order.service, order.slot);
+    container.exit_acknowledged && !stays && !order.spec.written_host_paths().is_empty()
+}
+
+/// Returns `true` if a slot is assigned to a node, or cannot move because its service is global.
+///
+/// A slot without an assignment may start on any node later. If the slot or its service has been removed instead, the
+/// next daemon's agent removes the task, as it does with the rest of the slot's history.
+fn stays_on(views: &Views, node: NodeId, service: ServiceId, slot: u32) -> bool {
+    let is_global = views.service(&service).is_some_and(|service| service.spec.mode.is_global());
+    is_global || views.assignments.get(&(service, slot)) == Some(&node)
 }
 
 #[cfg(test)]
 mod tests {
+    use shoal_cluster::intent::model::service::Mode;
+    use shoal_cluster::plan::placement::{Inputs, Placement, ServiceInput};
+
     use super::*;
+    use crate::testing::cluster::{node, node_input, views};
+
+    #[test]
+    fn slot_without_an_assignment_may_leave_its_data() {
+        let mut views = views();
+        let db = views.services[0].id;
+        assert!(!stays_on(&views, node(1), db, 1));
+
+        let inputs = Inputs::new(vec![ServiceInput::plain(db, 1)], vec![node_input(1, "node-a")]);
+        views.assignments = Placement::of(inputs).assignments();
+        assert!(stays_on(&views, node(1), db, 1));
+        assert!(!stays_on(&views, node(2), db, 1));
+
+        views.services[0].spec.mode = Mode::Global;
+        assert!(stays_on(&views, node(2), db, 2));
+    }
 
     #[test]
     fn exec_failure_hints_at_wrong_platform() {
