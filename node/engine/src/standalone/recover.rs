@@ -17,20 +17,49 @@ use crate::executor::socket::read_only_path;
 
 /// A copy of the kernel's boot ID. A daemon that stops its containers deletes this file.
 const BOOT_ID: &str = "boot-id";
+/// Stored in place of a boot ID that cannot be read, so that the ID of an earlier boot does not look like a reboot.
+const UNKNOWN_BOOT_ID: &[u8] = b"unknown";
 /// The grace period at shutdown of a container whose stop timeout is unlimited.
 const UNLIMITED_TIMEOUT_S: i64 = 15 * 60;
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Whether the containers of the previous daemon have been stopped by a reboot or a shutdown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Boot {
+    Same,
+    New,
+    /// Restart policies apply as after a reboot, but nothing is deleted, because containers may still be running.
+    Unknown,
+}
+
+impl Boot {
+    /// Compares the ID in a file with the kernel's boot ID, which is `None` if it cannot be read.
+    fn detect(file: &Path, current: Option<&[u8]>) -> Self {
+        match (fs::read(file), current) {
+            (Err(error), _) if error.kind() == io::ErrorKind::NotFound => Self::New,
+            (Ok(stored), Some(current)) if stored == current => Self::Same,
+            (Ok(stored), Some(_)) if stored != UNKNOWN_BOOT_ID => Self::New,
+            (Ok(_), _) => Self::Unknown,
+            (Err(error), _) => {
+                tracing::warn!(file = %file.display(), %error, "cannot read the stored boot ID");
+                Self::Unknown
+            }
+        }
+    }
+}
 
 impl Standalone {
     /// Loads the containers, adopts those that run, finishes removals and applies restart policies.
     pub async fn recover(self: &Arc<Self>) -> Result<(), Error> {
         // This comes first, because it decides whether a damaged record may be deleted.
-        let boot_id = fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        let is_boot = !fs::read(self.directory.join(BOOT_ID)).is_ok_and(|stored| stored == boot_id);
+        let boot_id = fs::read("/proc/sys/kernel/random/boot_id")
+            .inspect_err(|error| tracing::warn!(%error, "cannot read the kernel's boot ID"))
+            .ok();
+        let boot = Boot::detect(&self.directory.join(BOOT_ID), boot_id.as_deref());
 
         let top = self.directory.join(CONTAINERS);
         let reading = top.clone();
-        for (id, mut record) in on_disk("read the containers", move || read_records(&reading, is_boot)).await? {
+        for (id, mut record) in on_disk("read the containers", move || read_records(&reading, boot)).await? {
             self.mounts.update_paths(&mut record.mounts);
             let image = self.hold_image(record.image_id.clone()).await;
             let container = Container::new(id.clone(), top.join(id), record, image);
@@ -57,10 +86,12 @@ impl Standalone {
         self.networks.recover(members).await;
 
         for container in &containers {
-            self.resume(container, is_boot).await?;
+            self.resume(container, boot).await?;
         }
         // The ID is saved last, so that the next daemon repeats the steps of a boot if this one fails before here.
-        if is_boot && let Err(error) = fs::write(self.directory.join(BOOT_ID), boot_id) {
+        if boot != Boot::Same
+            && let Err(error) = fs::write(self.directory.join(BOOT_ID), boot_id.as_deref().unwrap_or(UNKNOWN_BOOT_ID))
+        {
             tracing::warn!(%error, "cannot save the boot ID, so the next daemon will behave as after a reboot");
         }
 
@@ -84,7 +115,7 @@ impl Standalone {
         });
     }
 
-    async fn resume(self: &Arc<Self>, container: &Arc<Container>, is_boot: bool) -> Result<(), Error> {
+    async fn resume(self: &Arc<Self>, container: &Arc<Container>, boot: Boot) -> Result<(), Error> {
         let mut locked = container.lock().await?;
         let record = container.record();
         let state = &record.state;
@@ -99,10 +130,10 @@ impl Standalone {
                 standalone.repair(&resumed).await;
                 drop(locked);
             });
-        } else if state.status == Status::Removing || is_boot && record.host.auto_remove {
+        } else if state.status == Status::Removing || boot == Boot::New && record.host.auto_remove {
             let volumes = state.removes_volumes || state.status != Status::Removing;
             tokio::spawn(async move { standalone.remove_or_warn(&resumed, &mut locked, volumes).await });
-        } else if state.status == Status::Restarting || is_boot && restart::is_due_at_boot(&record) {
+        } else if state.status == Status::Restarting || boot != Boot::Same && restart::is_due_at_boot(&record) {
             container.change(|record| {
                 record.state.status = Status::Restarting;
                 record.state.is_stopped_by_user = false;
@@ -207,7 +238,7 @@ fn shutdown_timeout_s(container: &Container) -> i64 {
 
 /// Reads all records, and deletes the directories that have none. A damaged record and its files are left alone,
 /// unless the boot would have removed the container anyway.
-fn read_records(top: &Path, is_boot: bool) -> io::Result<Vec<(String, Record)>> {
+fn read_records(top: &Path, boot: Boot) -> io::Result<Vec<(String, Record)>> {
     let mut records: Vec<(String, Record)> = Vec::new();
     for entry in fs::read_dir(top)? {
         let entry = entry?;
@@ -223,7 +254,7 @@ fn read_records(top: &Path, is_boot: bool) -> io::Result<Vec<(String, Record)>> 
                 Ok(())
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => remove_tree(&directory),
-            Err(_) if is_removed_by_boot(&directory, is_boot) => remove_tree(&directory),
+            Err(_) if is_removed_by_boot(&directory, boot) => remove_tree(&directory),
             Err(error) => Err(error),
         };
         if let Err(error) = handled {
@@ -237,9 +268,9 @@ fn read_records(top: &Path, is_boot: bool) -> io::Result<Vec<(String, Record)>> 
 }
 
 /// Returns `true` if a container would be removed now whatever its record says. See [`Record::is_disposable`].
-fn is_removed_by_boot(directory: &Path, is_boot: bool) -> bool {
+fn is_removed_by_boot(directory: &Path, boot: Boot) -> bool {
     // Without a boot, the container may still be running.
-    is_boot && directory.join(record::DISPOSABLE).exists()
+    boot == Boot::New && directory.join(record::DISPOSABLE).exists()
 }
 
 fn read_record(directory: &Path) -> io::Result<Record> {
@@ -266,11 +297,32 @@ mod tests {
         let durable = store(top.path(), "a", &[(record::FILE, "")]);
         let disposable = store(top.path(), "b", &[(record::FILE, "\0\0"), (record::DISPOSABLE, "")]);
 
-        assert!(read_records(top.path(), false).unwrap().is_empty());
+        assert!(read_records(top.path(), Boot::Same).unwrap().is_empty());
         assert!(durable.exists() && disposable.exists());
 
-        assert!(read_records(top.path(), true).unwrap().is_empty());
+        assert!(read_records(top.path(), Boot::New).unwrap().is_empty());
         assert!(durable.exists() && !disposable.exists());
+    }
+
+    #[test]
+    fn unreadable_boot_id_deletes_nothing() {
+        let top = tempfile::tempdir().unwrap();
+        let file = top.path().join(BOOT_ID);
+        let current = Some(b"current".as_slice());
+        assert_eq!(Boot::detect(&file, current), Boot::New);
+
+        for (stored, boot) in [("current", Boot::Same), ("earlier", Boot::New), ("unknown", Boot::Unknown)] {
+            fs::write(&file, stored).unwrap();
+            assert_eq!(Boot::detect(&file, current), boot, "{stored}");
+            assert_eq!(Boot::detect(&file, None), Boot::Unknown, "{stored}");
+        }
+
+        // A directory in place of the file makes the read fail, even for root.
+        fs::remove_file(&file).unwrap();
+        fs::create_dir(&file).unwrap();
+        let disposable = store(top.path(), "b", &[(record::FILE, ""), (record::DISPOSABLE, "")]);
+        assert!(read_records(top.path(), Boot::detect(&file, current)).unwrap().is_empty());
+        assert!(disposable.exists());
     }
 
     #[test]
@@ -282,7 +334,7 @@ mod tests {
             store(top.path(), &number.to_string(), &[(record::FILE, &serde_json::to_string(&stored).unwrap())]);
         }
 
-        let records = read_records(top.path(), true).unwrap();
+        let records = read_records(top.path(), Boot::New).unwrap();
         let are_disposable: Vec<bool> = records.iter().map(|(_, record)| record.is_disposable()).collect();
         assert_eq!(are_disposable, [[true; 5], [false; 5]].concat());
     }
