@@ -104,8 +104,8 @@ pub(crate) fn updates_and_drains_drop_no_request(lab: &mut Lab) -> Result<()> {
     let load: Vec<Load> = lab.nodes[..2].iter().map(|node| Load::start(node, "page")).collect();
 
     // The Docker CLI shows the progress of each task, and returns when all tasks are updated.
-    let shown = docker(&lab.nodes[1], &["service", "update", "--env-add", "COLOUR=blue", "page"])?;
-    ensure!(shown.contains("converged"), "{shown}");
+    let shown = waits(lab, "service update --env-add COLOUR=blue page", 6)?;
+    ensure!(shown.contains("6/6:"), "{shown}");
 
     rollout(lab, "page", "completed")?;
     ensure!(service(&lab.nodes[2], "page")?["Spec"].to_string().contains("COLOUR=blue"));
@@ -171,18 +171,25 @@ pub(crate) fn failed_update_pauses_or_rolls_back(lab: &mut Lab) -> Result<()> {
     Ok(())
 }
 
-/// Changes a service with the Docker CLI, which must wait until this many tasks run. The CLI would silently return
-/// early if it mistook an earlier update for the current update.
-fn waits(lab: &Lab, change: &str, replicas: usize) -> Result<()> {
-    let shown = docker(&lab.nodes[1], &change.split(' ').collect::<Vec<_>>())?;
-    ensure!(shown.contains("converged"), "docker {change}: {shown}");
-    let running = lab.nodes[1].running("page")?.len();
-    ensure!(running == replicas, "{running} run after docker {change}: {shown}");
-    Ok(())
+/// Changes a service with the Docker CLI, and returns its output. The CLI must wait until this many tasks run with the
+/// new environment. It would silently return early if it mistook an earlier update for the current update.
+///
+/// The output cannot prove that: the CLI also omits "converged" if the update completes between two of its polls.
+fn waits(lab: &Lab, change: &str, replicas: usize) -> Result<String> {
+    let node = &lab.nodes[1];
+    let shown = docker(node, &change.split(' ').collect::<Vec<_>>())?;
+
+    let running = node.running("page")?;
+    let spec = service(node, "page")?["Spec"]["TaskTemplate"].clone();
+    let is_updated = |task: &&Value| task["Spec"]["ContainerSpec"]["Env"] == spec["ContainerSpec"]["Env"];
+    let updated = running.iter().filter(is_updated).count();
+    ensure!(updated == replicas, "{updated} updated tasks run after docker {change}: {shown}");
+    Ok(shown)
 }
 
 pub(crate) fn docker_cli_waits_for_each_change(lab: &mut Lab) -> Result<()> {
-    let options = "--update-monitor 300ms --rollback-monitor 300ms --update-parallelism 0 --rollback-parallelism 0";
+    // As with Swarm, the CLI fails if a rollback starts and completes between two of its polls.
+    let options = "--update-monitor 2s --rollback-monitor 2s --update-parallelism 0 --rollback-parallelism 0";
     waits(lab, &format!("service create --no-resolve-image --name page --replicas 2 {options} {PAGE}"), 2)?;
     for (change, replicas) in [
         ("service update --env-add A=1 page", 2),
