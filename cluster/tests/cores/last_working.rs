@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use shoal_cluster::intent::model::canary::CANARY_LABEL;
-use shoal_cluster::intent::model::deployment::{Deployment, STACK_LABEL};
+use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Replaced, Reversal, STACK_LABEL, Undo};
 use shoal_cluster::intent::model::object::{DataKind, ObjectName};
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
+use shoal_cluster::intent::model::table::Table;
 use shoal_cluster::intent::model::update::{FailureAction, Verdict};
 use shoal_cluster::limits::HISTORY_MAX;
 use shoal_cluster::signer::HashSigner;
@@ -122,6 +123,33 @@ fn automatic_rollback_keeps_labels_that_the_update_did_not_set() {
     fail_release(&mut world, 3);
 
     assert_eq!(world.only_service(0).spec.labels, labels(&[CANARY, ("alone", "1")]));
+}
+
+#[test]
+fn stack_rollback_skips_an_unfinished_release_in_a_record_of_format_16() {
+    for (second_completes, expected) in [(false, "1"), (true, "2")] {
+        let mut world = running(&[("release", "1")]);
+        deploy(&mut world, 1, web(2, FailureAction::Pause, &[("release", "2")]));
+        let second = world.only_service(0).spec.clone();
+        if second_completes {
+            world.run(MINUTE);
+        }
+        deploy(&mut world, 2, web(3, FailureAction::Pause, &[("release", "3")]));
+        world.run(MINUTE);
+        assert_eq!(world.verdict(0), Verdict::Completed);
+
+        // Format 16 records the spec that the deployment replaces, even if its rollout is in progress.
+        let service = world.only_service(0);
+        let intent = world.core(0).intent();
+        let change = Deployed::UpdatedService(Replaced::new(second, Some(&service.spec)));
+        let record = Undo { change, has_marks: false, ..intent.deployments().changes(&deployment(2))[0].clone() };
+        let table: Table<Undo> = [record].into_iter().collect();
+
+        let changes = table.reversible(&deployment(2), intent.encrypted(), |name| intent.service_named(name));
+        let Reversal::Update(spec) = changes[0].reversal(Some(&service.spec), false) else { panic!("{changes:?}") };
+        assert_eq!(spec.task.env, [expected]);
+        assert_eq!(spec.labels, labels(&[("release", expected)]));
+    }
 }
 
 #[test]

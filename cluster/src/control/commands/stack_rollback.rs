@@ -25,7 +25,7 @@ pub(super) fn run(ctx: &mut Context, deployment: &Deployment) -> Result<Receipt,
         return Err(VersionError::Superseded(stack.clone()).into());
     }
 
-    let changes = table.reversible(deployment, ctx.intent.encrypted());
+    let changes = table.reversible(deployment, ctx.intent.encrypted(), |name| ctx.intent.service_named(name));
     let rehearsed = ctx.rehearse(|ctx| undo_all(ctx, &changes));
     rehearsed.map_err(|error| VersionError::Irreversible { stack: stack.clone(), reason: error.to_string() })?;
 

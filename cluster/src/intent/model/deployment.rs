@@ -14,7 +14,7 @@ use super::contents::ContentRef;
 use super::object::{Data, DataKind, Encrypted, Network, ObjectName};
 use super::schedule::Schedule;
 use super::service::settings::{self, Setting};
-use super::service::{RestartCondition, ServiceSpec};
+use super::service::{RestartCondition, Service, ServiceSpec};
 use super::table::{Row, Table};
 use crate::id::ObjectId;
 use crate::intent::Intent;
@@ -90,6 +90,15 @@ impl Replaced {
     pub fn new(spec: ServiceSpec, after: Option<&ServiceSpec>) -> Box<Self> {
         let settings = after.map(|after| settings::differences(&spec, after));
         Box::new(Self { spec, settings: settings.filter(|settings| settings.len() <= SETTINGS_MAX) })
+    }
+
+    /// Goes back to the last version that worked, if the recorded spec was an update that never completed.
+    fn skip_unfinished_update(&mut self, service: &Service) {
+        let Some(working) = service.last_working_before(&self.spec) else { return };
+        if let Some(changed) = &mut self.settings {
+            changed.extend(settings::differences(&working, &self.spec));
+        }
+        self.spec = working;
     }
 
     /// Reverts the settings that the deployment has changed. Other settings keep their values in `current`.
@@ -226,11 +235,25 @@ impl Table<Undo> {
 
     /// Returns the changes that a rollback undoes. A secret that was replaced later keeps its new contents, because
     /// the earlier password may be leaked or no longer valid.
-    pub fn reversible(&self, deployment: &Deployment, encrypted: &Encrypted) -> Vec<Undo> {
+    pub fn reversible<'a>(
+        &self,
+        deployment: &Deployment,
+        encrypted: &Encrypted,
+        service_named: impl Fn(&Name) -> Option<&'a Service>,
+    ) -> Vec<Undo> {
         let recorded = self.changes(deployment);
         let mut changes: Vec<Undo> = recorded.iter().copied().cloned().collect();
 
         for undo in &mut changes {
+            // Releases before format 17 record an update that is in progress. This comes before the secrets, because
+            // the version that worked may mount other ones.
+            if !undo.has_marks
+                && let Deployed::UpdatedService(before) = &mut undo.change
+                && let Some(service) = service_named(&before.spec.name)
+            {
+                before.skip_unfinished_update(service);
+            }
+
             match &mut undo.change {
                 Deployed::Data { content, .. } => *content = after_rotation(encrypted, *content, &recorded),
                 Deployed::UpdatedService(before) | Deployed::RemovedService(before) => {

@@ -39,6 +39,25 @@ impl Service {
         Cow::Owned(service.in_force(true).into_owned())
     }
 
+    /// Returns what [`Self::last_working`] was while an earlier spec was being rolled out. Returns `None` unless the
+    /// history shows that this rollout never completed, and has an older version that did.
+    pub(crate) fn last_working_before(&self, spec: &ServiceSpec) -> Option<ServiceSpec> {
+        let position = self.history.iter().position(|kept| kept.revision == spec.task.revision())?;
+        // The current version counts as working, because returning to it replaces no task.
+        if self.has_worked(&self.history[position], Verdict::Completed) {
+            return None;
+        }
+
+        let then = Self {
+            spec: spec.clone(),
+            history: self.history[position + 1..].to_vec(),
+            kept_secrets: BTreeSet::new(),
+            failed_labels: None,
+            ..self.clone()
+        };
+        then.base().is_some().then(|| then.last_working(Verdict::Progressing).into_owned())
+    }
+
     /// Returns the version to which `service rollback` returns. As in Docker, that is the previous version, whether or
     /// not it has worked, unless the operator names version `to`.
     pub fn rollback_target(&self, to: Option<u64>, is_canary_undecided: bool) -> Option<&Kept> {

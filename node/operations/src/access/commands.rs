@@ -275,7 +275,8 @@ fn check_rollback(ownership: &Ownership<'_>, service: &Service, to: Option<u64>)
 
 fn check_stack_rollback(ownership: &Ownership<'_>, deployment: &Deployment) -> Checked {
     check_stack(ownership, deployment)?;
-    let changes = ownership.views.deployments.reversible(deployment, &ownership.views.encrypted);
+    let Views { deployments, encrypted, services, .. } = ownership.views;
+    let changes = deployments.reversible(deployment, encrypted, |name| services.named(name.as_str()));
 
     // The services can refer to objects that the same rollback restores.
     let mut views = ownership.views.clone();

@@ -89,7 +89,8 @@ fn plan(views: &Views, stack: &ObjectName) -> Result<RollbackPlan, ApiError> {
     let position = views.deployments.positions(stack).pop_last().ok_or_else(|| unrecorded(views, stack, services))?;
     let deployment = Deployment { stack: stack.clone(), id: position.id };
     let changes = views.deployments.changes(&deployment);
-    let reversible = views.deployments.reversible(&deployment, &views.encrypted);
+    let reversible =
+        views.deployments.reversible(&deployment, &views.encrypted, |name| views.services.named(name.as_str()));
 
     let mut warnings = Vec::from_iter(changed_since(views, stack, &changes));
     warnings.extend(replaced_since(views, &changes));
