@@ -131,8 +131,8 @@ impl Service {
     }
 
     /// Caps a number of slots per node at the service's own limit.
-    fn cap_per_node(&self, share: u32) -> u32 {
-        if self.per_node_max == 0 { share } else { share.min(self.per_node_max) }
+    fn cap_per_node(&self, quota: u32) -> u32 {
+        if self.per_node_max == 0 { quota } else { quota.min(self.per_node_max) }
     }
 
     /// Returns the indices of the service's slots.
@@ -295,7 +295,7 @@ impl Placement {
                 branch: *branch,
                 tier: tier_classes.iter().position(|other| *other == class).expect("every class has a tier"),
             };
-            service.displaced_max = service.cap_per_node(number::share(replicas, pool.count()));
+            service.displaced_max = service.cap_per_node(number::quota(replicas, pool.count()));
             slot_count += replicas as usize;
             self.services.push(service);
         }

@@ -4,14 +4,14 @@
 //! therefore never changes the homes of its existing slots. Other services have no influence on this step.
 //!
 //! A slot first descends to the branch that has the fewest earlier slots. Within that branch it tries nodes in its own
-//! pseudo-random order, and it picks the first node that has less than its [`share`] of the earlier slots.
+//! pseudo-random order, and it picks the first node that has less than its [`quota`] of the earlier slots.
 //!
 //! Slots that are pinned to active nodes choose a home like all others, so that pinning a slot at its home moves no
 //! other slot. Afterwards they are moved back to their nodes, and [`make_way`] rebalances the unpinned slots.
 
 use alloc::vec::Vec;
 
-use super::number::{mix, share};
+use super::number::{mix, quota};
 use super::topology::Topology;
 use super::{NOWHERE, Service, Slots};
 
@@ -75,10 +75,10 @@ fn settle_one(topology: &Topology, service: &Service, index: usize, slots: &mut 
     taken.branches[leaf] += 1;
 
     let pool = topology.branches[leaf].pool;
-    let node_share = service.cap_per_node(share(taken.branches[leaf], topology.pools[pool].count()));
+    let node_quota = service.cap_per_node(quota(taken.branches[leaf], topology.pools[pool].count()));
     slots.leaf[index] = pool as u32;
 
-    let home = choose(topology, pool, seed, |node| taken.nodes[usize::from(node)] < node_share);
+    let home = choose(topology, pool, seed, |node| taken.nodes[usize::from(node)] < node_quota);
     slots.home[index] = home.unwrap_or(NOWHERE);
     if let Some(home) = home {
         taken.nodes[usize::from(home)] += 1;
@@ -90,7 +90,7 @@ fn settle_one(topology: &Topology, service: &Service, index: usize, slots: &mut 
 /// Moves the homes of a service's pinned slots to the nodes where they run, and rebalances the other slots.
 ///
 /// `even_counts` holds the number of slots that each branch would have without pinning. An unpinned slot keeps its
-/// home if neither that node nor any of its branches has its share yet. Otherwise the slot chooses again.
+/// home if neither that node nor any of its branches has its quota yet. Otherwise the slot chooses again.
 fn make_way(topology: &Topology, service: &Service, slots: &mut Slots, even_counts: &[u32]) {
     let mut taken = SlotCounts::new(topology);
     let mut others: Vec<usize> = Vec::new();
@@ -110,10 +110,10 @@ fn make_way(topology: &Topology, service: &Service, slots: &mut Slots, even_coun
     for index in others {
         let path = topology.path(service.branch, slots.home[index]);
         let leaf = *path.last().expect("a path is never empty");
-        let node_share =
-            service.cap_per_node(share(even_counts[leaf], topology.pools[topology.branches[leaf].pool].count()));
+        let node_quota =
+            service.cap_per_node(quota(even_counts[leaf], topology.pools[topology.branches[leaf].pool].count()));
         let branches_have_room = path.iter().skip(1).all(|branch| taken.branches[*branch] < even_counts[*branch]);
-        if branches_have_room && taken.nodes[usize::from(slots.home[index])] < node_share {
+        if branches_have_room && taken.nodes[usize::from(slots.home[index])] < node_quota {
             taken.add(&path, slots.home[index]);
         } else {
             slots.home[index] = NOWHERE;

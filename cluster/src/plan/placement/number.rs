@@ -1,4 +1,4 @@
-//! Integer arithmetic for placement: hashing, rounding and shares. The results are identical on every platform.
+//! Integer arithmetic for placement: hashing, rounding and quotas. The results are identical on every platform.
 
 use crate::plan::placement::STRICT_SLOTS;
 
@@ -45,9 +45,9 @@ pub(super) const fn node_count(exact: usize) -> u32 {
 
 /// Returns how many of the first `slot` slots one of `count` nodes may hold.
 ///
-/// The share is `slot / count`, rounded up. Beyond [`STRICT_SLOTS`] it has a slack of its square root plus one, so
+/// The quota is `slot / count`, rounded up. Beyond [`STRICT_SLOTS`] it has a slack of its square root plus one, so
 /// that few slots have to move when a node is lost.
-pub(super) const fn share(slot: u32, count: u32) -> u32 {
+pub(super) const fn quota(slot: u32, count: u32) -> u32 {
     let even = slot.div_ceil(if count == 0 { 1 } else { count });
     if slot <= STRICT_SLOTS { even } else { even + even.isqrt() + 1 }
 }
@@ -68,18 +68,18 @@ mod tests {
         assert_eq!(ceil_to(3, u64::MAX), u64::MAX);
     }
 
-    /// The shares of all nodes must add up to at least the number of slots, or some slot would find no home.
+    /// The quotas of all nodes must add up to at least the number of slots, or some slot would find no home.
     #[test]
     fn shares_suffice_and_never_shrink() {
         for count in 1..200_usize {
             let mut before = 0;
             for slot in 1..2_000 {
-                let share = share(slot, node_count(count));
-                assert!(u64::from(share) * count as u64 >= u64::from(slot));
-                assert!(share >= before);
-                before = share;
+                let quota = quota(slot, node_count(count));
+                assert!(u64::from(quota) * count as u64 >= u64::from(slot));
+                assert!(quota >= before);
+                before = quota;
             }
         }
-        assert_eq!([1, 3, 4, 6, 7].map(|slot| share(slot, 3)), [1, 1, 2, 2, 3]);
+        assert_eq!([1, 3, 4, 6, 7].map(|slot| quota(slot, 3)), [1, 1, 2, 2, 3]);
     }
 }

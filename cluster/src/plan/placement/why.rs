@@ -27,7 +27,7 @@ pub enum Why {
     LastRoom,
     /// The slot already has a task on the node, and no reason to move.
     Kept,
-    /// The slot's first choice has its share of the service or is full, because of tasks that already run there.
+    /// The slot's first choice has its quota of the service or is full, because of tasks that already run there.
     Spread,
     /// The slot's node is paused and keeps its running tasks.
     Paused,

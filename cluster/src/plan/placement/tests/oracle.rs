@@ -65,7 +65,7 @@ fn rounded(nodes: usize) -> u32 {
     nodes
 }
 
-fn share(number: u32, nodes: usize) -> u32 {
+fn quota(number: u32, nodes: usize) -> u32 {
     let even = number.div_ceil(rounded(nodes).max(1));
     even + if number > 32 { even.isqrt() + 1 } else { 0 }
 }
@@ -139,8 +139,8 @@ fn pick<'a>(
     }
 
     let part = nodes_of(service, pool, &path);
-    let share = share(within(taken, &path) + 1, part.len()).min(per_node_max);
-    let has_room = |node: &NodeInput| at(taken, node) < share;
+    let quota = quota(within(taken, &path) + 1, part.len()).min(per_node_max);
+    let has_room = |node: &NodeInput| at(taken, node) < quota;
     let walk =
         (0..16).filter_map(|step| owner(&part, scramble(seed(service, number).wrapping_add(0x5e1f_0000 + step))));
     let first = walk.into_iter().find(|node| has_room(node));
@@ -188,7 +188,7 @@ fn homes<'a>(inputs: &'a Inputs, service: &'a ServiceInput, stays: &ActivePins) 
             let (path, node) = homes[&number].clone();
             let parts = (1..=path.len()).all(|deep| within(&taken, &path[..deep]) < within(&natural, &path[..deep]));
             let nodes = nodes_of(service, &pool, &path).len();
-            if parts && at(&taken, node) < share(within(&natural, &path), nodes).min(replicas_limit(service)) {
+            if parts && at(&taken, node) < quota(within(&natural, &path), nodes).min(replicas_limit(service)) {
                 taken.push((path, node.id));
             } else {
                 rest.push(number);
@@ -462,7 +462,7 @@ fn decide<'a>(slots: &[&'a Slot<'a>], limits: &Limits) -> (Vec<(&'a Slot<'a>, No
             let stay = slots.iter().filter(stay).filter(|other| other.service.id == slot.service.id).count();
             let siblings = (stay + here.iter().filter(|of| **of == slot.service.id).count()) as u32;
             let most = slot.service.replicas_per_node_max;
-            let bound = share(slot.service.replicas, slot.pool.len()).min(if most == 0 { u32::MAX } else { most });
+            let bound = quota(slot.service.replicas, slot.pool.len()).min(if most == 0 { u32::MAX } else { most });
 
             if closed.contains(&node.id) || position > 0 && siblings >= bound {
                 return true;
