@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use anyhow::{Context, bail, ensure};
 use shoal_api::backups::{Restore, subject};
 use shoal_api::timestamp::now_ms;
-use shoal_cluster::Command;
 use shoal_cluster::intent::model::backups::BackupSpec;
 use shoal_cluster::intent::model::contents::ContentRef;
-use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::intent::model::service::container::{ContainerOptions, VolumeName};
 use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::io::BackupCommand;
+use shoal_cluster::{Command, Views};
 
 use super::plan::{self, Action, Planner, Step};
 use super::scope::{self, Scope};
@@ -161,10 +161,9 @@ impl Recovery<'_> {
             bail!(reason);
         }
 
+        link_files(&mut spec.task.container, &views)?;
         let mut contents = Vec::new();
-        for (file, version) in spec.task.container.files.iter_mut().zip(&service.versions) {
-            let data = views.data(file.kind).get(&file.name);
-            file.id = data.with_context(|| format!("it needs {} {}", file.kind.word(), file.name))?.id;
+        for (file, version) in spec.task.container.files.iter().zip(&service.versions) {
             contents.extend(self.find_version(file, *version));
         }
 
@@ -236,5 +235,67 @@ impl Recovery<'_> {
             }
             Some(_) | None => Ok(()),
         }
+    }
+}
+
+/// Replaces the IDs of a saved container's secrets and configs with the IDs that their names have now.
+///
+/// The pins also contain IDs, but [`BackupCommand::RestoreService`] replaces them.
+fn link_files(container: &mut ContainerOptions, views: &Views) -> anyhow::Result<()> {
+    // As in a deployment, the object decides whether it is a template. The saved list may have stale IDs, because
+    // earlier releases did not replace them in a restore.
+    container.templated_files.clear();
+    for file in &mut container.files {
+        let data = views.data(file.kind).get(&file.name);
+        let data = data.with_context(|| format!("it needs {} {}", file.kind.word(), file.name))?;
+        file.id = data.id;
+        if data.spec.is_template {
+            container.templated_files.insert(data.id);
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use shoal_cluster::ObjectId;
+    use shoal_cluster::intent::model::object::{Data, DataKind, DataSpec, ObjectName};
+    use shoal_engine::testing::cluster::{node, views};
+
+    use super::*;
+
+    #[test]
+    fn restored_template_is_listed_under_its_new_id() {
+        let mut views = views();
+        let mut container = views.services[0].spec.task.container.clone();
+        let old = ObjectId([9; 16]);
+        container.templated_files.insert(old);
+
+        for (number, target, is_template) in [(1, "template", true), (2, "plain", false)] {
+            let name = ObjectName::new(target).unwrap();
+            let data = Data {
+                id: ObjectId([number; 16]),
+                name: name.clone(),
+                version: 1,
+                index: 1,
+                created_ms: 0,
+                updated_ms: 0,
+                author: node(1),
+                labels: BTreeMap::new(),
+                spec: DataSpec { bytes: 1, is_template },
+            };
+            Arc::make_mut(&mut views.configs).insert(name.clone(), data);
+
+            let target = target.to_owned();
+            container.files.push(FileMount { kind: DataKind::Config, id: old, name, target, uid: 0, gid: 0, mode: 0 });
+        }
+
+        link_files(&mut container, &views).unwrap();
+        let ids: Vec<ObjectId> = container.files.iter().map(|file| file.id).collect();
+        assert_eq!(ids, [ObjectId([1; 16]), ObjectId([2; 16])]);
+        assert_eq!(container.templated_files, BTreeSet::from([ObjectId([1; 16])]));
     }
 }
