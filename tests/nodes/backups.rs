@@ -128,6 +128,8 @@ fn lost_volume_is_restored_on_another_node(site: &mut Site) -> Result<()> {
 fn new_cluster_needs_only_the_password(site: &mut Site) -> Result<()> {
     // Without a pause, the new schedule has no success that the saved state could record.
     site.run("shoal backup unschedule data; shoal backup schedule --detach --cron @never --keep-all data")?;
+    site.run("shoal service create --detach --name once --restart-condition none 127.0.0.1:9/box:1 sh -c :")?;
+    site.shows("shoal service ps once", "Complete")?;
     site.run(
         "shoal node update --label-add disk=fast --label-add shoal.ssh=root@127.0.0.1:9 node1
         shoal service create --detach --name migration --mode replicated-job 127.0.0.1:9/box:1 sh -c :
@@ -160,7 +162,7 @@ fn new_cluster_needs_only_the_password(site: &mut Site) -> Result<()> {
     let printed = site.on(SPARE, "shoal backup restore --cluster --empty-volumes --timeout 90s")?;
     ensure!(printed.contains("--snapshot ID data"), "no warning about the kept volume: {printed}");
     site.has(SPARE, "data", "fifth")?;
-    ensure!(site.on(SPARE, services)? == "cache\ndb\n", "the job would run again");
+    ensure!(site.on(SPARE, services)? == "cache\ndb\n", "the job or the one-time task would run again");
     let keys = site.on(SPARE, "shoal exec db cat /run/secrets/key; shoal exec cache cat /run/secrets/key")?;
     ensure!(keys == "good\nbad\n", "the services mount other versions of the secret: {keys}");
 

@@ -20,7 +20,9 @@ use shoal_cluster::Views;
 use shoal_cluster::intent::model::backups::BackupSchedule;
 use shoal_cluster::intent::model::object::{Data, DataKind, Network, ObjectName};
 use shoal_cluster::intent::model::service::container::VolumeName;
-use shoal_cluster::intent::model::service::{Service, ServiceSpec};
+use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
+use shoal_cluster::intent::model::service::{Mode, RestartCondition, Service, ServiceSpec};
+use shoal_cluster::reports::task::TaskState;
 
 use self::encoding::{Encoded, Secret};
 use self::nodes::SavedNode;
@@ -31,6 +33,7 @@ use super::repository::Contents;
 use super::summary::last_of_volume;
 use super::target::Target;
 use crate::cluster::ClusterAccess;
+use crate::describe::attempts;
 use crate::describe::names::node_name;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -64,6 +67,9 @@ struct SavedService {
     spec: Encoded<ServiceSpec>,
     /// For each file of the spec, the position of its contents in [`SavedData::versions`].
     versions: Vec<usize>,
+    /// Whether the service is a one-time task that has completed. Earlier releases did not record this.
+    #[serde(default)]
+    has_completed: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -160,7 +166,56 @@ impl State {
             }
         }
 
-        self.services.push(SavedService { spec: Encoded(spec), versions });
+        let has_completed = has_completed(views, service, &spec);
+        self.services.push(SavedService { spec: Encoded(spec), versions, has_completed });
         Ok(())
+    }
+}
+
+/// Returns `true` for a one-time task that has completed. `saved` is the spec that a restore would create.
+///
+/// A stack rollback also asks [`TaskState::have_completed`]. A restore that leaves out a server does more harm than a
+/// rollback that leaves it unchanged, so every slot must be done, and nothing may suggest a server.
+fn has_completed(views: &Views, service: &Service, saved: &ServiceSpec) -> bool {
+    let may_be_server = saved.task.restart.condition == RestartCondition::Any
+        || !saved.endpoint.ports.is_empty()
+        || saved.labels.contains_key(HTTPS_LABEL);
+    if saved.mode != Mode::Replicated || saved.replicas == 0 || may_be_server {
+        return false;
+    }
+
+    let states: Vec<TaskState> = views.tasks_of(&service.id).iter().map(|task| task.report.outcome()).collect();
+    TaskState::have_completed(&states) && (1..=saved.replicas).all(|slot| attempts::is_done(views, (service.id, slot)))
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_cluster::reports::attempts::{Attempts, Next};
+    use shoal_engine::testing::cluster::views;
+
+    use super::*;
+
+    #[test]
+    fn only_a_one_time_task_is_saved_as_completed() {
+        let after = |change: fn(&mut Views)| {
+            let mut views = views();
+            let id = views.services[1].id;
+            views.services[1].spec.task.restart.condition = RestartCondition::OnFailure;
+            views.attempts =
+                [1, 2, 3].map(|slot| ((id, slot), Attempts { next: Next::Done, ..Attempts::default() })).into();
+            for task in views.tasks.to_mut() {
+                task.report.state = TaskState::Complete;
+            }
+
+            change(&mut views);
+            has_completed(&views, &views.services[1], &views.services[1].spec)
+        };
+
+        assert!(after(|_| {}));
+        assert!(!after(|views| views.tasks[1].report.state = TaskState::Running));
+        assert!(!after(|views| views.attempts.values_mut().next().unwrap().next = Next::GivenUp));
+        assert!(!after(|views| views.services[1].spec.replicas = 0));
+        assert!(!after(|views| views.services[1].spec.task.restart.condition = RestartCondition::Any));
+        assert!(!after(|views| views.services[1].spec.labels = [(HTTPS_LABEL.to_owned(), String::new())].into()));
     }
 }

@@ -51,6 +51,11 @@ pub fn state(views: &Views, slot: (ServiceId, u32)) -> Option<DockerState> {
     })
 }
 
+/// Returns `true` if a slot's last task has exited with code 0, was not a server, and will not be restarted.
+pub fn is_done(views: &Views, slot: (ServiceId, u32)) -> bool {
+    views.attempts.get(&slot).is_some_and(|past| past.next == Next::Done)
+}
+
 /// Returns `true` if a slot will not be restarted and its last task is still listed.
 pub fn is_finished_with_task(views: &Views, slot: (ServiceId, u32)) -> bool {
     views.attempts.get(&slot).is_some_and(|past| past.is_over() && last_of(views, slot, past).is_some())

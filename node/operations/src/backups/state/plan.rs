@@ -265,8 +265,13 @@ impl<'a> Planner<'a> {
             return step(Action::Leave);
         }
 
+        let is_named = self.request.services.iter().any(|name| name == spec.name.as_str());
+        // A worker that has exited with code 0 looks the same, so the operator can still ask for the service.
+        if service.has_completed && !is_named {
+            let reason = format!("it had completed: to run it again, deploy it or use --service {}", spec.name);
+            return step(Action::Skip).with_note(reason);
+        }
         if let Some(reason) = self.reason_to_skip(spec).await {
-            let is_named = self.request.services.iter().any(|name| name == spec.name.as_str());
             return step(if is_named { Action::Fail } else { Action::Skip }).with_note(reason);
         }
         if let Some(volume) = missing.iter().find(|volume| spec.mounts_volume(volume)) {
