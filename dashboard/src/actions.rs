@@ -223,8 +223,8 @@ async fn confirmation(context: &Context<'_>, request: &Request<'_>) -> Result<Co
         }
         Action::Drain => {
             let status = api.drain_status(id).await?;
-            page.warnings =
-                status.blocked.iter().map(BlockedService::describe).map(|text| capitalised(&text)).collect();
+            let waiting = status.blocked.iter().filter(|blocked| blocked.tasks > 0);
+            page.warnings = waiting.map(BlockedService::describe).map(|text| capitalised(&text)).collect();
             page.warnings.extend(status.left_behind.iter().cloned());
             format!("The node stops accepting tasks, and gives up its {}.", counted(status.running.len(), "task"))
         }

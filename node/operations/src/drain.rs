@@ -16,16 +16,17 @@ use shoal_engine::images::copies;
 use shoal_sys::readers;
 use tokio::task::JoinError;
 
-use crate::describe::host_data;
 use crate::describe::names::{node_name, slot_name};
+use crate::describe::{attempts, host_data};
 
 type Slot = (ServiceId, u32);
 
 /// Returns a warning for each service that loses tasks or leaves data behind while a node is drained.
 pub async fn warnings(views: Arc<Views>, id: NodeId) -> Result<Vec<String>, JoinError> {
     let status = status(views, id).await?;
-    let mut warnings: Vec<String> = status.blocked.iter().map(BlockedService::describe).collect();
-    if status.blocked.iter().any(|blocked| !blocked.volumes.is_empty()) {
+    let mut waiting = status.blocked.iter().filter(|blocked| blocked.tasks > 0);
+    let mut warnings: Vec<String> = waiting.clone().map(BlockedService::describe).collect();
+    if waiting.any(|blocked| !blocked.volumes.is_empty()) {
         warnings.push(format!("to move the volumes, run `shoal node drain --move-volumes {}`", status.node));
     }
     warnings.extend(status.left_behind);
@@ -68,6 +69,9 @@ fn status_of(views: &Views, id: NodeId) -> DrainStatus {
 }
 
 /// Returns the services that have slots without a node once the node `id` is drained, because of that drain.
+///
+/// Slots that have completed do not count as tasks. Their service is still listed if it has volumes on the node, so
+/// that `--move-volumes` moves them.
 fn blocked(views: &Views, forecast: &Forecast, id: NodeId, affected: &BTreeSet<Slot>) -> Vec<BlockedService> {
     let before = forecast.before.assignments();
     let after = forecast.after.assignments();
@@ -87,8 +91,12 @@ fn blocked(views: &Views, forecast: &Forecast, id: NodeId, affected: &BTreeSet<S
 
         let slots: Vec<u32> = (1..=service.spec.replicas).filter(is_blocked).collect();
         let Some(first) = slots.first() else { continue };
+        let tasks = slots.iter().filter(|slot| !attempts::is_done(views, (service.id, **slot))).count();
         let volumes: BTreeSet<String> = slots.iter().flat_map(|slot| volumes_here(*slot)).collect();
         let volumes: Vec<String> = volumes.into_iter().collect();
+        if tasks == 0 && volumes.is_empty() {
+            continue;
+        }
 
         let node = node_name(views, &id);
         let reason = match volumes.as_slice() {
@@ -98,7 +106,7 @@ fn blocked(views: &Views, forecast: &Forecast, id: NodeId, affected: &BTreeSet<S
         };
         blocked.push(BlockedService {
             service: service.spec.name.to_string(),
-            tasks: slots.len(),
+            tasks,
             remaining: after.slots(&service.id).count(),
             volumes,
             reason,
@@ -141,6 +149,7 @@ mod tests {
     use shoal_cluster::intent::model::constraint::Constraint;
     use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
     use shoal_cluster::plan::placement::{Placement, ServiceInput};
+    use shoal_cluster::reports::attempts::Attempts;
     use shoal_engine::testing::cluster::{node, node_input, views};
 
     use super::*;
@@ -167,6 +176,21 @@ mod tests {
 
         let constrained: Vec<String> = described(cluster(vec![Constraint::parse("node.hostname==node-a").unwrap()]));
         assert!(constrained[1].contains("service web cannot move") && constrained[1].contains("node.hostname"));
+    }
+
+    #[test]
+    fn completed_task_does_not_block_but_its_volume_is_listed() {
+        let mut views = cluster(Vec::new());
+        let slot = (views.services[0].id, 1);
+        for (next, tasks) in [(Next::Another, 1), (Next::GivenUp, 1), (Next::Done, 0)] {
+            views.attempts.insert(slot, Attempts { next, ..Attempts::default() });
+            let blocked = status_of(&views, node(1)).blocked;
+            assert_eq!(blocked[0].tasks, tasks);
+            assert_eq!(blocked[0].volumes, ["data"]);
+        }
+
+        views.volumes.clear();
+        assert!(status_of(&views, node(1)).blocked.is_empty());
     }
 
     #[test]

@@ -41,7 +41,7 @@ pub struct DrainArgs {
 
 pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let status = fetch(args, client).await?;
-    for blocked in &status.blocked {
+    for blocked in waiting(&status.blocked) {
         output.note(&format!("While {} is drained, {}", status.node, blocked.describe()));
     }
     for warning in &status.left_behind {
@@ -52,7 +52,7 @@ pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) 
     let stopping = stopping(&status.blocked, &moves);
     if !stopping.is_empty() && !args.force {
         let question = format!("Drain {} anyway, and stop {}?", status.node, stopping.join(", "));
-        let has_volumes = !args.move_volumes && status.blocked.iter().any(|blocked| !blocked.volumes.is_empty());
+        let has_volumes = !args.move_volumes && waiting(&status.blocked).any(|blocked| !blocked.volumes.is_empty());
         ensure!(
             ask(&question)?,
             "{} is not safe to reboot, and nothing was changed: {} cannot move. Use {}--force to accept the downtime",
@@ -77,7 +77,7 @@ pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) 
 
     let status = wait(args, client, output).await?;
     let node = &status.node;
-    for blocked in &status.blocked {
+    for blocked in waiting(&status.blocked) {
         output.warning(format!("{} has {} task(s) that wait for {node}", blocked.service, blocked.tasks));
     }
     if !status.images.is_empty() {
@@ -87,7 +87,7 @@ pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) 
         ));
     }
     let unexpected = |blocked: &&BlockedService| blocked.remaining == 0 && !stopping.contains(&blocked.service);
-    if let Some(blocked) = status.blocked.iter().find(unexpected).filter(|_| !args.force) {
+    if let Some(blocked) = waiting(&status.blocked).find(unexpected).filter(|_| !args.force) {
         bail!("{node} is drained, but {}", blocked.describe());
     }
 
@@ -144,11 +144,16 @@ async fn choose_moves(
     Ok(moves)
 }
 
+/// Leaves out the services whose tasks have completed. The node lists them only because of their volumes.
+fn waiting(blocked: &[BlockedService]) -> impl Iterator<Item = &BlockedService> {
+    blocked.iter().filter(|blocked| blocked.tasks > 0)
+}
+
 /// Returns the services that would have no task left, even after these moves.
 fn stopping(blocked: &[BlockedService], moves: &[PlannedMove]) -> Vec<String> {
     let is_moved = |volume: &String| moves.iter().any(|planned| planned.volumes.contains(volume));
     let stops = |blocked: &&BlockedService| blocked.remaining == 0 && !blocked.volumes.iter().any(is_moved);
-    blocked.iter().filter(stops).map(|blocked| blocked.service.clone()).collect()
+    waiting(blocked).filter(stops).map(|blocked| blocked.service.clone()).collect()
 }
 
 /// Waits until the node has no tasks, their replacements run, and other nodes have its images.
@@ -211,6 +216,7 @@ mod tests {
     fn only_services_without_any_task_need_consent() {
         let blocked = |service: &str, remaining, volume: Option<&str>| BlockedService {
             service: service.to_owned(),
+            tasks: 1,
             remaining,
             volumes: volume.map(str::to_owned).into_iter().collect(),
             ..BlockedService::default()
@@ -220,5 +226,11 @@ mod tests {
 
         let moved = PlannedMove { volumes: vec!["data".to_owned()], ..PlannedMove::default() };
         assert_eq!(stopping(&blocked, &[moved]), ["pinned"]);
+    }
+
+    #[test]
+    fn completed_service_needs_no_consent() {
+        let completed = BlockedService { tasks: 0, volumes: vec!["data".to_owned()], ..BlockedService::default() };
+        assert!(stopping(&[completed], &[]).is_empty());
     }
 }

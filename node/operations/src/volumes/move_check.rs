@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use shoal_api::storage::PlannedMove;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::name::Name;
+use shoal_cluster::reports::attempts::Attempts;
 use shoal_cluster::{NodeId, Views};
 use shoal_engine::volumes::inventory::InventoryRequest;
 
@@ -28,10 +29,12 @@ pub struct CheckedMove {
 impl CheckedMove {
     /// Describes the move for a client.
     pub fn summary(&self, views: &Views) -> PlannedMove {
+        let restarting =
+            self.plan.slots.iter().filter(|slot| !views.attempts.get(*slot).is_some_and(Attempts::is_over));
         PlannedMove {
             node: node_name(views, &self.plan.to),
             volumes: self.plan.volumes.keys().map(VolumeName::to_string).collect(),
-            tasks: self.plan.slots.iter().map(|slot| slot_name(views, slot)).collect(),
+            tasks: restarting.map(|slot| slot_name(views, slot)).collect(),
             bytes: self.plan.bytes(&self.inventories),
             needs_scaling: self.plan.volumes.values().any(|from| !is_supported(views, from)),
         }
@@ -113,4 +116,24 @@ async fn examine(node: &VolumeAccess, views: &Views, plan: &MovePlan) -> Invento
         }
     }
     inventories
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_cluster::reports::attempts::Next;
+    use shoal_engine::testing::cluster::{node, views};
+
+    use super::*;
+
+    #[test]
+    fn summary_leaves_out_slots_that_do_not_restart() {
+        let mut views = views();
+        let completed = (views.services[0].id, 1);
+        let running = (views.services[1].id, 1);
+        views.attempts.insert(completed, Attempts { next: Next::Done, ..Attempts::default() });
+
+        let plan = MovePlan { to: node(2), volumes: BTreeMap::new(), slots: [completed, running].into() };
+        let checked = CheckedMove { plan, inventories: Inventories::new(), force: false };
+        assert_eq!(checked.summary(&views).tasks, ["web.1"]);
+    }
 }
