@@ -35,7 +35,7 @@ use crate::access::{denied, require_admin};
 use crate::http::body::Parsed;
 use crate::http::credential::Credential;
 use crate::http::current::CurrentNode;
-use crate::http::error::ApiError;
+use crate::http::error::{ApiError, abbreviate};
 use crate::http::tcp;
 use crate::shoal::{port_forward, status};
 use backend::NodeBackend;
@@ -182,7 +182,13 @@ fn grant_of_link(views: &Views, own: Option<ObjectId>, requested: Option<&str>) 
     let id = match requested {
         Some(name) => {
             let named = views.monitoring.grants.iter().filter(|grant| grant.name.as_str() == name);
-            Some(named.min_by_key(|grant| grant.role).ok_or_else(|| ApiError::not_found("access grant", name))?.id)
+            let Some(grant) = named.min_by_key(|grant| grant.role) else {
+                let name = abbreviate(name);
+                return Err(ApiError::NotFound(format!(
+                    "access grant {name} not found: create it with `shoal access add {name} --role read`"
+                )));
+            };
+            Some(grant.id)
         }
         None => own,
     };
@@ -226,4 +232,17 @@ pub fn parse_url(text: &str) -> Result<String, &'static str> {
     let url = Url::parse(text).ok().filter(is_origin);
     let url = url.ok_or("expected a URL without a path, such as https://shoal.example.com")?;
     Ok(url.origin().ascii_serialization())
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_engine::testing::cluster::views;
+
+    use super::*;
+
+    #[test]
+    fn unknown_grant_names_the_command_that_creates_it() {
+        let error = grant_of_link(&views(), None, Some("support")).unwrap_err();
+        assert!(error.to_string().contains("`shoal access add support --role read`"), "{error}");
+    }
 }
