@@ -84,6 +84,11 @@ fn lose_node(world: &mut World) -> Result<()> {
     world.machines.cut_power(&[world.last])?;
     world.wait_for_membership(FIRST);
     world.expect_web_tasks(REPLICAS as usize);
+
+    // A node does not sync the records of its tasks. This stands for the kernel's writeback, which takes up to 30 s.
+    for machine in world.machines.with_power(Power::On) {
+        world.machines.disk(machine).sync()?;
+    }
     Ok(())
 }
 
