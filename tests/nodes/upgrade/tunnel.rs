@@ -102,14 +102,15 @@ fn force_relay_by_release(hosts: &Hosts) -> Result<()> {
 
 /// Makes the second node count the datagrams on its tunnel port that lack both of QUIC's leading bits.
 fn count_other_datagrams(hosts: &Hosts, release: &Release) -> Result<()> {
-    // The first release asks its peers to randomise the second bit (RFC 9287).
-    let except =
-        if release.format == 1 { format!("ip daddr != {}", hosts.hosts[0].node.address) } else { String::new() };
+    // The first release asks its peers to randomise the second bit (RFC 9287). It also randomises that bit itself, on
+    // its connection to the second node's first daemon.
+    let first = &hosts.hosts[0].node.address;
+    let except = if release.format == 1 { format!("ip saddr != {first} ip daddr != {first}") } else { String::new() };
     let count = "@th,64,2 0 counter name others";
 
     hosts.hosts[1].shell(&format!(
         "nft 'table ip wire {{ counter others {{ }}; \
-         chain in {{ type filter hook input priority 0; udp dport 7946 {count}; }}; \
+         chain in {{ type filter hook input priority 0; {except} udp dport 7946 {count}; }}; \
          chain out {{ type filter hook output priority 0; {except} udp sport 7946 {count}; }}; }}'"
     ))?;
     Ok(())
