@@ -151,7 +151,7 @@ fn check_duplicate_runs_nothing(hosts: &mut Hosts, duplicate: &mut Host) -> Resu
     }
 
     let nodes = text(&hosts.hosts[0].node.command("node ls")?);
-    ensure!(nodes.contains("warning: node3 runs at"), "{nodes}");
+    ensure!(nodes.contains("warning: Node node3 runs on two machines"), "{nodes}");
     hosts.agree()?;
     hosts.settle("nap", 3)?;
     Ok(())
