@@ -14,6 +14,8 @@ const WAIT_MIN: Duration = Duration::from_millis(4_500);
 const RETRY: Duration = Duration::from_millis(2_500);
 /// A task accepts connections for this long after it was removed from DNS.
 const STOP_DELAY: Duration = Duration::from_millis(1_500);
+/// How long a node may take to notice that a new task listens on IPv6.
+const FAMILY_DETECTION: Duration = Duration::from_secs(1);
 /// How many datagrams a flow may lose when it moves to another task. Each direction may also have a new path MTU.
 const LOST_PER_MOVE: usize = 3;
 /// The number of consecutive good attempts that show a flow to be steady. A large UDP flow has this many sizes.
@@ -192,7 +194,7 @@ impl Evidence<'_> {
         for attempt in self.attempts.values() {
             let is_before = attempt.end.as_ref().is_some_and(|(ended, _)| *ended < timeline.event);
             let is_warm_up = attempt.started < timeline.steady && (attempt.answer.is_none() || is_before);
-            if is_warm_up || (self.loses_entry() && !is_before) {
+            if is_warm_up || self.is_translated_for_new_task(attempt) || (self.loses_entry() && !is_before) {
                 continue;
             }
 
@@ -214,6 +216,15 @@ impl Evidence<'_> {
             violations.extend(self.check_datagram_flow(timeline, has_gap));
         }
         violations
+    }
+
+    /// Returns `true` if an IPv6 client has reached a task over IPv4, just after that task's start.
+    fn is_translated_for_new_task(&self, attempt: &Attempt) -> bool {
+        let Some((time, answer)) = &attempt.answer else { return false };
+        let case = self.flow.case;
+        let is_translated = case.family == Family::V6 && sees_client(case) && answer.client.ip().is_ipv4();
+        let is_new = self.task(answer).is_some_and(|task| *time < task.started + FAMILY_DETECTION);
+        is_translated && is_new
     }
 
     /// Returns the tasks that the flow could reach before the event.
@@ -348,7 +359,7 @@ impl Evidence<'_> {
         for attempt in attempts() {
             let Some((_, answer)) = &attempt.answer else { continue };
             // During a move, short datagrams can still reach the draining task after long ones have moved.
-            if left.contains(&answer.task) {
+            if left.contains(&answer.task) || self.is_translated_for_new_task(attempt) {
                 continue;
             }
             let Some(previous) = previous.replace(answer) else { continue };
