@@ -14,8 +14,8 @@ const WAIT_MIN: Duration = Duration::from_millis(4_500);
 const RETRY: Duration = Duration::from_millis(2_500);
 /// A task accepts connections for this long after it was removed from DNS.
 const STOP_DELAY: Duration = Duration::from_millis(1_500);
-/// How long a node may take to notice that a new task listens on IPv6.
-const FAMILY_DETECTION: Duration = Duration::from_secs(1);
+/// How long a node may take to learn that a new task runs, and on which address families it listens.
+const TASK_DETECTION: Duration = Duration::from_secs(2);
 /// How many datagrams a flow may lose when it moves to another task. Each direction may also have a new path MTU.
 const LOST_PER_MOVE: usize = 3;
 /// The number of consecutive good attempts that show a flow to be steady. A large UDP flow has this many sizes.
@@ -194,7 +194,7 @@ impl Evidence<'_> {
         for attempt in self.attempts.values() {
             let is_before = attempt.end.as_ref().is_some_and(|(ended, _)| *ended < timeline.event);
             let is_warm_up = attempt.started < timeline.steady && (attempt.answer.is_none() || is_before);
-            if is_warm_up || self.is_translated_for_new_task(attempt) || (self.loses_entry() && !is_before) {
+            if is_warm_up || self.is_relayed_to_new_task(attempt) || (self.loses_entry() && !is_before) {
                 continue;
             }
 
@@ -218,13 +218,14 @@ impl Evidence<'_> {
         violations
     }
 
-    /// Returns `true` if an IPv6 client has reached a task over IPv4, just after that task's start.
-    fn is_translated_for_new_task(&self, attempt: &Attempt) -> bool {
+    /// Returns `true` if an IPv6 client has reached a task through the relay, just after that task's start.
+    fn is_relayed_to_new_task(&self, attempt: &Attempt) -> bool {
         let Some((time, answer)) = &attempt.answer else { return false };
         let case = self.flow.case;
-        let is_translated = case.family == Family::V6 && sees_client(case) && answer.client.ip().is_ipv4();
-        let is_new = self.task(answer).is_some_and(|task| *time < task.started + FAMILY_DETECTION);
-        is_translated && is_new
+        let is_relayed =
+            case.family == Family::V6 && sees_client(case) && !self.client_addresses.contains(&answer.client.ip());
+        let is_new = self.task(answer).is_some_and(|task| *time < task.started + TASK_DETECTION);
+        is_relayed && is_new
     }
 
     /// Returns the tasks that the flow could reach before the event.
@@ -348,6 +349,13 @@ impl Evidence<'_> {
         }
     }
 
+    /// Returns `true` if a daemon proxies the flow, and chose its task before it knew the task that has now answered.
+    fn was_proxied_before_task_of(&self, answer: &Answer) -> bool {
+        let is_proxied = !self.flow.case.target.is_name() && !sees_client(self.flow.case);
+        let began = self.attempts.values().find_map(|attempt| Some(attempt.answer.as_ref()?.0));
+        is_proxied && began.zip(self.task(answer)).is_some_and(|(began, task)| began < task.started + TASK_DETECTION)
+    }
+
     /// Checks that a UDP flow changes its task only for a reason, and loses datagrams only then.
     fn check_datagram_flow(&self, timeline: Timeline, has_gap: bool) -> Option<Violation> {
         let violation = |expected, attempt: &Attempt| Some(Violation { expected, attempt: attempt.clone() });
@@ -359,13 +367,14 @@ impl Evidence<'_> {
         for attempt in attempts() {
             let Some((_, answer)) = &attempt.answer else { continue };
             // During a move, short datagrams can still reach the draining task after long ones have moved.
-            if left.contains(&answer.task) || self.is_translated_for_new_task(attempt) {
+            if left.contains(&answer.task) || self.is_relayed_to_new_task(attempt) {
                 continue;
             }
             let Some(previous) = previous.replace(answer) else { continue };
             if previous.task != answer.task {
                 left.insert(&previous.task);
-                if self.task(previous).is_some_and(Task::is_running) {
+                let is_balanced_again = is_restart && self.was_proxied_before_task_of(answer);
+                if self.task(previous).is_some_and(Task::is_running) && !is_balanced_again {
                     return violation("a UDP flow stays with its task while that task runs", attempt);
                 }
             } else if previous.client.ip() != answer.client.ip() || (previous.client != answer.client && !is_restart) {
