@@ -83,7 +83,7 @@ pub(crate) fn failing_replica_is_named_and_avoided_until_it_recovers(site: &mut 
 
 pub(crate) fn sockets_show_a_task_that_fails_its_clients(site: &mut Site) -> Result<()> {
     // The last task closes its port only after the others were found, so that its node has seen it listen.
-    let cases = [("hang", "without an answer"), ("freeze", "stopped accepting"), ("close", "refuses its clients")];
+    let cases = [("hang", "without an answer"), ("freeze", "has not accepted"), ("close", "refuses its clients")];
     for (fault, _) in cases {
         create(site, fault, "")?;
     }

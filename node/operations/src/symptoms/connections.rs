@@ -25,8 +25,9 @@ const READINGS_MAX: usize = (PERIOD.as_secs() / SCAN_INTERVAL.as_secs()) as usiz
 /// Fewer failed clients may be a port scan.
 const CLIENTS_MIN: u64 = 5;
 /// A server that handles one request at a time accepts no connection during a slow request. It counts as stuck when
-/// this many scans in a row have seen no progress.
-const STUCK_READINGS: usize = 4;
+/// a client has waited for this long.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+const WAIT_READINGS: usize = (WAIT_MAX.as_secs() / SCAN_INTERVAL.as_secs()) as usize + 1;
 
 pub(super) struct ConnectionFailures {
     own: NodeId,
@@ -56,7 +57,7 @@ struct Reading {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Failure {
     Refuses,
-    AcceptsNothing { port: u16 },
+    LeavesWaiting { port: u16 },
     AnswersNothing,
 }
 
@@ -171,12 +172,10 @@ impl History {
             return refuses.then_some(Failure::Refuses);
         }
 
-        let unchanged = self.readings.iter().rev().take_while(|reading| reading.accepted() == latest.accepted());
-        let stuck = unchanged.filter(|reading| reading.queues.iter().any(|queue| queue.waiting > 0)).count();
         if let Some(queue) = latest.long_queue()
-            && stuck >= STUCK_READINGS
+            && self.has_overdue_client(latest)
         {
-            return Some(Failure::AcceptsNothing { port: queue.port });
+            return Some(Failure::LeavesWaiting { port: queue.port });
         }
 
         // Until the readings cover the period, all clients since the task's start count.
@@ -186,6 +185,14 @@ impl History {
         // Some clients close their end before the answer, so a single reading may have caught a burst of them.
         let is_lasting = self.readings.iter().rev().take(2).filter(|reading| reading.is_abandoned(opened)).count() == 2;
         is_lasting.then_some(Failure::AnswersNothing)
+    }
+
+    /// Clients are accepted in order, so one of an earlier reading is still waiting if fewer clients have been accepted
+    /// by now than had connected by then.
+    fn has_overdue_client(&self, latest: &Reading) -> bool {
+        let has_waiting_client = |reading: &&Reading| reading.queues.iter().any(|queue| queue.waiting > 0);
+        let earlier = self.readings.iter().rev().take_while(has_waiting_client).nth(WAIT_READINGS - 1);
+        earlier.is_some_and(|earlier| latest.accepted() < earlier.counters.opened)
     }
 
     fn refused_since_closing(&self) -> Option<u64> {
@@ -201,7 +208,9 @@ impl Failure {
     fn describe(self) -> String {
         match self {
             Self::Refuses => "has stopped listening, and refuses its clients".to_owned(),
-            Self::AcceptsNothing { port } => format!("has stopped accepting the clients that wait on port {port}"),
+            Self::LeavesWaiting { port } => {
+                format!("has not accepted the clients that have waited on port {port} for {} s", WAIT_MAX.as_secs())
+            }
             Self::AnswersNothing => "accepts connections, but most clients give up without an answer".to_owned(),
         }
     }
@@ -237,14 +246,16 @@ mod tests {
     }
 
     #[test]
-    fn long_queue_fails_only_without_progress() {
+    fn long_queue_fails_once_a_client_is_overdue() {
         let queued = |(opened, waiting): (u64, u32)| Reading {
             queues: vec![AcceptQueue { port: 80, waiting, backlog: 128 }],
             ..listening(opened)
         };
 
         let stuck = [(11, 1), (13, 3), (15, 5), (19, 9)];
-        assert_eq!(judged(stuck.map(queued)), Some(Failure::AcceptsNothing { port: 80 }));
+        assert_eq!(judged(stuck.map(queued)), Some(Failure::LeavesWaiting { port: 80 }));
+        let trickling = [(20, 10), (30, 19), (40, 28), (50, 37)];
+        assert_eq!(judged(trickling.map(queued)), Some(Failure::LeavesWaiting { port: 80 }));
         assert_eq!(judged([(20, 9), (30, 9), (40, 9), (50, 9)].map(queued)), None, "the server is only busy");
         assert_eq!(judged([(10, 0), (10, 0), (10, 0), (19, 9)].map(queued)), None, "a burst has just arrived");
     }
