@@ -11,8 +11,8 @@ use super::generic;
 
 #[derive(Debug, Args)]
 pub(super) struct DeviceFlags {
-    /// Add a host device as HOST[:CONTAINER[:rwm]], or a CDI device as VENDOR/CLASS=NAME (repeatable). On update, this
-    /// replaces the current devices, and an empty value removes them.
+    /// Add a host device as `HOST[:CONTAINER[:rwm]]`, or a CDI device as `VENDOR/CLASS=NAME` (repeatable). On update,
+    /// this replaces the current devices, and an empty value removes them.
     #[arg(long, value_name = "DEVICE")]
     device: Vec<String>,
     /// Reserve this number of GPUs for each task. `all` and `device=0,1` use GPUs without reserving them. On update, 0

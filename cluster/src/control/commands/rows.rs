@@ -16,7 +16,7 @@ pub(super) fn write(ctx: &mut Context, row: &impl Row) -> Result<(), CommandErro
     Ok(())
 }
 
-/// Like [`write`], but the write overrides only the settings that differ from `before`.
+/// Like [`write()`], but the write overrides only the settings that differ from `before`.
 pub(super) fn edit<T: Row + Editable>(ctx: &mut Context, before: Option<&T>, row: &T) -> Result<(), CommandError> {
     encode(row)?;
 
