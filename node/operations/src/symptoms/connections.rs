@@ -187,8 +187,8 @@ impl History {
         is_lasting.then_some(Failure::AnswersNothing)
     }
 
-    /// Clients are accepted in order, so one of an earlier reading is still waiting if fewer clients have been accepted
-    /// by now than had connected by then.
+    /// Clients are accepted in order, so one of an earlier reading is still waiting if fewer clients have been
+    /// accepted by now than had connected by then.
     fn has_overdue_client(&self, latest: &Reading) -> bool {
         let has_waiting_client = |reading: &&Reading| reading.queues.iter().any(|queue| queue.waiting > 0);
         let earlier = self.readings.iter().rev().take_while(has_waiting_client).nth(WAIT_READINGS - 1);
