@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use shoal_cluster::intent::key::Kind;
-use shoal_cluster::intent::model::runs::{Outcome, Runs};
+use shoal_cluster::intent::model::runs::{Outcome, Run, Runs};
 use shoal_cluster::intent::model::schedule::OVERLAP_LABEL;
 use shoal_cluster::{Cluster, ServiceId, TaskOrder};
 
@@ -20,6 +20,8 @@ use crate::world::World;
 pub(crate) const MINUTE_MS: u64 = 60_000;
 /// How long a tick may stay unhandled in a healed world. This covers the failover to another manager.
 pub(crate) const START_MAX_MS: u64 = 20_000;
+/// How long after a turn of the core its task commands may arrive. They wait until its records are on the disk.
+const COMMAND_DELAY_MAX_MS: u64 = 100;
 
 /// The revision of the first task that started for each job and tick.
 #[derive(Debug, Default)]
@@ -28,12 +30,12 @@ pub(crate) struct Ticks(BTreeMap<(ServiceId, u64), u64>);
 impl Ticks {
     /// Checks that a task of a scheduled job belongs to an open run, and that its tick has no other run. Returns
     /// `true` if this is the first task of a tick.
-    pub(crate) fn starts(&mut self, core: &Cluster, order: &TaskOrder) -> Result<bool, String> {
+    pub(crate) fn starts(&mut self, core: &Cluster, order: &TaskOrder, now_ms: u64) -> Result<bool, String> {
         let name = &order.service_name;
         let Some(scheduled) = core.intent().service(&order.service).and_then(|job| job.scheduled.as_ref()) else {
             return Ok(false);
         };
-        let Some(run) = scheduled.runs.open().filter(|run| run.revision == order.revision) else {
+        let Some(run) = scheduled.runs.find(order.revision).filter(|run| may_start_tasks(run, now_ms)) else {
             return Err(format!("starts a task of {name} outside a run"));
         };
         let Some(tick_ms) = run.tick_ms else { return Ok(false) };
@@ -46,6 +48,15 @@ impl Ticks {
             Some(first) if first != run.revision => Err(format!("starts a second run of {name} for tick {tick_ms}")),
             first => Ok(first.is_none()),
         }
+    }
+}
+
+/// Returns `true` if a run is open. A manager may also start a task and then replace its run in the same turn.
+fn may_start_tasks(run: &Run, now_ms: u64) -> bool {
+    match run.end {
+        None => true,
+        Some((Outcome::Replaced, ended_ms)) => now_ms.abs_diff(ended_ms) <= COMMAND_DELAY_MAX_MS,
+        Some((Outcome::Failed | Outcome::Succeeded, _)) => false,
     }
 }
 

@@ -48,7 +48,8 @@ impl World {
                     Ok(false) => {}
                     Err(what) => self.ledger.violations.push(format!("writers: {what}")),
                 }
-                match self.nodes[node].core().map(|core| self.watch.ticks.starts(core, &order)) {
+                let now_ms = self.nodes[node].now(self.at_us).wall_ms;
+                match self.nodes[node].core().map(|core| self.watch.ticks.starts(core, &order, now_ms)) {
                     Some(Ok(true)) => self.count("ticks of scheduled jobs that ran"),
                     Some(Ok(false)) | None => {}
                     Some(Err(what)) => self.ledger.violations.push(format!("schedules: node {node} {what}")),
