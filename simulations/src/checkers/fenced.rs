@@ -20,9 +20,13 @@ pub(crate) struct Fenced(BTreeSet<ServiceId>);
 
 impl Fenced {
     /// Records that a node starts a container. A task on a share also has a lease, but its service is not fenced.
-    pub(crate) fn starts(&mut self, node: &Node, order: &TaskOrder) {
-        let service = node.core().and_then(|core| core.intent().service(&order.service));
-        if order.fenced && service.is_none_or(|service| service.spec.is_fenced()) {
+    pub(crate) fn starts(&mut self, at_us: u64, node: &mut Node, order: &TaskOrder) {
+        if !order.fenced || self.contains(&order.service) {
+            return;
+        }
+
+        let service = node.read(at_us).and_then(|core| core.intent().service(&order.service));
+        if service.is_some_and(|service| service.spec.is_fenced()) {
             self.0.insert(order.service);
         }
     }

@@ -39,7 +39,7 @@ impl World {
                 self.note(node, order.service);
                 let delay = Duration::from_millis(20 + self.containers.below(slow));
 
-                self.watch.fenced.starts(&self.nodes[node], &order);
+                self.watch.fenced.starts(self.at_us, &mut self.nodes[node], &order);
                 if let Err(what) = self.watch.starts(self.at_us, &self.nodes, node, &order) {
                     self.ledger.violations.push(format!("moves: node {node} {what}"));
                 }
