@@ -241,7 +241,13 @@ impl Membership {
                 }
                 self.send(from, Body::Ack { number }, first);
             }
-            Body::Ack { number } => self.acknowledged(now, from, number),
+            Body::Ack { number } => {
+                self.acknowledged(now, from, number);
+                // This node now counts the sender as reachable, so the sender must not keep it down.
+                if sender_is_outdated {
+                    self.send(from, Body::Gossip, first);
+                }
+            }
             Body::PingRequest { number, target } => self.ping_for(now, from, number, target),
             Body::PingReply { number, reached } => self.replied(number, reached),
             Body::Digest { digest } => {

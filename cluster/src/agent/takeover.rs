@@ -28,6 +28,10 @@ const LINK_WAIT: Duration = Duration::from_secs(30);
 /// replies, it waits this long to find out whether it still has a majority.
 const DOUBT_MAX: Duration = Duration::from_secs(20);
 
+/// How long a node without a majority starts no job after a member has returned. When a partition heals, a manager
+/// can lose its majority for a moment, and the jobs that it started on the other side then look like this side's.
+const RETURN_WAIT: Duration = Duration::from_secs(2);
+
 /// How often a waiting slot is checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -39,6 +43,9 @@ pub(super) struct Takeover {
     known_at_start: BTreeSet<ServiceId>,
     /// Whether this daemon has had a majority. Its tasks from before the boot then no longer show what is its own.
     had_majority: bool,
+    /// The number of other members that are up, and when it last grew.
+    others_up_count: usize,
+    returned_at: Option<Instant>,
     /// The slots that have had a live task under this daemon, and have stayed on this node since.
     pub(super) resident: BTreeSet<Slot>,
     /// The slots that move here from a node on the same side of a partition.
@@ -79,6 +86,11 @@ impl Agent {
             self.takeover.known_at_start = cluster.intent.services().map(|service| service.id).collect();
         }
         self.takeover.delayed = self.delayed_slots(now, cluster);
+
+        let others_up_count = cluster.membership.others_up().len();
+        if core::mem::replace(&mut self.takeover.others_up_count, others_up_count) < others_up_count {
+            self.takeover.returned_at = Some(now.mono);
+        }
 
         for slots in [&mut self.takeover.resident, &mut self.takeover.handed_over] {
             slots.retain(|slot| cluster.plan.assignments.get(slot) == Some(&self.own));
@@ -140,6 +152,10 @@ impl Agent {
         if !may_start {
             self.takeover.waiting.insert(service.id);
             wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
+            if service.spec.guards_share(task) {
+                // A link can return for a moment, so the other side must confirm that it has heard from this node.
+                self.single_writer.arrive_again(now, slot);
+            }
         }
         may_start
     }
@@ -174,11 +190,12 @@ impl Agent {
         if is_guarded && task.container.mounts.iter().any(|mount| task.is_writable_share(mount)) {
             return false;
         }
+        if is_guarded && service.spec.mode.is_job() {
+            let are_members_returning = self.takeover.returned_at.is_some_and(|at| now.mono.since(at) < RETURN_WAIT);
+            return self.is_requested_here(cluster, service) && !are_members_returning;
+        }
         if self.is_requested_here(cluster, service) {
             return true;
-        }
-        if is_guarded && service.spec.mode.is_job() {
-            return false;
         }
 
         let has_waited = self.takeover.began.is_some_and(|began| now.mono.since(began) >= LINK_WAIT);

@@ -32,7 +32,7 @@ impl RecentProbes {
 }
 
 impl Membership {
-    /// Returns `true` if more than half of the counting members that have not left are alive. Suspects are not alive.
+    /// Returns `true` if more than half of the counting members that have not left are alive and respond to probes.
     ///
     /// There is also no majority while most of this node's probes fail. A node that is cut off, alone or with a few
     /// others, needs minutes to declare many members down, but only seconds to notice that it reaches almost none of
@@ -70,7 +70,9 @@ impl Membership {
     }
 
     fn responds(&self, member: &Member) -> bool {
-        member.state == MemberState::Alive && !self.unconfirmed.contains(&member.id)
+        member.state == MemberState::Alive
+            && !self.unconfirmed.contains(&member.id)
+            && !self.probes.is_silent(&member.id)
     }
 
     /// Returns `true` if recent probes suggest that this node itself is slow or badly connected.

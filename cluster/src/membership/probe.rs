@@ -19,6 +19,10 @@ const NEIGHBOURS: usize = 2;
 /// The length of the probe cycle: one ping per neighbour and one to a random member.
 pub(super) const TURNS: u32 = NEIGHBOURS as u32 + 1;
 
+/// How long a member may leave a probe unanswered and still count towards the majority. The probe itself can last
+/// much longer if this node is badly connected, but the other side of a partition does not wait for that.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+
 /// The maximum number of concurrent pings on behalf of other members. Further requests get no reply.
 const RELAYS_MAX: usize = 256;
 /// The number of failed pings that are remembered.
@@ -49,6 +53,8 @@ pub(super) struct Probe {
     pub(super) again: Option<(u64, Instant)>,
     /// The time at which other members are asked to ping. `None` if they were already asked or will not be.
     pub(super) ask_at: Option<Instant>,
+    /// The time at which the target counts as silent. `None` once it does.
+    pub(super) silent_at: Option<Instant>,
     pub(super) fails_at: Instant,
     pub(super) cause: Cause,
     /// The number of other members that were asked.
@@ -59,7 +65,8 @@ pub(super) struct Probe {
 
 impl Probe {
     pub(super) fn new(number: u64, sent: Instant, fails_at: Instant, cause: Cause) -> Self {
-        Self { number, sent, again: None, ask_at: None, fails_at, cause, asked: 0, denied: 0 }
+        let silent_at = Some(sent + SILENCE_MAX);
+        Self { number, sent, again: None, ask_at: None, silent_at, fails_at, cause, asked: 0, denied: 0 }
     }
 }
 
@@ -167,6 +174,18 @@ impl Probes {
         due
     }
 
+    /// Marks the probes that have been unanswered for [`SILENCE_MAX`].
+    pub(super) fn mark_silent(&mut self, now: Instant) {
+        for probe in self.pending.values_mut() {
+            probe.silent_at = probe.silent_at.filter(|at| *at > now);
+        }
+    }
+
+    /// Returns `true` if the running probe of a member has been unanswered for [`SILENCE_MAX`].
+    pub(super) fn is_silent(&self, target: &NodeId) -> bool {
+        self.pending.get(target).is_some_and(|probe| probe.silent_at.is_none())
+    }
+
     /// Removes and returns the probes that have failed.
     pub(super) fn failed(&mut self, now: Instant) -> Vec<(NodeId, Probe)> {
         let due: Vec<NodeId> =
@@ -214,6 +233,7 @@ impl Probes {
     pub(super) fn extend(&mut self, slept: Duration) {
         for probe in self.pending.values_mut() {
             probe.ask_at = probe.ask_at.map(|at| at + slept);
+            probe.silent_at = probe.silent_at.map(|at| at + slept);
             probe.fails_at = probe.fails_at + slept;
         }
     }
@@ -221,7 +241,7 @@ impl Probes {
     /// Returns the next deadline.
     pub(super) fn deadline(&self) -> Option<Instant> {
         let probes =
-            self.pending.values().map(|probe| probe.ask_at.map_or(probe.fails_at, |at| at.min(probe.fails_at)));
+            self.pending.values().flat_map(|probe| [probe.ask_at, probe.silent_at, Some(probe.fails_at)]).flatten();
         probes.chain(self.relays.values().map(|relay| relay.expires_at)).min()
     }
 }

@@ -155,6 +155,7 @@ impl Membership {
             self.ask_others(target, number);
         }
 
+        self.probes.mark_silent(now);
         for (target, probe) in self.probes.failed(now) {
             match probe.cause {
                 // Only missing replies from the helpers indicate that this node itself is badly connected.
