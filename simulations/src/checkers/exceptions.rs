@@ -60,6 +60,7 @@ exceptions! {
     ReplicasHeldUp: "replicas: a rollout waits for room or for the upgrade of a node",
     ReplicasLostFiles: "replicas: the contents of a secret or config are lost",
     ReplicasOldVolumes: "replicas: a task stays with the volumes of its revision",
+    ReplicasOldWriter: "replicas: a missing node with an earlier release may still write to the share",
     ReplicasPassedOver: "replicas: a node does not update its tasks to a flawed revision",
     ReplicasPaused: "replicas: a rollout is paused",
     ReplicasQueued: "replicas: a slot waits behind slots that have no room",

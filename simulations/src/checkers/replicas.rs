@@ -20,13 +20,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::{Mode, RestartCondition, Service};
 use shoal_cluster::intent::model::update::{UpdateOrder, Verdict};
+use shoal_cluster::membership::member::MemberState;
 use shoal_cluster::plan::rollout::{self, Goal};
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
 use super::assertions::Assertion;
 use super::exceptions::Exception;
 use super::room;
-use super::{rollouts, start_failures};
+use super::{rollouts, start_failures, writers};
 use crate::node::Node;
 use crate::released::EARLY_FORMAT_MAX;
 use crate::workload;
@@ -141,6 +143,7 @@ fn allowed(world: &World, core: &Cluster, waits: &Waits, key: SlotKey, slot: &Wa
             (Exception::ReplicasFlawed, slot.is_flawed),
             (Exception::ReplicasFinished, is_finished),
             (Exception::NodeIsFull, is_crowded),
+            (Exception::ReplicasOldWriter, may_await_old_writer(core, &id)),
         ])),
         outdated: first([
             (Exception::ReplicasQueued, is_queued),
@@ -154,6 +157,12 @@ fn allowed(world: &World, core: &Cluster, waits: &Waits, key: SlotKey, slot: &Wa
             (Exception::NodeIsFull, is_crowded),
         ]),
     }
+}
+
+/// Returns `true` if a service writes to a share, and a member is down whose release never stops such a task.
+fn may_await_old_writer(core: &Cluster, id: &ServiceId) -> bool {
+    let mut down = core.membership().members().values().filter(|member| member.state == MemberState::Down);
+    writers::stops_first(core, id) && down.any(|member| member.meta.rules() < Rules::V17)
 }
 
 /// Returns the first reason whose condition holds.
