@@ -21,6 +21,5 @@ pub mod standalone;
 pub mod store;
 pub mod tasks;
 pub mod telemetry;
-#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod volumes;

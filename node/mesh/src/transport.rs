@@ -406,7 +406,6 @@ fn new_swarm(identity: &Identity, handshake: Arc<Handshake>) -> Swarm<Behaviour>
     Swarm::new(boxed, Behaviour::new(connection_limits::Behaviour::new(limits)), peer, config)
 }
 
-#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;
