@@ -131,7 +131,7 @@ unpack_packages() (
     done
 )
 
-# Prints the commit of each release, oldest first.
+# Prints the name of each release, which is its short commit, oldest first.
 released_commits() {
     awk '!/^#/ { print $2 }' releases.txt
 }

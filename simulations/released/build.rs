@@ -10,10 +10,10 @@ fn main() -> io::Result<()> {
         return Ok(());
     }
 
-    let commit = env!("CARGO_PKG_NAME").trim_start_matches("shoal-released-");
+    let commit = commit_of(env!("CARGO_PKG_NAME").trim_start_matches("shoal-released-"))?;
     let out = env::var_os("OUT_DIR").ok_or(io::ErrorKind::NotFound)?;
     let mut archive = Command::new("git")
-        .args(["archive", commit, "cluster/src"])
+        .args(["archive", &commit, "cluster/src"])
         .current_dir("../../..")
         .stdout(Stdio::piped())
         .spawn()?;
@@ -29,4 +29,16 @@ fn main() -> io::Result<()> {
     let root = fs::read_to_string(source.join("lib.rs"))?;
     let items = root.lines().filter(|line| !line.starts_with("//!") && !line.starts_with("#!["));
     fs::write(source.join("included.rs"), items.collect::<Vec<_>>().join("\n"))
+}
+
+/// Returns the full commit of a release. It never changes, so a new line in the list does not rebuild the cores.
+fn commit_of(name: &str) -> io::Result<String> {
+    for line in fs::read_to_string("../../../releases.txt")?.lines() {
+        if let [_version, listed, _format, commit] = line.split(' ').collect::<Vec<_>>()[..]
+            && listed == name
+        {
+            return Ok(commit.to_owned());
+        }
+    }
+    Err(io::Error::other(format!("release {name} is missing from releases.txt")))
 }

@@ -127,6 +127,10 @@ pub enum Release {
     #[value(name = "f19d1018")]
     #[serde(rename = "f19d1018")]
     Format16,
+    /// Format 17
+    #[value(name = "177f28e5")]
+    #[serde(rename = "177f28e5")]
+    Format17,
 }
 
 impl Release {
@@ -152,6 +156,7 @@ impl Release {
             Self::Format5 => 5,
             Self::Format15 => 15,
             Self::Format16 => 16,
+            Self::Format17 => 17,
         }
     }
 

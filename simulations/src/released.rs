@@ -1,18 +1,9 @@
 //! Runs the cores of past releases next to the current core.
 //!
-//! The adapters use the current core's input and output types. Each core has its own cargo feature. A script whose
+//! The adapter uses the current core's input and output types. Each core has its own cargo feature. A script whose
 //! core is missing must be skipped, because it would test something else on the current core.
 
-#[cfg(feature = "bridge")]
-mod bridge;
-#[cfg(feature = "core-9c62f4a")]
-mod format_1;
-#[cfg(feature = "core-ae806ba")]
-mod format_15;
-#[cfg(feature = "core-f19d1018")]
-mod format_16;
-#[cfg(feature = "core-4bc2934")]
-mod format_5;
+#![allow(clippy::duplicate_mod, reason = "the adapter is compiled once for each core")]
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -73,19 +64,81 @@ pub(crate) trait Released: Debug {
     fn has_bytes(&self, object: &ObjectId) -> bool;
 }
 
+/// Defines what the adapter needs to know about a release: its crate as `old`, and the macro `static_if!`. The numbers
+/// are the formats of this release and of all releases before it.
+///
+/// `static_if!(if FORMAT >= 5 { … } else { … })` compiles only the branch that applies, so the other branch may use
+/// names that the release lacks.
+#[allow(unused_macros, reason = "a build may have no released core")]
+macro_rules! release {
+    ($release:ident, $core:ident, [$($format:tt),+]) => {
+        use $core as old;
+        const _: () = assert!(old::plan::VERSION == super::Release::$release.format());
+
+        macro_rules! static_if {
+            $(
+                (if FORMAT >= $format $then:block) => { $then };
+                (if FORMAT >= $format $then:block else $otherwise:block) => { $then };
+            )+
+            (if FORMAT >= $newer:tt $then:block) => { static_if!(if FORMAT >= $newer {} else {}) };
+            (if FORMAT >= $newer:tt $then:block else $otherwise:block) => {{
+                const { assert!(FORMAT < $newer, "the condition names the format of a release") };
+                $otherwise
+            }};
+        }
+    };
+}
+
+#[cfg(feature = "core-9c62f4a")]
+#[path = "released"]
+mod format_1 {
+    release!(Format1, core_9c62f4a, [1]);
+    pub(super) mod adapter;
+}
+
+#[cfg(feature = "core-4bc2934")]
+#[path = "released"]
+mod format_5 {
+    release!(Format5, core_4bc2934, [1, 5]);
+    pub(super) mod adapter;
+}
+
+#[cfg(feature = "core-ae806ba")]
+#[path = "released"]
+mod format_15 {
+    release!(Format15, core_ae806ba, [1, 5, 15]);
+    pub(super) mod adapter;
+}
+
+#[cfg(feature = "core-f19d1018")]
+#[path = "released"]
+mod format_16 {
+    release!(Format16, core_f19d1018, [1, 5, 15, 16]);
+    pub(super) mod adapter;
+}
+
+#[cfg(feature = "core-177f28e5")]
+#[path = "released"]
+mod format_17 {
+    release!(Format17, core_177f28e5, [1, 5, 15, 16, 17]);
+    pub(super) mod adapter;
+}
+
 /// Restores a released core from a node's records, whichever core wrote them.
 type Restore = fn(NodeId, &Config, [u8; 32], Now, &[Vec<u8>]) -> Result<Box<dyn Released>, RestoreError>;
 
 /// The cores that this build includes.
 const BUILT: &[(Release, Restore)] = &[
     #[cfg(feature = "core-9c62f4a")]
-    (Release::Format1, format_1::restore),
+    (Release::Format1, format_1::adapter::restore),
     #[cfg(feature = "core-4bc2934")]
-    (Release::Format5, format_5::restore),
+    (Release::Format5, format_5::adapter::restore),
     #[cfg(feature = "core-ae806ba")]
-    (Release::Format15, format_15::restore),
+    (Release::Format15, format_15::adapter::restore),
     #[cfg(feature = "core-f19d1018")]
-    (Release::Format16, format_16::restore),
+    (Release::Format16, format_16::adapter::restore),
+    #[cfg(feature = "core-177f28e5")]
+    (Release::Format17, format_17::adapter::restore),
 ];
 
 /// Returns the function that restores a release's core, or `None` if this build lacks the core.
@@ -102,7 +155,7 @@ mod tests {
     #[test]
     fn every_release_can_be_simulated() {
         let lines = include_str!("../../releases.txt").lines().filter(|line| !line.starts_with('#'));
-        let listed: Vec<&str> = lines.map(|line| line.split_once(' ').unwrap().1).collect();
+        let listed: Vec<String> = lines.map(|line| line.split(' ').collect::<Vec<_>>()[1..3].join(" ")).collect();
         let simulated: Vec<String> = Release::value_variants()
             .iter()
             .map(|release| format!("{} {}", release.name(), release.format()))

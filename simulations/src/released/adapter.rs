@@ -1,0 +1,347 @@
+//! Adapts a released core to the input and output types of the current core.
+//!
+//! The releases have nearly the same interface but distinct types, so the adapter cannot be generic. This file is
+//! compiled once for each core instead. Paths under `old` use that release's names, and `static_if!` selects the code
+//! for that release.
+//!
+//! Messages and records are plain bytes for all cores. Specs and task orders are converted through JSON, which is also
+//! how a real node stores task orders with its containers. Each core can therefore have fields that the other lacks.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use shoal_cluster::intent::model::object::DataKind;
+use shoal_cluster::membership::member::{NodeMeta, Role};
+use shoal_cluster::{
+    Action, Command, CommandError, Config, Event, Input, Instant, NewObject, NodeId, Now, ObjectId, Receipt,
+    RestoreError, ServiceId, TaskCommand, TaskEvent, TaskId,
+};
+
+use super::old;
+use crate::released::Released;
+
+const FORMAT: u16 = old::plan::VERSION;
+
+pub(in crate::released) fn restore(
+    id: NodeId,
+    config: &Config,
+    seed: [u8; 32],
+    at: Now,
+    records: &[Vec<u8>],
+) -> Result<Box<dyn Released>, RestoreError> {
+    let contacts = config.contacts.iter().map(|(id, address)| (node(*id), *address)).collect();
+    let signer = match config.meta.role {
+        Role::Manager => {
+            static_if!(if FORMAT >= 5 { old::signer::HashSigner::Manager } else { old::notary::Hashes::Manager })
+        }
+        Role::Worker => static_if!(if FORMAT >= 5 {
+            old::signer::HashSigner::Worker(node(id))
+        } else {
+            old::notary::Hashes::Worker(node(id))
+        }),
+    };
+    let mut old_config =
+        old::Config::new(config.shoal, config.epoch, meta_to(&config.meta), contacts, Arc::new(signer));
+    old_config.tombstone_horizon = config.tombstone_horizon;
+    static_if!(if FORMAT >= 15 {
+        old_config.rebalance_delay = config.rebalance_delay;
+    });
+
+    match old::Cluster::restore(node(id), old_config, seed, now(at), records.iter().cloned()) {
+        Ok(core) => Ok(Box::new(Core(core))),
+        Err(error) => Err(restore_error_from(error)),
+    }
+}
+
+#[derive(Debug)]
+struct Core(old::Cluster);
+
+impl Released for Core {
+    fn handle(&mut self, at: Now, input: Input) {
+        self.0.handle(now(at), input_to(input));
+    }
+
+    fn apply(&mut self, at: Now, command: Command) -> Result<Receipt, CommandError> {
+        match self.0.apply(now(at), command_to(command)) {
+            Ok(old::Receipt::Service { id, version }) => Ok(Receipt::Service { id: ServiceId(id.0), version }),
+            Ok(old::Receipt::Done) => Ok(Receipt::Done),
+            Err(error) => Err(error_from(error)),
+        }
+    }
+
+    fn poll(&mut self) -> Option<Action> {
+        std::iter::from_fn(|| self.0.poll()).find_map(action_from)
+    }
+
+    fn poll_timeout(&self) -> Instant {
+        Instant::from_micros(self.0.poll_timeout().as_micros())
+    }
+
+    fn snapshot(&self) -> Vec<Vec<u8>> {
+        self.0.snapshot()
+    }
+
+    fn format(&self) -> u16 {
+        FORMAT
+    }
+
+    fn assignment(&self, (service, slot): (ServiceId, u32)) -> Option<NodeId> {
+        self.0.plan().assignments.get(&(old::ServiceId(service.0), slot)).map(|node| NodeId(node.0))
+    }
+
+    fn incarnation(&self) -> u64 {
+        self.0.membership().own().incarnation
+    }
+
+    fn epoch(&self) -> u64 {
+        let meta = &self.0.membership().own().meta;
+        static_if!(if FORMAT >= 5 { meta.epoch } else { meta.run })
+    }
+
+    fn is_leaving(&self) -> bool {
+        self.0.membership().own().meta.leaving
+    }
+
+    fn address_of(&self, id: &NodeId) -> Option<SocketAddr> {
+        self.0.membership().members().get(&node(*id)).map(|member| member.meta.gossip)
+    }
+
+    fn up(&self) -> BTreeMap<NodeId, SocketAddr> {
+        let members = self.0.membership().members().values().filter(|member| member.state.is_up());
+        members.map(|member| (NodeId(member.id.0), member.meta.gossip)).collect()
+    }
+
+    fn digests(&self) -> ([u8; 32], [u8; 32]) {
+        (self.0.intent().digest(), self.0.plan().digest)
+    }
+
+    fn has_partial_report(&self) -> bool {
+        let reports = self.0.reports();
+        reports.iter().any(|(node, report)| report.head() != reports.head(node))
+    }
+
+    fn has_bytes(&self, object: &ObjectId) -> bool {
+        let intent = self.0.intent();
+        let contents = static_if!(if FORMAT >= 5 { intent.encrypted() } else { intent.sealed() });
+        contents.has(&old::ObjectId(object.0))
+    }
+}
+
+/// Converts a value to the corresponding type of another core.
+fn convert<From: Serialize, To: DeserializeOwned>(value: &From) -> To {
+    let value = serde_json::to_value(value).expect("the value can be represented as JSON");
+    serde_json::from_value(value).unwrap_or_else(|error| panic!("one release cannot read another's value: {error}"))
+}
+
+fn now(at: Now) -> old::Now {
+    old::Now { mono: old::Instant::from_micros(at.mono.as_micros()), wall_ms: at.wall_ms }
+}
+
+fn node(id: NodeId) -> old::NodeId {
+    old::NodeId(id.0)
+}
+
+fn meta_to(meta: &NodeMeta) -> old::membership::member::NodeMeta {
+    let meta = NodeMeta {
+        wire_version: FORMAT,
+        plan_version: meta.plan_version.min(FORMAT),
+        software: "released".into(),
+        ..meta.clone()
+    };
+
+    // The first release calls the epoch `run`. The other releases ignore that field.
+    let mut fields: serde_json::Value = convert(&meta);
+    fields["run"] = meta.epoch.into();
+    convert(&fields)
+}
+
+fn input_to(input: Input) -> old::Input {
+    static_if!(if FORMAT >= 16 {
+        if let Input::LinkDown(is_down) = input {
+            return old::Input::LinkDown(is_down);
+        }
+    });
+
+    match input {
+        Input::Received { from, message } => old::Input::Received { from: node(from), message },
+        Input::PeerConnected(peer) => old::Input::PeerConnected(node(peer)),
+        Input::PeerLost(peer) => old::Input::PeerLost(node(peer)),
+        Input::Task(event) => old::Input::Task(task_event_to(event)),
+        Input::Timeout => old::Input::Timeout,
+        other => panic!("the adapter for format {FORMAT} does not support the input {other:?}"),
+    }
+}
+
+fn task_event_to(event: TaskEvent) -> old::TaskEvent {
+    static_if!(if FORMAT >= 16 {
+        if let TaskEvent::Prepared(id) = &event {
+            return old::TaskEvent::Prepared(convert(id));
+        }
+    });
+    static_if!(if FORMAT >= 15 {
+        if let TaskEvent::AlreadyExited(ids) = &event {
+            return old::TaskEvent::AlreadyExited(convert(ids));
+        }
+    });
+
+    let task = |id: TaskId| old::TaskId(id.0);
+    match event {
+        TaskEvent::Recovered(found) => old::TaskEvent::Recovered(convert(&found)),
+        TaskEvent::Starting(id) => old::TaskEvent::Starting(task(id)),
+        TaskEvent::Running(id) => old::TaskEvent::Running(task(id)),
+        TaskEvent::Unhealthy(id) => old::TaskEvent::Unhealthy(task(id)),
+        TaskEvent::StartFailed { id, exit_code, error } => static_if!(if FORMAT >= 15 {
+            old::TaskEvent::StartFailed { id: task(id), exit_code, error }
+        } else {
+            old::TaskEvent::Ended { id: task(id), exit_code, error }
+        }),
+        TaskEvent::Ended { id, exit_code, error } => old::TaskEvent::Ended { id: task(id), exit_code, error },
+        other => panic!("the adapter for format {FORMAT} does not support the event {other:?}"),
+    }
+}
+
+/// Converts the version that a command expects. The first release identifies a version by its write count alone.
+fn version_to(index: u64) -> u64 {
+    static_if!(if FORMAT >= 5 { index } else { shoal_cluster::intent::index::count(index) })
+}
+
+fn command_to(command: Command) -> old::Command {
+    // Only incidents send these commands.
+    static_if!(if FORMAT >= 16 {
+        if command == Command::TakeOver {
+            return old::Command::TakeOver;
+        }
+    });
+    static_if!(if FORMAT >= 15 {
+        use shoal_cluster::TrustCommand::{Demote, Promote};
+        match command {
+            Command::RemoveNode { node: id, force } => return old::Command::RemoveNode { node: node(id), force },
+            Command::Trust(Demote(id)) => return old::Command::Trust(old::TrustCommand::Demote(node(id))),
+            Command::Trust(Promote(id)) => return old::Command::Trust(old::TrustCommand::Promote(node(id))),
+            Command::UpdateSettings { version, verbatim } => return old::Command::UpdateSettings { version, verbatim },
+            _ => {}
+        }
+    });
+
+    let object_to =
+        |new: NewObject| old::NewObject { id: convert(&new.id), name: convert(&new.name), labels: new.labels };
+    match command {
+        Command::CreateService(spec) => old::Command::CreateService(convert(&spec)),
+        Command::UpdateService { id, version, spec } => {
+            old::Command::UpdateService { id: convert(&id), version: version_to(version), spec: convert(&spec) }
+        }
+        Command::RollbackService { id, version, to } => {
+            old::Command::RollbackService { id: convert(&id), version: version_to(version), to }
+        }
+        Command::RemoveService(id) => old::Command::RemoveService(convert(&id)),
+        Command::UpdateNode { node: id, version, spec } => {
+            old::Command::UpdateNode { node: node(id), version: version_to(version), spec: convert(&spec) }
+        }
+        Command::ReleaseVolume(name) => old::Command::ReleaseVolume(convert(&name)),
+        Command::CreateNetwork { new, spec } => {
+            old::Command::CreateNetwork { new: object_to(new), spec: convert(&spec) }
+        }
+        Command::RemoveNetwork(id) => old::Command::RemoveNetwork(convert(&id)),
+        Command::CreateData { kind, new, plain, is_template: false } => create_data(kind, object_to(new), plain.0),
+        Command::RemoveData { kind, id } => old::Command::RemoveData { kind: convert(&kind), id: convert(&id) },
+        Command::HandOver => old::Command::HandOver,
+        Command::Leave => old::Command::Leave,
+        other => panic!("the adapter for format {FORMAT} does not support the command {other:?}"),
+    }
+}
+
+fn create_data(kind: DataKind, new: old::NewObject, contents: Vec<u8>) -> old::Command {
+    let kind = convert(&kind);
+    static_if!(if FORMAT >= 5 {
+        let plain = old::signer::vault::Plain(contents);
+        static_if!(if FORMAT >= 15 {
+            old::Command::CreateData { kind, new, plain, is_template: false }
+        } else {
+            old::Command::CreateData { kind, new, plain }
+        })
+    } else {
+        old::Command::CreateData { kind, new, bytes: contents.len() as u32, sealed: contents }
+    })
+}
+
+fn restore_error_from(error: old::RestoreError) -> RestoreError {
+    static_if!(if FORMAT >= 5 {
+        match error {
+            old::RestoreError::Record { index, reason } => RestoreError::Record { index, reason },
+            old::RestoreError::Format { needs } => RestoreError::Format { needs },
+        }
+    } else {
+        let old::RestoreError::Record { index, reason } = error;
+        RestoreError::Record { index, reason }
+    })
+}
+
+/// Converts the errors that the workload expects.
+fn error_from(error: old::CommandError) -> CommandError {
+    static_if!(if FORMAT >= 16 {
+        if let old::CommandError::TakesRoom { name, displaced } = error {
+            return CommandError::TakesRoom { name: convert(&name), displaced };
+        }
+    });
+    static_if!(if FORMAT >= 5 {
+        match error {
+            old::CommandError::FormatBehind { needs, in_force, behind } => {
+                return CommandError::FormatBehind { needs, in_force, behind };
+            }
+            old::CommandError::NodeRemoved(id) => return CommandError::NodeRemoved(NodeId(id.0)),
+            old::CommandError::NotManager => return CommandError::NotManager,
+            old::CommandError::Removed => return CommandError::Removed,
+            _ => {}
+        }
+    });
+
+    match error {
+        old::CommandError::Gone { name, version, missing } => {
+            CommandError::Gone { name: convert(&name), version, missing }
+        }
+        old::CommandError::NoSuchNode(id) => CommandError::NoSuchNode(NodeId(id.0)),
+        old::CommandError::NoSuchObject { what, name } => CommandError::NoSuchObject { what, name },
+        old::CommandError::ObjectInUse { what, name, services } => {
+            CommandError::ObjectInUse { what, name: convert(&name), services }
+        }
+        old::CommandError::VolumesApart { one, other } => {
+            CommandError::VolumesApart { one: convert(&one), other: convert(&other) }
+        }
+        old::CommandError::VolumeInUse { volume, service } => {
+            CommandError::VolumeInUse { volume: convert(&volume), service: convert(&service) }
+        }
+        other => panic!("a released core rejected a command based on its own state: {other}"),
+    }
+}
+
+/// Converts an action. Drops the notifications that the world does not use.
+fn action_from(action: old::Action) -> Option<Action> {
+    match action {
+        old::Action::Persist(record) => Some(Action::Persist(record)),
+        old::Action::Send { to, message } => Some(Action::Send { to: NodeId(to.0), message }),
+        old::Action::Task(command) => Some(Action::Task(task_command_from(command))),
+        old::Action::Notify(old::Event::BlockLost { to }) => {
+            Some(Action::Notify(Event::BlockLost { to: NodeId(to.0) }))
+        }
+        old::Action::Notify(_) => None,
+    }
+}
+
+fn task_command_from(command: old::TaskCommand) -> TaskCommand {
+    match command {
+        old::TaskCommand::Start(order) => TaskCommand::Start(convert(&order)),
+        old::TaskCommand::Stop(id) => TaskCommand::Stop(TaskId(id.0)),
+        old::TaskCommand::Drain(id) => TaskCommand::Drain(TaskId(id.0)),
+        old::TaskCommand::Remove(id) => TaskCommand::Remove(TaskId(id.0)),
+        #[allow(unreachable_patterns, reason = "releases before format 16 have no other command")]
+        other => static_if!(if FORMAT >= 16 {
+            let old::TaskCommand::Prepare(order) = other else { unreachable!("{other:?} is converted above") };
+            TaskCommand::Prepare(convert(&order))
+        } else {
+            unreachable!("{other:?} is converted above")
+        }),
+    }
+}
