@@ -25,12 +25,29 @@ jobs:
       matrix:
         part: ${{ fromJSON(needs.list.outputs.parts) }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 350 # GitHub ends a job after six hours.
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # The released versions are built from the history.
       - uses: mamba-org/setup-micromamba@v2
+
+      # A cache for each job would exceed GitHub's 10 GB, so the jobs use the newest caches of ci.yml and save nothing.
+      - uses: actions/cache/restore@v4
+        with:
+          path: |
+            ~/.cache/shoal-ci
+            ~/.cache/shoal-crates
+          key: tests-
+          restore-keys: tests-
+      - uses: actions/cache/restore@v4
+        with:
+          path: |
+            ~/.cache/shoal-ci
+            ~/.cache/shoal-crates
+          key: simulations-
+          restore-keys: simulations-
+
       - run: .ci/in-debian .ci/nightly "$PART"
         env:
           PART: ${{ matrix.part }}

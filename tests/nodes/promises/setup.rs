@@ -19,6 +19,7 @@ pub(super) struct Layout {
     has_direct_cable: bool,
 }
 
+/// `.ci/nightly` lists these names, because it runs one part for each layout.
 pub(super) const LAYOUTS: [Layout; 4] = [
     Layout { name: "two", roles: &["manager"], has_direct_cable: false },
     Layout { name: "three", roles: &["manager", "manager"], has_direct_cable: false },
