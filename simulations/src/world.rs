@@ -21,7 +21,9 @@ use std::time::{Duration, Instant};
 use shoal_cluster::plan::placement::NodeInput;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::seed::Stream;
-use shoal_cluster::{Cluster, Command, CommandError, Input, NodeId, Receipt, ServiceId, TaskEvent, TaskId};
+use shoal_cluster::{
+    Cluster, Command, CommandError, Input, NodeId, Receipt, RestoreError, ServiceId, TaskEvent, TaskId,
+};
 
 use crate::checkers::fenced::LEASE;
 use crate::checkers::watch::Watch;
@@ -365,6 +367,12 @@ impl World {
             Err(StartError::Disk) => {
                 self.count("starts refused by a full disk");
                 self.queue_at(RETRY, Event::Restart { node });
+                return;
+            }
+            // A removed node no longer holds the format back, but it can still receive the record that raises it. Its
+            // old release then refuses to start, and the machine stays down until it joins as a new node.
+            Err(StartError::Restore(RestoreError::Format { .. })) if self.nodes[node].removed_at.is_some() => {
+                self.count("starts refused by a removed node's release");
                 return;
             }
             Err(StartError::Restore(error)) => {
