@@ -1,6 +1,7 @@
 //! Checks the project's structural rules: dependencies between crates and modules, comments, links and scripts.
 
 mod client;
+mod features;
 mod imports;
 mod releases;
 mod scripts;
