@@ -3,6 +3,17 @@
 use crate::sources::{read, root};
 
 #[test]
+fn releases_have_full_commits() {
+    let releases = read(&root().join("releases.txt"));
+    for line in releases.lines().filter(|line| !line.starts_with('#')) {
+        let [_version, name, _format, commit] = line.split(' ').collect::<Vec<_>>()[..] else {
+            panic!("`{line}` does not have four columns");
+        };
+        assert!(commit.len() == 40 && commit.starts_with(name), "{commit} is not the full commit of {name}");
+    }
+}
+
+#[test]
 fn new_format_has_a_new_version() {
     let releases = read(&root().join("releases.txt"));
     let last: Vec<&str> = releases.lines().last().expect("there is a release").split(' ').collect();

@@ -24,9 +24,17 @@ use crate::support::{PROGRAM, skip, text, tools, until};
 /// A line of `releases.txt`.
 #[derive(Clone, Copy)]
 pub(crate) struct Listing {
+    /// The release's name, which is a prefix of its commit.
     pub(crate) commit: &'static str,
     /// The newest format that the release reads.
     pub(crate) format: u64,
+}
+
+impl Listing {
+    /// Returns `true` if no format has been added since this release.
+    pub(crate) fn has_current_format(self) -> bool {
+        self.format == u64::from(shoal_cluster::wire::extension::FORMAT)
+    }
 }
 
 /// A released version with its binary.
@@ -47,7 +55,6 @@ const MIXED: &[(&str, Test)] = named_by_function![
     upgrade_during_partition,
     old_binary_resumes_after_failed_upgrade,
     upgrade_and_downgrade_with_full_disk,
-    old_release_rejects_newer_data,
     released_worker_gets_clear_error,
 ];
 
@@ -79,6 +86,11 @@ pub(crate) fn suites() -> Vec<Suite> {
     for listing in releases() {
         let commit = listing.commit;
         let mut mixed: Vec<_> = MIXED.iter().map(|&(name, test)| trial(listing, name, test)).collect();
+        if listing.has_current_format() {
+            mixed.push(trial(listing, "downgrade_needs_no_hold", downgrade_needs_no_hold));
+        } else {
+            mixed.push(trial(listing, "old_release_rejects_newer_data", old_release_rejects_newer_data));
+        }
         if listing.format >= standalone::FORMAT {
             mixed.push(trial(listing, "standalone::containers_keep_running", standalone::containers_keep_running));
         }
@@ -398,6 +410,22 @@ fn old_release_rejects_newer_data(release: &Release) -> Result<()> {
     host.program = PathBuf::from(PROGRAM);
     host.up(&[])?;
     ensure!(hosts.settle("still", 3)? == still, "a container was restarted");
+    Ok(())
+}
+
+/// A release with the current format opens the data of a cluster in which all nodes were upgraded.
+fn downgrade_needs_no_hold(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
+    let (mut hosts, still) = pages(released)?;
+    for (program, replicas) in [(Path::new(PROGRAM), 4), (released, 2)] {
+        for host in &mut hosts.hosts {
+            host.restart(program)?;
+        }
+        hosts.agree()?;
+        hosts.hosts[0].ok(&format!("service scale --detach page={replicas}"))?;
+        hosts.settle("page", replicas)?;
+        ensure!(hosts.settle("still", 3)? == still, "a container was restarted");
+    }
     Ok(())
 }
 

@@ -28,7 +28,7 @@ pub(crate) fn five_nodes_upgrade_and_reboot(release: Listing) -> Result<()> {
 
     under_load(&machines, &SERVERS, || {
         bad_builds_change_nothing(&machines)?;
-        killed_client_continues(&machines, release.format)
+        killed_client_continues(&machines, release)
     })?;
     ensure!(machines.ok(TASKS)? == tasks, "a container was restarted: {}", machines.ok("shoal service ps page")?);
 
@@ -81,7 +81,7 @@ fn bad_builds_change_nothing(machines: &Machines) -> Result<()> {
     check_binary(machines, FIRST, "old")
 }
 
-fn killed_client_continues(machines: &Machines, format: u64) -> Result<()> {
+fn killed_client_continues(machines: &Machines, release: Listing) -> Result<()> {
     machines.on(4, "echo '# Edited' >>/etc/systemd/system/shoal.service")?;
     for step in [
         "five: Copying the package",
@@ -94,8 +94,9 @@ fn killed_client_continues(machines: &Machines, format: u64) -> Result<()> {
     }
 
     let printed = machines.ok(UPGRADE)?;
-    let in_force = format!("Format in force: {format}");
-    for expected in ["five already runs", "one already runs", "All nodes run", &in_force, "--finish"] {
+    let in_force = format!("Format in force: {}", release.format);
+    let next_step = if release.has_current_format() { "no node supports a newer format" } else { "--finish" };
+    for expected in ["five already runs", "one already runs", "All nodes run", &in_force, next_step] {
         contains(&printed, expected)?;
     }
     for server in SERVERS {

@@ -12,6 +12,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
+use shoal_api::backups::{BackupList, ShownSnapshot};
 
 use crate::support::hosts::{Host, Hosts};
 use crate::support::{PROGRAM, skip, text, until};
@@ -39,14 +40,12 @@ pub(super) fn stored_state_opens_completely(release: Listing) -> Result<()> {
     let mut hosts = Hosts::create(Path::new(PROGRAM))?;
     run(tar(&hosts).arg("--extract").arg("--file").arg(archive(release.commit)))?;
     let directory = hosts.path("");
-    for host in &mut hosts.hosts {
-        let mut command = up_command(host, &directory);
-        // By default, a node deletes the recorded logs 14 days after the recording.
-        command.env("SHOAL_LOG_MAX_AGE", "36500d");
-        if release.format == 1 {
-            set_clock_to_recording(&mut command, &directory)?;
-        }
-        host.launch_command(command)?;
+    start(&mut hosts.hosts[0], &directory, release)?;
+    if release.format >= 17 {
+        check_failover(&hosts.hosts[0]).context("failover now")?;
+    }
+    for host in &mut hosts.hosts[1..] {
+        start(host, &directory, release)?;
     }
 
     wait_for_services(&hosts)?;
@@ -64,8 +63,23 @@ pub(super) fn stored_state_opens_completely(release: Listing) -> Result<()> {
     if release.format >= 16 {
         check_format_16_objects(&hosts)?;
     }
+    if release.format >= 17 {
+        check_format_17_objects(&hosts)?;
+    }
     check_history(&hosts)?;
     check_contents_are_kept(&hosts)
+}
+
+fn start(host: &mut Host, directory: &Path, release: Listing) -> Result<()> {
+    let mut command = up_command(host, directory);
+    // By default, a node deletes the recorded logs 14 days after the recording.
+    command.env("SHOAL_LOG_MAX_AGE", "36500d");
+    // Tasks must not move to a node that has started later while a check reads their files.
+    command.env("SHOAL_REBALANCE_DELAY", "1h");
+    if release.format == 1 {
+        set_clock_to_recording(&mut command, directory)?;
+    }
+    host.launch_command(command)
 }
 
 fn archive(commit: &str) -> PathBuf {
@@ -89,7 +103,7 @@ fn run(command: &mut Command) -> Result<()> {
 /// refers to them through the working directory, so it is valid wherever the archive is unpacked.
 fn up_command(host: &Host, directory: &Path) -> Command {
     let mut command = host.up_command(&[]);
-    command.current_dir(directory);
+    command.current_dir(directory).env("SHOAL_CDI_SPEC_DIR", host.node.directory.join("cdi"));
     command
 }
 
@@ -183,6 +197,82 @@ fn check_format_16_objects(hosts: &Hosts) -> Result<()> {
     check_stack_history(manager).context("stack history")?;
     check_canary(hosts).context("canary")?;
     check_backups(hosts).context("backups")
+}
+
+fn check_format_17_objects(hosts: &Hosts) -> Result<()> {
+    wait_for_rollback(hosts).context("rolled-back update")?;
+    wait_for_gpu_tasks(hosts).context("GPU reservation")?;
+    check_verified_branch(hosts).context("backups")
+}
+
+/// The first node starts alone. It takes over only if it has read that the other two nodes are off.
+fn check_failover(first: &Host) -> Result<()> {
+    until("the node takes over without a majority", || {
+        let states = first.ok("node ls --format {{.Status}}")?;
+        ensure!(states.matches("Down").count() == 2, "{states}");
+        let status = first.ok("status")?;
+        ensure!(!status.contains("no-majority"), "{status}");
+        Ok(())
+    })?;
+    until("the node runs all tasks of web", || prints(first, "service ls --filter name=web", &["5/5"]))
+}
+
+/// The failed version of `guarded` has another label and another command.
+fn wait_for_rollback(hosts: &Hosts) -> Result<()> {
+    until("the update is rolled back", || {
+        let service = hosts.hosts[1].get("/services/guarded")?;
+        ensure!(service["UpdateStatus"]["State"] == "rollback_completed", "{service}");
+        ensure!(service["Spec"]["Labels"]["tier"] == "gold", "{service}");
+
+        let tasks = hosts.hosts[1].node.running("guarded")?;
+        ensure!(tasks.len() == 2, "{tasks:?}");
+        ensure!(tasks.iter().all(|task| task["Spec"]["ContainerSpec"]["Args"] == json!(["idle"])), "{tasks:?}");
+        Ok(())
+    })
+}
+
+/// The cluster has one GPU, and both tasks of `train` reserve a GPU.
+fn wait_for_gpu_tasks(hosts: &Hosts) -> Result<()> {
+    let manager = &hosts.hosts[1];
+    until("one task has the GPU, and the other task waits", || {
+        prints(manager, "service ps --no-trunc train", &["each task needs a GPU"])?;
+        let tasks = manager.node.running("train")?;
+        ensure!(tasks.len() == 1, "{tasks:?}");
+        prints(manager, &format!("exec train.{} cat /proc/1/environ", tasks[0]["Slot"]), &["GPU=first"])
+    })
+}
+
+/// Checks the stored verification, and that a new backup continues the branch of the release's backups.
+fn check_verified_branch(hosts: &Hosts) -> Result<()> {
+    let manager = &hosts.hosts[1];
+    let verified = verification(manager)?;
+    ensure!(verified == fs::read_to_string(hosts.path("verified"))?, "the verification has changed to {verified}");
+    prints(manager, "exec reader.1 cat /data/second", &["only in the last backup"])?;
+
+    let recorded = fs::read_to_string(hosts.path("branches"))?;
+    ensure!(branches(manager)? == recorded.lines().collect::<Vec<_>>(), "the backups have other branches");
+
+    manager.ok("backup run data")?;
+    let branches = branches(manager)?;
+    ensure!(branches.len() == recorded.lines().count() + 1, "{branches:?}");
+    ensure!(branches.iter().all(|branch| *branch == branches[0]), "the new backup has its own branch: {branches:?}");
+    manager.ok("backup verify data").map(drop)
+}
+
+/// Returns the time and the interval of the verification of the volume `data`.
+fn verification(manager: &Host) -> Result<String> {
+    let list: BackupList = serde_json::from_value(manager.get("/shoal/backups")?)?;
+    let schedule = list.schedules.iter().find(|schedule| schedule.volume.as_deref() == Some("data"));
+    let schedule = schedule.context("the volume has no schedule")?;
+    let verified_ms = schedule.verified_ms.context("no backup is verified")?;
+    let interval_ms = schedule.verify_ms.context("the schedule has no verification")?;
+    Ok(format!("at {verified_ms} ms, every {interval_ms} ms"))
+}
+
+/// Returns the branch of each backup of the volume `data`.
+fn branches(manager: &Host) -> Result<Vec<String>> {
+    let snapshots: Vec<ShownSnapshot> = serde_json::from_value(manager.get("/shoal/backups/snapshots?volume=data")?)?;
+    Ok(snapshots.into_iter().map(|snapshot| snapshot.branch).collect())
 }
 
 /// Waits until a site answers with a certificate that `root` has signed.

@@ -10,7 +10,10 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use serde_json::json;
 
-use super::{FOLDER, IDLE, archive, prints, run, tar, up_command, wait_for_blog, wait_for_canary, wait_for_services};
+use super::{
+    FOLDER, IDLE, archive, branches, check_failover, prints, run, tar, up_command, verification, wait_for_blog,
+    wait_for_canary, wait_for_gpu_tasks, wait_for_rollback, wait_for_services,
+};
 use crate::support::hosts::{Host, Hosts};
 use crate::support::{tools, until};
 use crate::upgrade::{Release, SMOOTH, standalone};
@@ -42,9 +45,15 @@ pub(in crate::upgrade) fn record_archive(release: &Release) -> Result<()> {
     if release.format >= 16 {
         create_format_16_objects(&hosts)?;
     }
+    if release.format >= 17 {
+        create_format_17_objects(&hosts)?;
+    }
     wait_for_services(&hosts)?;
     fs::write(hosts.path("job-tasks"), hosts.hosts[0].ok("service ps --quiet once")?)?;
 
+    if release.format >= 17 {
+        fail_over_to_first_node(&mut hosts)?;
+    }
     for host in &mut hosts.hosts {
         host.die();
     }
@@ -220,4 +229,57 @@ fn create_backups(hosts: &Hosts) -> Result<()> {
     let snapshots = manager.ok("backup snapshots --quiet data")?;
     ensure!(snapshots.lines().count() == 1, "{snapshots}");
     Ok(fs::write(hosts.path("snapshots"), snapshots)?)
+}
+
+fn create_format_17_objects(hosts: &Hosts) -> Result<()> {
+    create_rolled_back_update(hosts)?;
+    create_gpu_reservation(hosts)?;
+    create_verified_backups(hosts)
+}
+
+fn create_rolled_back_update(hosts: &Hosts) -> Result<()> {
+    let manager = &hosts.hosts[0];
+    manager.ok(&format!("service create --name guarded --replicas 2 --label tier=gold {IDLE}"))?;
+    manager.ok("service update --detach --update-failure-action rollback --update-monitor 10s \
+                --label-add tier=silver --args missing guarded")?;
+    wait_for_rollback(hosts)
+}
+
+/// Gives the second node a GPU that consists of one environment variable.
+fn create_gpu_reservation(hosts: &Hosts) -> Result<()> {
+    let device = json!({ "name": "0", "containerEdits": { "env": ["GPU=first"] } });
+    let spec = json!({ "cdiVersion": "0.6.0", "kind": "example.com/gpu", "devices": [device] });
+    let directory = hosts.hosts[1].node.directory.join("cdi");
+    fs::create_dir(&directory)?;
+    fs::write(directory.join("gpu.json"), spec.to_string())?;
+
+    hosts.hosts[0].ok(&format!("service create --detach --name train --replicas 2 --gpus 1 {IDLE}"))?;
+    wait_for_gpu_tasks(hosts)
+}
+
+/// Continues the branch of `data`, and verifies its last backup.
+fn create_verified_backups(hosts: &Hosts) -> Result<()> {
+    let manager = &hosts.hosts[0];
+    // With a shorter interval, the nodes would verify the backups again once the archive is old enough.
+    manager.ok("backup schedule --cron @never --keep-last 10 --verify-every 876000h --pause data")?;
+    manager.run_with(&manager.program, "exec -i db.1 dd of=/data/second", "only in the last backup")?;
+    manager.ok("backup run data")?;
+    manager.ok("backup verify data")?;
+    fs::write(hosts.path("verified"), until("the verification is stored", || verification(manager))?)?;
+
+    let branches = branches(manager)?;
+    ensure!(branches.len() >= 2 && branches.iter().all(|branch| *branch == branches[0]), "{branches:?}");
+    fs::write(hosts.path("branches"), branches.join("\n"))?;
+    Ok(fs::write(hosts.path("snapshots"), manager.ok("backup snapshots --quiet data")?)?)
+}
+
+fn fail_over_to_first_node(hosts: &mut Hosts) -> Result<()> {
+    hosts.agree()?;
+    for host in &mut hosts.hosts[1..] {
+        host.die();
+    }
+
+    let first = &hosts.hosts[0];
+    until("the operator can confirm that both nodes are off", || prints(first, "failover now", &["node2", "node3"]))?;
+    check_failover(first)
 }
