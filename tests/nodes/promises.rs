@@ -1,8 +1,8 @@
 //! Checks shoal's promises where features meet each other and meet failures.
 //!
-//! Each case puts a new cluster into a state, starts a fault, gives a command, and repairs everything. Probes then
-//! restart, roll back and restore, and a checker judges the recorded history. The test sees only what users see, and
-//! uses no code of shoal. See `docs/internals/testing.md#promises`.
+//! Each case puts a new cluster into a state, starts a fault, gives a command, probes the cluster, and repairs
+//! everything. More probes then restart, roll back and restore, and a checker judges the recorded history. The test
+//! sees only what users see, and uses no code of shoal. See `docs/internals/testing.md#promises`.
 
 mod application;
 mod checker;
@@ -14,6 +14,7 @@ mod known;
 mod machines;
 mod operator;
 mod probes;
+mod receiver;
 mod setup;
 mod states;
 mod storage;
@@ -119,7 +120,7 @@ impl Attempt {
             run(&mut world, case)
         });
 
-        let violations = checker::first_of_each_kind(checker::check(&world.history.events()));
+        let violations = checker::first_of_each_kind(checker::check(&world.history.entries()));
         Ok(Self { world, set_up_events, outcome, violations })
     }
 }
@@ -151,6 +152,9 @@ fn run(world: &mut World, case: Case) -> Result<()> {
     (case.command.run)(world)?;
     if let Some(deployment) = world.deployment.take() {
         deployment.wait()?;
+    }
+    if !case.fault.ends_at_once {
+        probes::run_during_fault(world)?;
     }
 
     world.end_fault()?;

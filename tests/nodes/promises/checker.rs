@@ -1,17 +1,20 @@
 //! Judges the history of a case by the promises in `docs/reference/promises.md`.
 //!
 //! The rules derive what must be true from the commands and their exit statuses. They read `shoal status` only where a
-//! promise lets shoal report a problem instead of preventing it. They know nothing of states, faults or cases.
+//! promise lets shoal report a problem instead of preventing it. A problem then excuses only what its code and its
+//! subject name. The rules know nothing of states, faults or cases.
 
+pub(super) mod alerts;
 mod data;
 pub(super) mod examples;
 mod releases;
+mod rollbacks;
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display, Formatter};
 
 use super::application::FILES_REPLICAS;
-use super::history::{Command, Event, Moment, Observation, Request, Role, Task};
+use super::history::{Command, Entry, Event, Moment, Observation, Request, Role, Task};
 use releases::Setting;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,11 +23,11 @@ pub(super) enum Rule {
     Available,
     /// Promises 3 and 13: a success is true, and stays in force until a later command names that setting.
     Success,
-    /// Promise 14: a rollback, or a restore, returns to a release that once ran on all tasks.
+    /// Promise 14: a rollback returns to the right release, and a restore to a release that once ran in all tasks.
     Rollback,
     /// Promises 3 and 14: a replaced secret is in no task, unless `status` says so.
     Secret,
-    /// Promise 10: a service that `status` does not name survives the loss of its tasks unchanged.
+    /// Promise 10: a service survives the loss of its tasks unchanged, unless `status` has announced that change.
     Green,
     /// Promise 12: data has one writer, which has all acknowledged rows, and a job runs once.
     Data,
@@ -32,29 +35,41 @@ pub(super) enum Rule {
     Backup,
     /// Promises 14 and 15: the image of every acknowledged deployment can still be started.
     Image,
+    /// Promise 10: every outage of a minute sends an alert that names the service.
+    Alert,
+    /// Promise 10: no working service causes an alert.
+    Red,
 }
 
 /// Returns what is wrong with an event, given the events before it.
 type Check = fn(&[Event], &Event) -> Vec<String>;
+/// The same for a rule that needs the times of the events.
+type TimedCheck = fn(&[Entry], &Entry) -> Vec<String>;
 
 const RULES: [(Rule, Check); 8] = [
     (Rule::Available, stays_available),
     (Rule::Success, releases::success_stays_in_force),
-    (Rule::Rollback, releases::rollback_returns_to_what_ran),
+    (Rule::Rollback, rollbacks::rollback_is_exact),
     (Rule::Secret, releases::replaced_secret_is_gone),
     (Rule::Green, green_services_survive),
     (Rule::Data, data::one_writer_has_all_rows),
     (Rule::Backup, data::backups_keep_their_rows),
     (Rule::Image, releases::images_can_be_started),
 ];
+const TIMED_RULES: [(Rule, TimedCheck); 2] =
+    [(Rule::Alert, alerts::outage_sends_alert), (Rule::Red, alerts::working_service_sends_no_alert)];
 
 impl Rule {
+    fn all() -> impl Iterator<Item = Self> {
+        RULES.iter().map(|(rule, _)| *rule).chain(TIMED_RULES.iter().map(|(rule, _)| *rule))
+    }
+
     pub(super) fn name(self) -> String {
         format!("{self:?}").to_lowercase()
     }
 
     pub(super) fn named(name: &str) -> Option<Self> {
-        RULES.iter().map(|(rule, _)| *rule).find(|rule| rule.name() == name)
+        Self::all().find(|rule| rule.name() == name)
     }
 }
 
@@ -72,15 +87,36 @@ impl Display for Violation {
     }
 }
 
-pub(super) fn check(events: &[Event]) -> Vec<Violation> {
+pub(super) fn check(entries: &[Entry]) -> Vec<Violation> {
+    let events: Vec<Event> = entries.iter().map(|(_, event)| event.clone()).collect();
     let mut violations = Vec::new();
+
     for (position, event) in events.iter().enumerate() {
-        for (rule, check) in RULES {
-            let messages = check(&events[..position], event);
+        let known;
+        let mut before = &events[..position];
+        if let Event::Observed(Observation { cut_off_at: Some(cut_off_at), .. }) = event {
+            known = without_missed_commands(before, *cut_off_at);
+            before = &known;
+        }
+
+        let untimed = RULES.map(|(rule, check)| (rule, check(before, event)));
+        let timed = TIMED_RULES.map(|(rule, check)| (rule, check(&entries[..position], &entries[position])));
+        for (rule, messages) in untimed.into_iter().chain(timed) {
             violations.extend(messages.into_iter().map(|message| Violation { rule, position, message }));
         }
     }
     violations
+}
+
+/// Returns the events without the commands that a cut-off node has missed. All other events keep their positions.
+fn without_missed_commands(events: &[Event], cut_off_at: usize) -> Vec<Event> {
+    let mut known = events.to_vec();
+    for event in &mut known[cut_off_at..] {
+        if matches!(event, Event::Command(Command { cut_off_at: None, .. })) {
+            *event = Event::Note(String::new());
+        }
+    }
+    known
 }
 
 /// A lasting violation shows in every later observation, but is reported once.
@@ -146,18 +182,47 @@ fn stays_available(before: &[Event], event: &Event) -> Vec<String> {
             let is_restore = matches!(command.request, Request::RestoreRows | Request::RestoreCluster);
             let is_required = command.is_required || command.request == Request::RestoreCluster;
             // A restore may ask the operator to choose between backups of which none has everything.
-            if !is_required || (is_restore && data::have_backups_diverged(before)) {
+            let may_refuse = (is_restore && data::have_backups_diverged(before))
+                || (command.request == Request::RollBackStack && rollbacks::may_refuse(before, command));
+            if !is_required || (may_refuse && !command.has_timed_out) {
                 return Vec::new();
             }
             vec![format!("`{}` has failed", command.line)]
         }
-        Event::Observed(seen) => [missing_tasks(before, &seen.tasks), seen.failed_requests.clone()].concat(),
+        Event::Observed(seen) => {
+            let missing = missing_tasks(before, seen.moment, &seen.tasks);
+            [missing, unreported_writers(before, seen), seen.failed_requests.clone()].concat()
+        }
         _ => Vec::new(),
     }
 }
 
+/// Returns the number of tasks that the operator has asked for. If a command has failed, it is the higher number.
+fn requested_tasks(events: &[Event], role: Role) -> usize {
+    let is_removed = last_success(events, Request::RemoveDatabase) > last_success(events, Request::RestoreDatabase);
+    match role {
+        Role::Web => releases::possible_values(events, Setting::Replicas).last().map_or(0, |count| *count as usize),
+        Role::Files => FILES_REPLICAS as usize,
+        Role::Database if is_removed => 0,
+        Role::Database | Role::Share => 1,
+        Role::Job => 0,
+    }
+}
+
+/// While a fault lasts, a writer may wait for a missing node, but `status` must say so.
+fn unreported_writers(before: &[Event], seen: &Observation) -> Vec<String> {
+    let mut messages = Vec::new();
+    for role in Role::WRITERS {
+        let is_missing = seen.tasks_of(role).count() < requested_tasks(before, role);
+        if seen.moment == Moment::Faulty && is_missing && seen.problem(role, "service-degraded").is_none() {
+            messages.push(format!("{} lacks a task, and status does not say so", role.service()));
+        }
+    }
+    messages
+}
+
 /// Returns how the tasks that serve differ from the requested numbers.
-pub(super) fn missing_tasks(before: &[Event], tasks: &[Task]) -> Vec<String> {
+pub(super) fn missing_tasks(before: &[Event], moment: Moment, tasks: &[Task]) -> Vec<String> {
     let is_restored = last_success(before, Request::RestoreCluster).is_some();
     let mut replicas = releases::possible_values(deciding_events(before), Setting::Replicas);
     if !is_restored && releases::may_be_paused(before) {
@@ -165,12 +230,15 @@ pub(super) fn missing_tasks(before: &[Event], tasks: &[Task]) -> Vec<String> {
         replicas = (1..=replicas.last().copied().unwrap_or_default()).collect();
     }
 
-    let expected = [
-        (Role::Web, replicas),
-        (Role::Database, [1].into()),
-        (Role::Files, [FILES_REPLICAS].into()),
-        (Role::Share, [1].into()),
-    ];
+    let mut expected = vec![(Role::Web, replicas)];
+    if moment != Moment::Faulty {
+        expected.extend([
+            (Role::Database, [1].into()),
+            (Role::Files, [FILES_REPLICAS].into()),
+            (Role::Share, [1].into()),
+        ]);
+    }
+
     let mut messages = Vec::new();
     for (role, allowed) in expected {
         let count = tasks.iter().filter(|task| task.role == role).count();
@@ -187,14 +255,28 @@ fn green_services_survive(before: &[Event], event: &Event) -> Vec<String> {
 
     let mut messages = Vec::new();
     for role in Role::ALL {
-        let [then, now] = [earlier, after].map(|seen| {
-            let mut contents: Vec<_> = seen.tasks_of(role).map(|task| (task.version, task.secret)).collect();
-            contents.sort();
-            contents
-        });
-        if then != now && !earlier.status_names(role.service()) {
-            messages.push(format!("status did not name {}, but its tasks came back different", role.service()));
+        let (change, codes): (&str, &[&str]) = if has_gained(earlier, after, role, |task| task.version) {
+            ("with another release", &["update-paused"])
+        } else if has_gained(earlier, after, role, |task| task.secret) {
+            ("with another secret", &["secret-outdated"])
+        } else if after.tasks_of(role).count() < earlier.tasks_of(role).count() {
+            ("in a smaller number", &["update-paused", "object-missing"])
+        } else {
+            continue;
+        };
+
+        if !codes.iter().any(|code| earlier.problem(role, code).is_some()) {
+            messages.push(format!("the tasks of {} came back {change}, and status gave no warning", role.service()));
         }
     }
     messages
+}
+
+/// Returns `true` if more tasks of a service have some value than before.
+fn has_gained<T: PartialEq>(earlier: &Observation, later: &Observation, role: Role, value: fn(&Task) -> T) -> bool {
+    later.tasks_of(role).any(|task| {
+        let [then, now] =
+            [earlier, later].map(|seen| seen.tasks_of(role).filter(|other| value(other) == value(task)).count());
+        now > then
+    })
 }

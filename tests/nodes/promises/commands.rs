@@ -56,9 +56,10 @@ fn deploy_exiting_release(world: &mut World) -> Result<()> {
 fn deploy_twice_at_once(world: &mut World) -> Result<()> {
     let mut pipelines = Vec::new();
     let operator = world.operator;
-    let is_last_reachable = world.machines.reachable_from(operator).contains(&world.last);
+    let other = world.last_manager();
+    let is_other_reachable = world.machines.reachable_from(operator).contains(&other);
 
-    for manager in [operator, if is_last_reachable { world.last } else { operator }] {
+    for manager in [operator, if is_other_reachable { other } else { operator }] {
         world.operator = manager;
         let release = world.release(Behaviour::Works)?;
         pipelines.push((world.terminal()?, world.deploy_line(&release)?, Request::Deploy(release.number)));
@@ -76,11 +77,11 @@ fn deploy_twice_at_once(world: &mut World) -> Result<()> {
 }
 
 fn roll_back_service(world: &mut World) -> Result<()> {
-    world.require(&format!("shoal service rollback {}", Role::Web.service()), Request::RollBack).map(drop)
+    world.require(&format!("shoal service rollback {}", Role::Web.service()), Request::RollBackService).map(drop)
 }
 
 pub(super) fn roll_back_stack(world: &mut World) -> Result<()> {
-    world.require("shoal stack rollback shop", Request::RollBack).map(drop)
+    world.require("shoal stack rollback shop", Request::RollBackStack).map(drop)
 }
 
 fn scale(world: &mut World) -> Result<()> {
@@ -122,10 +123,10 @@ fn restore_removed_service(world: &mut World) -> Result<()> {
     let service = Role::Database.service();
     let backups = world.terminal()?.ask("shoal backup snapshots --quiet --cluster")?;
     let backup = backups.lines().last().unwrap_or_default();
-    world.require(&format!("shoal service rm {service}"), Request::Other)?;
+    world.require(&format!("shoal service rm {service}"), Request::RemoveDatabase)?;
 
     let line = format!("shoal backup restore --cluster --detach --snapshot {backup} --service {service}");
-    if !world.require_if(world.is_well(), &line, Request::Other)? {
+    if !world.require_if(world.is_well(), &line, Request::RestoreDatabase)? {
         world.postponed = Some(line);
     }
     Ok(())

@@ -19,13 +19,22 @@ const YEAR: i64 = 365 * 24 * HOUR;
 pub(super) struct Fault {
     pub(super) name: &'static str,
     pub(super) sets_clocks: bool,
+    /// Whether the end must follow the command immediately, which leaves no time for probes during the fault.
+    pub(super) ends_at_once: bool,
     /// Runs before the last deployment and the last backup of the set-up.
     pub(super) prepare: Step,
     pub(super) begin: Step,
     pub(super) end: Step,
 }
 
-const NONE: Fault = Fault { name: "none", sets_clocks: false, prepare: |_| Ok(()), begin: |_| Ok(()), end: |_| Ok(()) };
+const NONE: Fault = Fault {
+    name: "none",
+    sets_clocks: false,
+    ends_at_once: false,
+    prepare: |_| Ok(()),
+    begin: |_| Ok(()),
+    end: |_| Ok(()),
+};
 
 /// New faults go to the end, which keeps the existing cases of the grid.
 pub(super) const FAULTS: [Fault; 12] = [
@@ -33,7 +42,7 @@ pub(super) const FAULTS: [Fault; 12] = [
     Fault { name: "partition", begin: partition, end: end_partition, ..NONE },
     Fault { name: "bad-cable", begin: unplug, end: plug_in_badly, ..NONE },
     Fault { name: "hung-daemon", begin: hang_daemon, end: resume_and_kill_daemon, ..NONE },
-    Fault { name: "power-cut", begin: cut_power_of_one, end: cut_power_of_all, ..NONE },
+    Fault { name: "power-cut", ends_at_once: true, begin: cut_power_of_one, end: cut_power_of_all, ..NONE },
     Fault { name: "reboot", begin: reboot_in_order, ..NONE },
     Fault { name: "old-disk", prepare: take_snapshot, begin: revert_disk, ..NONE },
     Fault { name: "clock-forward", sets_clocks: true, begin: jump_a_year, end: jump_back, ..NONE },
@@ -111,7 +120,7 @@ fn reboot_in_order(world: &mut World) -> Result<()> {
 }
 
 fn take_snapshot(world: &mut World) -> Result<()> {
-    world.machines.disk(world.last).take_snapshot()
+    world.machines.take_snapshot(world.last)
 }
 
 /// The machine with the database is reverted to a snapshot. If it is lost, it later returns in that state.
@@ -120,7 +129,7 @@ fn revert_disk(world: &mut World) -> Result<()> {
     if is_on {
         world.machines.cut_power(&[world.last])?;
     }
-    world.machines.disk(world.last).revert_to_snapshot()?;
+    world.machines.revert_to_snapshot(world.last)?;
     world.history.record(Event::DiskWentBack);
 
     if world.operator == world.last {
@@ -141,7 +150,7 @@ fn jump_a_year(world: &mut World) -> Result<()> {
 
     // Asking for that backup is a way to wait for it.
     let line = format!("shoal backup run {VOLUME}");
-    world.terminal_of(world.target).start(&line, Request::BackUpRows, false, PATIENT_SECONDS).wait().map(drop)
+    world.terminal_of(world.last_manager()).start(&line, Request::BackUpRows, false, PATIENT_SECONDS).wait().map(drop)
 }
 
 fn jump_back(world: &mut World) -> Result<()> {

@@ -22,7 +22,7 @@ const SAMPLE: &[&str] = &[
     "cable.settled.stack-rollback.clock-back",
     "three.canary.deploy.failed-read",
     "cable.updating.restore.registry-outage",
-    "worker.lost.rotate.join",
+    "one.lost.rotate.join",
 ];
 
 #[derive(Clone, Copy)]
@@ -64,7 +64,10 @@ pub(super) fn all() -> Vec<Case> {
     for (row, command) in COMMANDS.iter().enumerate() {
         for (column, fault) in FAULTS.iter().enumerate() {
             let state = &STATES[(row + column) % STATES.len()];
-            let layout = &LAYOUTS[(3 * row + column) % LAYOUTS.len()];
+            // The last layout has its own diagonals, and the other layouts rotate through the remaining cases.
+            let last = LAYOUTS.len() - 1;
+            let is_on_diagonal = (row + 2 * column).is_multiple_of(LAYOUTS.len());
+            let layout = &LAYOUTS[if is_on_diagonal { last } else { (3 * row + column) % last }];
             cases.push(Case { layout, state, command, fault });
         }
     }

@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 /// Every release, secret and row of a case has its own number.
 pub(super) type Number = u32;
 pub(super) type Rows = BTreeSet<Number>;
+/// An event, with the time since the case began.
+pub(super) type Entry = (Duration, Event);
 
 /// The services of the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,13 +81,19 @@ pub(super) enum Request {
     Canary(Number),
     UpdateImage(Number),
     Scale(u32),
-    RollBack,
+    RollBackService,
+    RollBackStack,
     RotateSecret(Number),
     UseSpareSecret,
     RemoveSpareSecret,
     KeepAllBackups,
     BackUpRows,
     BackUpCluster,
+    /// Backs up the cluster while only workers are missing.
+    BackUpWithoutWorkers,
+    RemoveDatabase,
+    /// Brings back the removed service of the database.
+    RestoreDatabase,
     RestoreRows,
     /// Starts the database with an empty volume.
     DiscardRows,
@@ -100,8 +108,8 @@ pub(super) struct Command {
     pub(super) request: Request,
     /// The length of the history when the command began.
     pub(super) began: usize,
-    /// Whether the node was cut off from all other nodes.
-    pub(super) is_isolated: bool,
+    /// If the node was cut off from all other nodes, the length of the history that it can know.
+    pub(super) cut_off_at: Option<usize>,
     /// Whether the manual lets the operator count on this command.
     pub(super) is_required: bool,
     pub(super) has_succeeded: bool,
@@ -110,9 +118,11 @@ pub(super) struct Command {
     pub(super) output: String,
 }
 
-/// The points of a case at which nothing is broken, and the cluster has had time to settle.
+/// The points of a case at which the cluster has had time to settle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Moment {
+    /// The fault still lasts, so the operator sees only some nodes. At all later moments, nothing is broken.
+    Faulty,
     Healed,
     BackedUp,
     TasksKilled,
@@ -120,19 +130,48 @@ pub(super) enum Moment {
     Restored,
 }
 
+/// A problem that `shoal status` lists, or that an alert reports.
+#[derive(Clone, Debug)]
+pub(super) struct Problem {
+    /// The code from the troubleshooting guide.
+    pub(super) code: String,
+    pub(super) subject: String,
+    /// The summary and the cause.
+    pub(super) text: String,
+}
+
+impl Problem {
+    pub(super) fn names(&self, object: &str) -> bool {
+        let mut words = self.text.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+        self.subject == object || words.any(|word| word == object)
+    }
+}
+
+/// A message to the cluster's alert receiver.
+#[derive(Clone, Debug)]
+pub(super) struct Alert {
+    /// An alert and its resolution have the same ID.
+    pub(super) id: String,
+    pub(super) is_firing: bool,
+    pub(super) sender: String,
+    pub(super) problem: Problem,
+}
+
 /// Everything that a user can see at one moment.
 #[derive(Clone, Debug)]
 pub(super) struct Observation {
     pub(super) moment: Moment,
-    /// The tasks that serve.
+    /// See [`Command::cut_off_at`].
+    pub(super) cut_off_at: Option<usize>,
+    /// The tasks that serve on the nodes that the operator reaches.
     pub(super) tasks: Vec<Task>,
     /// The release in the label of the web service.
     pub(super) label: Option<Number>,
     pub(super) has_spare_secret: bool,
     /// The problems that `shoal status` lists.
-    pub(super) problems: Vec<String>,
-    /// The output of `shoal conflicts`.
-    pub(super) conflicts: String,
+    pub(super) problems: Vec<Problem>,
+    /// The concurrent writes to the web service that `shoal conflicts` shows.
+    pub(super) conflicts: Vec<Version>,
     /// The requests to HTTPS and DNS that got no answer, or an answer from something other than the tasks.
     pub(super) failed_requests: Vec<String>,
 }
@@ -142,8 +181,9 @@ impl Observation {
         self.tasks.iter().filter(move |task| task.role == role)
     }
 
-    pub(super) fn status_names(&self, object: &str) -> bool {
-        self.problems.iter().any(|problem| problem.contains(object))
+    /// Returns the problem of a service that has this code.
+    pub(super) fn problem(&self, role: Role, code: &str) -> Option<&Problem> {
+        self.problems.iter().find(|problem| problem.subject == role.service() && problem.code == code)
     }
 }
 
@@ -156,6 +196,15 @@ pub(super) enum Event {
     /// A task has begun to serve.
     Started(Task),
     Stopped(Task),
+    /// A task has exited before it served.
+    FailedToStart(Task),
+    /// The nodes that run and are connected to the network, from now on.
+    Connected(BTreeSet<String>),
+    /// A machine has booted while all others were off, so nobody could send an alert until now.
+    FirstMachineBooted,
+    /// No manager is left that could send an alert.
+    AllMachinesLost,
+    Alert(Alert),
     /// A task has synced a row to its disk.
     Wrote(Task, Number),
     /// The disk with the database went back to an earlier state.
@@ -173,7 +222,7 @@ pub(super) enum Event {
 #[derive(Clone)]
 pub(super) struct History {
     began: Instant,
-    entries: Arc<Mutex<Vec<(Duration, Event)>>>,
+    entries: Arc<Mutex<Vec<Entry>>>,
 }
 
 impl History {
@@ -189,12 +238,16 @@ impl History {
         self.record(Event::Note(text));
     }
 
+    pub(super) fn elapsed(&self) -> Duration {
+        self.began.elapsed()
+    }
+
     pub(super) fn events(&self) -> Vec<Event> {
         self.entries().into_iter().map(|(_, event)| event).collect()
     }
 
     /// Returns the events with the time at which each was recorded.
-    pub(super) fn entries(&self) -> Vec<(Duration, Event)> {
+    pub(super) fn entries(&self) -> Vec<Entry> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 
 use super::history::{Event, History};
-use super::storage;
+use super::{receiver, storage};
 use crate::support::hosts::{Host, Hosts};
 use crate::support::power::{self, Disk};
 use crate::support::{IMAGE_HIGH_WATER, find_libfaketime, until};
@@ -40,6 +40,10 @@ pub(super) enum Link {
 struct Machine {
     power: Power,
     link: Link,
+    /// While the machine is cut off, the length of the history that it can know.
+    cut_off_at: Option<usize>,
+    /// The length of the history when the snapshot of the disk was taken.
+    snapshot_at: usize,
     clock_offset: i64,
     disk: Disk,
     /// The mount namespace of the current boot.
@@ -91,6 +95,10 @@ impl Machines {
         self.machines[index].link != Link::Connected
     }
 
+    pub(super) fn cut_off_at(&self, index: usize) -> Option<usize> {
+        self.machines[index].cut_off_at
+    }
+
     pub(super) fn with_power(&self, power: Power) -> Vec<usize> {
         (0..self.machines.len()).filter(|index| self.power(*index) == power).collect()
     }
@@ -100,6 +108,10 @@ impl Machines {
         let mut reachable = self.with_power(Power::On);
         reachable.retain(|other| *other == index || !(self.is_isolated(index) || self.is_isolated(*other)));
         reachable
+    }
+
+    pub(super) fn names_reachable_from(&self, index: usize) -> Vec<String> {
+        self.reachable_from(index).into_iter().map(|other| self.name(other)).collect()
     }
 
     /// Returns the number of machines that are not retired.
@@ -130,9 +142,18 @@ impl Machines {
         fs::create_dir(directory.join("host"))?;
         fs::write(directory.join("clock"), "+0")?;
         storage::install_restic(&directory.join("bin"))?;
+        receiver::listen(&host.node.namespace, self.history.clone())?;
 
         let disk = Disk::of(host, DISK_MEGABYTES)?;
-        self.machines.push(Machine { power: Power::Off, link: Link::Connected, clock_offset: 0, disk, mounts: None });
+        self.machines.push(Machine {
+            power: Power::Off,
+            link: Link::Connected,
+            cut_off_at: None,
+            snapshot_at: 0,
+            clock_offset: 0,
+            disk,
+            mounts: None,
+        });
         self.boot_with(index, arguments)?;
         Ok(index)
     }
@@ -166,6 +187,9 @@ impl Machines {
         self.start_daemon(index, wrapper, arguments)?;
 
         self.machines[index].mounts = Some(File::open(format!("/proc/{}/ns/mnt", self.host(index).pid()?))?);
+        if self.with_power(Power::On) == [index] {
+            self.history.record(Event::FirstMachineBooted);
+        }
         Ok(())
     }
 
@@ -206,12 +230,14 @@ impl Machines {
     pub(super) fn hang(&mut self, index: usize) -> Result<()> {
         self.history.note(format!("the daemon of {} hangs", self.name(index)));
         self.machines[index].power = Power::Hung;
+        self.record_connected();
         self.host(index).signal(Signal::SIGSTOP)
     }
 
     pub(super) fn resume(&mut self, index: usize) -> Result<()> {
         self.history.note(format!("the daemon of {} continues", self.name(index)));
         self.machines[index].power = Power::On;
+        self.record_connected();
         self.host(index).signal(Signal::SIGCONT)
     }
 
@@ -268,13 +294,37 @@ impl Machines {
         &self.machines[index].disk
     }
 
+    pub(super) fn take_snapshot(&mut self, index: usize) -> Result<()> {
+        self.machines[index].snapshot_at = self.history.events().len();
+        self.disk(index).take_snapshot()
+    }
+
+    pub(super) fn revert_to_snapshot(&mut self, index: usize) -> Result<()> {
+        let machine = &mut self.machines[index];
+        if machine.cut_off_at.is_some() {
+            machine.cut_off_at = Some(machine.snapshot_at);
+        }
+        machine.disk.revert_to_snapshot()
+    }
+
     pub(super) fn set_link(&mut self, index: usize, link: Link) -> Result<()> {
         self.history.note(format!("{} is {}", self.name(index), format!("{link:?}").to_lowercase()));
-        self.machines[index].link = link;
+        let machine = &mut self.machines[index];
+        machine.link = link;
+        machine.cut_off_at = match link {
+            Link::Connected => None,
+            Link::Partitioned | Link::Unplugged => machine.cut_off_at.or(Some(self.history.events().len())),
+        };
         self.update_links()
     }
 
+    fn record_connected(&self) {
+        let connected = self.with_power(Power::On).into_iter().filter(|index| !self.is_isolated(*index));
+        self.history.record(Event::Connected(connected.map(|index| self.name(index)).collect()));
+    }
+
     fn update_links(&self) -> Result<()> {
+        self.record_connected();
         let has_signal =
             |machine: &Machine| matches!(machine.power, Power::On | Power::Hung) && machine.link != Link::Unplugged;
         // A machine that joins needs a switch.

@@ -20,7 +20,8 @@ pub(super) const IMPATIENT_SECONDS: u32 = 20;
 #[derive(Clone)]
 pub(super) struct Terminal {
     pub(super) node: Node,
-    pub(super) is_isolated: bool,
+    /// See [`Command::cut_off_at`].
+    pub(super) cut_off_at: Option<usize>,
     /// The binary that a line runs if it starts with `shoal`.
     pub(super) program: PathBuf,
     pub(super) directory: PathBuf,
@@ -58,7 +59,7 @@ impl Terminal {
                 line,
                 request,
                 began,
-                is_isolated: self.is_isolated,
+                cut_off_at: self.cut_off_at,
                 is_required,
                 has_succeeded: status.success(),
                 has_timed_out,

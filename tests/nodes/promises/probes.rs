@@ -1,18 +1,20 @@
-//! The probes that end every case. Most faults are silent until somebody needs a restart, a rollback or a restore.
+//! The probes during a fault and after it. Most faults are silent until somebody needs a restart, a rollback or a
+//! restore.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
+use serde_json::Value;
 
-use super::application::{BACKUPS_KEPT, SITE, SPARE_SECRET, VOLUME};
+use super::application::{BACKUPS_KEPT, REPLICAS, SITE, SPARE_SECRET, VOLUME};
 use super::checker::{self, Rule};
-use super::commands;
-use super::history::{Event, Moment, Observation, Request, Role, Task};
+use super::history::{Event, Moment, Number, Observation, Request, Role, Task, Version};
 use super::machines::Power;
 use super::operator::PATIENT_SECONDS;
 use super::world::{FIRST, RECOVERY_TIME, World};
+use super::{commands, receiver};
 use crate::support::dns;
 
 /// A cluster that keeps all promises has settled if no task has started or stopped for this long.
@@ -20,6 +22,27 @@ const QUIET_IF_RIGHT: Duration = Duration::from_secs(2);
 /// A cluster that serves, but breaks a promise, gets this long after each change to correct itself.
 const QUIET_IF_WRONG: Duration = Duration::from_secs(20);
 
+/// Checks the nodes that the operator reaches while something is still broken.
+pub(super) fn run_during_fault(world: &mut World) -> Result<()> {
+    // A node that has booted alone from an old disk waits for five minutes, which is longer than a case may take.
+    let is_waiting = world.tasks_during_fault < REPLICAS as usize;
+    if is_waiting || (world.is_well() && !world.has_lost_database) {
+        return Ok(());
+    }
+
+    // The fault lasts until each outage has sent its alert, or is old enough for the checker to demand the alert.
+    world.wait(|world| !checker::alerts::is_alert_pending(&world.history.entries(), world.history.elapsed()));
+    settle(world, Moment::Faulty)?;
+
+    let reachable = world.machines.reachable_from(world.operator);
+    let is_node_missing = reachable.len() < world.machines.members();
+    if is_node_missing && world.storage.is_readable() && world.managers.iter().all(|node| reachable.contains(node)) {
+        world.require_if(false, "shoal backup run --cluster", Request::BackUpWithoutWorkers)?;
+    }
+    Ok(())
+}
+
+/// Checks the cluster after everything has been repaired.
 pub(super) fn run(world: &mut World) -> Result<()> {
     world.operator = FIRST;
     world.wait_for_agreement(FIRST);
@@ -27,7 +50,7 @@ pub(super) fn run(world: &mut World) -> Result<()> {
         commands::restore_rows(world)?;
     }
     if let Some(line) = world.postponed.take() {
-        world.require(&line, Request::Other)?;
+        world.require(&line, Request::RestoreDatabase)?;
     }
     settle(world, Moment::Healed)?;
     world.record_backups()?;
@@ -87,10 +110,10 @@ fn start_images(world: &World) {
 }
 
 fn restore_into_new_cluster(world: &mut World) -> Result<()> {
+    world.history.record(Event::AllMachinesLost);
     for machine in world.machines.with_power(Power::On) {
         world.machines.retire(machine)?;
     }
-    world.history.note("all machines are lost".to_owned());
     ensure!(world.wait(|world| world.tasks.serving().is_empty()), "tasks have outlived their machines");
 
     world.operator = world.machines.add("node1", &world.program, &[])?;
@@ -112,17 +135,17 @@ fn settle(world: &World, moment: Moment) -> Result<()> {
     loop {
         let is_late = began.elapsed() > RECOVERY_TIME;
         let quiet_time = world.tasks.quiet_time().min(began.elapsed() + QUIET_IF_RIGHT / 2);
-        let mut events = world.history.events();
+        let tasks = on_reachable_nodes(world, world.tasks.serving());
+        let has_tasks = checker::missing_tasks(&world.history.events(), moment, &tasks).is_empty();
 
-        if is_late
-            || (quiet_time >= QUIET_IF_RIGHT && checker::missing_tasks(&events, &world.tasks.serving()).is_empty())
-        {
+        if is_late || (quiet_time >= QUIET_IF_RIGHT && has_tasks) {
             let observation = observe(world, moment)?;
-            let position = events.len();
-            events.push(Event::Observed(observation.clone()));
+            let mut entries = world.history.entries();
+            let position = entries.len();
+            entries.push((world.history.elapsed(), Event::Observed(observation.clone())));
 
             // A violation that an earlier observation has shown has already had its time.
-            let mut violations = checker::first_of_each_kind(checker::check(&events));
+            let mut violations = checker::first_of_each_kind(checker::check(&entries));
             violations.retain(|violation| violation.position == position);
             let is_serving = violations.iter().all(|violation| violation.rule != Rule::Available);
             let has_settled = violations.is_empty() || (is_serving && quiet_time >= QUIET_IF_WRONG);
@@ -137,37 +160,67 @@ fn settle(world: &World, moment: Moment) -> Result<()> {
     }
 }
 
+fn on_reachable_nodes(world: &World, mut tasks: Vec<Task>) -> Vec<Task> {
+    // Without a fault, a task on any other node is a task too many, which the checker must see.
+    if !world.machines.are_all_well() {
+        let nodes = world.machines.names_reachable_from(world.operator);
+        tasks.retain(|task| nodes.contains(&task.node));
+    }
+    tasks
+}
+
 fn observe(world: &World, moment: Moment) -> Result<Observation> {
     let terminal = world.terminal_of(world.operator);
-    let tasks = world.tasks.read()?;
+    let tasks = on_reachable_nodes(world, world.tasks.read()?);
 
     let status = world.status_of(world.operator)?;
     let problems = status["problems"].as_array().context("expected a list of problems")?;
     let effects = problems.iter().filter_map(|problem| problem["effects"].as_array()).flatten();
-    let problems =
-        problems.iter().chain(effects).filter_map(|problem| problem["summary"].as_str()).map(str::to_owned).collect();
+    let problems = problems.iter().chain(effects).map(receiver::parse_problem).collect::<Result<_>>()?;
     let label =
         terminal.ask(&format!("shoal service inspect --format {{{{.Spec.Labels.release}}}} {}", Role::Web.service()));
 
     Ok(Observation {
         moment,
+        cut_off_at: terminal.cut_off_at,
         label: label.ok().and_then(|label| label.trim().parse().ok()),
         has_spare_secret: terminal.ask(&format!("shoal secret inspect {SPARE_SECRET}")).is_ok(),
         problems,
-        conflicts: terminal.ask("shoal conflicts")?,
+        conflicts: parse_conflicts(&terminal.ask("shoal conflicts --json")?)?,
         failed_requests: send_requests(world, &tasks)?,
         tasks,
     })
 }
 
-/// Requests the site and resolves its tasks on every node. Returns what went wrong.
+/// Returns the versions of the web service that are in conflict.
+fn parse_conflicts(json: &str) -> Result<Vec<Version>> {
+    let conflicts: Vec<Value> = serde_json::from_str(json).context("expected a list of conflicts")?;
+    let is_web = |conflict: &&Value| conflict["kind"] == "service" && conflict["name"] == Role::Web.service();
+    let writes = conflicts.iter().filter(is_web).filter_map(|conflict| conflict["versions"].as_array()).flatten();
+    writes.map(|write| parse_version(&write["spec"]).with_context(|| format!("unexpected write: {write}"))).collect()
+}
+
+fn parse_version(spec: &Value) -> Option<Version> {
+    let number_after = |prefix: &str, text: &Value| -> Option<Number> {
+        text.as_str()?.split_once(prefix)?.1.split('@').next()?.parse().ok()
+    };
+    let container = &spec["TaskTemplate"]["ContainerSpec"];
+    Some(Version {
+        image: number_after("app:", &container["Image"])?,
+        // A spec does not show the contents of its config, but the label has the same number.
+        config: spec["Labels"]["release"].as_str()?.parse().ok()?,
+        setting: container["Env"].as_array()?.iter().find_map(|variable| number_after("SETTING=", variable))?,
+    })
+}
+
+/// Requests the site and resolves its tasks on every node that the operator reaches. Returns what went wrong.
 fn send_requests(world: &World, tasks: &[Task]) -> Result<Vec<String>> {
     let web: Vec<&Task> = tasks.iter().filter(|task| task.role == Role::Web).collect();
     let root = world.terminal_of(world.operator).ask("shoal cert ca export").unwrap_or_default();
     fs::write(world.machines.directory().join("root.crt"), root)?;
     let mut failures = Vec::new();
 
-    for machine in world.machines.with_power(Power::On) {
+    for machine in world.machines.reachable_from(world.operator) {
         let node = &world.machines.host(machine).node;
         let options = format!("--noproxy * --max-time 10 --cacert root.crt --resolve {SITE}:443:{}", node.address);
         match world.terminal_of(machine).ask(&format!("curl -fsS {options} https://{SITE}/")) {

@@ -6,12 +6,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Result, ensure};
 
 use super::application::{BACKUPS_KEPT, SPARE_SECRET, VOLUME};
-use super::checker;
 use super::history::{Request, Role};
 use super::tasks::Behaviour;
 use super::world::{FIRST, Step, World};
+use super::{checker, receiver};
 
-/// The nodes of a cluster. The first and the last node are managers.
+/// The nodes of a cluster. The first node is a manager.
 pub(super) struct Layout {
     pub(super) name: &'static str,
     /// The roles of the nodes after the first.
@@ -20,11 +20,12 @@ pub(super) struct Layout {
 }
 
 /// `.ci/nightly` lists these names, because it runs one part for each layout.
-pub(super) const LAYOUTS: [Layout; 4] = [
+pub(super) const LAYOUTS: [Layout; 5] = [
     Layout { name: "two", roles: &["manager"], has_direct_cable: false },
     Layout { name: "three", roles: &["manager", "manager"], has_direct_cable: false },
     Layout { name: "cable", roles: &["manager"], has_direct_cable: true },
     Layout { name: "worker", roles: &["worker", "manager"], has_direct_cable: false },
+    Layout { name: "one", roles: &["worker"], has_direct_cable: false },
 ];
 
 /// Starts the nodes. With an old binary, all nodes begin with it, and all but the last are upgraded.
@@ -61,6 +62,7 @@ pub(super) fn install_application(world: &mut World, prepare_fault: Step) -> Res
     world.deploy()?;
     world.deploy()?;
 
+    world.require(&receiver::add_line(), Request::Other)?;
     world.write_row()?;
     world.add_backup_target()?;
     schedule_backups(world)?;
@@ -72,7 +74,7 @@ pub(super) fn install_application(world: &mut World, prepare_fault: Step) -> Res
     world.back_up_rows()?;
     world.wait_for_agreement(FIRST);
 
-    ensure!(checker::check(&world.history.events()).is_empty(), "the cluster does not work before the case begins");
+    ensure!(checker::check(&world.history.entries()).is_empty(), "the cluster does not work before the case begins");
     Ok(())
 }
 

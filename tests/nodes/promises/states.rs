@@ -26,7 +26,7 @@ pub(super) const STATES: [State; 7] = [
     State { name: "updating", enter: begin_update, ..SETTLED },
     State { name: "canary", enter: hold_canary, ..SETTLED },
     State { name: "paused", enter: pause_update, ..SETTLED },
-    State { name: "stale", enter: make_manager_stale, leave: reconnect_stale_manager, ..SETTLED },
+    State { name: "stale", enter: make_node_stale, leave: reconnect_stale_node, ..SETTLED },
     State { name: "lost", enter: lose_node, leave: bring_back_lost_node, ..SETTLED },
     State { name: "mixed", has_old_node: true, leave: finish_upgrade, ..SETTLED },
 ];
@@ -58,8 +58,8 @@ fn pause_update(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-/// The last manager is cut off and misses a change to every kind of object. The operator then logs in to it.
-fn make_manager_stale(world: &mut World) -> Result<()> {
+/// The last node is cut off and misses a change to every kind of object. If it is a manager, the operator moves there.
+fn make_node_stale(world: &mut World) -> Result<()> {
     world.set_link(world.last, Link::Partitioned)?;
     world.wait_for_membership(FIRST);
 
@@ -70,13 +70,13 @@ fn make_manager_stale(world: &mut World) -> Result<()> {
     commands::keep_all_backups(world)?;
     world.back_up_cluster()?;
 
-    world.operator = world.last;
+    world.operator = world.last_manager();
     world.wait_for_membership(world.operator);
     world.expect_web_tasks(REPLICAS as usize);
     Ok(())
 }
 
-fn reconnect_stale_manager(world: &mut World) -> Result<()> {
+fn reconnect_stale_node(world: &mut World) -> Result<()> {
     world.reconnect(world.last)
 }
 

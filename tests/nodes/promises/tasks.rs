@@ -121,11 +121,12 @@ impl Tasks {
         }
 
         let mut shared = self.lock();
-        if let Some(connection) = shared.connections.remove(&id)
-            && connection.is_serving
-        {
+        let Some(connection) = shared.connections.remove(&id) else { return Ok(()) };
+        if connection.is_serving {
             shared.last_change = Instant::now();
             self.history.record(Event::Stopped(connection.task));
+        } else {
+            self.history.record(Event::FailedToStart(connection.task));
         }
         Ok(())
     }

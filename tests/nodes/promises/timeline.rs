@@ -1,16 +1,15 @@
 //! Formats a history for a person who wants to know why a case has failed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use super::checker::Violation;
-use super::history::{Command, Event, Role, Task};
+use super::history::{Command, Entry, Event, Role, Task};
 
 /// Returns one line for each event from the position `from` on, with the violations that it shows.
 ///
 /// Starts and stops of tasks get no lines of their own. Instead, the next line is preceded by the tasks of each
 /// service that has changed.
-pub(super) fn format(entries: &[(Duration, Event)], from: usize, violations: &[Violation]) -> String {
+pub(super) fn format(entries: &[Entry], from: usize, violations: &[Violation]) -> String {
     let mut lines = Vec::new();
     let mut running: BTreeMap<usize, &Task> = BTreeMap::new();
     let mut changed = BTreeSet::new();
@@ -42,11 +41,20 @@ pub(super) fn format(entries: &[(Duration, Event)], from: usize, violations: &[V
 fn describe(event: &Event) -> Option<String> {
     match event {
         Event::Started(_) | Event::Stopped(_) | Event::FaultBegins | Event::Outage(_) => None,
+        Event::FailedToStart(_) | Event::Connected(_) | Event::FirstMachineBooted => None,
+        Event::AllMachinesLost => Some("all machines are lost".to_owned()),
+        Event::Alert(alert) => {
+            let verb = if alert.is_firing { "alerts" } else { "resolves" };
+            Some(format!("{} {verb} {}: {}", alert.sender, alert.problem.code, alert.problem.text))
+        }
         Event::Wrote(task, row) => (task.role == Role::Database).then(|| format!("the database stores row {row}")),
         Event::Note(text) => Some(text.clone()),
         Event::DiskWentBack => Some("the disk with the database goes back to an earlier state".to_owned()),
         Event::Command(command) => Some(describe_command(command)),
-        Event::Observed(seen) => Some(format!("{:?}: status lists {:?}", seen.moment, seen.problems)),
+        Event::Observed(seen) => {
+            let problems = seen.problems.iter().map(|problem| format!("{} {}", problem.code, problem.subject));
+            Some(format!("{:?}: status lists {:?}", seen.moment, Vec::from_iter(problems)))
+        }
         Event::Backups(backups) => Some(format!("the backups hold the rows {backups:?}")),
         Event::Images(images) => Some(format!("the images {images:?} can be started")),
     }

@@ -36,8 +36,9 @@ pub(super) struct World {
     pub(super) program: PathBuf,
     /// The machine on which the operator runs commands.
     pub(super) operator: usize,
-    /// The manager that has the database and the writer on the share. It is the node that is stale, lost or old.
+    /// The node that has the database and the writer on the share. It is the node that is stale, lost or old.
     pub(super) last: usize,
+    pub(super) managers: Vec<usize>,
     /// The machine that the fault strikes.
     pub(super) target: usize,
     /// The step that ends the fault, while the fault lasts.
@@ -75,6 +76,7 @@ impl World {
             program,
             operator: FIRST,
             last: FIRST,
+            managers: vec![FIRST],
             target: FIRST,
             fault_end: None,
             deployment: None,
@@ -97,11 +99,16 @@ impl World {
         self.machines.are_all_well() && self.storage.is_readable()
     }
 
+    /// Returns the last node, or the first node if the last node is a worker.
+    pub(super) fn last_manager(&self) -> usize {
+        if self.managers.contains(&self.last) { self.last } else { FIRST }
+    }
+
     pub(super) fn terminal_of(&self, machine: usize) -> Terminal {
         let host = self.machines.host(machine);
         Terminal {
             node: host.node.clone(),
-            is_isolated: self.machines.is_isolated(machine),
+            cut_off_at: self.machines.cut_off_at(machine),
             program: host.program.clone(),
             directory: self.machines.directory(),
             history: self.history.clone(),
@@ -136,7 +143,11 @@ impl World {
         let token = self.terminal_of(FIRST).ask(&format!("shoal join-token {role} --quiet"))?;
         let seed = format!("{}:7946", self.machines.host(FIRST).node.address);
         let name = format!("node{}", self.machines.members() + 1);
-        self.machines.add(&name, &program, &["--seed", &seed, "--token", token.trim()])
+        let machine = self.machines.add(&name, &program, &["--seed", &seed, "--token", token.trim()])?;
+        if role == "manager" {
+            self.managers.push(machine);
+        }
+        Ok(machine)
     }
 
     /// Builds a release, and loads its image on the operator's node, or pushes it if there is a registry.
@@ -269,8 +280,7 @@ impl World {
 
     /// Waits until the nodes that the operator reaches run this many web tasks.
     pub(super) fn expect_web_tasks(&self, count: usize) {
-        let reachable = self.machines.reachable_from(self.operator);
-        let nodes: Vec<String> = reachable.into_iter().map(|machine| self.machines.name(machine)).collect();
+        let nodes = self.machines.names_reachable_from(self.operator);
         self.expect(&format!("{count} web tasks run on {}", nodes.join(" and ")), |world| {
             world.tasks.running(Role::Web).iter().filter(|task| nodes.contains(&task.node)).count() >= count
         });

@@ -84,14 +84,19 @@ fn all_backed_up_rows(events: &[Event]) -> Rows {
 
 /// Returns `true` if a backup may lack something that an earlier backup had.
 pub(super) fn have_backups_diverged(events: &[Event]) -> bool {
-    let was_isolated = commands(events)
-        .any(|(_, command)| command.has_succeeded && command.is_isolated && command.request == Request::BackUpCluster);
+    let was_isolated = commands(events).any(|(_, command)| {
+        command.has_succeeded && command.cut_off_at.is_some() && command.request == Request::BackUpCluster
+    });
     was_isolated || backed_up_rows(events).windows(2).any(|pair| !pair[0].is_subset(&pair[1]))
 }
 
 pub(super) fn backups_keep_their_rows(before: &[Event], event: &Event) -> Vec<String> {
     match event {
         Event::Backups(backups) => retention_keeps_enough(before, backups),
+        // A worker cannot have changed the cluster's state, so its absence is no reason for doubt.
+        Event::Command(command) if command.request == Request::BackUpWithoutWorkers && !command.has_succeeded => {
+            vec!["the cluster is not backed up, although only a worker is missing".to_owned()]
+        }
         Event::Observed(seen) => restore_returns_all_rows(before, seen),
         _ => Vec::new(),
     }

@@ -1,11 +1,10 @@
 //! The rules about what the web service runs: its releases, its replicas, its secret and its images.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 
 use super::{commands, deciding_events, last_success, observations, serving};
 use crate::promises::application::{PASSWORD, REPLICAS, SPARE_SECRET};
-use crate::promises::history::{Command, Event, Moment, Number, Observation, Request, Role, Version};
+use crate::promises::history::{Command, Event, Number, Observation, Request, Role, Version};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Setting {
@@ -15,8 +14,17 @@ pub(super) enum Setting {
     Replicas,
 }
 
+/// Reads one setting from a version.
+type Reader = fn(&Version) -> Number;
+
+const PARTS: [(Setting, Reader); 3] = [
+    (Setting::Image, |version| version.image),
+    (Setting::Config, |version| version.config),
+    (Setting::Variable, |version| version.setting),
+];
+
 /// Returns the versions that have at some time served in as many tasks as a release has.
-fn versions_that_ran(events: &[Event]) -> BTreeSet<Version> {
+pub(super) fn versions_that_ran(events: &[Event]) -> BTreeSet<Version> {
     let mut versions = BTreeSet::new();
     for (position, event) in events.iter().enumerate() {
         if let Event::Started(task) = event
@@ -44,7 +52,7 @@ fn values_of(events: &[Event], command: &Command, setting: Setting) -> Option<BT
         // This deployment must end where it began, so it adds no value.
         Request::DeployAndRollBack(_) if !is_count => Some(BTreeSet::new()),
         // The rule for rollbacks decides which of these releases is right.
-        Request::RollBack if !is_count => {
+        Request::RollBackService | Request::RollBackStack if !is_count => {
             let versions = versions_that_ran(&events[..command.began]);
             Some(versions.iter().flat_map(|version| [version.image, version.config, version.setting]).collect())
         }
@@ -99,12 +107,8 @@ fn success_is_true(before: &[Event], command: &Command) -> Option<String> {
 }
 
 fn settings_are_in_force(before: &[Event], seen: &Observation) -> Vec<String> {
-    if observations(before).chain([seen]).any(|seen| seen.conflicts.contains(Role::Web.service())) {
-        return Vec::new();
-    }
-
     let mut messages = BTreeSet::new();
-    for setting in [Setting::Image, Setting::Config, Setting::Variable] {
+    for (setting, value_in) in PARTS {
         let deciding = deciding_events(before);
         let mut possible = possible_values(deciding, setting);
         // A backup may or may not have the effect of a command that was still running.
@@ -112,13 +116,16 @@ fn settings_are_in_force(before: &[Event], seen: &Observation) -> Vec<String> {
             possible.extend(values_of(before, command, setting).unwrap_or_default());
         }
 
+        // A value may override the operator's choice only if `shoal conflicts` has shown both.
+        for shown in observations(before).chain([seen]) {
+            let rivals: BTreeSet<Number> = shown.conflicts.iter().map(value_in).collect();
+            if !rivals.is_disjoint(&possible) {
+                possible.extend(rivals);
+            }
+        }
+
         for task in seen.tasks_of(Role::Web) {
-            let value = match setting {
-                Setting::Image => task.version.image,
-                Setting::Config => task.version.config,
-                _ => task.version.setting,
-            };
-            if !possible.contains(&value) {
+            if !possible.contains(&value_in(&task.version)) {
                 messages.insert(format!("{} runs, but the operator last chose {possible:?}", task.version));
             }
         }
@@ -130,7 +137,7 @@ fn spare_secret_is_right(before: &[Event], seen: &Observation) -> Vec<String> {
     let events = deciding_events(before);
     let is_used = last_success(events, Request::UseSpareSecret).is_some();
     let is_removed = last_success(events, Request::RemoveSpareSecret).is_some();
-    let is_reported = seen.status_names(SPARE_SECRET) || seen.status_names(Role::Files.service());
+    let is_reported = seen.problem(Role::Files, "object-missing").is_some_and(|problem| problem.names(SPARE_SECRET));
 
     match (seen.has_spare_secret, is_used, is_removed) {
         (true, false, true) => vec!["a removed secret exists".to_owned()],
@@ -140,75 +147,13 @@ fn spare_secret_is_right(before: &[Event], seen: &Observation) -> Vec<String> {
     }
 }
 
-pub(super) fn rollback_returns_to_what_ran(before: &[Event], event: &Event) -> Vec<String> {
-    let Event::Observed(seen) = event else { return Vec::new() };
-    let versions: BTreeSet<Version> = seen.tasks_of(Role::Web).map(|task| task.version).collect();
-
-    if seen.moment == Moment::Restored {
-        // If an update was under way, its release may have finished between the backup and the loss of the cluster.
-        let restore = last_success(before, Request::RestoreCluster).unwrap_or_default();
-        let began = commands(&before[..=restore]).next_back().map_or(0, |(_, command)| command.began);
-        let ran = versions_that_ran(&before[..began]);
-        return versions
-            .difference(&ran)
-            .map(|version| format!("the restored {version} never ran in all tasks"))
-            .collect();
-    }
-
-    let mut changes = commands(before).filter(|(_, command)| values_of(before, command, Setting::Image).is_some());
-    let Some((_, rollback)) = changes.next_back() else { return Vec::new() };
-    let previous = changes.next_back().map(|(_, command)| command);
-    let expected = match rollback.request {
-        Request::DeployAndRollBack(_) => 0..Number::MAX,
-        Request::RollBack if rollback.has_succeeded => expected_releases(before, rollback, previous),
-        _ => return Vec::new(),
-    };
-
-    let ran = versions_that_ran(&before[..rollback.began]);
-    let mut messages = Vec::new();
-    for version in versions {
-        if !ran.contains(&version) {
-            messages.push(format!("the rollback has brought {version}, which never ran in all tasks"));
-        } else if !expected.contains(&version.image) {
-            messages.push(format!("the rollback has brought {version}, instead of undoing one deployment"));
-        } else if seen.label != Some(version.config) {
-            messages.push(format!("the rollback has brought {version} with the labels of {:?}", seen.label));
-        }
-    }
-    messages
-}
-
-/// Returns the releases between the deployment that a rollback undoes and the last success before that deployment.
-fn expected_releases(events: &[Event], rollback: &Command, previous: Option<&Command>) -> Range<Number> {
-    // A node that was cut off had its own order of deployments.
-    let Some(undone) = previous.filter(|undone| !undone.is_isolated && !rollback.is_isolated) else {
-        return 0..Number::MAX;
-    };
-    let (Request::Deploy(release)
-    | Request::DeployAndPause(release)
-    | Request::DeployAndRollBack(release)
-    | Request::Canary(release)) = undone.request
-    else {
-        return 0..Number::MAX;
-    };
-
-    let earlier = commands(&events[..undone.began]).rev().find_map(|(_, command)| match command.request {
-        Request::Deploy(earlier) if command.has_succeeded => Some(earlier),
-        _ => None,
-    });
-    // Of two deployments at once, either can be the later one.
-    let has_rival = commands(&events[undone.began..rollback.began])
-        .any(|(_, command)| matches!(command.request, Request::Deploy(other) if other != release));
-    earlier.unwrap_or_default()..if has_rival { Number::MAX } else { release }
-}
-
 pub(super) fn replaced_secret_is_gone(before: &[Event], event: &Event) -> Vec<String> {
     let Event::Observed(seen) = event else { return Vec::new() };
     let rotation = commands(deciding_events(before)).rev().find_map(|(_, command)| match command.request {
         Request::RotateSecret(secret) if command.has_succeeded => Some(secret),
         _ => None,
     });
-    if seen.status_names(PASSWORD) {
+    if seen.problem(Role::Web, "secret-outdated").is_some_and(|problem| problem.names(PASSWORD)) {
         return Vec::new();
     }
 
