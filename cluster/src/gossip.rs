@@ -42,7 +42,7 @@ use crate::reports::{Head, ReportRange, Reports};
 use crate::seed::Stream;
 
 /// The gossip state of this node.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Gossip {
     rounds: Rounds,
     eager: EagerPush,

@@ -124,7 +124,7 @@ impl Knowledge {
 }
 
 /// Notices jumps of the wall clock, by comparing it with the monotonic clock.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ClockWatch {
     pub(crate) check: ClockCheck,
     /// The last reading that was trusted.

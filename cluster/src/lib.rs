@@ -103,7 +103,7 @@ const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
 /// 4. An early or repeated [`Input::Timeout`] is harmless.
 /// 5. Each input causes a limited amount of work.
 /// 6. Views describe the current state, not changes. The caller compares them with the actual state and reconciles.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Cluster {
     ctx: Context,
     /// Identifies this start of the node. It is at least [`Config::epoch`].

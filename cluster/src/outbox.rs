@@ -9,7 +9,7 @@ use crate::io::{Action, Event};
 use crate::record::{self, Record};
 
 /// The actions that the caller has not polled yet, in order.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Outbox(VecDeque<Action>);
 
 impl Outbox {

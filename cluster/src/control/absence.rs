@@ -12,7 +12,7 @@ use crate::plan::capacity;
 use crate::record::{Record, Restored};
 use crate::rules::Rules;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Absence {
     /// Whether the node has been away, and has yet to get its share of the tasks.
     pub(super) is_pending: bool,

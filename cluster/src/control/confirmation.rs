@@ -15,7 +15,7 @@ use crate::rules::Rules;
 /// How long a node listens for the members that were off, before it relies on the confirmation again.
 const LISTEN_TIME: Duration = Duration::from_secs(30);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Confirmation {
     /// The members that are off and have not returned since, each with the epoch of its last start.
     off: BTreeMap<NodeId, u64>,

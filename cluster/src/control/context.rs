@@ -20,7 +20,7 @@ use crate::reports::standing::Standing;
 use crate::rules::Rules;
 
 /// This node's replicated state, the plan derived from it, and the means to publish changes.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Context {
     /// The id of this node.
     pub(crate) own: NodeId,

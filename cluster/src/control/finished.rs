@@ -16,7 +16,7 @@ use crate::reports::attempts::{Attempts, AttemptsKey};
 /// The rest of a report is left for the node's own slots.
 const COPIES_MAX: usize = ATTEMPTS_PER_NODE_MAX / 2;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct FinishedSlots {
     /// The change counters of the rollout reports and of the specs at the last check.
     seen: (u64, u64),

@@ -19,7 +19,7 @@ const STOP_TIME: Duration = Duration::from_secs(5 * 60);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ForgettingController {
     /// When this daemon first saw each removal.
     noticed: BTreeMap<NodeId, Instant>,

@@ -21,7 +21,7 @@ const URGENT_MEMBERS_MAX: usize = 100;
 /// With 1,000 members this is half a second, which is how long a change takes to reach all of them.
 const INTERVAL_PER_MEMBER: Duration = Duration::from_micros(500);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct PlanController {
     /// The change counters of the replicated state at the last check.
     seen: Option<StateChanges>,

@@ -21,7 +21,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A recovery ends after this time even if slots have not arrived. It is longer than the wait of a fenced slot.
 const DURATION_MAX: Duration = Duration::from_secs(60);
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct RecoveryController {
     /// The inputs of placement in the last turn.
     inputs: Option<Arc<Inputs>>,

@@ -13,7 +13,7 @@ use crate::intent::model::service::Service;
 use crate::intent::model::update::Ruling;
 use crate::plan::rollout;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct RolloutController {
     /// The change counters at the last run.
     seen: Changes,

@@ -20,7 +20,7 @@ use crate::signer::Signer;
 const AGREED_INTERVALS: u32 = 5;
 
 /// The readable parts of a damaged log that must wait for the peers.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Salvage {
     entries: Vec<Entry>,
     gone: BTreeSet<(Actor, u64)>,

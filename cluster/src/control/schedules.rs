@@ -34,7 +34,7 @@ const CLOCK_STEP_MAX_MS: u64 = 3 * 60 * 1_000;
 /// How long the runs of an unknown job are kept. The job's own entry may still be in transit.
 const ORPHAN_GRACE: Duration = Duration::from_secs(60);
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ScheduleController {
     /// The change counter of the specs at the last check.
     seen: Option<u64>,
@@ -46,7 +46,7 @@ pub(crate) struct ScheduleController {
 }
 
 /// The parsed schedule of one job and its next tick.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Timer {
     /// The index of the service and the handled time from which this timer was computed.
     source: (u64, u64),

@@ -15,7 +15,7 @@ use crate::plan::placement::{Inputs, ServiceInput};
 use crate::reports::stability::Stability;
 use crate::rules::Rules;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct StabilityController {
     /// The time at which the node becomes stable, or `None` if it is stable.
     stable_at: Option<Instant>,

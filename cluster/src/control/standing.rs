@@ -16,7 +16,7 @@ use crate::rules::Rules;
 /// How long a node that has started without a majority waits, before it trusts its own records.
 const BOOT_WAIT: Duration = Duration::from_secs(5 * 60);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct StandingController {
     pub(crate) is_link_down: bool,
     /// When the node started or its link came up. `None` once it has caught up or has stopped waiting.

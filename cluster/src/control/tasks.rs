@@ -14,7 +14,7 @@ use crate::record::Record;
 use crate::reports::containers::ContainerRequest;
 use crate::rules::Rules;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct TaskController {
     agent: Agent,
     /// Whether the agent must reconcile even if the plan is unchanged.

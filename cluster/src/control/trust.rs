@@ -39,7 +39,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// the previous version time to arrive from other nodes.
 const HOLD_ROUNDS: u32 = 5;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct TrustController {
     /// Stays `None` until this node has caught up with the cluster.
     last_check: Option<Check>,

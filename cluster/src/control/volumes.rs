@@ -19,7 +19,7 @@ use crate::signer::AuthorProof;
 /// How long a manager uses a volume that no other node is known to have heard of, before it confirms the claim anyway.
 const ALONE: Duration = Duration::from_secs(10 * 60);
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct VolumeController {
     /// When this node first saw each unconfirmed claim.
     noticed: BTreeMap<VolumeName, Instant>,

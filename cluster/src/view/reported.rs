@@ -22,7 +22,7 @@ use crate::reports::usage::Usage;
 use crate::reports::{Head, NodeReport};
 
 /// The fields of [`Views`](super::Views) that have the same names, and the state that they were computed from.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reported {
     pub(super) services: Services,
     pub(super) https: Arc<Https>,
@@ -36,7 +36,7 @@ pub struct Reported {
 }
 
 /// A node and its report at the last update.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Source {
     status: Status,
     head: Head,
@@ -52,7 +52,7 @@ struct Status {
 }
 
 /// The parts that an update must rebuild.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Outdated {
     /// The services, each with the nodes on which it may have new tasks.
     services: BTreeMap<ServiceId, BTreeSet<NodeId>>,

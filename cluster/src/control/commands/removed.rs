@@ -36,7 +36,7 @@ pub(super) fn needs_copy(ctx: &Context) -> bool {
 }
 
 /// The timers of the copies of removed objects, by the name of the copy.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct RemovedObjects {
     used_since: BTreeMap<String, Instant>,
     /// Runs only while all managers are up.

@@ -25,7 +25,7 @@ use crate::plan::placement::{Assignments, Inputs};
 const WORK_MAX: usize = 50_000;
 
 /// The progress of distributing keys for the current plan.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Readers {
     basis: Option<Basis>,
     /// The rings that this node distributes.
@@ -39,7 +39,7 @@ pub(super) struct Readers {
 }
 
 /// The state from which a distribution was computed. The distribution restarts when this changes.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Basis {
     inputs: Arc<Inputs>,
     spec_changes: u64,

@@ -19,7 +19,7 @@ use crate::plan;
 /// partition arrives within this time.
 pub(crate) const GRACE: Duration = Duration::from_secs(600);
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Retention {
     /// The start of the grace period of each unused version, by the id of its parts.
     unused_since: BTreeMap<ObjectId, Instant>,
