@@ -8,6 +8,7 @@
 macro_rules! mutations {
     (
         checkers { $($(#[$checked_doc:meta])* $checked:ident,)* }
+        sequences { $($(#[$sequence_doc:meta])* $sequence:ident,)* }
         incidents { $($(#[$incident_doc:meta])* $incident:ident,)* }
     ) => {
         /// One deliberate bug.
@@ -15,12 +16,15 @@ macro_rules! mutations {
         #[repr(u8)]
         pub enum Mutation {
             $($(#[$checked_doc])* $checked,)*
+            $($(#[$sequence_doc])* $sequence,)*
             $($(#[$incident_doc])* $incident,)*
         }
 
         impl Mutation {
             /// The mutations that the checkers of random runs must catch.
             pub const OF_CHECKERS: &[Self] = &[$(Self::$checked),*];
+            /// The mutations that only the explorer of sequences must catch.
+            pub const OF_SEQUENCES: &[Self] = &[$(Self::$sequence),*];
             /// The mutations that the model of incidents must catch.
             pub const OF_INCIDENTS: &[Self] = &[$(Self::$incident),*];
         }
@@ -145,8 +149,6 @@ mutations! {
         StandbyForgotten,
         /// Certificates are never renewed.
         NeverRenewed,
-        /// A service that writes to a volume moves like a stateless one, so its old and new tasks overlap.
-        WritersOverlap,
         /// Placement ignores where tasks run, so a failure also moves the tasks of other nodes.
         LocationsIgnored,
         /// Rebalancing ignores the update parallelism.
@@ -154,15 +156,19 @@ mutations! {
         /// Placement ignores the tasks that keep running in pending slots.
         StrandedIgnored,
     }
-    incidents {
+    sequences {
+        /// A service that writes to a volume moves like a stateless one, so its old and new tasks overlap.
+        WritersOverlap,
         /// A task that has moved stops as soon as its successor is reported as running.
         HandedOverAtOnce,
-        /// The latest claim of a volume wins, even over an established volume.
-        LaterClaimWins,
         /// A task does not wait for the tasks of removed services on the same data.
         RemovedWritersIgnored,
         /// Tasks with anonymous volumes are rebalanced.
         AnonymousDataMoved,
+    }
+    incidents {
+        /// The latest claim of a volume wins, even over an established volume.
+        LaterClaimWins,
         /// The latest of several concurrent versions of a service wins as a whole.
         LaterServiceWins,
         /// A job's slot starts while its previous task is stopping on another node.

@@ -6,7 +6,6 @@
 mod addresses;
 mod agreement;
 pub mod assertions;
-pub(crate) mod available;
 mod constraints;
 pub(crate) mod contents;
 pub(crate) mod copies;

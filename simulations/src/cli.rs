@@ -9,6 +9,7 @@ pub(crate) mod mutations;
 pub(crate) mod replay;
 pub(crate) mod run;
 mod selection;
+pub(crate) mod sequences;
 pub(crate) mod steps;
 
 use std::path::Path;

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use shoal_cluster::intent::model::service::Reserved;
 use shoal_cluster::reports::task::TaskState;
-use shoal_cluster::{TaskId, TaskOrder};
+use shoal_cluster::{TaskId, TaskOrder, TaskOutcome};
+
+use crate::workload::Flaw;
 
 /// The lifecycle phase of a simulated container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +28,8 @@ pub(crate) struct Container {
     pub(crate) reserved: Reserved,
     /// Whether the container ignores the stop signal and must be killed.
     pub(crate) hangs: bool,
+    /// The way in which the running process fails its clients.
+    pub(crate) flaw: Option<Flaw>,
     /// When the core ordered the start.
     pub(crate) ordered_us: u64,
     /// When the container started running.
@@ -33,6 +37,10 @@ pub(crate) struct Container {
 }
 
 impl Container {
+    pub(crate) fn new(ordered_us: u64, order: TaskOrder, reserved: Reserved) -> Self {
+        Self { order, reserved, phase: Phase::Starting, hangs: false, flaw: None, ordered_us, since_us: None }
+    }
+
     /// Returns how long the container has run, or `None` if it has not started.
     pub(crate) fn ran_us(&self, at_us: u64) -> Option<u64> {
         self.since_us.map(|since_us| at_us.saturating_sub(since_us))
@@ -40,11 +48,15 @@ impl Container {
 }
 
 /// The containers of one host. They can outlive the host's daemon.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Containers {
     live: BTreeMap<TaskId, Container>,
     /// The containers that exited by themselves while the daemon was down, with their exit codes.
     unreported: Vec<(TaskOrder, i32)>,
+    /// The containers that have exited and have not been removed, oldest first.
+    pub(crate) finished: Vec<(TaskOrder, TaskOutcome)>,
+    /// Increases whenever a container may have been created, changed its phase or exited.
+    pub(crate) changes: u64,
 }
 
 impl Containers {
@@ -53,20 +65,20 @@ impl Containers {
         if self.live.contains_key(&order.id) {
             return false;
         }
-        self.live.insert(
-            order.id,
-            Container { order, reserved, phase: Phase::Starting, hangs: false, ordered_us: at_us, since_us: None },
-        );
+        self.live.insert(order.id, Container::new(at_us, order, reserved));
+        self.changes += 1;
         true
     }
 
     /// Moves a starting container to running. Returns `true` if it was starting.
-    pub(crate) fn run(&mut self, at_us: u64, id: &TaskId) -> bool {
+    pub(crate) fn run(&mut self, at_us: u64, id: &TaskId, flaw: Option<Flaw>) -> bool {
         let Some(container) = self.live.get_mut(id).filter(|container| container.phase == Phase::Starting) else {
             return false;
         };
         container.phase = Phase::Running;
         container.since_us = Some(at_us);
+        container.flaw = flaw;
+        self.changes += 1;
         true
     }
 
@@ -75,6 +87,7 @@ impl Containers {
         let container = self.live.get_mut(id).filter(|container| container.phase != Phase::Stopping)?;
         let before = container.clone();
         container.phase = Phase::Stopping;
+        self.changes += 1;
         Some(before)
     }
 
@@ -91,21 +104,28 @@ impl Containers {
 
     /// Removes and returns a container that has exited.
     pub(crate) fn end(&mut self, id: &TaskId) -> Option<Container> {
+        self.changes += 1;
         self.live.remove(id)
     }
 
     /// Removes and returns all containers, as after a power loss.
     pub(crate) fn clear(&mut self) -> Vec<Container> {
+        self.changes += 1;
         self.unreported.clear();
         std::mem::take(&mut self.live).into_values().collect()
     }
 
     /// Returns the containers that a restarted daemon finds. Containers that were still starting are dropped.
     pub(crate) fn recover(&mut self) -> Vec<(TaskOrder, TaskState)> {
+        self.changes += 1;
         self.live.retain(|_, container| container.phase != Phase::Starting);
         let found = self.live.values().map(|container| {
-            let is_ending = container.phase == Phase::Stopping;
-            (container.order.clone(), if is_ending { TaskState::Stopping } else { TaskState::Running })
+            let state = match (container.phase, container.flaw) {
+                (Phase::Stopping, _) => TaskState::Stopping,
+                (_, Some(Flaw::Health)) => TaskState::Starting,
+                _ => TaskState::Running,
+            };
+            (container.order.clone(), state)
         });
         found.collect()
     }

@@ -17,6 +17,12 @@ pub(crate) enum Daemon {
     Released(Box<dyn Released>),
 }
 
+impl Clone for Daemon {
+    fn clone(&self) -> Self {
+        Self::Current(self.current().expect("only worlds without released cores are cloned").clone())
+    }
+}
+
 impl Daemon {
     /// Returns the core if the node runs the current version.
     pub(crate) fn current(&self) -> Option<&Cluster> {

@@ -6,7 +6,7 @@
 use shoal_cluster::seed::Stream;
 
 /// One node's durable records.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Disk {
     records: Vec<Vec<u8>>,
     /// How many records the last snapshot had.

@@ -1,4 +1,5 @@
-//! Ordinary incidents, such as a power cut with a staggered boot, which a [`model`] judges as a user would.
+//! Hand-written incidents that the explorer of [`crate::sequences`] cannot reach, such as conflicting commands, wrong
+//! clocks and long jobs. A [`model`] judges them as a user would.
 //!
 //! The seed chooses the size of the cluster, the machines, the boot order, the kind of storage and the commands. The
 //! model has no exceptions. See `docs/internals/testing.md#incidents`.
@@ -10,31 +11,26 @@ mod reservations;
 mod site;
 mod updates;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_cluster::Command;
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::schedule::SCHEDULE_LABEL;
-use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
+use shoal_cluster::intent::model::service::container::{Mount, VolumeName};
 use shoal_cluster::intent::model::service::volume_template::VolumeTemplate;
 use shoal_cluster::intent::model::service::{ImageRef, Mode, RestartCondition, ServiceSpec, TaskSpec};
 use shoal_cluster::name::Name;
 
 pub use self::model::Harm;
 use self::site::Site;
-use crate::containers::Phase;
 use crate::options::Release;
 use crate::parallel;
 
 type Incident = fn(&mut Site) -> Result<(), Harm>;
 
-const INCIDENTS: [(&str, Incident); 25] = [
-    ("a node is drained while clients use it", drain_under_load),
+const INCIDENTS: [(&str, Incident); 20] = [
     ("a stale manager deploys a database again", stale_deployment),
     ("a node returns with a volume that nobody knew", forgotten_volume),
-    ("a database is removed and deployed again", redeployment),
-    ("a node becomes active next to anonymous volumes", rebalancing),
     ("a stale manager updates a service", stale_update),
     ("two operators update a service at once", two_operators),
     ("a node is drained during a job", drain_during_job),
@@ -45,7 +41,6 @@ const INCIDENTS: [(&str, Incident); 25] = [
     ("a worker is cut off", isolation::isolated_worker),
     ("a manager is cut off from jobs and a share", isolation::isolated_manager),
     ("a writer on a share is cut off", isolation::isolated_writer),
-    ("one manager survives", isolation::last_manager),
     ("all nodes boot one after another", isolation::staggered_boot),
     ("a machine freezes within the failover delay", isolation::short_freeze),
     ("a reservation has a typing error", reservations::typing_error),
@@ -53,8 +48,7 @@ const INCIDENTS: [(&str, Incident); 25] = [
     ("a stale manager removes a dead manager", removals::stale_removal),
     ("a machine is replaced again and again", removals::replacements),
     ("a manager is cut off during an update", updates::cut_off_manager),
-    ("a machine fails during an update", updates::good_release),
-    ("a machine fails during an update to a broken release", updates::bad_release),
+    ("a machine fails during an update to a server that exits with 0", updates::stopped_server),
 ];
 
 /// Commands that each change another setting.
@@ -66,9 +60,6 @@ const EDITS: [fn(&mut ServiceSpec); 6] = [
     |spec| spec.task.limits.memory_bytes = Some(1 << 30),
     |spec| spec.task.force_update += 1,
 ];
-
-/// How long a moving task must serve next to its successor.
-const OVERLAP_MIN_MS: u64 = 900;
 
 /// The error of a clock that has no battery, in milliseconds.
 const PAST_MS: i64 = -400 * 24 * 60 * 60 * 1_000;
@@ -105,12 +96,6 @@ fn service(name: &str) -> ServiceSpec {
     let task = TaskSpec::new(ImageRef { reference: "app:1".to_owned(), digest: None });
     let mut spec = ServiceSpec::new(Name::new(name).expect("the name is valid"), 1, task);
     spec.task.env.push("OLD=1".to_owned());
-    spec
-}
-
-fn with_mount(name: &str, source: MountSource) -> ServiceSpec {
-    let mut spec = service(name);
-    spec.task.container.mounts.push(Mount { target: "/data".to_owned(), read_only: false, source });
     spec
 }
 
@@ -173,40 +158,6 @@ fn forgotten_volume(site: &mut Site) -> Result<(), Harm> {
     site.model.read_rows()
 }
 
-fn redeployment(site: &mut Site) -> Result<(), Harm> {
-    let operator = site.machines[0];
-    let db = match site.random.below(2) {
-        0 => database(site),
-        _ => with_mount("db", MountSource::Bind("/srv/db".to_owned())),
-    };
-    deploy(site, operator, &db)?;
-    site.model.write_rows("db")?;
-    site.stop_slowly("db")?;
-
-    let id = site.inspect(operator, "db")?.id;
-    site.command(operator, Command::RemoveService(id))?;
-    deploy(site, operator, &db)?;
-    site.model.read_rows()
-}
-
-fn rebalancing(site: &mut Site) -> Result<(), Harm> {
-    let idle = site.machines[0];
-    let names = ["db1", "db2", "db3", "db4", "db5", "db6"];
-    site.set_availability(idle, Availability::Drain)?;
-    for name in names {
-        let source = MountSource::Volume { name: None, no_copy: false, labels: BTreeMap::new() };
-        site.command(idle, Command::CreateService(with_mount(name, source)))?;
-    }
-    site.wait(15)?;
-    for name in names {
-        site.model.write_rows(name)?;
-    }
-
-    site.set_availability(idle, Availability::Active)?;
-    site.wait(30)?;
-    site.model.read_rows()
-}
-
 fn stale_update(site: &mut Site) -> Result<(), Harm> {
     let stale = site.machines[0];
     let edits = draw_edits(site);
@@ -251,23 +202,6 @@ fn expect_edits(site: &Site, edits: &[fn(&mut ServiceSpec)]) -> Result<(), Harm>
         return Err(Harm::ChangeLost("web".to_owned()));
     }
     Ok(())
-}
-
-/// Clients learn of the successor a little later, so the old container must not get its stop signal at once.
-fn drain_under_load(site: &mut Site) -> Result<(), Harm> {
-    deploy(site, site.machines[0], &service("web"))?;
-    let machine = site.model.running("web", 1)?[0].0;
-    site.set_availability(machine, Availability::Drain)?;
-
-    let mut overlap_ms = 0;
-    for _ in 0..1_000 {
-        site.world.run_until(site.world.at_us + 10_000);
-        let containers = site.world.nodes.iter().flat_map(|node| node.containers.iter());
-        if containers.filter(|container| container.phase == Phase::Running).count() == 2 {
-            overlap_ms += 10;
-        }
-    }
-    if overlap_ms < OVERLAP_MIN_MS { Err(Harm::StoppedEarly("web".to_owned())) } else { Ok(()) }
 }
 
 fn drain_during_job(site: &mut Site) -> Result<(), Harm> {

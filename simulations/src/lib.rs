@@ -24,6 +24,7 @@ pub mod report;
 pub mod run;
 pub mod schedule;
 pub mod script;
+pub mod sequences;
 pub mod shrink;
 mod state_journal;
 pub mod step;

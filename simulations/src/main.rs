@@ -39,6 +39,8 @@ enum Command {
     Assertions(cli::assertions::AssertionArgs),
     /// Kill each role at each event of a rollout, for every rollout outcome
     Steps(cli::steps::StepsArgs),
+    /// Try every short sequence of commands and failures, or repeat one sequence
+    Sequences(cli::sequences::SequenceArgs),
     /// Run ordinary incidents, and judge them only by what a user can observe
     Incidents(cli::incidents::IncidentArgs),
     /// Simulate only membership, and measure detection times, false deaths and traffic
@@ -58,6 +60,7 @@ fn main() -> ExitCode {
         Command::Mutations(args) => cli::mutations::mutations(&args),
         Command::Assertions(args) => cli::assertions::assertions(&args),
         Command::Steps(args) => cli::steps::steps(&args),
+        Command::Sequences(args) => cli::sequences::sequences(&args),
         Command::Incidents(args) => cli::incidents::incidents(&args),
         Command::Membership(args) => return membership::command::command(&args),
         Command::Dissemination(args) => return dissemination::command(&args),

@@ -25,7 +25,7 @@ pub enum Router {
 }
 
 /// The routers in front of all nodes.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Topology {
     pub(crate) now_us: u64,
     /// The nodes that no node may declare down.
@@ -36,7 +36,7 @@ pub(crate) struct Topology {
 }
 
 /// The position of a node that is behind NAT.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Site {
     /// The first node in the same LAN.
     lan: usize,

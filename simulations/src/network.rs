@@ -21,7 +21,7 @@ const DUPLICATE_PERMILLE: u64 = 30;
 const TRUNCATE_PERMILLE: u64 = 5;
 
 /// The state of all links.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Network {
     random: Stream,
     loss: u64,

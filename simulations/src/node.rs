@@ -12,7 +12,7 @@ use shoal_cluster::name::Name;
 use shoal_cluster::plan::placement::NodeInput;
 use shoal_cluster::seed::Stream;
 use shoal_cluster::signer::HashSigner;
-use shoal_cluster::{Cluster, NodeId, Now, RestoreError, hash};
+use shoal_cluster::{Cluster, NodeId, Now, RestoreError, ServiceId, hash};
 
 use crate::clock::Clock;
 use crate::containers::Containers;
@@ -33,7 +33,7 @@ const BLOCK_COLLISIONS_MAX: usize = 11;
 /// The distance between a machine's successive addresses. It exceeds the number of machines.
 const ADDRESSES_EACH: u32 = 0x1000;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Node {
     pub(crate) id: NodeId,
     /// The daemon, while it runs.
@@ -46,6 +46,8 @@ pub(crate) struct Node {
     read: Option<Cluster>,
     pub(crate) disk: Disk,
     pub(crate) containers: Containers,
+    /// The services with anonymous volumes, as the daemon has last reported them.
+    pub(crate) anonymous_data: BTreeSet<ServiceId>,
     pub(crate) clock: Clock,
     /// A scheduled crash: the number of actions until it happens, and whether it is a power loss.
     pub(crate) crash_in: Option<(u64, bool)>,
@@ -55,6 +57,8 @@ pub(crate) struct Node {
     pub(crate) timer_us: Option<u64>,
     /// Whether the machine has lost power since its daemon last started.
     pub(crate) lost_power: bool,
+    /// Whether an orderly shutdown is in progress.
+    pub(crate) is_shutting_down: bool,
     /// Whether the machine stays off, even if a restart is queued.
     pub(crate) unplugged: bool,
     /// The node on which an operator removed this node, and when. The machine rejoins through that node.
@@ -83,7 +87,7 @@ pub(crate) struct Node {
 }
 
 /// The parts of a certificate that TLS verifies.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Leaf {
     pub(crate) root: Vec<u8>,
     pub(crate) until_ms: u64,
@@ -146,11 +150,13 @@ impl Node {
             read: None,
             disk,
             containers: Containers::default(),
+            anonymous_data: BTreeSet::new(),
             clock: Clock::default(),
             crash_in: None,
             run: 0,
             timer_us: None,
             lost_power: false,
+            is_shutting_down: false,
             unplugged: false,
             removed_at: None,
             has_returned: false,
@@ -176,6 +182,7 @@ impl Node {
         self.run += 1;
         self.crash_in = None;
         self.timer_us = None;
+        self.anonymous_data.clear();
         self.started_us = at_us;
 
         let signer = match self.meta.role {
@@ -183,7 +190,8 @@ impl Node {
             Role::Worker => HashSigner::Worker(self.id),
         };
         let config = Config::new(SHOAL, epoch, self.meta.clone(), self.contacts.clone(), Arc::new(signer));
-        let mut config = scale_timers(Config { rebalance_delay: REBALANCE_DELAY, ..config }, options.pace);
+        let rebalance_delay = if options.like_daemon { config.rebalance_delay } else { REBALANCE_DELAY };
+        let mut config = scale_timers(Config { rebalance_delay, ..config }, options.pace);
         if let Some(horizon_s) = options.horizon_s {
             config.tombstone_horizon = Duration::from_secs(horizon_s);
         }

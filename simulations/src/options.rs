@@ -248,6 +248,10 @@ pub struct Options {
     pub outages: bool,
     #[serde(skip)]
     pub features: Features,
+    /// Whether nodes have the daemon's rebalance delay, and report finished tasks and anonymous volumes as it does.
+    /// Recorded runs depend on the absence of these.
+    #[serde(skip)]
+    pub like_daemon: bool,
     /// Whether all nodes run the current core. A node that would change its release only restarts.
     #[serde(default)]
     pub current_only: bool,
@@ -356,6 +360,7 @@ impl Options {
             slot_volumes: false,
             outages: false,
             features: Features::Basic,
+            like_daemon: false,
             current_only: false,
             compact_above,
             horizon_s,

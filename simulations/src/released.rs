@@ -10,7 +10,7 @@ use std::fmt::Debug;
 use std::net::SocketAddr;
 
 use shoal_cluster::{
-    Action, Command, CommandError, Config, Input, Instant, NodeId, Now, ObjectId, Receipt, RestoreError, ServiceId,
+    Action, Command, CommandError, Config, Input, Instant, NodeId, Now, ObjectId, Receipt, RestoreError,
 };
 
 use crate::options::Release;
@@ -37,9 +37,6 @@ pub(crate) trait Released: Debug {
     /// Returns the newest format that the core can read.
     fn format(&self) -> u16;
 
-    /// Returns the node that the core's plan assigns a slot to.
-    fn assignment(&self, slot: (ServiceId, u32)) -> Option<NodeId>;
-
     fn incarnation(&self) -> u64;
 
     /// Returns the epoch of the core's writes and reports.
@@ -56,9 +53,6 @@ pub(crate) trait Released: Debug {
 
     /// Returns the digests of the core's intent and plan.
     fn digests(&self) -> ([u8; 32], [u8; 32]);
-
-    /// Returns `true` if the core has received only a part of the newest edition of some report.
-    fn has_partial_report(&self) -> bool;
 
     /// Returns `true` if the core has the complete contents of a secret or config.
     fn has_bytes(&self, object: &ObjectId) -> bool;

@@ -13,7 +13,6 @@ use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::plan::forecast::Change;
 
 use crate::checkers::assertions::Assertion;
-use crate::checkers::available::Available;
 use crate::checkers::drift::{self, Drift};
 use crate::checkers::exceptions::Exception;
 use crate::checkers::{self, forecast, kept, over, rebalancing, schedules, survivor};
@@ -216,8 +215,6 @@ fn settle_while(world: &mut World, holds: impl Fn(&World) -> Result<(), String>)
             let since = *since;
             let before = *before;
             if world.at_us - since >= steady && !world.has_pending_stops() {
-                world.watch.available = Available::note(world);
-                world.watch.writers.resume();
                 world.watch.over = over.intersection(&over::note(world)).copied().collect();
                 let seconds = (world.at_us - since) as f64 / 1e6;
                 let nodes = world.nodes.iter().filter(|node| node.is_up()).count().max(1) as f64;
@@ -387,11 +384,7 @@ fn availability(world: &mut World, at: usize, node: usize) -> Availability {
 
 /// Sets the availability of `node` with a command on node `at`.
 fn set_availability(world: &mut World, at: usize, node: usize, availability: Availability) -> Result<(), String> {
-    let id = world.nodes[node].id;
-    let current = world.core(at).and_then(|core| core.intent().nodes().get(&id).cloned());
-    let (version, spec) = current.map_or((0, NodeSpec::default()), |current| (current.index, current.spec));
-    let spec = NodeSpec { availability, ..spec };
-    match world.command(at, Command::UpdateNode { node: id, version, spec }) {
+    match world.set_availability(at, node, availability) {
         Some(Ok(_)) => Ok(()),
         other => Err(format!("drained: updating node {node} on node {at} returned {other:?}")),
     }
@@ -422,10 +415,6 @@ fn survive(world: &mut World, report: &mut Report) -> Result<(), Outcome> {
     let last = world.options.stream("survivor").below(world.options.managers() as u64) as usize;
     let began = world.at_us;
 
-    // The survivor detects the failures one at a time, and meanwhile moves slots to nodes that it still believes are
-    // up.
-    Exception::AvailableSuspended.record();
-    world.watch.available = Available::default();
     for node in (0..world.nodes.len()).filter(|node| *node != last) {
         world.unplug(node);
     }

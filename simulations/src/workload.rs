@@ -53,7 +53,7 @@ const REPLICAS_MAX: u64 = 8;
 pub(crate) type Wanted = Option<u64>;
 
 /// All writes of one service or object.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct History {
     /// The last write that was acknowledged.
     pub(crate) acknowledged: Option<Wanted>,
@@ -67,7 +67,7 @@ pub(crate) struct History {
 }
 
 /// The operators' writes and the responses that they received.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Ledger {
     /// The history of each service and object that has a single operator.
     pub(crate) histories: BTreeMap<Key, History>,

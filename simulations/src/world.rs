@@ -5,13 +5,17 @@
 
 mod admission;
 mod binaries;
+mod executor;
 mod faults;
 mod forgery;
 mod journal;
+mod operator;
+mod shutdown;
 mod silent_hosts;
 mod tasks;
 mod turns;
 
+pub(crate) use executor::VOLUME_IMAGE;
 pub(crate) use faults::{FUTURE_KIND, kept_out};
 
 use std::cmp::Reverse;
@@ -46,7 +50,7 @@ const INSTANT_EVENTS_MAX: u64 = 1_000_000;
 const REMEMBERED: usize = 256;
 
 /// Something that happens at a point of virtual time.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum Event {
     /// A message arrives.
     Deliver { from: usize, to: usize, bytes: Vec<u8> },
@@ -72,6 +76,8 @@ enum Event {
     Gone { node: usize, id: TaskId },
     /// A node leaves after handing over its tasks.
     Leave { node: usize, back_ms: u64 },
+    /// An orderly shutdown continues.
+    ShutDown { node: usize, run: u64, stage: shutdown::Stage, off_for: Option<Duration> },
     /// A paused node resumes.
     Resume { node: usize },
     /// The machine of a removed node joins as a new node.
@@ -82,7 +88,7 @@ enum Event {
 type Key = Reverse<(u64, u64)>;
 
 /// The whole simulated world.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct World {
     pub(crate) options: Options,
     pub(crate) at_us: u64,
@@ -120,6 +126,8 @@ pub struct World {
     held: BTreeMap<usize, Vec<Event>>,
     /// A sample of past messages, kept for replay.
     remembered: Vec<(usize, usize, Vec<u8>)>,
+    /// The images with [`crate::workload::Flaw::ExitOnce`] that have failed in each service.
+    failed_once: BTreeSet<(ServiceId, String)>,
     /// When progress was last printed, in real time.
     pub(crate) progress_printed: Instant,
 }
@@ -165,6 +173,7 @@ impl World {
             index: nodes.iter().enumerate().map(|(index, node)| (node.id, index)).collect(),
             held: BTreeMap::new(),
             remembered: Vec::new(),
+            failed_once: BTreeSet::new(),
             nodes,
             options,
         };
@@ -181,6 +190,17 @@ impl World {
 
     /// Runs until `end`, in microseconds of virtual time.
     pub(crate) fn run_until(&mut self, end_us: u64) {
+        self.run_while(end_us, |_| true);
+    }
+
+    /// Like [`Self::run_until`], but returns after the first event that may have changed a container.
+    pub(crate) fn run_until_change(&mut self, end_us: u64) {
+        let changes = |world: &Self| world.nodes.iter().map(|node| node.containers.changes).sum::<u64>();
+        let before = changes(self);
+        self.run_while(end_us, |world| changes(world) == before);
+    }
+
+    fn run_while(&mut self, end_us: u64, holds: impl Fn(&Self) -> bool) {
         while let Some(&(Reverse((at_us, _)), slot)) = self.queue.peek() {
             if at_us > end_us {
                 break;
@@ -194,6 +214,9 @@ impl World {
             self.free.push(slot);
             if let Some(event) = self.events[slot].take() {
                 self.happen(event);
+            }
+            if !holds(self) {
+                return;
             }
         }
         self.at_us = end_us;
@@ -334,6 +357,11 @@ impl World {
             Event::Restart { node } => self.restart(node),
             Event::Stop { node, power } => self.stop_node(node, power),
             Event::Leave { node, back_ms } => self.announce_leave(node, back_ms),
+            Event::ShutDown { node, run, stage, off_for } => {
+                if self.nodes[node].run == run {
+                    self.continue_shutdown(node, stage, off_for);
+                }
+            }
             Event::RejoinAsNewNode { node } => self.rejoin_as_new_node(node),
             Event::Resume { node } => {
                 if self.nodes[node].paused_until_us <= self.at_us {
@@ -393,6 +421,8 @@ impl World {
             self.watch.adopted(self.at_us, &self.nodes, node, order);
         }
 
+        self.report_history(node);
+        self.report_anonymous_data(node);
         if !unreported.is_empty() && !self.runs_early_release(node) {
             let ids = unreported.iter().map(|(order, _)| order.id).collect();
             self.input(node, Input::Task(TaskEvent::AlreadyExited(ids)));
@@ -406,9 +436,10 @@ impl World {
     fn stop_node(&mut self, node: usize, power: bool) {
         if power {
             self.nodes[node].lost_power = true;
+            self.nodes[node].is_shutting_down = false;
             for container in self.nodes[node].containers.clear() {
                 self.watch.ended(self.at_us, &self.nodes, node, &container, false);
-                self.watch.available.lost(&container.order);
+                self.record_interruption(node, container);
             }
         }
         if !self.nodes[node].is_up() {
@@ -460,6 +491,7 @@ impl Event {
             | Self::Restart { .. }
             | Self::Stop { .. }
             | Self::Leave { .. }
+            | Self::ShutDown { .. }
             | Self::Resume { .. }
             | Self::RejoinAsNewNode { .. } => None,
         }

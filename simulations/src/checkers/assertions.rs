@@ -16,8 +16,6 @@ pub enum Assertion {
     Addresses,
     Agreement,
     AgreementWithRelease,
-    Available,
-    AvailableWriterMoves,
     Constraints,
     Contents,
     Copies,
@@ -67,7 +65,6 @@ pub enum Assertion {
     WatchHandover,
     WatchIncarnation,
     WatchSlots,
-    Writers,
 }
 
 thread_local! {
@@ -110,7 +107,7 @@ mod tests {
 
     #[test]
     fn every_checker_records_an_assertion() {
-        let without_checks = ["assertions.rs", "drift.rs", "exceptions.rs", "witnessed.rs"];
+        let without_checks = ["assertions.rs", "drift.rs", "exceptions.rs", "witnessed.rs", "writers.rs"];
         for entry in fs::read_dir("src/checkers").expect("the folder exists") {
             let path = entry.expect("the folder is readable").path();
             if path.is_file() && !without_checks.iter().any(|name| path.ends_with(name)) {

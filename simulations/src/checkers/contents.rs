@@ -13,7 +13,7 @@ use super::volumes::is_global;
 use crate::node::Node;
 use crate::world::World;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Contents {
     /// When a container last began to write to a volume, by machine.
     written_us: BTreeMap<VolumeName, BTreeMap<usize, u64>>,

@@ -13,7 +13,7 @@ use crate::world::World;
 type Slot = (ServiceId, u32);
 
 /// The inputs at the start of a phase, and the changes that any node has seen since.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Drift {
     avoided: Vec<(ServiceId, NodeId)>,
     /// The pinned slots that have no task which keeps running.

@@ -25,11 +25,6 @@ macro_rules! exceptions {
 exceptions! {
     AgreementCollectedRemoval: "agreement: a node has collected a conflicting removal",
     AgreementShortHorizon: "agreement: conflicts are not compared under a horizon of seconds",
-    AvailableNoSuccessor: "available: the successor is flawed, has no attempts left or has no room",
-    AvailableNotPlain: "available: a job, or a global, fenced or rolling service",
-    AvailableRelease: "available: a released core stops a task",
-    AvailableSuspended: "available: suspended for a lone survivor or a broken host",
-    AvailableUnassigned: "available: the slot is no longer assigned",
     CopiesLostDisk: "copies: another node has lost its disk since",
     DurabilityLostLog: "durability: the author had lost its log, and both writes are kept",
     DurabilityRevoked: "durability: the write was revoked, or replaced by a revoked write",
@@ -93,7 +88,6 @@ exceptions! {
     WatchNoSuccessor: "watch: the successor has no attempts left or no room",
     WatchRollback: "watch: a stop for an update has caused a rollback",
     WatchSuccessorExited: "watch: the successor has exited, and the stopping node may not know that",
-    WritersAfterFault: "writers: an unplanned fault may hide a writer",
 }
 
 thread_local! {

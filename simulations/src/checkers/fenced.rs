@@ -15,7 +15,7 @@ use crate::node::Node;
 pub(crate) const LEASE: Duration = Duration::from_secs(20);
 
 /// The fenced services. The workload never changes whether a service is fenced.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Fenced(BTreeSet<ServiceId>);
 
 impl Fenced {

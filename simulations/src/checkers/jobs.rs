@@ -30,7 +30,7 @@ use crate::world::World;
 pub(crate) const PROPAGATION_US: u64 = 5_000_000;
 
 /// The first task that exited with code 0, for each service, revision and slot.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Done(BTreeMap<(ServiceId, u64, u32), First>);
 
 /// The first task that completed a slot.

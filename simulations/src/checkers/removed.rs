@@ -16,7 +16,7 @@ use super::assertions::Assertion;
 use super::exceptions::{self, Exception};
 use crate::world::World;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Removal {
     at_us: u64,
     tombstone: Version,
@@ -25,7 +25,7 @@ struct Removal {
 }
 
 /// All removals of each object.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Removed(BTreeMap<Key, Vec<Removal>>);
 
 /// Returns the intent entries in a batch of records.

@@ -132,7 +132,7 @@ fn waits_for_room(world: &World, core: &Cluster, service: &Service) -> bool {
 }
 
 /// The slots that one direction of a rollout has moved.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Moved {
     target: u64,
     /// When the first slot moved.
@@ -147,7 +147,7 @@ struct Moved {
 }
 
 /// The history of all rollouts.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Moves {
     directions: BTreeMap<(ServiceId, RolloutDirection), Moved>,
     /// The tasks that have exited, by service, revision and slot.

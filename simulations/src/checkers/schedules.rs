@@ -24,7 +24,7 @@ pub(crate) const START_MAX_MS: u64 = 20_000;
 const COMMAND_DELAY_MAX_MS: u64 = 100;
 
 /// The revision of the first task that started for each job and tick.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Ticks(BTreeMap<(ServiceId, u64), u64>);
 
 impl Ticks {

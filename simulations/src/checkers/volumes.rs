@@ -21,7 +21,7 @@ use crate::node::Node;
 use crate::world::World;
 
 /// Claims that were found on the disks of their authors.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Claims(BTreeSet<(NodeId, Actor, u64)>);
 
 impl Claims {

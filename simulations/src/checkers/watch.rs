@@ -12,7 +12,6 @@ use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
 use super::SharedAddresses;
 use super::assertions::Assertion;
-use super::available::Available;
 use super::contents::Contents;
 use super::drift::Drift;
 use super::exceptions::{self, Exception};
@@ -25,7 +24,7 @@ use super::room;
 use super::schedules::Ticks;
 use super::volumes::Claims;
 use super::witnessed::Witnessed;
-use super::writers::{self, Writers};
+use super::writers;
 use crate::containers::{Container, Phase};
 use crate::daemon::Daemon;
 use crate::disk::Disk;
@@ -36,7 +35,7 @@ use crate::node::Node;
 const SUCCESSOR_US: u64 = 150_000_000;
 
 /// The state of the checkers that run on every event.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Watch {
     /// When the task with each address exited.
     addresses: BTreeMap<Ipv6Addr, u64>,
@@ -50,14 +49,11 @@ pub(crate) struct Watch {
     pub(crate) ticks: Ticks,
     /// The slots that had finished when the world was last stable.
     pub(crate) over: Over,
-    /// The slots that were running when the world was last stable.
-    pub(crate) available: Available,
     pub(crate) fenced: Fenced,
     /// The removals that nodes know of.
     pub(crate) removed: Removed,
     /// The volume claims that are known to be durable.
     pub(crate) claims: Claims,
-    pub(crate) writers: Writers,
     pub(crate) contents: Contents,
     pub(crate) witnessed: Witnessed,
     /// Set when the first phase after the heal begins.

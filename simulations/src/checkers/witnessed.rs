@@ -13,7 +13,7 @@ use shoal_cluster::wire::extension;
 use super::jobs::PROPAGATION_US;
 use crate::node::Node;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Witnessed {
     /// When each node stored the revocation of a term. The key includes the time at which the node last lost its disk.
     revoked_us: BTreeMap<(NodeId, u64, Signatory), u64>,

@@ -14,9 +14,32 @@ use shoal_simulations::incidents;
 use shoal_simulations::options::{Options, Release};
 use shoal_simulations::report::Report;
 use shoal_simulations::script::Script;
+use shoal_simulations::sequences::{Failure, Pattern, Rule, Search};
 use shoal_simulations::workers;
 
 use super::selection::{Cores, Skipped};
+use super::sequences::{KNOWN_FAILURES, read_known, short_searches};
+
+/// The mutations that the explorer must catch, each with the rule that must notice it. Every rule occurs.
+const BROKEN_RULES: [(Mutation, Rule); 17] = [
+    (Mutation::WritersOverlap, Rule::OneWriter),
+    (Mutation::RemovedWritersIgnored, Rule::OneWriter),
+    (Mutation::FenceIgnored, Rule::OneWriter),
+    (Mutation::MinorityTakesAll, Rule::OneWriter),
+    (Mutation::BreakBeforeMake, Rule::NoNeedlessStop),
+    (Mutation::HandedOverAtOnce, Rule::NoNeedlessStop),
+    (Mutation::AnonymousDataMoved, Rule::NoNeedlessStop),
+    (Mutation::StartFirstIgnored, Rule::NoNeedlessStop),
+    (Mutation::ParallelismIgnored, Rule::NoNeedlessStop),
+    (Mutation::RollbackParallelismIgnored, Rule::NoNeedlessStop),
+    (Mutation::MonitorIgnored, Rule::ExactRollback),
+    (Mutation::FailuresForgotten, Rule::EverythingRuns),
+    (Mutation::LostSlot, Rule::EverythingRuns),
+    (Mutation::DrainIgnored, Rule::EverythingRuns),
+    (Mutation::DoublePlacement, Rule::EverythingRuns),
+    (Mutation::LoneNodeRefuses, Rule::CautionHasReason),
+    (Mutation::ForecastOfNothing, Rule::TrueForecast),
+];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct MutationArgs {
@@ -69,9 +92,10 @@ pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
     let common = skipped.select(candidates(args, None)?, Cores::All);
 
     let mut known = read(&args.known);
+    let known_failures = read_known(KNOWN_FAILURES.as_ref())?;
     let mut tried = 0;
     let mut missed = Vec::new();
-    for &mutation in Mutation::OF_CHECKERS.iter().chain(Mutation::OF_INCIDENTS) {
+    for &mutation in Mutation::OF_CHECKERS.iter().chain(Mutation::OF_SEQUENCES).chain(Mutation::OF_INCIDENTS) {
         let name = format!("{mutation:?}");
         if args.only.as_ref().is_some_and(|only| !name.to_lowercase().contains(&only.to_lowercase())) {
             continue;
@@ -83,10 +107,15 @@ pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
         }
         tried += 1;
 
-        if Mutation::OF_INCIDENTS.contains(&mutation) {
-            if !catch_in_incident(mutation, &name) {
-                missed.push(name);
-            }
+        let rule = BROKEN_RULES.iter().find(|(listed, _)| *listed == mutation).map(|(_, rule)| *rule);
+        assert!(rule.is_some() || !Mutation::OF_SEQUENCES.contains(&mutation), "{name} needs a rule in BROKEN_RULES");
+        if rule.is_some_and(|rule| !catch_in_sequence(mutation, &name, rule, &known_failures))
+            || (Mutation::OF_INCIDENTS.contains(&mutation) && !catch_in_incident(mutation, &name))
+        {
+            missed.push(name);
+            continue;
+        }
+        if !Mutation::OF_CHECKERS.contains(&mutation) {
             continue;
         }
 
@@ -110,6 +139,27 @@ pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
     println!("{} of {tried} mutations caught in {:.1} s", tried - missed.len(), began.elapsed().as_secs_f64());
     skipped.report(tried)?;
     Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
+}
+
+/// Returns `true` if the mutation breaks this rule in one of CI's searches. Without a mutation, these searches have
+/// only the known failures.
+fn catch_in_sequence(mutation: Mutation, name: &str, rule: Rule, known: &[Pattern]) -> bool {
+    let is_new = |failure: &Failure| failure.harm.rule == rule && !known.iter().any(|known| known.matches(failure));
+    let deepest = short_searches().map(|search| search.depth).max().unwrap_or_default();
+    let mut searches = (1..=deepest).flat_map(|depth| {
+        let deep_enough = short_searches().filter(move |search| search.depth >= depth);
+        deep_enough.map(move |search| Search { depth, hurried_depth: search.hurried_depth.min(depth), ..search })
+    });
+
+    mutation::set(Some(mutation));
+    let found = searches.find_map(|search| search.run().failures.into_iter().find(is_new));
+    mutation::set(None);
+
+    match &found {
+        Some(failure) => println!("{name:<26} breaks {} in `{}`", rule.name(), failure.sequence),
+        None => println!("{name:<26} NOT CAUGHT by the rule {}", rule.name()),
+    }
+    found.is_some()
 }
 
 /// Returns `true` if the mutation does harm in an incident. The `incidents` command runs the same seeds without it.

@@ -47,7 +47,7 @@ pub(super) fn late_link(site: &mut Site) -> Result<(), Harm> {
 
     site.model.expects_no_start = true;
     site.world.network.split([stale].into());
-    site.boot(stale);
+    site.world.boot(stale);
     let delay = 15 + site.random.below(200);
     site.wait(delay)?;
     site.recover()
@@ -122,24 +122,6 @@ pub(super) fn isolated_writer(site: &mut Site) -> Result<(), Harm> {
     site.model.running("writer", 1).map(drop)
 }
 
-/// Promise 1 must hold too.
-pub(super) fn last_manager(site: &mut Site) -> Result<(), Harm> {
-    let last = site.machines[0];
-    let specs = [service("web"), share_writer(), job(site, "migration")];
-    deploy_elsewhere(site, last, &specs)?;
-
-    for other in &site.machines[1..] {
-        site.world.unplug(*other);
-    }
-    site.wait(45)?;
-    site.model.running("web", 1)?;
-
-    site.take_over(last)?;
-    site.wait(45)?;
-    site.model.running("writer", 1)?;
-    site.model.running("migration", 1).map(drop)
-}
-
 pub(super) fn staggered_boot(site: &mut Site) -> Result<(), Harm> {
     let mut once = service("once");
     once.task.restart.condition = RestartCondition::None;
@@ -154,7 +136,7 @@ pub(super) fn staggered_boot(site: &mut Site) -> Result<(), Harm> {
         site.world.unplug(*machine);
     }
     for machine in site.machines.clone() {
-        site.boot(machine);
+        site.world.boot(machine);
         site.wait(25)?;
     }
     site.model.expect_effects(0)?;

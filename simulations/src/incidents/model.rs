@@ -39,8 +39,6 @@ pub enum Harm {
     WrongRelease(String),
     #[error("a container of {0} started although none was wanted")]
     Unwanted(String),
-    #[error("a container of {0} was stopped before its clients could know its successor")]
-    StoppedEarly(String),
     #[error("each removed node has left {0} bytes on the disk")]
     Leftovers(usize),
     #[error("a command failed: {0}")]

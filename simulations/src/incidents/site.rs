@@ -1,12 +1,11 @@
 //! The machines of an incident, and what an operator can do with them.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use shoal_cluster::Command;
-use shoal_cluster::intent::model::node::{Availability, NodeSpec};
+use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::seed::Stream;
+use shoal_cluster::{Command, CommandError, Receipt};
 
 use super::model::{Harm, Model};
 use crate::options::{Fault, Options, Release};
@@ -81,12 +80,6 @@ impl Site {
         Ok(())
     }
 
-    pub(super) fn boot(&mut self, machine: usize) {
-        if std::mem::take(&mut self.world.nodes[machine].unplugged) {
-            self.world.kill(machine, Duration::ZERO);
-        }
-    }
-
     /// Boots a machine that reaches no other, because its link comes up late or because they have lost power.
     pub(super) fn boot_alone(&mut self, machine: usize) -> Result<(), Harm> {
         if self.random.below(2) == 0 {
@@ -96,7 +89,7 @@ impl Site {
                 self.world.unplug(*other);
             }
         }
-        self.boot(machine);
+        self.world.boot(machine);
         self.wait(30)
     }
 
@@ -107,7 +100,7 @@ impl Site {
         order.sort_by_cached_key(|_| self.random.next());
         for machine in order {
             self.world.nodes[machine].clock.set(0);
-            self.boot(machine);
+            self.world.boot(machine);
             let delay = self.random.below(8);
             self.wait(delay)?;
         }
@@ -115,22 +108,12 @@ impl Site {
     }
 
     pub(super) fn command(&mut self, machine: usize, command: Command) -> Result<(), Harm> {
-        match self.world.command(machine, command) {
-            Some(Ok(_)) => Ok(()),
-            answer => Err(Harm::CommandFailed(format!("{answer:?}"))),
-        }
-    }
-
-    /// Does what `failover now` does. A core before format 16 does not wait for that.
-    pub(super) fn take_over(&mut self, machine: usize) -> Result<(), Harm> {
-        if self.world.knows_isolation(machine) { self.command(machine, Command::TakeOver) } else { Ok(()) }
+        expect_success(self.world.command(machine, command))
     }
 
     /// Does what `service inspect` does.
     pub(super) fn inspect(&mut self, machine: usize, name: &str) -> Result<Service, Harm> {
-        let mut services = self.world.core(machine).into_iter().flat_map(|core| core.intent().services());
-        let found = services.find(|service| service.spec.name.as_str() == name);
-        found.cloned().ok_or_else(|| Harm::CommandFailed(format!("no such service: {name}")))
+        self.world.inspect(machine, name).ok_or_else(|| Harm::CommandFailed(format!("no such service: {name}")))
     }
 
     pub(super) fn update(&mut self, machine: usize, name: &str, change: impl Fn(&mut ServiceSpec)) -> Result<(), Harm> {
@@ -140,11 +123,7 @@ impl Site {
     }
 
     pub(super) fn set_availability(&mut self, machine: usize, availability: Availability) -> Result<(), Harm> {
-        let node = self.world.nodes[machine].id;
-        let current = self.world.core(machine).and_then(|core| core.intent().nodes().get(&node));
-        let version = current.map_or(0, |current| current.index);
-        let spec = NodeSpec { availability, ..NodeSpec::default() };
-        self.command(machine, Command::UpdateNode { node, version, spec })
+        expect_success(self.world.set_availability(machine, machine, availability))
     }
 
     /// Makes the only container of a service use its whole grace period when it is stopped. Returns its machine.
@@ -152,5 +131,12 @@ impl Site {
         let (machine, order) = self.model.running(name, 1)?[0];
         self.world.nodes[*machine].containers.hang(&order.id);
         Ok(*machine)
+    }
+}
+
+fn expect_success(answer: Option<Result<Receipt, CommandError>>) -> Result<(), Harm> {
+    match answer {
+        Some(Ok(_)) => Ok(()),
+        answer => Err(Harm::CommandFailed(format!("{answer:?}"))),
     }
 }

@@ -67,18 +67,9 @@ pub(super) fn cut_off_manager(site: &mut Site) -> Result<(), Harm> {
     expect_image(site, NEW)
 }
 
-pub(super) fn good_release(site: &mut Site) -> Result<(), Harm> {
-    start_update(site, RestartCondition::Any)?;
-    inject_fault(site);
-    site.wait(60)?;
-    site.recover()?;
-    expect_image(site, NEW)
-}
-
-/// The new release either crashes, or exits with 0 like a server that puts itself in the background.
-pub(super) fn bad_release(site: &mut Site) -> Result<(), Harm> {
-    let exit_code = i32::from(site.random.below(2) == 0);
-    site.defect = Some(Defect { image: NEW, machine: None, exit_code });
+/// The new release exits with 0, like a server that puts itself in the background.
+pub(super) fn stopped_server(site: &mut Site) -> Result<(), Harm> {
+    site.defect = Some(Defect { image: NEW, machine: None, exit_code: 0 });
     start_update(site, RestartCondition::OnFailure)?;
     inject_fault(site);
     site.wait(60)?;

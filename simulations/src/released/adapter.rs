@@ -88,10 +88,6 @@ impl Released for Core {
         FORMAT
     }
 
-    fn assignment(&self, (service, slot): (ServiceId, u32)) -> Option<NodeId> {
-        self.0.plan().assignments.get(&(old::ServiceId(service.0), slot)).map(|node| NodeId(node.0))
-    }
-
     fn incarnation(&self) -> u64 {
         self.0.membership().own().incarnation
     }
@@ -116,11 +112,6 @@ impl Released for Core {
 
     fn digests(&self) -> ([u8; 32], [u8; 32]) {
         (self.0.intent().digest(), self.0.plan().digest)
-    }
-
-    fn has_partial_report(&self) -> bool {
-        let reports = self.0.reports();
-        reports.iter().any(|(node, report)| report.head() != reports.head(node))
     }
 
     fn has_bytes(&self, object: &ObjectId) -> bool {

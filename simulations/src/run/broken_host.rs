@@ -7,8 +7,6 @@ use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, Receipt, ServiceId};
 
 use super::{CHECK_INTERVAL, micros, settle};
-use crate::checkers::available::Available;
-use crate::checkers::exceptions::Exception;
 use crate::checkers::replicas;
 use crate::report::Outcome;
 use crate::world::World;
@@ -23,9 +21,6 @@ pub(super) fn run(world: &mut World) -> Result<(), Outcome> {
     let ids = updated.into_iter().map(|spec| create(world, at, spec)).collect::<Result<Vec<_>, _>>()?;
     settle(world)?;
 
-    // Updates stop tasks, and so does a single-writer move to the broken host.
-    Exception::AvailableSuspended.record();
-    world.watch.available = Available::default();
     world.nodes[broken].refuses_until_us = u64::MAX;
     for id in &ids {
         update(world, at, *id)?;

@@ -14,7 +14,7 @@ use crate::checkers::overruled::{self, Value};
 use crate::world::World;
 
 /// A write that a client has prepared but not sent yet.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Edit {
     /// The values that the client saw when it read the service.
     seen: BTreeSet<Value>,

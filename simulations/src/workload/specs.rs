@@ -73,12 +73,33 @@ fn restart(roll: u64) -> RestartPolicy {
 }
 
 /// The way in which a bad image fails.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Flaw {
     /// Its containers do not start.
     Start,
     /// Its containers exit shortly after they start.
     Exit,
+    /// The first container of each service exits shortly after it starts. All later containers work.
+    ExitOnce,
+    /// Its containers run, but never pass their health check.
+    Health,
+}
+
+impl Flaw {
+    pub(crate) fn of_image(reference: &str) -> Option<Self> {
+        let all = [Self::Start, Self::Exit, Self::ExitOnce, Self::Health];
+        all.into_iter().find(|flaw| reference.ends_with(flaw.suffix()))
+    }
+
+    /// Returns the end of the tag of an image with this flaw.
+    pub(crate) fn suffix(self) -> &'static str {
+        match self {
+            Self::Start => "-broken",
+            Self::Exit => "-crashing",
+            Self::ExitOnce => "-flaky",
+            Self::Health => "-unhealthy",
+        }
+    }
 }
 
 /// The environment variables that mark an image as bad.
@@ -88,7 +109,13 @@ pub(crate) const BAD_EXIT: &str = "BAD=exit";
 /// Returns how the task's image fails, if it is bad.
 pub(crate) fn flaw(order: &TaskOrder) -> Option<Flaw> {
     let env = |wanted: &str| order.spec.env.iter().any(|variable| variable == wanted);
-    if env(BAD_START) { Some(Flaw::Start) } else { env(BAD_EXIT).then_some(Flaw::Exit) }
+    if env(BAD_START) {
+        return Some(Flaw::Start);
+    }
+    if env(BAD_EXIT) {
+        return Some(Flaw::Exit);
+    }
+    Flaw::of_image(&order.spec.image.reference)
 }
 
 /// The environment variable that makes a task exit successfully after a while.

@@ -15,7 +15,7 @@ use crate::step::{Step, Timed};
 use crate::world::World;
 
 /// A manager term that the first node has ended.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Revocation {
     pub(crate) term: Signatory,
     /// The writes that the first node knew at that time.

@@ -37,7 +37,6 @@ impl World {
     pub(crate) fn step(&mut self, step: &Step) {
         let nodes = self.options.nodes;
         let wrap = |node: usize| node % nodes;
-        self.watch.writers.note(step);
         if step.may_hide_reports() {
             self.hidden_until_us = u64::MAX;
         }

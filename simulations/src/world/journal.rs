@@ -13,7 +13,7 @@ use super::World;
 use crate::workload;
 
 /// The traced service, and the last line that was printed about each node and topic.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Journal {
     service: String,
     printed: BTreeMap<(usize, &'static str), String>,

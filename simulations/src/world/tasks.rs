@@ -43,11 +43,6 @@ impl World {
                 if let Err(what) = self.watch.starts(self.at_us, &self.nodes, node, &order) {
                     self.ledger.violations.push(format!("moves: node {node} {what}"));
                 }
-                match self.watch.writers.starts(&self.nodes, node, &order) {
-                    Ok(true) => self.count("single-writer starts checked"),
-                    Ok(false) => {}
-                    Err(what) => self.ledger.violations.push(format!("writers: {what}")),
-                }
                 let now_ms = self.nodes[node].now(self.at_us).wall_ms;
                 match self.nodes[node].core().map(|core| self.watch.ticks.starts(core, &order, now_ms)) {
                     Some(Ok(true)) => self.count("ticks of scheduled jobs that ran"),
@@ -74,9 +69,6 @@ impl World {
                     return;
                 }
                 let Some(container) = self.nodes[node].containers.stop(&id) else { return };
-                if let Err(what) = self.watch.available.stops(&self.nodes, node, &container.order) {
-                    self.ledger.violations.push(format!("available: node {node} {what}"));
-                }
                 self.note(node, container.order.service);
                 if container.phase == Phase::Running
                     && let Err(what) = self.watch.stops(self.at_us, &self.nodes, node, &container.order)
@@ -96,6 +88,7 @@ impl World {
                 if self.nodes[node].containers.find(&id).is_some() {
                     self.ledger.violations.push(format!("moves: node {node} removes task {id}, which still runs"));
                 }
+                self.nodes[node].containers.finished.retain(|(order, _)| order.id != id);
             }
         }
     }
@@ -116,9 +109,7 @@ impl World {
             self.queue_at(FILES_POLL, Event::Prepared { node, run, ordered_us, order });
         } else {
             self.count("successors without their secrets");
-            let reserved = Reserved::default();
-            let failed =
-                Container { order: *order, phase: Phase::Starting, reserved, hangs: false, ordered_us, since_us: None };
+            let failed = Container::new(ordered_us, *order, Reserved::default());
             self.watch.ended(self.at_us, &self.nodes, node, &failed, true);
 
             let error = "a secret is missing".to_owned();
@@ -140,13 +131,13 @@ impl World {
             return;
         }
 
-        let image = workload::flaw(&order);
+        let image = self.next_flaw(&order);
         if image == Some(Flaw::Start) {
             self.count("containers of bad images");
             self.ended(node, id, None, "the image is bad");
             return;
         }
-        if !self.nodes[node].containers.run(self.at_us, &id) {
+        if !self.nodes[node].containers.run(self.at_us, &id, image) {
             return;
         }
 
@@ -161,7 +152,6 @@ impl World {
         }
 
         self.ledger.containers_started += 1;
-        self.watch.available.runs(&order);
         self.watch.contents.runs(self.at_us, &self.nodes, node, &order);
         self.note(node, order.service);
         if let Err(what) = self.watch.runs(&self.nodes, node, &order) {
@@ -171,7 +161,20 @@ impl World {
             self.ledger.violations.push(format!("fenced: {what}"));
         }
 
-        self.input(node, Input::Task(TaskEvent::Running(id)));
+        self.report_anonymous_data(node);
+        let event = if image == Some(Flaw::Health) { TaskEvent::Starting(id) } else { TaskEvent::Running(id) };
+        self.input(node, Input::Task(event));
+    }
+
+    /// Returns the way in which a container that is about to run fails.
+    fn next_flaw(&mut self, order: &TaskOrder) -> Option<Flaw> {
+        match workload::flaw(order) {
+            Some(Flaw::ExitOnce) => {
+                let is_first = self.failed_once.insert((order.service, order.spec.image.reference.clone()));
+                is_first.then_some(Flaw::Exit)
+            }
+            flaw => flaw,
+        }
     }
 
     /// Returns `true` if a container is missing secrets or configs. It is then retried, or fails after a timeout.
@@ -205,23 +208,20 @@ impl World {
 
             let by_itself = container.phase != Phase::Stopping;
             self.watch.ended(self.at_us, &self.nodes, node, &container, by_itself);
-            if by_itself {
-                self.watch.available.exited(&container.order);
-            } else if let Err(what) = self.watch.available.ended(&self.nodes, &container.order) {
-                self.ledger.violations.push(format!("available: {what}"));
-            }
             if by_itself && exit_code == Some(0) && workload::is_of_job(&container.order) {
                 self.did_work(node, &container);
             }
 
             if let Some(exit_code) = exit_code.filter(|_| by_itself && !self.nodes[node].is_up()) {
-                self.nodes[node].containers.leave(container.order, exit_code);
+                self.nodes[node].containers.leave(container.order.clone(), exit_code);
             }
             if by_itself && container.phase == Phase::Starting && !error.is_empty() {
                 self.input(node, Input::Task(TaskEvent::StartFailed { id, exit_code, error: error.to_owned() }));
             } else {
                 self.report_exit(node, id, exit_code, error);
             }
+            self.record_outcome(node, container.order);
+            self.report_anonymous_data(node);
         }
     }
 

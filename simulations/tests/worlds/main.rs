@@ -3,4 +3,5 @@
 mod commands;
 mod foca;
 mod runs;
+mod sequences;
 mod steps;

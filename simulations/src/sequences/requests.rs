@@ -1,0 +1,257 @@
+//! A model of what the operator has asked for. It keeps the releases that have worked, and names the one result that
+//! each rollback must have.
+
+use std::collections::BTreeMap;
+
+use shoal_cluster::intent::model::update::FailureAction;
+
+use super::nodes::Nodes;
+use super::shop::{Contents, Release, Service};
+
+/// The settings of a service that steps change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Settings {
+    pub(super) contents: Contents,
+    pub(super) replicas: u32,
+    /// Whether the service has a constraint that no node meets.
+    pub(super) has_typo: bool,
+}
+
+/// The cause of a service's current settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Cause {
+    Update,
+    Rollback,
+    AutomaticRollback,
+}
+
+/// The past and present settings of one service.
+#[derive(Clone, Debug, Hash)]
+pub(super) struct History {
+    pub(super) current: Settings,
+    pub(super) cause: Cause,
+    /// The settings before the last command.
+    pub(super) previous: Option<Settings>,
+    /// Version 1, unless a later version with the same tasks has taken its place in `service history`.
+    pub(super) first: Option<Settings>,
+    /// Whether the operator has started a canary, and has not decided about it.
+    pub(super) has_canary: bool,
+    /// Containers of earlier releases belong to a removed service with the same name.
+    pub(super) created_with: u32,
+    /// The contents that have worked in all tasks, with the most recent last.
+    worked: Vec<Contents>,
+    /// The contents that the operator has rolled back.
+    rejected: Vec<Contents>,
+}
+
+impl History {
+    /// Starts the history of a service whose first release works.
+    pub(super) fn new(settings: Settings) -> Self {
+        Self {
+            current: settings,
+            cause: Cause::Update,
+            previous: None,
+            first: Some(settings),
+            has_canary: false,
+            created_with: settings.contents.release.number,
+            worked: vec![settings.contents],
+            rejected: Vec::new(),
+        }
+    }
+
+    pub(super) fn update(&mut self, settings: Settings) {
+        if self.previous.is_none() && settings.contents == self.current.contents {
+            self.first = None;
+        }
+        // Without tasks, there is nothing to hold back.
+        self.has_canary &= settings.replicas > 0;
+        self.change(settings, Cause::Update);
+    }
+
+    fn change(&mut self, settings: Settings, cause: Cause) {
+        if settings != self.current {
+            self.previous = Some(std::mem::replace(&mut self.current, settings));
+            self.cause = cause;
+        }
+    }
+
+    /// Records that all tasks work with the current contents.
+    pub(super) fn prove(&mut self) {
+        let contents = self.current.contents;
+        self.worked.retain(|other| !other.differs_only_in_secret(contents));
+        self.worked.push(contents);
+    }
+
+    fn has_worked(&self, contents: Contents) -> bool {
+        self.worked.iter().any(|other| other.differs_only_in_secret(contents))
+    }
+
+    pub(super) fn is_rejected(&self, contents: Contents) -> bool {
+        self.rejected.iter().any(|other| other.differs_only_in_secret(contents))
+    }
+
+    /// Returns `true` if the update to the current settings may fail.
+    pub(super) fn may_fail(&self) -> bool {
+        let contents = self.current.contents;
+        self.current.has_typo || (contents.release.flaw.is_some() && !self.has_worked(contents))
+    }
+
+    /// Returns `true` if shoal may roll the current update back by itself.
+    pub(super) fn may_roll_back(&self, service: Service) -> bool {
+        service.failure_action() == FailureAction::Rollback && self.cause == Cause::Update && self.may_fail()
+    }
+
+    /// Returns the last settings that have worked and that the operator has not rejected. The number of replicas and
+    /// a replaced secret stay as they are.
+    pub(super) fn last_working(&self) -> Settings {
+        let accepted = self.worked.iter().rfind(|contents| !self.is_rejected(**contents));
+        let contents = *accepted.or(self.worked.last()).expect("the first release has worked");
+        let secret = contents.secret.max(self.current.contents.secret);
+        Settings { contents: Contents { secret, ..contents }, replicas: self.current.replicas, has_typo: false }
+    }
+
+    pub(super) fn roll_back_automatically(&mut self) {
+        self.current = self.last_working();
+        self.previous = self.previous.map(|previous| Settings { replicas: previous.replicas, ..self.current });
+        self.cause = Cause::AutomaticRollback;
+        self.has_canary = false;
+    }
+
+    /// Applies a rollback by the operator. It keeps a secret that was replaced since, unless it undoes only that.
+    /// Secrets up to `removed_secret` no longer exist.
+    pub(super) fn roll_back(&mut self, mut target: Settings, removed_secret: u32) {
+        let from = self.current.contents;
+        let undoes_only_secret = target.contents.differs_only_in_secret(from);
+        if !undoes_only_secret || target.contents.secret <= removed_secret {
+            target.contents.secret = target.contents.secret.max(from.secret);
+        }
+
+        if !undoes_only_secret {
+            self.rejected.retain(|other| !other.differs_only_in_secret(target.contents));
+            self.rejected.push(from);
+        }
+        self.has_canary = false;
+        self.change(target, Cause::Rollback);
+        if self.has_worked(target.contents) {
+            self.prove();
+        }
+    }
+}
+
+/// The change that a deployment has made to one service.
+#[derive(Clone, Copy, Debug, Hash)]
+struct Change {
+    /// The last settings that had worked.
+    before: Settings,
+    after: Settings,
+}
+
+impl Change {
+    /// Returns the settings without this change, and whether one of the changed settings has changed again since.
+    /// Such a setting keeps its current value.
+    fn revert(&self, current: Settings) -> (Settings, bool) {
+        fn revert<T: Copy + PartialEq>(before: T, after: T, current: &mut T) -> bool {
+            if *current == after {
+                *current = before;
+            }
+            before != after && *current != before
+        }
+
+        let Self { before, after } = *self;
+        let mut settings = current;
+        let conflicts = [
+            revert(before.contents.release, after.contents.release, &mut settings.contents.release),
+            revert(before.contents.config, after.contents.config, &mut settings.contents.config),
+            revert(before.replicas, after.replicas, &mut settings.replicas),
+            revert(before.has_typo, after.has_typo, &mut settings.has_typo),
+        ];
+        (settings, conflicts.contains(&true))
+    }
+}
+
+/// All requests that one machine has heard of.
+#[derive(Clone, Debug, Hash)]
+pub(super) struct Requests {
+    pub(super) services: BTreeMap<Service, History>,
+    pub(super) drained: Nodes,
+    pub(super) removed: Nodes,
+    /// The newest release, config and secret.
+    pub(super) newest: Contents,
+    /// The last contents of the secrets that were removed, or 0.
+    pub(super) removed_secret: u32,
+    /// The deployments that `stack rollback` can undo, oldest first.
+    deployments: Vec<BTreeMap<Service, Change>>,
+}
+
+impl Requests {
+    /// Returns the requests after the first deployment.
+    pub(super) fn new() -> Self {
+        let mut services = BTreeMap::new();
+        for service in Service::SERVERS {
+            let settings = Settings { contents: Contents::FIRST, replicas: service.replicas(), has_typo: false };
+            services.insert(service, History::new(settings));
+        }
+
+        Self {
+            services,
+            drained: Nodes::NONE,
+            removed: Nodes::NONE,
+            newest: Contents::FIRST,
+            removed_secret: 0,
+            deployments: Vec::new(),
+        }
+    }
+
+    pub(super) fn of(&self, service: Service) -> &History {
+        &self.services[&service]
+    }
+
+    pub(super) fn history(&mut self, service: Service) -> &mut History {
+        self.services.get_mut(&service).expect("every server has a history")
+    }
+
+    /// Returns the settings of a service in the stack file. Only the web service mounts the secret and the config.
+    pub(super) fn in_file(&self, service: Service, release: Release, has_typo: bool) -> Settings {
+        let files = if service == Service::Web { self.newest } else { Contents::FIRST };
+        let has_typo = has_typo && service.has_constraint();
+        Settings { contents: Contents { release, ..files }, replicas: service.replicas(), has_typo }
+    }
+
+    pub(super) fn deploy(&mut self, release: Release, has_typo: bool) {
+        let mut changes = BTreeMap::new();
+        for service in Service::SERVERS {
+            let after = self.in_file(service, release, has_typo);
+            let history = self.history(service);
+            changes.insert(service, Change { before: history.last_working(), after });
+            history.update(after);
+            history.has_canary = false;
+        }
+        self.deployments.push(changes);
+    }
+
+    pub(super) fn has_deployments(&self) -> bool {
+        !self.deployments.is_empty()
+    }
+
+    /// Returns `true` if a service was created again outside the stack.
+    pub(super) fn has_strangers(&self) -> bool {
+        self.services.values().any(|history| history.created_with != Release::FIRST.number)
+    }
+
+    /// Returns `true` if `stack rollback` may refuse, because something has changed since the last deployment.
+    pub(super) fn has_changed_since_deployment(&self) -> bool {
+        let mut changes = self.deployments.last().into_iter().flatten();
+        self.has_strangers() || changes.any(|(service, change)| change.revert(self.of(*service).current).1)
+    }
+
+    pub(super) fn roll_back_stack(&mut self) {
+        let removed_secret = self.removed_secret;
+        for (service, change) in self.deployments.pop().into_iter().flatten() {
+            let history = self.history(service);
+            if history.created_with == Release::FIRST.number {
+                let (target, _) = change.revert(history.current);
+                history.roll_back(target, removed_secret);
+            }
+        }
+    }
+}
