@@ -163,12 +163,12 @@ mutations! {
         HandedOverAtOnce,
         /// A task does not wait for the tasks of removed services on the same data.
         RemovedWritersIgnored,
-        /// Tasks with anonymous volumes are rebalanced.
-        AnonymousDataMoved,
     }
     incidents {
         /// The latest claim of a volume wins, even over an established volume.
         LaterClaimWins,
+        /// Tasks with anonymous volumes are rebalanced.
+        AnonymousDataMoved,
         /// The latest of several concurrent versions of a service wins as a whole.
         LaterServiceWins,
         /// A job's slot starts while its previous task is stopping on another node.

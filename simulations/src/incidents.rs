@@ -11,12 +11,13 @@ mod reservations;
 mod site;
 mod updates;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_cluster::Command;
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::schedule::SCHEDULE_LABEL;
-use shoal_cluster::intent::model::service::container::{Mount, VolumeName};
+use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
 use shoal_cluster::intent::model::service::volume_template::VolumeTemplate;
 use shoal_cluster::intent::model::service::{ImageRef, Mode, RestartCondition, ServiceSpec, TaskSpec};
 use shoal_cluster::name::Name;
@@ -28,9 +29,10 @@ use crate::parallel;
 
 type Incident = fn(&mut Site) -> Result<(), Harm>;
 
-const INCIDENTS: [(&str, Incident); 20] = [
+const INCIDENTS: [(&str, Incident); 21] = [
     ("a stale manager deploys a database again", stale_deployment),
     ("a node returns with a volume that nobody knew", forgotten_volume),
+    ("a node becomes active next to anonymous volumes", rebalancing),
     ("a stale manager updates a service", stale_update),
     ("two operators update a service at once", two_operators),
     ("a node is drained during a job", drain_during_job),
@@ -155,6 +157,26 @@ fn forgotten_volume(site: &mut Site) -> Result<(), Harm> {
     site.model.write_rows("db")?;
     site.boot_alone(isolated)?;
     site.recover()?;
+    site.model.read_rows()
+}
+
+fn rebalancing(site: &mut Site) -> Result<(), Harm> {
+    let idle = site.machines[0];
+    let names = ["db1", "db2", "db3", "db4", "db5", "db6"];
+    site.set_availability(idle, Availability::Drain)?;
+    for name in names {
+        let source = MountSource::Volume { name: None, no_copy: false, labels: BTreeMap::new() };
+        let mut db = service(name);
+        db.task.container.mounts.push(Mount { target: "/data".to_owned(), read_only: false, source });
+        site.command(idle, Command::CreateService(db))?;
+    }
+    site.wait(15)?;
+    for name in names {
+        site.model.write_rows(name)?;
+    }
+
+    site.set_availability(idle, Availability::Active)?;
+    site.wait(30)?;
     site.model.read_rows()
 }
 

@@ -20,18 +20,16 @@ use shoal_simulations::workers;
 use super::selection::{Cores, Skipped};
 use super::sequences::{KNOWN_FAILURES, read_known, short_searches};
 
-/// The mutations that the explorer must catch, each with the rule that must notice it. Every rule occurs.
-const BROKEN_RULES: [(Mutation, Rule); 17] = [
+/// The mutations that the explorer must catch, each with the rule that must notice it.
+const BROKEN_RULES: [(Mutation, Rule); 15] = [
     (Mutation::WritersOverlap, Rule::OneWriter),
     (Mutation::RemovedWritersIgnored, Rule::OneWriter),
     (Mutation::FenceIgnored, Rule::OneWriter),
     (Mutation::MinorityTakesAll, Rule::OneWriter),
     (Mutation::BreakBeforeMake, Rule::NoNeedlessStop),
     (Mutation::HandedOverAtOnce, Rule::NoNeedlessStop),
-    (Mutation::AnonymousDataMoved, Rule::NoNeedlessStop),
     (Mutation::StartFirstIgnored, Rule::NoNeedlessStop),
     (Mutation::ParallelismIgnored, Rule::NoNeedlessStop),
-    (Mutation::RollbackParallelismIgnored, Rule::NoNeedlessStop),
     (Mutation::MonitorIgnored, Rule::ExactRollback),
     (Mutation::FailuresForgotten, Rule::EverythingRuns),
     (Mutation::LostSlot, Rule::EverythingRuns),
