@@ -23,6 +23,8 @@ pub enum Rules {
     V16 = 16,
     /// Writable bind mounts pin their slots, and tasks that need their host are not rebalanced.
     V17 = 17,
+    /// Tasks report how they ended, and whether they only stand in for a task on a silent node.
+    V18 = 18,
 }
 
 const _: () = assert!(Rules::of(FORMAT).format() == FORMAT, "a new format needs a new rule set");
@@ -37,7 +39,8 @@ impl Rules {
             2..=5 => Self::V5,
             6..=15 => Self::V15,
             16 => Self::V16,
-            17.. => Self::V17,
+            17 => Self::V17,
+            18.. => Self::V18,
         }
     }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::WireError;
 
 /// The newest format that this release reads and writes. It is raised once per release (`releases.txt`).
-pub const FORMAT: u16 = 17;
+pub const FORMAT: u16 = 18;
 
 /// The format of the first release, and of any value without extension fields.
 pub const FORMAT_FIRST: u16 = 1;
