@@ -35,6 +35,7 @@ use crate::reports::task::{TaskReport, TaskState};
 
 mod attempts;
 mod block;
+mod constraints;
 mod containers;
 mod drain;
 mod exclusive;
@@ -104,7 +105,8 @@ pub enum AgentAction {
     ClaimBlock(u16),
     /// Ask a node to confirm that its report is current, because a start or stop on this node depends on it.
     AskConfirmation(NodeId),
-    /// Record that a slot of a job has completed. The fields are the service, the revision and the slot.
+    /// Record that a slot has completed its job or has left the base. The fields are the service, the value of
+    /// [`Completions::revision`](crate::intent::model::job::Completions::revision) and the slot.
     Complete(ServiceId, u64, u32),
     /// Delete the completions that this node recorded for a job that was removed.
     ForgetCompletions(ServiceId),
@@ -244,6 +246,7 @@ impl Agent {
         self.assign_containers(block);
         self.record_completions(cluster);
         self.update_pinned(cluster);
+        self.update_constraints(cluster);
         let mut goals = Goals::new(cluster);
 
         // Observe first, because the steps that stop and start tasks read what these steps record.
@@ -267,6 +270,7 @@ impl Agent {
 
         // These steps follow the starts, so that they cover the new tasks and the slots that had to wait.
         self.watch_servers(now, cluster, &mut goals);
+        self.record_progress(cluster, &mut goals);
         self.await_successors(cluster);
         self.report_given_up(cluster, &mut goals);
         self.report_start_failures(cluster);

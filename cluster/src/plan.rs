@@ -35,7 +35,7 @@ use alloc::vec::Vec;
 
 pub(crate) use self::inputs::{capacity, manages, reserved, stranded};
 use self::names::{Names, Owners};
-use self::placement::{Assignments, Binding, Exclusive, Inputs, Placed, ServiceInput};
+use self::placement::{Assignments, Binding, Exclusive, Inputs, NodeInput, Placed, ServiceInput};
 use self::plugins::Plugins;
 use self::recovery::Recovery;
 use self::routes::{PeerRoute, Routes};
@@ -165,10 +165,13 @@ impl Plan {
 
     /// Returns `true` if a node meets a service's constraints, or if the plan does not know the node or the service.
     pub fn may_run(&self, node: &NodeId, service: &ServiceId) -> bool {
-        let Inputs { services, nodes, .. } = self.inputs().as_ref();
-        let service = services.binary_search_by_key(service, |service| service.id).ok().map(|index| &services[index]);
-        let node = nodes.binary_search_by_key(node, |node| node.id).ok().map(|index| &nodes[index]);
-        service.zip(node).is_none_or(|(service, node)| service.may_run_on(node))
+        self.service_input(service).zip(self.node_input(node)).is_none_or(|(service, node)| service.may_run_on(node))
+    }
+
+    /// Returns the properties of a node that is up.
+    pub(crate) fn node_input(&self, node: &NodeId) -> Option<&NodeInput> {
+        let nodes = &self.inputs().nodes;
+        nodes.binary_search_by_key(node, |node| node.id).ok().map(|index| &*nodes[index])
     }
 
     /// Returns the generic resources and shared ports that a service needs, or `None` if it needs none.
@@ -198,9 +201,7 @@ impl Plan {
 
     /// Like [`Self::may_run`], but also returns `false` if one of the slot's own volumes is on another node.
     pub fn may_run_slot(&self, node: &NodeId, slot: &(ServiceId, u32)) -> bool {
-        let services = &self.inputs().services;
-        let service = services.binary_search_by_key(&slot.0, |service| service.id).ok().map(|index| &services[index]);
-        let has_volumes = match service.and_then(|service| service.binding(slot.1)) {
+        let has_volumes = match self.service_input(&slot.0).and_then(|service| service.binding(slot.1)) {
             Some(Binding::Node(holder)) => holder == *node,
             Some(Binding::Apart) => false,
             Some(Binding::New | Binding::Awaited) | None => true,

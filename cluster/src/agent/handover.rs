@@ -82,15 +82,19 @@ impl Agent {
     /// Returns `true` if another node runs a task in the same unassigned slot, and that task is the one to keep.
     ///
     /// A slot has two tasks if it loses its assignment during a handover or a partition. All nodes rank the tasks
-    /// alike: first those on older releases, which never give way, then those of the target, then by node id.
+    /// alike. Tasks on eligible nodes come first. Then come those on older releases, which never give way, then those
+    /// of the target, and then the node id decides.
     pub(super) fn is_duplicate(&self, task: &Task, cluster: StateRef<'_>, target: u64) -> bool {
         let slot = task.slot();
-        let rank = |member: &Member, revision: u64| (member.meta.rules() >= Rules::V15, revision != target, member.id);
-        let own = (true, task.report.revision != target, self.own);
+        let is_excluded = |node: &NodeId| !cluster.plan.may_run_slot(node, &slot);
+        let rank = |member: &Member, revision: u64| {
+            (is_excluded(&member.id), member.meta.rules() >= Rules::V15, revision != target, member.id)
+        };
+        let own = (is_excluded(&self.own), true, task.report.revision != target, self.own);
 
         let keeps_tasks = |member: &&Member| {
             let is_known = member.id != self.own && member.state.is_up() && cluster.reports.is_confirmed(&member.id);
-            is_known && !is_evacuating(member, cluster) && cluster.plan.may_run_slot(&member.id, &slot)
+            is_known && !is_evacuating(member, cluster)
         };
         cluster.membership.members().values().filter(keeps_tasks).any(|member| {
             let report = cluster.reports.of(&member.id);
@@ -120,7 +124,7 @@ impl Agent {
         let is_fallback = matches!(goal.stage, Stage::Forward(_))
             && goal.config.order == UpdateOrder::StartFirst
             && task.report.revision != goal.target.revision
-            && !self.must_go(&task.report, cluster)
+            && !self.must_go_without_successor(task, cluster)
             && !goals.probation(service).is_zero();
 
         let (id, slot) = task.slot();
@@ -136,7 +140,7 @@ impl Agent {
 
         let over = report.attempts_in(id, slot..=slot).filter(|(_, past)| match past.next {
             Next::Another => false,
-            Next::GivenUp => self.must_go(&task.report, cluster),
+            Next::GivenUp => self.must_go_without_successor(task, cluster),
             Next::Done => true,
         });
 

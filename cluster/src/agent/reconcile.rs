@@ -207,16 +207,16 @@ impl Agent {
             // The new node does not run the slot yet.
             Some(_) => Decision::Keep,
             None if report.state < TaskState::Running => Decision::Stop,
-            None if self.must_go(report, cluster) && !self.hands_over(cluster) => Decision::StopSoon,
+            None if self.must_go_without_successor(task, cluster) && !self.hands_over(cluster) => Decision::StopSoon,
             None if self.is_duplicate(task, cluster, goals.of(service).target.revision) => Decision::StopSoon,
-            // No node has room for the slot, or this node is leaving and stops such tasks last.
+            // No node can take the slot, or this node is leaving and stops such tasks last.
             None => Decision::Keep,
         }
     }
 
-    /// Returns `true` if a task whose slot is not assigned here must stop even without a successor. That is the case
-    /// if this node is drained or leaving, no longer meets the constraints, lacks the slot's volumes, or should not
-    /// run this global service.
+    /// Returns `true` if a task whose slot is not assigned here cannot stay. That is the case if this node is
+    /// drained or leaving, does not meet the constraints, lacks the slot's volumes, or should not run this global
+    /// service.
     pub(super) fn must_go(&self, report: &TaskReport, cluster: StateRef<'_>) -> bool {
         let global = cluster.intent.service(&report.service).is_some_and(|service| service.spec.mode.is_global());
         self.is_evacuating(cluster) || global || !cluster.plan.may_run_slot(&self.own, &(report.service, report.slot))
@@ -247,10 +247,11 @@ impl Agent {
             let outdated = tasks.filter(|task| task.revision != aim.revision);
             let states: Vec<(TaskId, TaskState)> = outdated.map(|task| (task.id, task.state)).collect();
             for (id, state) in states {
+                let is_due = goals.reaches(service, slot.1) || goals.ends_canary(service, slot.1, before);
                 let stops = match state {
                     TaskState::Accepted | TaskState::Preparing | TaskState::Starting => true,
                     TaskState::Running if self.keeps_running_tasks(cluster, service, aim, goals) => false,
-                    TaskState::Running if !goals.reaches(service, slot.1) => false,
+                    TaskState::Running if !is_due => false,
                     TaskState::Running => {
                         let succeeded = self.slots.get(&slot).is_some_and(|known| known.is_done_with(aim.revision));
                         let stops_first = !goals.starts_beside(service, slot.1, before);
@@ -341,7 +342,7 @@ impl Agent {
     }
 
     /// Returns `true` if a task mounts this node's copy of a volume that another node holds.
-    fn has_lost_volume(&self, task: &Task, cluster: StateRef<'_>) -> bool {
+    pub(super) fn has_lost_volume(&self, task: &Task, cluster: StateRef<'_>) -> bool {
         let volumes = cluster.intent.volumes();
         task.volumes.iter().any(|name| volumes.get(name).is_some_and(|holder| *holder != self.own))
     }

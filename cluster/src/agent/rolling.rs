@@ -7,6 +7,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use core::time::Duration;
 
 use super::restart::Restart;
+use super::start_failures::has_exited;
 use super::task::{Task, Trial};
 use super::{Agent, AgentAction, Slot, handover};
 use crate::clock::{Instant, Now};
@@ -16,10 +17,11 @@ use crate::intent::model::update::UpdateOrder;
 use crate::limits::FAILED_SLOTS_MAX;
 use crate::mutation::{self, Mutation};
 use crate::plan::rollout::{self, Aim, Goal, Stage, Watermark};
-use crate::plan::{StateRef, attempts};
+use crate::plan::{StateRef, attempts, canary};
 use crate::reports::attempts::Next;
 use crate::reports::item::Failures;
 use crate::reports::task::TaskState;
+use crate::rules::Rules;
 
 /// Caches the rollout state of each service for one reconciliation.
 pub(super) struct Goals<'a> {
@@ -61,18 +63,29 @@ impl<'a> Goals<'a> {
         watermark.includes(slot)
     }
 
-    /// Returns the revision and spec that a slot should run. `before` is the slot's last revision on this node.
+    /// Returns the revision and spec that a slot should run. `before` is from [`Agent::revision_of`].
     ///
     /// A slot that has been updated stays updated, even if the watermark falls back because a lower slot has failed.
+    /// So does a slot that has lost its task or its node, because the base may be unable to read its data.
     pub(super) fn aim(&mut self, service: &'a Service, slot: u32, before: Option<u64>) -> Aim<'a> {
         let goal = self.of(service);
         match (goal.stage, goal.base) {
             (Stage::Forward(_), Some(base)) if self.fallen_back.contains(&service.id) => base,
+            (Stage::Forward(_), Some(base)) if self.ends_canary(service, slot, before) => base,
             (Stage::Forward(_) | Stage::Frozen, Some(base)) if before != Some(goal.target.revision) => {
-                if self.reaches(service, slot) || self.is_stranded(service, slot, base) { goal.target } else { base }
+                let is_updated = (before.is_none() && self.cluster.intent.has_left_base(service, slot))
+                    || self.reaches(service, slot)
+                    || self.is_stranded(service, slot, base);
+                if is_updated { goal.target } else { base }
             }
             (Stage::Settled | Stage::Forward(_) | Stage::Rollback(_) | Stage::Frozen, _) => goal.target,
         }
+    }
+
+    /// Returns `true` if a canary must return to the base, because scaling has removed all slots that ran the base.
+    pub(super) fn ends_canary(&self, service: &Service, slot: u32, before: Option<u64>) -> bool {
+        before.is_none_or(|before| before == service.revision)
+            && canary::is_displaced(service, slot, self.cluster.intent)
     }
 
     /// Returns `true` if a slot cannot run the base revision, because the slot is assigned to a node without that
@@ -134,7 +147,7 @@ impl<'a> Goals<'a> {
 }
 
 impl Agent {
-    /// Returns the slot's last revision on this node.
+    /// Returns the target if the slot has been updated on this node, and otherwise the revision of its live task.
     ///
     /// A slot with a live task of the target has been updated, even if this daemon never saw the update, so a
     /// restarted daemon does not revert the slot. A slot with only outdated live tasks has not been updated, and waits
@@ -145,7 +158,43 @@ impl Agent {
             return Some(target);
         }
         let predecessor = live().find(|task| task.report.state < TaskState::Stopping).map(|task| task.report.revision);
-        predecessor.or_else(|| self.slots.get(slot).map(Restart::revision))
+        predecessor.or_else(|| self.slots.get(slot).map(Restart::revision).filter(|last| *last == target))
+    }
+
+    /// Records in intent which slots have left the base.
+    pub(super) fn record_progress<'a>(&mut self, cluster: StateRef<'a>, goals: &mut Goals<'a>) {
+        if cluster.intent.rules() < Rules::V18 {
+            return;
+        }
+
+        let mut updated = BTreeSet::new();
+        let mut outdated = BTreeSet::new();
+        for task in self.tasks.values() {
+            let Some(service) = cluster.intent.service(&task.report.service) else { continue };
+            let goal = goals.of(service);
+            let Some(rollout) = service.rollout.filter(|_| goal.base.is_some() && !service.spec.mode.is_job()) else {
+                continue;
+            };
+
+            // A task that could not be started has changed no data, and an exit may belong to an earlier rollout.
+            let is_running = task.report.state == TaskState::Running;
+            let is_of_rollout = task.trial.is_some_and(|trial| trial.direction == rollout.id.forward());
+            if task.report.revision != goal.target.revision {
+                if is_running {
+                    outdated.insert(task.slot());
+                }
+            } else if (is_running || (is_of_rollout && has_exited(&task.report)))
+                && !cluster.intent.has_left_base(service, task.report.slot)
+                && let Some(version) = service.last_version_on_base()
+            {
+                updated.insert((task.slot(), version));
+            }
+        }
+
+        // With start-first, the old task serves the slot until it is stopped, and the new task may never replace it.
+        for ((service, slot), version) in updated.into_iter().filter(|(slot, _)| !outdated.contains(slot)) {
+            self.actions.push_back(AgentAction::Complete(service, version, slot));
+        }
     }
 
     /// Updates which tasks are monitored, and reports those that have run long enough. A stable task lets the next
@@ -155,18 +204,26 @@ impl Agent {
             task.trial = None;
             let Some(service) = cluster.intent.service(&task.report.service) else { continue };
             let trial = goals.trial(service, task.report.revision);
-            let Some(trial) = trial.filter(|trial| task.report.proven != Some(trial.direction)) else { continue };
-            task.trial = Some(trial);
+            task.trial = trial.filter(|trial| task.report.proven != Some(trial.direction));
 
-            let delay = Duration::from_millis(goals.of(service).config.delay_ms);
-            let times = [goals.probation(service), trial.monitor].map(|time| time + delay);
+            // After the rollout has ended, a task can still prove the revision, but its exit no longer counts.
+            let goal = goals.of(service);
+            let direction = goal.direction().or_else(|| cluster.intent.awaited_proof(service));
+            let Some(direction) = direction else { continue };
+            if task.report.revision != goal.target.revision || task.report.proven == Some(direction) {
+                continue;
+            }
+
+            let delay = Duration::from_millis(goal.config.delay_ms);
+            let monitor = Duration::from_millis(goal.config.monitor_ms);
+            let times = [goals.probation(service), monitor].map(|time| time + delay);
             let times = if mutation::on(Mutation::MonitorIgnored) { [Duration::ZERO; 2] } else { times };
             let dues = times.map(|time| task.due(time));
 
             let before = (task.report.stable, task.report.proven);
             for (mark, due) in [&mut task.report.stable, &mut task.report.proven].into_iter().zip(dues) {
-                match due.filter(|_| *mark != Some(trial.direction)) {
-                    Some(due) if due <= now.mono => *mark = Some(trial.direction),
+                match due.filter(|_| *mark != Some(direction)) {
+                    Some(due) if due <= now.mono => *mark = Some(direction),
                     Some(due) => wake(&mut self.wake_at, due),
                     None => {}
                 }

@@ -12,8 +12,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-pub(super) use self::evidence::has_image;
-use self::evidence::{Evidence, has_exited};
+use self::evidence::Evidence;
+pub(super) use self::evidence::{has_exited, has_image};
 use self::failing::{Failing, Signs};
 use super::rolling::{Goals, wake};
 use super::task::Task;

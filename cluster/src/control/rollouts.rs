@@ -58,7 +58,8 @@ impl RolloutController {
         self.seen = changes;
         self.update_owners(ctx, same_managers);
 
-        let proposed: Vec<Ruling> = ctx.intent.rolling().filter_map(|service| self.ruling(ctx, service)).collect();
+        let proposed: Vec<Ruling> =
+            ctx.intent.awaiting_verdict().filter_map(|service| self.ruling(ctx, service)).collect();
         // This comes before `permitted`, which drops the premature verdicts.
         self.is_waiting = proposed.iter().any(|ruling| verdicts::is_premature(ctx, ruling));
 
@@ -86,7 +87,7 @@ impl RolloutController {
             return;
         }
 
-        for rollout in ctx.intent.rolling().filter_map(|service| service.rollout) {
+        for rollout in ctx.intent.awaiting_verdict().filter_map(|service| service.rollout) {
             let cached = previous.get(&rollout.id).copied().filter(is_still_valid);
             if let Some(owner) = cached.or_else(|| owner(ctx, rollout.id)) {
                 self.owners.insert(rollout.id, owner);

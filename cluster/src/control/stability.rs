@@ -85,7 +85,8 @@ impl StabilityController {
         if ctx.intent.rules() == Rules::V16 {
             // Data comes first, because the report has a limit.
             for mobility in [Mobility::LeavesData, Mobility::NeedsHost] {
-                let found = ctx.intent.services().filter(|it| it.mobility(ctx.intent.verdict(it)) == mobility);
+                let found =
+                    ctx.intent.services().filter(|it| it.mobility(ctx.intent.verdict(it), Rules::V16) == mobility);
                 services.extend(found.map(|service| service.id));
             }
         }

@@ -132,7 +132,11 @@ impl Intent {
         }) {
             self.trust_changes += 1;
         }
+        let service = |(id, _)| self.served.service(&id);
         match key.kind() {
+            // The plan does not depend on the progress of a rollout, which is written once for each slot.
+            Some(Kind::Completions)
+                if key.completions_of().and_then(service).is_some_and(|it| !it.spec.mode.is_job()) => {}
             Some(
                 Kind::Service
                 | Kind::Node

@@ -14,6 +14,7 @@ pub mod job;
 pub mod monitoring;
 pub mod node;
 pub mod object;
+mod progress;
 pub mod removed;
 pub(crate) mod rollback;
 pub mod runs;

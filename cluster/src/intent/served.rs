@@ -126,11 +126,11 @@ impl Served {
         self.rolling.iter()
     }
 
-    /// Returns the current rollouts that a cut-off manager has paused.
-    pub(super) fn provisional_pauses(&self) -> impl Iterator<Item = (&Service, &Ruling)> {
-        let paused = self.rulings.values().map(|(ruling, _)| ruling).filter(|ruling| ruling.is_provisional());
-        let paused = paused.filter_map(|ruling| Some((self.service(&ruling.service)?, ruling)));
-        paused.filter(|(service, ruling)| service.rollout.is_some_and(|rollout| rollout.id == ruling.rollout))
+    /// Returns the selected verdicts on current rollouts, with their services.
+    pub(super) fn current_rulings(&self, selects: fn(&Ruling) -> bool) -> impl Iterator<Item = (&Service, &Ruling)> {
+        let found = self.rulings.values().map(|(ruling, _)| ruling).filter(move |ruling| selects(ruling));
+        let found = found.filter_map(|ruling| Some((self.service(&ruling.service)?, ruling)));
+        found.filter(|(service, ruling)| service.rollout.is_some_and(|rollout| rollout.id == ruling.rollout))
     }
 
     /// Returns `true` if a verdict rolled the service back.
@@ -350,7 +350,7 @@ impl Served {
             match service_of(value) {
                 Some((service, newer)) if service.id == winner.id && service.spec.name == winner.spec.name => {
                     needs = needs.max(newer);
-                    let ended = self.verdict(&service).ended();
+                    let ended = self.proven_verdict(&service).ended();
                     branches.push(Branch::new(service, version, ended));
                 }
                 Some(_) | None => has_other_service = true,
@@ -391,6 +391,11 @@ impl Served {
             Some(_) if service.spec.mode.is_job() => Verdict::Completed,
             Some(rollout) => self.ruling(&service.id, rollout.id).map(|(ruling, _)| ruling.verdict).unwrap_or_default(),
         }
+    }
+
+    pub(super) fn proven_verdict(&self, service: &Service) -> Verdict {
+        let ruling = service.rollout.and_then(|rollout| self.ruling(&service.id, rollout.id));
+        if ruling.is_some_and(|(ruling, _)| ruling.is_unproven) { Verdict::Progressing } else { self.verdict(service) }
     }
 
     /// A worker's write to its own register can only record that it has left. It never changes the node's spec.

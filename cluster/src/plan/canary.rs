@@ -6,8 +6,9 @@ use alloc::vec::Vec;
 
 use super::StateRef;
 use super::rollout::{Goal, Progress, Watermark, passes_over};
+use crate::intent::Intent;
 use crate::intent::model::canary::{Canary, Comparison, MILLION, Phase, Policy};
-use crate::intent::model::service::Service;
+use crate::intent::model::service::{Mode, Service};
 use crate::intent::model::update::Verdict;
 use crate::reports::task::TaskState;
 
@@ -94,6 +95,17 @@ pub(super) fn slots(service: &Service, policy: &Policy, goal: &Goal<'_>, cluster
     let able: Vec<_> = assigned.filter(|(_, node)| !passes_over(service, goal, cluster, node)).collect();
     let count = (policy.tasks as usize).min(able.len().saturating_sub(1)).max(1);
     able.get(count - 1).map_or(Watermark::Closed, |(slot, _)| Watermark::Upto(*slot))
+}
+
+/// Returns `true` if a slot would be a canary, but has to keep the base because it is the last slot.
+///
+/// A slot with its own volumes is never taken back, because only the target may be able to read them.
+pub(crate) fn is_displaced(service: &Service, slot: u32, intent: &Intent) -> bool {
+    let spec = &service.spec;
+    let is_last = spec.mode == Mode::Replicated && slot == spec.replicas && slot > 1;
+    is_last
+        && !spec.task.container.has_slot_volumes()
+        && intent.undecided_canary(service).is_some_and(|canary| slot <= canary.policy.tasks)
 }
 
 /// Returns the phase that an undecided canary should have now.

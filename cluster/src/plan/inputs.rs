@@ -12,6 +12,7 @@ use crate::intent::Intent;
 use crate::intent::model::node::Availability;
 use crate::intent::model::service::mobility::Mobility;
 use crate::intent::model::service::{Mode, REBALANCE_LABEL, Service, ServiceSpec};
+use crate::intent::model::update::Verdict;
 use crate::limits::PLACED_PER_NODE_MAX;
 use crate::membership::Membership;
 use crate::membership::member::{Member, NodeMeta, Role};
@@ -57,14 +58,25 @@ pub(super) fn mark_not_rebalanced(
     for index in 0..services.len() {
         let Some(service) = intent.service(&services[index].id) else { continue };
         let is_reported = reported.contains(&service.id) && !service.spec.labels.contains_key(REBALANCE_LABEL);
-        let needs_host =
-            intent.rules() >= Rules::V17 && service.mobility(intent.verdict(service)) == Mobility::NeedsHost;
-
-        let not_rebalanced = is_reported || needs_host;
+        let not_rebalanced = is_reported || (needs_host(intent, service) && !is_spread_by_force(intent, service));
         if services[index].not_rebalanced != not_rebalanced {
             Arc::make_mut(services)[index].not_rebalanced = not_rebalanced;
         }
     }
+}
+
+fn needs_host(intent: &Intent, service: &Service) -> bool {
+    intent.rules() >= Rules::V17 && service.mobility(intent.verdict(service), intent.rules()) == Mobility::NeedsHost
+}
+
+/// Returns `true` while a forced update rebalances a service that needs its hosts. Other services do not have to move
+/// during the update, because they are rebalanced after it.
+pub(super) fn is_spread_by_force(intent: &Intent, service: &Service) -> bool {
+    intent.rules() >= Rules::V18
+        && intent.verdict(service) == Verdict::Progressing
+        && intent.undecided_canary(service).is_none()
+        && needs_host(intent, service)
+        && service.is_forced_update()
 }
 
 /// Makes each service avoid the nodes that report that they cannot start its tasks.
@@ -211,7 +223,7 @@ pub(super) fn job(intent: &Intent, service: &Service) -> Option<Job> {
 /// Returns `true` if a service's label or its data pin its slots.
 fn is_pinned(intent: &Intent, service: &Service) -> bool {
     let leaves_data = if intent.rules() >= Rules::V17 {
-        service.mobility(intent.verdict(service)) == Mobility::LeavesData
+        service.mobility(intent.verdict(service), intent.rules()) == Mobility::LeavesData
     } else {
         intent.rules() >= Rules::V16 && service.spec.has_anonymous_data()
     };

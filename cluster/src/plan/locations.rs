@@ -5,6 +5,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
+use super::inputs::is_spread_by_force;
 use super::placement::{Location, Phase, ServiceInput};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
@@ -25,7 +26,7 @@ pub(super) fn moves_max(intent: &Intent, service: &Service) -> Option<u32> {
     }
 
     // A rollout already replaces as many tasks as the parallelism allows.
-    if service.base().is_some() && intent.verdict(service).is_open() {
+    if service.base().is_some() && intent.verdict(service).is_open() && !is_spread_by_force(intent, service) {
         return Some(0);
     }
 

@@ -223,6 +223,7 @@ mod tests {
                 task: None,
                 canary: Default::default(),
                 basis: None,
+                is_unproven: false,
             },
         );
         assert_eq!(first(&ports(&intent)), [(8080, 1)].into());

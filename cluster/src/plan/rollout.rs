@@ -363,8 +363,9 @@ pub fn is_proven(service: &Service, goal: &Goal<'_>, cluster: StateRef<'_>) -> b
 
 /// Returns the next verdict, if the reports show that the rollout has advanced beyond `verdict`.
 pub fn ruling(service: &Service, verdict: Verdict, cluster: StateRef<'_>) -> Option<Ruling> {
-    let rollout = service.rollout.filter(|_| verdict.is_open())?;
+    let rollout = service.rollout?;
     let goal = Goal::of(service, verdict);
+    let Some(direction) = goal.direction() else { return late_completion(service, &goal, cluster) };
     let progress = Progress::of(service, &goal, cluster);
     let canary = cluster.intent.ruling(service).map(|(ruling, _)| ruling.canary).unwrap_or_default();
 
@@ -374,11 +375,7 @@ pub fn ruling(service: &Service, verdict: Verdict, cluster: StateRef<'_>) -> Opt
     let needs_promotion = is_held && (canary != Phase::Starting || !progress.slots.is_empty());
     let is_over = progress.is_over(service) && !needs_promotion;
 
-    let back = match verdict {
-        Verdict::RolledBack => true,
-        Verdict::Progressing => false,
-        Verdict::Completed | Verdict::Paused | Verdict::RollbackCompleted | Verdict::RollbackPaused => return None,
-    };
+    let back = verdict.is_back();
     let (verdict, task) = match goal.config.failure_action {
         FailureAction::Rollback if has_failed && !back && goal.base.is_some() => {
             (Verdict::RolledBack, progress.failed_task)
@@ -393,5 +390,52 @@ pub fn ruling(service: &Service, verdict: Verdict, cluster: StateRef<'_>) -> Opt
         FailureAction::Rollback | FailureAction::Pause | FailureAction::Continue => return None,
     };
 
-    Some(Ruling { service: service.id, rollout: rollout.id, verdict, task, canary, basis: None })
+    let is_unproven = verdict == Verdict::Completed
+        && cluster.intent.rules() >= Rules::V18
+        && !proofs(service, &goal, direction, cluster).any(|has_proof| has_proof);
+    Some(Ruling { service: service.id, rollout: rollout.id, verdict, task, canary, basis: None, is_unproven })
+}
+
+/// Returns the completion of a rollout that has ended without proof, if its tasks have proven it since.
+fn late_completion(service: &Service, goal: &Goal<'_>, cluster: StateRef<'_>) -> Option<Ruling> {
+    let direction = cluster.intent.awaited_proof(service)?;
+    let (ruling, _) = cluster.intent.ruling(service)?;
+    let proven = proofs(service, goal, direction, cluster).filter(|has_proof| *has_proof).count();
+
+    // A pause ends only if it holds nothing back, because a completion updates the slots that have no node now.
+    let needed = if !ruling.verdict.is_paused() {
+        1
+    } else if service.spec.mode == Mode::Replicated {
+        service.spec.replicas as usize
+    } else if cluster.plan.inputs().has_down_members {
+        return None;
+    } else {
+        cluster.plan.assignments.slots(&service.id).count()
+    };
+    let needs_promotion = ruling.verdict == Verdict::Paused
+        && cluster.intent.canary(service).is_some_and(|canary| canary.phase != Phase::Promoted);
+    if proven < needed.max(1) || needs_promotion {
+        return None;
+    }
+
+    let verdict = if ruling.verdict.is_back() { Verdict::RollbackCompleted } else { Verdict::Completed };
+    Some(Ruling { verdict, task: None, is_unproven: false, ..ruling })
+}
+
+/// Returns for each assigned slot whether it shows that the target works: its task is proven, or has done its work.
+fn proofs(
+    service: &Service,
+    goal: &Goal<'_>,
+    direction: RolloutDirection,
+    cluster: StateRef<'_>,
+) -> impl Iterator<Item = bool> {
+    let (id, revision) = (service.id, goal.target.revision);
+    let slots = cluster.plan.assignments.slots(&service.id).filter(|(slot, _)| service.spec.has_slot(*slot));
+
+    slots.map(move |(slot, node)| {
+        let Some(report) = confirmed_report(cluster, &node) else { return false };
+        let mut running = report.tasks_in(id, slot..=slot).filter(|task| task.state == TaskState::Running);
+        running.any(|task| task.revision == revision && task.proven == Some(direction))
+            || report.attempts.get(&(id, slot, revision)).is_some_and(|attempts| attempts.next == Next::Done)
+    })
 }

@@ -387,6 +387,7 @@ mod tests {
                 task: None,
                 canary: Default::default(),
                 basis: None,
+                is_unproven: false,
             },
         );
         intent

@@ -334,6 +334,7 @@ fn ruling() -> Ruling {
         task: Some(TaskId([0x33; 16])),
         canary: Default::default(),
         basis: None,
+        is_unproven: false,
     }
 }
 
@@ -359,6 +360,7 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         backup_vectors(),
         zone_vectors(),
         origin_vectors(),
+        vec![("value unproven", extension::encode(&Ruling { is_unproven: true, ..ruling() }))],
     ]
     .concat()
 }

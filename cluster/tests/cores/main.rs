@@ -24,6 +24,7 @@ mod merges;
 mod objects;
 mod placement;
 mod plugins;
+mod progress;
 mod published;
 mod rebalancing;
 mod recovery;

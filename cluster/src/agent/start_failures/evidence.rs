@@ -97,7 +97,7 @@ impl Evidence {
 
 /// Returns `true` if the process of a finished task has run. The exit codes 125 to 127 may also stand for a container
 /// that could not be started.
-pub(super) fn has_exited(task: &TaskReport) -> bool {
+pub(in crate::agent) fn has_exited(task: &TaskReport) -> bool {
     matches!(task.state, TaskState::Complete | TaskState::Failed)
         && task.exit_code.is_some_and(|code| !(125..=127).contains(&code))
 }

@@ -34,7 +34,15 @@ fn drop_volume(world: &mut World, verdict: Verdict) {
     world.intent.write_service(2, &web);
     world.intent.write_ruling(
         2,
-        &Ruling { service: WEB, rollout, verdict, task: None, canary: Default::default(), basis: None },
+        &Ruling {
+            service: WEB,
+            rollout,
+            verdict,
+            task: None,
+            canary: Default::default(),
+            basis: None,
+            is_unproven: false,
+        },
     );
 }
 

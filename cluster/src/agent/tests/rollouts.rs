@@ -44,6 +44,7 @@ fn rule(world: &mut World, verdict: Verdict) {
         task: None,
         canary: Default::default(),
         basis: None,
+        is_unproven: false,
     };
     world.intent.write_ruling(1, &ruling);
     world.settle();

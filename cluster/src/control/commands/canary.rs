@@ -76,5 +76,5 @@ fn can_time_hold(ctx: &Context, phase: Phase) -> bool {
 
 fn ruling(service: ServiceId, rollout: RolloutId, canary: Phase) -> Ruling {
     let verdict = if matches!(canary, Phase::Rejected(_)) { Verdict::RolledBack } else { Verdict::Progressing };
-    Ruling { service, rollout, verdict, task: None, canary, basis: None }
+    Ruling { service, rollout, verdict, task: None, canary, basis: None, is_unproven: false }
 }

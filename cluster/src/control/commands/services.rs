@@ -248,7 +248,7 @@ pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, 
     let history = if spec.has_settings_of(&current.requested()) && !has_grown {
         current.history.clone()
     } else {
-        current.history_with(verdict.ended(), &spec)
+        current.history_with(ctx.intent.proven_verdict(current).ended(), &spec)
     };
 
     let changes = if ctx.intent.rules() >= Rules::V16 {

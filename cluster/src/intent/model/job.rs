@@ -20,13 +20,14 @@ use crate::wire::extension::{self, Extensible};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotSet(BTreeMap<u32, u64>);
 
-/// The slots of a job that completed on one node.
+/// The slots of a job that completed on one node. For other services, the slots that have left the base there.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Completions {
     pub service: ServiceId,
     /// The node that ran the slots and wrote this record.
     pub node: NodeId,
-    /// The revision of the tasks. Completions apply only while this is the job's revision.
+    /// The revision of the tasks. Completions apply only while this is the job's revision. Other services store a
+    /// version here, as [`Intent::has_left_base`] expects.
     pub revision: u64,
     pub slots: SlotSet,
 }

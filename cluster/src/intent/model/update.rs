@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::canary::Phase;
 use super::history::Ended;
-use crate::id::{RolloutId, ServiceId, TaskId};
+use crate::id::{RolloutDirection, RolloutId, ServiceId, TaskId};
 use crate::wire::extension::{Extensible, Field, extension_field};
 
 /// Controls how slots are updated to another revision. The names and defaults are Docker's.
@@ -143,6 +143,9 @@ pub struct Ruling {
     /// `None` if the verdict was written before format 17.
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub basis: Option<Basis>,
+    /// Whether the rollout has completed although no task has shown that the revision works.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub is_unproven: bool,
 }
 
 /// What the author of a verdict knew.
@@ -176,6 +179,20 @@ impl Ruling {
         (self.basis.map_or(Authority::Full, |basis| basis.authority), is_completed, *self)
     }
 
+    /// Returns the direction in which tasks can still prove a rollout that has ended without proof.
+    pub(crate) fn awaited_proof(&self) -> Option<RolloutDirection> {
+        match self.verdict {
+            Verdict::Completed if self.is_unproven => Some(self.rollout.forward()),
+            Verdict::Paused if !self.is_provisional() => Some(self.rollout.forward()),
+            Verdict::RollbackPaused => Some(self.rollout.rollback()),
+            Verdict::Progressing
+            | Verdict::Completed
+            | Verdict::Paused
+            | Verdict::RolledBack
+            | Verdict::RollbackCompleted => None,
+        }
+    }
+
     /// Returns `true` for a pause that ends when a manager without doubt sees it.
     pub fn is_provisional(&self) -> bool {
         self.verdict == Verdict::Paused && self.basis.is_some_and(|basis| basis.authority == Authority::CutOff)
@@ -183,6 +200,9 @@ impl Ruling {
 }
 
 impl Extensible for Ruling {
-    const EXTENSIONS: &'static [Field<Self>] =
-        &[extension_field!(1, since 16, canary), extension_field!(2, since 17, basis)];
+    const EXTENSIONS: &'static [Field<Self>] = &[
+        extension_field!(1, since 16, canary),
+        extension_field!(2, since 17, basis),
+        extension_field!(3, since 18, is_unproven),
+    ];
 }

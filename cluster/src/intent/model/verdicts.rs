@@ -5,8 +5,10 @@ use alloc::borrow::Cow;
 use super::service::{Service, ServiceSpec};
 use super::update::{Ruling, Verdict};
 use crate::clock::Stamp;
+use crate::id::RolloutDirection;
 use crate::intent::key::Key;
 use crate::intent::{Entry, Intent};
+use crate::rules::Rules;
 use crate::wire::extension;
 
 impl Intent {
@@ -22,6 +24,26 @@ impl Intent {
         self.served.verdict(service)
     }
 
+    /// Like [`Self::verdict`], but a completion counts only once a task has proven the revision. Use this verdict to ask
+    /// which version has worked.
+    pub fn proven_verdict(&self, service: &Service) -> Verdict {
+        self.served.proven_verdict(service)
+    }
+
+    /// See [`Ruling::awaited_proof`].
+    pub(crate) fn awaited_proof(&self, service: &Service) -> Option<RolloutDirection> {
+        if self.rules() < Rules::V18 {
+            return None;
+        }
+        self.ruling(service)?.0.awaited_proof()
+    }
+
+    /// Returns the services on whose rollout another verdict can follow.
+    pub(crate) fn awaiting_verdict(&self) -> impl Iterator<Item = &Service> {
+        let ended = self.served.current_rulings(|ruling| ruling.awaited_proof().is_some());
+        self.rolling().chain(ended.map(|(service, _)| service))
+    }
+
     /// Returns the spec that applies to a service under its current verdict. See [`Service::in_force`].
     pub fn in_force<'a>(&self, service: &'a Service) -> Cow<'a, ServiceSpec> {
         service.in_force(self.served.is_back(&service.id))
@@ -34,7 +56,7 @@ impl Intent {
 
     /// Returns the services whose rollout has a [provisional](Ruling::is_provisional) pause.
     pub(crate) fn provisional_pauses(&self) -> impl Iterator<Item = (&Service, &Ruling)> {
-        self.served.provisional_pauses()
+        self.served.current_rulings(Ruling::is_provisional)
     }
 
     /// Returns a counter that increases when a verdict changes.

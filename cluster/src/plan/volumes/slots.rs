@@ -276,6 +276,7 @@ mod tests {
                 task: None,
                 canary: Default::default(),
                 basis: None,
+                is_unproven: false,
             },
         );
         nodes_of(&planned(&intent, &THREE), 1)

@@ -6,6 +6,27 @@ use super::container::{ContainerOptions, MountSource};
 use super::runtime::AppArmor;
 use super::{Mode, REBALANCE_LABEL, Service, ServiceSpec, TaskSpec};
 use crate::intent::model::update::Verdict;
+use crate::rules::Rules;
+
+/// The paths that describe a host's own set-up. Every host has them, and a task that reads them works on any host.
+const STANDARD_PATHS: [&str; 12] = [
+    "/etc/group",
+    "/etc/hostname",
+    "/etc/hosts",
+    "/etc/localtime",
+    "/etc/machine-id",
+    "/etc/os-release",
+    "/etc/passwd",
+    "/etc/resolv.conf",
+    "/etc/ssl/certs",
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/timezone",
+    "/usr/share/zoneinfo",
+];
+
+fn is_standard(path: &str) -> bool {
+    STANDARD_PATHS.contains(&path.trim_end_matches('/')) || path.starts_with("/usr/share/zoneinfo/")
+}
 
 /// What is known about moving a healthy task to another node. Later variants are more restrictive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,19 +41,26 @@ pub(crate) enum Mobility {
 
 impl Service {
     /// Returns the most restrictive mobility of the revisions that slots may still start under this verdict.
-    pub(crate) fn mobility(&self, verdict: Verdict) -> Mobility {
+    pub(crate) fn mobility(&self, verdict: Verdict, rules: Rules) -> Mobility {
         if self.spec.mode != Mode::Replicated || self.spec.labels.contains_key(REBALANCE_LABEL) {
             return Mobility::Free;
         }
-        self.in_use(verdict).map(ServiceSpec::mobility).max().unwrap_or(Mobility::Free)
+        self.in_use(verdict).map(|spec| spec.mobility(rules)).max().unwrap_or(Mobility::Free)
+    }
+
+    /// Returns `true` if the last update only replaces the tasks of the base, as `service update --force` does.
+    pub(crate) fn is_forced_update(&self) -> bool {
+        let Some(base) = self.base().map(|base| &base.spec.task) else { return false };
+        let force_update = self.spec.task.force_update;
+        force_update > base.force_update && self.spec.task == TaskSpec { force_update, ..base.clone() }
     }
 }
 
 impl ServiceSpec {
-    fn mobility(&self) -> Mobility {
+    fn mobility(&self, rules: Rules) -> Mobility {
         if self.task.has_anonymous_volume() || !self.task.written_host_paths().is_empty() {
             Mobility::LeavesData
-        } else if self.task.runs_on_any_host() && !self.endpoint.is_on_hosts() {
+        } else if self.task.runs_on_any_host(rules) && !self.endpoint.is_on_hosts() {
             // Clients reach a `mode=host` port at the address of one node, and it may be in use on another.
             Mobility::Free
         } else {
@@ -47,7 +75,7 @@ impl TaskSpec {
     }
 
     /// Returns `true` if the task uses only options that are known to work alike on all eligible nodes.
-    fn runs_on_any_host(&self) -> bool {
+    fn runs_on_any_host(&self, rules: Rules) -> bool {
         // Every field is named, so that a new option does not compile until it has been classified.
         let ContainerOptions {
             mounts,
@@ -88,8 +116,11 @@ impl TaskSpec {
             MountSource::Tmpfs { .. } => true,
             // Placement keeps a task with its local volumes. Only an attempt shows whether a node can mount others.
             MountSource::Volume { name: Some(_), .. } => self.external_volume().is_none(),
-            // Even a path that exists on both hosts can have other contents.
-            MountSource::Volume { name: None, .. } | MountSource::Bind(_) | MountSource::BindSlave(_) => false,
+            MountSource::Volume { name: None, .. } => false,
+            // Any other path can have other contents on each host, even if it exists there.
+            MountSource::Bind(path) | MountSource::BindSlave(path) => {
+                rules >= Rules::V18 && mount.read_only && is_standard(path)
+            }
         });
         let has_only_portable_labels = self.labels.iter().all(|(key, value)| match key.as_str() {
             "shoal.devices" => value.is_empty(),
@@ -120,7 +151,7 @@ mod tests {
     fn mobility(edit: impl FnOnce(&mut TaskSpec)) -> Mobility {
         let mut task = TaskSpec::new(ImageRef { reference: "db".into(), digest: None });
         edit(&mut task);
-        ServiceSpec::new(Name::new("db").unwrap(), 1, task).mobility()
+        ServiceSpec::new(Name::new("db").unwrap(), 1, task).mobility(Rules::V18)
     }
 
     fn of_mount(source: MountSource, read_only: bool) -> Mobility {
@@ -137,6 +168,10 @@ mod tests {
             ("/srv/agent.sock", false, NeedsHost),
             ("/dev/dri", false, NeedsHost),
             ("/run", false, NeedsHost),
+            ("/etc/localtime", true, Free),
+            ("/etc/localtime", false, LeavesData),
+            ("/usr/share/zoneinfo/Europe/Paris", true, Free),
+            ("/etc/ssl/certs/site.pem", true, NeedsHost),
         ] {
             assert_eq!(of_mount(MountSource::Bind(path.into()), read_only), expected, "{path}");
             assert_eq!(of_mount(MountSource::BindSlave(path.into()), read_only), expected, "{path}");
