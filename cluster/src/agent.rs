@@ -270,7 +270,7 @@ impl Agent {
 
         // These steps follow the starts, so that they cover the new tasks and the slots that had to wait.
         self.watch_servers(now, cluster, &mut goals);
-        self.record_progress(cluster, &mut goals);
+        self.record_progress(cluster);
         self.await_successors(cluster);
         self.report_given_up(cluster, &mut goals);
         self.report_start_failures(cluster);

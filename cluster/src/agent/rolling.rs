@@ -162,7 +162,7 @@ impl Agent {
     }
 
     /// Records in intent which slots have left the base.
-    pub(super) fn record_progress<'a>(&mut self, cluster: StateRef<'a>, goals: &mut Goals<'a>) {
+    pub(super) fn record_progress(&mut self, cluster: StateRef<'_>) {
         if cluster.intent.rules() < Rules::V18 {
             return;
         }
@@ -171,10 +171,9 @@ impl Agent {
         let mut outdated = BTreeSet::new();
         for task in self.tasks.values() {
             let Some(service) = cluster.intent.service(&task.report.service) else { continue };
-            let goal = goals.of(service);
-            let Some(rollout) = service.rollout.filter(|_| goal.base.is_some() && !service.spec.mode.is_job()) else {
-                continue;
-            };
+            // The base also outlasts a completion that no task has proven.
+            let goal = Goal::of(service, cluster.intent.proven_verdict(service));
+            let (Some(rollout), Some(_)) = (service.rollout, goal.base) else { continue };
 
             // A task that could not be started has changed no data, and an exit may belong to an earlier rollout.
             let is_running = task.report.state == TaskState::Running;

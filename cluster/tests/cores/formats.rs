@@ -341,3 +341,15 @@ fn certificates_wait_for_their_format() {
     world.apply(0, configure()).unwrap();
     world.run_until("the settings arrive", |world| world.views(1).certificates.acme() == settings);
 }
+
+#[test]
+fn completion_is_not_marked_as_unproven_before_format_18() {
+    let mut world = World::tuned(1, |config| config.meta.wire_version = 17);
+    world.run(Duration::from_secs(1));
+    world.apply(0, Command::CreateService(spec("web", 0))).unwrap();
+    world.update(0, |spec| spec.task.force_update += 1);
+    world.run(Duration::from_secs(1));
+
+    let (ruling, _) = world.core(0).intent().ruling(&world.only_service(0)).unwrap();
+    assert!(!ruling.verdict.is_open() && !ruling.is_unproven);
+}
