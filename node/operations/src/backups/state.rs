@@ -142,8 +142,7 @@ impl State {
     }
 
     fn add_service(&mut self, cluster: &ClusterAccess, views: &Views, service: &Service) -> anyhow::Result<()> {
-        // A restore must neither repeat an update that has failed nor promote a canary.
-        let spec = service.last_working(views.verdict(&service.id)).into_owned();
+        let spec = saved_spec(views, service);
 
         let mut versions = Vec::new();
         for file in &spec.task.container.files {
@@ -188,12 +187,68 @@ fn has_completed(views: &Views, service: &Service, saved: &ServiceSpec) -> bool 
     TaskState::have_completed(&states) && (1..=saved.replicas).all(|slot| attempts::is_done(views, (service.id, slot)))
 }
 
+/// Returns the spec that a restore deploys.
+///
+/// A restore must neither repeat an update that has failed nor promote a canary. But if only the new release serves,
+/// the backups of the volumes have its data, whatever the verdict says.
+fn saved_spec(views: &Views, service: &Service) -> ServiceSpec {
+    let verdict = views.verdict(&service.id);
+    let tasks = views.tasks_of(&service.id).iter().map(|task| &task.report);
+    let mut running = tasks.filter(|task| task.state == TaskState::Running);
+
+    let is_replaced = !verdict.is_back()
+        && running.clone().all(|task| task.revision == service.revision)
+        && running.any(|task| task.proven.is_some());
+    if is_replaced { service.spec.clone() } else { service.last_working(verdict).into_owned() }
+}
+
 #[cfg(test)]
 mod tests {
+    use shoal_cluster::id::RolloutId;
+    use shoal_cluster::intent::model::history::Ended;
+    use shoal_cluster::intent::model::update::Verdict;
     use shoal_cluster::reports::attempts::{Attempts, Next};
+    use shoal_cluster::view::RolloutView;
     use shoal_engine::testing::cluster::views;
 
     use super::*;
+
+    #[test]
+    fn unfinished_update_is_saved_once_only_its_tasks_serve() {
+        let saves_update = |change: fn(&mut Views)| {
+            let mut views = views();
+            let web = &mut views.services[1];
+            web.history = web.history_with(Ended::Completed, &web.spec);
+            web.spec.task.env = vec!["NEW=1".to_owned()];
+            web.revision = web.spec.task.revision();
+            let (id, revision) = (web.id, web.revision);
+
+            let rollout = RolloutView {
+                verdict: Verdict::Paused,
+                task: None,
+                ruled_ms: None,
+                written_since: false,
+                authority: Default::default(),
+                slots: 0,
+                arrived: 0,
+                failed: 0,
+                canary: None,
+            };
+            views.rollouts.insert(id, rollout);
+            for task in views.tasks.to_mut() {
+                task.report.state = TaskState::Running;
+                task.report.revision = revision;
+                task.report.proven = Some(RolloutId(1).forward());
+            }
+
+            change(&mut views);
+            saved_spec(&views, &views.services[1]).task == views.services[1].spec.task
+        };
+
+        assert!(saves_update(|_| {}));
+        assert!(!saves_update(|views| views.tasks[1].report.revision = 0));
+        assert!(!saves_update(|views| views.tasks.to_mut().iter_mut().for_each(|task| task.report.proven = None)));
+    }
 
     #[test]
     fn only_a_one_time_task_is_saved_as_completed() {
