@@ -10,6 +10,7 @@ mod builds;
 pub(super) mod diff;
 mod existing;
 mod files;
+mod fit;
 mod guard;
 mod name;
 mod order;
@@ -248,6 +249,10 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
         output.warning("--detach ignores `depends_on`: all services are deployed at once, even if a dependency fails");
     }
     if args.dry_run {
+        let nodes = client.nodes(&Default::default()).await?;
+        for warning in stack.services.iter().filter_map(|spec| fit::warning(spec, &nodes)) {
+            output.warning(warning);
+        }
         return Ok(ExitCode::SUCCESS);
     }
 
