@@ -1,9 +1,11 @@
-//! Checks that tasks run only on nodes that meet their constraints. Tasks on a paused node are exempt.
+//! Checks that tasks run only on nodes that meet their constraints. Tasks on a paused node are exempt, and so are
+//! the tasks of an updated service whose slot runs on no other node.
 //!
 //! The checker evaluates the workload's constraints itself, independently of the core.
 
 use shoal_cluster::intent::model::constraint::Attribute;
 use shoal_cluster::intent::model::node::Availability;
+use shoal_cluster::{Cluster, TaskOrder};
 
 use super::assertions::Assertion;
 use super::exceptions::Exception;
@@ -29,7 +31,9 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
                     other => return Err(format!("the checker does not support constraints on {other:?}")),
                 };
                 Assertion::Constraints.reach();
-                if (actual == constraint.value) != constraint.equal && !replicas::may_stay_behind(core, node.id, order)
+                if (actual == constraint.value) != constraint.equal
+                    && !replicas::may_stay_behind(core, node.id, order)
+                    && !Exception::ExcludedByUpdate.when(service.version > 1 && lacks_successor(world, core, order))
                 {
                     let task = format!("{}.{}", order.service_name, order.slot);
                     return Err(format!(
@@ -41,4 +45,15 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     }
 
     Ok(())
+}
+
+/// Returns `true` if a task's slot has no node, or has used all its attempts.
+fn lacks_successor(world: &World, core: &Cluster, order: &TaskOrder) -> bool {
+    let assignments = &core.plan().assignments;
+    if core.intent().service(&order.service).is_some_and(|service| service.spec.mode.is_global()) {
+        return assignments.slots(&order.service).next().is_none();
+    }
+
+    let slot = (order.service, order.slot);
+    assignments.get(&slot).is_none() || world.watch.may_be_over(slot, None)
 }

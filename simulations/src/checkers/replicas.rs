@@ -221,7 +221,11 @@ pub(crate) fn check(world: &mut World) -> Result<(), String> {
         if !slot.accepts_count(count) {
             return Err(format!("{count} tasks run in slot {number} of service {service}"));
         }
-        if slot.at.is_some() && count == 0 && !excuses(slot.empty) {
+        if slot.at.is_some()
+            && count == 0
+            && !excuses(slot.empty)
+            && !Exception::ReplicasLeftBase.when(has_left_base_earlier(core, *key))
+        {
             *empty.entry(*service).or_default() += 1;
         }
     }
@@ -248,6 +252,9 @@ fn count_tasks(
             let key = (order.service, order.slot);
             let task =
                 || format!("node {index} runs {}.{} revision {}", order.service_name, order.slot, order.revision);
+            if Exception::ExcludedByUpdate.when(is_global_without_nodes(core, &order.service)) {
+                continue;
+            }
             let Some(slot) = slots.get(&key) else { return Err(format!("{}, which nobody wants", task())) };
 
             let count = counts.entry(key).or_insert(0);
@@ -270,6 +277,20 @@ fn count_tasks(
         }
     }
     Ok(counts)
+}
+
+/// Returns `true` if a global service has been updated, and no node can run it.
+fn is_global_without_nodes(core: &Cluster, id: &ServiceId) -> bool {
+    let is_updated = |service: &Service| service.spec.mode == Mode::Global && service.version > 1;
+    core.intent().service(id).is_some_and(is_updated) && core.plan().assignments.slots(id).next().is_none()
+}
+
+/// Returns `true` if a slot may have run a revision between the base and the target. It then starts the target,
+/// whatever the parallelism.
+fn has_left_base_earlier(core: &Cluster, (id, slot): SlotKey) -> bool {
+    let Some(service) = core.intent().service(&id) else { return false };
+    let since_base = service.history.iter().take_while(|kept| Some(*kept) != service.base());
+    since_base.count() > 0 && core.intent().has_left_base(service, slot)
 }
 
 /// Returns `true` if a slot's assigned node has a container of the wanted revision, so the slot has not finished.
