@@ -32,7 +32,7 @@ pub struct Compared {
 }
 
 /// One entry in the history of a service.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceVersion {
     /// The version number, which a rollback accepts as its target.

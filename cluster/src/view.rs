@@ -25,6 +25,7 @@ use crate::intent::model::backups::Backups;
 use crate::intent::model::canary::Canary;
 use crate::intent::model::certificates::Certificates;
 use crate::intent::model::deployment::Undo;
+use crate::intent::model::history::Kept;
 use crate::intent::model::image_tag::ImageTags;
 use crate::intent::model::job::SlotSet;
 use crate::intent::model::monitoring::Monitoring;
@@ -315,6 +316,12 @@ impl Views {
     pub fn undecided_canary(&self, service: &ServiceId) -> Option<Canary> {
         let rollout = self.rollouts.get(service)?;
         rollout.canary.filter(|canary| canary.is_undecided(rollout.verdict))
+    }
+
+    /// Returns the version to which `service rollback` would return. See [`Service::rollback_target`].
+    pub fn rollback_target(&self, service: &Service, to: Option<u64>) -> Option<Kept> {
+        let canary = self.rollouts.get(&service.id).and_then(|rollout| rollout.canary);
+        service.rollback_target(to, self.verdict(&service.id), canary)
     }
 
     /// Returns the secrets or the configs.

@@ -202,11 +202,15 @@ async fn confirmation(context: &Context<'_>, request: &Request<'_>) -> Result<Co
             let (current, earlier) = versions.split_first().ok_or("the service has no versions")?;
             // A version that was rolled back automatically has never worked, so a rollback skips it.
             let has_failed = earlier.first().is_some_and(|last| last.state == "rolled back");
-            let to_base = has_failed || context.snapshot.service(name).is_some_and(|service| service.has_canary());
-            let target = earlier.iter().find(|old| !to_base || old.state == "completed").or(earlier.first());
-            let target = target.ok_or("the service has no earlier version")?;
+            let has_canary = context.snapshot.service(name).is_some_and(|service| service.has_canary());
+            let target = earlier.iter().find(|old| !(has_failed || has_canary) || old.state == "completed");
+            let mut target = target.or(earlier.first()).ok_or("the service has no earlier version")?.clone();
+            // The rollback of a canary keeps the number of replicas.
+            if has_canary && let Some((restored, now)) = target.spec.as_mut().zip(current.spec.as_ref()) {
+                restored["Mode"] = now["Mode"].clone();
+            }
 
-            let [old, new] = [current, target].map(|one| Fields::of(one.spec.as_ref(), &context.snapshot.networks));
+            let [old, new] = [current, &target].map(|one| Fields::of(one.spec.as_ref(), &context.snapshot.networks));
             page.changes = Some(new.changes_since(&old));
             let mut text = format!("The service returns to version {}.", target.version);
             // The specs do not reveal new contents of secrets and configs.

@@ -3,6 +3,7 @@
 use alloc::string::String;
 
 use crate::intent::model::object::ObjectName;
+use crate::name::Name;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VersionError {
@@ -33,4 +34,10 @@ pub enum VersionError {
     Superseded(ObjectName),
     #[error("cannot roll back stack {stack}, so nothing was changed: {reason}; deploy the earlier files instead")]
     Irreversible { stack: ObjectName, reason: String },
+    #[error(
+        "cannot roll back stack {stack}: another command has changed service {service} since the deployment, and the \
+         rollback would undo that too; run `shoal service rollback {service}` to undo only the last change, or deploy \
+         the earlier files"
+    )]
+    ChangedSince { stack: ObjectName, service: Name },
 }

@@ -361,6 +361,7 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         zone_vectors(),
         origin_vectors(),
         vec![("value unproven", extension::encode(&Ruling { is_unproven: true, ..ruling() }))],
+        deployment_vectors(),
     ]
     .concat()
 }
@@ -777,6 +778,21 @@ fn backup_vectors() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
+fn deployment_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    use shoal_cluster::intent::model::deployment::{Deployed, Position, Replaced, Undo, Written};
+
+    let after = crate::support::spec("web", 2);
+    let undo = Undo {
+        stack: shoal_cluster::intent::model::object::ObjectName::new("shop").unwrap(),
+        position: Position { sequence: 1, started_ms: 2, id: 3 },
+        written_ms: 4,
+        change: Deployed::UpdatedService(Replaced::new(crate::support::spec("web", 1), Some(&after))),
+        has_marks: true,
+        after: Some(Written(after).into()),
+    };
+    vec![("value undo after", extension::encode(&undo).split_off(wire::encode(&undo).len()))]
+}
+
 fn origin_vectors() -> Vec<(&'static str, Vec<u8>)> {
     use shoal_cluster::reports::origin::Origin;
 
@@ -861,6 +877,7 @@ fn version_vectors() -> Vec<(&'static str, Vec<u8>)> {
         written_ms: 10,
         change,
         has_marks: false,
+        after: None,
     };
 
     vec![

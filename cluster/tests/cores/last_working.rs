@@ -10,10 +10,12 @@ use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
 use shoal_cluster::intent::model::table::Table;
 use shoal_cluster::intent::model::update::{FailureAction, Verdict};
+use shoal_cluster::io::VersionError;
 use shoal_cluster::limits::HISTORY_MAX;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::signer::vault::Plain;
-use shoal_cluster::{Command, NewObject, ObjectId, TaskOrder};
+use shoal_cluster::wire::extension::Extensible;
+use shoal_cluster::{Command, CommandError, NewObject, ObjectId, TaskOrder};
 
 use crate::support::releases::{MINUTE, release_of, set_release};
 use crate::support::{World, node_id, spec};
@@ -33,13 +35,25 @@ fn web(release: u8, action: FailureAction, pairs: &[(&str, &str)]) -> ServiceSpe
     let file = FileMount { kind: KIND, id: SECRET, name, target: "key".into(), uid: 0, gid: 0, mode: 0o444 };
     web.task.container.files = vec![file];
     web.update.failure_action = action;
-    set_release(&mut web, release);
+    set_image(&mut web, release);
     web
+}
+
+fn set_image(spec: &mut ServiceSpec, release: u8) {
+    set_release(spec, release);
+    spec.task.image.reference = format!("web:{release}");
 }
 
 /// Returns a node that runs release 1, with a secret that consists of the byte 0.
 fn running(pairs: &[(&str, &str)]) -> World {
-    let mut world = World::newest(1);
+    started(World::newest(1), pairs)
+}
+
+fn format_17() -> World {
+    World::tuned(1, |config| config.meta.wire_version = 17)
+}
+
+fn started(mut world: World, pairs: &[(&str, &str)]) -> World {
     world.run(MINUTE);
     let new = NewObject { id: SECRET, name: ObjectName::new("key").unwrap(), labels: BTreeMap::new() };
     world.apply(0, Command::CreateData { kind: KIND, new, plain: Plain(vec![0]), is_template: false }).unwrap();
@@ -66,8 +80,7 @@ fn replacement(byte: u8) -> Command {
 }
 
 fn roll_back(world: &mut World, to: Option<u64>) {
-    let service = world.only_service(0);
-    world.apply(0, Command::RollbackService { id: service.id, version: service.index, to }).unwrap();
+    try_roll_back(world, to).unwrap();
     world.run(MINUTE);
 }
 
@@ -256,4 +269,291 @@ fn stack_rollback_does_not_depend_on_clocks() {
         world.run(MINUTE);
         assert_eq!(tasks(&world), [(1, expected); 3]);
     }
+}
+
+fn try_roll_back(world: &mut World, to: Option<u64>) -> Result<(), CommandError> {
+    let service = world.only_service(0);
+    world.apply(0, Command::RollbackService { id: service.id, version: service.index, to }).map(drop)
+}
+
+fn roll_back_stack(world: &mut World, id: u64) -> Result<(), CommandError> {
+    world.apply(0, Command::RollbackStack(deployment(id))).map(drop)
+}
+
+/// Deploys a release, with its number as the ID of the deployment, and waits until it has completed.
+fn release(world: &mut World, number: u8) {
+    deploy(world, number.into(), web(number, FailureAction::Rollback, &[]));
+    world.run(MINUTE);
+}
+
+fn update(world: &mut World, edit: impl FnOnce(&mut ServiceSpec)) {
+    world.update(0, edit);
+    world.run(MINUTE);
+}
+
+fn scale(world: &mut World, replicas: u32) {
+    world.update(0, |spec| spec.replicas = replicas);
+}
+
+#[test]
+fn hotfix_does_not_return_to_a_rejected_release() {
+    let rollbacks: [fn(&mut World); 5] = [
+        |world| roll_back_stack(world, 2).unwrap(),
+        |world| try_roll_back(world, None).unwrap(),
+        |world| {
+            release(world, 3);
+            try_roll_back(world, Some(1)).unwrap();
+        },
+        |world| {
+            try_roll_back(world, None).unwrap();
+            scale(world, 2);
+            scale(world, 3);
+        },
+        |world| {
+            // The history has no version of release 1 with this secret.
+            world.apply(0, replacement(7)).unwrap();
+            world.run(MINUTE);
+            roll_back_stack(world, 2).unwrap();
+        },
+    ];
+    for (index, rollback) in rollbacks.into_iter().enumerate() {
+        let mut world = running(&[]);
+        release(&mut world, 2);
+        rollback(&mut world);
+
+        deploy(&mut world, 9, web(9, FailureAction::Rollback, &[]));
+        fail_release(&mut world, 9);
+        assert_eq!(world.releases(), [1; 3], "rollback {index}");
+
+        roll_back_stack(&mut world, 9).unwrap();
+        world.run(MINUTE);
+        assert_eq!(world.releases(), [1; 3], "the record of the hotfix after rollback {index}");
+    }
+}
+
+#[test]
+fn hotfix_skips_a_rollback_to_a_release_that_never_worked() {
+    let mut world = running(&[]);
+    deploy(&mut world, 2, web(2, FailureAction::Pause, &[]));
+    fail_release(&mut world, 2);
+    release(&mut world, 3);
+    try_roll_back(&mut world, None).unwrap();
+    fail_release(&mut world, 2);
+    assert_eq!(world.verdict(0), Verdict::Paused);
+
+    deploy(&mut world, 9, web(9, FailureAction::Rollback, &[]));
+    fail_release(&mut world, 9);
+    assert_eq!(world.releases(), [1; 3]);
+}
+
+#[test]
+fn resumed_rollback_does_not_return_to_the_rejected_release() {
+    let mut world = running(&[]);
+    release(&mut world, 2);
+    try_roll_back(&mut world, None).unwrap();
+    fail_release(&mut world, 1);
+    assert_eq!(world.verdict(0), Verdict::Paused);
+
+    world.update(0, |_| {});
+    fail_release(&mut world, 1);
+    assert_eq!(world.verdict(0), Verdict::Paused);
+}
+
+#[test]
+fn rejected_canary_keeps_later_scaling() {
+    let outcomes = [(FailureAction::Pause, 0), (FailureAction::Pause, 2), (FailureAction::Rollback, 2)];
+    for (action, failing) in outcomes {
+        let mut world = running(&[]);
+        deploy(&mut world, 2, web(2, action, &[CANARY]));
+        scale(&mut world, 4);
+        fail_release(&mut world, failing);
+
+        roll_back(&mut world, None);
+        assert_eq!(world.releases(), [1; 4], "{action:?} with failing release {failing}");
+        assert_eq!(world.only_service(0).spec.labels, labels(&[]));
+    }
+}
+
+#[test]
+fn rollback_after_an_automatic_rollback_does_not_retry_the_failed_release() {
+    let mut world = running(&[]);
+    deploy(&mut world, 2, web(2, FailureAction::Rollback, &[]));
+    scale(&mut world, 4);
+    fail_release(&mut world, 2);
+
+    roll_back(&mut world, None);
+    assert_eq!(world.releases(), [1; 3]);
+}
+
+fn is_changed_since(result: &Result<(), CommandError>) -> bool {
+    matches!(result, Err(CommandError::Version(VersionError::ChangedSince { .. })))
+}
+
+#[test]
+fn stack_rollback_refuses_to_undo_later_releases() {
+    for (format, last) in [(17, 3), (17, 30), (18, 3), (18, 30)] {
+        let mut world = if format == 17 { started(format_17(), &[]) } else { running(&[]) };
+        release(&mut world, 2);
+        for number in 3..=last {
+            update(&mut world, |spec| set_image(spec, number));
+        }
+
+        let written = world.core(0).written();
+        assert!(is_changed_since(&roll_back_stack(&mut world, 2)), "format {format}, release {last}");
+        assert_eq!(world.core(0).written(), written);
+    }
+}
+
+#[test]
+fn stack_rollback_accepts_changes_that_it_does_not_undo() {
+    let changes: [fn(&mut World); 5] = [
+        |world| (2..=3).for_each(|replicas| scale(world, replicas)),
+        |world| update(world, |spec| spec.task.force_update += 1),
+        |world| roll_back(world, None),
+        |world| {
+            update(world, |spec| set_image(spec, 3));
+            roll_back(world, None);
+        },
+        |world| {
+            release(world, 3);
+            roll_back_stack(world, 3).unwrap();
+        },
+    ];
+    for format in [17, 18] {
+        for (index, change) in changes.into_iter().enumerate() {
+            let mut world = if format == 17 { started(format_17(), &[]) } else { running(&[]) };
+            release(&mut world, 2);
+            assert_eq!(world.core(0).intent().deployments().changes(&deployment(2))[0].format(), format);
+            change(&mut world);
+            world.run(MINUTE);
+
+            assert_eq!(roll_back_stack(&mut world, 2), Ok(()), "format {format}, change {index}");
+            world.run(MINUTE);
+            assert_eq!(world.releases(), [1; 3], "format {format}, change {index}");
+        }
+    }
+}
+
+#[test]
+fn stack_rollback_refuses_to_undo_later_scaling() {
+    let mut world = running(&[]);
+    deploy(&mut world, 2, ServiceSpec { replicas: 4, ..web(2, FailureAction::Rollback, &[]) });
+    for replicas in [5, 6] {
+        update(&mut world, |spec| spec.replicas = replicas);
+    }
+    assert!(is_changed_since(&roll_back_stack(&mut world, 2)));
+}
+
+#[test]
+fn stack_rollback_leaves_a_service_outside_the_stack() {
+    let mut world = running(&[]);
+    release(&mut world, 2);
+    let web = world.only_service(0);
+
+    // Another service keeps the records of the stack.
+    let other = ServiceSpec { labels: labels(&[]), ..spec("other", 0) };
+    let stranger = ServiceSpec { labels: BTreeMap::new(), ..web.spec.clone() };
+    for command in
+        [Command::CreateService(other), Command::RemoveService(web.id), Command::CreateService(stranger.clone())]
+    {
+        world.apply(0, command).unwrap();
+    }
+
+    roll_back_stack(&mut world, 2).unwrap();
+    assert_eq!(world.core(0).intent().service_named(&stranger.name).unwrap().spec, stranger);
+}
+
+#[test]
+fn stack_rollback_mounts_the_replacement_of_a_dropped_secret() {
+    let mut world = running(&[]);
+    let mut without = web(2, FailureAction::Rollback, &[]);
+    without.task.container.files.clear();
+    deploy(&mut world, 2, without);
+    world.run(MINUTE);
+    world.apply(0, replacement(7)).unwrap();
+
+    roll_back_stack(&mut world, 2).unwrap();
+    world.run(MINUTE);
+    assert_eq!(tasks(&world), [(1, 7); 3]);
+}
+
+#[test]
+fn secret_stays_replaced_when_another_file_is_rolled_back() {
+    for kind in [DataKind::Config, DataKind::Secret] {
+        for is_automatic in [false, true] {
+            let mut world = running(&[]);
+            let id = ObjectId([2; 16]);
+            let name = ObjectName::new("site").unwrap();
+            let new = NewObject { id, name: name.clone(), labels: BTreeMap::new() };
+            world.apply(0, Command::CreateData { kind, new, plain: Plain(vec![0]), is_template: false }).unwrap();
+            let file = FileMount { kind, id, name, target: "site".into(), uid: 0, gid: 0, mode: 0o444 };
+            update(&mut world, |spec| spec.task.container.files.push(file));
+            let before = world.only_service(0).version;
+
+            world.apply(0, Command::UpdateData { kind, id, plain: Plain(vec![1]) }).unwrap();
+            world.apply(0, replacement(7)).unwrap();
+            if is_automatic {
+                let failing = world.only_service(0).revision;
+                world.run_failing(MINUTE, |_, order| order.revision == failing);
+            } else {
+                world.run(MINUTE);
+                roll_back(&mut world, Some(before));
+            }
+
+            assert_eq!(tasks(&world), [(1, 7); 3], "{kind:?}");
+            let is_restored = world.all_containers().all(|order| order.spec.pinned(&id).is_none());
+            assert_eq!(is_restored, kind == DataKind::Config);
+        }
+    }
+}
+
+#[test]
+fn rollbacks_do_not_revive_a_secret_that_was_removed_while_a_manager_was_down() {
+    let mut world = started(World::newest(3), &[]);
+    world.crash(2);
+    world.run(MINUTE);
+
+    let mut without = web(2, FailureAction::Rollback, &[]);
+    without.task.container.files.clear();
+    within(&mut world, 2, replacement(1));
+    deploy(&mut world, 2, without);
+    world.run(MINUTE);
+    world.apply(0, Command::RemoveData { kind: KIND, id: SECRET }).unwrap();
+    assert!(world.core(0).intent().encrypted().has(&SECRET), "the contents stay for the missing manager");
+
+    for refused in [try_roll_back(&mut world, None), roll_back_stack(&mut world, 2)] {
+        let message = refused.unwrap_err().to_string();
+        assert!(message.contains("secret key not found"), "{message}");
+    }
+    world.run(MINUTE);
+    assert!(world.core(0).intent().data(KIND).is_empty());
+}
+
+#[test]
+fn service_rollback_can_use_a_secret_that_its_deployment_has_pruned() {
+    let mut world = running(&[]);
+    let mut without = web(2, FailureAction::Rollback, &[]);
+    without.task.container.files.clear();
+    deploy(&mut world, 2, without);
+    world.run(MINUTE);
+    within(&mut world, 2, Command::RemoveData { kind: KIND, id: SECRET });
+
+    roll_back(&mut world, None);
+    assert_eq!(tasks(&world), [(1, 0); 3]);
+}
+
+#[test]
+fn failed_update_pauses_if_the_secret_of_its_base_was_removed() {
+    let mut world = running(&[]);
+    scale(&mut world, 0);
+    // No task proves this update, so the version with the secret stays the last version that worked.
+    update(&mut world, |spec| spec.task.container.files.clear());
+    world.apply(0, Command::RemoveData { kind: KIND, id: SECRET }).unwrap();
+
+    world.update(0, |spec| {
+        set_image(spec, 2);
+        spec.replicas = 3;
+    });
+    fail_release(&mut world, 2);
+    assert_eq!(world.verdict(0), Verdict::Paused);
 }

@@ -81,6 +81,11 @@ fn roll_back_service(world: &mut World) -> Result<()> {
 }
 
 pub(super) fn roll_back_stack(world: &mut World) -> Result<()> {
+    // After `service update`, or a concurrent deployment, the last recorded deployment cannot be undone.
+    let plan = world.terminal()?.ask("shoal stack rollback --dry-run shop");
+    if plan.is_err_and(|error| error.to_string().contains("another command has changed")) {
+        world.deploy()?;
+    }
     world.require("shoal stack rollback shop", Request::RollBackStack).map(drop)
 }
 

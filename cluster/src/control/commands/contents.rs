@@ -121,10 +121,13 @@ pub(super) fn set_state(
     rows::write(ctx, &version)
 }
 
-/// Rejects a spec that mounts a version which this node does not have.
+/// Rejects an earlier spec that mounts a removed secret or config, or a version which this node does not have.
 pub(super) fn check_stored(ctx: &Context, spec: &ServiceSpec) -> Result<(), CommandError> {
     let encrypted = ctx.intent.encrypted();
     for file in &spec.task.container.files {
+        if is_removed(ctx, &file.id) {
+            return Err(CommandError::NoSuchObject { what: file.kind.word(), name: file.name.to_string() });
+        }
         if let Some(content) = encrypted.mounted(&spec.task, &file.id)
             && (encrypted.is_destroyed(&content)
                 || (!encrypted.has_parts(content.parts) && encrypted.current(&file.id) != Some(content)))
@@ -133,6 +136,18 @@ pub(super) fn check_stored(ctx: &Context, spec: &ServiceSpec) -> Result<(), Comm
         }
     }
     Ok(())
+}
+
+/// Returns `true` for a secret or config whose contents have outlived its removal, unless a deployment has pruned it.
+fn is_removed(ctx: &Context, id: &ObjectId) -> bool {
+    let encrypted = ctx.intent.encrypted();
+    let Some(version) = encrypted.current(id).and_then(|current| encrypted.record(&current.parts)) else {
+        return false;
+    };
+
+    version.state == ContentState::Pruned
+        && ctx.intent.data(version.kind).get(&version.name).is_none_or(|data| data.id != *id)
+        && !ctx.intent.deployments().iter().any(|undo| undo.change.restores_data(id))
 }
 
 /// Returns the error for a version whose parts this node does not have.

@@ -5,13 +5,14 @@ use alloc::vec::Vec;
 use super::{contents, rows};
 use crate::control::Context;
 use crate::intent::key::Key;
-use crate::intent::model::deployment::{Deployed, Deployment, Position, Replaced, STACK_LABEL, Undo};
+use crate::intent::model::deployment::{Deployed, Deployment, Position, Replaced, STACK_LABEL, Undo, Written};
 use crate::intent::model::object::{Data, DataKind, ObjectName};
 use crate::intent::model::service::{Service, ServiceSpec};
 use crate::io::{CommandError, VersionError};
-use crate::limits::DEPLOYMENTS_MAX;
+use crate::limits::{DEPLOYMENTS_MAX, VALUE_BYTES_MAX};
 use crate::reports::task::TaskState;
 use crate::rules::Rules;
+use crate::wire::extension;
 
 /// Rejects a deployment after a later deployment of its stack has changed something. They would leave a mixture.
 pub(super) fn check_newest(ctx: &Context, deployment: &Deployment) -> Result<(), CommandError> {
@@ -41,8 +42,8 @@ pub(super) fn record_write(ctx: &mut Context, spec: &ServiceSpec) -> Result<(), 
     };
 
     match before {
-        Some(before) => record(ctx, Deployed::UpdatedService(Replaced::new(before, Some(spec)))),
-        None => record(ctx, Deployed::CreatedService(spec.name.clone())),
+        Some(before) => record(ctx, Deployed::UpdatedService(Replaced::new(before, Some(spec))), Some(spec)),
+        None => record(ctx, Deployed::CreatedService(spec.name.clone()), None),
     }
 }
 
@@ -56,7 +57,7 @@ pub(super) fn record_removal(ctx: &mut Context, service: &Service) -> Result<(),
 
         let before = recorded(ctx, &Key::service(&service.spec.name)).and_then(Deployed::spec).cloned();
         let before = before.unwrap_or_else(|| working_spec(ctx, service));
-        return record(ctx, Deployed::RemovedService(Replaced::new(before, None)));
+        return record(ctx, Deployed::RemovedService(Replaced::new(before, None)), None);
     }
 
     if let Some(Ok(stack)) = service.spec.labels.get(STACK_LABEL).map(|label| ObjectName::new(label))
@@ -73,13 +74,13 @@ pub(super) fn record_data(ctx: &mut Context, kind: DataKind, data: &Data) -> Res
     if let Some(content) = contents::retainable(ctx, &data.id)
         && recorded(ctx, &Key::object(kind.kind(), &data.name)).is_none()
     {
-        record(ctx, Deployed::Data { kind, data: data.clone(), content })?;
+        record(ctx, Deployed::Data { kind, data: data.clone(), content }, None)?;
     }
     Ok(())
 }
 
 /// Records a change if the command belongs to a deployment, and forgets the oldest deployments of its stack.
-pub(super) fn record(ctx: &mut Context, change: Deployed) -> Result<(), CommandError> {
+pub(super) fn record(ctx: &mut Context, change: Deployed, after: Option<&ServiceSpec>) -> Result<(), CommandError> {
     let Some(Deployment { stack, id }) = ctx.deployment.clone() else { return Ok(()) };
     let table = ctx.intent.deployments().clone();
     let mut positions = table.positions(&stack);
@@ -89,7 +90,12 @@ pub(super) fn record(ctx: &mut Context, change: Deployed) -> Result<(), CommandE
     let existing = positions.iter().find(|position| position.id == id).copied();
     let position = existing.unwrap_or(Position { sequence, started_ms: written_ms, id });
     let has_marks = ctx.intent.rules() >= Rules::V17;
-    rows::write(ctx, &Undo { stack: stack.clone(), position, written_ms, change, has_marks })?;
+    let after = after.map(|spec| Written(spec.clone()).into());
+    let mut undo = Undo { stack: stack.clone(), position, written_ms, change, has_marks, after };
+    if ctx.intent.rules() < Rules::V18 || extension::encode(&undo).len() > VALUE_BYTES_MAX {
+        undo.after = None;
+    }
+    rows::write(ctx, &undo)?;
 
     positions.insert(position);
     if let Some(expired) = positions.iter().nth_back(DEPLOYMENTS_MAX) {

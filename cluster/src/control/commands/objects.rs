@@ -4,7 +4,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use super::{check_index, contents, deployments, https, removed, services};
+use super::{check_index, contents, deployments, https, removed, rows, services};
 use crate::control::Context;
 use crate::control::trust::{keys, retention};
 use crate::control::upgrade::{check_format, check_understood};
@@ -60,7 +60,7 @@ pub(super) fn remove_network(ctx: &mut Context, id: &ObjectId) -> Result<Receipt
     let network = find(NETWORK, ctx.intent.networks(), id)?.clone();
     let name = network.name.clone();
     check_network_unused(ctx, &network)?;
-    deployments::record(ctx, Deployed::RemovedNetwork(network.clone()))?;
+    deployments::record(ctx, Deployed::RemovedNetwork(network.clone()), None)?;
     removed::keep_copy(ctx, &RemovedObject::Network(network))?;
 
     let entry = ctx.intent.remove_network(ctx.now.wall_ms, &name);
@@ -246,7 +246,13 @@ pub(super) fn remove_data(ctx: &mut Context, kind: DataKind, id: &ObjectId) -> R
         && is_name_unique
         && let Some(content) = contents::retainable(ctx, id)
     {
-        deployments::record_data(ctx, kind, &data)?;
+        if ctx.deployment.is_some() {
+            deployments::record_data(ctx, kind, &data)?;
+        } else {
+            // Without the records, no rollback restores the object from the contents that stay.
+            let records = ctx.intent.deployments().clone();
+            rows::remove(ctx, &records, |undo| undo.change.restores_data(id));
+        }
         contents::set_state(ctx, kind, &data, content, ContentState::Pruned)?;
         removed::keep_copy(ctx, &RemovedObject::Data(kind, data))?;
         ctx.delete(key);

@@ -12,6 +12,7 @@ use crate::hash;
 use crate::id::{ObjectId, RolloutId, ServiceId};
 use crate::intent::key::Key;
 use crate::intent::model::contents::ContentRef;
+use crate::intent::model::history::{Ended, Kept};
 use crate::intent::model::runs::{Runs, Scheduled};
 use crate::intent::model::schedule::{self, Schedule};
 use crate::intent::model::service::changes::{Changes, Update};
@@ -149,57 +150,43 @@ pub(super) fn rollback(
     check_index("service", &name, read_index, current.index)?;
     check_understood(ctx, &Key::service(&name))?;
 
-    let Some(target) = current.rollback_target(to, ctx.intent.undecided_canary(current).is_some()) else {
+    let Some(Kept { version, spec, .. }) =
+        current.rollback_target(to, ctx.intent.verdict(current), ctx.intent.canary(current))
+    else {
         return Err(CommandError::NotKept { name, version: to });
     };
 
-    let mut spec = target.spec.clone();
-    keep_replaced_secrets(ctx, current, &mut spec);
-    check_restorable(ctx, current, &mut spec).map_err(|error| CommandError::Gone {
-        name,
-        version: target.version,
-        missing: error.to_string(),
-    })?;
-
-    let service = next_version(ctx, current, spec, true);
+    let gone = |error: CommandError| CommandError::Gone { name, version, missing: error.to_string() };
+    let service = restored(ctx, current, spec).map_err(gone)?;
     write(ctx, service)
 }
 
-/// Keeps the secrets that an operator has replaced since an earlier spec, unless the rollback undoes only that.
-fn keep_replaced_secrets(ctx: &Context, current: &Service, spec: &mut ServiceSpec) {
-    let encrypted = ctx.intent.encrypted();
-    let mut in_force = ctx.intent.in_force(current).into_owned();
-    let mounted = contents_in_force(ctx, current);
+/// Builds the version of a service that returns to an earlier spec. Every rollback by an operator comes through here.
+///
+/// Fails if something that the spec uses is gone, or belongs to another service now.
+pub(super) fn restored(ctx: &Context, current: &Service, mut spec: ServiceSpec) -> Result<Service, CommandError> {
+    // The secrets come first, because the contents that they replace may have been destroyed.
+    current.keep_replaced_secrets(ctx.intent.verdict(current), ctx.intent.encrypted(), &mut spec);
 
-    // The service may have stopped using a secret that the earlier spec mounts.
-    in_force.task.container.files.extend_from_slice(&spec.task.container.files);
-    encrypted.pin(&mut in_force, &mounted);
-
-    if !current.effective(ctx.intent.verdict(current)).1.differs_only_in_contents(&spec.task) {
-        current.copy_contents(&in_force.task, &encrypted.replaced_secrets(&spec.task), spec);
-    }
+    contents::check_stored(ctx, &spec)?;
+    objects::check_references(ctx, &spec)?;
+    volumes::check_same_node(ctx, Some(current), &spec)?;
+    ports::assign(ctx, Some(current), &mut spec)?;
+    https::check(ctx, Some(current), &spec)?;
+    Ok(next_version(ctx, current, spec, true))
 }
 
 /// Returns the value of [`Service::kept_secrets`] for a service that is about to be written.
 fn kept_secrets(ctx: &Context, service: &Service) -> BTreeSet<ObjectId> {
     let task = &service.spec.task;
-    let Some(base) = service.base().map(|base| &base.spec.task) else { return BTreeSet::new() };
-    if ctx.intent.rules() < Rules::V17 || service.spec.mode.is_job() || task.differs_only_in_contents(base) {
+    let Some(base) = service.base() else { return BTreeSet::new() };
+    if ctx.intent.rules() < Rules::V17 || service.spec.mode.is_job() {
         return BTreeSet::new();
     }
 
-    let mut replaced = ctx.intent.encrypted().replaced_secrets(base);
-    replaced.retain(|id| task.container.files.iter().any(|file| file.id == *id) && task.pinned(id) != base.pinned(id));
-    replaced
-}
-
-/// Rejects an earlier spec if something that it uses is gone, or belongs to another service now.
-pub(super) fn check_restorable(ctx: &Context, current: &Service, spec: &mut ServiceSpec) -> Result<(), CommandError> {
-    contents::check_stored(ctx, spec)?;
-    objects::check_references(ctx, spec)?;
-    volumes::check_same_node(ctx, Some(current), spec)?;
-    ports::assign(ctx, Some(current), spec)?;
-    https::check(ctx, Some(current), spec)
+    let mut kept = ctx.intent.encrypted().secrets_to_keep(task, &base.spec.task);
+    kept.retain(|id| task.container.files.iter().any(|file| file.id == *id));
+    kept
 }
 
 pub(super) fn remove(ctx: &mut Context, id: &ServiceId) -> Result<Receipt, CommandError> {
@@ -225,8 +212,10 @@ pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, 
     let task_revision = spec.task.revision();
     let scheduled = scheduled(ctx, Some(current), &spec);
     let loses_schedule = current.scheduled.is_some() && scheduled.is_none();
-    let starts_rollout =
-        task_revision != current.spec.task.revision() || retries_rollout(current, verdict, &spec) || loses_schedule;
+    let changes_tasks = task_revision != current.spec.task.revision();
+    let starts_rollout = changes_tasks || retries_rollout(current, verdict, &spec) || loses_schedule;
+    // A rollback that only retries a failed update does not return to an earlier release.
+    let backward = backward && (changes_tasks || current.rollout.is_none_or(|rollout| rollout.backward));
 
     let dot = ctx.intent.next_dot();
     let rollout = Rollout {
@@ -243,13 +232,7 @@ pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, 
     } else {
         current.revision
     };
-    // A rollback that keeps secrets has added a version to the history, which may then exceed its limits.
-    let has_grown = verdict.is_back() && !current.kept_secrets.is_empty();
-    let history = if spec.has_settings_of(&current.requested()) && !has_grown {
-        current.history.clone()
-    } else {
-        current.history_with(ctx.intent.proven_verdict(current).ended(), &spec)
-    };
+    let history = next_history(ctx, current, &spec, starts_rollout && !backward);
 
     let changes = if ctx.intent.rules() >= Rules::V16 {
         let from = ctx.intent.in_force(current);
@@ -279,6 +262,33 @@ pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, 
         changes,
         spec,
     }
+}
+
+/// Returns the history of the next version of a service, whose base decides where an automatic rollback goes.
+fn next_history(ctx: &Context, current: &Service, spec: &ServiceSpec, starts_update: bool) -> Vec<Kept> {
+    let verdict = ctx.intent.verdict(current);
+    let ended = ctx.intent.proven_verdict(current).ended();
+    // A rollback that keeps secrets has added a version to the history, which may then exceed its limits.
+    let has_grown = verdict.is_back() && !current.kept_secrets.is_empty();
+
+    let mut history = if starts_update && let Some(history) = current.history_after_rollback(ended, spec) {
+        history
+    } else if spec.has_settings_of(&current.requested()) && !has_grown {
+        current.history.clone()
+    } else {
+        current.history_with(ended, spec)
+    };
+
+    // Nothing has protected the secrets of a base that was out of use. Without a base, a failed update pauses.
+    if let Some(base) = history.iter().find(|kept| kept.ended == Ended::Completed).map(|base| &base.spec)
+        && current.in_use(verdict).all(|used| used.task != base.task)
+        && contents::check_stored(ctx, base).and_then(|()| objects::check_references(ctx, base)).is_err()
+    {
+        for kept in history.iter_mut().filter(|kept| kept.ended == Ended::Completed) {
+            kept.ended = Ended::Replaced;
+        }
+    }
+    history
 }
 
 /// Returns the state of the schedule that a spec has, or `None` if it has no valid schedule.

@@ -27,7 +27,10 @@ pub(super) fn run(ctx: &mut Context, deployment: &Deployment) -> Result<Receipt,
 
     let changes = table.reversible(deployment, ctx.intent.encrypted(), |name| ctx.intent.service_named(name));
     let rehearsed = ctx.rehearse(|ctx| undo_all(ctx, &changes));
-    rehearsed.map_err(|error| VersionError::Irreversible { stack: stack.clone(), reason: error.to_string() })?;
+    rehearsed.map_err(|error| match error {
+        CommandError::Version(changed @ VersionError::ChangedSince { .. }) => changed,
+        _ => VersionError::Irreversible { stack: stack.clone(), reason: error.to_string() },
+    })?;
 
     ctx.in_order(|ctx| {
         undo_all(ctx, &changes)?;
@@ -55,6 +58,10 @@ fn undo_all(ctx: &mut Context, changes: &[Undo]) -> Result<(), CommandError> {
         match (undo.reversal(in_force.as_deref(), has_completed), &current) {
             (Reversal::Remove, Some(service)) => services::delete(ctx, service),
             (Reversal::Create(spec) | Reversal::Update(spec), _) => specs.push(spec),
+            (Reversal::ChangedSince, Some(service)) => {
+                let service = service.spec.name.clone();
+                return Err(VersionError::ChangedSince { stack: undo.stack.clone(), service }.into());
+            }
             _ => {}
         }
     }
@@ -102,16 +109,17 @@ fn restore_services(ctx: &mut Context, specs: &mut Vec<ServiceSpec>) -> Result<(
     }
 }
 
-fn restore_service(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt, CommandError> {
-    contents::check_stored(ctx, &spec)?;
-    let Some(current) = ctx.intent.service_named(&spec.name) else { return services::insert(ctx, spec) };
+fn restore_service(ctx: &mut Context, spec: ServiceSpec) -> Result<Receipt, CommandError> {
+    let Some(current) = ctx.intent.service_named(&spec.name) else {
+        contents::check_stored(ctx, &spec)?;
+        return services::insert(ctx, spec);
+    };
     if discriminant(&current.spec.mode) != discriminant(&spec.mode) {
         return Err(CommandError::ModeChange(spec.name));
     }
 
     spec.check()?;
-    services::check_restorable(ctx, current, &mut spec)?;
-    let service = services::next_version(ctx, current, spec, true);
+    let service = services::restored(ctx, current, spec)?;
     services::write(ctx, service)
 }
 

@@ -141,11 +141,16 @@ impl Encrypted {
         self.rivals.get(id)?.iter().filter(is_replacement).find_map(|parts| self.stored(id, parts))
     }
 
-    /// Returns the secrets of which a task spec mounts a version that [is replaced](Self::is_replaced).
-    pub(crate) fn replaced_secrets(&self, task: &TaskSpec) -> BTreeSet<ObjectId> {
-        let secrets = task.container.files.iter().filter(|file| file.kind == DataKind::Secret);
-        let mounted = secrets.filter_map(|file| self.mounted(task, &file.id));
-        mounted.filter(|content| self.is_replaced(content)).map(|content| content.id).collect()
+    /// Returns the secrets that a rollback from one task spec to another must not restore, because they
+    /// [are replaced](Self::is_replaced). The rollback of one replacement, and of nothing else, restores its secret.
+    pub fn secrets_to_keep(&self, from: &TaskSpec, to: &TaskSpec) -> BTreeSet<ObjectId> {
+        let changed: BTreeSet<ContentRef> = self.all_mounted(to).filter(|old| !self.mounts(from, old)).collect();
+        if changed.len() == 1 && from.differs_only_in_contents(to) {
+            return BTreeSet::new();
+        }
+
+        let is_secret = |id| to.container.files.iter().any(|file| file.id == id && file.kind == DataKind::Secret);
+        changed.iter().filter(|old| is_secret(old.id) && self.is_replaced(old)).map(|old| old.id).collect()
     }
 
     /// Returns the ids of the destroyed versions of which this node has no part left.
@@ -217,7 +222,7 @@ impl TaskSpec {
     }
 
     /// Returns `true` if two task specs are the same apart from the versions of their secrets and configs.
-    pub(crate) fn differs_only_in_contents(&self, other: &Self) -> bool {
+    fn differs_only_in_contents(&self, other: &Self) -> bool {
         let mut adapted = Self { force_update: other.force_update, ..self.clone() };
         adapted.container.pins.clone_from(&other.container.pins);
         adapted == *other

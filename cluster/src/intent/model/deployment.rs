@@ -58,7 +58,14 @@ pub struct Undo {
     /// Whether all managers mark the versions of secrets that they replace, as they do since format 17.
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub has_marks: bool,
+    /// The spec that an updated service got. It is missing before format 18, and if the record would be too large.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub after: Option<Box<Written>>,
 }
+
+/// The spec that a deployment has given a service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Written(#[serde(with = "nested")] pub ServiceSpec);
 
 /// A change by a deployment, with the state that it has replaced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,6 +108,23 @@ impl Replaced {
         self.spec = working;
     }
 
+    /// Finds the spec that the deployment has written in the history, for a record that lacks it.
+    fn find_written<'a>(&'a self, service: &'a Service, written_ms: u64) -> &'a ServiceSpec {
+        // The time only identifies the write. Later writes that leave the tasks alone can have taken its place.
+        if service.updated_ms == written_ms {
+            return &service.spec;
+        }
+        if let Some(kept) = service.history.iter().find(|kept| kept.written_ms == written_ms) {
+            return &kept.spec;
+        }
+
+        let revision = self.spec.task.revision();
+        let specs: Vec<&ServiceSpec> = service.versions().map(|(_, spec)| spec).collect();
+        let position = specs.iter().position(|spec| spec.task.revision() == revision);
+        // If the history has dropped both versions, every difference counts as a later change.
+        position.map_or(&self.spec, |position| specs[position.saturating_sub(1)])
+    }
+
     /// Reverts the settings that the deployment has changed. Other settings keep their values in `current`.
     fn revert(&self, current: &ServiceSpec) -> ServiceSpec {
         let Some(changed) = &self.settings else { return self.spec.clone() };
@@ -116,8 +140,10 @@ pub enum Reversal {
     Update(ServiceSpec),
     /// The service is a job, and would run again if it got its earlier spec.
     SkipJob,
-    /// The service has been removed or created again since the deployment.
+    /// The service has been removed since the deployment, or another service has its name.
     Obsolete,
+    /// Another command has changed a setting that the rollback would restore.
+    ChangedSince,
 }
 
 impl Deployed {
@@ -147,6 +173,11 @@ impl Deployed {
         }
     }
 
+    /// Returns `true` if a rollback of this change restores the secret or config.
+    pub(crate) fn restores_data(&self, id: &ObjectId) -> bool {
+        matches!(self, Self::Data { data, .. } if data.id == *id)
+    }
+
     /// Returns the versions of secrets and configs that were in use before the change.
     pub fn contents(&self, encrypted: &Encrypted) -> Vec<ContentRef> {
         match self {
@@ -162,7 +193,8 @@ impl Undo {
     /// `has_completed` describes its tasks. A service that has completed and is not restarted counts as a job.
     pub fn reversal(&self, current: Option<&ServiceSpec>, has_completed: bool) -> Reversal {
         match (&self.change, current) {
-            (Deployed::CreatedService(_), Some(current)) if current.is_in_stack(&self.stack) => Reversal::Remove,
+            (_, Some(current)) if !current.is_in_stack(&self.stack) => Reversal::Obsolete,
+            (Deployed::CreatedService(_), Some(_)) => Reversal::Remove,
             (Deployed::RemovedService(before), None) if runs_when_written(&before.spec) => Reversal::SkipJob,
             (Deployed::RemovedService(before), None) => Reversal::Create(before.spec.clone()),
             (Deployed::UpdatedService(_), Some(current)) if has_completed && current.can_complete() => {
@@ -171,10 +203,26 @@ impl Undo {
             (Deployed::UpdatedService(before), Some(current)) => {
                 let spec = before.revert(current);
                 let is_same_run = runs_when_written(current) && spec.task.revision() == current.task.revision();
-                if runs_when_written(&spec) && !is_same_run { Reversal::SkipJob } else { Reversal::Update(spec) }
+                if runs_when_written(&spec) && !is_same_run {
+                    Reversal::SkipJob
+                } else if self.undoes_later_change(current, &spec) {
+                    Reversal::ChangedSince
+                } else {
+                    Reversal::Update(spec)
+                }
             }
             _ => Reversal::Obsolete,
         }
+    }
+
+    /// Returns `true` if `restored` changes a setting that no longer has the value which the deployment gave it.
+    fn undoes_later_change(&self, current: &ServiceSpec, restored: &ServiceSpec) -> bool {
+        let Some(mut after) = self.after.as_ref().map(|after| after.0.clone()) else { return false };
+
+        // A restart changes no setting, and the contents of secrets and configs have their own rules.
+        after.task.force_update = current.task.force_update;
+        after.task.container.pins.clone_from(&current.task.container.pins);
+        !settings::differences(&after, current).is_disjoint(&settings::differences(current, restored))
     }
 }
 
@@ -210,7 +258,8 @@ fn runs_when_written(spec: &ServiceSpec) -> bool {
 }
 
 impl Extensible for Undo {
-    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 17, has_marks)];
+    const EXTENSIONS: &'static [Field<Self>] =
+        &[extension_field!(1, since 17, has_marks), extension_field!(2, since 18, after)];
 }
 
 impl Row for Undo {
@@ -245,13 +294,16 @@ impl Table<Undo> {
         let mut changes: Vec<Undo> = recorded.iter().copied().cloned().collect();
 
         for undo in &mut changes {
-            // Releases before format 17 record an update that is in progress. This comes before the secrets, because
-            // the version that worked may mount other ones.
-            if !undo.has_marks
-                && let Deployed::UpdatedService(before) = &mut undo.change
+            if let Deployed::UpdatedService(before) = &mut undo.change
                 && let Some(service) = service_named(&before.spec.name)
             {
-                before.skip_unfinished_update(service);
+                undo.after.get_or_insert_with(|| Written(before.find_written(service, undo.written_ms).clone()).into());
+
+                // Releases before format 17 record an update that is in progress. This comes before the secrets,
+                // because the version that worked may mount other ones.
+                if !undo.has_marks {
+                    before.skip_unfinished_update(service);
+                }
             }
 
             match &mut undo.change {

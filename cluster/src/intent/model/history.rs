@@ -37,7 +37,7 @@ pub enum Ended {
     Paused,
     /// The rollout was still in progress.
     Replaced,
-    /// Every slot ran the revision.
+    /// Every slot ran the revision, or an operator was returning to it after it had worked.
     Completed,
 }
 

@@ -8,9 +8,10 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use super::canary;
+use super::canary::{self, Canary, Phase};
 use super::contents::Pin;
 use super::history::{Ended, Kept};
+use super::object::Encrypted;
 use super::service::{PARTITION_LABEL, REBALANCE_LABEL, Service, ServiceSpec, TaskSpec};
 use super::update::Verdict;
 use crate::id::ObjectId;
@@ -35,8 +36,39 @@ impl Service {
         }
 
         let mut service = self.clone();
+        if let Some(history) = self.history_after_rollback(verdict.ended(), &self.spec) {
+            service.history = history;
+        }
         service.apply_rollback(PlanLabels::Restore);
         Cow::Owned(service.in_force(true).into_owned())
+    }
+
+    /// Returns the history for an update that interrupts an operator's rollback, or `None` if it interrupts none.
+    ///
+    /// The release that the operator rejects is the base for as long as the rollback lasts, because slots still run
+    /// it. It must not stay the base of the update, whose automatic rollback would bring it back.
+    pub(crate) fn history_after_rollback(&self, ended: Ended, next: &ServiceSpec) -> Option<Vec<Kept>> {
+        if ended == Ended::Completed || !self.rollout?.backward {
+            return None;
+        }
+
+        // The newest versions can be writes during the rollback, such as scaling.
+        let is_target = |kept: &Kept| kept.revision == self.revision;
+        let own_writes = self.history.iter().take_while(|kept| is_target(kept)).count();
+        let attempt = self.history.iter().skip(own_writes).position(is_target);
+
+        match attempt {
+            Some(position) if !self.has_worked(self.revision, Verdict::Progressing) => {
+                let mut service = self.clone();
+                let rejected = &mut service.history[..own_writes + position];
+                for kept in rejected.iter_mut().filter(|kept| kept.ended == Ended::Completed) {
+                    kept.ended = Ended::RolledBack;
+                }
+                Some(service.history_with(ended, next))
+            }
+            // The history lacks a target that comes from the record of a deployment, or that keeps a newer secret.
+            Some(_) | None => Some(self.history_with(Ended::Completed, next)),
+        }
     }
 
     /// Returns what [`Self::last_working`] was while an earlier spec was being rolled out. Returns `None` unless the
@@ -44,12 +76,13 @@ impl Service {
     pub(crate) fn last_working_before(&self, spec: &ServiceSpec) -> Option<ServiceSpec> {
         let position = self.history.iter().position(|kept| kept.revision == spec.task.revision())?;
         // The current version counts as working, because returning to it replaces no task.
-        if self.has_worked(&self.history[position], Verdict::Completed) {
+        if self.has_worked(self.history[position].revision, Verdict::Completed) {
             return None;
         }
 
         let then = Self {
             spec: spec.clone(),
+            rollout: None,
             history: self.history[position + 1..].to_vec(),
             kept_secrets: BTreeSet::new(),
             failed_labels: None,
@@ -60,20 +93,46 @@ impl Service {
 
     /// Returns the version to which `service rollback` returns. As in Docker, that is the previous version, whether or
     /// not it has worked, unless the operator names version `to`.
-    pub fn rollback_target(&self, to: Option<u64>, is_canary_undecided: bool) -> Option<&Kept> {
-        match to {
-            Some(version) => self.history.iter().find(|earlier| earlier.version == version),
-            // The previous version may be this canary before it was scaled, or an earlier canary.
-            None if is_canary_undecided => self.base(),
-            None => self.history.first(),
+    pub fn rollback_target(&self, to: Option<u64>, verdict: Verdict, canary: Option<Canary>) -> Option<Kept> {
+        if let Some(version) = to {
+            return self.history.iter().find(|earlier| earlier.version == version).cloned();
         }
+
+        let previous = self.history.first()?;
+        let Some(base) = self.base() else { return Some(previous.clone()) };
+
+        // The previous version may be this canary before it was scaled, or an earlier canary.
+        if verdict != Verdict::Completed && canary.is_some_and(|canary| canary.phase != Phase::Promoted) {
+            let mut spec = self.last_working(verdict).into_owned();
+            // A `--canary` in the rejected command must not hold back the next update.
+            for key in canary::LABELS {
+                spec.labels.remove(key);
+                spec.labels.extend(base.spec.labels.get(key).map(|value| (key.into(), value.clone())));
+            }
+            return Some(Kept { spec, ..base.clone() });
+        }
+
+        let has_failed = verdict.is_back() || previous.ended == Ended::RolledBack;
+        Some(if has_failed { base } else { previous }.clone())
     }
 
-    /// Returns `true` if the tasks of an earlier version have completed a rollout.
-    pub fn has_worked(&self, version: &Kept, verdict: Verdict) -> bool {
-        let is_current = verdict == Verdict::Completed && self.spec_revision() == version.revision;
-        is_current
-            || self.history.iter().any(|kept| kept.revision == version.revision && kept.ended == Ended::Completed)
+    /// Returns `true` if the tasks of a revision have completed a rollout.
+    pub fn has_worked(&self, revision: u64, verdict: Verdict) -> bool {
+        let is_current = verdict == Verdict::Completed && self.spec_revision() == revision;
+        is_current || self.history.iter().any(|kept| kept.revision == revision && kept.ended == Ended::Completed)
+    }
+
+    /// Gives an earlier spec, to which an operator returns, the secrets that have been replaced since.
+    pub(crate) fn keep_replaced_secrets(&self, verdict: Verdict, encrypted: &Encrypted, spec: &mut ServiceSpec) {
+        let mut in_force = self.in_force(verdict.is_back()).into_owned();
+        let kept = encrypted.secrets_to_keep(&in_force.task, &spec.task);
+
+        // The service may have stopped using a secret that the earlier spec mounts.
+        let mounted: Vec<_> = encrypted.all_mounted(&in_force.task).collect();
+        in_force.task.container.files.extend_from_slice(&spec.task.container.files);
+        encrypted.pin(&mut in_force, &mounted);
+
+        self.copy_contents(&in_force.task, &kept, spec);
     }
 
     /// Returns the spec as its author wrote it, including any labels that a rollback has undone.
@@ -155,7 +214,7 @@ impl Service {
     }
 
     /// Makes one of this service's earlier specs mount the same versions of some files as another task spec.
-    pub(crate) fn copy_contents(&self, from: &TaskSpec, ids: &BTreeSet<ObjectId>, spec: &mut ServiceSpec) {
+    fn copy_contents(&self, from: &TaskSpec, ids: &BTreeSet<ObjectId>, spec: &mut ServiceSpec) {
         let replaces_tasks = spec.restarts_for_contents();
         let before = spec.task.container.pins.clone();
         let container = &mut spec.task.container;

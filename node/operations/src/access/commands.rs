@@ -8,6 +8,7 @@ use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Reversal, S
 use shoal_cluster::intent::model::object::{Data, DataKind, ObjectName};
 use shoal_cluster::intent::model::service::https::options::BASIC_AUTH_LABEL;
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
+use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::plan::ports::{CHOSEN_COUNT, CHOSEN_FIRST};
 use shoal_cluster::{Command, CommandError, ObjectId, ServiceId, Views};
 use shoal_engine::driver::commands::ApplyError;
@@ -260,17 +261,13 @@ pub(super) fn keep_locked(before: &ServiceSpec, spec: &mut ServiceSpec) -> Optio
 }
 
 fn check_rollback(ownership: &Ownership<'_>, service: &Service, to: Option<u64>) -> Checked {
-    let mut targets = Vec::new();
-    if let Some(version) = to {
-        targets.extend(service.history.iter().filter(|kept| kept.version == version));
-    } else {
-        targets.extend(service.history.first());
-        // The rollback of a canary returns to the last complete version.
-        if service.in_use(ownership.views.verdict(&service.id)).count() > 1 {
-            targets.extend(service.base());
-        }
-    }
-    targets.into_iter().try_for_each(|kept| check_spec(ownership, Some(service), &kept.spec))
+    // The rollout can complete or fail before the command runs, which changes the target.
+    let if_completed = service.rollback_target(to, Verdict::Completed, None);
+    let is_unfinished = ownership.views.verdict(&service.id) != Verdict::Completed;
+    let if_failed = if is_unfinished { service.rollback_target(to, Verdict::RolledBack, None) } else { None };
+
+    let mut targets = [ownership.views.rollback_target(service, to), if_completed, if_failed].into_iter().flatten();
+    targets.try_for_each(|kept| check_spec(ownership, Some(service), &kept.spec))
 }
 
 fn check_stack_rollback(ownership: &Ownership<'_>, deployment: &Deployment) -> Checked {
@@ -307,7 +304,7 @@ fn check_stack_rollback(ownership: &Ownership<'_>, deployment: &Deployment) -> C
         match undo.reversal(in_force.as_deref(), false) {
             Reversal::Create(spec) | Reversal::Update(spec) => check_spec(&restored, current, &spec)?,
             Reversal::Remove => current.map_or(Ok(()), |service| check_removal(&restored, service))?,
-            Reversal::SkipJob | Reversal::Obsolete => {}
+            Reversal::SkipJob | Reversal::Obsolete | Reversal::ChangedSince => {}
         }
     }
     Ok(())

@@ -54,8 +54,8 @@ pub fn still_paused(views: &Views, service: &ServiceId) -> Option<String> {
 /// Returns a warning if `service rollback` is about to return to a version that has never worked.
 pub fn unproven_target_warning(views: &Views, id: &ServiceId, to: Option<u64>) -> Option<String> {
     let service = views.service(id)?;
-    let target = service.rollback_target(to, views.undecided_canary(id).is_some())?;
-    if service.has_worked(target, views.verdict(id)) {
+    let target = views.rollback_target(service, to)?;
+    if service.has_worked(target.revision, views.verdict(id)) {
         return None;
     }
 

@@ -9,6 +9,7 @@ use shoal_api::status::Stored;
 use shoal_api::timestamp::rfc3339;
 use shoal_api::versions::{DataState, DataUser, DataVersion, Destroyed};
 use shoal_cluster::intent::model::contents::{ContentRef, ContentVersion};
+use shoal_cluster::intent::model::history::Kept;
 use shoal_cluster::intent::model::object::DataKind;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::{Command, NodeId, ServiceId, Views};
@@ -161,10 +162,22 @@ pub(super) fn outdated_warning(views: &Views, id: &ServiceId) -> Option<String> 
     ))
 }
 
+/// Returns a warning if a rollback is about to keep a secret that was replaced after its target.
+pub(super) fn kept_secrets_warning(views: &Views, id: &ServiceId, to: Option<u64>) -> Option<String> {
+    let service = views.service(id)?;
+    let Kept { version, spec, .. } = views.rollback_target(service, to)?;
+    let kept = views.encrypted.secrets_to_keep(service.effective(views.verdict(id)).1, &spec.task);
+
+    let files = spec.task.container.files.iter().filter(|file| kept.contains(&file.id));
+    let names = Vec::from_iter(files.map(|file| file.name.as_str())).join(", ");
+    (!kept.is_empty())
+        .then(|| format!("secret {names} was replaced after version {version}, and keeps its new contents"))
+}
+
 /// Returns a warning if the contents that a version of a service has had were overwritten before format 16.
 pub(super) fn overwritten_warning(views: &Views, id: &ServiceId, to: Option<u64>) -> Option<String> {
     let service = views.service(id)?;
-    let target = service.history.iter().find(|kept| to.is_none_or(|version| kept.version == version))?;
+    let target = views.rollback_target(service, to)?;
     let task = &target.spec.task;
 
     let mut names = Vec::new();

@@ -15,9 +15,9 @@ use shoal_api::schedules::ScheduleStatus;
 use shoal_api::status::{Conflict, Created, Stored};
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_api::versions::DEPLOYMENT_HEADER;
-use shoal_cluster::intent::model::history::{Ended, Kept};
 use shoal_cluster::intent::model::service::container::{Mount, MountSource};
 use shoal_cluster::intent::model::service::{Mode, Service, ServiceSpec};
+use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, Receipt, ServiceId, Views};
@@ -73,20 +73,14 @@ pub(crate) async fn list(State(cluster): State<ClusterAccess>, params: Params) -
 
 /// Returns the spec before the last write. A write that changed nothing has no history entry, so its spec is reused.
 fn previous(views: &Views, service: &Service) -> Option<DockerSpec> {
-    let last = service.history.first().filter(|kept| kept.version.saturating_add(1) == service.version);
-    let last = last.map(|last| instead_of_failed_update(service).unwrap_or(last));
-    let stored = last.map(|kept| &kept.spec).or((service.version > 1).then_some(&service.spec))?;
+    let has_entry = service.history.first().is_some_and(|kept| kept.version.saturating_add(1) == service.version);
+    let last = if has_entry { service.rollback_target(None, Verdict::Completed, None) } else { None };
+    let stored = last.as_ref().map(|kept| &kept.spec).or((service.version > 1).then_some(&service.spec))?;
     let written = show(stored);
     let mut spec = written.clone();
     hide_defaults(&mut spec, &written, &stored.verbatim);
     with_network_ids(views, spec.task_template.as_mut()?);
     Some(spec)
-}
-
-/// If the previous version was rolled back automatically, returns the version that the tasks ran instead.
-fn instead_of_failed_update(service: &Service) -> Option<&Kept> {
-    let has_failed = service.history.first().is_some_and(|last| last.ended == Ended::RolledBack);
-    service.base().filter(|_| has_failed)
 }
 
 fn select<'a>(views: &'a Views, filters: &Filters) -> Vec<&'a Service> {
@@ -272,21 +266,21 @@ pub(crate) async fn update(
     let id = service.id;
     let name = service.spec.name.clone();
     let current = Current { id, spec: service.spec.clone() };
-    let working_version = instead_of_failed_update(service).map(|kept| kept.version);
 
     // Do not keep the snapshot alive while waiting for the registry.
     drop(views);
 
     if let Some(rollback) = params.text("rollback").filter(|rollback| !matches!(*rollback, "" | "none")) {
-        let to = rolled_back_to(rollback)?.or(working_version);
+        let to = rolled_back_to(rollback)?;
         let replaced = conflicts::replaced(&cluster.views(), &name);
         let overwritten = data_versions::overwritten_warning(&cluster.views(), &id, to);
+        let kept = data_versions::kept_secrets_warning(&cluster.views(), &id, to);
         let unproven = unproven_target_warning(&cluster.views(), &id, to);
         let before = spec_in_force(&cluster.views(), &id);
         let applied = cluster.apply(Command::RollbackService { id, version, to }).await?;
         let after = spec_in_force(&cluster.views(), &id);
         let opened = before.zip(after).and_then(|(before, after)| protection::rollback_warning(&before, &after));
-        return Ok(Json(Stored::from(applied).and(replaced).and(overwritten).and(unproven).and(opened)));
+        return Ok(Json(Stored::from(applied).and(replaced).and(overwritten).and(kept).and(unproven).and(opened)));
     }
 
     let Checked { spec, mut warnings } = check(&volumes, &images, &networks, &headers, Some(&current), spec).await?;

@@ -11,6 +11,7 @@ use shoal_api::versions::{DEPLOYMENT_HEADER, OutdatedFile, RollbackAction, Rollb
 use shoal_cluster::intent::model::contents::ContentRef;
 use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Reversal, Undo, is_replaced_since};
 use shoal_cluster::intent::model::object::{Data, DataKind, ObjectName};
+use shoal_cluster::io::VersionError;
 use shoal_cluster::name::Name;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::rules::Rules;
@@ -92,10 +93,8 @@ fn plan(views: &Views, stack: &ObjectName) -> Result<RollbackPlan, ApiError> {
     let reversible =
         views.deployments.reversible(&deployment, &views.encrypted, |name| views.services.named(name.as_str()));
 
-    let mut warnings = Vec::from_iter(changed_since(views, stack, &changes));
-    warnings.extend(replaced_since(views, &changes));
-
-    let mut steps: Vec<RollbackStep> = reversible.iter().map(|undo| step(views, undo, &mut warnings)).collect();
+    let mut warnings = replaced_since(views, &changes);
+    let mut steps = reversible.iter().map(|undo| step(views, undo, &mut warnings)).collect::<Result<Vec<_>, _>>()?;
     steps.sort_unstable();
 
     let removed = steps.iter().filter(|step| step.action == RollbackAction::Remove).count();
@@ -123,27 +122,6 @@ fn unrecorded(views: &Views, stack: &ObjectName, services: usize) -> ApiError {
     ))
 }
 
-/// Returns a warning if other commands, such as `docker stack deploy`, have updated services after the deployment.
-fn changed_since(views: &Views, stack: &ObjectName, changes: &[&Undo]) -> Option<String> {
-    let ended_ms = changes.iter().map(|undo| undo.written_ms).max()?;
-
-    let mut names = Vec::new();
-    for service in views.services.iter().filter(|service| service.spec.is_in_stack(stack)) {
-        let is_updated = service.rollout.is_some_and(|rollout| !rollout.backward && rollout.started_ms > ended_ms);
-        if is_updated && !service.spec.mode.is_job() {
-            names.push(service.spec.name.as_str());
-        }
-    }
-
-    (!names.is_empty()).then(|| {
-        format!(
-            "other commands have updated {} since this deployment: only the settings that the deployment changed are \
-             reverted",
-            names.join(", ")
-        )
-    })
-}
-
 /// Returns a warning for each secret or config whose contents are newer than the deployment.
 fn replaced_since(views: &Views, changes: &[&Undo]) -> Vec<String> {
     let mut warnings = Vec::new();
@@ -166,23 +144,23 @@ fn replaced_since(views: &Views, changes: &[&Undo]) -> Vec<String> {
     warnings
 }
 
-fn step(views: &Views, undo: &Undo, warnings: &mut Vec<String>) -> RollbackStep {
+fn step(views: &Views, undo: &Undo, warnings: &mut Vec<String>) -> Result<RollbackStep, ApiError> {
     match &undo.change {
         Deployed::CreatedService(name) => service_step(views, undo, name, warnings),
         Deployed::UpdatedService(before) | Deployed::RemovedService(before) => {
             service_step(views, undo, &before.spec.name, warnings)
         }
-        Deployed::Data { kind, data, content } => data_step(views, *kind, data, content),
+        Deployed::Data { kind, data, content } => Ok(data_step(views, *kind, data, content)),
         Deployed::RemovedNetwork(network) => {
             let exists = views.networks.contains_key(&network.name);
             let action = if exists { RollbackAction::Leave } else { RollbackAction::Create };
             let name = network.name.to_string();
-            RollbackStep { kind: "network".to_owned(), name, action, notes: Vec::new(), runs_tasks: false }
+            Ok(RollbackStep { kind: "network".to_owned(), name, action, notes: Vec::new(), runs_tasks: false })
         }
     }
 }
 
-fn service_step(views: &Views, undo: &Undo, name: &Name, warnings: &mut Vec<String>) -> RollbackStep {
+fn service_step(views: &Views, undo: &Undo, name: &Name, warnings: &mut Vec<String>) -> Result<RollbackStep, ApiError> {
     let service = views.services.named(name.as_str());
     let current = service.map(|service| service.in_force(views.verdict(&service.id).is_back()));
     let tasks = service.map(|service| views.tasks_of(&service.id)).unwrap_or_default();
@@ -200,8 +178,12 @@ fn service_step(views: &Views, undo: &Undo, name: &Name, warnings: &mut Vec<Stri
         }
         Reversal::SkipJob => (RollbackAction::Leave, vec!["jobs do not run again".to_owned()]),
         Reversal::Obsolete => (RollbackAction::Leave, vec![OBSOLETE.to_owned()]),
+        Reversal::ChangedSince => {
+            let error = VersionError::ChangedSince { stack: undo.stack.clone(), service: name.clone() };
+            return Err(ApiError::Conflict(error.to_string()));
+        }
     };
-    RollbackStep { kind: "service".to_owned(), name: name.to_string(), action, notes, runs_tasks }
+    Ok(RollbackStep { kind: "service".to_owned(), name: name.to_string(), action, notes, runs_tasks })
 }
 
 fn data_step(views: &Views, kind: DataKind, before: &Data, content: &ContentRef) -> RollbackStep {

@@ -80,6 +80,12 @@ pub(crate) fn rollback_undoes_whole_deployments() -> Result<()> {
     has_settings(&node, "VERSION=3")?;
     ensure_contains(&node.run("stack rollback --dry-run shop", "")?.1, &[warning])?;
 
+    node.ok("service update --env-add RELEASE=3 shop_app")?;
+    for command in ["stack rollback --dry-run shop", "stack rollback shop"] {
+        ensure_contains(&node.fails(command)?, &["shoal service rollback shop_app"])?;
+    }
+    node.ok("service rollback shop_app")?;
+
     node.ok("service scale shop_app=2")?;
     ensure_contains(&node.ok("stack rollback --dry-run shop")?, &["remove  service  shop_extra2"])?;
     node.ok("stack rollback shop")?;
