@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-
-/// The label of a service or container that lists the codes of the problems which are not reported for it.
-pub const IGNORE_LABEL: &str = "shoal.problems.ignore";
+pub use shoal_cluster::reports::symptoms::IGNORE_LABEL;
+use shoal_cluster::reports::symptoms::{PORT_NOT_LISTENING, is_ignored};
 
 /// Something in the cluster that needs an operator's attention.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -199,7 +198,7 @@ impl ProblemKind {
             Self::OutOfMemory => "out-of-memory",
             Self::ProcessLimit => "process-limit",
             Self::CrashLoop => "crash-loop",
-            Self::PortNotListening => "port-not-listening",
+            Self::PortNotListening => PORT_NOT_LISTENING,
             Self::RouteFailing => "route-failing",
             Self::PortClosed => "port-closed",
             Self::HttpsCertificateMissing => "https-certificate-missing",
@@ -292,7 +291,7 @@ impl ProblemKind {
 
     /// Returns `true` if the labels of a service or container list this kind in [`IGNORE_LABEL`].
     pub fn is_ignored_by(self, labels: &BTreeMap<String, String>) -> bool {
-        labels.get(IGNORE_LABEL).is_some_and(|codes| codes.split(',').any(|code| code.trim() == self.word()))
+        is_ignored(labels, self.word())
     }
 
     /// Returns `true` if the problem means that something does not work at the moment.

@@ -24,6 +24,27 @@ pub const DEVICES: &str = shoal_cluster::intent::model::service::devices::DEVICE
 /// The words in a task's error that mean that its restart policy allows no further attempt.
 pub const GIVEN_UP: &str = "given up after";
 
+/// The label of an ended task that says how it ended, as a [`shoal_cluster::reports::task::End`].
+pub const END_LABEL: &str = "shoal.task.end";
+
+/// The label of a pending task that has the [`PendingCode`] of its error.
+pub const PENDING_LABEL: &str = "shoal.task.pending";
+
+/// The kind of reason why a slot has no task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PendingCode {
+    /// No node could run the task, even if other tasks made room.
+    NoSuitableNode,
+    /// A node could run the task, but other tasks have reserved its resources.
+    InsufficientResources,
+    Volume,
+    /// The slot has a node, which does not start the task yet.
+    WaitsOnNode,
+    /// The restart delay has not expired, or the policy allows no further task.
+    RestartPolicy,
+}
+
 /// The result of comparing the contents of a secret with the contents that a client sent.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]

@@ -7,7 +7,7 @@
 //! - Starting and running: the executor has reported that state. A task that outlived a daemon restart is adopted in
 //!   the state in which the executor finds it.
 //! - Stopping: the task's service, slot, address or revision is gone, its slot has moved, or its health check failed.
-//! - Complete or failed: the task exited by itself. A complete task has an error if it is a server ([`servers`]).
+//! - Complete or failed: the task exited by itself. A complete task may be a stopped server ([`servers`]).
 //! - Shutdown: the task exited because the agent stopped it.
 //!
 //! A finished task is forgotten when its slot is gone or the slot's history is too long.
@@ -32,6 +32,7 @@ use crate::reports::attempts::{Attempts, AttemptsKey};
 use crate::reports::item::Failures;
 use crate::reports::start_failures::{StartFailure, StartFailureKey};
 use crate::reports::task::{TaskReport, TaskState};
+use crate::reports::waits::Waits;
 
 mod attempts;
 mod block;
@@ -45,6 +46,7 @@ mod held;
 mod identity;
 mod jobs;
 mod location;
+mod ports;
 mod preparation;
 mod reconcile;
 mod rejoin;
@@ -67,6 +69,7 @@ use block::HostNumbers;
 use containers::Containers;
 use fence::Fence;
 use identity::Position;
+use ports::ServedPorts;
 use preparation::Preparation;
 use removed_writers::RemovedWriters;
 use restart::Restart;
@@ -99,8 +102,8 @@ pub enum AgentAction {
     ReportAttempts(AttemptsKey, Option<Attempts>),
     /// Report that this node cannot start a revision. `None` removes the item.
     ReportStartFailure(StartFailureKey, Option<StartFailure>),
-    /// Report the services whose slots this node does not take over yet.
-    ReportWaiting(BTreeSet<ServiceId>),
+    /// Report why slots that are assigned to this node start no task.
+    ReportWaits(Waits),
     /// Claim the IPv4 block with this number for this node.
     ClaimBlock(u16),
     /// Ask a node to confirm that its report is current, because a start or stop on this node depends on it.
@@ -157,6 +160,9 @@ pub struct Agent {
     removed_writers: RemovedWriters,
     start_failures: StartFailures,
     takeover: Takeover,
+    served_ports: ServedPorts,
+    /// The waiting slots, as they were last reported.
+    waits: Waits,
     /// The slots that this node ran until it shut down. A shutdown removes the containers, so nothing else shows that.
     pub(crate) stopped_slots: BTreeSet<Slot>,
     /// The volumes that no task may use at the moment. See [`held`].
@@ -193,6 +199,8 @@ impl Agent {
             removed_writers: RemovedWriters::default(),
             start_failures: StartFailures::default(),
             takeover: Takeover::default(),
+            served_ports: ServedPorts::new(),
+            waits: Waits::new(),
             stopped_slots: BTreeSet::new(),
             held_volumes: BTreeSet::new(),
             actions: VecDeque::new(),
@@ -254,6 +262,7 @@ impl Agent {
         self.watch_standing(now, cluster);
         self.reset_abandoned(cluster);
         self.watch_start_failures(now, cluster, &mut goals);
+        self.watch_ports(now, cluster, &mut goals);
         self.watch_moved(now, cluster, &mut goals);
         self.watch_preparations(now, cluster, &mut goals);
         self.watch_fence(now, cluster);
@@ -275,7 +284,6 @@ impl Agent {
         self.report_given_up(cluster, &mut goals);
         self.report_start_failures(cluster);
         self.report_attempts(cluster);
-        self.report_waiting();
         self.forget(cluster);
         self.release_locations(now, cluster);
         self.forget_failures(cluster);
@@ -325,6 +333,7 @@ impl Agent {
         task.report.state = outcome.state;
         task.report.exit_code = outcome.exit_code;
         task.report.error = outcome.error;
+        task.report.reported_end = outcome.end;
 
         self.actions.push_back(AgentAction::Report(task.report.clone()));
         self.tasks.insert(order.id, task);
@@ -355,9 +364,11 @@ impl Agent {
 
     /// Handles that a task's container has exited.
     fn ended(&mut self, now: Now, id: TaskId, exit_code: Option<i32>, error: String) {
-        let Some(task) = self.finish(now, id, exit_code, error) else { return };
+        // A start that was cancelled has no exit code.
+        let has_started = exit_code.is_some() || self.tasks.get(&id).is_some_and(Task::has_run);
+        let Some(task) = self.finish(now, id, has_started, exit_code, error) else { return };
         // A task with a health check may exit before it has reached the running state.
-        if exit_code.is_some() && !task.has_run() {
+        if has_started && !task.has_run() {
             self.start_failures.clear(&task);
         }
         // The task's lease may have expired while this daemon was hung, and another node may have replaced the task.
@@ -372,12 +383,19 @@ impl Agent {
     }
 
     /// Moves a task to its final state and reports it. Returns the task unless the agent had asked it to stop.
-    fn finish(&mut self, now: Now, id: TaskId, exit_code: Option<i32>, error: String) -> Option<Task> {
+    fn finish(
+        &mut self,
+        now: Now,
+        id: TaskId,
+        has_started: bool,
+        exit_code: Option<i32>,
+        error: String,
+    ) -> Option<Task> {
         let Some(task) = self.tasks.get_mut(&id) else {
             self.actions.push_back(AgentAction::Task(TaskCommand::Remove(id)));
             return None;
         };
-        if !task.end(now, exit_code, error) {
+        if !task.end(now, has_started, exit_code, error) {
             return None;
         }
 

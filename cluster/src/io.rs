@@ -35,7 +35,7 @@ use crate::reports::listening::Listeners;
 use crate::reports::origin::Origin;
 use crate::reports::plugins::PluginStates;
 use crate::reports::symptoms::Symptoms;
-use crate::reports::task::TaskState;
+use crate::reports::task::{End, TaskState};
 use crate::reports::usage::Usage;
 
 /// An event that the caller passes to the core.
@@ -197,6 +197,9 @@ pub struct TaskOutcome {
     pub since_ms: u64,
     pub exit_code: Option<i32>,
     pub error: String,
+    /// `None` if the outcome was stored before format 18.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub end: Option<End>,
 }
 
 /// An event for operators. Each event has a log line and a counter.

@@ -23,6 +23,7 @@ pub mod start_failures;
 pub mod symptoms;
 pub mod task;
 pub mod usage;
+pub mod waits;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

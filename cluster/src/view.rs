@@ -56,10 +56,10 @@ use crate::reports::containers::ContainerReport;
 use crate::reports::listening::Listeners;
 use crate::reports::plugins::PluginStates;
 use crate::reports::standing::{Failover, Standing};
-use crate::reports::start_failures::StartFailureKey;
 use crate::reports::symptoms::Symptoms;
 use crate::reports::task::TaskReport;
 use crate::reports::usage::Usage;
+use crate::reports::waits::Waits;
 
 /// The current state of the cluster as this node sees it. Readers reconcile against it, and never get a list of
 /// changes.
@@ -152,8 +152,8 @@ pub struct Views {
     pub conditions: BTreeMap<NodeId, Vec<NodeCondition>>,
     /// The symptoms of the nodes that are up. Nodes without symptoms are omitted.
     pub symptoms: BTreeMap<NodeId, Symptoms>,
-    /// The revisions whose tasks fail on some node before their process starts.
-    pub start_failures: BTreeSet<StartFailureKey>,
+    /// The reasons that the assigned nodes report for slots in which they start no task.
+    pub waits: Waits,
     /// The ports on which each live task listens. Nothing is known about a task without an entry.
     pub listening: Arc<BTreeMap<TaskId, Listeners>>,
     /// The last reported global addresses of each node's host. Nodes with older releases have no entry.
@@ -330,18 +330,6 @@ impl Views {
             DataKind::Secret => &self.secrets,
             DataKind::Config => &self.configs,
         }
-    }
-
-    /// Returns `true` if a slot is waiting for room on its assigned node.
-    ///
-    /// That is the case if the node runs no task of the slot but does run tasks of unassigned slots. Such tasks keep
-    /// running for as long as there is no better place for them.
-    pub fn waits(&self, assignments: &Assignments, slot: &(ServiceId, u32)) -> bool {
-        let Some(at) = assignments.get(slot) else { return false };
-
-        let live = self.tasks.iter().filter(|task| task.node == *at && task.reachable && !task.report.state.is_final());
-        let slots: BTreeSet<(ServiceId, u32)> = live.map(|task| (task.report.service, task.report.slot)).collect();
-        !slots.contains(slot) && slots.iter().any(|other| assignments.get(other).is_none())
     }
 
     /// Returns the tasks of one service, including its finished tasks.

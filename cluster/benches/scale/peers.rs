@@ -205,6 +205,8 @@ impl Peers {
             error: String::new(),
             exit_code: None,
             origin: None,
+            reported_end: None,
+            is_stand_in: false,
         };
         self.reports.get_mut(&node).unwrap().report_task(task.clone());
         self.tasks.insert((node, service, slot), task);

@@ -35,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fence {
     /// When this node first saw each member as not up. For members that were already away, that is this node's start.
-    away: BTreeMap<NodeId, Instant>,
+    pub(super) away: BTreeMap<NodeId, Instant>,
     /// The membership change counter at which `away` was computed.
     membership_changes: u64,
     /// The fenced slots that are assigned here.

@@ -9,7 +9,7 @@ use super::restart::STABLE;
 use super::rolling::{Goals, wake};
 use super::room::is_crowded;
 use super::task::{Task, Trial};
-use super::wait::{Candidate, Wait};
+use super::wait::Candidate;
 use super::{Agent, AgentAction, Slot, block, single_writer};
 use crate::address::{Addresses, Block};
 use crate::clock::Now;
@@ -25,6 +25,7 @@ use crate::plan::StateRef;
 use crate::plan::plugins::Plugins;
 use crate::plan::rollout::Aim;
 use crate::reports::task::{TaskReport, TaskState};
+use crate::reports::waits::{Wait, Waits};
 
 /// How long a node waits for competing claims before it assigns addresses from a newly claimed block.
 const CLAIM: Duration = Duration::from_secs(1);
@@ -303,6 +304,7 @@ impl Agent {
 
         let live = self.live();
         let mut room = self.room(cluster);
+        let mut waits = Waits::new();
         for (slot, service) in self.assigned(cluster) {
             let before = self.revision_of(&slot, goals.of(service).target.revision);
             let aim = goals.aim(service, slot.1, before);
@@ -313,31 +315,47 @@ impl Agent {
 
             let live = live.get(&slot).map(Vec::as_slice).unwrap_or_default();
             let candidate = Candidate { slot, service, aim, before, live };
-            let (block, resources) = match (self.admit(now, cluster, block, candidate, goals), block) {
-                (Ok(admitted), _) => admitted,
-                // The other writer keeps running until this node has the image and the files.
-                (Err(Wait::OtherWriter), Some(block)) if self.is_preparation_awaited(cluster, slot, aim) => {
-                    self.prepare(now, cluster, block, slot, aim, goals);
+            let (block, resources) = match self.admit(now, cluster, block, candidate, goals) {
+                Ok(admitted) => admitted,
+                // Other nodes see these reasons in the tasks and the restart history.
+                Err(Wait::Occupied | Wait::Job | Wait::RestartPolicy) => continue,
+                Err(wait) => {
+                    waits.insert(slot, wait);
+                    // The other writer keeps running until this node has the image and the files.
+                    if wait == Wait::OtherWriter
+                        && let Some(block) = block
+                        && self.is_preparation_awaited(cluster, slot, aim)
+                    {
+                        self.prepare(now, cluster, block, slot, aim, goals);
+                    }
                     continue;
                 }
-                (Err(_), _) => continue,
             };
 
             // A start-first task needs no room of its own, because it takes over the room of its predecessor.
             let beside = !live.is_empty();
-            let mut started = false;
-            if beside || room.take(service) || self.keeps_room(cluster, slot) {
+            let has_room = beside || room.take(service) || self.keeps_room(cluster, slot);
+            if has_room {
                 self.claim_volumes(cluster, service, slot.1, aim.task);
                 let trial = goals.trial(service, aim.revision);
                 let task = self.with_volume_names(cluster, slot.1, aim.task);
                 let pinned = cluster.plan.holds_slots(service);
                 let launch =
                     Launch { aim: Aim { task: &task, ..aim }, trial, resources, pinned, is_preparation: false };
-                started = self.start(now, cluster, block, service, slot.1, launch);
+                if self.start(now, cluster, block, service, slot.1, launch) {
+                    continue;
+                }
             }
-            if !started && aim.revision == goals.of(service).target.revision {
+
+            waits.insert(slot, if has_room { Wait::Addresses } else { Wait::Room });
+            if aim.revision == goals.of(service).target.revision {
                 self.make_room(now, cluster, service, slot.1, aim);
             }
+        }
+
+        if waits != self.waits {
+            self.waits.clone_from(&waits);
+            self.actions.push_back(AgentAction::ReportWaits(waits));
         }
     }
 
@@ -411,6 +429,7 @@ impl Agent {
         task.trial = trial;
         task.pinned = pinned;
         task.is_preparation = is_preparation;
+        task.report.is_stand_in = self.takeover.expected.contains_key(&task.slot());
 
         self.actions.push_back(AgentAction::Report(task.report.clone()));
         self.tasks.insert(order.id, task);

@@ -8,6 +8,7 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use super::reconcile::task_spec;
 use super::rolling::Goals;
 use super::task::Task;
 use super::{Agent, AgentAction};
@@ -15,7 +16,7 @@ use crate::address::Protocol;
 use crate::clock::{Instant, Now};
 use crate::id::{ServiceId, TaskId};
 use crate::intent::model::history::Ended;
-use crate::intent::model::service::{RestartCondition, Service};
+use crate::intent::model::service::{RestartCondition, Service, TaskSpec};
 use crate::plan::{StateRef, attempts};
 use crate::reports::attempts::Next;
 use crate::reports::task::{TaskReport, TaskState};
@@ -138,8 +139,11 @@ impl Agent {
         let reports = || cluster.reports.iter().map(|(_, report)| report);
         let tasks = || reports().flat_map(|report| report.tasks_in(service.id, 0..=u32::MAX));
 
-        // An earlier attempt at this update may have stopped the last running task.
-        if tasks().any(TaskReport::is_stopped_server) {
+        // An earlier attempt at this update may have stopped the last running task. The exit of another release proves
+        // nothing, because that release may have been a migration that replaced one that hung.
+        let stopped_servers = || tasks().filter(|task| task.is_stopped_server());
+        let release = |revision| task_spec(service, revision).map(|spec| TaskSpec { force_update: 0, ..spec.clone() });
+        if stopped_servers().any(|task| release(task.revision) == release(target)) {
             return true;
         }
 
@@ -150,16 +154,21 @@ impl Agent {
         };
         let mut histories = reports().flat_map(|report| report.attempts_in(service.id, 0..=u32::MAX));
         let has_completed = histories.any(|((.., revision), past)| *revision == base && past.next == Next::Done)
-            || tasks().any(|task| task.state == TaskState::Complete && was_accepted(task.revision));
+            || tasks().any(|task| task.outcome() == TaskState::Complete && was_accepted(task.revision));
         if has_completed {
             return false;
         }
 
+        let number = |task: &TaskReport| task.origin.map(|origin| origin.number);
+        let was_replaced_before =
+            |task: &TaskReport| stopped_servers().any(|later| later.slot == task.slot && number(later) > number(task));
         let was_running = |task: &TaskReport| match task.state {
             TaskState::Running => true,
             // Only this node knows whether its task had become healthy.
             TaskState::Stopping | TaskState::Shutdown => {
-                task.revision == base && self.tasks.get(&task.id).map_or(task.exit_code.is_some(), Task::has_run)
+                let has_run =
+                    self.tasks.get(&task.id).map_or(task.state.is_final() && task.may_have_run(), Task::has_run);
+                task.revision == base && has_run && !was_replaced_before(task)
             }
             TaskState::Accepted
             | TaskState::Preparing

@@ -98,7 +98,7 @@ impl Agent {
     /// Handles a task that has failed before its process started. The next reconciliation counts the failure.
     pub(super) fn failed_to_start(&mut self, now: Now, id: TaskId, exit_code: Option<i32>, error: String) {
         let lacks_image = self.tasks.get(&id).is_some_and(|task| task.report.state < TaskState::Starting);
-        if let Some(task) = self.finish(now, id, exit_code, error) {
+        if let Some(task) = self.finish(now, id, false, exit_code, error) {
             self.start_failures.new.push(FailedStart { at: now, task, lacks_image });
         }
     }

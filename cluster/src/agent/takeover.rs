@@ -13,13 +13,16 @@ use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
 use crate::intent::key::Key;
 use crate::intent::model::node::Availability;
+use crate::intent::model::service::mobility::Mobility;
 use crate::intent::model::service::{PARTITION_LABEL, Service, TaskSpec};
-use crate::intent::model::verbatim::failover_delay;
+use crate::intent::model::verbatim::{FAILOVER_DELAY_MIN, failover_delay};
 use crate::membership::member::MemberState;
 use crate::mutation::{self, Mutation};
 use crate::plan::{self, StateRef};
+use crate::reports::NodeReport;
 use crate::reports::standing::Standing;
 use crate::reports::task::TaskState;
+use crate::rules::Rules;
 
 /// How long a node that has booted alone waits for a late link, before it starts the tasks that are its own.
 const LINK_WAIT: Duration = Duration::from_secs(30);
@@ -31,6 +34,10 @@ const DOUBT_MAX: Duration = Duration::from_secs(20);
 /// How long a node without a majority starts no job after a member has returned. When a partition heals, a manager
 /// can lose its majority for a moment, and the jobs that it started on the other side then look like this side's.
 const RETURN_WAIT: Duration = Duration::from_secs(2);
+
+/// How long a node may be down and still keep its tasks. After a silence of [`FAILOVER_DELAY_MIN`], it can take another
+/// five seconds until the node is dialled again.
+const STAND_IN_TIME: Duration = Duration::from_secs(20);
 
 /// How often a waiting slot is checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,9 +61,8 @@ pub(super) struct Takeover {
     inherited: Option<BTreeMap<ServiceId, Inherited>>,
     /// The slots that had a live task on a node that has been down for less than the failover delay.
     delayed: BTreeSet<Slot>,
-    /// The services that wait in this reconciliation, and those that waited in the last.
-    waiting: BTreeSet<ServiceId>,
-    reported: BTreeSet<ServiceId>,
+    /// The slots that had a live task on a node that has just gone down, and until when a replacement is a stand-in.
+    pub(super) expected: BTreeMap<Slot, Instant>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -85,7 +91,8 @@ impl Agent {
             self.takeover.began = Some(now.mono);
             self.takeover.known_at_start = cluster.intent.services().map(|service| service.id).collect();
         }
-        self.takeover.delayed = self.delayed_slots(now, cluster);
+        self.watch_down_members(now, cluster);
+        self.confirm_stand_ins(cluster);
 
         let others_up_count = cluster.membership.others_up().len();
         if core::mem::replace(&mut self.takeover.others_up_count, others_up_count) < others_up_count {
@@ -133,7 +140,7 @@ impl Agent {
         }
     }
 
-    /// Returns `true` if a slot may start. Otherwise notes that its service waits, and schedules another check.
+    /// Returns `true` if a slot may start. Otherwise schedules another check.
     pub(super) fn may_take_over(
         &mut self,
         now: Now,
@@ -150,7 +157,6 @@ impl Agent {
         let may_start = is_allowed && !self.may_write_on_other_side(cluster, service, slot, task);
 
         if !may_start {
-            self.takeover.waiting.insert(service.id);
             wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
             if service.spec.guards_share(task) {
                 // A link can return for a moment, so the other side must confirm that it has heard from this node.
@@ -158,14 +164,6 @@ impl Agent {
             }
         }
         may_start
-    }
-
-    pub(super) fn report_waiting(&mut self) {
-        let waiting = core::mem::take(&mut self.takeover.waiting);
-        if waiting != self.takeover.reported {
-            self.takeover.reported.clone_from(&waiting);
-            self.actions.push_back(AgentAction::ReportWaiting(waiting));
-        }
     }
 
     fn is_allowed_by_standing(
@@ -236,32 +234,58 @@ impl Agent {
         }
     }
 
-    fn delayed_slots(&self, now: Now, cluster: StateRef<'_>) -> BTreeSet<Slot> {
-        let mut slots = BTreeSet::new();
+    /// Finds the slots of the members that have just gone down, and decides which of them wait for their nodes.
+    fn watch_down_members(&mut self, now: Now, cluster: StateRef<'_>) {
+        self.takeover.delayed.clear();
+        self.takeover.expected.retain(|_, until| *until > now.mono);
+
         let configured = failover_delay(&cluster.intent.settings().verbatim);
         let mut delay = configured;
         if cluster.membership.doubts_itself() && cluster.reports.standing(&self.own) == Standing::Majority {
             delay = delay.max(DOUBT_MAX);
         }
-        if delay.is_zero() || is_taken_over(cluster) || mutation::on(Mutation::FailoverDelayIgnored) {
-            return slots;
+
+        let recent = self.fence.away.iter().filter(|(_, since)| now.mono.since(**since) < delay.max(STAND_IN_TIME));
+        let mut recent = recent.filter(|(node, _)| may_return(cluster, node)).peekable();
+        if recent.peek().is_none() || is_taken_over(cluster) || mutation::on(Mutation::FailoverDelayIgnored) {
+            return;
         }
 
-        for member in cluster.membership.members().values().filter(|member| member.state == MemberState::Down) {
-            let is_drained =
-                cluster.intent.nodes().get(&member.id).is_some_and(|it| it.spec.availability == Availability::Drain);
-            if is_drained || self.fence.away_since(&member.id).is_none_or(|since| now.mono.since(since) >= delay) {
+        for (node, since) in recent {
+            let absence = now.mono.since(*since);
+            let Some(report) = cluster.reports.of(node) else {
+                if absence < delay && !configured.is_zero() {
+                    self.takeover.delayed.extend(self.unaccounted_slots(cluster));
+                }
                 continue;
-            }
+            };
 
-            if let Some(report) = cluster.reports.of(&member.id) {
-                let live = report.tasks.values().filter(|task| task.state < TaskState::Stopping);
-                slots.extend(live.map(|task| (task.service, task.slot)));
-            } else if !configured.is_zero() {
-                slots.extend(self.unaccounted_slots(cluster));
+            for task in report.tasks.values().filter(|task| task.state < TaskState::Stopping) {
+                let slot = (task.service, task.slot);
+                // To a new daemon, every member seems to have just gone down, even if its slots moved here long ago.
+                let keeps_data = absence < FAILOVER_DELAY_MIN
+                    && leaves_data(cluster, report, &task.service)
+                    && !self.ran_here_last(slot);
+                if absence < delay || keeps_data {
+                    self.takeover.delayed.insert(slot);
+                }
+                if absence < STAND_IN_TIME && cluster.intent.rules() >= Rules::V18 {
+                    self.takeover.expected.insert(slot, *since + STAND_IN_TIME);
+                }
             }
         }
-        slots
+    }
+
+    /// Makes ordinary tasks of the stand-ins whose predecessors have not returned in time.
+    fn confirm_stand_ins(&mut self, cluster: StateRef<'_>) {
+        for task in self.tasks.values_mut().filter(|task| task.report.is_stand_in) {
+            if let Some(until) = self.takeover.expected.get(&task.slot()) {
+                wake(&mut self.wake_at, *until);
+            } else if cluster.plan.assignments.get(&task.slot()) == Some(&self.own) {
+                task.report.is_stand_in = false;
+                self.actions.push_back(AgentAction::Report(task.report.clone()));
+            }
+        }
     }
 
     /// Returns the slots that a missing node may run, if its report was lost because all other daemons have restarted.
@@ -278,6 +302,19 @@ impl Agent {
         };
         cluster.plan.assignments.of(&self.own).filter(|slot| !is_reported(*slot) && could_run_there(*slot)).collect()
     }
+}
+
+/// Returns `true` if a member is down, and would keep its tasks if it returned.
+fn may_return(cluster: StateRef<'_>, node: &NodeId) -> bool {
+    let is_drained = cluster.intent.nodes().get(node).is_some_and(|it| it.spec.availability == Availability::Drain);
+    !is_drained && cluster.membership.members().get(node).is_some_and(|member| member.state == MemberState::Down)
+}
+
+/// Returns `true` if a replacement on another node would start without the data of a service's task on this node.
+fn leaves_data(cluster: StateRef<'_>, node: &NodeReport, id: &ServiceId) -> bool {
+    let Some(service) = cluster.intent.service(id).filter(|service| !service.spec.allows_moves()) else { return false };
+    let mut specs = service.in_use(cluster.intent.verdict(service));
+    node.anonymous_data.contains(id) || specs.any(|spec| spec.mobility(cluster.intent.rules()) == Mobility::LeavesData)
 }
 
 /// Returns `true` if a member that is up lacks a majority too. Other such members may not have been probed yet.

@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::Slot;
+use super::ports::PortCheck;
 use super::servers::ServerSigns;
 use crate::clock::{Instant, Now};
 use crate::id::RolloutDirection;
@@ -16,7 +17,7 @@ use crate::intent::model::service::writers::Storage;
 use crate::intent::model::service::{ImageRef, RestartPolicy};
 use crate::io::TaskOrder;
 use crate::limits::ERROR_BYTES_MAX;
-use crate::reports::task::{TaskReport, TaskState};
+use crate::reports::task::{End, TaskReport, TaskState};
 
 #[derive(Clone, Debug)]
 pub(super) struct Task {
@@ -46,7 +47,9 @@ pub(super) struct Task {
     /// Since when the decision has been [`super::handover::Decision::StopSoon`].
     pub(super) spare_since: Option<Instant>,
     pub(super) signs: ServerSigns,
-    running_since: Option<Instant>,
+    pub(super) ports: PortCheck,
+    /// Since when the task has been running. `None` while an update waits for its ports.
+    pub(super) running_since: Option<Instant>,
     /// Whether the task is being stopped because it is unhealthy. Its exit is then a failure, whatever its exit code.
     unhealthy: bool,
 }
@@ -76,6 +79,8 @@ impl Task {
             error: String::new(),
             exit_code: None,
             origin: order.origin,
+            reported_end: None,
+            is_stand_in: false,
         };
 
         let restart = order.spec.restart;
@@ -95,6 +100,7 @@ impl Task {
             constraints: None,
             spare_since: None,
             signs: ServerSigns::default(),
+            ports: PortCheck::default(),
             running_since: None,
             unhealthy: false,
         }
@@ -125,7 +131,8 @@ impl Task {
     }
 
     /// Moves the task to its final state. Returns `false` if it had already finished.
-    pub(super) fn end(&mut self, now: Now, exit_code: Option<i32>, error: String) -> bool {
+    pub(super) fn end(&mut self, now: Now, has_started: bool, exit_code: Option<i32>, error: String) -> bool {
+        let error = self.ports.error.take().unwrap_or(error);
         let asked = self.report.state == TaskState::Stopping && !self.unhealthy;
         let state = match exit_code {
             Some(_) | None if asked => TaskState::Shutdown,
@@ -138,6 +145,12 @@ impl Task {
 
         self.report.held = self.pinned;
         self.report.exit_code = exit_code;
+        self.report.reported_end = Some(match exit_code {
+            _ if self.unhealthy => End::Unhealthy,
+            _ if !has_started => End::NeverStarted,
+            Some(_) => End::Exited,
+            None => End::Interrupted,
+        });
         self.report.error = match exit_code {
             Some(code) if error.is_empty() && state == TaskState::Failed => format!("task: non-zero exit ({code})"),
             Some(_) | None => error,
@@ -163,6 +176,7 @@ impl Task {
 
     /// Records that this complete task should have kept running. See [`TaskReport::is_stopped_server`].
     pub(super) fn mark_stopped_server(&mut self) {
+        self.report.reported_end = Some(End::ServerStopped);
         self.report.error = "task: exited with code 0, but a server must keep running in the foreground".into();
     }
 

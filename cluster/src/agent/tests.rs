@@ -142,6 +142,7 @@ impl World {
                     known.is_none_or(|known| known.state < report.state
                         || ((known.stable, known.proven) != (report.stable, report.proven))
                         || (report.is_stopped_server() && !known.is_stopped_server())
+                        || (known.is_stand_in && !report.is_stand_in)
                         || (known.held && !report.held)),
                     "a state only moves forward"
                 );
@@ -153,7 +154,7 @@ impl World {
             }
             AgentAction::ReportAttempts(key, attempts) => self.reports.report_attempts(key, attempts.as_ref()),
             AgentAction::ReportStartFailure(key, failure) => self.reports.report_start_failure(key, failure),
-            AgentAction::ReportWaiting(services) => self.reports.report_waiting(&services),
+            AgentAction::ReportWaits(waits) => self.reports.report_waits(&waits),
             AgentAction::ClaimBlock(number) => {
                 self.intent.claim_block(1, number);
             }

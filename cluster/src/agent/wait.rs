@@ -13,33 +13,7 @@ use crate::mutation::{self, Mutation};
 use crate::plan::StateRef;
 use crate::plan::rollout::Aim;
 use crate::reports::task::TaskState;
-
-/// The reason why a slot starts no task now. The variants are in the order of the checks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wait {
-    /// The slot has a live task, and the new task may not start next to it.
-    Occupied,
-    /// The slot of a job has completed, or may still run on another node.
-    Job,
-    /// Another node holds one of the volumes. The slot waits until it gets another revision or moves to that node.
-    VolumeElsewhere,
-    /// One of the volumes is being moved, or this node's copy is outdated.
-    VolumeHeld,
-    /// The service is fenced, and the fence does not allow the start yet.
-    Fence,
-    /// The restart delay has not expired, or the restart policy allows no further task.
-    RestartPolicy,
-    /// This node has no block of addresses.
-    Addresses,
-    /// The slot's previous node may still run it. See [`super::takeover`].
-    Takeover,
-    /// Another node may still write to the slot's data.
-    OtherWriter,
-    /// A task of a removed service still writes to the slot's data.
-    RemovedWriter,
-    /// Other tasks hold the host ports or the generic resources that the task needs.
-    Resources,
-}
+use crate::reports::waits::Wait;
 
 /// A slot that is assigned to this node, and the task that it should run.
 #[derive(Clone, Copy)]

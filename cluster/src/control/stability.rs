@@ -207,8 +207,9 @@ fn has_arrived_empty(ctx: &Context) -> bool {
     has_slots && inputs.locations.iter().all(|location| location.node != ctx.own)
 }
 
-/// Returns `true` if this node has a task in a slot that is assigned to another node.
+/// Returns `true` if this node has a task in a slot that is assigned to another node, other than a stand-in.
 fn is_losing_slots(ctx: &Context) -> bool {
-    let mut tasks = ctx.reports.of(&ctx.own).into_iter().flat_map(|report| report.pinned());
+    let mut tasks =
+        ctx.reports.of(&ctx.own).into_iter().flat_map(|report| report.pinned()).filter(|task| !task.is_stand_in);
     tasks.any(|task| ctx.plan.assignments.get(&(task.service, task.slot)).is_some_and(|node| *node != ctx.own))
 }

@@ -136,7 +136,12 @@ impl TaskController {
 fn run_action(ctx: &mut Context, action: AgentAction) {
     match action {
         AgentAction::Task(command) => ctx.outbox.push(Action::Task(command)),
-        AgentAction::Report(report) => ctx.reports.report_task(report),
+        AgentAction::Report(mut report) => {
+            if ctx.intent.rules() < Rules::V18 {
+                report.reported_end = None;
+            }
+            ctx.reports.report_task(report);
+        }
         AgentAction::Retract(id) => ctx.reports.retract_task(&id),
         AgentAction::ReportFailures(service, direction, failures) => {
             ctx.reports.report_failures(service, direction, failures.as_ref());
@@ -146,7 +151,7 @@ fn run_action(ctx: &mut Context, action: AgentAction) {
             ctx.reports.report_attempts(key, attempts.as_ref());
         }
         AgentAction::ReportStartFailure(key, failure) => ctx.reports.report_start_failure(key, failure),
-        AgentAction::ReportWaiting(services) => ctx.reports.report_waiting(&services),
+        AgentAction::ReportWaits(waits) => ctx.reports.report_waits(&waits),
         AgentAction::ClaimBlock(number) => {
             let entry = ctx.intent.claim_block(ctx.now.wall_ms, number);
             ctx.publish(entry);

@@ -287,7 +287,8 @@ fn availability(intent: &Intent, member: &Member) -> Availability {
 }
 
 /// Returns the slots that are pinned because of a reported task: all slots on paused nodes, and the slots of pinned
-/// services on active nodes. If a slot has several tasks, the task that has been running longest wins.
+/// services on active nodes. If a slot has several tasks, a stand-in gives way, and otherwise the task that has been
+/// running longest wins.
 ///
 /// A stopping task ranks last, because its node may be stopping it only because the slot is pinned elsewhere.
 fn pinned_by_tasks(
@@ -320,7 +321,7 @@ fn pinned_by_tasks(
             let can_be_pinned = |service: &Service| service.spec.has_slot(task.slot) && !service.spec.mode.is_job();
             if intent.service(&task.service).is_some_and(can_be_pinned) {
                 let yields = stopping_yields && task.state == TaskState::Stopping;
-                let rank = (task.state != TaskState::Running, yields, task.since_ms, member.id);
+                let rank = (task.state != TaskState::Running, yields, task.is_stand_in, task.since_ms, member.id);
                 ranked.push(((task.service, task.slot), rank));
             }
         }

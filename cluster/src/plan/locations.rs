@@ -45,18 +45,31 @@ pub(super) fn locations(
     let located: BTreeSet<ServiceId> = located.map(|service| service.id).collect();
 
     let mut found = Vec::new();
+    let mut stand_ins = Vec::new();
     for (member, report) in reports_of_live_nodes(membership, reports) {
         for task in decisive_tasks(report.pinned_before(recovery)) {
             if located.contains(&task.service) && !mutation::on(Mutation::LocationsIgnored) {
                 let phase = if is_current(member, report) { phase(task.state) } else { Phase::Unknown };
                 let location = Location { slot: (task.service, task.slot), node: member.id, phase };
-                found.push((location, task.since_ms));
+                if task.is_stand_in {
+                    stand_ins.push((location, task.since_ms))
+                } else {
+                    found.push((location, task.since_ms))
+                }
             }
         }
 
         for slot in report.finished_slots().filter(|(service, _)| located.contains(service)) {
             found.push((Location { slot, node: member.id, phase: Phase::Finished }, u64::MAX));
         }
+    }
+
+    // A stand-in has no location next to the task that it replaced. It could win, or look like a move that has begun.
+    if !stand_ins.is_empty() {
+        let originals: BTreeSet<_> = found.iter().map(|(location, _)| (location.slot, location.phase)).collect();
+        stand_ins
+            .retain(|(own, _)| originals.range((own.slot, Phase::Running)..=(own.slot, own.phase)).next().is_none());
+        found.append(&mut stand_ins);
     }
 
     found.sort_by_key(|(location, since_ms)| (location.slot, *since_ms));

@@ -144,6 +144,8 @@ pub(crate) fn task(number: u8, service: u8, slot: u32, state: TaskState, address
         error: "".into(),
         exit_code: None,
         origin: None,
+        reported_end: None,
+        is_stand_in: false,
     }
 }
 

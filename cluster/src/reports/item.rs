@@ -20,6 +20,7 @@ use super::start_failures::{StartFailure, StartFailureKey};
 use super::symptoms::Symptom;
 use super::task::TaskReport;
 use super::usage::Usage;
+use super::waits::Waits;
 use crate::id::{RolloutDirection, ServiceId, TaskId};
 use crate::limits::{
     ATTEMPTS_COUNTED_MAX, ERROR_BYTES_MAX, FAILED_SLOTS_MAX, HOST_ADDRESSES_MAX, IMAGE_BYTES_MAX, ITEM_BYTES_MAX,
@@ -77,6 +78,8 @@ pub enum ItemKey {
     AnonymousData,
     /// Kind 16. The value is a description. The key is boxed, so that the keys of other items stay small.
     Symptom(Box<Symptom>),
+    /// Kind 17. The key is empty, and the value is [`Waits`].
+    Waits,
     /// A kind that this release does not know.
     Other(u16, Vec<u8>),
 }
@@ -109,6 +112,7 @@ pub(super) enum ItemBody {
     Failover(Failover),
     AnonymousData(BTreeSet<ServiceId>),
     Symptom(String),
+    Waits(Waits),
     Other(Vec<u8>),
     Withdrawn,
 }
@@ -129,6 +133,7 @@ const SNAPSHOT: u16 = 13;
 const FAILOVER: u16 = 14;
 const ANONYMOUS_DATA: u16 = 15;
 const SYMPTOM: u16 = 16;
+const WAITS: u16 = 17;
 
 impl Extensible for Failures {}
 impl Extensible for Attempts {}
@@ -153,6 +158,7 @@ impl ItemKey {
             Self::Snapshot(key) => (SNAPSHOT, wire::encode(key)),
             Self::Failover => (FAILOVER, Vec::new()),
             Self::Symptom(symptom) => (SYMPTOM, wire::encode(symptom)),
+            Self::Waits => (WAITS, Vec::new()),
             Self::Other(kind, key) => (*kind, key.clone()),
         }
     }
@@ -176,6 +182,7 @@ impl ItemKey {
             SNAPSHOT => wire::decode(key).map(Self::Snapshot).ok(),
             SYMPTOM => wire::decode(key).map(Self::Symptom).ok(),
             FAILOVER if key.is_empty() => Some(Self::Failover),
+            WAITS if key.is_empty() => Some(Self::Waits),
             _ => None,
         };
         known.unwrap_or_else(|| Self::Other(kind, key.to_vec()))
@@ -244,6 +251,7 @@ impl ItemBody {
             ItemKey::Snapshot(_) => decode_extensible(value, Self::Snapshot)?,
             ItemKey::Failover => decode_extensible(value, Self::Failover)?,
             ItemKey::Symptom(_) => (Self::Symptom(wire::decode(value)?), None),
+            ItemKey::Waits => (Self::Waits(wire::decode(value)?), None),
             ItemKey::Other(..) => (Self::Other(value.to_vec()), None),
         })
     }

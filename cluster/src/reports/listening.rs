@@ -77,6 +77,11 @@ impl Listeners {
         self.0.get(&(port, protocol)).copied().unwrap_or_default()
     }
 
+    /// Returns `true` if the task accepts clients at this port, or has too many ports to tell.
+    pub fn serves(&self, (protocol, port): (Protocol, u16)) -> bool {
+        self.families(protocol, port) != Families::NONE || self.len() >= LISTENERS_PER_TASK_MAX
+    }
+
     /// Returns the listeners in order of port.
     pub fn iter(&self) -> impl Iterator<Item = Listener> + Clone {
         self.0.iter().map(|(&(port, protocol), &families)| Listener { protocol, port, families })

@@ -23,6 +23,7 @@ use super::start_failures::{StartFailure, StartFailureKey};
 use super::symptoms::Symptoms;
 use super::task::{PinnedTask, TaskReport, pinned_task, running};
 use super::usage::Usage;
+use super::waits::Waits;
 use super::{Followed, Head, ReportRange, Running};
 use crate::id::{NodeId, RolloutDirection, ServiceId, TaskId};
 use crate::limits::{
@@ -66,6 +67,7 @@ pub struct NodeReport {
     /// The tasks that the node had when the current recovery began.
     pub snapshots: LiteMap<SnapshotKey, Snapshot>,
     pub symptoms: Symptoms,
+    pub waits: Waits,
     /// Items of kinds that this release does not know.
     others: BTreeMap<(u16, Vec<u8>), Vec<u8>>,
     /// The original values of items that this release understands only in part, kept for relaying.
@@ -100,6 +102,7 @@ impl NodeReport {
             containers: LiteMap::new(),
             snapshots: LiteMap::new(),
             symptoms: Symptoms::new(),
+            waits: Waits::new(),
             others: BTreeMap::new(),
             raw: BTreeMap::new(),
             by_slot: LiteMap::new(),
@@ -268,6 +271,7 @@ impl NodeReport {
             ItemKey::Container(host) => self.containers.contains_key(host),
             ItemKey::Snapshot(key) => self.snapshots.contains_key(key),
             ItemKey::Symptom(symptom) => self.symptoms.contains_key(symptom),
+            ItemKey::Waits => !self.waits.is_empty(),
             ItemKey::Other(kind, key) => self.others.contains_key(&(*kind, key.clone())),
         }
     }
@@ -297,6 +301,7 @@ impl NodeReport {
                 | ItemBody::Stability(_)
                 | ItemBody::Failover(_)
                 | ItemBody::Container(_)
+                | ItemBody::Waits(_)
                 | ItemBody::Withdrawn => true,
             }
     }
@@ -324,6 +329,7 @@ impl NodeReport {
             ItemKey::Container(host) => self.containers.get(host).map(extension::encode),
             ItemKey::Snapshot(key) => self.snapshots.get(key).map(extension::encode),
             ItemKey::Symptom(symptom) => self.symptoms.get(symptom).map(wire::encode),
+            ItemKey::Waits => (!self.waits.is_empty()).then(|| wire::encode(&self.waits)),
             ItemKey::Other(kind, key) => self.others.get(&(*kind, key.clone())).cloned(),
         }
     }
@@ -453,6 +459,8 @@ impl NodeReport {
             (ItemKey::Symptom(symptom), ItemBody::Withdrawn) => {
                 self.symptoms.remove(symptom);
             }
+            (ItemKey::Waits, ItemBody::Waits(waits)) => self.waits = waits,
+            (ItemKey::Waits, ItemBody::Withdrawn) => self.waits.clear(),
             (ItemKey::Other(kind, name), ItemBody::Other(value)) => {
                 self.others.insert((*kind, name.clone()), value);
             }
@@ -540,6 +548,7 @@ impl NodeReport {
             | ItemKey::Container(_)
             | ItemKey::Snapshot(_)
             | ItemKey::Symptom(_)
+            | ItemKey::Waits
             | ItemKey::Other(..) => None,
         }
     }

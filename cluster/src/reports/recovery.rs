@@ -56,7 +56,7 @@ impl NodeReport {
         for (key, snapshot) in self.snapshots.iter().filter(|(_, snapshot)| snapshot.recovery == recovery) {
             let SnapshotKey::Service(service) = *key else { continue };
             for &SnapshotTask { slot, state, since_ms } in &snapshot.tasks {
-                tasks.push(PinnedTask { service, slot, state, since_ms });
+                tasks.push(PinnedTask { service, slot, state, since_ms, is_stand_in: false });
             }
         }
         tasks

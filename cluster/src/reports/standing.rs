@@ -75,7 +75,7 @@ impl Reports {
         self.report_failover(&Failover { standing, ..reported });
     }
 
-    pub(crate) fn report_waiting(&mut self, services: &BTreeSet<ServiceId>) {
+    pub(super) fn report_waiting(&mut self, services: &BTreeSet<ServiceId>) {
         let waiting = services.iter().take(WAITING_MAX).copied().collect();
         let reported = self.own().failover.clone().unwrap_or_default();
         self.report_failover(&Failover { waiting, ..reported });

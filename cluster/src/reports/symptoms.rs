@@ -18,6 +18,17 @@ use crate::wire;
 /// The symptoms of one node. Each has a description for operators, which is untrusted text.
 pub type Symptoms = BTreeMap<Symptom, String>;
 
+/// The label of a service or a container that lists the codes of the problems that are not reported for it.
+pub const IGNORE_LABEL: &str = "shoal.problems.ignore";
+
+/// The code of the problem that also fails an update.
+pub const PORT_NOT_LISTENING: &str = "port-not-listening";
+
+/// Returns `true` if these labels list the code of a problem in [`IGNORE_LABEL`].
+pub fn is_ignored(labels: &BTreeMap<String, String>, code: &str) -> bool {
+    labels.get(IGNORE_LABEL).is_some_and(|codes| codes.split(',').any(|listed| listed.trim() == code))
+}
+
 /// Identifies a symptom. Append new variants: a release relays the variants that it cannot decode.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Symptom {
@@ -38,7 +49,7 @@ pub enum Symptom {
     ContainerUnhealthy(String),
     /// The task keeps reaching its limit on processes and threads.
     ProcessLimit(TaskId),
-    /// The task listens on the exposed ports of its image only at a loopback address.
+    /// The task listens only at a loopback address on the ports that its service publishes, or else its image exposes.
     LoopbackOnly(TaskId),
     /// The secrets and configs of the task could not be updated in place.
     ReloadFailed(TaskId),

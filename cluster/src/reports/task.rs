@@ -42,10 +42,58 @@ pub struct TaskReport {
     pub exit_code: Option<i32>,
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub origin: Option<Origin>,
+    /// How the task ended. Nodes report this from format 18, so read it with [`Self::end`].
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub reported_end: Option<End>,
+    /// Whether the task replaces a task on a node that has only just gone silent, and gives way if that node returns.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub is_stand_in: bool,
 }
 
 impl Extensible for TaskReport {
-    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 17, origin)];
+    const EXTENSIONS: &'static [Field<Self>] = &[
+        extension_field!(1, since 17, origin),
+        extension_field!(2, since 18, reported_end),
+        extension_field!(3, since 18, is_stand_in),
+    ];
+}
+
+/// Docker's error message for a task that failed its health check.
+pub const UNHEALTHY: &str = "task: unhealthy container";
+
+/// The error of a task that was running when its machine stopped.
+pub const INTERRUPTED: &str = "task: interrupted: its node lost power or rebooted, or its shim was killed";
+
+/// How a task ended. Its [`TaskState`] says whether that was a success, a failure or a requested stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum End {
+    /// The task's process has never run.
+    NeverStarted,
+    /// The process has exited or was killed, with any exit code.
+    Exited,
+    /// The process has exited with code 0, although it should have kept running.
+    ServerStopped,
+    /// The node has stopped the task because it did not work, for example after failed health checks.
+    Unhealthy,
+    /// The process has run, but its exit was not observed, for example because of a power cut.
+    Interrupted,
+}
+
+impl End {
+    /// Derives the end of a task that was reported or stored before format 18. No other code may guess an end.
+    pub fn before_format_18(is_complete: bool, exit_code: Option<i32>, error: &str) -> Self {
+        match exit_code {
+            _ if is_complete && error.is_empty() => Self::Exited,
+            _ if is_complete => Self::ServerStopped,
+            _ if error.starts_with(UNHEALTHY) => Self::Unhealthy,
+            _ if error.starts_with(INTERRUPTED) => Self::Interrupted,
+            None => Self::NeverStarted,
+            // Runtimes use these codes for a container that cannot start, but a process can exit with them too.
+            Some(125..=127) if !error.starts_with("task: ") => Self::NeverStarted,
+            Some(_) => Self::Exited,
+        }
+    }
 }
 
 /// The details of a running task that DNS needs.
@@ -59,9 +107,20 @@ pub struct Running {
 }
 
 impl TaskReport {
+    /// Returns how the task ended, or `None` if it has not ended.
+    pub fn end(&self) -> Option<End> {
+        let derive = || End::before_format_18(self.state == TaskState::Complete, self.exit_code, &self.error);
+        self.state.is_final().then(|| self.reported_end.unwrap_or_else(derive))
+    }
+
+    /// Returns `true` if the task's process may have started, so that it may have written data.
+    pub fn may_have_run(&self) -> bool {
+        self.state >= TaskState::Starting && self.end() != Some(End::NeverStarted)
+    }
+
     /// Returns `true` if the task has exited with code 0, although it should have kept running.
     pub fn is_stopped_server(&self) -> bool {
-        self.state == TaskState::Complete && !self.error.is_empty()
+        self.end() == Some(End::ServerStopped)
     }
 
     /// Returns the task's state, but [`TaskState::Failed`] for a stopped server.
@@ -121,6 +180,8 @@ pub struct PinnedTask {
     pub state: TaskState,
     /// The time of the last state change, in milliseconds since the Unix epoch on the node's clock.
     pub since_ms: u64,
+    /// See [`TaskReport::is_stand_in`].
+    pub is_stand_in: bool,
 }
 
 pub(super) fn running(task: &TaskReport) -> Option<Running> {
@@ -129,6 +190,26 @@ pub(super) fn running(task: &TaskReport) -> Option<Running> {
 }
 
 pub(super) fn pinned_task(task: &TaskReport) -> Option<PinnedTask> {
-    let TaskReport { service, slot, state, since_ms, .. } = *task;
-    task.pins_slot().then_some(PinnedTask { service, slot, state, since_ms })
+    let TaskReport { service, slot, state, since_ms, is_stand_in, .. } = *task;
+    task.pins_slot().then_some(PinnedTask { service, slot, state, since_ms, is_stand_in })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ends_of_earlier_releases_are_derived() {
+        for (is_complete, exit_code, error, end) in [
+            (true, Some(0), "", End::Exited),
+            (true, Some(0), "task: exited with code 0, but a server must keep running", End::ServerStopped),
+            (false, Some(127), "task: non-zero exit (127)", End::Exited),
+            (false, Some(127), "exec: no such file or directory", End::NeverStarted),
+            (false, None, "no such image", End::NeverStarted),
+            (false, Some(127), UNHEALTHY, End::Unhealthy),
+            (false, None, INTERRUPTED, End::Interrupted),
+        ] {
+            assert_eq!(End::before_format_18(is_complete, exit_code, error), end, "{error}");
+        }
+    }
 }

@@ -27,6 +27,7 @@ use crate::reports::condition::NodeCondition;
 use crate::reports::plugins::PluginStates;
 use crate::reports::standing::Failover;
 use crate::reports::symptoms::Symptoms;
+use crate::reports::waits::Waits;
 
 pub(crate) fn views(ctx: &Context, reported: &Reported, conflicts: Vec<Conflict>) -> Views {
     let cluster = ctx.state();
@@ -79,7 +80,7 @@ pub(crate) fn views(ctx: &Context, reported: &Reported, conflicts: Vec<Conflict>
         usage: Arc::clone(&reported.usage),
         conditions: conditions(cluster),
         symptoms: symptoms(cluster),
-        start_failures: cluster.reports.iter().flat_map(|(_, report)| report.start_failures.keys()).copied().collect(),
+        waits: waits(cluster),
         listening: Arc::clone(&reported.listening),
         host_addresses: host_addresses(cluster),
         containers: containers(cluster),
@@ -177,6 +178,14 @@ fn symptoms(cluster: StateRef<'_>) -> BTreeMap<NodeId, Symptoms> {
     let reports =
         cluster.reports.iter().filter(|(node, report)| !report.symptoms.is_empty() && cluster.membership.is_up(node));
     reports.map(|(node, report)| (*node, report.symptoms.clone())).collect()
+}
+
+fn waits(cluster: StateRef<'_>) -> Waits {
+    let mut waits = Waits::new();
+    for (node, report) in cluster.reports.iter() {
+        waits.extend(report.waits.iter().filter(|(slot, _)| cluster.plan.assignments.get(slot) == Some(node)));
+    }
+    waits
 }
 
 fn failovers(cluster: StateRef<'_>) -> BTreeMap<NodeId, Failover> {

@@ -8,6 +8,7 @@ use shoal_cluster::intent::model::service::{Mode, RestartCondition, Service, Ser
 use shoal_cluster::intent::model::update::{FailureAction, UpdateOrder, Verdict};
 use shoal_cluster::reports::attempts::Next;
 use shoal_cluster::reports::listening::{Families, Listener};
+use shoal_cluster::reports::task::End;
 use shoal_cluster::{Command, Input, TaskEvent, TaskId};
 
 use crate::support::{World, node_id, spec};
@@ -154,6 +155,49 @@ fn migration_completes_after_earlier_runs_have_completed_or_failed() {
                 update(&mut world, |spec| spec.task.force_update += 1);
             }
         }
+    }
+}
+
+#[test]
+fn second_release_after_a_migration_that_hung_completes() {
+    let mut world = deployed(1, app(1, RestartCondition::OnFailure));
+
+    // The first release that exits looks like a broken server.
+    for (release, expected) in [(2, Verdict::Paused), (3, Verdict::Completed), (4, Verdict::Completed)] {
+        update(&mut world, |spec| spec.task.env = vec![EXITS.to_owned(), format!("RELEASE={release}")]);
+        assert_eq!(run_exiting(&mut world, &[0], 0), 1);
+        assert_eq!(verdict(&mut world), expected, "release {release}");
+    }
+}
+
+#[test]
+fn different_releases_that_exit_are_all_rolled_back() {
+    let mut spec = app(1, RestartCondition::OnFailure);
+    spec.update.failure_action = FailureAction::Rollback;
+    let mut world = deployed(1, spec);
+
+    for release in 2..5 {
+        update(&mut world, |spec| spec.task.env = vec![EXITS.to_owned(), format!("RELEASE={release}")]);
+        run_exiting(&mut world, &[0], 0);
+        assert_eq!(verdict(&mut world), Verdict::RollbackCompleted, "release {release}");
+    }
+}
+
+#[test]
+fn report_says_whether_a_process_has_run() {
+    for end in [End::Exited, End::NeverStarted] {
+        let mut world = deployed(2, ServiceSpec { mode: Mode::Global, ..app(1, RestartCondition::None) });
+        let id = only_task(&world);
+        let exit_code = Some(127);
+        let error = "not found".to_owned();
+        let event = match end {
+            End::Exited => TaskEvent::Ended { id, exit_code, error },
+            _ => TaskEvent::StartFailed { id, exit_code, error },
+        };
+
+        world.input(0, Input::Task(event));
+        world.run(SECOND);
+        assert_eq!(world.views(1).task(&id).unwrap().report.end(), Some(end));
     }
 }
 

@@ -144,6 +144,26 @@ fn alerts_and_users_need_format_8_but_logins_do_not() {
 }
 
 #[test]
+fn tasks_report_their_end_from_format_18() {
+    use shoal_cluster::reports::task::End;
+
+    let earlier: fn(&mut Config) = |config| config.meta.wire_version = 17;
+    for (tune, reported) in [(earlier, None), (newest, Some(End::Exited))] {
+        let mut world = World::tuned(2, tune);
+        world.run(Duration::from_secs(20));
+        world.apply(0, Command::CreateService(spec("web", 2))).unwrap();
+        world.run(Duration::from_secs(5));
+
+        let id = *world.nodes[0].containers.keys().next().unwrap();
+        let ended = shoal_cluster::TaskEvent::Ended { id, exit_code: Some(127), error: String::new() };
+        world.input(0, shoal_cluster::Input::Task(ended));
+        world.run(Duration::from_secs(1));
+        let report = &world.views(1).task(&id).unwrap().report;
+        assert_eq!((report.reported_end, report.end()), (reported, Some(End::Exited)));
+    }
+}
+
+#[test]
 fn operator_can_hold_the_format() {
     let mut world = World::tuned(2, replaced_at_restart);
     world.run_until("all agree", World::agreed);

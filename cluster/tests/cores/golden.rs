@@ -250,6 +250,8 @@ fn task() -> TaskReport {
         error: "exit".into(),
         exit_code: Some(-1),
         origin: None,
+        reported_end: None,
+        is_stand_in: false,
     }
 }
 
@@ -362,6 +364,7 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         origin_vectors(),
         vec![("value unproven", extension::encode(&Ruling { is_unproven: true, ..ruling() }))],
         deployment_vectors(),
+        end_vectors(),
     ]
     .concat()
 }
@@ -799,6 +802,19 @@ fn origin_vectors() -> Vec<(&'static str, Vec<u8>)> {
     let origin = Origin { number: 2, created_ms: 3, unassigned_id: Some(TaskId([0x34; 16])) };
     let task = TaskReport { origin: Some(origin), ..task() };
     vec![("value task origin", extension::encode(&task).split_off(wire::encode(&task).len()))]
+}
+
+fn end_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    use shoal_cluster::reports::task::End::{Exited, Interrupted, NeverStarted, ServerStopped, Unhealthy};
+    use shoal_cluster::reports::waits::{Wait, Waits};
+
+    let task = TaskReport { reported_end: Some(Unhealthy), is_stand_in: true, ..task() };
+    let waits = Waits::from([((task.service, 1), Wait::Fence), ((task.service, 2), Wait::Room)]);
+    vec![
+        ("value task end", extension::encode(&task).split_off(wire::encode(&task).len())),
+        ("value ends", wire::encode(&[NeverStarted, Exited, ServerStopped, Unhealthy, Interrupted])),
+        ("value waits", wire::encode(&waits)),
+    ]
 }
 
 fn zone_vectors() -> Vec<(&'static str, Vec<u8>)> {

@@ -9,6 +9,7 @@ use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::intent::model::service::{Mode, Reserved, ServiceSpec};
 use shoal_cluster::plan::forecast::{Change, Forecast};
 use shoal_cluster::plan::placement::{Assignments, Inputs, Placement};
+use shoal_cluster::reports::waits::Wait;
 use shoal_cluster::{Command, CommandError, NodeId, Receipt, ServiceId};
 
 fn joined() -> World {
@@ -142,7 +143,8 @@ fn pending_tasks_start_when_there_is_room() {
 
     let placed = assignments(&mut world);
     assert_eq!([first, second].map(|id| placed.slots(&id).count()).iter().sum::<usize>(), 3, "no more than fit");
-    let mut waits = |id| placed.slots(&id).filter(|(slot, _)| world.views(0).waits(&placed, &(id, *slot))).count();
+    let reported = world.views(0).waits.clone();
+    let waits = |id| placed.slots(&id).filter(|(slot, _)| reported.get(&(id, *slot)) == Some(&Wait::Room)).count();
     assert_eq!(waits(first), 0, "they run");
     assert_eq!(waits(second), placed.slots(&second).count(), "running tasks are not stopped for pending tasks");
     assert!(placed.slots(&second).count() > 0, "the test needs an assigned slot of the second service");

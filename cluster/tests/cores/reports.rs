@@ -31,6 +31,8 @@ fn task(number: u8, state: TaskState) -> TaskReport {
         error: String::new(),
         exit_code: None,
         origin: None,
+        reported_end: None,
+        is_stand_in: false,
     }
 }
 

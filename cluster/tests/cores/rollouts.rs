@@ -198,7 +198,8 @@ fn failed_over_during_update() -> (World, usize) {
     world.run(Duration::from_secs(1));
     world.crash(home);
     world.nodes[home].containers.retain(|_, order| order.spec.env.is_empty());
-    world.run(Duration::from_secs(15));
+    // After a shorter absence, the slot would return to its first node at once.
+    world.run(Duration::from_secs(25));
     world.start(home);
     world.run(Duration::from_secs(15));
     (world, home)

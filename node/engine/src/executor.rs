@@ -38,7 +38,7 @@ use std::time::Duration;
 use oci_spec::image::ImageConfiguration;
 use shoal_cluster::limits::TASKS_PER_NODE_MAX;
 use shoal_cluster::reports::listening::Listeners;
-use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::reports::task::{End, TaskState};
 use shoal_cluster::signer::Signer;
 use shoal_cluster::{NodeId, ServiceId, TaskCommand, TaskEvent, TaskId, TaskOrder, Views};
 use shoal_containers::{ContainerState, ContainerStatus, FailureKind, Runtime, RuntimeError, StartError};
@@ -50,11 +50,9 @@ use tokio_util::task::TaskTracker;
 use tracing::{Instrument, Span, debug};
 
 use self::early_stop::ConfirmFn;
-pub use self::end::UNHEALTHY;
 use self::end::{is_exit_known, supervise};
 use self::files::TaskFiles;
 use self::health::HealthStates;
-pub use self::history::INTERRUPTED;
 use self::lifecycle::{Lifecycle, Step};
 use self::listening::Observer;
 pub use self::options::{check, host_paths};
@@ -472,7 +470,7 @@ async fn run_task(executor: Arc<Executor>, mut order: TaskOrder, stop: Cancellat
             let _ = retry("stop", &key, &executor.stopping, kill).await;
             plugins::unmount(&executor, order.id).await;
 
-            logs::archive_exit(&executor, &order, stop.is_cancelled(), exit_code, &error).await;
+            logs::archive_exit(&executor, &order, stop.is_cancelled(), End::NeverStarted, exit_code, &error).await;
 
             // A start that was cancelled says nothing about the host or the revision.
             if stop.is_cancelled() {

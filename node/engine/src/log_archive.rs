@@ -75,6 +75,8 @@ impl ArchivedTask {
             error: self.outcome.error.clone(),
             exit_code: self.outcome.exit_code,
             origin: self.origin,
+            reported_end: self.outcome.end,
+            is_stand_in: false,
         };
         TaskView { node, report, reachable: true, desired: false }
     }

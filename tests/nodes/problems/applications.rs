@@ -11,6 +11,8 @@ use super::fixture::Fixture;
 
 /// Removes all faults and replaces the tasks.
 const RESTART: &str = "rm ./*; update --force";
+/// Replaces the task without an update, which would fail because of the closed port.
+const RESTART_ON_LOOPBACK: &str = "shoal service scale $NAME=0; touch loopback; shoal service scale --detach $NAME=1";
 /// The number of cases that run at the same time. The dashboard shows only the first 20 problems.
 const CONCURRENT: usize = 9;
 
@@ -48,7 +50,7 @@ const CASES: &[Case] = &[
     },
     Case {
         name: "local-only",
-        breakage: "touch loopback; update --force",
+        breakage: RESTART_ON_LOOPBACK,
         code: "port-not-listening",
         says: &["exposes port 80/tcp", "local-only.1 on node"],
         seconds: 75,
@@ -249,7 +251,7 @@ const CASES: &[Case] = &[
     Case {
         name: "loopback",
         setup: "app --publish 8002:80",
-        breakage: "touch loopback; update --force",
+        breakage: RESTART_ON_LOOPBACK,
         code: "port-not-listening",
         says: &["listens on no port"],
         seconds: 75,

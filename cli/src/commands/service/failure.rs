@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use bollard::models::{Task, TaskState};
+use serde::de::DeserializeOwned;
 use shoal_api::escape;
+use shoal_api::services::{END_LABEL, PENDING_LABEL, PendingCode};
 use shoal_client::Client;
 use shoal_client::models::ContainerDetails;
+use shoal_cluster::reports::task::End;
 use tokio::time::timeout;
 
 use crate::commands::logs;
@@ -24,12 +27,33 @@ pub(in crate::commands) fn has_failed(task: &Task) -> bool {
     matches!(state, Some(TaskState::FAILED | TaskState::REJECTED)) || is_stopped_server(task)
 }
 
-/// Returns `true` if a task has exited with code 0, and its node has reported that as an error.
+/// Returns `true` if a task has exited with code 0, although it should have kept running.
 pub(super) fn is_stopped_server(task: &Task) -> bool {
+    end_of(task) == Some(End::ServerStopped)
+}
+
+/// Returns how a task has ended, unless it is live or was shut down.
+pub(super) fn end_of(task: &Task) -> Option<End> {
+    let status = task.status.as_ref()?;
+    let state = status.state.filter(|state| matches!(state, TaskState::COMPLETE | TaskState::FAILED))?;
     // An entry without a container only stands for a slot, and its error says why the slot has no task.
-    task.status.as_ref().is_some_and(|status| {
-        status.state == Some(TaskState::COMPLETE) && status.container_status.is_some() && !error_of(task).is_empty()
+    let exit_code = status.container_status.as_ref()?.exit_code.and_then(|code| i32::try_from(code).ok());
+    let derive = || End::before_format_18(state == TaskState::COMPLETE, exit_code, error_of(task));
+    Some(code_of(task, END_LABEL).unwrap_or_else(derive))
+}
+
+/// Returns the kind of reason why a task is pending.
+pub(super) fn pending_code(task: &Task) -> Option<PendingCode> {
+    // Nodes before release 0.5.0 send only the text.
+    code_of(task, PENDING_LABEL).or_else(|| match error_of(task) {
+        text if text.contains("insufficient resources") => Some(PendingCode::InsufficientResources),
+        text if text.contains("no suitable node") => Some(PendingCode::NoSuitableNode),
+        _ => None,
     })
+}
+
+fn code_of<T: DeserializeOwned>(task: &Task, label: &str) -> Option<T> {
+    serde_json::from_value(task.labels.as_ref()?.get(label)?.as_str().into()).ok()
 }
 
 /// Returns the task that failed last.

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bollard::models::{Service, ServiceUpdateStatusStateEnum as UpdateState, Task, TaskSpec, TaskState};
 use shoal_api::canary::CanaryStatus;
-use shoal_api::services::GIVEN_UP;
+use shoal_api::services::{GIVEN_UP, PendingCode};
+use shoal_cluster::reports::task::End;
 use shoal_compose::is_scheduled;
 
 use super::{failure, mode};
@@ -35,6 +36,7 @@ pub(in crate::commands) struct Progress {
     pending: usize,
     /// The reason why the first pending task cannot start.
     pending_reason: Option<String>,
+    pending_code: Option<PendingCode>,
     is_rolling_out: bool,
     /// The state and the error rates of the canary that holds back the rollout.
     canary: Option<String>,
@@ -91,13 +93,6 @@ fn last_ended<'a>(service: &Service, tasks: &'a [Task]) -> Vec<&'a Task> {
     last.into_values().filter(|task| is_current(task, service)).collect()
 }
 
-/// Returns `true` if an ended task has run its command. A container that cannot be created has an exit code too.
-fn has_run(task: &Task) -> bool {
-    let code = task.status.as_ref().and_then(|status| status.container_status.as_ref()?.exit_code);
-    let is_from_command = |code: i64| !(125..=127).contains(&code) || failure::error_of(task).starts_with("task: ");
-    state(task) != Some(TaskState::SHUTDOWN) && code.is_some_and(is_from_command)
-}
-
 /// Counts the tasks of a service that is not a job.
 fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
     let spec = service.spec.as_ref();
@@ -138,9 +133,9 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
     let served: BTreeSet<_> = in_slots.map(place).collect();
     let served_by_leftover = served.difference(&replaced).count().min(wanted.saturating_sub(running + completed));
 
-    let waiting = tasks.iter().filter(|task| matches!(state(task), Some(TaskState::PENDING | TaskState::READY)));
+    let mut waiting = tasks.iter().filter(|task| matches!(state(task), Some(TaskState::PENDING | TaskState::READY)));
     let pending = tasks.iter().filter(|task| state(task) == Some(TaskState::PENDING)).count();
-    let pending_reason = waiting.filter_map(|task| task.status.as_ref()?.err.clone()).next();
+    let explained = waiting.find(|task| !failure::error_of(task).is_empty());
     let stopped = status.filter(|_| matches!(update, Some(UpdateState::PAUSED | UpdateState::ROLLBACK_PAUSED)));
     let paused = stopped.map(|status| status.message.clone().unwrap_or_default());
 
@@ -157,7 +152,8 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
         leftover,
         served_by_leftover,
         pending,
-        pending_reason,
+        pending_reason: explained.map(|task| failure::error_of(task).to_owned()),
+        pending_code: explained.and_then(failure::pending_code),
         is_rolling_out,
         paused,
         slots,
@@ -195,12 +191,12 @@ impl Progress {
 
         let mut progress = progress_of(service, tasks);
         if let Some((completed, total)) = mode::job_counts(service) {
-            let pending_reason = progress.pending_reason;
             progress = Self {
                 wanted: total as usize,
                 completed: completed as usize,
                 job: true,
-                pending_reason,
+                pending_reason: progress.pending_reason,
+                pending_code: progress.pending_code,
                 ..Self::default()
             };
         }
@@ -234,8 +230,8 @@ impl Progress {
         };
         let ended = last_ended(service, tasks);
         self.starting = in_state(TaskState::STARTING).map(|task| task.id.clone().unwrap_or_default()).collect();
-        self.has_started =
-            in_state(TaskState::RUNNING).count() > 0 || ended.iter().any(|task| has_run(task)) || self.is_done();
+        let has_run = ended.iter().filter_map(|task| failure::end_of(task)).any(|end| end != End::NeverStarted);
+        self.has_started = in_state(TaskState::RUNNING).count() > 0 || has_run || self.is_done();
 
         let failed = failure::newest(ended.iter().copied());
         self.error = failed.and_then(|task| task.status.as_ref()?.err.clone());
@@ -291,7 +287,7 @@ impl Progress {
 
     /// Returns `true` if a task with the current spec has failed, or if no node can run a task.
     pub(in crate::commands) fn is_failing(&self) -> bool {
-        let is_unplaced = self.pending_reason.as_ref().is_some_and(|reason| reason.contains("no suitable node"));
+        let is_unplaced = self.pending_code == Some(PendingCode::NoSuitableNode) || self.lacks_resources();
         self.error.is_some() || is_unplaced || self.wanted == 0
     }
 
@@ -304,7 +300,7 @@ impl Progress {
 
     /// Returns `true` if a task waits because the nodes are full.
     pub(in crate::commands) fn lacks_resources(&self) -> bool {
-        self.pending_reason.as_ref().is_some_and(|reason| reason.contains("insufficient resources"))
+        self.pending_code == Some(PendingCode::InsufficientResources)
     }
 
     /// Returns a short description for a list of several services, such as `3/3 running, 1/3 updated, 1 starting`.
@@ -635,6 +631,18 @@ mod tests {
         let old = TaskSpec { force_update: Some(7), ..TaskSpec::default() };
         let old = Task { slot: Some(1), ..task(TaskState::RUNNING, TaskState::RUNNING, old, "") };
         assert!(Progress::of(&service(1), &[stopped, old]).needs_forced_update);
+    }
+
+    #[test]
+    fn code_decides_whether_a_task_lacks_resources() {
+        let quoting = task(TaskState::PENDING, TaskState::RUNNING, TaskSpec::default(), "x: insufficient resources");
+        for (code, expected) in
+            [(Some("no-suitable-node"), false), (Some("insufficient-resources"), true), (None, true)]
+        {
+            let labels = code.map(|code| [(shoal_api::services::PENDING_LABEL.to_owned(), code.to_owned())].into());
+            let tasks = [Task { labels, ..quoting.clone() }];
+            assert_eq!(Progress::of(&service(1), &tasks).lacks_resources(), expected, "{code:?}");
+        }
     }
 
     #[test]

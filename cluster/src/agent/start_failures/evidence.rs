@@ -95,11 +95,9 @@ impl Evidence {
     }
 }
 
-/// Returns `true` if the process of a finished task has run. The exit codes 125 to 127 may also stand for a container
-/// that could not be started.
+/// Returns `true` if the process of a task has run, and has ended without being asked to.
 pub(in crate::agent) fn has_exited(task: &TaskReport) -> bool {
-    matches!(task.state, TaskState::Complete | TaskState::Failed)
-        && task.exit_code.is_some_and(|code| !(125..=127).contains(&code))
+    matches!(task.state, TaskState::Complete | TaskState::Failed) && task.may_have_run()
 }
 
 /// Returns `true` if a node reports the image.

@@ -120,7 +120,10 @@ fn restored_history_is_pruned_and_not_counted() {
     let finished = (0..=TASK_HISTORY_PER_SLOT as u8).map(|number| {
         let order = TaskOrder { id: TaskId([number; 16]), ..found[0].clone() };
         let since_ms = u64::from(number);
-        (order, TaskOutcome { state: TaskState::Failed, since_ms, exit_code: None, error: "interrupted".into() })
+        (
+            order,
+            TaskOutcome { state: TaskState::Failed, since_ms, exit_code: None, error: "interrupted".into(), end: None },
+        )
     });
     world.agent.handle(world.now, TaskEvent::History(finished.collect()));
     world.event(TaskEvent::Recovered(Vec::new()));

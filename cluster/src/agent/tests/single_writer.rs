@@ -208,7 +208,10 @@ fn one_node_cluster_does_not_wait() {
 #[test]
 fn down_and_older_nodes_are_not_waited_for() {
     for (state, format) in [(MemberState::Down, 15), (MemberState::Alive, 5)] {
-        let mut world = World::new(&[database(1)]);
+        // Without the label, the slot would wait for its data for 15 s.
+        let mut service = database(1);
+        service.spec.labels.insert("shoal.rebalance".into(), "on".into());
+        let mut world = World::new(&[service]);
         set_peer(&mut world, state, format);
         report_remote(&mut world, &[(1, TaskState::Running)]);
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_cluster::intent::model::service::RestartCondition;
+use shoal_cluster::reports::task::{End, UNHEALTHY};
 use shoal_cluster::{TaskEvent, TaskId, TaskOrder, Views};
 use shoal_containers::Exit;
 use shoal_sys::error_chain::chain;
@@ -15,9 +16,6 @@ use tokio_util::sync::CancellationToken;
 use super::lifecycle::Step;
 use super::listening::Observer;
 use super::{Executor, files, forget_dns_clients, health, history, logs, plugins, retry, spec};
-
-/// Docker's error message for a task that failed its health check.
-pub const UNHEALTHY: &str = "task: unhealthy container";
 
 /// Returns `true` if the command really ran and exited with this status. The status is unknown if the shim was killed
 /// or the machine lost power.
@@ -79,13 +77,18 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
     let is_kept = exit.as_ref().is_ok_and(|exit| !unhealthy && disconnected.is_none() && is_complete(order, exit));
     let known_exit = exit.as_ref().ok().filter(|exit| is_exit_known(exit));
     let ran_ms = known_exit.map_or(0, |exit| exit.finished_at_ms.saturating_sub(exit.started_at_ms));
+    let end = match known_exit {
+        _ if unhealthy || disconnected.is_some() => End::Unhealthy,
+        Some(_) => End::Exited,
+        None => End::Interrupted,
+    };
     let (exit_code, error) = match exit {
         Ok(exit) if unhealthy => (Some(exit.code), UNHEALTHY.to_owned()),
         Ok(exit) => (Some(exit.code), disconnected.unwrap_or_else(|| describe_exit(&exit))),
         Err(error) => (None, chain(&error)),
     };
     tracing::debug!(exit_code, error, "the container has exited");
-    logs::archive_exit(executor, order, acknowledged, exit_code, &error).await;
+    logs::archive_exit(executor, order, acknowledged, end, exit_code, &error).await;
     executor.emit(TaskEvent::Ended { id: order.id, exit_code, error });
     executor.lifecycle.record(order.id, Step::Exited { code: exit_code, ran_ms });
     drop(observer);

@@ -2,7 +2,7 @@
 //!
 //! See `docs/internals/engine.md#task-history-and-oom-kills`.
 
-use shoal_cluster::reports::task::{TaskReport, TaskState};
+use shoal_cluster::reports::task::{End, INTERRUPTED, TaskReport, TaskState};
 use shoal_cluster::{TaskId, TaskOrder, TaskOutcome, Views};
 use shoal_containers::{ContainerStatus, Exit};
 use shoal_sys::error_chain::chain;
@@ -10,18 +10,16 @@ use shoal_sys::error_chain::chain;
 use super::Executor;
 use super::end::{describe_exit, is_exit_known};
 
-/// The error of a task that was running when its machine stopped.
-pub const INTERRUPTED: &str = "task: interrupted: its node lost power or rebooted, or its shim was killed";
-
 /// The exit codes after SIGKILL and SIGTERM.
 const STOPPED_CODES: [i32; 2] = [137, 143];
 
 /// Stores the reported outcome of a finished task with its container.
 pub(super) fn record(executor: &Executor, id: &TaskId) {
     let Some(report) = executor.views.borrow().task(id).map(|task| task.report.clone()) else { return };
+    let end = report.end();
     let TaskReport { state, since_ms, exit_code, error, .. } = report;
 
-    let outcome = TaskOutcome { state, since_ms, exit_code, error };
+    let outcome = TaskOutcome { state, since_ms, exit_code, error, end };
     if let Err(error) = executor.runtime.record_outcome(&id.to_string(), &outcome) {
         tracing::debug!(task = %id, error = chain(&error), "cannot record the outcome of a task");
     }
@@ -46,6 +44,7 @@ pub(super) fn past_completion(views: &Views, order: &TaskOrder, exit: &Exit) -> 
         since_ms: exit.finished_at_ms,
         exit_code: Some(0),
         error: String::new(),
+        end: Some(End::Exited),
     })
 }
 
@@ -58,14 +57,21 @@ fn infer(exit: &Exit, is_acknowledged: bool) -> TaskOutcome {
     let is_killed = exit.signal.is_some();
     if !is_exit_known(exit) && is_killed {
         let state = if is_acknowledged { TaskState::Shutdown } else { TaskState::Failed };
-        return TaskOutcome { state, since_ms, exit_code: None, error: INTERRUPTED.to_owned() };
+        return TaskOutcome {
+            state,
+            since_ms,
+            exit_code: None,
+            error: INTERRUPTED.to_owned(),
+            end: Some(End::Interrupted),
+        };
     }
 
     let exit_code = Some(exit.code);
+    let end = Some(if is_exit_known(exit) { End::Exited } else { End::NeverStarted });
     if exit.code == 0 || (STOPPED_CODES.contains(&exit.code) && !exit.oom) {
-        return TaskOutcome { state: TaskState::Shutdown, since_ms, exit_code, error: String::new() };
+        return TaskOutcome { state: TaskState::Shutdown, since_ms, exit_code, error: String::new(), end };
     }
-    TaskOutcome { state: TaskState::Failed, since_ms, exit_code, error: describe_exit(exit) }
+    TaskOutcome { state: TaskState::Failed, since_ms, exit_code, error: describe_exit(exit), end }
 }
 
 #[cfg(test)]
@@ -124,6 +130,7 @@ mod tests {
         ] {
             let outcome = infer(&exit, is_acknowledged);
             assert_eq!((outcome.state, outcome.error.as_str(), outcome.since_ms), (state, error, 2), "{exit:?}");
+            assert_eq!(outcome.end, Some(if error == INTERRUPTED { End::Interrupted } else { End::Exited }));
         }
     }
 }

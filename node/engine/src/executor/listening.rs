@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use shoal_cluster::address::Addresses;
+use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::network::Protocol;
 use shoal_cluster::reports::listening::{Families, Listener, Listeners};
 use shoal_cluster::reports::symptoms::Symptom;
@@ -35,7 +36,7 @@ pub(super) struct Observer {
     addresses: Addresses,
     /// `None` if the sockets cannot be listed. The task then has no entry, which means that nothing is known.
     table: Option<SocketTable>,
-    /// The TCP ports that the task's image exposes.
+    /// The TCP ports to which the service sends clients, or else the ports that the task's image exposes.
     exposed: BTreeSet<u16>,
     symptoms: TaskSymptoms,
     started: Instant,
@@ -58,7 +59,7 @@ impl Observer {
             task: order.id,
             addresses: order.addresses,
             table,
-            exposed: exposed_ports(executor, &order.id),
+            exposed: exposed_ports(executor, order),
             symptoms: executor.symptoms(),
             started: Instant::now(),
             history: parking_lot::Mutex::default(),
@@ -120,8 +121,16 @@ async fn open_table(task: &TaskId, pid: i32) -> Option<SocketTable> {
     opened.inspect_err(|error| tracing::debug!(%task, %error, "cannot open the socket table of a task")).ok()
 }
 
-fn exposed_ports(executor: &Executor, task: &TaskId) -> BTreeSet<u16> {
-    let spec = executor.runtime.spec(&task.to_string()).ok();
+fn exposed_ports(executor: &Executor, order: &TaskOrder) -> BTreeSet<u16> {
+    let views = executor.views.borrow().clone();
+    let for_clients = views.service(&order.service).into_iter().flat_map(Service::client_ports);
+    let ports: BTreeSet<u16> =
+        for_clients.filter(|(protocol, _)| *protocol == Protocol::Tcp).map(|(_, port)| port).collect();
+    if !ports.is_empty() {
+        return ports;
+    }
+
+    let spec = executor.runtime.spec(&order.id.to_string()).ok();
     let Some(settings) = spec.and_then(|spec| settings::stored(&spec)) else { return BTreeSet::new() };
 
     let exposed = settings.config.exposed_ports.keys();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::limits::ERROR_BYTES_MAX;
-use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::reports::task::{End, TaskState};
 use shoal_cluster::{TaskOrder, TaskOutcome};
 use shoal_containers::log::stored;
 use shoal_containers::{ContainerState, ContainerStatus, Runtime};
@@ -27,6 +27,7 @@ pub(super) async fn archive_exit(
     executor: &Executor,
     order: &TaskOrder,
     was_stopped: bool,
+    end: End,
     exit_code: Option<i32>,
     error: &str,
 ) {
@@ -41,7 +42,7 @@ pub(super) async fn archive_exit(
     };
 
     let error = error[..error.floor_char_boundary(ERROR_BYTES_MAX)].to_owned();
-    archive(executor, order, TaskOutcome { state, since_ms, exit_code, error }).await;
+    archive(executor, order, TaskOutcome { state, since_ms, exit_code, error, end: Some(end) }).await;
 }
 
 /// Archives a task with this outcome, unless it is already archived.

@@ -9,7 +9,7 @@ use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
 use shoal_cluster::address::Addresses;
-use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::reports::task::{End, TaskState};
 use shoal_cluster::{ObjectId, ServiceId, TaskId, TaskOutcome};
 use shoal_containers::log::stored;
 
@@ -58,7 +58,13 @@ pub(super) fn substitute(directory: &Path) -> Option<Entry> {
         image: String::new(),
         addresses: Addresses { v4: None, v6: Ipv6Addr::UNSPECIFIED },
         tty: false,
-        outcome: TaskOutcome { state: TaskState::Shutdown, since_ms, exit_code: None, error },
+        outcome: TaskOutcome {
+            state: TaskState::Shutdown,
+            since_ms,
+            exit_code: None,
+            error,
+            end: Some(End::Interrupted),
+        },
         is_first_failure: false,
         origin: None,
         logged: stored::time_range(directory).ok().flatten(),

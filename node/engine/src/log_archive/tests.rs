@@ -28,6 +28,7 @@ fn add_failure(archive: &LogArchive, number: u8, service: u8) {
             state: TaskState::Failed,
             since_ms: number.into(),
             exit_code: Some(1),
+            end: None,
             error: String::new(),
         },
         is_first_failure: false,

@@ -107,6 +107,8 @@ fn task(number: u8, slot: u32, revision: u64, on: u8, state: TaskState) -> TaskV
         held: false,
         exit_code: failed.then_some(1),
         origin: None,
+        reported_end: None,
+        is_stand_in: false,
     };
 
     let reachable = on != 3;
@@ -178,7 +180,7 @@ pub fn views() -> Views {
         certificates: Default::default(),
         listening: Default::default(),
         symptoms: Default::default(),
-        start_failures: Default::default(),
+        waits: Default::default(),
         host_addresses: Default::default(),
         standing: Default::default(),
         failovers: Default::default(),

@@ -9,7 +9,7 @@ use super::names::node_name;
 const ADVICE: &str = "if the missing nodes are off, run `shoal failover now`";
 
 /// Explains why a node does not take over the slots of a service, if that is so.
-pub fn waits_at(views: &Views, node: &NodeId, service: &ServiceId) -> Option<String> {
+pub(super) fn waits_at(views: &Views, node: &NodeId, service: &ServiceId) -> Option<String> {
     let failover = views.failovers.get(node).filter(|failover| failover.waiting.contains(service))?;
     let is_older_node_down = views.members.iter().any(|it| !it.state.is_up() && it.meta.rules() < Rules::V17);
     Some(match isolation(failover.standing) {

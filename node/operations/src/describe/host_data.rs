@@ -3,9 +3,7 @@
 use std::collections::BTreeSet;
 
 use shoal_cluster::intent::model::service::{Mode, Service};
-use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::{NodeId, Views};
-use shoal_engine::executor::INTERRUPTED;
 
 use super::names::node_name;
 
@@ -24,7 +22,7 @@ pub fn written_on(views: &Views, service: &Service, slot: u32, node: &NodeId) ->
 
     let mut written = BTreeSet::new();
     for task in from_slot.iter().take_while(|task| task.report.slot == slot) {
-        if task.node != *node || !has_run(&task.report) {
+        if task.node != *node || !task.report.may_have_run() {
             continue;
         }
         if task.report.revision == service.revision {
@@ -43,18 +41,4 @@ pub fn left_behind(views: &Views, service: &Service, slot: u32, node: &NodeId) -
         return None;
     }
     Some(format!("its data in {} stays on {}", paths.join(", "), node_name(views, node)))
-}
-
-/// Returns `true` if the process of a task has started, so that it may have written data.
-pub(crate) fn has_run(task: &TaskReport) -> bool {
-    match task.state {
-        TaskState::Accepted | TaskState::Preparing => false,
-        TaskState::Starting | TaskState::Running | TaskState::Stopping => true,
-        TaskState::Complete | TaskState::Failed | TaskState::Shutdown => match task.exit_code {
-            // These codes stand for a container that could not be started, for example because a path is missing.
-            Some(code) => !(125..=127).contains(&code),
-            // Only this fixed error tells a power cut from a task that never had a container.
-            None => task.error == INTERRUPTED,
-        },
-    }
 }

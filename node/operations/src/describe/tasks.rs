@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::{Mode, Service, TaskSpec};
-use shoal_cluster::reports::task::{TaskReport, TaskState};
+use shoal_cluster::reports::task::{End, TaskReport, TaskState};
 use shoal_cluster::view::TaskView;
 use shoal_engine::container::description::event_attributes;
-use shoal_engine::executor::UNHEALTHY;
 use shoal_engine::executor::settings::SwarmLabels;
 
 use super::jobs;
@@ -54,7 +53,8 @@ pub(super) fn reported_error<'a>(views: &Views, report: &'a TaskReport) -> &'a s
         Some(127) => "the command or its interpreter is not in the image",
         _ => return &report.error,
     };
-    if report.error == UNHEALTHY || may_quote(views, &report.service) { &report.error } else { without_name }
+    let has_run = matches!(report.end(), Some(End::Exited | End::Unhealthy));
+    if has_run || may_quote(views, &report.service) { &report.error } else { without_name }
 }
 
 /// Returns the spec that a task runs, which can be older than the service's spec. `None` if it left the history.

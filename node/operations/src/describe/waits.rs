@@ -1,8 +1,5 @@
-//! Explains why a slot is waiting: for a volume, for an address, or for a majority of the members.
+//! Explains why a slot is waiting: for a volume, or for a reason that its node reports.
 
-use std::collections::{BTreeSet, HashMap};
-
-use shoal_cluster::address::TASK_HOSTS_COUNT;
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::service::devices::GPU;
@@ -11,31 +8,34 @@ use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::membership::member::MemberState;
 use shoal_cluster::plan::placement::VolumeObstacle;
 use shoal_cluster::plan::volumes::VolumeAffinity;
+use shoal_cluster::reports::waits::Wait;
 use shoal_cluster::{NodeId, Views};
 use shoal_engine::network::ports::shown;
 
 use super::names::{node_name, service_name};
-use super::plugins;
+use super::{failover, plugins};
 
 /// The maximum number of ports, and of services for each port, in one explanation.
 const NAMED_MAX: usize = 4;
 
-/// Explains why fencing or another task's lease keeps a slot from starting. Returns `None` if neither applies.
-pub fn fence_of(views: &Views, service: &Service) -> Option<&'static str> {
-    let down = || views.members.iter().any(|member| member.state == MemberState::Down);
-    if !service.spec.is_fenced() {
-        let is_guarded = service.spec.guards_share(&service.spec.task) && down();
-        return is_guarded.then_some(if views.standing.is_isolated() {
-            "a writer to a share needs a majority of the members; if the missing nodes are off, run \
-             `shoal failover now`"
-        } else {
-            "waits until a down node has had time to stop writing to the share"
-        });
-    }
-    if !views.majority {
-        return Some("fenced: this side has no majority of the members");
-    }
-    down().then_some("fenced: waits until a down node is certain to have stopped its task")
+/// Explains why the node to which a slot is assigned starts no task in it, as that node reports it.
+pub fn on_node(views: &Views, service: &Service, slot: u32) -> Option<String> {
+    let node = views.assignments.get(&(service.id, slot))?;
+    let reason = match views.waits.get(&(service.id, slot)) {
+        // Earlier releases report only the services that wait for a failover.
+        Some(Wait::Takeover) | None => return failover::waits_at(views, node, &service.id),
+        Some(Wait::Occupied | Wait::Job | Wait::RestartPolicy) => return None,
+        Some(Wait::VolumeElsewhere) => "waits for a volume that is on another node",
+        Some(Wait::VolumeHeld) => "waits for a volume that is being moved, or whose copy on its node is outdated",
+        Some(Wait::Fence) if !views.majority => "fenced: this side has no majority of the members",
+        Some(Wait::Fence) => "fenced: waits until no other node can still run its task",
+        Some(Wait::Addresses) => "waits for an address: its node has none left",
+        Some(Wait::OtherWriter) => "waits until no other node can still write to its data",
+        Some(Wait::RemovedWriter) => "waits until a task of a removed service has stopped writing to its data",
+        Some(Wait::Resources) => "waits until other tasks release the host ports or generic resources that it needs",
+        Some(Wait::Room) => "waits for room there, which a running task of an unassigned slot still occupies",
+    };
+    Some(reason.to_owned())
 }
 
 /// Explains why a volume keeps a slot from starting. Returns `None` if the slot does not depend on a volume.
@@ -92,12 +92,6 @@ fn waits_for_own(views: &Views, service: &Service, slot: u32, volume: &VolumeNam
     Some(format!("waits for volume {volume} on node {}, which {state}; {advice}", node_name(views, node)))
 }
 
-/// Returns the maximum number of tasks on one node: the plan's limit, capped by the number of task addresses.
-fn tasks_max(views: &Views) -> usize {
-    let placed = views.inputs.tasks_per_node_max as usize;
-    if placed == 0 { TASK_HOSTS_COUNT } else { placed.min(TASK_HOSTS_COUNT) }
-}
-
 /// Returns a message suffix that names the host-mode ports and generic resources which limit a service's placement.
 pub fn exclusive_note(views: &Views, service: &Service) -> String {
     let mut notes = vec![String::new()];
@@ -127,23 +121,6 @@ pub fn exclusive_note(views: &Views, service: &Service) -> String {
         });
     }
     notes.join("; ")
-}
-
-/// Returns the nodes that have reached the task limit.
-pub fn full_nodes(views: &Views) -> BTreeSet<NodeId> {
-    let most = tasks_max(views);
-    let mut tasks: HashMap<NodeId, usize> = HashMap::new();
-    for task in views.tasks.iter().filter(|task| task.reachable && !task.report.state.is_final()) {
-        *tasks.entry(task.node).or_default() += 1;
-    }
-    tasks.into_iter().filter(|(_, count)| *count >= most).map(|(node, _)| node).collect()
-}
-
-/// Explains that a slot waits because its node has reached the task limit.
-pub fn address_at(views: &Views, node: &NodeId) -> String {
-    let name = node_name(views, node);
-    let most = tasks_max(views);
-    format!("waits for an address: node {name} runs {most} tasks, which is the limit for one node")
 }
 
 /// Explains why a node cannot run tasks, as a phrase such as "is down". Returns `None` if it can run tasks.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_api::problems::{Problem, ProblemKind};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::reports::attempts::Attempts;
-use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::reports::task::{End, TaskState};
 use shoal_cluster::{ServiceId, Views};
 use shoal_engine::diagnostics::conditions::kind::{Condition, ConditionKind};
 
@@ -72,7 +72,10 @@ fn obstacles_by_service(views: &Views) -> BTreeMap<&str, BTreeSet<&str>> {
 fn fails_after_start(views: &Views, service: &Service) -> bool {
     let mut exits =
         tasks::numbers(views, service).into_iter().filter_map(|slot| slots::last_exit(views, service, slot));
-    exits.any(|task| task.report.outcome() == TaskState::Failed && slots::has_started(views, task))
+    exits.any(|task| {
+        matches!(task.report.end(), Some(End::Exited | End::ServerStopped | End::Unhealthy))
+            && task.report.outcome() == TaskState::Failed
+    })
 }
 
 /// Groups the problems of one service that follow from each other.

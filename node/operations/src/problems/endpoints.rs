@@ -5,9 +5,8 @@ use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::https::{HTTPS_LABEL, Route, Target};
 use shoal_cluster::intent::model::service::network::{Port, Protocol};
-use shoal_cluster::limits::LISTENERS_PER_TASK_MAX;
 use shoal_cluster::reports::attempts::Next;
-use shoal_cluster::reports::listening::{Families, Listeners};
+use shoal_cluster::reports::listening::Listeners;
 use shoal_cluster::reports::symptoms::Symptom;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
@@ -20,8 +19,6 @@ use crate::describe::{ports, tasks};
 const PORT_GRACE_MS: u64 = 30_000;
 /// The time that a new task has to open a port on which another task of the service listens.
 const SLOW_START_GRACE_MS: u64 = 300_000;
-/// Servers for FTP and media open the ports of a range on demand. This many consecutive ports count as a range.
-const RANGE_PORTS_MIN: usize = 4;
 /// The maximum number of ports in one message.
 const NAMED_MAX: usize = 8;
 
@@ -37,11 +34,6 @@ impl Entrance {
             Self::Published(port) => (port.protocol, port.target),
             Self::Route(_, target) => (Protocol::Tcp, target.port),
         }
-    }
-
-    fn is_served_by(&self, listeners: &Listeners) -> bool {
-        let (protocol, port) = self.target();
-        listeners.families(protocol, port) != Families::NONE || listeners.len() >= LISTENERS_PER_TASK_MAX
     }
 }
 
@@ -60,13 +52,7 @@ fn entrances(views: &Views, service: &Service) -> Vec<Entrance> {
         service.https_claims().map(|(route, target, _)| Entrance::Route(route, target)).collect();
 
     let spec = service.in_force(views.verdict(&service.id).is_back());
-    let mut ports: Vec<&Port> = spec.endpoint.ports.iter().filter(|port| port.outside().is_some()).collect();
-    ports.sort_by_key(|port| (port.protocol, port.target));
-    for run in ports.chunk_by(|one, next| one.protocol == next.protocol && next.target - one.target == 1) {
-        if run.len() < RANGE_PORTS_MIN {
-            entrances.extend(run.iter().map(|port| Entrance::Published(Port::clone(port))));
-        }
-    }
+    entrances.extend(spec.endpoint.steady_ports().into_iter().cloned().map(Entrance::Published));
     entrances
 }
 
@@ -83,13 +69,13 @@ fn not_listening(views: &Views, service: &Service, now_ms: u64) -> Option<Proble
     let running: Vec<_> = running.filter_map(|task| Some((task, views.listening.get(&task.report.id)?))).collect();
 
     for entrance in &entrances {
-        let is_served = running.iter().any(|(_, listeners)| entrance.is_served_by(listeners));
+        let is_served = running.iter().any(|(_, listeners)| listeners.serves(entrance.target()));
         for (task, listeners) in &running {
             let grace_ms = if is_served { SLOW_START_GRACE_MS } else { PORT_GRACE_MS };
 
             // A task of an earlier revision gets its traffic on the ports of that revision.
             let is_due = task.report.revision == revision && now_ms.abs_diff(task.report.since_ms) > grace_ms;
-            if is_due && !entrance.is_served_by(listeners) {
+            if is_due && !listeners.serves(entrance.target()) {
                 let fix = if is_served { Fix::read_logs(service) } else { check_target(service, entrance) };
                 return Some(describe_closed(views, service, entrance, task, listeners, fix));
             }

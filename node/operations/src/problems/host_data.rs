@@ -6,7 +6,7 @@ use shoal_cluster::plan::placement::{Amounts, NodeInput};
 use shoal_cluster::{NodeId, Views};
 
 use super::{Fix, problem};
-use crate::describe::host_data::{self, has_run};
+use crate::describe::host_data;
 use crate::describe::names::node_name;
 
 const ADVICE: &str = "Tie the service to the node with the right data (`--constraint-add node.hostname==NODE`). If the \
@@ -25,7 +25,7 @@ pub(super) fn left_behind(views: &Views, service: &Service) -> Option<Problem> {
     for in_slot in tasks.chunk_by(|one, other| one.report.slot == other.report.slot) {
         let slot = in_slot[0].report.slot;
         let Some(current) = views.assignments.get(&(service.id, slot)) else { continue };
-        if !in_slot.iter().any(|task| task.node == *current && has_run(&task.report)) {
+        if !in_slot.iter().any(|task| task.node == *current && task.report.may_have_run()) {
             continue;
         }
 
@@ -70,8 +70,7 @@ mod tests {
     use shoal_cluster::intent::model::constraint::Constraint;
     use shoal_cluster::intent::model::service::container::{Mount, MountSource};
     use shoal_cluster::plan::placement::{Inputs, Placement, ServiceInput};
-    use shoal_cluster::reports::task::TaskState;
-    use shoal_engine::executor::INTERRUPTED;
+    use shoal_cluster::reports::task::{End, INTERRUPTED, TaskState};
     use shoal_engine::testing::cluster::{node, node_input, views};
 
     use super::*;
@@ -99,6 +98,19 @@ mod tests {
         assert_eq!(cause(|views| views.tasks[0].node = node(1)), None);
         assert_eq!(cause(|views| views.tasks[1].report.state = TaskState::Preparing), None);
         assert_eq!(cause(|views| views.services[1].spec.task.container.mounts[0].read_only = true), None);
+    }
+
+    #[test]
+    fn reported_end_decides_whatever_the_exit_code() {
+        for (end, has_data) in [(End::Exited, true), (End::NeverStarted, false)] {
+            let found = cause(|views| {
+                let old = &mut views.tasks[0].report;
+                old.state = TaskState::Failed;
+                old.exit_code = Some(127);
+                old.reported_end = Some(end);
+            });
+            assert_eq!(found.is_some(), has_data, "{end:?}");
+        }
     }
 
     #[test]

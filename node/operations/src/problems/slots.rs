@@ -6,9 +6,8 @@ use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::reports::attempts::Next;
 use shoal_cluster::reports::symptoms::Symptom;
-use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::reports::task::{End, TaskState};
 use shoal_cluster::view::TaskView;
-use shoal_engine::executor::{INTERRUPTED, UNHEALTHY};
 
 use super::{Fix, placement, reporters};
 use crate::describe::advice::{Change, Edit};
@@ -70,7 +69,7 @@ pub(super) fn fix(views: &Views, service: &Service, slot: u32) -> Fix {
 /// Chooses the command for a service whose task has exited by itself.
 pub(super) fn after_exit(views: &Views, service: &Service, task: &TaskView) -> Fix {
     let report = &task.report;
-    if report.error == INTERRUPTED {
+    if report.end() == Some(End::Interrupted) {
         explain("The task was interrupted, usually by a reboot. Show its state:", views, service, report.slot)
     } else if can_roll_back(views, service) && report.revision == service.revision {
         Fix::roll_back(service)
@@ -78,13 +77,13 @@ pub(super) fn after_exit(views: &Views, service: &Service, task: &TaskView) -> F
         more_memory(views, service)
     } else if report.is_stopped_server() && attempts::end_of(views, report).is_some() {
         restart_always(service)
-    } else if report.error == UNHEALTHY {
+    } else if report.end() == Some(End::Unhealthy) {
         explain("Read the output of the health check:", views, service, report.slot)
     } else if report.outcome() == TaskState::Complete && !service.spec.mode.is_job() {
         let advice = "A server must stay in the foreground, and periodic work needs a schedule or a restart delay of \
                       30 s. Read the output of the tasks:";
         Fix { advice: advice.to_owned(), ..Fix::read_logs(service) }
-    } else if has_started(views, task) {
+    } else if report.may_have_run() {
         Fix::read_logs(service)
     } else {
         let advice = "The task could not start, so it has no logs. Compare the error with the settings:";
@@ -97,12 +96,6 @@ pub(super) fn restart_always(service: &Service) -> Fix {
     let edit = Edit::Set("deploy.restart_policy.condition", "any");
     let change = Change::update(&service.spec, "--force --restart-condition any", &[edit]);
     Fix::change("Check that the server stays in the foreground, and restart it after every exit", change)
-}
-
-/// Returns `true` if the process of a finished task has run.
-pub(super) fn has_started(views: &Views, task: &TaskView) -> bool {
-    let report = &task.report;
-    report.exit_code.is_some() && !views.start_failures.contains(&(report.service, report.revision))
 }
 
 /// Returns `true` during an unfinished update. A second rollback would bring back the version that has just failed.

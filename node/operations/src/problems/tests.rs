@@ -225,7 +225,7 @@ fn power_cut_is_not_blamed_on_the_version() {
         for task in views.tasks.to_mut() {
             task.report.state = TaskState::Failed;
             task.report.exit_code = None;
-            task.report.error = shoal_engine::executor::INTERRUPTED.to_owned();
+            task.report.error = shoal_cluster::reports::task::INTERRUPTED.to_owned();
         }
 
         let problems = of_cluster(&views, NOW_MS);

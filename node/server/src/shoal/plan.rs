@@ -29,8 +29,6 @@ const CHANGES_MAX: usize = 1_000;
 const MOVES_MAX: usize = 10_000;
 /// Maximum number of assignments in one response.
 const ASSIGNED_MAX: usize = 100_000;
-/// Appended to the explanation of a slot that has a node but cannot start there yet.
-const WAITS: &str = "; it waits for room there, which a running task of an unassigned slot still occupies";
 
 /// `GET /shoal/plan?change=fail:NODE,drain:NODE,join:N:LABEL=VALUE:…`
 pub(crate) async fn plan(State(cluster): State<ClusterAccess>, params: Params) -> Result<Json<PlanAnswer>, ApiError> {
@@ -60,7 +58,6 @@ pub(crate) async fn why(State(cluster): State<ClusterAccess>, params: Params) ->
 
     let id = service.id;
     let name = service.spec.name.to_string();
-    let fence = waits::fence_of(&views, service);
     let alone = waits::exclusive_note(&views, service);
     let waits = waits::waits_for(&views, service, slot);
 
@@ -92,25 +89,18 @@ pub(crate) async fn why(State(cluster): State<ClusterAccess>, params: Params) ->
     let assignments = placement.assignments();
     let at = assignments.get(&(id, slot)).copied();
 
-    let waits = match &why {
-        Why::Pending(_) => &alone,
-        _ if views.waits(&assignments, &(id, slot)) => WAITS,
-        _ => "",
-    };
-
+    let alone = if matches!(why, Why::Pending(_)) { &alone } else { "" };
     let runs = views
         .tasks_of(&id)
         .iter()
         .any(|task| task.report.slot == slot && task.reachable && !task.report.state.is_final());
     let past = if runs { None } else { attempts::words(&views, service, slot, now_ms()) };
     let error = past.as_ref().and_then(|_| attempts::last_error(&views, (id, slot)));
-    let fence = fence.filter(|_| !runs).map(str::to_owned);
-    let full = at.filter(|at| !runs && waits::full_nodes(&views).contains(at));
-    let address = full.map(|at| waits::address_at(&views, &at));
+    let wait = if runs { None } else { waits::on_node(&views, service, slot) };
     let port = ports::waits_for(&views, service);
 
-    let mut explanation = format!("{}{waits}", explain(&views, &(id, slot), &why));
-    let details = [address, fence, past, error, port].into_iter().flatten();
+    let mut explanation = format!("{}{alone}", explain(&views, &(id, slot), &why));
+    let details = [wait, past, error, port].into_iter().flatten();
     for detail in details.chain(conditions::blocking(&views, id)) {
         explanation.push_str("; ");
         explanation.push_str(&detail);

@@ -15,6 +15,7 @@ use bollard::models::{
 };
 use serde::Serialize;
 use serde_json::Value;
+use shoal_api::services::{END_LABEL, PENDING_LABEL};
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::verbatim::{Verbatim, finished_tasks_kept, task_history_limit};
@@ -394,7 +395,7 @@ fn show(views: &Views, task: &TaskView, service: Option<&Service>, created_ms: u
         version: Some(ObjectVersion { index: Some(report.since_ms) }),
         created_at: Some(rfc3339(created_ms)),
         updated_at: Some(rfc3339(report.since_ms)),
-        labels: Some(Default::default()),
+        labels: Some(label(END_LABEL, report.end()).collect()),
         spec: Some(task_spec(views, service, report.revision)),
         service_id: Some(report.service.to_string()),
         slot: service.map_or_else(|| Some(i64::from(report.slot)), |service| slot_shown(service, report.slot)),
@@ -406,6 +407,12 @@ fn show(views: &Views, task: &TaskView, service: Option<&Service>, created_ms: u
             .map(|job| jobs::iteration(job, report.revision)),
         ..Task::default()
     }
+}
+
+/// Returns the label for a code, if there is one.
+fn label(name: &str, code: Option<impl Serialize>) -> impl Iterator<Item = (String, String)> {
+    let Ok(Value::String(word)) = serde_json::to_value(code) else { return None.into_iter() };
+    Some((name.to_owned(), word)).into_iter()
 }
 
 /// Returns a task's spec in Docker's format, or an empty spec if it is unknown.
@@ -496,9 +503,11 @@ fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
 
         // The Docker CLI reads the nodes of a global job's tasks only once, so they must be set from the start.
         let node_id = at.filter(|_| service.spec.mode.is_global() || state.is_some()).map(ToString::to_string);
-        let status = pending_status(since, state, reasons.of(service, slot));
+        let (code, reason) = reasons.with_code(service, slot).unzip();
+        let labels = Some(label(PENDING_LABEL, code).collect());
+        let status = pending_status(since, state, reason);
         let desired_state = if over { Some(DockerState::SHUTDOWN) } else { task.desired_state };
-        let task = Task { status: Some(status), desired_state, node_id, ..task };
+        let task = Task { status: Some(status), desired_state, node_id, labels, ..task };
         shown(Some(service), TaskWithNetworks { task, networks: Vec::new(), unassigned_id: Some(unassigned.id) });
     }
 }

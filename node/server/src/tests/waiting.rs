@@ -58,14 +58,14 @@ async fn pending_slot_explains_why_it_waits() {
     assert_eq!(pending_error(placed.clone()).await, Value::Null);
 
     let mut full = placed;
-    let mut task = full.tasks[1].clone();
-    task.report.service = ServiceId([20; 16]);
-    task.desired = false;
-    // The tasks must stay sorted by service.
-    full.tasks.to_mut().splice(0..0, std::iter::repeat_n(task, 252));
+    full.waits.insert((WEB, 3), shoal_cluster::reports::waits::Wait::Addresses);
+    let why = "waits for an address: its node has none left";
+    assert_eq!(pending_error(full.clone()).await, why);
 
-    let why = "waits for an address: node node-a runs 253 tasks, which is the limit for one node";
-    assert_eq!(pending_error(full).await, why);
+    for (views, code) in [(unmet(), "no-suitable-node"), (full, "waits-on-node")] {
+        let (_, tasks) = ask(&TestCluster::with(views), Method::GET, r#"/tasks?filters={"service":["web"]}"#, "").await;
+        assert_eq!(tasks[4]["Labels"]["shoal.task.pending"], code);
+    }
 }
 
 #[tokio::test]

@@ -57,7 +57,7 @@ impl Service {
 }
 
 impl ServiceSpec {
-    fn mobility(&self, rules: Rules) -> Mobility {
+    pub(crate) fn mobility(&self, rules: Rules) -> Mobility {
         if self.task.has_anonymous_volume() || !self.task.written_host_paths().is_empty() {
             Mobility::LeavesData
         } else if self.task.runs_on_any_host(rules) && !self.endpoint.is_on_hosts() {

@@ -93,6 +93,28 @@ impl Endpoint {
     }
 }
 
+impl Endpoint {
+    /// Returns the published ports on which a task always listens. Servers for FTP and media open the ports of a range
+    /// on demand, so those are left out.
+    pub fn steady_ports(&self) -> Vec<&Port> {
+        /// This many consecutive ports count as a range.
+        const RANGE_PORTS_MIN: usize = 4;
+
+        let mut ports: Vec<&Port> = self.ports.iter().filter(|port| port.outside().is_some()).collect();
+        ports.sort_by_key(|port| (port.protocol, port.target));
+        let runs = ports.chunk_by(|one, next| one.protocol == next.protocol && next.target - one.target == 1);
+        runs.filter(|run| run.len() < RANGE_PORTS_MIN).flatten().copied().collect()
+    }
+}
+
+impl super::Service {
+    /// Returns the ports of the tasks to which the newest spec sends clients, from published ports and HTTPS routes.
+    pub fn client_ports(&self) -> impl Iterator<Item = (Protocol, u16)> {
+        let published = self.spec.endpoint.steady_ports().into_iter().map(|port| (port.protocol, port.target));
+        published.chain(self.https_claims().map(|(_, target, _)| (Protocol::Tcp, target.port)))
+    }
+}
+
 impl Port {
     /// Returns the external port, or `None` if it has no number or uses SCTP, which nodes do not open.
     pub fn outside(&self) -> Option<Outside> {

@@ -1,0 +1,138 @@
+//! Fails the tasks of an update that do not accept clients on the ports on which the previous revision did.
+//!
+//! A health check runs inside the task, so it passes even if the server listens only on 127.0.0.1. See
+//! `docs/internals/rollouts.md#closed-ports`.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::rolling::{Goals, wake};
+use super::{Agent, AgentAction};
+use crate::address::Protocol;
+use crate::clock::{Instant, Now};
+use crate::id::{ServiceId, TaskId};
+use crate::intent::model::service::Service;
+use crate::io::TaskCommand;
+use crate::plan::StateRef;
+use crate::reports::NodeReport;
+use crate::reports::symptoms::{PORT_NOT_LISTENING, Symptom, is_ignored};
+use crate::reports::task::TaskState;
+
+/// How long a task may listen only at a loopback address. Databases do that while they prepare their files.
+const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a running task may take to open a port. A slower server needs a health check.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
+/// How often a closed port is checked. Symptoms do not wake the agent.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+type Ports = BTreeSet<(Protocol, u16)>;
+
+/// The ports on which the base revision of each update has listened. A stop-first update may stop its last task.
+pub(super) type ServedPorts = BTreeMap<(ServiceId, u64), Ports>;
+
+/// How far a task of an update has come in opening the ports of its predecessors.
+#[derive(Clone, Debug, Default)]
+pub(super) struct PortCheck {
+    has_passed: bool,
+    closed_since: Option<Instant>,
+    on_loopback_since: Option<Instant>,
+    /// The error of a task that has failed the check.
+    pub(super) error: Option<String>,
+}
+
+impl PortCheck {
+    /// Returns `true` if the update must wait for the task, and sets the error once it has waited for too long.
+    fn waits(&mut self, now: Instant, task: TaskId, service: &Service, served: &Ports, own: &NodeReport) -> bool {
+        let Some(listeners) = own.listening.get(&task) else { return false };
+        if self.has_passed || served.is_empty() {
+            return false;
+        }
+
+        let is_on_loopback = own.symptoms.contains_key(&Symptom::LoopbackOnly(task));
+        let required: Ports = service.client_ports().filter(|port| served.contains(port)).collect();
+        self.has_passed = if required.is_empty() {
+            served.iter().any(|port| listeners.serves(*port))
+        } else {
+            required.iter().all(|port| listeners.serves(*port))
+        };
+
+        // Without a published port or a route, a release may use other ports or none. Only loopback shows a mistake.
+        if self.has_passed || (required.is_empty() && !is_on_loopback) {
+            return false;
+        }
+
+        let closed_since = *self.closed_since.get_or_insert(now);
+        self.on_loopback_since = is_on_loopback.then(|| self.on_loopback_since.unwrap_or(now));
+        let has_timed_out = now.since(closed_since) >= START_TIMEOUT
+            || self.on_loopback_since.is_some_and(|since| now.since(since) >= LOOPBACK_TIMEOUT);
+
+        if has_timed_out && let Some((_, port)) = required.iter().chain(served).find(|port| !listeners.serves(**port)) {
+            let cause = if is_on_loopback { "listens only at a loopback address" } else { "has not opened it" };
+            self.error = Some(format!("task: the previous version served port {port}, but this version {cause}"));
+        }
+        true
+    }
+}
+
+impl Agent {
+    /// Checks the ports of the running tasks of updates. A task's monitor period begins when it has passed the check.
+    pub(super) fn watch_ports<'a>(&mut self, now: Now, cluster: StateRef<'a>, goals: &mut Goals<'a>) {
+        let Some(own) = cluster.reports.of(&self.own) else { return };
+        self.served_ports.retain(|(id, base), _| {
+            cluster.intent.service(id).and_then(|service| checked_base(service, goals)) == Some(*base)
+        });
+
+        let mut failed = Vec::new();
+        for task in self.tasks.values_mut().filter(|task| task.report.state < TaskState::Stopping) {
+            let Some(service) = cluster.intent.service(&task.report.service) else { continue };
+            let is_running = task.report.state == TaskState::Running;
+
+            let mut waits = false;
+            if let Some(base) = checked_base(service, goals) {
+                let served = self.served_ports.entry((service.id, base)).or_default();
+                if served.is_empty() {
+                    *served = served_by(cluster, service.id, base);
+                }
+                let is_checked = is_running && task.report.revision == goals.of(service).target.revision;
+                waits = is_checked && task.ports.waits(now.mono, task.report.id, service, served, own);
+            }
+
+            if waits {
+                task.running_since = None;
+                wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
+            } else if is_running {
+                task.running_since.get_or_insert(now.mono);
+            }
+            if task.ports.error.is_some() {
+                failed.push(task.report.id);
+            }
+        }
+
+        for id in failed {
+            self.give_up(now, id);
+            self.actions.push_back(AgentAction::Task(TaskCommand::Stop(id)));
+        }
+    }
+}
+
+/// Returns the base revision of an update whose ports are checked. A rollback must not fail because of the newer ports.
+fn checked_base<'a>(service: &'a Service, goals: &mut Goals<'a>) -> Option<u64> {
+    let base = goals.of(service).base?;
+    let is_update = service.rollout.is_some_and(|rollout| !rollout.backward) && !service.spec.mode.is_job();
+    (is_update && !is_ignored(&service.spec.labels, PORT_NOT_LISTENING)).then_some(base.revision)
+}
+
+/// Returns the ports on which the running tasks of a revision listen.
+fn served_by(cluster: StateRef<'_>, service: ServiceId, revision: u64) -> Ports {
+    let mut ports = Ports::new();
+    for (_, report) in cluster.reports.iter() {
+        let tasks = report.tasks_in(service, 0..=u32::MAX).filter(|task| task.revision == revision);
+        for listeners in tasks.filter_map(|task| report.listening.get(&task.id)) {
+            ports.extend(listeners.iter().map(|listener| (listener.protocol, listener.port)));
+        }
+    }
+    ports
+}

@@ -1,0 +1,124 @@
+//! Tests updates to a revision that opens the ports of its predecessor late or never.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use shoal_cluster::address::Protocol;
+use shoal_cluster::intent::model::service::network::{Port, PublishMode};
+use shoal_cluster::intent::model::service::{Service, ServiceSpec};
+use shoal_cluster::intent::model::update::{FailureAction, UpdateOrder, Verdict};
+use shoal_cluster::reports::listening::{Families, Listener};
+use shoal_cluster::reports::symptoms::{IGNORE_LABEL, Symptom, Symptoms};
+use shoal_cluster::reports::task::End;
+use shoal_cluster::{Command, Input};
+
+use crate::support::{World, spec};
+
+#[derive(Clone, Copy, PartialEq)]
+enum Binding {
+    Reachable,
+    Loopback,
+    Nothing,
+}
+
+fn web(replicas: u32, is_published: bool) -> ServiceSpec {
+    let mut spec = spec("web", replicas);
+    spec.update.monitor_ms = 5_000;
+    if is_published {
+        let mode = PublishMode::Ingress;
+        spec.endpoint.ports.push(Port {
+            name: String::new(),
+            protocol: Protocol::Tcp,
+            target: 80,
+            published: 80,
+            mode,
+        });
+    }
+    spec
+}
+
+/// Runs for some seconds, in which the tasks of the old and of the new revision bind port 80 in these ways.
+fn run(world: &mut World, seconds: u64, old: Binding, new: Binding) {
+    for _ in 0..seconds {
+        for node in 0..world.nodes.len() {
+            let mut listening = BTreeMap::new();
+            let mut symptoms = Symptoms::new();
+            for (id, order) in &world.nodes[node].containers {
+                let binding = if order.spec.env.is_empty() { old } else { new };
+                let families = if binding == Binding::Reachable { Families::BOTH } else { Families::NONE };
+                listening.insert(*id, [Listener { protocol: Protocol::Tcp, port: 80, families }].into_iter().collect());
+                if binding == Binding::Loopback {
+                    symptoms.insert(Symptom::LoopbackOnly(*id), "80".to_owned());
+                }
+            }
+            world.input(node, Input::Symptoms(symptoms));
+            world.input(node, Input::Listening(listening));
+        }
+        world.run(Duration::from_secs(1));
+    }
+}
+
+fn updating(spec: ServiceSpec, old: Binding) -> World {
+    let mut world = World::newest(2);
+    world.apply(0, Command::CreateService(spec)).unwrap();
+    run(&mut world, 12, old, old);
+
+    let Service { id, index: version, mut spec, .. } = world.views(0).services[0].clone();
+    spec.task.env.push("RELEASE=2".to_owned());
+    world.apply(0, Command::UpdateService { id, version, spec }).unwrap();
+    world
+}
+
+/// Returns the verdict, and the number of tasks of the old revision.
+fn outcome(world: &mut World) -> (Verdict, usize) {
+    let id = world.views(0).services[0].id;
+    (world.views(0).verdict(&id), world.all_containers().filter(|order| order.spec.env.is_empty()).count())
+}
+
+#[test]
+fn release_on_loopback_fails_the_update() {
+    for (replicas, is_published, order, action, expected) in [
+        (3, true, UpdateOrder::StartFirst, FailureAction::Rollback, (Verdict::RollbackCompleted, 3)),
+        (3, true, UpdateOrder::StartFirst, FailureAction::Pause, (Verdict::Paused, 3)),
+        (3, false, UpdateOrder::StopFirst, FailureAction::Pause, (Verdict::Paused, 2)),
+        (1, true, UpdateOrder::StopFirst, FailureAction::Rollback, (Verdict::RollbackCompleted, 1)),
+    ] {
+        let mut spec = web(replicas, is_published);
+        spec.update.order = order;
+        spec.update.failure_action = action;
+        let mut world = updating(spec, Binding::Reachable);
+        run(&mut world, 80, Binding::Reachable, Binding::Loopback);
+
+        assert_eq!(outcome(&mut world), expected, "{replicas} {order:?} {action:?}");
+        let failed = world.views(0).tasks.iter().find(|task| task.report.end() == Some(End::Unhealthy)).unwrap();
+        assert!(failed.report.error.contains("port 80"), "{}", failed.report.error);
+    }
+}
+
+#[test]
+fn update_waits_for_a_slow_server_but_not_forever() {
+    for (later, expected) in [(Binding::Reachable, (Verdict::Completed, 0)), (Binding::Nothing, (Verdict::Paused, 1))] {
+        let mut world = updating(web(2, true), Binding::Reachable);
+        run(&mut world, 280, Binding::Reachable, Binding::Nothing);
+        assert_eq!(outcome(&mut world), (Verdict::Progressing, 1));
+
+        run(&mut world, 30, Binding::Reachable, later);
+        assert_eq!(outcome(&mut world), expected);
+    }
+}
+
+#[test]
+fn ports_that_no_client_is_known_to_need_are_not_checked() {
+    let mut ignored = web(1, true);
+    ignored.labels.insert(IGNORE_LABEL.to_owned(), "crash-loop, port-not-listening".to_owned());
+
+    for (spec, old, new) in [
+        (web(1, true), Binding::Loopback, Binding::Loopback),
+        (web(1, false), Binding::Reachable, Binding::Nothing),
+        (ignored, Binding::Reachable, Binding::Loopback),
+    ] {
+        let mut world = updating(spec, old);
+        run(&mut world, 15, old, new);
+        assert_eq!(outcome(&mut world), (Verdict::Completed, 0));
+    }
+}

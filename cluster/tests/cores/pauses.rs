@@ -1,0 +1,115 @@
+//! Tests that a node which is silent for a few seconds keeps its tasks.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_cluster::intent::model::service::container::{Mount, MountSource};
+use shoal_cluster::intent::model::service::{REBALANCE_LABEL, ServiceSpec};
+use shoal_cluster::reports::waits::Wait;
+use shoal_cluster::{Command, Input, TaskId};
+
+use crate::support::{World, spec};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn tasks(world: &World) -> BTreeSet<TaskId> {
+    world.nodes.iter().flat_map(|node| node.containers.keys().copied()).collect()
+}
+
+fn deployed(nodes: usize, specs: impl IntoIterator<Item = ServiceSpec>) -> World {
+    let mut world = World::newest(nodes);
+    for spec in specs {
+        world.apply(0, Command::CreateService(spec)).unwrap();
+    }
+    world.run(SECOND * 40);
+    world
+}
+
+/// Returns stateless services, of which every third has pinned slots.
+fn stateless() -> impl Iterator<Item = ServiceSpec> {
+    (0..9).map(|number| {
+        let mut spec = spec(&format!("s{number}"), number / 3 + 1);
+        if number % 3 == 0 {
+            spec.labels.insert(REBALANCE_LABEL.to_owned(), "off".to_owned());
+        }
+        spec
+    })
+}
+
+#[test]
+fn stateless_tasks_are_replaced_at_once_but_stay_after_a_short_partition() {
+    for nodes in [2, 3] {
+        let mut world = deployed(nodes, stateless());
+        let before = tasks(&world);
+
+        for seconds in [14, 10, 14] {
+            world.side = BTreeSet::from([1]);
+            world.run(SECOND * seconds);
+            assert!(tasks(&world).len() > before.len(), "no task was replaced within {seconds} s");
+
+            world.heal();
+            world.run(SECOND * 3);
+            assert_eq!(tasks(&world), before, "{nodes} nodes, {seconds} s");
+        }
+        world.run(SECOND * 60);
+        assert_eq!(tasks(&world), before);
+    }
+}
+
+#[test]
+fn tasks_stay_after_a_slow_restart_of_their_daemon() {
+    let mut world = deployed(3, stateless());
+    let before = tasks(&world);
+
+    world.crash(2);
+    world.run(SECOND * 6);
+    assert_eq!(tasks(&world).len(), before.len() + world.nodes[2].containers.len());
+
+    world.start(2);
+    world.run(SECOND * 90);
+    assert_eq!(tasks(&world), before);
+}
+
+#[test]
+fn replacement_stays_after_a_long_absence() {
+    let mut world = deployed(3, [spec("web", 1)]);
+    let node = world.nodes.iter().position(|node| !node.containers.is_empty()).unwrap();
+    let original = tasks(&world);
+
+    world.crash(node);
+    world.run(SECOND * 25);
+    let replacement = &tasks(&world) - &original;
+
+    world.start(node);
+    world.run(SECOND * 10);
+    assert_eq!((tasks(&world), replacement.len()), (replacement.clone(), 1));
+}
+
+#[test]
+fn task_that_would_leave_data_behind_is_replaced_after_15_seconds() {
+    for has_bind_mount in [false, true] {
+        let mut db = spec("db", 1);
+        if has_bind_mount {
+            let source = MountSource::Bind("/srv/db".to_owned());
+            db.task.container.mounts.push(Mount { target: "/data".to_owned(), read_only: false, source });
+        }
+        let mut world = deployed(3, [db]);
+        let node = world.nodes.iter().position(|node| !node.containers.is_empty()).unwrap();
+        let service = world.views(0).services[0].id;
+        if !has_bind_mount {
+            world.input(node, Input::AnonymousData([service].into()));
+            world.run(SECOND);
+        }
+
+        world.crash(node);
+        world.run(SECOND * 14);
+        assert_eq!(tasks(&world).len(), 1);
+        for other in (0..3).filter(|other| *other != node) {
+            assert_eq!(world.views(other).waits, [((service, 1), Wait::Takeover)].into());
+        }
+
+        world.run(SECOND * 8);
+        assert_eq!(tasks(&world).len(), 2);
+        assert!(world.views((node + 1) % 3).waits.is_empty());
+    }
+}
