@@ -171,6 +171,10 @@ fn is_accepted(scenario: &mut Scenario, result: Result<(), CommandError>, may_re
 
 fn scale(scenario: &mut Scenario, replicas: u32) {
     scenario.type_line(&format!("shoal service scale --detach {}={replicas}", Web.name()));
+    if web(scenario).has_canary {
+        // One task keeps the old release, so the last slot may have to go back to it.
+        scenario.model.progress.remove(&(Web, replicas));
+    }
     scenario.update(Web, |spec| spec.replicas = replicas);
     scenario.request(|requests| {
         let history = requests.history(Web);

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use shoal_cluster::intent::model::deployment::Deployment;
-use shoal_cluster::intent::model::history::Ended;
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::object::{DataKind, ObjectName};
 use shoal_cluster::intent::model::service::file::FileMount;
@@ -84,8 +83,6 @@ impl Scenario {
     /// Does what `service rollback` does.
     pub(super) fn roll_back(&mut self, service: Service, to: Option<u64>) -> Result<(), CommandError> {
         let current = self.inspect(service);
-        let has_failed = current.history.first().is_some_and(|last| last.ended == Ended::RolledBack);
-        let to = to.or(current.base().filter(|_| has_failed).map(|base| base.version));
         self.try_send(Command::RollbackService { id: current.id, version: current.index, to })
     }
 

@@ -1,7 +1,7 @@
 //! Reports finished tasks and anonymous volumes as the daemon's executor does, in worlds with
 //! [`like_daemon`](crate::options::Options::like_daemon).
 
-use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::reports::task::{End, TaskState};
 use shoal_cluster::{Input, TaskEvent, TaskOrder, TaskOutcome};
 
 use super::World;
@@ -25,6 +25,7 @@ impl World {
                 since_ms: report.since_ms,
                 exit_code: report.exit_code,
                 error: report.error.clone(),
+                end: report.end(),
             };
             machine.containers.finished.push((order, outcome));
         }
@@ -42,7 +43,8 @@ impl World {
             Phase::Stopping => TaskState::Shutdown,
         };
         let since_ms = self.nodes[node].now(self.at_us).wall_ms;
-        let outcome = TaskOutcome { state, since_ms, exit_code: None, error: "task: interrupted".to_owned() };
+        let error = "task: interrupted".to_owned();
+        let outcome = TaskOutcome { state, since_ms, exit_code: None, error, end: Some(End::Interrupted) };
         self.nodes[node].containers.finished.push((container.order, outcome));
     }
 
