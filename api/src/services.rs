@@ -30,6 +30,22 @@ pub const END_LABEL: &str = "shoal.task.end";
 /// The label of a pending task that has the [`PendingCode`] of its error.
 pub const PENDING_LABEL: &str = "shoal.task.pending";
 
+/// The error of a task whose node cannot be reached.
+pub const NODE_DOWN: &str = "its node is down";
+
+/// The label of a task that has its [`TaskCondition`].
+pub const CONDITION_LABEL: &str = "shoal.task.condition";
+
+/// A reason why a client should stop waiting for a task, which Docker's task states cannot express.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum TaskCondition {
+    /// The task has not ended, but its node cannot report a change.
+    NodeDown,
+    /// The restart policy allows no further task in the slot.
+    GivenUp,
+}
+
 /// The kind of reason why a slot has no task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

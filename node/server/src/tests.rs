@@ -229,6 +229,7 @@ async fn lists_tasks_and_pending_slots() {
     assert_eq!(tasks[1]["Status"]["Err"], "task: non-zero exit (1)");
     assert_eq!(tasks[1]["Status"]["ContainerStatus"]["ExitCode"], 1);
     assert_eq!(tasks[3]["Status"]["Err"], "its node is down");
+    assert_eq!(tasks[3]["Labels"]["shoal.task.condition"], "node-down");
     assert!(tasks[4].get("NodeID").is_none());
     assert!(
         tasks[4]["CreatedAt"].as_str() > tasks[3]["CreatedAt"].as_str(),

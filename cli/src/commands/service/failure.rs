@@ -5,7 +5,7 @@ use std::time::Duration;
 use bollard::models::{Task, TaskState};
 use serde::de::DeserializeOwned;
 use shoal_api::escape;
-use shoal_api::services::{END_LABEL, PENDING_LABEL, PendingCode};
+use shoal_api::services::{CONDITION_LABEL, END_LABEL, GIVEN_UP, NODE_DOWN, PENDING_LABEL, PendingCode, TaskCondition};
 use shoal_client::Client;
 use shoal_client::models::ContainerDetails;
 use shoal_cluster::reports::task::End;
@@ -50,6 +50,20 @@ pub(super) fn pending_code(task: &Task) -> Option<PendingCode> {
         text if text.contains("no suitable node") => Some(PendingCode::NoSuitableNode),
         _ => None,
     })
+}
+
+/// Returns the reason why waiting for a task is pointless.
+pub(super) fn condition_of(task: &Task) -> Option<TaskCondition> {
+    if task.labels.as_ref().is_some_and(|labels| !labels.is_empty()) {
+        return code_of(task, CONDITION_LABEL);
+    }
+
+    // Nodes before release 0.5.0 send only the text.
+    match error_of(task) {
+        NODE_DOWN => Some(TaskCondition::NodeDown),
+        text if text.contains(GIVEN_UP) => Some(TaskCondition::GivenUp),
+        _ => None,
+    }
 }
 
 fn code_of<T: DeserializeOwned>(task: &Task, label: &str) -> Option<T> {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bollard::models::{Service, ServiceUpdateStatusStateEnum as UpdateState, Task, TaskSpec, TaskState};
 use shoal_api::canary::CanaryStatus;
-use shoal_api::services::{GIVEN_UP, PendingCode};
+use shoal_api::services::{PendingCode, TaskCondition};
 use shoal_cluster::reports::task::End;
 use shoal_compose::is_scheduled;
 
@@ -123,8 +123,7 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
     let wanted = if global { wanted + completed } else { wanted };
 
     // Do not wait for tasks on a node that is down, because that node cannot report that they have stopped.
-    let is_gone =
-        |task: &&Task| task.status.as_ref().is_some_and(|status| status.err.as_deref() == Some("its node is down"));
+    let is_gone = |task: &&Task| failure::condition_of(task) == Some(TaskCondition::NodeDown);
     let to_stop = || tasks.iter().filter(is_running).filter(|task| !is_wanted(task) && !is_gone(task));
     let leftover = to_stop().count();
 
@@ -263,7 +262,7 @@ impl Progress {
         }
 
         let failed = ended.iter().copied().filter(|task| failure::has_failed(task));
-        failed.filter(|task| failure::error_of(task).contains(GIVEN_UP)).collect()
+        failed.filter(|task| failure::condition_of(task) == Some(TaskCondition::GivenUp)).collect()
     }
 
     /// Returns the IDs of the starting tasks. Only its node knows whether such a task already runs its command.
@@ -618,6 +617,18 @@ mod tests {
 
         let running = Task { slot: Some(2), ..task(TaskState::RUNNING, TaskState::RUNNING, TaskSpec::default(), "") };
         assert_eq!(Progress::of(&service(2), &[exited(1, ""), running]).summary(), "1/2 running, 1 completed");
+    }
+
+    #[test]
+    fn code_decides_whether_a_slot_has_given_up() {
+        let has_given_up = |error: &str, key: &str, code: &str| {
+            let failed = task(TaskState::FAILED, TaskState::SHUTDOWN, TaskSpec::default(), error);
+            let labels = Some([(key.to_owned(), code.to_owned())].into());
+            Progress::of(&service(1), &[Task { slot: Some(1), labels, ..failed }]).has_given_up
+        };
+
+        assert!(has_given_up("exit (1)", "shoal.task.condition", "given-up"));
+        assert!(!has_given_up("pull: given up after 3 redirects", "shoal.task.end", "never-started"));
     }
 
     #[test]

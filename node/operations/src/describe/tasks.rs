@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use shoal_api::services::{NODE_DOWN, TaskCondition};
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::{Mode, Service, TaskSpec};
 use shoal_cluster::reports::task::{End, TaskReport, TaskState};
@@ -9,8 +10,8 @@ use shoal_cluster::view::TaskView;
 use shoal_engine::container::description::event_attributes;
 use shoal_engine::executor::settings::SwarmLabels;
 
-use super::jobs;
 use super::names::{container_name, image_text, service_of};
+use super::{attempts, jobs};
 use crate::access::may_quote;
 
 /// Returns a service's slot numbers. For a global service, each slot stands for a node.
@@ -32,11 +33,23 @@ pub fn spec_of(service: &Service, revision: u64) -> Option<&TaskSpec> {
     all.find_map(|(number, spec)| (number == revision).then_some(spec))
 }
 
+fn is_lost(task: &TaskView) -> bool {
+    !task.reachable && !task.report.state.is_final()
+}
+
+/// Returns the reason why a client should stop waiting for a task.
+pub fn condition_of(views: &Views, task: &TaskView) -> Option<TaskCondition> {
+    if is_lost(task) {
+        return Some(TaskCondition::NodeDown);
+    }
+    attempts::end_of(views, &task.report).map(|_| TaskCondition::GivenUp)
+}
+
 /// Returns the reason why a task has failed or is lost.
 pub fn error_of(views: &Views, task: &TaskView) -> Option<String> {
     let report = &task.report;
     match (reported_error(views, report), report.exit_code) {
-        _ if !task.reachable && !report.state.is_final() => Some("its node is down".to_owned()),
+        _ if is_lost(task) => Some(NODE_DOWN.to_owned()),
         ("", Some(code)) if report.state == TaskState::Failed => Some(format!("task: non-zero exit ({code})")),
         ("", _) => None,
         // The error can quote an image, and the Docker CLI prints it as it is.

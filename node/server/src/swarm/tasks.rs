@@ -15,7 +15,7 @@ use bollard::models::{
 };
 use serde::Serialize;
 use serde_json::Value;
-use shoal_api::services::{END_LABEL, PENDING_LABEL};
+use shoal_api::services::{CONDITION_LABEL, END_LABEL, PENDING_LABEL, PendingCode, TaskCondition};
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::verbatim::{Verbatim, finished_tasks_kept, task_history_limit};
@@ -25,7 +25,7 @@ use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ObjectId, ServiceId, TaskId, Views};
 use shoal_engine::log_archive::Selection;
 use shoal_operations::describe::pending::PendingReasons;
-use shoal_operations::describe::tasks::{error_of, numbers, spec_of};
+use shoal_operations::describe::tasks::{condition_of, error_of, numbers, spec_of};
 use shoal_operations::describe::{attempts, jobs};
 use shoal_operations::monitoring::MonitoringAccess;
 
@@ -395,7 +395,7 @@ fn show(views: &Views, task: &TaskView, service: Option<&Service>, created_ms: u
         version: Some(ObjectVersion { index: Some(report.since_ms) }),
         created_at: Some(rfc3339(created_ms)),
         updated_at: Some(rfc3339(report.since_ms)),
-        labels: Some(label(END_LABEL, report.end()).collect()),
+        labels: Some(label(END_LABEL, report.end()).chain(label(CONDITION_LABEL, condition_of(views, task))).collect()),
         spec: Some(task_spec(views, service, report.revision)),
         service_id: Some(report.service.to_string()),
         slot: service.map_or_else(|| Some(i64::from(report.slot)), |service| slot_shown(service, report.slot)),
@@ -504,7 +504,9 @@ fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
         // The Docker CLI reads the nodes of a global job's tasks only once, so they must be set from the start.
         let node_id = at.filter(|_| service.spec.mode.is_global() || state.is_some()).map(ToString::to_string);
         let (code, reason) = reasons.with_code(service, slot).unzip();
-        let labels = Some(label(PENDING_LABEL, code).collect());
+        let has_given_up = state == Some(DockerState::FAILED) && code == Some(PendingCode::RestartPolicy);
+        let condition = has_given_up.then_some(TaskCondition::GivenUp);
+        let labels = Some(label(PENDING_LABEL, code).chain(label(CONDITION_LABEL, condition)).collect());
         let status = pending_status(since, state, reason);
         let desired_state = if over { Some(DockerState::SHUTDOWN) } else { task.desired_state };
         let task = Task { status: Some(status), desired_state, node_id, labels, ..task };
