@@ -110,9 +110,13 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
     let is_rolling_out = matches!(update, Some(UpdateState::UPDATING | UpdateState::ROLLBACK_STARTED));
 
     let is_running = |task: &&Task| state(task) == Some(TaskState::RUNNING);
+    // A task that runs next to a pending task only serves until a node can take its slot.
+    let unplaced: BTreeSet<_> = live().filter(|task| state(task) == Some(TaskState::PENDING)).map(place).collect();
     // Specs are compared only during a rollout. After a paused update, slots are expected to run different specs.
-    let is_wanted =
-        |task: &&Task| task.desired_state == Some(TaskState::RUNNING) && (!is_rolling_out || is_current(task, service));
+    let is_wanted = |task: &&Task| {
+        let is_stranded = is_running(task) && task.slot.is_some() && unplaced.contains(&place(task));
+        task.desired_state == Some(TaskState::RUNNING) && !is_stranded && (!is_rolling_out || is_current(task, service))
+    };
     let running = tasks.iter().filter(is_running).filter(is_wanted).count();
 
     // A slot has completed if one of its tasks has, and no task has failed or is wanted there now.
@@ -617,6 +621,12 @@ mod tests {
 
         let running = Task { slot: Some(2), ..task(TaskState::RUNNING, TaskState::RUNNING, TaskSpec::default(), "") };
         assert_eq!(Progress::of(&service(2), &[exited(1, ""), running]).summary(), "1/2 running, 1 completed");
+    }
+
+    #[test]
+    fn task_that_serves_an_unplaced_slot_has_not_converged() {
+        let in_slot = |state| Task { slot: Some(1), ..task(state, TaskState::RUNNING, TaskSpec::default(), "") };
+        assert!(!Progress::of(&service(1), &[in_slot(TaskState::RUNNING), in_slot(TaskState::PENDING)]).is_done());
     }
 
     #[test]

@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde_json::Value;
 use shoal_api::services::{CONDITION_LABEL, END_LABEL, PENDING_LABEL, PendingCode, TaskCondition};
 use shoal_api::timestamp::{now_ms, rfc3339};
-use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::intent::model::service::{Mode, Service};
 use shoal_cluster::intent::model::verbatim::{Verbatim, finished_tasks_kept, task_history_limit};
 use shoal_cluster::plan::next_task::{NextTask, after, stand_in};
 use shoal_cluster::reports::task::{TaskReport, TaskState};
@@ -371,12 +371,18 @@ fn is_live(task: &TaskView) -> bool {
     task.desired && task.reachable && !task.report.state.is_final() && task.report.state != TaskState::Stopping
 }
 
-/// Returns `true` if a task of a service with a stop delay still serves clients while its slot moves to another node.
+/// Returns `true` if a task still serves clients although its slot is not assigned to its node: no node can take the
+/// slot, or the service has a stop delay and the slot is moving.
 ///
-/// Proxies route only to tasks whose desired state is `running`, and would otherwise find no task during the move.
-fn awaits_successor(task: &TaskView, service: Option<&Service>) -> bool {
-    let is_wanted = |service: &Service| service.spec.has_stop_delay() && service.spec.has_slot(task.report.slot);
-    task.reachable && task.report.state == TaskState::Running && service.is_some_and(is_wanted)
+/// Proxies route only to tasks whose desired state is `running`, and would otherwise find no task.
+fn awaits_successor(views: &Views, task: &TaskView, service: Option<&Service>) -> bool {
+    let Some(service) = service.filter(|service| service.spec.has_slot(task.report.slot)) else { return false };
+    let is_stranded = match service.spec.mode {
+        Mode::Replicated => views.assignments.get(&(service.id, task.report.slot)).is_none(),
+        Mode::Global => views.assignments.slots(&service.id).next().is_none(),
+        Mode::ReplicatedJob { .. } | Mode::GlobalJob => false,
+    };
+    task.reachable && task.report.state == TaskState::Running && (is_stranded || service.spec.has_stop_delay())
 }
 
 fn show(views: &Views, task: &TaskView, service: Option<&Service>, created_ms: u64) -> Task {
@@ -384,7 +390,7 @@ fn show(views: &Views, task: &TaskView, service: Option<&Service>, created_ms: u
     let job = service.is_some_and(|service| service.spec.mode.is_job());
     let desired = if job && (is_live(task) || report.state == TaskState::Complete) {
         DockerState::COMPLETE
-    } else if is_live(task) || awaits_successor(task, service) {
+    } else if is_live(task) || awaits_successor(views, task, service) {
         DockerState::RUNNING
     } else {
         DockerState::SHUTDOWN

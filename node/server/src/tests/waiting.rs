@@ -97,3 +97,19 @@ async fn task_errors_are_escaped() {
     let (_, tasks) = ask(&TestCluster::with(views), Method::GET, r#"/tasks?filters={"service":["web"]}"#, "").await;
     assert_eq!(tasks[1]["Status"]["Err"], r"no user \u001b[2J\nFAKE");
 }
+
+/// Proxies such as Traefik send requests only to tasks whose desired state is `running`.
+#[tokio::test]
+async fn task_stays_desired_while_no_node_can_take_its_slot() {
+    for (is_moving, expected) in [(false, "running"), (true, "shutdown")] {
+        let mut views = unmet();
+        let task = &mut views.tasks.to_mut()[1];
+        task.desired = false;
+        let (path, slot) = (format!("/tasks/{}", task.report.id), (task.report.service, task.report.slot));
+        views.assignments = is_moving.then_some((slot, NodeId([2; 32]))).into_iter().collect();
+
+        let (_, task) = ask(&TestCluster::with(views), Method::GET, &path, "").await;
+        assert_eq!(task["Status"]["State"], "running");
+        assert_eq!(task["DesiredState"], expected);
+    }
+}
