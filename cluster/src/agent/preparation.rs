@@ -119,10 +119,12 @@ impl Agent {
             let Some(service) = cluster.intent.service(&slot.0) else { continue };
             let goal = goals.of(service);
 
-            if let Some(preparation) = self.preparations.get(&slot)
-                && (goal.stage == Stage::Frozen || goal.target.revision != preparation.revision)
-            {
-                abandoned.push((slot, service, task.report.revision));
+            if let Some(preparation) = self.preparations.get(&slot) {
+                let ends_canary = goals.ends_canary(service, slot.1, Some(task.report.revision));
+                let next = if ends_canary { goal.base } else { Some(goal.target) };
+                if goal.stage == Stage::Frozen || next.is_none_or(|next| next.revision != preparation.revision) {
+                    abandoned.push((slot, service, task.report.revision));
+                }
             }
 
             if let Some(node) = cluster.plan.assignments.get(&slot).filter(|node| **node != self.own)

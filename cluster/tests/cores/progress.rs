@@ -167,7 +167,11 @@ fn release_that_was_deployed_without_replicas_is_proven_later() {
 fn scaling_down_a_canary_keeps_an_old_task() {
     for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
         let mut world = running(1, 4, |spec| spec.update.order = order);
-        world.update(0, |spec| canary(spec, 2));
+        world.update(0, |spec| {
+            canary(spec, 2);
+            // With another image, the old release has to be prepared again.
+            spec.task.image.reference = "web:2".to_owned();
+        });
         world.run(MINUTE);
 
         for (replicas, releases) in [(2, vec![1, 2]), (4, vec![1, 1, 2, 2]), (1, vec![2])] {
