@@ -118,7 +118,7 @@ impl Agent {
     }
 }
 
-/// Returns the base revision of an update whose ports are checked. A rollback must not fail because of the newer ports.
+/// Returns the base revision of an update whose ports are checked. A rollback is not checked.
 fn checked_base<'a>(service: &'a Service, goals: &mut Goals<'a>) -> Option<u64> {
     let base = goals.of(service).base?;
     let is_update = service.rollout.is_some_and(|rollout| !rollout.backward) && !service.spec.mode.is_job();

@@ -35,8 +35,8 @@ const DOUBT_MAX: Duration = Duration::from_secs(20);
 /// can lose its majority for a moment, and the jobs that it started on the other side then look like this side's.
 const RETURN_WAIT: Duration = Duration::from_secs(2);
 
-/// How long a node may be down and still keep its tasks. After a silence of [`FAILOVER_DELAY_MIN`], it can take another
-/// five seconds until the node is dialled again.
+/// How long a node may be down and still keep its tasks. After a silence of [`FAILOVER_DELAY_MIN`], it can take
+/// another five seconds until the node is dialled again.
 const STAND_IN_TIME: Duration = Duration::from_secs(20);
 
 /// How often a waiting slot is checked.

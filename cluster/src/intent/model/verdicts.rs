@@ -24,8 +24,8 @@ impl Intent {
         self.served.verdict(service)
     }
 
-    /// Like [`Self::verdict`], but a completion counts only once a task has proven the revision. Use this verdict to ask
-    /// which version has worked.
+    /// Like [`Self::verdict`], but a completion counts only once a task has proven the revision. Use this verdict
+    /// to ask which version has worked.
     pub fn proven_verdict(&self, service: &Service) -> Verdict {
         self.served.proven_verdict(service)
     }
