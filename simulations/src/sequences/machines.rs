@@ -226,7 +226,7 @@ impl Machines {
         }
     }
 
-    /// Records which daemons have a majority in a quiet cluster. A daemon can miss a majority that lasts only a moment.
+    /// Records which daemons have a majority in a quiet cluster. A daemon can miss a brief majority.
     pub(super) fn note_majorities(&mut self) {
         for node in self.running().iter() {
             self.machines[node].state.had_majority |= self.has_majority(node);
