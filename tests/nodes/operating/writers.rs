@@ -23,7 +23,7 @@ pub(crate) fn killed_daemon_leaves_one_writer(hosts: &mut Hosts) -> Result<()> {
     let node = first.ok("service ps --format {{.Node}} ledger")?;
     let owner = if node.contains("node2") { 1 } else { 2 };
     hosts.hosts[owner].abort()?;
-    wait_for_output(&hosts.hosts[0], "shoal why ledger.1", &["waits until a down node"])?;
+    wait_for_output(&hosts.hosts[0], "shoal why ledger.1", &["waits until no other node can still write"])?;
 
     let log = until("the slot has started on the other node", || {
         let log = fs::read_to_string(share.join("log"))?;
