@@ -2,7 +2,8 @@
 # `src/sequences/shop.rs` defines the same services for the simulator.
 #
 # The tag of an image says how it behaves: 2-crashing exits at once, 2-flaky does so only the first time in each
-# service, and 2-unhealthy never passes its health check. The image `cache` has a VOLUME.
+# service, and 2-unhealthy never passes its health check, whose start period is an hour.
+# The image `cache` has a VOLUME.
 x-placement: &placement
   constraints: ["${CONSTRAINT:-node.platform.os==linux}"]
 

@@ -23,6 +23,7 @@ use shoal_cluster::seed::Stream;
 
 pub use self::known::Pattern;
 pub use self::model::Harm;
+use self::nodes::Nodes;
 pub use self::rules::Rule;
 use self::scenario::Scenario;
 use self::sequence::Step;
@@ -54,7 +55,8 @@ pub struct Search {
     /// The number of steps in the longest sequences, and in the longest sequences that have a hurried step.
     pub depth: usize,
     pub hurried_depth: usize,
-    /// Whether the one step from the other family is always a basic step on at most one node.
+    /// Whether the one step from the other family is always a basic step on at most one node, and nodes that run the
+    /// same services count as interchangeable until a step names one of them.
     pub is_basic: bool,
     pub seed: u64,
 }
@@ -126,7 +128,7 @@ impl Search {
 
     /// Returns the steps that may follow a sequence.
     fn next_steps(&self, sequence: &Sequence, scenario: &Scenario) -> Vec<Step> {
-        let mut steps = Step::applicable(scenario);
+        let mut steps = Step::applicable(scenario, if self.is_basic { scenario.alike } else { Nodes::NONE });
         steps.retain(|step| {
             let is_basic = step.kind.is_basic && step.nodes.len() <= 1;
             step.kind.family == self.family || (!self.has_foreign_step(sequence) && (is_basic || !self.is_basic))
@@ -197,6 +199,11 @@ impl Search {
 
 impl Findings {
     fn add(&mut self, sequence: &Sequence, seed: u64, harms: Vec<Harm>) {
+        // A harm before the first effect of the last step does not depend on its hurry.
+        let mut sequence = sequence.clone();
+        if let Some(last) = sequence.steps.last_mut() {
+            last.is_hurried = false;
+        }
         self.failures.extend(harms.into_iter().map(|harm| Failure { sequence: sequence.clone(), seed, harm }));
     }
 }

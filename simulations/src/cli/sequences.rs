@@ -37,7 +37,7 @@ pub(crate) struct SequenceArgs {
     /// Hurry a step only in sequences of up to this many steps [default: the depth]
     #[arg(long, requires = "depth", value_name = "DEPTH")]
     hurried_depth: Option<u8>,
-    /// Take only basic steps from the other family, as CI does
+    /// Take only basic steps from the other family, and treat similar nodes as interchangeable, as CI does
     #[arg(long, requires = "depth")]
     basic: bool,
     /// Try only this many random sequences for each layout and family
@@ -131,8 +131,9 @@ pub(crate) fn read_known(path: &Path) -> anyhow::Result<Vec<Pattern>> {
 /// Prints the shortest example of each known failure. Returns `true` if one that must occur has not.
 fn report_known(known: &[Pattern], failures: &[Failure], must_occur: bool) -> bool {
     let mut has_outdated_lines = false;
-    for pattern in known {
-        let matching = failures.iter().filter(|failure| pattern.matches(failure));
+    for (place, pattern) in known.iter().enumerate() {
+        let is_first_line = |failure: &&Failure| known.iter().position(|line| line.matches(failure)) == Some(place);
+        let matching = failures.iter().filter(is_first_line);
         let count = matching.clone().count();
         match matching.min_by_key(|failure| failure.sequence.depth()) {
             Some(shortest) => println!("known: {pattern} ({count} times, as in `{}`)", shortest.sequence),

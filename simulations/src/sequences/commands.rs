@@ -29,13 +29,13 @@ pub(super) static COMMANDS: [Kind; 22] = [
     Kind::command("deploy-typo", can_deploy, |it, _| deploy(it, None, true)),
     Kind::command("update", |_, _| true, |it, _| update_image(it, false)),
     Kind::command("canary", |it, _| web(it).current.replicas > 1, |it, _| update_image(it, true)),
-    Kind::command("promote", |it, _| web(it).has_canary, promote),
+    Kind::command("promote", |it, _| web(it).is_canary_waiting, promote),
     Kind::command("rollback", |it, _| it.requests().services.values().any(|it| it.previous.is_some()), roll_back),
     Kind::command("rollback-to-first", can_roll_back_to_first, roll_back_to_first),
     Kind::command("stack-rollback", |it, _| it.requests().has_deployments(), roll_back_stack),
     Kind::command("scale-up", |it, _| web(it).current.replicas < 5, |it, _| scale(it, web(it).current.replicas + 2)),
     Kind::command("scale-down", |it, _| web(it).current.replicas > 2, |it, _| scale(it, 2)),
-    Kind::command("scale-to-0", |it, _| web(it).current.replicas > 0, |it, _| scale(it, 0)),
+    Kind::command("scale-to-0", can_scale_to_0, |it, _| scale(it, 0)),
     Kind::command("replace-config", |_, _| true, |it, _| replace_file(it, DataKind::Config)),
     Kind::command("replace-secret", |_, _| true, |it, _| replace_file(it, DataKind::Secret)),
     Kind::command("remove-secret", can_remove_secret, remove_secret),
@@ -91,8 +91,7 @@ fn update_image(scenario: &mut Scenario, has_canary: bool) {
         let history = requests.history(Web);
         let mut settings = history.current;
         settings.contents.release = release;
-        history.update(settings);
-        history.has_canary = has_canary;
+        history.update(Settings { has_canary, ..settings });
     });
 }
 
@@ -100,16 +99,14 @@ fn promote(scenario: &mut Scenario, _: Nodes) {
     scenario.type_line(&format!("shoal service promote --detach {}", Web.name()));
     let id = scenario.inspect(Web).id;
     scenario.send(Command::PromoteCanary(id));
-    scenario.request(|requests| requests.history(Web).has_canary = false);
+    scenario.request(|requests| requests.history(Web).is_canary_waiting = false);
 }
 
 /// Undoes the last change of each service, or rejects its canary.
 fn roll_back(scenario: &mut Scenario, _: Nodes) {
-    let canaries = scenario.read(scenario.at()).canaries;
     let mut targets = Vec::new();
     for (service, history) in &scenario.requests().services {
-        let target = if canaries.contains(service) { Some(history.last_working()) } else { history.previous };
-        targets.extend(target.map(|target| (*service, target)));
+        targets.extend(history.rollback_target().map(|target| (*service, target)));
     }
 
     let names: Vec<&str> = targets.iter().map(|(service, _)| service.name()).collect();
@@ -169,9 +166,14 @@ fn is_accepted(scenario: &mut Scenario, result: Result<(), CommandError>, may_re
     is_accepted
 }
 
+/// Whether a canary without tasks keeps waiting depends on how far it had come.
+fn can_scale_to_0(scenario: &Scenario, _: Nodes) -> bool {
+    web(scenario).current.replicas > 0 && !web(scenario).is_canary_waiting
+}
+
 fn scale(scenario: &mut Scenario, replicas: u32) {
     scenario.type_line(&format!("shoal service scale --detach {}={replicas}", Web.name()));
-    if web(scenario).has_canary {
+    if web(scenario).is_canary_waiting {
         // One task keeps the old release, so the last slot may have to go back to it.
         scenario.model.progress.remove(&(Web, replicas));
     }
@@ -189,16 +191,16 @@ fn replace_file(scenario: &mut Scenario, kind: DataKind) {
     scenario.type_line(&format!("printf {number} | shoal {} update --detach {} -", kind.word(), file.name));
 
     scenario.replace_file(&file, number);
-    request_file(scenario, kind, number);
+    request_file(scenario, kind, number, web(scenario).current.has_canary);
 }
 
-fn request_file(scenario: &mut Scenario, kind: DataKind, number: u32) {
+fn request_file(scenario: &mut Scenario, kind: DataKind, number: u32, has_canary: bool) {
     scenario.request(|requests| {
         *requests.newest.file(kind) = number;
         let history = requests.history(Web);
         let mut settings = history.current;
         *settings.contents.file(kind) = number;
-        history.update(settings);
+        history.update(Settings { has_canary, ..settings });
     });
 }
 
@@ -222,7 +224,7 @@ fn remove_secret(scenario: &mut Scenario, _: Nodes) {
         spec.labels.remove(CANARY_LABEL);
         spec.task.container.files = vec![new, config_file()];
     });
-    request_file(scenario, DataKind::Secret, number);
+    request_file(scenario, DataKind::Secret, number, false);
     scenario.settle();
 
     scenario.type_line(&format!("shoal secret rm {}", old.name));

@@ -190,9 +190,6 @@ impl Scenario {
             if verdict.is_back() {
                 readings.rolled_back.insert(service);
             }
-            if views.undecided_canary(&stored.id).is_some() {
-                readings.canaries.insert(service);
-            }
             readings.backed_up.insert(service, Release::of(&stored.last_working(verdict).task));
         }
         readings

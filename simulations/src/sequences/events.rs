@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use shoal_cluster::plan::forecast::Change;
 
-use super::machines::Power;
+use super::machines::{Ending, Power};
 use super::nodes::{NODES_MAX, Nodes};
 use super::scenario::Scenario;
 use super::sequence::Kind;
@@ -85,7 +85,7 @@ fn restart_daemon(scenario: &mut Scenario, node: Nodes) {
     scenario.model.begin_event();
     for node in node.iter() {
         scenario.world.kill(node, RESTART);
-        scenario.model.machines.start_daemon(node);
+        scenario.model.machines.end_daemon(node, Ending::Killed);
         silence(scenario, node, RESTART);
     }
 }

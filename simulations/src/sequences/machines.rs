@@ -18,6 +18,14 @@ pub(super) enum Power {
     Off,
 }
 
+/// How the previous daemon of a machine has ended. Each way loses other state, which no command may show.
+#[derive(Clone, Copy, Debug, Hash)]
+pub(super) enum Ending {
+    Killed,
+    ShutDown,
+    PowerCut,
+}
+
 #[derive(Clone, Debug)]
 struct Machine {
     state: State,
@@ -36,6 +44,7 @@ struct Machine {
 #[derive(Clone, Copy, Debug, Hash)]
 struct State {
     power: Power,
+    ending: Option<Ending>,
     is_manager: bool,
     /// Whether the machine counts towards the majority. A new machine does so once it has reached a majority.
     counts: bool,
@@ -65,6 +74,7 @@ impl Machines {
         let machine = |node| Machine {
             state: State {
                 power: if node < layout.nodes() { Power::On } else { Power::Absent },
+                ending: None,
                 is_manager: node < NODES_MAX - layout.workers(),
                 counts: node < layout.nodes(),
                 had_majority: false,
@@ -244,6 +254,7 @@ impl Machines {
         if power == Power::On {
             self.boot(node);
         } else if before == Power::ShuttingDown {
+            self.end_daemon(node, Ending::ShutDown);
             for witness in (self.side(node) & self.responsive(now_us) & self.counting()).iter() {
                 let state = &mut self.machines[witness].state;
                 state.announced = state.announced | Nodes::one(node);
@@ -254,12 +265,11 @@ impl Machines {
     /// Switches a machine off without an announcement, even if it was shutting down.
     pub(super) fn cut_power(&mut self, node: usize, now_us: u64) {
         self.machines[node].state.power = Power::Off;
+        self.end_daemon(node, Ending::PowerCut);
         self.changed_us = now_us;
     }
 
     fn boot(&mut self, node: usize) {
-        self.start_daemon(node);
-
         let side = self.side(node);
         for (other, machine) in self.machines.iter_mut().enumerate() {
             self.is_confirmation_false |= machine.state.confirmed.contains(node) && !side.contains(other);
@@ -267,9 +277,10 @@ impl Machines {
         }
     }
 
-    /// Forgets what only the previous daemon knew for certain.
-    pub(super) fn start_daemon(&mut self, node: usize) {
+    /// Forgets what only a machine's daemon knew for certain.
+    pub(super) fn end_daemon(&mut self, node: usize, ending: Ending) {
         let state = &mut self.machines[node].state;
+        state.ending = Some(ending);
         state.had_majority = false;
         state.announced = Nodes::NONE;
         state.is_confirmation_recent = false;

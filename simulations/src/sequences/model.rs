@@ -39,6 +39,8 @@ pub(super) struct Container {
     pub(super) node: usize,
     pub(super) service: Service,
     pub(super) slot: u32,
+    /// Identifies the run of a job.
+    pub(super) revision: u64,
     pub(super) contents: Contents,
     pub(super) life: Life,
     /// When the container reached that state.
@@ -70,8 +72,6 @@ impl fmt::Display for Container {
 pub(super) struct Readings {
     /// The services whose update `service inspect` shows as rolled back.
     pub(super) rolled_back: BTreeSet<Service>,
-    /// The services whose canary it shows as waiting.
-    pub(super) canaries: BTreeSet<Service>,
     /// The release that a backup of the cluster would restore for each service.
     pub(super) backed_up: BTreeMap<Service, Release>,
     /// The reasons why the node makes no backup of the cluster, and removes no old images or backups.
@@ -90,6 +90,9 @@ pub(super) struct Forecast {
 /// The last run of the scheduled job.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Run {
+    /// How many different runs have started.
+    pub(super) count: u64,
+    pub(super) revision: u64,
     pub(super) started_us: u64,
     ended_us: Option<u64>,
     /// Whether the run was stopped, or something happened before the other nodes could know its result.
@@ -112,6 +115,8 @@ pub(super) struct Model {
     pub(super) containers: BTreeMap<TaskId, Container>,
     /// The last release that has worked in each slot since the last rollback, and the machines that have seen that.
     pub(super) progress: BTreeMap<Slot, (u32, Nodes)>,
+    /// The downgrades that are right only if the quiet cluster shows an automatic rollback.
+    pub(super) downgrades: Vec<(Service, Harm)>,
     /// The slots that an update has stopped and that do not work again yet, each with its machine.
     pub(super) updating: BTreeMap<Slot, usize>,
     /// The machine with the named volume.
@@ -139,6 +144,7 @@ impl Model {
             machines: Machines::new(layout),
             containers: BTreeMap::new(),
             progress: BTreeMap::new(),
+            downgrades: Vec::new(),
             updating: BTreeMap::new(),
             volume_node: None,
             run: Run::default(),
@@ -171,6 +177,7 @@ impl Model {
     /// Forgets how far the slots of a service have come, because the operator wants them to go back or to start over.
     pub(super) fn reset_progress(&mut self, service: Service) {
         self.progress.retain(|(other, _), _| *other != service);
+        self.downgrades.retain(|(other, _)| *other != service);
     }
 
     pub(super) fn working(&self, service: Service, nodes: Nodes) -> impl Iterator<Item = &Container> {
@@ -187,10 +194,18 @@ impl Model {
         if container.service != Service::Report {
             self.effects += 1;
             container.is_rival = rules::is_rival(self, &container);
-            self.judge(container.service, rules::no_downgrade(self, &container));
+            match rules::no_downgrade(self, &container) {
+                Err(harm) if self.may_roll_back(&container) => self.downgrades.push((container.service, harm)),
+                result => self.judge(container.service, result),
+            }
         }
         self.note_activity(&container);
         self.containers.insert(id, container);
+    }
+
+    fn may_roll_back(&self, container: &Container) -> bool {
+        let mut recent = self.machines.recent_requests(container.node, self.now_us);
+        recent.any(|requests| requests.of(container.service).may_roll_back(container.service))
     }
 
     /// Records the next state of a container, or that it is gone.
@@ -255,7 +270,9 @@ impl Model {
         match life {
             Some(Life::Working) => {
                 self.judge(Service::Report, rules::one_run(self, container));
-                self.run = Run { started_us: self.now_us, ended_us: None, is_interrupted: false };
+                let revision = container.revision;
+                let count = self.run.count + u64::from(revision != self.run.revision);
+                self.run = Run { count, revision, started_us: self.now_us, ended_us: None, is_interrupted: false };
             }
             None if container.life == Life::Working && !is_lost => self.run.ended_us = Some(self.now_us),
             _ => self.run.is_interrupted |= container.life == Life::Working,

@@ -15,6 +15,8 @@ pub(super) struct Settings {
     pub(super) replicas: u32,
     /// Whether the service has a constraint that no node meets.
     pub(super) has_typo: bool,
+    /// Whether updates begin with a canary.
+    pub(super) has_canary: bool,
 }
 
 /// The cause of a service's current settings.
@@ -34,12 +36,14 @@ pub(super) struct History {
     pub(super) previous: Option<Settings>,
     /// Version 1, unless a later version with the same tasks has taken its place in `service history`.
     pub(super) first: Option<Settings>,
-    /// Whether the operator has started a canary, and has not decided about it.
-    pub(super) has_canary: bool,
+    /// Whether a canary waits for the operator.
+    pub(super) is_canary_waiting: bool,
     /// Containers of earlier releases belong to a removed service with the same name.
     pub(super) created_with: u32,
     /// The contents that have worked in all tasks, with the most recent last.
     worked: Vec<Contents>,
+    /// Whether the service had a canary option when all tasks last worked.
+    had_canary: bool,
     /// The contents that the operator has rolled back.
     rejected: Vec<Contents>,
 }
@@ -52,9 +56,10 @@ impl History {
             cause: Cause::Update,
             previous: None,
             first: Some(settings),
-            has_canary: false,
+            is_canary_waiting: false,
             created_with: settings.contents.release.number,
             worked: vec![settings.contents],
+            had_canary: false,
             rejected: Vec::new(),
         }
     }
@@ -63,8 +68,10 @@ impl History {
         if self.previous.is_none() && settings.contents == self.current.contents {
             self.first = None;
         }
-        // Without tasks, there is nothing to hold back.
-        self.has_canary &= settings.replicas > 0;
+        if settings.contents != self.current.contents {
+            // Without tasks, there is nothing to hold back.
+            self.is_canary_waiting = settings.has_canary && settings.replicas > 0;
+        }
         self.change(settings, Cause::Update);
     }
 
@@ -80,6 +87,7 @@ impl History {
         let contents = self.current.contents;
         self.worked.retain(|other| !other.differs_only_in_secret(contents));
         self.worked.push(contents);
+        self.had_canary = self.current.has_canary;
     }
 
     fn has_worked(&self, contents: Contents) -> bool {
@@ -107,14 +115,22 @@ impl History {
         let accepted = self.worked.iter().rfind(|contents| !self.is_rejected(**contents));
         let contents = *accepted.or(self.worked.last()).expect("the first release has worked");
         let secret = contents.secret.max(self.current.contents.secret);
-        Settings { contents: Contents { secret, ..contents }, replicas: self.current.replicas, has_typo: false }
+        Settings { contents: Contents { secret, ..contents }, has_typo: false, ..self.current }
+    }
+
+    /// Returns the settings that `service rollback` must bring. It rejects a canary, or else undoes the last command.
+    pub(super) fn rollback_target(&self) -> Option<Settings> {
+        if self.is_canary_waiting {
+            return Some(Settings { has_canary: self.had_canary, ..self.last_working() });
+        }
+        self.previous
     }
 
     pub(super) fn roll_back_automatically(&mut self) {
         self.current = self.last_working();
         self.previous = self.previous.map(|previous| Settings { replicas: previous.replicas, ..self.current });
         self.cause = Cause::AutomaticRollback;
-        self.has_canary = false;
+        self.is_canary_waiting = false;
     }
 
     /// Applies a rollback by the operator. It keeps a secret that was replaced since, unless it undoes only that.
@@ -130,7 +146,7 @@ impl History {
             self.rejected.retain(|other| !other.differs_only_in_secret(target.contents));
             self.rejected.push(from);
         }
-        self.has_canary = false;
+        self.is_canary_waiting = false;
         self.change(target, Cause::Rollback);
         if self.has_worked(target.contents) {
             self.prove();
@@ -163,6 +179,7 @@ impl Change {
             revert(before.contents.release, after.contents.release, &mut settings.contents.release),
             revert(before.contents.config, after.contents.config, &mut settings.contents.config),
             revert(before.replicas, after.replicas, &mut settings.replicas),
+            revert(before.has_canary, after.has_canary, &mut settings.has_canary),
             revert(before.has_typo, after.has_typo, &mut settings.has_typo),
         ];
         (settings, conflicts.contains(&true))
@@ -188,7 +205,12 @@ impl Requests {
     pub(super) fn new() -> Self {
         let mut services = BTreeMap::new();
         for service in Service::SERVERS {
-            let settings = Settings { contents: Contents::FIRST, replicas: service.replicas(), has_typo: false };
+            let settings = Settings {
+                contents: Contents::FIRST,
+                replicas: service.replicas(),
+                has_typo: false,
+                has_canary: false,
+            };
             services.insert(service, History::new(settings));
         }
 
@@ -214,7 +236,7 @@ impl Requests {
     pub(super) fn in_file(&self, service: Service, release: Release, has_typo: bool) -> Settings {
         let files = if service == Service::Web { self.newest } else { Contents::FIRST };
         let has_typo = has_typo && service.has_constraint();
-        Settings { contents: Contents { release, ..files }, replicas: service.replicas(), has_typo }
+        Settings { contents: Contents { release, ..files }, replicas: service.replicas(), has_typo, has_canary: false }
     }
 
     pub(super) fn deploy(&mut self, release: Release, has_typo: bool) {
@@ -224,7 +246,6 @@ impl Requests {
             let history = self.history(service);
             changes.insert(service, Change { before: history.last_working(), after });
             history.update(after);
-            history.has_canary = false;
         }
         self.deployments.push(changes);
     }

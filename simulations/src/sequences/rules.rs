@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use shoal_cluster::intent::model::update::{FailureAction, UpdateOrder};
 
 use super::machines::Power;
-use super::model::{Container, Harm, Model, Readings};
+use super::model::{Container, Harm, Life, Model, Readings};
 use super::nodes::Nodes;
 use super::requests::{History, Requests};
 use super::shop::Service;
@@ -69,8 +69,10 @@ pub(super) fn one_writer(model: &Model, started: &Container) -> Result<(), Harm>
 /// Rule 1, for a task of the scheduled job.
 pub(super) fn one_run(model: &Model, started: &Container) -> Result<(), Harm> {
     let last = model.run;
-    if last.started_us > 0 && last.started_us / MINUTE_US == model.now_us / MINUTE_US && !last.is_interrupted {
-        return Rule::OneWriter.broken(started.service.short_name(), format!("{started} runs twice in one minute"));
+    let ticks = model.now_us / MINUTE_US;
+    let is_repeated = if started.revision == last.revision { !last.is_interrupted } else { last.count >= ticks };
+    if is_repeated {
+        return Rule::OneWriter.broken(started.service.short_name(), format!("{started} repeats the run of a tick"));
     }
     Ok(())
 }
@@ -178,7 +180,7 @@ fn is_turn_of(model: &Model, requests: &Requests, stopped: &Container) -> bool {
     !down.any(|((other, slot), _)| *other == service && *slot != stopped.slot)
 }
 
-/// Rule 3, for a new container.
+/// Rule 3, for a new container. An automatic rollback may still explain a violation.
 pub(super) fn no_downgrade(model: &Model, created: &Container) -> Result<(), Harm> {
     let service = created.service;
     let release = created.contents.release;
@@ -187,12 +189,9 @@ pub(super) fn no_downgrade(model: &Model, created: &Container) -> Result<(), Har
         return Ok(());
     }
 
-    for requests in model.machines.recent_requests(created.node, model.now_us) {
-        let history = requests.of(service);
-        let is_fallback = history.may_roll_back(service) && history.last_working().contents.release == release;
-        if history.current.contents.release == release || is_fallback {
-            return Ok(());
-        }
+    let mut recent = model.machines.recent_requests(created.node, model.now_us);
+    if recent.any(|requests| requests.of(service).current.contents.release == release) {
+        return Ok(());
     }
     Rule::NoDowngrade.broken(service.short_name(), format!("{created} starts, but release {reached} has run there"))
 }
@@ -256,14 +255,8 @@ pub(super) fn has_completed(model: &Model, side: Nodes, service: Service) -> boo
 }
 
 /// Rule 5, for a service on one side of a quiet cluster. After a rollback, this is also rule 4.
-///
-/// `readings` is `None` on a side without a manager.
-pub(super) fn everything_runs(
-    model: &Model,
-    side: Nodes,
-    service: Service,
-    readings: Option<&Readings>,
-) -> Result<(), Harm> {
+pub(super) fn everything_runs(model: &Model, side: Nodes, service: Service) -> Result<(), Harm> {
+    let has_manager = !(side & model.machines.managers()).is_empty();
     let required = required_tasks(model, side, service);
     if service == Service::Report {
         if required > 0 && model.run.started_us < model.event_us {
@@ -278,9 +271,11 @@ pub(super) fn everything_runs(
     let working: Vec<&Container> = model.working(service, side).collect();
 
     let mut slots = BTreeSet::new();
-    for container in &working {
-        let must_leave = requests.drained.contains(container.node) && readings.is_some() && !history.may_fail();
-        if !is_wanted(history, container) || must_leave || !slots.insert(container.slot) {
+    let all = model.containers.values().filter(|it| it.service == service && side.contains(it.node));
+    for container in all.filter(|it| matches!(it.life, Life::Working | Life::Failing)) {
+        let is_duplicate = container.life == Life::Working && !slots.insert(container.slot);
+        let must_leave = requests.drained.contains(container.node) && has_manager && !history.may_fail();
+        if !is_wanted(history, container) || must_leave || is_duplicate {
             return Rule::EverythingRuns.broken(service.short_name(), format!("{container} runs, but should not"));
         }
     }
@@ -292,12 +287,14 @@ pub(super) fn everything_runs(
     }
 
     // An update waits for its slots, and only a manager decides about it.
-    let Some(readings) = readings.filter(|_| required > 0) else { return Ok(()) };
+    if required == 0 || !has_manager {
+        return Ok(());
+    }
     let outdated = working.iter().find(|container| container.contents != target);
     if history.may_roll_back(service) && target.release.flaw == Some(Flaw::Exit) && decides(model, side) {
         return Rule::EverythingRuns.broken(service.short_name(), format!("{} stays on {target}", service.name()));
     }
-    if history.has_canary || readings.canaries.contains(&service) {
+    if history.is_canary_waiting {
         return canary_holds_back(history, service, &working);
     }
     match outdated {
@@ -327,12 +324,15 @@ fn decides(model: &Model, side: Nodes) -> bool {
     side.iter().all(|node| model.machines.has_majority(node))
 }
 
-/// Rule 2, for a canary: one task keeps the old contents, unless it is the only task.
+/// Rules 2 and 5, for a canary: it runs, and one task keeps the old contents, unless it is the only task.
 fn canary_holds_back(history: &History, service: Service, working: &[&Container]) -> Result<(), Harm> {
     let target = history.current.contents;
     if working.len() > 1 && working.iter().all(|container| container.contents == target) {
         let text = format!("all tasks of {} run {target}, which nobody has promoted", service.name());
         return Rule::NoNeedlessStop.broken(service.short_name(), text);
+    }
+    if !history.may_fail() && working.iter().all(|container| container.contents != target) {
+        return Rule::EverythingRuns.broken(service.short_name(), format!("no canary runs {target}"));
     }
     Ok(())
 }

@@ -144,7 +144,7 @@ impl Scenario {
             self.model.machines.note_majorities();
             let readings = self.read_managers();
             self.note_rollbacks(&readings);
-            let are_rules_met = self.judge_tasks(&readings).is_empty() && self.judge_managers(&readings).is_empty();
+            let are_rules_met = self.judge_tasks().is_empty() && self.judge_managers(&readings).is_empty();
             if are_rules_met || now_us >= self.model.active_us + self.patience_us() {
                 return self.conclude(&readings);
             }
@@ -178,12 +178,11 @@ impl Scenario {
     }
 
     /// Returns the services whose tasks are wrong in a quiet cluster.
-    fn judge_tasks(&self, readings: &BTreeMap<usize, Readings>) -> Vec<(Service, Harm)> {
+    fn judge_tasks(&self) -> Vec<(Service, Harm)> {
         let mut harms = Vec::new();
         for side in self.model.machines.sides() {
-            let of_side = side.iter().find_map(|node| readings.get(&node));
             for service in Service::all().filter(|service| self.model.is_judged(*service)) {
-                let result = rules::everything_runs(&self.model, side, service, of_side);
+                let result = rules::everything_runs(&self.model, side, service);
                 harms.extend(result.err().map(|harm| (service, harm)));
             }
         }
@@ -202,7 +201,7 @@ impl Scenario {
 
     /// Records the remaining violations, and the releases that have worked.
     fn conclude(&mut self, readings: &BTreeMap<usize, Readings>) {
-        for (service, harm) in self.judge_tasks(readings) {
+        for (service, harm) in std::mem::take(&mut self.model.downgrades).into_iter().chain(self.judge_tasks()) {
             self.model.judge(service, Err(harm));
         }
         for harm in self.judge_managers(readings) {
@@ -296,6 +295,7 @@ impl Scenario {
             node,
             service: service.expect("only the stack runs"),
             slot: order.slot,
+            revision: order.revision,
             contents,
             life: Life::Created,
             since_us: self.world.at_us,
@@ -306,7 +306,7 @@ impl Scenario {
     fn narrate(&mut self, id: TaskId, life: Option<Life>) {
         let container = self.model.containers[&id];
         let verb = match life {
-            _ if !self.is_verbose || container.service == Service::Report => return,
+            _ if !self.is_verbose => return,
             Some(Life::Created | Life::Cancelled) => return,
             Some(Life::Working) => "works",
             Some(Life::Failing) => "runs, and fails",

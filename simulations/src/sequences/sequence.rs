@@ -140,14 +140,14 @@ pub(super) struct Step {
 }
 
 impl Step {
-    /// Returns the steps that can follow in a scenario, except those that differ only in the names of nodes.
-    pub(super) fn applicable(scenario: &Scenario) -> Vec<Self> {
+    /// Returns the steps that can follow in a scenario. It does not matter which of the nodes in `alike` a step names.
+    pub(super) fn applicable(scenario: &Scenario, alike: Nodes) -> Vec<Self> {
         let mut steps = Vec::new();
         for kind in Kind::all() {
             for nodes in Nodes::all_sets() {
                 let step = Self { kind, nodes, is_hurried: false };
-                let chosen = nodes & scenario.alike;
-                let is_first_choice = scenario.alike.iter().take(chosen.len()).all(|node| chosen.contains(node));
+                let chosen = nodes & alike;
+                let is_first_choice = alike.iter().take(chosen.len()).all(|node| chosen.contains(node));
                 if is_first_choice && step.applies(scenario) {
                     steps.push(step);
                 }
@@ -234,7 +234,9 @@ impl FromStr for Sequence {
         if sequence.count(Family::Releases) > 1 && sequence.count(Family::Machines) > 1 {
             return Err(SequenceError::NoFamily);
         }
-        if sequence.steps.iter().filter(|step| step.is_hurried).count() > 1 {
+        if sequence.steps.iter().filter(|step| step.is_hurried).count() > 1
+            || sequence.steps.last().is_some_and(|last| last.is_hurried)
+        {
             return Err(SequenceError::Hurried);
         }
         Ok(sequence)
@@ -253,7 +255,7 @@ pub enum SequenceError {
     TooLong,
     #[error("a sequence has at most one command or at most one event, because the model cannot merge changes")]
     NoFamily,
-    #[error("only one step of a sequence can end with +")]
+    #[error("only one step of a sequence can end with +, and it needs a step after it")]
     Hurried,
     #[error("step {0} does not apply after the steps before it")]
     DoesNotApply(String),

@@ -52,6 +52,7 @@ fn invalid_sequences_are_rejected() {
         ("one-node deploy:0", SequenceError::Nodes("deploy:0".to_owned())),
         ("one-node reboot", SequenceError::Nodes("reboot".to_owned())),
         ("one-node power-cut:3", SequenceError::Nodes("power-cut:3".to_owned())),
+        ("one-node deploy+", SequenceError::Hurried),
         ("one-node deploy+ deploy+ deploy", SequenceError::Hurried),
         ("one-node deploy reboot:0 deploy reboot:0", SequenceError::NoFamily),
     ] {
