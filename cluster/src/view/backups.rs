@@ -1,12 +1,14 @@
-//! Collects the facts from which the plan decides where and when a backup runs.
+//! Collects the facts from which the plan decides where and when a backup runs, and selects what it saves.
 
 use alloc::vec::Vec;
 
 use super::Views;
 use crate::id::NodeId;
 use crate::intent::model::backups::BackupSchedule;
+use crate::intent::model::service::{Service, ServiceSpec};
 use crate::knowledge::{Knowledge, Step};
 use crate::plan::backups::{Facts, Status};
+use crate::reports::task::TaskState;
 
 impl Views {
     /// Returns the status of a backup schedule at this time.
@@ -21,6 +23,21 @@ impl Views {
         };
 
         Status::new(schedule, Facts { results, up, candidates, rules: self.upgrade.rules() }, now_ms)
+    }
+
+    /// Returns the spec that a backup of the cluster saves for a service.
+    ///
+    /// A restore must neither repeat an update that has failed nor promote a canary. But if only the new release
+    /// serves, the backups of the volumes have its data, whatever the verdict says.
+    pub fn saved_spec(&self, service: &Service) -> ServiceSpec {
+        let verdict = self.verdict(&service.id);
+        let tasks = self.tasks_of(&service.id).iter().map(|task| &task.report);
+        let mut running = tasks.filter(|task| task.state == TaskState::Running);
+
+        let is_replaced = !verdict.is_back()
+            && running.clone().all(|task| task.revision == service.revision)
+            && running.any(|task| task.proven.is_some());
+        if is_replaced { service.spec.clone() } else { service.last_working(verdict).into_owned() }
     }
 }
 

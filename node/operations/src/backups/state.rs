@@ -142,7 +142,7 @@ impl State {
     }
 
     fn add_service(&mut self, cluster: &ClusterAccess, views: &Views, service: &Service) -> anyhow::Result<()> {
-        let spec = saved_spec(views, service);
+        let spec = views.saved_spec(service);
 
         let mut versions = Vec::new();
         for file in &spec.task.container.files {
@@ -187,21 +187,6 @@ fn has_completed(views: &Views, service: &Service, saved: &ServiceSpec) -> bool 
     TaskState::have_completed(&states) && (1..=saved.replicas).all(|slot| attempts::is_done(views, (service.id, slot)))
 }
 
-/// Returns the spec that a restore deploys.
-///
-/// A restore must neither repeat an update that has failed nor promote a canary. But if only the new release serves,
-/// the backups of the volumes have its data, whatever the verdict says.
-fn saved_spec(views: &Views, service: &Service) -> ServiceSpec {
-    let verdict = views.verdict(&service.id);
-    let tasks = views.tasks_of(&service.id).iter().map(|task| &task.report);
-    let mut running = tasks.filter(|task| task.state == TaskState::Running);
-
-    let is_replaced = !verdict.is_back()
-        && running.clone().all(|task| task.revision == service.revision)
-        && running.any(|task| task.proven.is_some());
-    if is_replaced { service.spec.clone() } else { service.last_working(verdict).into_owned() }
-}
-
 #[cfg(test)]
 mod tests {
     use shoal_cluster::id::RolloutId;
@@ -242,7 +227,7 @@ mod tests {
             }
 
             change(&mut views);
-            saved_spec(&views, &views.services[1]).task == views.services[1].spec.task
+            views.saved_spec(&views.services[1]).task == views.services[1].spec.task
         };
 
         assert!(saves_update(|_| {}));
