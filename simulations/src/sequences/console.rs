@@ -186,11 +186,10 @@ impl Scenario {
 
         for service in Service::SERVERS {
             let Some(stored) = views.services.named(service.name()) else { continue };
-            let verdict = views.verdict(&stored.id);
-            if verdict.is_back() {
+            if views.verdict(&stored.id).is_back() {
                 readings.rolled_back.insert(service);
             }
-            readings.backed_up.insert(service, Release::of(&stored.last_working(verdict).task));
+            readings.backed_up.insert(service, Release::of(&views.saved_spec(stored).task));
         }
         readings
     }

@@ -272,7 +272,9 @@ impl Model {
                 self.judge(Service::Report, rules::one_run(self, container));
                 let revision = container.revision;
                 let count = self.run.count + u64::from(revision != self.run.revision);
-                self.run = Run { count, revision, started_us: self.now_us, ended_us: None, is_interrupted: false };
+                // The machine may start the run before it has noticed that it is cut off.
+                let is_interrupted = !self.machines.missing(container.node).is_empty() && !rules::is_steady(self);
+                self.run = Run { count, revision, started_us: self.now_us, ended_us: None, is_interrupted };
             }
             None if container.life == Life::Working && !is_lost => self.run.ended_us = Some(self.now_us),
             _ => self.run.is_interrupted |= container.life == Life::Working,

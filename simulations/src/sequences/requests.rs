@@ -38,6 +38,8 @@ pub(super) struct History {
     pub(super) first: Option<Settings>,
     /// Whether a canary waits for the operator.
     pub(super) is_canary_waiting: bool,
+    /// Whether the service has had no replicas since it got its current contents.
+    pub(super) was_empty: bool,
     /// Containers of earlier releases belong to a removed service with the same name.
     pub(super) created_with: u32,
     /// The contents that have worked in all tasks, with the most recent last.
@@ -57,6 +59,7 @@ impl History {
             previous: None,
             first: Some(settings),
             is_canary_waiting: false,
+            was_empty: false,
             created_with: settings.contents.release.number,
             worked: vec![settings.contents],
             had_canary: false,
@@ -76,6 +79,7 @@ impl History {
     }
 
     fn change(&mut self, settings: Settings, cause: Cause) {
+        self.was_empty = settings.replicas == 0 || (self.was_empty && settings.contents == self.current.contents);
         if settings != self.current {
             self.previous = Some(std::mem::replace(&mut self.current, settings));
             self.cause = cause;

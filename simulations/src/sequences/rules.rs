@@ -149,7 +149,7 @@ pub(super) fn is_rival(model: &Model, created: &Container) -> bool {
 }
 
 /// Returns `true` if every machine has had time to notice which machines it reaches.
-fn is_steady(model: &Model) -> bool {
+pub(super) fn is_steady(model: &Model) -> bool {
     model.now_us >= model.machines.changed_us + STEADY_US
 }
 
@@ -280,7 +280,7 @@ pub(super) fn everything_runs(model: &Model, side: Nodes, service: Service) -> R
         }
     }
 
-    let required = required.saturating_sub(slots_lost_to_update(history, service, required));
+    let required = required.saturating_sub(slots_lost_to_update(model, history, service, required));
     if working.len() < required {
         let text = format!("{} tasks of {} work on {side}, instead of {required}", working.len(), service.name());
         return Rule::EverythingRuns.broken(service.short_name(), text);
@@ -306,17 +306,23 @@ pub(super) fn everything_runs(model: &Model, side: Nodes, service: Service) -> R
 }
 
 /// Returns how many of the required slots a failing update may leave without a working task.
-fn slots_lost_to_update(history: &History, service: Service, required: usize) -> usize {
+fn slots_lost_to_update(model: &Model, history: &History, service: Service, required: usize) -> usize {
     if history.current.has_typo {
         // Tasks that run must stay, by rule 2. No new task can start.
-        required
-    } else if !history.current.contents.release.always_fails() {
-        0
-    } else if service.failure_action() == FailureAction::Continue {
-        required
-    } else {
-        1
+        return required;
     }
+    if !history.current.contents.release.always_fails() {
+        return 0;
+    }
+    if service.failure_action() == FailureAction::Continue || history.was_empty {
+        return required;
+    }
+
+    // By rule 3, a slot that an earlier update has reached cannot return to the last release that worked.
+    let last_working = history.last_working().contents.release.number;
+    let reached =
+        model.progress.iter().filter(|((other, _), (release, _))| *other == service && *release > last_working);
+    reached.count().max(1)
 }
 
 /// Returns `true` if a side must roll back a failed update, whichever manager has started it.
