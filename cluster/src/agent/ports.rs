@@ -1,4 +1,4 @@
-//! Fails the tasks of an update that do not accept clients on the ports on which the previous revision did.
+//! Fails an update whose tasks listen only at a loopback address, on ports that the previous revision has served.
 //!
 //! A health check runs inside the task, so it passes even if the server listens only on 127.0.0.1. See
 //! `docs/internals/rollouts.md#closed-ports`.
@@ -15,7 +15,6 @@ use crate::address::Protocol;
 use crate::clock::{Instant, Now};
 use crate::id::{ServiceId, TaskId};
 use crate::intent::model::service::Service;
-use crate::io::TaskCommand;
 use crate::plan::StateRef;
 use crate::reports::NodeReport;
 use crate::reports::symptoms::{PORT_NOT_LISTENING, Symptom, is_ignored};
@@ -23,8 +22,6 @@ use crate::reports::task::TaskState;
 
 /// How long a task may listen only at a loopback address. Databases do that while they prepare their files.
 const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a running task may take to open a port. A slower server needs a health check.
-const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often a closed port is checked. Symptoms do not wake the agent.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -37,7 +34,6 @@ pub(super) type ServedPorts = BTreeMap<(ServiceId, u64), Ports>;
 #[derive(Clone, Debug, Default)]
 pub(super) struct PortCheck {
     has_passed: bool,
-    closed_since: Option<Instant>,
     on_loopback_since: Option<Instant>,
     /// The error of a task that has failed the check.
     pub(super) error: Option<String>,
@@ -59,26 +55,26 @@ impl PortCheck {
             required.iter().all(|port| listeners.serves(*port))
         };
 
-        // Without a published port or a route, a release may use other ports or none. Only loopback shows a mistake.
-        if self.has_passed || (required.is_empty() && !is_on_loopback) {
+        // A closed port is no mistake: the server may be slow, be a standby, or no longer need the port.
+        if self.has_passed || !is_on_loopback {
+            *self = Self { has_passed: self.has_passed, ..Self::default() };
             return false;
         }
 
-        let closed_since = *self.closed_since.get_or_insert(now);
-        self.on_loopback_since = is_on_loopback.then(|| self.on_loopback_since.unwrap_or(now));
-        let has_timed_out = now.since(closed_since) >= START_TIMEOUT
-            || self.on_loopback_since.is_some_and(|since| now.since(since) >= LOOPBACK_TIMEOUT);
-
+        let has_timed_out = now.since(*self.on_loopback_since.get_or_insert(now)) >= LOOPBACK_TIMEOUT;
         if has_timed_out && let Some((_, port)) = required.iter().chain(served).find(|port| !listeners.serves(**port)) {
-            let cause = if is_on_loopback { "listens only at a loopback address" } else { "has not opened it" };
-            self.error = Some(format!("task: the previous version served port {port}, but this version {cause}"));
+            self.error = Some(format!(
+                "task: the previous version served port {port}, but this version listens only at a loopback address"
+            ));
         }
         true
     }
 }
 
 impl Agent {
-    /// Checks the ports of the running tasks of updates. A task's monitor period begins when it has passed the check.
+    /// Checks the ports of the running tasks of updates. A task's monitor period does not run while it is on loopback.
+    ///
+    /// A failure stops no task, because a database may be converting its files. Only a rollback does that.
     pub(super) fn watch_ports<'a>(&mut self, now: Now, cluster: StateRef<'a>, goals: &mut Goals<'a>) {
         let Some(own) = cluster.reports.of(&self.own) else { return };
         self.served_ports.retain(|(id, base), _| {
@@ -106,14 +102,22 @@ impl Agent {
             } else if is_running {
                 task.running_since.get_or_insert(now.mono);
             }
-            if task.ports.error.is_some() {
-                failed.push(task.report.id);
+
+            let error = task.ports.error.as_deref().unwrap_or_default();
+            if is_running && task.report.error != error {
+                task.report.error = error.into();
+                self.actions.push_back(AgentAction::Report(task.report.clone()));
+            }
+            if let Some(direction) = goals.of(service).direction()
+                && waits
+                && task.ports.error.is_some()
+            {
+                failed.push((task.slot(), direction, task.report.id));
             }
         }
 
-        for id in failed {
-            self.give_up(now, id);
-            self.actions.push_back(AgentAction::Task(TaskCommand::Stop(id)));
+        for (slot, direction, id) in failed {
+            self.report_failed_slot(slot, direction, id);
         }
     }
 }

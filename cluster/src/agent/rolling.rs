@@ -184,13 +184,18 @@ impl Agent {
                 }
             } else if (is_running || (is_of_rollout && has_exited(&task.report)))
                 && !cluster.intent.has_left_base(service, task.report.slot)
-                && let Some(version) = service.last_version_on_base()
+                && let Some(version) = service.progress_version()
             {
                 updated.insert((task.slot(), version));
             }
         }
 
         // With start-first, the old task serves the slot until it is stopped, and the new task may never replace it.
+        for task in self.tasks.values_mut().filter(|task| task.report.state.is_final()) {
+            if outdated.contains(&task.slot()) {
+                task.trial = None;
+            }
+        }
         for ((service, slot), version) in updated.into_iter().filter(|(slot, _)| !outdated.contains(slot)) {
             self.actions.push_back(AgentAction::Complete(service, version, slot));
         }

@@ -13,7 +13,6 @@ use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
 use crate::intent::key::Key;
 use crate::intent::model::node::Availability;
-use crate::intent::model::service::mobility::Mobility;
 use crate::intent::model::service::{PARTITION_LABEL, Service, TaskSpec};
 use crate::intent::model::verbatim::{FAILOVER_DELAY_MIN, failover_delay};
 use crate::membership::member::MemberState;
@@ -314,7 +313,7 @@ fn may_return(cluster: StateRef<'_>, node: &NodeId) -> bool {
 fn leaves_data(cluster: StateRef<'_>, node: &NodeReport, id: &ServiceId) -> bool {
     let Some(service) = cluster.intent.service(id).filter(|service| !service.spec.allows_moves()) else { return false };
     let mut specs = service.in_use(cluster.intent.verdict(service));
-    node.anonymous_data.contains(id) || specs.any(|spec| spec.mobility(cluster.intent.rules()) == Mobility::LeavesData)
+    node.anonymous_data.contains(id) || specs.any(|spec| spec.task.keeps_data_on_host())
 }
 
 /// Returns `true` if a member that is up lacks a majority too. Other such members may not have been probed yet.

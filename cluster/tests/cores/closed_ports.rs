@@ -1,4 +1,4 @@
-//! Tests updates to a revision that opens the ports of its predecessor late or never.
+//! Tests updates to a revision that listens only at a loopback address.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,6 @@ use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::intent::model::update::{FailureAction, UpdateOrder, Verdict};
 use shoal_cluster::reports::listening::{Families, Listener};
 use shoal_cluster::reports::symptoms::{IGNORE_LABEL, Symptom, Symptoms};
-use shoal_cluster::reports::task::End;
 use shoal_cluster::{Command, Input};
 
 use crate::support::{World, spec};
@@ -90,31 +89,34 @@ fn release_on_loopback_fails_the_update() {
         run(&mut world, 80, Binding::Reachable, Binding::Loopback);
 
         assert_eq!(outcome(&mut world), expected, "{replicas} {order:?} {action:?}");
-        let failed = world.views(0).tasks.iter().find(|task| task.report.end() == Some(End::Unhealthy)).unwrap();
-        assert!(failed.report.error.contains("port 80"), "{}", failed.report.error);
+        assert!(world.views(0).tasks.iter().any(|task| task.report.error.contains("port 80")));
     }
 }
 
 #[test]
-fn update_waits_for_a_slow_server_but_not_forever() {
-    for (later, expected) in [(Binding::Reachable, (Verdict::Completed, 0)), (Binding::Nothing, (Verdict::Paused, 1))] {
-        let mut world = updating(web(2, true), Binding::Reachable);
-        run(&mut world, 280, Binding::Reachable, Binding::Nothing);
-        assert_eq!(outcome(&mut world), (Verdict::Progressing, 1));
+fn server_that_stays_on_loopback_for_a_while_is_not_stopped() {
+    let mut world = updating(web(1, true), Binding::Reachable);
+    run(&mut world, 10, Binding::Reachable, Binding::Loopback);
+    let task = world.all_containers().next().unwrap().id;
 
-        run(&mut world, 30, Binding::Reachable, later);
-        assert_eq!(outcome(&mut world), expected);
-    }
+    run(&mut world, 60, Binding::Reachable, Binding::Loopback);
+    assert_eq!(outcome(&mut world), (Verdict::Paused, 0));
+
+    run(&mut world, 15, Binding::Reachable, Binding::Reachable);
+    assert_eq!(outcome(&mut world), (Verdict::Completed, 0));
+    assert_eq!(world.all_containers().next().unwrap().id, task);
+    assert_eq!(world.views(0).task(&task).unwrap().report.error, "");
 }
 
 #[test]
-fn ports_that_no_client_is_known_to_need_are_not_checked() {
+fn only_a_move_to_loopback_holds_an_update_back() {
     let mut ignored = web(1, true);
     ignored.labels.insert(IGNORE_LABEL.to_owned(), "crash-loop, port-not-listening".to_owned());
 
     for (spec, old, new) in [
         (web(1, true), Binding::Loopback, Binding::Loopback),
         (web(1, false), Binding::Reachable, Binding::Nothing),
+        (web(1, true), Binding::Reachable, Binding::Nothing),
         (ignored, Binding::Reachable, Binding::Loopback),
     ] {
         let mut world = updating(spec, old);

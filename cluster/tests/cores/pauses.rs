@@ -86,6 +86,19 @@ fn replacement_stays_after_a_long_absence() {
 }
 
 #[test]
+fn writable_mount_of_a_system_file_does_not_delay_the_failover() {
+    let mut web = spec("web", 1);
+    let source = MountSource::Bind("/etc/localtime".to_owned());
+    web.task.container.mounts.push(Mount { target: "/etc/localtime".to_owned(), read_only: false, source });
+    let mut world = deployed(3, [web]);
+    let node = world.nodes.iter().position(|node| !node.containers.is_empty()).unwrap();
+
+    world.crash(node);
+    world.run(SECOND * 14);
+    assert_eq!(tasks(&world).len(), 2);
+}
+
+#[test]
 fn task_that_would_leave_data_behind_is_replaced_after_15_seconds() {
     for has_bind_mount in [false, true] {
         let mut db = spec("db", 1);

@@ -7,7 +7,7 @@ use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::intent::model::service::container::{Mount, MountSource};
 use shoal_cluster::intent::model::service::{Mode, ServiceSpec};
 use shoal_cluster::intent::model::update::{FailureAction, UpdateOrder, Verdict};
-use shoal_cluster::{Command, TaskId};
+use shoal_cluster::{Command, Input, TaskEvent, TaskId};
 
 use crate::support::releases::{MINUTE, release_of, set_release};
 use crate::support::{World, spec};
@@ -80,25 +80,33 @@ fn paused_slot_keeps_its_release_if_its_node_never_returns() {
 }
 
 #[test]
-fn canaries_do_not_return_to_the_base_during_the_next_update() {
-    let mut world = running(1, 3, |_| {});
-    world.update(0, |spec| canary(spec, 2));
-    world.run(MINUTE);
-    world.update(0, |spec| set_release(spec, 3));
+fn only_slots_with_data_keep_their_progress_during_the_next_update() {
+    let data = Mount { target: "/data".into(), read_only: false, source: MountSource::Bind("/srv/data".into()) };
+    for (mounts, expected) in [(vec![data], [1, 3, 3]), (Vec::new(), [1, 1, 3])] {
+        let mut world = running(1, 3, |spec| spec.task.container.mounts = mounts);
+        world.update(0, |spec| canary(spec, 2));
+        world.run(MINUTE);
+        world.update(0, |spec| set_release(spec, 3));
 
-    reboot(&mut world, 0);
-    world.run(Duration::from_secs(2));
-    assert_eq!(world.releases(), [1, 3, 3]);
+        reboot(&mut world, 0);
+        world.run(Duration::from_secs(2));
+        assert_eq!(world.releases(), expected);
+    }
 }
 
 #[test]
 fn slot_whose_old_task_kept_serving_restarts_the_old_release() {
-    let mut world = running(1, 1, |spec| spec.update.order = UpdateOrder::StartFirst);
-    pause_at(&mut world, 2);
+    for is_orderly in [false, true] {
+        let mut world = running(1, 1, |spec| spec.update.order = UpdateOrder::StartFirst);
+        pause_at(&mut world, 2);
+        if is_orderly {
+            world.input(0, Input::Task(TaskEvent::ShuttingDown));
+        }
 
-    reboot(&mut world, 0);
-    world.run(MINUTE);
-    assert_eq!(world.releases(), [1]);
+        reboot(&mut world, 0);
+        world.run(MINUTE);
+        assert_eq!(world.releases(), [1], "orderly: {is_orderly}");
+    }
 }
 
 #[test]

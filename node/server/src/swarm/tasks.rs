@@ -377,11 +377,9 @@ fn is_live(task: &TaskView) -> bool {
 /// Proxies route only to tasks whose desired state is `running`, and would otherwise find no task.
 fn awaits_successor(views: &Views, task: &TaskView, service: Option<&Service>) -> bool {
     let Some(service) = service.filter(|service| service.spec.has_slot(task.report.slot)) else { return false };
-    let is_stranded = match service.spec.mode {
-        Mode::Replicated => views.assignments.get(&(service.id, task.report.slot)).is_none(),
-        Mode::Global => views.assignments.slots(&service.id).next().is_none(),
-        Mode::ReplicatedJob { .. } | Mode::GlobalJob => false,
-    };
+    // A global service has no pending task, so clients would take its remaining tasks for a success.
+    let is_stranded =
+        service.spec.mode == Mode::Replicated && views.assignments.get(&(service.id, task.report.slot)).is_none();
     task.reachable && task.report.state == TaskState::Running && (is_stranded || service.spec.has_stop_delay())
 }
 

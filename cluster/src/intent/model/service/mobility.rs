@@ -57,7 +57,7 @@ impl Service {
 }
 
 impl ServiceSpec {
-    pub(crate) fn mobility(&self, rules: Rules) -> Mobility {
+    fn mobility(&self, rules: Rules) -> Mobility {
         if self.task.has_anonymous_volume() || !self.task.written_host_paths().is_empty() {
             Mobility::LeavesData
         } else if self.task.runs_on_any_host(rules) && !self.endpoint.is_on_hosts() {
@@ -70,6 +70,12 @@ impl ServiceSpec {
 }
 
 impl TaskSpec {
+    /// Returns `true` if a task on another node would start without this task's data. System files are no such data,
+    /// although they are often mounted without `:ro`.
+    pub(crate) fn keeps_data_on_host(&self) -> bool {
+        self.has_anonymous_volume() || self.written_host_paths().iter().any(|path| !is_standard(path))
+    }
+
     pub(super) fn has_anonymous_volume(&self) -> bool {
         self.container.mounts.iter().any(|mount| matches!(mount.source, MountSource::Volume { name: None, .. }))
     }
