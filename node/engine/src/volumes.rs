@@ -21,7 +21,7 @@ pub mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io;
+use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -52,7 +52,7 @@ const ANONYMOUS: &str = ".tasks";
 const INCOMING: &str = ".incoming";
 /// The directory of the records about plugins.
 const PLUGINS: &str = ".plugins";
-/// A larger metadata file is ignored.
+/// A larger metadata file counts as damaged.
 const METADATA_BYTES_MAX: u64 = 64 * 1024;
 /// The maximum number of named volumes per node.
 const VOLUMES_MAX: usize = 10_000;
@@ -97,6 +97,9 @@ pub struct About {
     /// `None` if no release that knows marks has backed up or replaced the contents.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backups: Option<Marks>,
+    /// Whether the metadata could not be read, so that the other fields may be wrong. This outlasts later changes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_damaged: bool,
 }
 
 /// For each backup target, the last backup from which the contents of a volume descend. The marks are stored next to
@@ -280,9 +283,12 @@ impl Volumes {
         discarded.map_or(Ok(()), |path| remove_tree(&path)).map_err(failed)
     }
 
-    /// Returns `true` if a volume exists on this node and is not empty.
+    /// Returns `false` only if a volume is known to be missing or empty, because that lets it be replaced or removed.
     pub fn has_contents(&self, name: &VolumeName) -> bool {
-        fs::read_dir(self.path(name.as_str())).is_ok_and(|mut entries| entries.next().is_some())
+        match fs::read_dir(self.path(name.as_str())) {
+            Ok(mut entries) => entries.next().is_some(),
+            Err(error) => error.kind() != io::ErrorKind::NotFound,
+        }
     }
 
     /// Creates an empty directory for [`Self::exchange`].
@@ -387,12 +393,13 @@ impl Volumes {
         written.map(drop).map_err(|source| VolumeError::Io { doing: "record", name: name.to_string(), source })
     }
 
-    /// Reads a volume's metadata. Unreadable metadata is treated as empty, so that the contents remain usable.
+    /// Reads a volume's metadata. Unreadable metadata is not an error, so that the contents remain usable.
     fn about(&self, name: &str) -> About {
-        let path = self.directory.join(name).join(METADATA);
-        let small = fs::metadata(&path).is_ok_and(|metadata| metadata.len() <= METADATA_BYTES_MAX);
-        let text = if small { fs::read(&path).unwrap_or_default() } else { Vec::new() };
-        serde_json::from_slice(&text).unwrap_or_default()
+        let read = || -> io::Result<About> {
+            let file = fs::File::open(self.directory.join(name).join(METADATA))?;
+            Ok(serde_json::from_reader(BufReader::new(file.take(METADATA_BYTES_MAX)))?)
+        };
+        read().unwrap_or_else(|error| About { is_damaged: error.kind() != io::ErrorKind::NotFound, ..About::default() })
     }
 }
 
@@ -453,6 +460,32 @@ mod tests {
         let opened = Volumes::open(top.path().to_owned()).unwrap();
         assert_eq!(opened.names().collect::<Vec<_>>(), [name("kept")]);
         assert!(!discarded.exists());
+    }
+
+    #[test]
+    fn unreadable_volume_is_not_empty() {
+        let top = tempfile::tempdir().unwrap();
+        let volumes = Volumes::open(top.path().to_owned()).unwrap();
+        assert!(!volumes.has_contents(&name("data")));
+        let data = volumes.ensure(&name("data"), &BTreeMap::new()).unwrap().data;
+        assert!(!volumes.has_contents(&name("data")));
+
+        // A link to itself makes the listing fail, even for root.
+        fs::remove_dir(&data).unwrap();
+        std::os::unix::fs::symlink(&data, &data).unwrap();
+        assert!(volumes.has_contents(&name("data")));
+    }
+
+    #[test]
+    fn damaged_metadata_stays_marked_after_a_change() {
+        let top = tempfile::tempdir().unwrap();
+        let volumes = Volumes::open(top.path().to_owned()).unwrap();
+        fs::create_dir_all(volumes.path("data")).unwrap();
+        assert!(!volumes.about("data").is_damaged, "a volume that was copied from Docker has no metadata");
+
+        fs::write(top.path().join("data").join(METADATA), "{").unwrap();
+        volumes.change_marks(&name("data"), |marks| *marks = Some(Marks::new())).unwrap();
+        assert!(volumes.about("data").is_damaged);
     }
 
     #[test]

@@ -189,6 +189,10 @@ impl ImageStore {
         let path = root.join("index.json");
         let intact = match Index::read(&path) {
             Ok(index) => Some(index),
+            // Only a store without blobs is new. Otherwise the next prune would delete all images as leftovers.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                blobs.list().map_err(io_error("list the blobs in", root))?.is_empty().then(Index::default)
+            }
             Err(error) if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof) => None,
             Err(source) => return Err(StoreError::Index { path, source }),
         };
@@ -216,11 +220,13 @@ impl ImageStore {
         Ok(store)
     }
 
-    /// Replaces a damaged index with all images that the blobs contain. Tasks and containers find them by digest.
+    /// Replaces a damaged or missing index with all images that the blobs contain. Tasks and containers find them by digest.
     fn rebuild_index(&self, path: &Path) -> Result<(), StoreError> {
         let kept = path.with_extension("damaged");
-        std::fs::copy(path, &kept).map_err(io_error("write", &kept))?;
-        tracing::error!(kept = %kept.display(), "the image index is damaged, so this node's images have lost their names: tag, load or pull them again");
+        if path.exists() {
+            std::fs::copy(path, &kept).map_err(io_error("write", &kept))?;
+        }
+        tracing::error!(index = %path.display(), "the image index is damaged or missing, so this node's images have lost their names: tag, load or pull them again");
 
         let mut index = Index::default();
         for (digest, _) in self.blobs.list().map_err(io_error("list the blobs in", &self.root))? {

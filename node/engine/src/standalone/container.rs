@@ -77,7 +77,7 @@ impl Container {
 
     /// Returns the directory with the writable layer and the log.
     pub fn storage(&self) -> PathBuf {
-        self.directory.join("storage")
+        self.directory.join(record::STORAGE)
     }
 
     /// Returns the span for log lines about this container.

@@ -12,8 +12,11 @@ use crate::container::{Settings, State};
 
 /// The name of the record in a container's directory. The container exists once this file does.
 pub(super) const FILE: &str = "container.json";
-/// The name of an empty file that says that the record may never have been synced. See [`Record::is_disposable`].
+/// The name of a marker that permits deleting the container without a readable record, because it
+/// [is disposable](Record::is_disposable) or is being removed.
 pub(super) const DISPOSABLE: &str = "disposable";
+/// The directory with the writable layer and the log.
+pub(super) const STORAGE: &str = "storage";
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Record {

@@ -7,10 +7,11 @@ use std::{fs, io};
 
 use futures::future::join_all;
 use shoal_api::access::API_LABEL;
-use shoal_containers::{ContainerState, remove_tree};
+use shoal_containers::ContainerState;
 use shoal_sys::supervisor;
 
 use super::control::DEFAULT_TIMEOUT_S;
+use super::remove::{remove_files, unless_missing};
 use super::{CONTAINERS, Container, Error, Record, Standalone, Status, StopOptions, health, on_disk, record, restart};
 use crate::container::oom::{self, OomKills};
 use crate::executor::socket::read_only_path;
@@ -236,8 +237,8 @@ fn shutdown_timeout_s(container: &Container) -> i64 {
     if seconds < 0 { UNLIMITED_TIMEOUT_S } else { seconds }
 }
 
-/// Reads all records, and deletes the directories that have none. A damaged record and its files are left alone,
-/// unless the boot would have removed the container anyway.
+/// Reads all records, and deletes the remains of interrupted creations and removals. The files of a damaged or lost
+/// record are left alone, unless the boot would have removed the container anyway.
 fn read_records(top: &Path, boot: Boot) -> io::Result<Vec<(String, Record)>> {
     let mut records: Vec<(String, Record)> = Vec::new();
     for entry in fs::read_dir(top)? {
@@ -253,8 +254,8 @@ fn read_records(top: &Path, boot: Boot) -> io::Result<Vec<(String, Record)>> {
                 records.push((id, record));
                 Ok(())
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => remove_tree(&directory),
-            Err(_) if is_removed_by_boot(&directory, boot) => remove_tree(&directory),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => remove_unrecorded(&directory),
+            Err(_) if is_removed_by_boot(&directory, boot) => remove_files(&directory),
             Err(error) => Err(error),
         };
         if let Err(error) = handled {
@@ -265,6 +266,14 @@ fn read_records(top: &Path, boot: Boot) -> io::Result<Vec<(String, Record)>> {
     // A power cut can bring back a disposable container whose name has been used again. The last record gets the name.
     records.sort_by_key(|(_, record)| !record.is_disposable());
     Ok(records)
+}
+
+fn remove_unrecorded(directory: &Path) -> io::Result<()> {
+    if !directory.join(record::DISPOSABLE).exists() {
+        // This fails unless the storage is empty, as it is after an interrupted creation.
+        unless_missing(fs::remove_dir(directory.join(record::STORAGE)))?;
+    }
+    remove_files(directory)
 }
 
 /// Returns `true` if a container would be removed now whatever its record says. See [`Record::is_disposable`].
@@ -302,6 +311,22 @@ mod tests {
 
         assert!(read_records(top.path(), Boot::New).unwrap().is_empty());
         assert!(durable.exists() && !disposable.exists());
+    }
+
+    #[test]
+    fn lost_record_does_not_delete_the_writable_layer() {
+        let top = tempfile::tempdir().unwrap();
+        let lost = store(top.path(), "a", &[]);
+        let half_removed = store(top.path(), "b", &[(record::DISPOSABLE, "")]);
+        let half_created = store(top.path(), "c", &[]);
+        for directory in [&lost, &half_removed] {
+            fs::create_dir_all(directory.join("storage/upper")).unwrap();
+        }
+        fs::create_dir(half_created.join("storage")).unwrap();
+
+        assert!(read_records(top.path(), Boot::Same).unwrap().is_empty());
+        assert!(lost.join("storage/upper").exists());
+        assert!(!half_removed.exists() && !half_created.exists());
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Removes containers. The first step changes the record, so that the next daemon can finish a removal.
 
+use std::path::Path;
 use std::{fs, io};
 
 use shoal_containers::remove_tree;
@@ -81,8 +82,10 @@ impl Standalone {
 
         let directory = container.directory.clone();
         let delete = move || {
-            shoal_sys::file::remove(&directory.join(record::FILE))?;
-            unless_missing(remove_tree(&directory))
+            // The marker lets the next daemon finish the removal, and a rename needs no space on a full disk.
+            let marker = directory.join(record::DISPOSABLE);
+            unless_missing(shoal_sys::file::rename(&directory.join(record::FILE), &marker))?;
+            unless_missing(remove_files(&directory))
         };
         on_disk("delete the container's files", delete).await?;
         Ok(Deleted { volume_error })
@@ -95,14 +98,20 @@ async fn mark_for_removal(container: &Container, locked: &Locked) {
         return container.save_or_warn(locked).await;
     }
 
-    // The next daemon deletes a directory without a record, and there is no volume that it would have to remove. If a
-    // power cut brings the record back, the boot removes the container again, so this needs no sync.
+    // The next daemon deletes a marked directory without a record, and there is no volume that it would have to remove.
+    // If a power cut brings the record back, the boot removes the container again, so this needs no sync.
     let path = container.directory.join(record::FILE);
     if let Err(error) = on_disk("delete the record", move || unless_missing(fs::remove_file(path))).await {
         tracing::warn!(container = container.id, %error, "the stored state of a container is out of date");
     }
 }
 
-fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+/// Deletes a container's directory. The marker outlasts the storage, which is never deleted without it.
+pub(super) fn remove_files(directory: &Path) -> io::Result<()> {
+    remove_tree(&directory.join(record::STORAGE))?;
+    remove_tree(directory)
+}
+
+pub(super) fn unless_missing(result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }

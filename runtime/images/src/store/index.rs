@@ -64,11 +64,8 @@ struct ImageEntry {
 impl Index {
     /// Reads the index file. A missing file is treated as an empty index.
     pub(super) fn read(path: &Path) -> io::Result<Self> {
-        match fs::metadata(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
-            Err(error) => return Err(error),
-            Ok(metadata) if metadata.len() > FILE_BYTES_MAX => return Err(io::ErrorKind::FileTooLarge.into()),
-            Ok(_) => {}
+        if fs::metadata(path)?.len() > FILE_BYTES_MAX {
+            return Err(io::ErrorKind::FileTooLarge.into());
         }
 
         let file: IndexFile = serde_json::from_slice(&fs::read(path)?).map_err(io::Error::from)?;

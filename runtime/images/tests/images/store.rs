@@ -204,6 +204,8 @@ fn restart_keeps_images_and_clears_tmp() {
     fs::write(sandbox.store_path().join("index.json"), "{\"version\":1,\"im").unwrap();
     assert_eq!(sandbox.store().digests(), [digest]);
     assert!(sandbox.store_path().join("index.damaged").exists());
+    fs::remove_file(sandbox.store_path().join("index.json")).unwrap();
+    assert_eq!(sandbox.store().digests(), [digest], "a missing index must not turn the blobs into leftovers");
     fs::write(sandbox.store_path().join("index.json"), r#"{"version":9,"images":[]}"#).unwrap();
     assert!(matches!(ImageStore::open(&sandbox.store_path()), Err(StoreError::Index { .. })));
 }

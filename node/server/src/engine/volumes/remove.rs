@@ -230,6 +230,12 @@ pub(crate) async fn prune(
 /// Returns `false` for volumes with mount options, for the volumes of slots that were scaled down, and for old copies.
 /// An old copy may be the last copy of a lost volume, so only an explicit `volume rm` removes it.
 fn may_prune(views: &Views, own: NodeId, volume: &Volume) -> bool {
+    // Lost labels may have protected the volume. An owner that does not use the volume is a container whose record is
+    // damaged or missing.
+    if volume.about.is_damaged || volume.about.owner.is_some() {
+        return false;
+    }
+
     let name = &volume.name;
     let has_options = volume.about.options.is_some() || views.shares.contains_key(name);
     let is_copy = match views.volumes.get(name) {
@@ -238,4 +244,24 @@ fn may_prune(views: &Views, own: NodeId, volume: &Volume) -> bool {
     };
     let mut specs = views.services.iter().flat_map(|service| users::specs(views, service));
     !is_copy && !has_options && !specs.any(|spec| spec.may_mount_volume(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_engine::volumes::About;
+
+    use super::*;
+
+    #[test]
+    fn prune_keeps_a_volume_whose_records_cannot_be_read() {
+        let views = shoal_engine::testing::views();
+        for (about, is_pruned) in [
+            (About::default(), true),
+            (About { is_damaged: true, ..About::default() }, false),
+            (About { owner: Some("a".repeat(64)), ..About::default() }, false),
+        ] {
+            let volume = Volume { name: VolumeName::new("spare").unwrap(), data: "/spare".into(), about };
+            assert_eq!(may_prune(&views, views.tasks[0].node, &volume), is_pruned, "{volume:?}");
+        }
+    }
 }
