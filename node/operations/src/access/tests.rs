@@ -348,6 +348,24 @@ fn program_names_are_shown_only_to_the_managers_of_a_stack() {
 }
 
 #[test]
+fn failed_mount_of_a_share_is_hidden_from_the_read_role() {
+    let mut views = cluster(&[]);
+    let mut task = views.tasks[0].clone();
+    task.report.service = views.services[0].id;
+    task.report.revision = views.services[0].spec_revision();
+    task.report.state = shoal_cluster::reports::task::TaskState::Failed;
+    task.report.error = "cannot mount the volume //nas/private".to_owned();
+    task.report.exit_code = Some(125);
+    let is_quoted = |views: &Views| crate::describe::tasks::error_of(views, &task).unwrap().contains("private");
+    assert!(is_quoted(&views), "alerts keep the cause for a service that has nothing to hide");
+
+    views.services[0].spec.task.container.volume_options.entry(VolumeName::new("data").unwrap()).or_default();
+    assert!(Permissions::Admin.enforce_now(|| is_quoted(&views)));
+    assert!(!Permissions::Read.enforce_now(|| is_quoted(&views)));
+    assert!(!is_quoted(&views));
+}
+
+#[test]
 fn images_belong_to_the_longest_stack_name() {
     let views = cluster(&[]);
     let scope = scope();
