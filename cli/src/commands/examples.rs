@@ -431,7 +431,7 @@ Examples:
   shoal volume create db-data
 
   # Create an NFS volume that tasks can mount on any node
-  shoal volume create --opt type=nfs --opt o=addr=192.0.2.9 --opt device=:/media media
+  shoal volume create --opt type=nfs --opt o=addr=192.0.2.9,nfsvers=4 --opt device=:/media media
 
   # Create a volume with a volume plugin
   shoal volume create --driver rclone --opt remote=s3:photos photos";
