@@ -13,6 +13,7 @@ use std::fs;
 use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
@@ -104,6 +105,8 @@ pub struct AuditLog {
     directory: PathBuf,
     /// The sequence number of the last line of the own log. The lock also serializes the writes to that log.
     last: Mutex<u64>,
+    /// The requests that wait for the own log, so that a stalled disk takes only one thread.
+    queue: Arc<tokio::sync::Mutex<()>>,
     /// Serializes the writes to copies.
     copying: Mutex<()>,
     appended: Notify,
@@ -118,15 +121,27 @@ impl AuditLog {
         Self {
             directory,
             last: Mutex::new(last),
+            queue: Arc::default(),
             copying: Mutex::default(),
             appended: Notify::new(),
             failures: 0.into(),
         }
     }
 
-    /// Appends an entry, and gives it an id if it has none. A failure is logged and counted but not returned, because
+    /// Appends an entry, and returns it with an id. A failure is logged and counted but not returned, because
     /// operators must still be able to free a full disk.
-    pub fn record(&self, entry: &mut AuditEntry) {
+    pub async fn record(self: Arc<Self>, mut entry: AuditEntry) -> AuditEntry {
+        let turn = Arc::clone(&self.queue).lock_owned().await;
+        let appended = tokio::task::spawn_blocking(move || {
+            self.append(&mut entry);
+            drop(turn);
+            entry
+        });
+        // This fails only while the daemon exits.
+        appended.await.unwrap_or_default()
+    }
+
+    fn append(&self, entry: &mut AuditEntry) {
         let mut last = self.last.lock();
         let sequence = u64::try_from(since_epoch().as_micros()).unwrap_or_default().max(last.saturating_add(1));
         if entry.id == 0 {

@@ -17,6 +17,7 @@ use shoal_engine::monitoring::queries::Query;
 use shoal_operations::cluster::{ClusterAccess, as_user};
 use shoal_operations::monitoring::MonitoringAccess;
 use shoal_sys::readers;
+use tokio::runtime::Handle;
 
 use crate::engine::ContainerAccess;
 use crate::http::audit::{Changes, Created, NamedObject};
@@ -31,7 +32,7 @@ const ENTRIES_DEFAULT: u64 = 100;
 
 /// Passes a request to `handle`, and records it unless it only reads state that is not sensitive.
 pub(crate) async fn record<F>(
-    log: &AuditLog,
+    log: &Arc<AuditLog>,
     node: &ContainerAccess,
     caller: Option<String>,
     mut request: Request,
@@ -52,41 +53,57 @@ where
         (None, None) => "unknown".to_owned(),
     };
 
-    let entry = new_entry(&node.cluster, &user, &described.action, &described.target);
-    let mut recording = Recording { log, entry: AuditEntry { time_ms, ..entry }, object: NamedObject::default() };
+    let mut entry = AuditEntry { time_ms, ..new_entry(&node.cluster, &user, &described.action, &described.target) };
+    let object = NamedObject::default();
     if request.method() != Method::GET {
         // Write the entry before anything is changed, so that a crash cannot hide the change.
-        recording.log.record(&mut recording.entry);
-        request.extensions_mut().insert(recording.object.clone());
+        entry = Arc::clone(log).record(entry).await;
+        request.extensions_mut().insert(object.clone());
     }
 
+    let mut recording = Recording { log, entry: Some(entry), object };
     let response = as_user(user, handle(request)).await;
-    recording.entry.status = Some(response.status().as_u16());
+
+    let mut entry = recording.take_entry().expect("the entry is taken only here or by the destructor");
+    entry.status = Some(response.status().as_u16());
     if let Some(Created(name)) = response.extensions().get() {
-        recording.entry.target.clone_from(name);
+        entry.target.clone_from(name);
     }
     if let Some(Changes(changes)) = response.extensions().get() {
-        recording.entry.target.extend(changes.iter().flat_map(|change| [" ", change]));
+        entry.target.extend(changes.iter().flat_map(|change| [" ", change]));
     }
+    // The task also completes if the client disconnects now.
+    let _ = tokio::spawn(Arc::clone(log).record(entry)).await;
     response
 }
 
-/// Writes the final version of an entry when it is dropped, which also happens if the client disconnects.
+/// The entry of a request that is being handled. It is written without a status if the client disconnects.
 struct Recording<'a> {
-    log: &'a AuditLog,
-    entry: AuditEntry,
+    log: &'a Arc<AuditLog>,
+    entry: Option<AuditEntry>,
     object: NamedObject,
+}
+
+impl Recording<'_> {
+    /// Returns the entry with the object that the handler has named.
+    fn take_entry(&mut self) -> Option<AuditEntry> {
+        let mut entry = self.entry.take()?;
+        match self.object.take() {
+            Some(name) if entry.target.is_empty() => entry.target = name,
+            Some(program) if entry.action.ends_with("exec") => entry.target = format!("{} {program}", entry.target),
+            Some(_) | None => {}
+        }
+        Some(entry)
+    }
 }
 
 impl Drop for Recording<'_> {
     fn drop(&mut self) {
-        let target = &mut self.entry.target;
-        match self.object.take() {
-            Some(name) if target.is_empty() => *target = name,
-            Some(program) if self.entry.action.ends_with("exec") => *target = format!("{target} {program}"),
-            Some(_) | None => {}
+        if let Some(entry) = self.take_entry()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            runtime.spawn(Arc::clone(self.log).record(entry));
         }
-        self.log.record(&mut self.entry);
     }
 }
 

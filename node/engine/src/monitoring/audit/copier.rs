@@ -34,7 +34,8 @@ pub async fn run(log: Arc<AuditLog>, queries: Queries) {
             }
         }
 
-        let last = *log.last.lock();
+        // A write holds the lock while it waits for the disk, and wakes this loop afterwards.
+        let Some(last) = log.last.try_lock().map(|last| *last) else { continue };
         let managers = keepers(&queries.views.borrow(), queries.own);
         let pushes = managers.into_iter().map(|manager| {
             let known = copied.get(&manager).copied();

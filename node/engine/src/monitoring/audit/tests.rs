@@ -34,9 +34,9 @@ fn result_replaces_the_first_line() {
     let data = tempfile::tempdir().unwrap();
     let log = AuditLog::open(data.path());
     let mut finished = entry(1, "");
-    log.record(&mut finished);
-    log.record(&mut entry(2, "interrupted"));
-    log.record(&mut AuditEntry { target: "web".to_owned(), status: Some(200), ..finished });
+    log.append(&mut finished);
+    log.append(&mut entry(2, "interrupted"));
+    log.append(&mut AuditEntry { target: "web".to_owned(), status: Some(200), ..finished });
 
     let found = search(&AuditLog::open(data.path()), Filter::default());
     let found: Vec<_> = found.iter().map(|entry| (entry.target.as_str(), entry.status)).collect();
@@ -48,7 +48,7 @@ fn filters_select_the_newest_matches() {
     let data = tempfile::tempdir().unwrap();
     let log = AuditLog::open(data.path());
     for (time_ms, target) in [(1, "web"), (2, "db"), (3, "web2"), (4, "cache")] {
-        log.record(&mut entry(time_ms, target));
+        log.append(&mut entry(time_ms, target));
     }
 
     assert_eq!(targets(&log, Filter { limit: 1, text: Some("web".into()), ..Filter::default() }), ["web2"]);
@@ -62,7 +62,7 @@ fn size_is_bounded_and_the_newest_entries_stay() {
     let data = tempfile::tempdir().unwrap();
     let log = AuditLog::open(data.path());
     for number in 0..30_000 {
-        log.record(&mut entry(number, &"\x1b".repeat(300)));
+        log.append(&mut entry(number, &"\x1b".repeat(300)));
     }
 
     let sizes = fs::read_dir(data.path().join("audit")).unwrap().map(|file| file.unwrap().metadata().unwrap().len());
@@ -76,13 +76,13 @@ fn size_is_bounded_and_the_newest_entries_stay() {
 #[test]
 fn damage_loses_only_the_damaged_line() {
     let data = tempfile::tempdir().unwrap();
-    AuditLog::open(data.path()).record(&mut entry(1, "before"));
+    AuditLog::open(data.path()).append(&mut entry(1, "before"));
 
     let mut file = fs::File::options().append(true).open(data.path().join("audit/own.log")).unwrap();
     file.write_all(&[br#"{"sequence":9,"ent"#.as_slice(), &[0; 100_000]].concat()).unwrap();
 
     let log = AuditLog::open(data.path());
-    log.record(&mut entry(2, "after"));
+    log.append(&mut entry(2, "after"));
     assert_eq!(targets(&log, Filter::default()), ["before", "after"]);
 }
 
@@ -106,7 +106,7 @@ fn copy_has_no_gaps_duplicates_or_forged_nodes() {
 fn number_of_copies_is_bounded() {
     let data = tempfile::tempdir().unwrap();
     let log = AuditLog::open(data.path());
-    log.record(&mut entry(1, "own"));
+    log.append(&mut entry(1, "own"));
     for number in 2..COPIES_MAX as u8 + 5 {
         log.store_copy(node(number), "other", 0, vec![Line { sequence: 1, entry: entry(2, "copy") }]).unwrap();
     }

@@ -1,5 +1,7 @@
 //! Connects the dashboard to this node.
 
+use std::sync::Arc;
+
 use axum::extract::Request;
 use axum::response::Response;
 use futures::future::BoxFuture;
@@ -58,7 +60,7 @@ impl NodeBackend {
             let node = node?;
             let applied = node.cluster.apply(Command::Monitoring(command)).await;
             let status = Some(if applied.is_ok() { 200 } else { 503 });
-            node.monitoring.audit.record(&mut AuditEntry { status, ..entry.unwrap_or_default() });
+            Arc::clone(&node.monitoring.audit).record(AuditEntry { status, ..entry.unwrap_or_default() }).await;
             applied.map(drop).map_err(|error| error.to_string())
         })
     }
