@@ -1,6 +1,7 @@
-//! Tests power cuts, damaged files, hung mounts and data directories that have moved.
+//! Tests power cuts, damaged files, hung mounts, frozen disks and data directories that have moved.
 
 mod damage;
+mod frozen;
 mod hung;
 mod moved;
 mod power_cuts;
@@ -20,6 +21,8 @@ const TESTS: &[(&str, harness::Test<()>)] = named_by_function![
     power_cuts::failed_volume_removal_is_reported,
     damage::state_is_recovered_from_peers,
     damage::single_node_waits_for_the_operator,
+    frozen::writer_stops_only_if_it_can_be_replaced,
+    frozen::task_that_cannot_be_killed_has_not_ended,
     hung::mount_delays_nothing_else,
     moved::data_directory_works_at_another_path,
 ];

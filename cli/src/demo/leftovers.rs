@@ -84,6 +84,9 @@ impl Leftovers {
 
         let killed = process_filter.kill_all();
         process_filter.remove_cgroups();
+        for node in &process_filter.nodes {
+            remove_file(Path::new(&format!("/run/shoal-lease-{node}")))?;
+        }
         for namespace in &all_namespaces {
             namespace.remove().context("cannot remove a network namespace")?;
         }

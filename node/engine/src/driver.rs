@@ -10,6 +10,7 @@ mod disk;
 mod erasure;
 mod idle;
 pub mod lease;
+mod roll_call;
 pub(crate) mod suspects;
 pub mod view_throttle;
 
@@ -208,9 +209,7 @@ impl Driver {
         self.turn(&mut inputs.transport, Vec::new()).await?;
 
         loop {
-            if let Some(renewal) = self.lease.renewal(&self.core) {
-                self.on_disk(&mut inputs.transport, move || renewal.run()).await;
-            }
+            self.lease.renew_if_due(&self.core);
             let has_backlog = !self.backlog.is_empty();
             for event in std::mem::take(&mut self.backlog) {
                 self.handle_transport_event(event);

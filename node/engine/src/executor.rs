@@ -111,7 +111,7 @@ pub struct Executor {
     node_name: String,
     limits_where_possible: bool,
     cdi: Cdi,
-    runtime: Runtime,
+    pub(crate) runtime: Runtime,
     overlay: Arc<Overlay>,
     images: Arc<Images>,
     dns: Arc<DnsServer>,
@@ -258,10 +258,11 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
                 stop_after(&executor, id, stops[&id].clone(), delay, drain::LIMIT_MAX);
             }
             TaskCommand::Stop(id) => {
-                let is_running = |status: ContainerStatus| matches!(status.state, ContainerState::Running { .. });
+                let is_running =
+                    matches!(executor.runtime.state(&id.to_string()), Some((ContainerState::Running { .. }, _)));
                 let delay = stop_delay::of_last_task(&executor.views.borrow(), &id);
                 debug!(parent: &span(id), ?delay, "stopping the task");
-                if delay.is_zero() || !executor.runtime.status(&id.to_string()).is_some_and(is_running) {
+                if delay.is_zero() || !is_running {
                     stops[&id].cancel();
                 } else {
                     stop_after(&executor, id, stops[&id].clone(), tokio::time::sleep(delay), drain::LAST_TASK_LIMIT);

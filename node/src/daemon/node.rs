@@ -17,7 +17,7 @@ use shoal_dns::DnsServer;
 use shoal_engine::diagnostics::doctor::Doctor;
 use shoal_engine::diagnostics::{self, conditions};
 use shoal_engine::driver::commands::CommandRequest;
-use shoal_engine::driver::lease::Lease;
+use shoal_engine::driver::lease::{self, Lease};
 use shoal_engine::driver::view_throttle::ViewRefresh;
 use shoal_engine::driver::{Clock, Driver, Inputs, UnownedParts};
 use shoal_engine::executor::health::HealthStates;
@@ -164,7 +164,8 @@ impl Node {
         let (task_event_sender, task_events) = mpsc::unbounded_channel();
         let (commands, command_requests) = mpsc::channel::<CommandRequest>(COMMANDS_WAITING_MAX);
         follow_host(listeners.addresses, core.moved_from(), labels, &transport, &commands);
-        let lease = Lease::new(data.join("lease"));
+        let lease_file = lease::prepare_file(data, own);
+        let lease = Lease::new(lease_file.clone());
         let (driver, views) = Driver::new(core, clock, store, unowned, transport.clone(), task_command_sender, lease);
         reconcile::follow_members(&transport, &own, &views.borrow());
 
@@ -185,7 +186,7 @@ impl Node {
             health: Arc::clone(&health),
             log_archive: Arc::clone(&stores.log_archive),
             vault: Arc::clone(&vault),
-            lease: data.join("lease"),
+            lease: lease_file,
             files: args.data_dir.join("files"),
             socket: std::path::absolute(&args.socket)?,
             views: views.clone(),

@@ -90,7 +90,7 @@ pub enum ContainerState {
         /// See [`Created::pid`].
         pid: i32,
     },
-    /// The container has been started and its first process is still running.
+    /// The container has been started, and its cgroup still has processes.
     Running {
         /// See [`Created::pid`].
         pid: i32,
@@ -203,6 +203,9 @@ pub enum RuntimeError {
     InUse(PathBuf),
     #[error("no container {0}")]
     Missing(String),
+    /// The container has been killed, but has not exited yet. See [`Runtime::stuck`].
+    #[error("container {0} was killed, but has not exited: check the disks and shares that it uses")]
+    Stuck(String),
     /// The shim rejected the request or did not respond. The container is unchanged.
     #[error("the shim of container {id} {reason}")]
     Shim {

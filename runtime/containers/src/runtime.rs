@@ -13,14 +13,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use nix::fcntl::{Flock, FlockArg};
+use nix::unistd::Pid;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, block_in_place};
 use tokio::time::timeout;
 
 use super::protocol::{Greeting, Reply, Request};
 use super::{
     ContainerSpec, ContainerState, ContainerStatus, Created, Exit, Limits, RuntimeError, StartError, Tuning, bundle,
-    rebind,
+    rebind, shim,
 };
 
 mod adopt;
@@ -48,7 +49,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time to wait for another daemon to release the state directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time to wait for a container to exit after SIGKILL, before its shim is killed too.
+/// Time to wait for a shim to accept SIGKILL for its container, and then for the container to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The command that starts a shim.
@@ -95,6 +96,8 @@ struct Handle {
     storage: PathBuf,
     phase: watch::Sender<Phase>,
     pauses: watch::Sender<pause::Pauses>,
+    /// Whether a process of the container has outlasted SIGKILL.
+    is_stuck: watch::Sender<bool>,
 }
 
 #[derive(Clone, Debug)]
@@ -261,7 +264,7 @@ impl Runtime {
         check::spec(&spec).map_err(|reason| failed()(io::Error::new(io::ErrorKind::InvalidInput, reason)))?;
 
         self.request_done(id, Request::Update { limits: *limits, tuning: Box::new(tuning.clone()) }).await?;
-        bundle::write(&handle.bundle, bundle::SPEC, &spec).map_err(failed())?;
+        block_in_place(|| bundle::write(&handle.bundle, bundle::SPEC, &spec)).map_err(failed())?;
         handle.spec.send_replace(spec);
         Ok(())
     }
@@ -295,9 +298,8 @@ impl Runtime {
             let _ = self.thaw(id).await;
         }
 
-        if self.signal(id, signal).await.is_ok()
-            && let Ok(exit) = timeout(grace, handle.exited()).await
-        {
+        let is_sent = handle.signal_directly(signal) || self.signal(id, signal).await.is_ok();
+        if is_sent && let Ok(exit) = timeout(grace, handle.exited()).await {
             return Ok(exit);
         }
         self.kill(&handle).await
@@ -306,18 +308,45 @@ impl Runtime {
     /// Kills a container. Also kills its shim if the shim does not respond.
     async fn kill(&self, handle: &Handle) -> Result<Exit, RuntimeError> {
         handle.resumed().await;
-        let _ = timeout(KILL_TIMEOUT, handle.request(&Request::Signal(libc::SIGKILL))).await;
+        handle.signal_directly(libc::SIGKILL);
+
+        // Only the shim can kill a container that is frozen or has not been started. A shim that responds is kept,
+        // because it learns when the last process has gone, and with which status.
+        if timeout(KILL_TIMEOUT, handle.request(&Request::Signal(libc::SIGKILL))).await.is_err() {
+            tracing::warn!(container = %handle.id, "the shim is not responding; killing it");
+            let killed = connection::kill_shim(&handle.bundle).await;
+            killed.map_err(io_error(format!("kill the shim of container {}", handle.id)))?;
+        }
         if let Ok(exit) = timeout(KILL_TIMEOUT, handle.exited()).await {
             return Ok(exit);
         }
 
-        tracing::warn!(container = %handle.id, "the shim is not responding; killing it");
-        connection::kill_shim(&handle.bundle)
-            .await
-            .map_err(io_error(format!("kill the shim of container {}", handle.id)))?;
-        timeout(KILL_TIMEOUT, handle.exited())
-            .await
-            .map_err(|_| RuntimeError::Shim { id: handle.id.clone(), reason: "cannot be killed".to_owned() })
+        handle.is_stuck.send_replace(true);
+        Err(RuntimeError::Stuck(handle.id.clone()))
+    }
+
+    /// Returns the IDs of the containers that have been killed, but still have processes. Such a process waits for a
+    /// disk or a share, and can complete a write at any later time.
+    #[must_use]
+    pub fn stuck(&self) -> Vec<String> {
+        let mut ids = Vec::new();
+        for entry in self.containers().values() {
+            if let Entry::Known(handle) = entry
+                && *handle.is_stuck.borrow()
+                && handle.exit().is_none()
+            {
+                ids.push(handle.id.clone());
+            }
+        }
+        ids
+    }
+
+    /// Waits until a container is [`stuck`](Self::stuck).
+    pub async fn until_stuck(&self, id: &str) -> Result<(), RuntimeError> {
+        let handle = self.require(id)?;
+        // This cannot fail, because the handle owns the sender.
+        let _ = handle.is_stuck.subscribe().wait_for(|is_stuck| *is_stuck).await;
+        Ok(())
     }
 
     /// Removes a container and its files, killing it first if necessary. Does nothing if the container does not exist.
@@ -447,6 +476,16 @@ impl Handle {
     async fn request(&self, request: &Request) -> io::Result<Reply> {
         let (mut connection, _) = ShimConnection::connect(&self.bundle).await?;
         connection.request(request).await
+    }
+
+    /// Signals a running container without its shim, which may hang on a disk or a share. Returns `true` on success.
+    fn signal_directly(&self, signal: i32) -> bool {
+        let ContainerState::Running { pid } = self.phase.borrow().state else { return false };
+
+        // The shim may have reaped the process, and its PID may have been reused.
+        let own_cgroup = format!("{}/{}", self.spec.borrow().cgroup_parent.trim_matches('/'), self.id);
+        let is_own = fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| groups.contains(&own_cgroup));
+        is_own && shim::send(Pid::from_raw(pid), signal).is_ok()
     }
 
     fn status(&self) -> ContainerStatus {

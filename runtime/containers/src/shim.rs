@@ -18,6 +18,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
+pub(crate) use self::serve::send;
 use self::shared_mounts::SharedMounts;
 use self::spawner::NewShim;
 use super::cgroup::{self, Cgroup};
@@ -163,7 +164,7 @@ fn ignore_missing(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
 }
 
-/// Removes the processes, cgroup and socket that a killed shim left behind.
+/// Removes the processes, cgroup and socket that a shim left behind. Keeps the socket if a process cannot be killed.
 fn sweep(bundle: &Path) -> io::Result<()> {
     env::set_current_dir(bundle)?;
     match bundle::read::<ContainerSpec>(Path::new(""), bundle::SPEC) {
@@ -172,7 +173,10 @@ fn sweep(bundle: &Path) -> io::Result<()> {
             let cgroup = Cgroup::locate(&spec)?;
             // With cgroup v1, a frozen process cannot be killed. If thawing fails, the removal reports the problem.
             let _ = freeze::Freezer::of(&cgroup).and_then(|freezer| freezer.thaw());
-            cgroup.remove()?;
+            match cgroup.remove() {
+                Err(error) if error.kind() == io::ErrorKind::ResourceBusy => return Ok(()),
+                removed => removed?,
+            }
         }
         Err(error) if UnixStream::connect(bundle::SOCKET).is_ok() => return Err(error),
         // The host crashed before the spec reached the disk. The mounts and cgroups did not survive the crash.

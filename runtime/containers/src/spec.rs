@@ -214,13 +214,13 @@ pub enum ThrottleKind {
 /// Limits how long a container keeps running without its daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// Absolute path of the file that the daemon touches every second.
+    /// Absolute path of the file that the daemon touches every second. It should not be on a disk, which can stall.
     pub file: PathBuf,
     /// The container is stopped if the file is not touched for this many milliseconds, including time in suspend.
     pub timeout_ms: u64,
     /// The container's stop signal.
     pub signal: i32,
-    /// Milliseconds between that signal and SIGKILL.
+    /// Milliseconds between the end of the timeout and SIGKILL.
     pub grace_ms: u64,
 }
 

@@ -180,6 +180,9 @@ impl Host {
     /// Kills everything that runs on the host, and removes the host.
     pub(crate) fn remove(&mut self) {
         self.die();
+        for id in self.ids() {
+            let _ = fs::remove_file(format!("/run/shoal-lease-{id}"));
+        }
         unmount_below(&self.node.directory);
         let _ = ip(&format!("netns del {}", self.node.namespace));
     }

@@ -43,8 +43,7 @@ impl Disk {
 
     /// Stops all writing. Every access fails until [`Self::power_on`].
     pub(crate) fn power_off(&self) -> Result<()> {
-        let is_mounted = fs::metadata(&self.point)?.dev() != fs::metadata(&self.image)?.dev();
-        ensure!(is_mounted, "{} is not on its own disk", self.point.display());
+        self.ensure_mounted()?;
         run(Command::new("perl").args(["-e", SHUT_DOWN]).arg(&self.point))
     }
 
@@ -60,10 +59,22 @@ impl Disk {
 
     /// Saves the contents of the disk while it is in use, as a hypervisor does.
     pub(crate) fn take_snapshot(&self) -> Result<()> {
+        let _frozen = self.freeze()?;
+        copy_image(&self.image, &self.image.with_extension("snapshot"))
+    }
+
+    /// Blocks all writes until the result is dropped. SIGKILL cannot end a process that waits for such a write.
+    pub(crate) fn freeze(&self) -> Result<Frozen<'_>> {
+        self.ensure_mounted()?;
         run(Command::new("fsfreeze").arg("--freeze").arg(&self.point))?;
-        let copied = copy_image(&self.image, &self.image.with_extension("snapshot"));
-        run(Command::new("fsfreeze").arg("--unfreeze").arg(&self.point))?;
-        copied
+        Ok(Frozen(self))
+    }
+
+    /// Without the mount, a test would harm the machine's own file system.
+    fn ensure_mounted(&self) -> Result<()> {
+        let is_mounted = fs::metadata(&self.point)?.dev() != fs::metadata(&self.image)?.dev();
+        ensure!(is_mounted, "{} is not on its own disk", self.point.display());
+        Ok(())
     }
 
     /// Mounts the contents that [`Self::take_snapshot`] has saved. The host must be off.
@@ -91,6 +102,17 @@ impl Disk {
 
     fn attach(&self) -> Result<()> {
         run(Command::new("mount").args(["-o", OPTIONS]).arg(&self.image).arg(&self.point))
+    }
+}
+
+/// A disk whose file system is frozen.
+pub(crate) struct Frozen<'a>(&'a Disk);
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        if let Err(error) = run(Command::new("fsfreeze").arg("--unfreeze").arg(&self.0.point)) {
+            println!("     a disk stays frozen: {error:#}");
+        }
     }
 }
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::{NodeId, ServiceId, Views};
+use shoal_containers::Runtime;
 use shoal_sys::host::DiskSpace;
 use shoal_sys::supervisor;
 use tokio::sync::watch;
@@ -35,6 +36,7 @@ struct Watcher {
     own: NodeId,
     data: PathBuf,
     doctor: Doctor,
+    runtime: Runtime,
     volumes: Arc<Volumes>,
     obstacles: Obstacles,
 }
@@ -55,7 +57,8 @@ pub fn watch(
 
     let obstacles = Obstacles::new(own, data, Arc::clone(ports), &saved);
     let volumes = Arc::clone(&executor.volumes);
-    let mut watcher = Watcher { own, data: data.to_owned(), doctor, volumes, obstacles };
+    let runtime = executor.runtime.clone();
+    let mut watcher = Watcher { own, data: data.to_owned(), doctor, runtime, volumes, obstacles };
 
     // Use a separate thread, because checking a path on an unresponsive network share blocks.
     supervisor::spawn_thread("conditions", move || {
@@ -123,7 +126,23 @@ impl Watcher {
 
         warnings.extend(self.doctor.warnings());
         warnings.extend(shoal_sys::host_path::hung().iter().map(ToString::to_string));
+        warnings.extend(self.stuck_tasks(views));
         warnings.extend(self.orphaned_volumes(views));
+        warnings
+    }
+
+    /// Reports the tasks that SIGKILL has not ended.
+    fn stuck_tasks(&self, views: &Views) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for container in self.runtime.stuck() {
+            let task = views.tasks.iter().find(|task| task.node == self.own && task.report.id.to_string() == container);
+            let service = task.and_then(|task| views.service(&task.report.service));
+            let name = service.map_or("a removed service", |service| service.spec.name.as_str());
+            warnings.push(format!(
+                "task {container} of {name} was killed but has not exited, so it is not replaced: restore the disk or \
+                 share that it waits for, or reboot the machine"
+            ));
+        }
         warnings
     }
 

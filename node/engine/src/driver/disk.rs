@@ -1,21 +1,25 @@
 //! Waits for the disk without making the node look dead.
 //!
 //! The core must not run until its records are durable. If that takes long, the driver answers the probes of other
-//! members itself, and keeps all messages for later.
+//! members itself, and keeps all messages for later. It renews the lease while the others consider the node alive.
 
 use std::time::Duration;
 
 use shoal_mesh::transport::TransportEvent;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 
 use super::Driver;
+use super::roll_call::RollCall;
 
 /// A write that takes longer than this would delay the response to a probe too much.
 const SLOW: Duration = Duration::from_millis(100);
 
 /// A node whose disk hangs for longer stops answering, so that its tasks move to nodes that work.
 const STALL_MAX: Duration = Duration::from_secs(120);
+
+/// The time between two roll calls. The lease lasts long enough for several of them to fail.
+const ROLL_CALL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The limit for the messages that are kept. Anti-entropy makes up for the others.
 const BACKLOG_BYTES_MAX: usize = 4 << 20;
@@ -45,24 +49,44 @@ impl Driver {
     async fn answer_probes(&mut self, events: &mut mpsc::Receiver<TransportEvent>) {
         sleep(SLOW).await;
 
+        if timeout(STALL_MAX, self.stand_in_for_core(events)).await.is_err() {
+            tracing::error!("the disk has not responded for {STALL_MAX:?}; other nodes will take over the tasks");
+        }
+    }
+
+    async fn stand_in_for_core(&mut self, events: &mut mpsc::Receiver<TransportEvent>) {
+        let mut roll_calls = interval_at(Instant::now() + ROLL_CALL_INTERVAL, ROLL_CALL_INTERVAL);
+        roll_calls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut roll_call = RollCall::default();
         let mut kept_bytes = 0;
-        let answer_all = async {
-            while let Some(event) = events.recv().await {
-                if let TransportEvent::Message { from, bytes } = &event {
-                    if let Some(response) = self.core.answer_probe(from, bytes) {
-                        self.transport.send(*from, response);
+        loop {
+            tokio::select! {
+                _ = roll_calls.tick() => {
+                    let membership = self.core.membership();
+                    if roll_call.rules_out_failover(membership) {
+                        self.lease.renew();
                     }
-                    kept_bytes += bytes.len();
-                    if kept_bytes > BACKLOG_BYTES_MAX {
-                        continue;
+
+                    let ping = roll_call.begin();
+                    for member in membership.others_up() {
+                        self.transport.send(*member, ping.clone());
                     }
                 }
-                self.backlog.push(event);
+                event = events.recv() => {
+                    let Some(event) = event else { return };
+                    if let TransportEvent::Message { from, bytes } = &event {
+                        if let Some(response) = self.core.answer_probe(from, bytes) {
+                            self.transport.send(*from, response);
+                        }
+                        roll_call.receive(self.core.membership().own().id, *from, bytes);
+                        kept_bytes += bytes.len();
+                        if kept_bytes > BACKLOG_BYTES_MAX {
+                            continue;
+                        }
+                    }
+                    self.backlog.push(event);
+                }
             }
-        };
-
-        if timeout(STALL_MAX, answer_all).await.is_err() {
-            tracing::error!("the disk has not responded for {STALL_MAX:?}; other nodes will take over the tasks");
         }
     }
 }

@@ -1,82 +1,104 @@
-//! The lease for tasks of fenced services.
+//! The lease for tasks of fenced services, and for tasks that write to a share.
 //!
-//! The lease is a file whose modification time the driver updates every second while its loop is running. The shim of
-//! a fenced task stops the task when the file has not been updated for too long. See
+//! The lease is a file in memory whose modification time the driver updates every second while its loop is running.
+//! Such a task is stopped when the file has not been updated for too long. See
 //! `docs/internals/membership.md#fenced-services`.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
-use std::path::PathBuf;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
-use shoal_cluster::Cluster;
+use shoal_cluster::{Cluster, NodeId};
 use tokio::time::Instant;
 
 const TOUCH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a new daemon may need to find the tasks that its predecessor has left running.
 const RECOVERY_MAX: Duration = Duration::from_secs(10);
 
-/// The lease file and the time of its last renewal.
+/// Returns the path of a node's lease file.
+///
+/// Releases up to 0.4.0 use `lease` in the data directory, which becomes a link to that file. Their shims follow the
+/// link after an upgrade, and their daemons after a downgrade. These daemons create the file, but no directory for it.
+pub fn prepare_file(data: &Path, node: NodeId) -> PathBuf {
+    let file = PathBuf::from(format!("/run/shoal-lease-{node}"));
+    let on_disk = data.join("lease");
+    if let Err(error) = link(&on_disk, &file) {
+        tracing::warn!(%error, file = %file.display(), "cannot move the lease, so a stalled disk stops fenced tasks");
+        return on_disk;
+    }
+    file
+}
+
+fn link(path: &Path, target: &Path) -> io::Result<()> {
+    // This must not renew an existing lease.
+    File::options().create(true).append(true).open(target)?;
+    if fs::read_link(path).is_ok_and(|linked| linked == target) {
+        return Ok(());
+    }
+
+    let draft = path.with_extension("new");
+    let _ = fs::remove_file(&draft);
+    symlink(target, &draft)?;
+    fs::rename(draft, path)
+}
+
+/// Renews the lease.
 #[derive(Debug)]
 pub struct Lease {
-    file: PathBuf,
-    touched: Option<Instant>,
+    renewals: SyncSender<()>,
+    renewed: Option<Instant>,
     started: Instant,
 }
 
 impl Lease {
-    /// Creates a lease. The file is created by the first renewal.
     pub fn new(file: PathBuf) -> Self {
-        Self { file, touched: None, started: Instant::now() }
+        // On some hosts, `/run` is on a disk too. The driver must not wait for it.
+        let (renewals, requested) = sync_channel(1);
+        std::thread::spawn(move || {
+            for () in requested {
+                if let Err(error) = touch(&file) {
+                    tracing::warn!(%error, file = %file.display(), "cannot renew the lease; fenced tasks will stop soon");
+                }
+            }
+        });
+        Self { renewals, renewed: None, started: Instant::now() }
     }
 
-    /// Returns the renewal that is due, if any.
-    pub(super) fn renewal(&mut self, core: &Cluster) -> Option<Renewal> {
-        self.renewal_if(|| core.membership().has_majority(), || runs_fenced_tasks(core))
+    pub(super) fn renew_if_due(&mut self, core: &Cluster) {
+        if self.is_due(|| core.membership().has_majority(), || runs_fenced_tasks(core)) {
+            self.renew();
+        }
+    }
+
+    pub(super) fn renew(&mut self) {
+        self.renewed = Some(Instant::now());
+        // This fails if an earlier renewal is still waiting.
+        let _ = self.renewals.try_send(());
     }
 
     /// A new daemon takes over its predecessor's lease only if it has the majority or no fenced tasks. Otherwise a
     /// daemon that keeps restarting would keep them running on a node that is cut off.
-    fn renewal_if(&mut self, has_majority: impl Fn() -> bool, runs_fenced_tasks: impl Fn() -> bool) -> Option<Renewal> {
-        let now = Instant::now();
-        let is_due = match self.touched {
-            Some(touched) => now - touched >= TOUCH_INTERVAL,
-            None => {
-                has_majority() || !self.file.exists() || (now - self.started >= RECOVERY_MAX && !runs_fenced_tasks())
-            }
-        };
-        if !is_due {
-            return None;
+    fn is_due(&self, has_majority: impl Fn() -> bool, runs_fenced_tasks: impl Fn() -> bool) -> bool {
+        match self.renewed {
+            Some(renewed) => renewed.elapsed() >= TOUCH_INTERVAL,
+            None => has_majority() || (self.started.elapsed() >= RECOVERY_MAX && !runs_fenced_tasks()),
         }
-
-        self.touched = Some(now);
-        Some(Renewal { file: self.file.clone() })
     }
 }
 
-/// One update of the lease file, which blocks while the disk stalls.
-pub(super) struct Renewal {
-    file: PathBuf,
-}
-
-impl Renewal {
-    pub(super) fn run(self) {
-        if let Err(error) = self.touch() {
-            tracing::warn!(%error, file = %self.file.display(), "cannot renew the lease; fenced tasks will stop soon");
-        }
-    }
-
-    /// Updates the file's timestamps by path. If the file exists, this needs no free file descriptor.
-    fn touch(&self) -> io::Result<()> {
-        let now = TimeSpec::UTIME_NOW;
-        match utimensat(AT_FDCWD, &self.file, &now, &now, UtimensatFlags::FollowSymlink) {
-            Err(Errno::ENOENT) => File::create(&self.file).map(drop),
-            touched => touched.map_err(io::Error::from),
-        }
+/// Updates a file's timestamps by path. If the file exists, this needs no free file descriptor.
+fn touch(file: &Path) -> io::Result<()> {
+    let now = TimeSpec::UTIME_NOW;
+    match utimensat(AT_FDCWD, file, &now, &now, UtimensatFlags::FollowSymlink) {
+        Err(Errno::ENOENT) => File::create(file).map(drop),
+        touched => touched.map_err(io::Error::from),
     }
 }
 
@@ -96,17 +118,9 @@ mod tests {
 
     #[test]
     fn new_daemon_needs_the_majority_or_no_fenced_tasks() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("lease");
         let renews = |age: Duration, has_majority: bool, runs_fenced_tasks: bool| {
-            let file = File::create(&path).unwrap();
-            file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
-
-            let mut lease = Lease { started: Instant::now() - age, ..Lease::new(path.clone()) };
-            if let Some(renewal) = lease.renewal_if(|| has_majority, || runs_fenced_tasks) {
-                renewal.run();
-            }
-            file.metadata().unwrap().modified().unwrap() > SystemTime::UNIX_EPOCH
+            let lease = Lease { started: Instant::now() - age, ..Lease::new(PathBuf::new()) };
+            lease.is_due(|| has_majority, || runs_fenced_tasks)
         };
 
         assert!(renews(Duration::ZERO, true, true));
@@ -115,12 +129,39 @@ mod tests {
         assert!(renews(RECOVERY_MAX, false, false));
     }
 
+    fn modified(path: &Path) -> SystemTime {
+        fs::metadata(path).unwrap().modified().unwrap()
+    }
+
+    #[test]
+    fn earlier_releases_share_the_lease() {
+        let directory = tempfile::tempdir().unwrap();
+        let old = directory.path().join("lease");
+        let new = directory.path().join("in-memory");
+        let expire = || File::create(&new).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        touch(&old).unwrap();
+        link(&old, &new).unwrap();
+
+        expire();
+        link(&old, &new).unwrap();
+        assert_eq!(modified(&old), SystemTime::UNIX_EPOCH, "a restart must not renew the lease");
+        touch(&new).unwrap();
+        assert!(modified(&old) > SystemTime::UNIX_EPOCH, "an old shim must see the renewals of a new daemon");
+
+        expire();
+        touch(&old).unwrap();
+        assert!(modified(&new) > SystemTime::UNIX_EPOCH, "a new shim must see the renewals of an old daemon");
+
+        fs::remove_file(&new).unwrap();
+        touch(&old).expect("an old daemon must work after a reboot");
+    }
+
     #[test]
     fn renewal_needs_no_file_descriptor() {
         let directory = tempfile::tempdir().unwrap();
-        let lease = Renewal { file: directory.path().join("lease") };
-        lease.touch().unwrap();
-        let file = File::options().write(true).open(&lease.file).unwrap();
+        let lease = directory.path().join("lease");
+        touch(&lease).unwrap();
+        let file = File::options().write(true).open(&lease).unwrap();
         file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
 
         // Give this thread its own file descriptor table, and fill it.
@@ -131,7 +172,7 @@ mod tests {
         }
         assert!(File::open("/").is_err(), "a descriptor is still free after opening {}", taken.len());
 
-        lease.touch().unwrap();
-        assert!(std::fs::metadata(&lease.file).unwrap().modified().unwrap() > SystemTime::UNIX_EPOCH);
+        touch(&lease).unwrap();
+        assert!(modified(&lease) > SystemTime::UNIX_EPOCH);
     }
 }

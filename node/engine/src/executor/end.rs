@@ -9,13 +9,16 @@ use std::time::Duration;
 use shoal_cluster::intent::model::service::RestartCondition;
 use shoal_cluster::reports::task::{End, UNHEALTHY};
 use shoal_cluster::{TaskEvent, TaskId, TaskOrder, Views};
-use shoal_containers::Exit;
+use shoal_containers::{Exit, RuntimeError};
 use shoal_sys::error_chain::chain;
 use tokio_util::sync::CancellationToken;
 
 use super::lifecycle::Step;
 use super::listening::Observer;
 use super::{Executor, files, forget_dns_clients, health, history, logs, plugins, retry, spec};
+
+/// How long a stop waits until it has been recorded. A stalled disk must not keep a writer running.
+const RECORD_MAX: Duration = Duration::from_secs(1);
 
 /// Returns `true` if the command really ran and exited with this status. The status is unknown if the shim was killed
 /// or the machine lost power.
@@ -48,13 +51,17 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
     let exit = tokio::select! {
         exit = executor.runtime.wait(&key) => exit,
         () = stop.cancelled() => {
-            acknowledge_exit(executor, &key);
+            let _ = tokio::time::timeout(RECORD_MAX, acknowledge_exit(executor, &key)).await;
             acknowledged = true;
             plugins::wait_for_users(executor, order).await;
             end().await
         }
         reason = plugins::disconnected(executor, order) => {
             disconnected = Some(reason);
+            executor.emit(TaskEvent::Unhealthy(order.id));
+            end().await
+        }
+        Ok(()) = executor.runtime.until_stuck(&key) => {
             executor.emit(TaskEvent::Unhealthy(order.id));
             end().await
         }
@@ -66,6 +73,11 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
             end().await
         }
     };
+
+    // The node is shutting down, and the container still has processes. Its successor must not take it for stopped.
+    if exit.as_ref().is_err_and(|error| !matches!(error, RuntimeError::Missing(_))) {
+        return;
+    }
 
     if let Err(error) = executor.overlay.detach(&key).await {
         tracing::warn!(task = key, error = chain(&error), "cannot remove the network link of a task");
@@ -97,7 +109,7 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
     if (acknowledged || !is_kept) && is_reported(executor, &order.id).await {
         history::record(executor, &order.id);
         if !acknowledged {
-            acknowledge_exit(executor, &key);
+            acknowledge_exit(executor, &key).await;
         }
     }
 }
@@ -123,8 +135,10 @@ async fn is_reported(executor: &Executor, id: &TaskId) -> bool {
 }
 
 /// Marks an exit as reported, so that the next daemon does not report it again.
-fn acknowledge_exit(executor: &Executor, key: &str) {
-    if let Err(error) = executor.runtime.acknowledge_exit(key) {
+async fn acknowledge_exit(executor: &Executor, key: &str) {
+    let runtime = executor.runtime.clone();
+    let id = key.to_owned();
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || runtime.acknowledge_exit(&id)).await {
         tracing::debug!(
             task = key,
             error = chain(&error),

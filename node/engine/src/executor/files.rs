@@ -273,7 +273,7 @@ fn unmount(directory: &Path) {
     if let Err(error) = umount2(directory, MntFlags::MNT_DETACH) {
         tracing::debug!(directory = %directory.display(), %error, "nothing to unmount");
     }
-    if let Err(error) = fs::remove_dir(directory) {
+    if let Err(error) = tokio::task::block_in_place(|| fs::remove_dir(directory)) {
         tracing::debug!(directory = %directory.display(), %error, "cannot remove a directory");
     }
 }

@@ -4,12 +4,14 @@ use std::collections::HashMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use shoal_cluster::address::Addresses;
 use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
 use shoal_cluster::{TaskId, TaskOrder};
+use tokio::task::{block_in_place, spawn_blocking};
 
 use super::Executor;
 use super::lifecycle::Step;
@@ -45,7 +47,7 @@ impl HealthStates {
     pub(super) fn forget(&self, id: &TaskId) {
         self.tasks().remove(id);
         // Most tasks have no marker file.
-        let _ = std::fs::remove_file(self.marker(id));
+        let _ = block_in_place(|| std::fs::remove_file(self.marker(id)));
     }
 
     /// Removes the marker files of all other tasks.
@@ -66,11 +68,11 @@ impl HealthStates {
 
     fn record(&self, id: &TaskId, health: &Health) {
         self.tasks().insert(*id, health.clone());
+    }
 
-        if health.status == HealthStatus::Healthy
-            && !self.was_healthy(id)
-            && let Err(error) = std::fs::write(self.marker(id), "")
-        {
+    /// Writes a task's marker file. This blocks.
+    fn mark_healthy(&self, id: &TaskId) {
+        if let Err(error) = std::fs::write(self.marker(id), "") {
             tracing::warn!(task = %id, %error, "cannot mark a task as healthy; a restart will check it again");
         }
     }
@@ -120,6 +122,10 @@ pub(super) async fn watch(executor: &Executor, order: &TaskOrder, on_healthy: im
         if health.status == HealthStatus::Healthy
             && let Some(on_healthy) = on_healthy.take()
         {
+            // The supervisor must stay able to stop the task while the disk stalls.
+            let states = Arc::clone(states);
+            let task = order.id;
+            spawn_blocking(move || states.mark_healthy(&task));
             on_healthy();
         }
         if health.status == HealthStatus::Unhealthy { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -178,7 +184,7 @@ mod tests {
         states.begin(one, HealthStatus::Starting);
         states.record(&one, &Health { status: HealthStatus::Starting, ..Health::default() });
         assert!(!states.was_healthy(&one));
-        states.record(&one, &Health { status: HealthStatus::Healthy, ..Health::default() });
+        states.mark_healthy(&one);
 
         let again = HealthStates::open(directory.path().join("health")).unwrap();
         assert!(again.was_healthy(&one) && !again.was_healthy(&other) && again.of(&one).is_none());

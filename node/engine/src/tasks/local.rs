@@ -227,7 +227,7 @@ impl Tasks for LocalTasks {
 fn task_error(task: TaskId, error: &RuntimeError) -> TaskError {
     match error {
         RuntimeError::Missing(_) => TaskError::Missing(task),
-        RuntimeError::InUse(_) | RuntimeError::Shim { .. } | RuntimeError::Io { .. } => {
+        RuntimeError::InUse(_) | RuntimeError::Stuck(_) | RuntimeError::Shim { .. } | RuntimeError::Io { .. } => {
             TaskError::Refused(chain(error))
         }
     }

@@ -18,11 +18,13 @@ use crate::describe::{attempts, tasks};
 pub(super) fn cause(views: &Views, reasons: &mut PendingReasons<'_>, service: &Service, slot: u32) -> String {
     let name = name(views, service, slot);
     let mut in_slot = views.tasks_of(&service.id).iter().filter(|task| task.report.slot == slot);
+    let is_stopping = in_slot.clone().any(|task| task.reachable && task.report.state == TaskState::Stopping);
+    let otherwise = if is_stopping { "waits until its previous task has exited" } else { "is about to start" };
     let reason = match in_slot.find(|task| task.desired && task.reachable).map(|task| task.report.state) {
         Some(TaskState::Preparing) => "is pulling its image, or preparing its container".to_owned(),
         Some(TaskState::Starting) => "is starting, or its health check has not passed yet".to_owned(),
         Some(TaskState::Running) => "restarts repeatedly".to_owned(),
-        _ => reasons.of(service, slot).unwrap_or_else(|| "is about to start".to_owned()),
+        _ => reasons.of(service, slot).unwrap_or_else(|| otherwise.to_owned()),
     };
 
     let reported = attempts::last_error(views, (service.id, slot)).map(|error| escape::line(&error));

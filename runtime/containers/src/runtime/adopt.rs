@@ -4,10 +4,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use tokio::task::block_in_place;
 use tokio::time::timeout;
 
 use super::connection::{self, ShimConnection};
-use super::follow::{collect_exit, discard, follow, handle};
+use super::follow::{collect_exit, discard, follow, handle, record_exit};
 use super::{Handle, Phase, REPLY_TIMEOUT, ShimCommand, pause};
 use crate::protocol::Greeting;
 use crate::{ContainerSpec, ContainerState, bundle};
@@ -19,7 +20,8 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) fn record_start(handle: &Handle) {
     let Phase { state, started_at_ms } = handle.phase.borrow().clone();
     if let ContainerState::Running { pid } = state {
-        let _ = bundle::write(&handle.bundle, bundle::STARTED, &Greeting::Running { pid, started_at_ms });
+        let greeting = Greeting::Running { pid, started_at_ms };
+        let _ = block_in_place(|| bundle::write(&handle.bundle, bundle::STARTED, &greeting));
     }
 }
 
@@ -41,7 +43,7 @@ pub(super) async fn adopt(shim: ShimCommand, bundle: PathBuf) -> Option<Arc<Hand
     let has_begun = bundle.join(bundle::RESERVE).exists();
     let patience = if started.is_some() || (is_creating && has_begun) { GREETING_TIMEOUT } else { REPLY_TIMEOUT };
 
-    match (timeout(patience, ShimConnection::connect(&bundle)).await, started) {
+    match (timeout(patience, ShimConnection::connect(&bundle)).await, &started) {
         (Ok(Ok((connection, greeting))), started) => {
             let adopted = follow(&shim, bundle, &spec, connection, &greeting);
             if started.is_none() {
@@ -51,7 +53,7 @@ pub(super) async fn adopt(shim: ShimCommand, bundle: PathBuf) -> Option<Arc<Hand
         }
         (Err(_), Some(greeting)) => {
             tracing::warn!(container = %spec.id, "the shim is not responding; assuming that its container still runs");
-            let adopted = Arc::new(handle(bundle.clone(), &spec, Phase::greeted(&greeting)));
+            let adopted = Arc::new(handle(bundle.clone(), &spec, Phase::greeted(greeting)));
             tokio::spawn(follow_silent(shim, bundle, Arc::downgrade(&adopted)));
             return Some(adopted);
         }
@@ -62,15 +64,24 @@ pub(super) async fn adopt(shim: ShimCommand, bundle: PathBuf) -> Option<Arc<Hand
         (Ok(Err(_)), _) => {}
     }
 
-    let exit = collect_exit(&shim, &bundle).await;
-    Some(Arc::new(handle(bundle, &spec, Phase::exited(exit))))
+    if let Some(exit) = collect_exit(&shim, &bundle).await {
+        return Some(Arc::new(handle(bundle, &spec, Phase::exited(exit))));
+    }
+
+    // A process cannot be killed. It may not be the first process, whose PID can then belong to anyone.
+    let mut phase = Phase { state: ContainerState::Created { pid: 0 }, started_at_ms: 0 };
+    if let Some(Greeting::Running { started_at_ms, .. }) = started {
+        phase.start(started_at_ms);
+    }
+    let adopted = Arc::new(handle(bundle, &spec, phase));
+    adopted.is_stuck.send_replace(true);
+    tokio::spawn(record_exit(shim, Arc::downgrade(&adopted)));
+    Some(adopted)
 }
 
 async fn follow_silent(shim: ShimCommand, bundle: PathBuf, followed: Weak<Handle>) {
     if let Ok((connection, _)) = ShimConnection::connect(&bundle).await {
         connection.closed().await;
     }
-    if let Some(followed) = followed.upgrade() {
-        followed.phase.send_replace(Phase::exited(collect_exit(&shim, &bundle).await));
-    }
+    record_exit(shim, followed).await;
 }

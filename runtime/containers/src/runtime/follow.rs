@@ -1,18 +1,21 @@
 //! Starts the shim for a new bundle, and watches the shim until it exits.
 //!
-//! When the shim exits, the container's [`Handle`] changes to the exited state. The [`Exit`] comes from the shim's
-//! `exit.json`. If that file is missing, the exit reports that the shim was killed.
+//! When the shim has exited and the container's cgroup is empty, its [`Handle`] changes to the exited state. The
+//! [`Exit`] comes from the shim's `exit.json`. If that file is missing, the exit reports that the shim was killed.
+//!
+//! Writes to a bundle use `block_in_place`, so that a stalled disk does not take the daemon's worker threads.
 
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::process::Command;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::timeout;
+use tokio::task::block_in_place;
+use tokio::time::{sleep, timeout};
 
 use super::super::protocol::{Assignment, Greeting};
 use super::super::shim::now_ms;
@@ -25,9 +28,12 @@ use super::{Handle, Phase, REPLY_TIMEOUT, Runtime, ShimCommand, io_error, start_
 /// Limits concurrent cleanups. Each cleanup is a process, and a reboot can leave a thousand bundles to clean up.
 static SWEEPS: Semaphore = Semaphore::const_new(4);
 
+/// The time between two cleanups of a container whose processes cannot be killed.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+
 impl Runtime {
     /// Records on disk that a container's exit does not need to be reported, because it was requested or has already
-    /// been reported. The shim records the same when it stops a container whose lease has expired.
+    /// been reported. The shim records the same when it stops a container whose lease has expired. This blocks.
     pub fn acknowledge_exit(&self, id: &str) -> Result<(), RuntimeError> {
         let path = self.require(id)?.bundle.join(bundle::ACKNOWLEDGED);
         File::create(path).map_err(io_error(format!("acknowledge the exit of container {id}")))?;
@@ -36,7 +42,8 @@ impl Runtime {
 
     /// Stores the caller's interpretation of a container's exit with the container.
     pub fn record_outcome<T: serde::Serialize>(&self, id: &str, outcome: &T) -> Result<(), RuntimeError> {
-        let written = bundle::write(&self.require(id)?.bundle, bundle::OUTCOME, outcome);
+        let handle = self.require(id)?;
+        let written = block_in_place(|| bundle::write(&handle.bundle, bundle::OUTCOME, outcome));
         written.map_err(io_error(format!("record the outcome of container {id}")))
     }
 
@@ -48,7 +55,8 @@ impl Runtime {
 
     /// Stores how far the caller has processed a container's log.
     pub fn record_log_position<T: serde::Serialize>(&self, id: &str, position: &T) -> Result<(), RuntimeError> {
-        let written = bundle::write(&self.require(id)?.storage, bundle::LOG_POSITION, position);
+        let handle = self.require(id)?;
+        let written = block_in_place(|| bundle::write(&handle.storage, bundle::LOG_POSITION, position));
         written.map_err(io_error(format!("record the log position of container {id}")))
     }
 
@@ -66,15 +74,16 @@ pub(super) async fn create(
     spec: &ContainerSpec,
 ) -> Result<(Arc<Handle>, i32), StartError> {
     let bundle = directory.join(&spec.id);
-    bundle::create_private_dir(&bundle).map_err(start_error("create", &bundle))?;
+    block_in_place(|| bundle::create_private_dir(&bundle)).map_err(start_error("create", &bundle))?;
     let marker = bundle.join(bundle::CREATING);
-    let created = match bundle::write(&bundle, bundle::SPEC, spec).and_then(|()| fs::write(&marker, "")) {
+    let written = block_in_place(|| bundle::write(&bundle, bundle::SPEC, spec).and_then(|()| fs::write(&marker, "")));
+    let created = match written {
         Ok(()) => throttled(spec, start_shim(shim, &bundle)).await,
         Err(error) => Err(start_error("write to", &bundle)(error)),
     };
 
     // The record of the start overrides a marker that remains.
-    let _ = fs::remove_file(marker);
+    let _ = block_in_place(|| fs::remove_file(marker));
     match created {
         Ok((connection, greeting, pid)) => Ok((follow(shim, bundle, spec, connection, &greeting), pid)),
         Err(error) => {
@@ -87,7 +96,7 @@ pub(super) async fn create(
 }
 
 async fn start_shim(shim: &ShimCommand, bundle: &Path) -> Result<(ShimConnection, Greeting, i32), StartError> {
-    let listener = connection::listen(bundle).map_err(start_error("open the socket of", bundle))?;
+    let listener = block_in_place(|| connection::listen(bundle)).map_err(start_error("open the socket of", bundle))?;
     let log = open_log(bundle).map_err(start_error("open the shim's log in", bundle))?;
     let assignment = Assignment { bundle: bundle.into(), oci_runtime: shim.runtime.clone().map(Into::into) };
 
@@ -133,7 +142,7 @@ fn shim_errors(bundle: &Path, error: &io::Error) -> String {
 }
 
 fn open_log(bundle: &Path) -> io::Result<File> {
-    File::options().create(true).append(true).open(bundle.join(bundle::SHIM_LOG))
+    block_in_place(|| File::options().create(true).append(true).open(bundle.join(bundle::SHIM_LOG)))
 }
 
 /// Builds the command for a short-lived helper, such as `shim <bundle> sweep`. It inherits no environment.
@@ -154,6 +163,7 @@ pub(super) fn handle(bundle: PathBuf, spec: &ContainerSpec, phase: Phase) -> Han
         bundle,
         phase: watch::Sender::new(phase),
         pauses: watch::Sender::default(),
+        is_stuck: watch::Sender::new(false),
     }
 }
 
@@ -170,21 +180,34 @@ pub(super) fn follow(
 
     tokio::spawn(async move {
         connection.closed().await;
-        // If the `Runtime` has been dropped, the bundle belongs to the next `Runtime`, which may be removing it.
-        let Some(followed) = followed.upgrade() else { return };
-        let exit = collect_exit(&shim, &followed.bundle).await;
-        followed.phase.send_replace(Phase::exited(exit));
+        record_exit(shim, followed).await;
     });
     handle
 }
 
-/// Cleans up after a shim that has exited, and returns the container's exit status.
-pub(super) async fn collect_exit(shim: &ShimCommand, bundle: &Path) -> Exit {
-    if let Err(error) = sweep(shim, bundle).await {
-        tracing::warn!(bundle = %bundle.display(), %error, "cannot clean up after a container");
+/// Marks a container whose shim has exited as exited too, once its cgroup is empty.
+pub(super) async fn record_exit(shim: ShimCommand, followed: Weak<Handle>) {
+    // If the `Runtime` has been dropped, the bundle belongs to the next `Runtime`, which may be removing it.
+    while let Some(handle) = followed.upgrade() {
+        if let Some(exit) = collect_exit(&shim, &handle.bundle).await {
+            handle.phase.send_replace(Phase::exited(exit));
+            return;
+        }
+
+        handle.is_stuck.send_replace(true);
+        sleep(SWEEP_INTERVAL).await;
+    }
+}
+
+/// Cleans up after a shim that has exited. Returns the container's exit status, or `None` if it still has processes.
+pub(super) async fn collect_exit(shim: &ShimCommand, bundle: &Path) -> Option<Exit> {
+    match sweep(shim, bundle).await {
+        Ok(()) => {}
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => return None,
+        Err(error) => tracing::warn!(bundle = %bundle.display(), %error, "cannot clean up after a container"),
     }
     if let Ok(exit) = bundle::read::<Exit>(bundle, bundle::EXIT) {
-        return exit;
+        return Some(exit);
     }
 
     let exit = Exit {
@@ -195,10 +218,10 @@ pub(super) async fn collect_exit(shim: &ShimCommand, bundle: &Path) -> Exit {
         finished_at_ms: now_ms(),
         started_at_ms: 0,
     };
-    if let Err(error) = bundle::write(bundle, bundle::EXIT, &exit) {
+    if let Err(error) = block_in_place(|| bundle::write(bundle, bundle::EXIT, &exit)) {
         tracing::warn!(bundle = %bundle.display(), %error, "cannot record the exit of a container");
     }
-    exit
+    Some(exit)
 }
 
 /// Removes the processes and cgroups that a killed shim left behind. A shim that exits cleanly removes its socket.
@@ -209,12 +232,13 @@ async fn sweep(shim: &ShimCommand, bundle: &Path) -> io::Result<()> {
 
     let _permit = SWEEPS.acquire().await;
     let status = command(shim, bundle, Stdio::null())?.arg("sweep").status().await?;
-    if status.success() {
-        return Ok(());
+    if !status.success() {
+        return Err(io::Error::other(shim_errors(bundle, &io::Error::other(status.to_string()))));
     }
-
-    let reason = shim_errors(bundle, &io::Error::other(status.to_string()));
-    Err(io::Error::other(reason))
+    if bundle.join(bundle::SOCKET).try_exists()? {
+        return Err(io::Error::new(io::ErrorKind::ResourceBusy, "its cgroup has a process that cannot be killed"));
+    }
+    Ok(())
 }
 
 /// Removes the bundle and any other remains of a container that has exited.

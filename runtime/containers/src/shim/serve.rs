@@ -20,9 +20,8 @@ use super::super::{Exit, Limits, Namespace, Tuning, WindowSize, bundle, console,
 use super::clients::Client;
 use super::create::Container;
 use super::exec::Execs;
-use super::lease::{self, LeaseWatch};
 use super::taps::Taps;
-use super::{freeze, now_ms};
+use super::{freeze, lease, now_ms};
 use crate::log::{LineSplitter, LogFile};
 
 /// Maximum number of open connections. A daemon needs two or three, plus one per exec.
@@ -54,7 +53,8 @@ struct Shim<'a> {
     execs: Execs,
     cgroup: &'a Cgroup,
     oci_runtime: &'a OciRuntime,
-    lease: Option<LeaseWatch>,
+    /// The process that watches the lease, until it has been reaped.
+    watchdog: Option<Pid>,
     is_frozen: bool,
 }
 
@@ -88,8 +88,8 @@ pub(super) fn serve(
 ) -> io::Result<Served> {
     // Block all signals, so that only SIGKILL can stop the shim before its container exits.
     SigSet::all().thread_block()?;
-    let children =
-        SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
+    let signals = Signal::SIGCHLD | lease::EXPIRED;
+    let children = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
     listener.set_nonblocking(true)?;
 
     let mut outputs = Vec::new();
@@ -99,7 +99,7 @@ pub(super) fn serve(
     let log = LogFile::create(container.spec.stored(bundle::LOG), container.spec.log)
         .with_storage(container.spec.log_storage);
     let pid = container.init_process.pid;
-    let lease = container.spec.lease.clone().map(LeaseWatch::new);
+    let watchdog = container.spec.lease.as_ref().map(|lease| lease::start_watchdog(lease, pid, cgroup)).transpose()?;
     let mut shim = Shim {
         container,
         pid,
@@ -110,7 +110,7 @@ pub(super) fn serve(
         execs: Execs::default(),
         cgroup,
         oci_runtime,
-        lease,
+        watchdog,
         is_frozen: false,
     };
     shim.greet(daemon);
@@ -118,17 +118,10 @@ pub(super) fn serve(
     let status = loop {
         let ready = shim.wait(&children, listener)?;
         if ready.children {
-            while children.read_signal()?.is_some() {}
+            shim.read_signals(&children)?;
             if let Some(status) = shim.reap()? {
                 break status;
             }
-        }
-
-        if let Some(signal) = shim.lease.as_mut().and_then(LeaseWatch::check) {
-            // The next daemon does not need to report this exit. If the disk is full, it reports the exit anyway.
-            let _ = File::create(bundle::ACKNOWLEDGED);
-            // This fails if the container has just exited.
-            let _reply = shim.signal(signal);
         }
 
         shim.read_outputs();
@@ -139,6 +132,10 @@ pub(super) fn serve(
         shim.serve_clients();
     };
 
+    if let Some(watchdog) = shim.watchdog {
+        let _ = send(watchdog, libc::SIGKILL);
+        let _ = waitpid(watchdog, None);
+    }
     if shim.container.spec.namespaces.pid != Namespace::Private {
         // The kernel kills the other processes only when PID 1 exits.
         cgroup.kill();
@@ -168,9 +165,7 @@ impl Shim<'_> {
         }
         descriptors.extend(self.clients.iter().map(|client| PollFd::new(client.as_fd(), PollFlags::POLLIN)));
 
-        let lease_interval = PollTimeout::try_from(lease::CHECK_INTERVAL).unwrap_or(PollTimeout::NONE);
-        let idle = if self.lease.is_some() { lease_interval } else { PollTimeout::NONE };
-        let timeout = if self.log.is_compressing() { PollTimeout::ZERO } else { idle };
+        let timeout = if self.log.is_compressing() { PollTimeout::ZERO } else { PollTimeout::NONE };
         match poll(&mut descriptors, timeout) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno.into()),
@@ -180,6 +175,17 @@ impl Shim<'_> {
         Ok(Ready { children: readable(0), listener: readable(1) })
     }
 
+    fn read_signals(&self, children: &SignalFd) -> io::Result<()> {
+        while let Some(signal) = children.read_signal()? {
+            let sender = Pid::from_raw(signal.ssi_pid.cast_signed());
+            if signal.ssi_signo == lease::EXPIRED as u32 && Some(sender) == self.watchdog {
+                // The next daemon does not need to report this exit. If the disk is full, it reports the exit anyway.
+                let _ = File::create(bundle::ACKNOWLEDGED);
+            }
+        }
+        Ok(())
+    }
+
     /// Reaps exited children. Returns the status of the container's first process if it has exited.
     fn reap(&mut self) -> io::Result<Option<WaitStatus>> {
         loop {
@@ -187,6 +193,11 @@ impl Shim<'_> {
                 Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => return Ok(None),
                 Ok(status @ (WaitStatus::Exited(pid, _) | WaitStatus::Signaled(pid, _, _))) if pid == self.pid => {
                     return Ok(Some(status));
+                }
+                // The container must not run without its watchdog. This also thaws it if the watchdog has killed it.
+                Ok(WaitStatus::Exited(pid, _) | WaitStatus::Signaled(pid, _, _)) if Some(pid) == self.watchdog => {
+                    self.watchdog = None;
+                    let _reply = self.signal(libc::SIGKILL);
                 }
                 Ok(WaitStatus::Exited(pid, code)) => self.execs.ended(pid, code, None),
                 Ok(WaitStatus::Signaled(pid, signal, _)) => {
@@ -410,9 +421,9 @@ fn signal_reply(pid: Pid, signal: i32) -> Reply {
     }
 }
 
-/// Sends a signal to a child. The child must not have been reaped, or its PID could belong to another process.
+/// Sends a signal to a process. The process must not have been reaped, or its PID could belong to another process.
 #[expect(unsafe_code, reason = "nix does not support real-time signals, which some images use")]
-fn send(pid: Pid, signal: i32) -> io::Result<()> {
+pub(crate) fn send(pid: Pid, signal: i32) -> io::Result<()> {
     // SAFETY: The call takes only integers.
     match unsafe { libc::kill(pid.as_raw(), signal) } {
         0 => Ok(()),

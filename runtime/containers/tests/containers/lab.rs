@@ -111,6 +111,24 @@ impl Lab {
     }
 }
 
+impl Drop for Lab {
+    /// Removes the shims, containers and cgroups of a test that has failed.
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            return;
+        }
+        for shim in processes_with(&self.top.path().to_string_lossy()) {
+            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(shim), nix::sys::signal::Signal::SIGKILL);
+        }
+
+        // The containers exit after their shims.
+        std::thread::sleep(Duration::from_secs(1));
+        for group in cgroups_named(self.cgroup_parent.split('/').next().unwrap()) {
+            let _ = Command::new("find").arg(group).args(["-depth", "-type", "d", "-delete"]).status();
+        }
+    }
+}
+
 pub(crate) async fn open(state_dir: PathBuf) -> Runtime {
     let exe = std::env::current_exe().unwrap();
     Runtime::open(state_dir, ShimCommand { exe, runtime: None }).await.unwrap()

@@ -19,6 +19,7 @@ mod exec;
 mod faults;
 mod features;
 mod figures;
+mod frozen;
 mod isolation;
 mod lab;
 mod lifecycle;
@@ -76,6 +77,7 @@ fn main() -> ExitCode {
         adoption::CASES,
         spawner::CASES,
         faults::CASES,
+        frozen::CASES,
         figures::CASES,
     ];
     run(Arguments::from_args(), &cases.concat())
