@@ -92,6 +92,8 @@ pub struct DrainStatus {
     pub drained: bool,
     /// The services with tasks that cannot run while the node is drained.
     pub blocked: Vec<BlockedService>,
+    /// The services on other nodes that stop if this node shuts down, because the others then lack a majority.
+    pub needed_by: Vec<String>,
     /// Describes each task that moves away from its data in a bind mount.
     pub left_behind: Vec<String>,
     /// The slots that still have a task on the node, such as `web.1`.

@@ -13,7 +13,7 @@
 //! A finished task is forgotten when its slot is gone or the slot's history is too long.
 //!
 //! When a slot moves, the old task normally keeps running until the new node reports a running task ([`handover`]).
-//! Services that write data ([`single_writer`]) and fenced services ([`fence`]) stop first instead. A new revision
+//! Services that write data and fenced services stop first instead ([`single_writer`], [`guard`]). A new revision
 //! replaces tasks slot by slot, up to the rollout's watermark ([`rolling`]). Restart delays are in [`restart`], and
 //! tasks that fail before their process starts are in [`start_failures`]. The agent starts nothing until the executor
 //! has reported which containers outlived the previous daemon. See `docs/internals/rollouts.md#tasks`.
@@ -34,13 +34,14 @@ use crate::reports::start_failures::{StartFailure, StartFailureKey};
 use crate::reports::task::{TaskReport, TaskState};
 use crate::reports::waits::Waits;
 
+mod absences;
 mod attempts;
 mod block;
 mod constraints;
 mod containers;
 mod drain;
 mod exclusive;
-mod fence;
+mod guard;
 mod handover;
 mod held;
 mod identity;
@@ -55,7 +56,6 @@ mod restart;
 mod rolling;
 mod room;
 mod servers;
-mod shares;
 mod single_writer;
 mod start_failures;
 mod takeover;
@@ -65,16 +65,16 @@ mod tests;
 mod wait;
 mod withdrawn;
 
+use absences::Absences;
 use block::HostNumbers;
 use containers::Containers;
-use fence::Fence;
+use guard::Guard;
 use identity::Position;
 use ports::ServedPorts;
 use preparation::Preparation;
 use removed_writers::RemovedWriters;
 use restart::Restart;
 use rolling::Goals;
-use shares::Shares;
 use single_writer::SingleWriter;
 use start_failures::StartFailures;
 use takeover::Takeover;
@@ -154,8 +154,10 @@ pub struct Agent {
     /// The nodes whose confirmation this node is waiting for.
     awaited: BTreeSet<NodeId>,
     preparations: BTreeMap<Slot, Preparation>,
-    fence: Fence,
-    shares: Shares,
+    absences: Absences,
+    guard: Guard,
+    /// When this node last resumed after a pause in which the others may have declared it down.
+    pub(crate) resumed_at: Option<Instant>,
     single_writer: SingleWriter,
     removed_writers: RemovedWriters,
     start_failures: StartFailures,
@@ -193,8 +195,9 @@ impl Agent {
             block_due: Instant::default(),
             awaited: BTreeSet::new(),
             preparations: BTreeMap::new(),
-            fence: Fence::default(),
-            shares: Shares::default(),
+            absences: Absences::default(),
+            guard: Guard::default(),
+            resumed_at: None,
             single_writer: SingleWriter::default(),
             removed_writers: RemovedWriters::default(),
             start_failures: StartFailures::default(),
@@ -265,13 +268,13 @@ impl Agent {
         self.watch_ports(now, cluster, &mut goals);
         self.watch_moved(now, cluster, &mut goals);
         self.watch_preparations(now, cluster, &mut goals);
-        self.watch_fence(now, cluster);
+        self.absences.update(now.mono, cluster.membership);
         self.watch_takeover(now, cluster);
         self.watch_writers(now, cluster, &mut goals);
         self.removed_writers.update(now, cluster);
 
         // Stop before starting. For example, a writer that gives up its slot makes the slot's next task wait.
-        self.stop_outnumbered_writers(now, cluster);
+        self.stop_guarded(now, cluster);
         self.stop_held(now, cluster);
         self.stop_unwanted(now, cluster, block, &mut goals);
         self.replace_outdated(now, cluster, block, &mut goals);

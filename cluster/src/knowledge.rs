@@ -7,7 +7,6 @@ use core::time::Duration;
 
 use crate::clock::{Instant, Now};
 use crate::limits::SKEW_MAX_MS;
-use crate::reports::standing::Standing;
 
 /// How long a node distrusts its wall clock after a jump, unless the clock jumps back.
 const JUMP_DOUBT: Duration = Duration::from_secs(10 * 60);
@@ -18,27 +17,40 @@ const JUMP_WAIT: Duration = Duration::from_secs(30);
 const DISAGREEMENT_WAIT: Duration = Duration::from_secs(10 * 60);
 
 /// The facts from which a node decides whether it may take a step that cannot be undone.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Knowledge {
-    /// Whether the node has yet to compare its disk with another node, or is recovering from a damaged log.
-    pub is_catching_up: bool,
-    pub standing: Standing,
-    /// Whether the standing rests on a `shoal failover now` that the node has read from its disk.
-    pub is_takeover_restored: bool,
+    pub state: Coverage,
     pub has_clock_jumped: bool,
     pub clock_check: ClockCheck,
     /// Whether the jump or the disagreement is so recent that [`Step::Timed`] still waits for it to end.
     pub is_clock_settling: bool,
 }
 
+/// How much of the replicated state a node is known to have, from least to most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Coverage {
+    /// The node has yet to compare its disk with another node, or is recovering from a damaged log.
+    CatchingUp,
+    /// The node reaches neither a majority nor all managers.
+    Partial,
+    /// No manager is missing, or those that are missing are off. But the node's disk may have gone back in time.
+    AsStored,
+    /// The node reaches all managers, and has had a majority since it started. Only workers' writes can be missing.
+    Managers,
+    /// The node reaches a majority, or an operator has confirmed that the missing nodes are off.
+    Majority,
+}
+
 /// A step that does harm if the node's knowledge is wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The step follows from the replicated state alone, as the verdict on an update does.
-    Irreversible,
+    /// The step judges the tasks of all nodes, as the verdict on an update does.
+    Verdict,
+    /// The step deletes something that no service needs, and only managers write services.
+    Deletion,
     /// The step saves the replicated state, and deletes nothing. An outdated state starts a branch of the backups.
     Backup,
-    /// The step also depends on the wall clock, as a deletion by age does.
+    /// The step is a deletion that also depends on the wall clock.
     ///
     /// Views show a jump a moment after it has happened. Do not trust a reading of the clock that is newer than them.
     ByClock,
@@ -56,8 +68,8 @@ pub enum Doubt {
     #[error("this node does not reach a majority of the nodes")]
     NoMajority,
     /// A restart cannot be told from a disk that has gone back to a time at which the other nodes were off.
-    #[error("this node has restarted without the other nodes; if its disk is current, run `shoal failover now` again")]
-    TakeoverRestored,
+    #[error("this node has restarted without a majority; if its disk is current, run `shoal failover now`")]
+    Restarted,
     #[error("this node's clock has jumped in the last ten minutes")]
     ClockJumped,
     #[error("this node's clock has not been compared with the other nodes yet")]
@@ -85,12 +97,21 @@ impl ClockCheck {
 }
 
 impl Knowledge {
+    /// The knowledge of a node that is not in a cluster, and so has no other state or clock to compare.
+    pub const ALONE: Self = Self {
+        state: Coverage::Majority,
+        has_clock_jumped: false,
+        clock_check: ClockCheck::Agrees,
+        is_clock_settling: false,
+    };
+
     /// Returns the reason why this node must not take a step now, or `None` if it may.
     pub fn doubt(&self, step: Step) -> Option<Doubt> {
         match step {
-            Step::Irreversible => self.doubt_about_state(),
-            Step::Backup => self.doubt_about_state().filter(|doubt| *doubt != Doubt::TakeoverRestored),
-            Step::ByClock => self.doubt_about_state().or(self.doubt_about_clock()),
+            Step::Verdict => self.doubt_below(Coverage::Majority),
+            Step::Deletion => self.doubt_below(Coverage::Managers),
+            Step::Backup => self.doubt_below(Coverage::AsStored),
+            Step::ByClock => self.doubt(Step::Deletion).or(self.doubt_about_clock()),
             Step::Timed if self.is_clock_settling => self.doubt_about_clock(),
             Step::Timed => None,
         }
@@ -101,15 +122,12 @@ impl Knowledge {
         if self.doubt(Step::ByClock).is_none() { now_ms } else { 0 }
     }
 
-    fn doubt_about_state(&self) -> Option<Doubt> {
-        if self.is_catching_up {
-            return Some(Doubt::CatchingUp);
-        }
-        match self.standing {
-            Standing::TakenOver if self.is_takeover_restored => Some(Doubt::TakeoverRestored),
-            Standing::Majority | Standing::TakenOver => None,
-            Standing::Unsynced => Some(Doubt::CatchingUp),
-            Standing::Minority | Standing::NoManager | Standing::LinkDown => Some(Doubt::NoMajority),
+    fn doubt_below(&self, needed: Coverage) -> Option<Doubt> {
+        match self.state {
+            state if state >= needed => None,
+            Coverage::CatchingUp => Some(Doubt::CatchingUp),
+            Coverage::AsStored => Some(Doubt::Restarted),
+            Coverage::Partial | Coverage::Managers | Coverage::Majority => Some(Doubt::NoMajority),
         }
     }
 
@@ -219,18 +237,20 @@ mod tests {
 
     #[test]
     fn wrong_clock_blocks_only_steps_that_depend_on_it() {
-        let ahead = Knowledge { clock_check: ClockCheck::Ahead, ..Knowledge::default() };
-        assert_eq!(ahead.doubt(Step::Irreversible), None);
+        let ahead = Knowledge { clock_check: ClockCheck::Ahead, ..Knowledge::ALONE };
+        assert_eq!(ahead.doubt(Step::Deletion), None);
         assert_eq!(ahead.doubt(Step::ByClock), Some(Doubt::ClockDisagrees));
     }
 
     #[test]
-    fn operator_replaces_the_majority_but_not_the_lost_state() {
-        let minority = Knowledge { standing: Standing::Minority, ..Knowledge::default() };
-        let confirmed = Knowledge { standing: Standing::TakenOver, ..minority };
-        assert_eq!(minority.doubt(Step::Irreversible), Some(Doubt::NoMajority));
-        assert_eq!(minority.doubt(Step::Timed), None);
-        assert_eq!(confirmed.doubt(Step::ByClock), None);
-        assert_eq!(Knowledge { is_catching_up: true, ..confirmed }.doubt(Step::ByClock), Some(Doubt::CatchingUp));
+    fn each_step_needs_only_the_state_that_could_change_it() {
+        let allowed = |state| {
+            let knowledge = Knowledge { state, ..Knowledge::ALONE };
+            [Step::Timed, Step::Backup, Step::ByClock, Step::Verdict].map(|step| knowledge.doubt(step).is_none())
+        };
+        assert_eq!(allowed(Coverage::Partial), [true, false, false, false]);
+        assert_eq!(allowed(Coverage::AsStored), [true, true, false, false]);
+        assert_eq!(allowed(Coverage::Managers), [true, true, true, false]);
+        assert_eq!(allowed(Coverage::Majority), [true; 4]);
     }
 }

@@ -91,6 +91,9 @@ const STEPS_MAX: usize = 12;
 /// How long cached views stay valid if nothing changes. Views contain ages, which go out of date by themselves.
 const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
 
+/// The shortest pause of this node in which the others can declare it down.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+
 /// The state machine of one node.
 ///
 /// Each input or command starts a *turn*, in which the controllers react to the change and queue actions. The contract
@@ -211,7 +214,8 @@ impl Cluster {
             config,
             now,
             clock: ClockWatch::new(now),
-            is_takeover_restored: true,
+            coverage: knowledge::Coverage::CatchingUp,
+            holds: Default::default(),
             intent,
             membership,
             reports,
@@ -314,7 +318,7 @@ impl Cluster {
         match effect {
             Some(commands::Effect::HoldVolumes(names)) => self.task_controller.hold_volumes(names),
             Some(commands::Effect::TakeOver) => {
-                self.standing_controller.confirmation.confirm(&mut self.ctx);
+                self.standing_controller.take_over(&self.ctx);
                 self.views = None;
             }
             Some(commands::Effect::Salvage) => self.end_recovery(),
@@ -376,6 +380,13 @@ impl Cluster {
     /// Returns the objects that were written concurrently. See [`Intent::conflicts`].
     pub fn conflicts(&self) -> Vec<Conflict> {
         self.ctx.intent.conflicts(self.ctx.config.tombstone_horizon)
+    }
+
+    /// Returns `true` if a new daemon may take over the lease of the tasks that must not run twice.
+    ///
+    /// Otherwise a daemon that keeps restarting would keep them running on a node that is cut off.
+    pub fn may_take_lease(&self) -> bool {
+        self.ctx.membership.has_majority() || self.task_controller.agent.is_guard_clear()
     }
 
     /// Returns `true` while the node waits for the state that it has lost. See [`Config::damaged_log`].
@@ -455,6 +466,10 @@ impl Cluster {
         let mono = now.mono.max(self.ctx.now.mono);
         if mono.since(self.views_computed_at) >= VIEW_AGE_MAX {
             self.views = None;
+        }
+
+        if self.ctx.others_count() > 0 && mono.since(self.ctx.membership.poll_timeout()) >= PAUSE_MIN {
+            self.task_controller.agent.resumed_at = Some(mono);
         }
 
         self.ctx.now = Now { mono, wall_ms: now.wall_ms };

@@ -42,7 +42,7 @@ mod health;
 pub mod host_check;
 mod learn;
 mod list;
-mod majority;
+pub(crate) mod majority;
 pub mod member;
 pub mod message;
 mod outsiders;

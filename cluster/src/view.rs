@@ -4,6 +4,7 @@ mod backups;
 mod changes;
 pub(crate) mod compute;
 mod jobs;
+mod majority;
 mod reported;
 mod services;
 mod tasks;

@@ -44,7 +44,6 @@ pub struct Node {
     pub name: String,
     pub state: MemberState,
     pub is_manager: bool,
-    pub counts_for_majority: bool,
     pub availability: Availability,
     pub address: String,
     pub version: String,
@@ -73,7 +72,6 @@ pub struct Service {
     pub mode: &'static str,
     pub is_job: bool,
     pub is_global: bool,
-    pub is_fenced: bool,
     pub has_health_check: bool,
     /// `false` if the service runs, but no health check, port or route shows whether it works.
     pub is_checked: bool,

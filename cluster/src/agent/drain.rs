@@ -4,7 +4,7 @@
 //! `docs/internals/rollouts.md#draining`.
 
 use super::task::Task;
-use super::{Agent, AgentAction, fence};
+use super::{Agent, AgentAction};
 use crate::clock::Now;
 use crate::id::TaskId;
 use crate::io::TaskCommand;
@@ -15,10 +15,7 @@ impl Agent {
     /// Stops a task. If other tasks serve the same name, drains the task first so that clients can switch to them.
     pub(super) fn stop(&mut self, now: Now, id: TaskId, cluster: StateRef<'_>) {
         let running = self.tasks.get(&id).filter(|task| task.report.state == TaskState::Running);
-        // A fenced task must exit before the majority starts a replacement, so it has no time to drain.
-        let may_drain = |task: &&Task| !(fence::is_fenced(cluster, &task.report) && self.fence.is_lost(now.mono));
-        let drains =
-            running.filter(may_drain).is_some_and(|task| others_answer(cluster, task) || self.is_replaced_here(task));
+        let drains = running.is_some_and(|task| others_answer(cluster, task) || self.is_replaced_here(task));
 
         self.advance(now, id, TaskState::Stopping);
         let command = if drains { TaskCommand::Drain(id) } else { TaskCommand::Stop(id) };

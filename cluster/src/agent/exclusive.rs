@@ -10,6 +10,7 @@ use crate::clock::Now;
 use crate::id::TaskId;
 use crate::intent::model::service::TaskSpec;
 use crate::intent::model::service::generic::{Supplies, Supply};
+use crate::intent::model::update::Verdict;
 use crate::plan::StateRef;
 use crate::reports::task::TaskState;
 
@@ -40,7 +41,8 @@ impl Agent {
         let mut given = Supplies::new();
         for (kind, count) in &spec.container.generic_resources {
             let mut free = Supply::of_node(&cluster.membership.own().meta.labels, kind)?;
-            for held in live().filter_map(|task| task.resources.get(kind)) {
+            let kept = self.tasks.values().filter(|task| task.report.service != slot.0 && may_return(task, cluster));
+            for held in live().chain(kept).filter_map(|task| task.resources.get(kind)) {
                 free.remove(held);
             }
 
@@ -76,4 +78,13 @@ impl Agent {
         };
         blockers.iter().filter(may_stop).min_by_key(|task| task.slot() != slot).map(|task| task.report.id)
     }
+}
+
+/// Returns `true` if an update has replaced a task, and its rollback would need the task's resources again.
+fn may_return(task: &Task, cluster: StateRef<'_>) -> bool {
+    let Some(service) = cluster.intent.service(&task.report.service) else { return false };
+    service.rollout.is_some()
+        && cluster.intent.verdict(service) == Verdict::Progressing
+        && service.base().is_some_and(|base| base.revision == task.report.revision)
+        && service.spec.has_slot(task.report.slot)
 }

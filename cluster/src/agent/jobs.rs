@@ -16,6 +16,8 @@ use crate::reports::task::TaskState;
 
 /// How long a node must be down before its task of a job is replaced. The task outlives a crash of the daemon.
 const RESTART_GRACE: Duration = Duration::from_secs(30);
+/// How long a node needs after a pause to learn whether another node has taken over one of its slots.
+const RESUME_WAIT: Duration = Duration::from_secs(5);
 /// How often a waiting slot is checked. The exits of remote tasks do not wake the agent.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -57,8 +59,9 @@ impl Agent {
         let last_live =
             if mutation::on(Mutation::StoppingJobIgnored) { TaskState::Running } else { TaskState::Stopping };
         let others = cluster.reports.iter().filter(|(node, _)| self.may_have_tasks(now, node, cluster));
-        let waits =
-            others.flat_map(|(_, report)| report.tasks_in(slot.0, slot.1..=slot.1)).any(|task| task.state <= last_live);
+        let mut tasks = others.flat_map(|(_, report)| report.tasks_in(slot.0, slot.1..=slot.1));
+        let has_just_resumed = self.resumed_at.is_some_and(|at| now.mono.since(at) < RESUME_WAIT);
+        let waits = has_just_resumed || tasks.any(|task| task.state <= last_live);
         if waits {
             wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
         }
@@ -67,8 +70,8 @@ impl Agent {
 
     /// Returns `true` if another node may still run the tasks that it has last reported.
     fn may_have_tasks(&self, now: Now, node: &NodeId, cluster: StateRef<'_>) -> bool {
-        let has_just_failed = self.fence.away_since(node).is_some_and(|since| now.mono.since(since) < RESTART_GRACE)
-            && !mutation::on(Mutation::JobReplacedAtOnce);
+        let has_just_failed =
+            self.absences.is_recent(node, now.mono, RESTART_GRACE) && !mutation::on(Mutation::JobReplacedAtOnce);
         *node != self.own && (cluster.membership.is_up(node) || has_just_failed)
     }
 }

@@ -128,7 +128,7 @@ impl Agent {
             }
 
             if let Some(node) = cluster.plan.assignments.get(&slot).filter(|node| **node != self.own)
-                && single_writer::applies_to(service, &goal)
+                && single_writer::stops_first(service, &goal)
                 && awaits_preparation(cluster, &self.own, node, goals.aim(service, slot.1, None).task)
             {
                 wake(&mut self.wake_at, now.mono + POLL_INTERVAL);

@@ -69,8 +69,7 @@ impl Agent {
         let nodes =
             live.filter_map(|task| cluster.plan.assignments.get(&task.slot())).filter(|node| **node != self.own);
         let unconfirmed = |node: &&NodeId| cluster.membership.is_up(node) && !cluster.reports.is_confirmed(node);
-        let mut awaited: BTreeSet<NodeId> =
-            nodes.filter(unconfirmed).chain(self.awaited_by_fence(cluster)).copied().collect();
+        let mut awaited: BTreeSet<NodeId> = nodes.filter(unconfirmed).copied().collect();
         awaited.extend(&self.single_writer.unconfirmed);
 
         let fresh = awaited.difference(&self.awaited).copied();
@@ -89,8 +88,7 @@ impl Agent {
     ) {
         for (slot, ids) in self.live() {
             let service = cluster.intent.service(&slot.0);
-            let fenced_off = service.is_some_and(|one| one.spec.is_fenced()) && self.fence.is_lost(now.mono);
-            if cluster.intent.is_frozen(&slot.0) && !fenced_off && cluster.membership.is_up(&self.own) {
+            if cluster.intent.is_frozen(&slot.0) && cluster.membership.is_up(&self.own) {
                 continue;
             }
 
@@ -173,11 +171,6 @@ impl Agent {
             return Decision::Stop;
         }
 
-        let fenced = service.spec.is_fenced();
-        if fenced && self.fence.is_lost(now.mono) {
-            return Decision::Stop;
-        }
-
         // The run of a scheduled job has ended while this node was considered down. Its task may still finish.
         if service.is_idle() && report.state == TaskState::Running && !self.is_evacuating(cluster) {
             return Decision::Keep;
@@ -185,10 +178,15 @@ impl Agent {
 
         match cluster.plan.assignments.get(&task.slot()) {
             Some(node) if *node == self.own || mutation::on(Mutation::DoublePlacement) => Decision::Keep,
-            Some(node) if fenced && handover::is_claim_stale(node, task, cluster) && !self.must_go(report, cluster) => {
+            // A task that stops first cannot be kept if the move turns out to be a mistake.
+            Some(node)
+                if handover::is_claim_stale(node, task, cluster)
+                    && single_writer::stops_first(service, &goals.of(service))
+                    && !self.must_go(report, cluster) =>
+            {
                 Decision::Keep
             }
-            Some(_) if fenced && !mutation::on(Mutation::FenceIgnored) => Decision::Stop,
+            Some(_) if service.spec.is_fenced() && !mutation::on(Mutation::FenceIgnored) => Decision::Stop,
             Some(_) if mutation::on(Mutation::BreakBeforeMake) => Decision::Stop,
             // The old task keeps the slot here if the move is called off, as it is when another slot restarts.
             Some(_) if report.state < TaskState::Running && self.runs_slot(task.slot()) => Decision::StopSoon,
@@ -196,7 +194,7 @@ impl Agent {
             Some(node) if self.is_succeeded(node, task, cluster, service, goals) => Decision::StopSoon,
             // No other node starts a job's slot while the slot runs here.
             Some(_) if job && self.must_go(report, cluster) => Decision::Stop,
-            Some(node) if !job && single_writer::applies_to(service, &goals.of(service)) => {
+            Some(node) if !job && single_writer::stops_first(service, &goals.of(service)) => {
                 self.decide_writer(now, task, node, cluster, service, goals)
             }
             // The slot may come back at once, even because of a report or a claim that this node makes in this turn.
@@ -323,6 +321,7 @@ impl Agent {
                     waits.insert(slot, wait);
                     // The other writer keeps running until this node has the image and the files.
                     if wait == Wait::OtherWriter
+                        && !service.spec.is_fenced()
                         && let Some(block) = block
                         && self.is_preparation_awaited(cluster, slot, aim)
                     {
@@ -420,7 +419,7 @@ impl Agent {
             slot,
             revision: aim.revision,
             addresses: block.host(host),
-            fenced: service.spec.is_fenced() || (self.single_writer.has_peers && service.spec.guards_share(aim.task)),
+            fenced: service.spec.is_fenced() || (self.single_writer.has_peers && service.spec.has_lease(aim.task)),
             resources,
             origin,
             spec: aim.task.clone(),

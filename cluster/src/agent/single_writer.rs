@@ -1,8 +1,8 @@
 //! Prevents two tasks of one slot from writing to the same data while the slot moves to another node.
 //!
-//! The rule applies to the services that [`applies_to`] selects. The old node stops its task without waiting for a
-//! successor, and the new node starts a task only after the old task has exited. A task that writes to a share is
-//! also waited for when its node is down, until that node has had time to stop it ([`super::shares`]).
+//! The rule applies to the services that [`stops_first`] selects. The old node stops its task without waiting for a
+//! successor, and the new node starts a task only after the old task has exited. A guarded task is also waited for
+//! when its node is down, until that node has had time to stop it ([`super::guard`]).
 //! See `docs/internals/rollouts.md#single-writer-moves`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -15,10 +15,11 @@ use super::rolling::{Goals, wake};
 use super::room::is_crowded;
 use super::takeover::is_taken_over;
 use super::task::Task;
-use super::{Agent, Slot, fence};
+use super::{Agent, Slot};
 use crate::clock::{Instant, Now};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::model::service::container::{Mount, MountSource};
+use crate::intent::model::service::writers::Needs;
 use crate::intent::model::service::{Service, TaskSpec};
 use crate::io::DRAIN;
 use crate::limits::FENCE;
@@ -34,19 +35,19 @@ use crate::rules::Rules;
 const SETTLE_DELAY: Duration = Duration::from_secs(2);
 
 /// How long a slot waits for confirmations. After the timeout the node relies on relayed reports, so that one broken
-/// link between two live nodes does not keep the service down.
+/// link between two live nodes does not keep the service down. Fenced services have no timeout.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a guarded slot waits after the confirmations. When a partition heals, both sides may have confirmed that
+/// the slot is free, and both believe that it is theirs until they have merged their member lists.
+const FREE_DELAY: Duration = Duration::from_secs(1);
 
 /// How long a queued slot waits for each batch of slots ahead of it, if none of those slots finishes its move.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a member must be down before its task on a share is replaced, in addition to the stop grace period and
-/// [`SETTLE_DELAY`]. The member may be cut off, and then needs as long as for a fenced task.
-const PARTITION_WAIT: Duration = FENCE.saturating_sub(SETTLE_DELAY);
-
-/// Replaces [`PARTITION_WAIT`] if an operator has confirmed that the member is off, which may be true of its daemon
-/// only. The task's shim stops the task 20 s after the daemon last renewed its lease.
-const LEASE_EXPIRY: Duration = Duration::from_secs(22);
+/// Replaces [`FENCE`] if an operator has confirmed that a member is off, which may be true of its daemon only. The
+/// task's shim stops the task 20 s after the daemon last renewed its lease.
+const LEASE_EXPIRY: Duration = Duration::from_secs(24);
 
 /// How often a waiting slot is checked. Confirmations and the exits of remote tasks do not wake the agent.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -78,7 +79,7 @@ impl SingleWriter {
 
     /// Makes a slot's next task wait until the other nodes have confirmed their reports once more.
     pub(super) fn confirm_again(&mut self, now: Now, slot: Slot) {
-        if let Some(arrival @ Arrival::Confirmed) = self.arrivals.get_mut(&slot) {
+        if let Some(arrival @ Arrival::Confirmed { .. }) = self.arrivals.get_mut(&slot) {
             *arrival = Arrival::Settling { until: now.mono };
         }
     }
@@ -92,7 +93,7 @@ enum Arrival {
     /// The other nodes must confirm their reports. Only confirmations with a number above `after` are recent enough.
     Confirming { after: u64, until: Instant },
     /// The other nodes' reports are known to be recent enough, for as long as the slot stays on this node.
-    Confirmed,
+    Confirmed { starts_at: Instant },
 }
 
 /// The best position that a queued slot has had, and when the slot reached that position.
@@ -112,14 +113,14 @@ struct PendingSlot {
 
 /// Returns `true` if the old task of a moving slot must exit before the new task starts.
 ///
-/// The result depends only on intent, so the old and the new node agree. Fenced services have a stricter rule.
-pub(super) fn applies_to(service: &Service, goal: &Goal<'_>) -> bool {
-    let spec = &service.spec;
-    if spec.is_fenced() || mutation::on(Mutation::WritersOverlap) {
-        return false;
+/// The result depends only on intent, so the old and the new node agree.
+pub(super) fn stops_first(service: &Service, goal: &Goal<'_>) -> bool {
+    if service.spec.is_fenced() {
+        return !mutation::on(Mutation::FenceIgnored);
     }
 
-    spec.stops_first()
+    service.spec.stops_first()
+        && !mutation::on(Mutation::WritersOverlap)
         && startable_specs(goal).any(|task| task.container.mounts.iter().any(|mount| holds_data(task, mount)))
 }
 
@@ -164,7 +165,7 @@ impl Agent {
         // A slot that already has a task here has not moved. This covers tasks that outlived a daemon restart.
         for task in self.tasks.values().filter(|task| task.report.state < TaskState::Stopping && !task.is_preparation) {
             if let Some(arrival) = state.arrivals.get_mut(&task.slot()) {
-                *arrival = Arrival::Confirmed;
+                *arrival = Arrival::Confirmed { starts_at: now.mono };
             }
         }
 
@@ -185,7 +186,7 @@ impl Agent {
             let Some(service) = cluster.intent.service(&slot.0).filter(|_| departs) else { continue };
             let goal = goals.of(service);
             let parallelism = service.spec.update.parallelism;
-            if parallelism == 0 || service.spec.mode.is_job() || !applies_to(service, &goal) {
+            if parallelism == 0 || service.spec.mode.is_job() || !stops_first(service, &goal) {
                 continue;
             }
 
@@ -254,25 +255,26 @@ impl Agent {
         service: &Service,
         goal: &Goal<'_>,
     ) -> bool {
-        if !applies_to(service, goal) || cluster.membership.members().len() == 1 {
+        if !stops_first(service, goal) || cluster.membership.members().len() == 1 {
             return true;
         }
 
-        let guards_share = startable_specs(goal).any(|task| service.spec.guards_share(task));
-        if guards_share && self.has_absent_writer(now, cluster, slot, service, goal) {
+        let needs = startable_specs(goal).find_map(|task| service.spec.needs(task));
+        if needs.is_some_and(|needs| self.has_absent_writer(now, cluster, slot, service, goal, needs)) {
             // If the absent node returns, it must confirm its report again.
             self.single_writer.arrive_again(now, slot);
         }
 
-        let is_free = self.has_recent_reports(now, cluster, slot) && !self.has_remote_writer(now, cluster, slot, goal);
+        let is_free = self.has_recent_reports(now, cluster, slot, needs)
+            && !self.has_remote_writer(now, cluster, slot, goal, needs);
         if !is_free {
             wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
         }
         is_free
     }
 
-    /// Advances the slot's [`Arrival`]. Returns `true` once it is confirmed.
-    fn has_recent_reports(&mut self, now: Now, cluster: StateRef<'_>, slot: Slot) -> bool {
+    /// Advances the slot's [`Arrival`]. Returns `true` once it is complete.
+    fn has_recent_reports(&mut self, now: Now, cluster: StateRef<'_>, slot: Slot, needs: Option<Needs>) -> bool {
         let state = &mut self.single_writer;
         let Some(arrival) = state.arrivals.get_mut(&slot) else { return false };
 
@@ -284,16 +286,17 @@ impl Agent {
         }
 
         if let Arrival::Confirming { after, until } = *arrival {
-            let is_unconfirmed = |peer: &&Member| peer.state.is_up() && !fence::has_confirmed(cluster, &peer.id, after);
-            let unconfirmed: Vec<NodeId> = peers(cluster).filter(is_unconfirmed).map(|peer| peer.id).collect();
-            if unconfirmed.is_empty() || now.mono >= until {
-                *arrival = Arrival::Confirmed;
+            let up = peers(cluster, needs).filter(|peer| peer.state.is_up()).map(|peer| peer.id);
+            let unconfirmed: Vec<NodeId> = up.filter(|node| !has_confirmed(cluster, node, after)).collect();
+            if unconfirmed.is_empty() || (now.mono >= until && needs != Some(Needs::Majority)) {
+                let delay = if needs.is_some() { FREE_DELAY } else { Duration::ZERO };
+                *arrival = Arrival::Confirmed { starts_at: now.mono + delay };
             } else {
                 state.unconfirmed.extend(unconfirmed);
             }
         }
 
-        matches!(arrival, Arrival::Confirmed)
+        matches!(*arrival, Arrival::Confirmed { starts_at } if now.mono >= starts_at)
     }
 
     /// Returns `true` if a node that is not up may have a task in the slot, and has not had time to stop it.
@@ -304,46 +307,49 @@ impl Agent {
         slot: Slot,
         service: &Service,
         goal: &Goal<'_>,
+        needs: Needs,
     ) -> bool {
-        let are_off = is_taken_over(cluster);
-        let stop_time = if are_off { LEASE_EXPIRY } else { PARTITION_WAIT } + stop_grace(goal);
-
-        // Reports do not show whether a member that is only cut off has started a task since. Such a member may also
-        // have had enough peers to keep its task until this side gained the majority.
+        let are_off = needs == Needs::NoRival && is_taken_over(cluster);
+        // The slot settles again after this time.
+        let stop_time = if are_off { LEASE_EXPIRY } else { FENCE } + stop_grace(goal) - SETTLE_DELAY;
         let is_new_here = !self.takeover.resident.contains(&slot) && !self.has_own_volume(cluster, service, slot.1);
-        if is_new_here && !are_off {
-            let down = peers(cluster).filter(|peer| peer.state == MemberState::Down);
-            let last_failure = down.filter_map(|peer| self.fence.away_since(&peer.id)).max();
-            let since = last_failure.map(|failed| self.single_writer.rejoined_at.map_or(failed, |at| at.max(failed)));
-            if since.is_some_and(|since| now.mono.since(since) < stop_time) {
-                return true;
+
+        let mut absent = peers(cluster, Some(needs)).filter(|peer| !peer.state.is_up() && !peer.has_shut_down());
+        absent.any(|peer| {
+            // Reports do not show whether a member that is only cut off has started a task since. Such a member may
+            // also have had enough peers to keep its task until this side gained the majority.
+            let may_be_cut_off = peer.state == MemberState::Down || needs == Needs::Majority;
+            let has_just_failed = self.absences.is_recent(&peer.id, now.mono, stop_time);
+            if is_new_here && !are_off && may_be_cut_off {
+                let rejoined_at = self.single_writer.rejoined_at;
+                return has_just_failed || rejoined_at.is_some_and(|at| now.mono.since(at) < stop_time);
             }
-        }
 
-        let failed_recently = |peer: &&Member| {
-            let left = peer.state == MemberState::Left && peer.meta.leaving;
-            !left && self.fence.away_since(&peer.id).is_some_and(|since| now.mono.since(since) < stop_time)
-        };
-
-        peers(cluster).filter(failed_recently).any(|peer| match cluster.reports.of(&peer.id) {
-            Some(report) => report.tasks.values().any(|task| self.is_rival(now, cluster, task, slot, goal)),
-            // Reports are not stored, so a node that has just restarted does not know what the others run.
-            None => peer.state == MemberState::Down,
+            has_just_failed
+                && match cluster.reports.of(&peer.id) {
+                    Some(report) => report.tasks.values().any(|task| self.is_rival(now, cluster, task, slot, goal)),
+                    // Reports are not stored, so a node that has just restarted does not know what the others run.
+                    None => may_be_cut_off,
+                }
         })
     }
 
     /// Returns `true` if a task in the slot has not exited on a node that is up, or on a node that has just left.
-    fn has_remote_writer(&self, now: Now, cluster: StateRef<'_>, slot: Slot, goal: &Goal<'_>) -> bool {
+    fn has_remote_writer(
+        &self,
+        now: Now,
+        cluster: StateRef<'_>,
+        slot: Slot,
+        goal: &Goal<'_>,
+        needs: Option<Needs>,
+    ) -> bool {
+        // A node that left on purpose stops its remaining tasks, but can no longer report that they have exited.
         let stop_time = DRAIN + stop_grace(goal);
 
-        // A node that left on purpose stops its remaining tasks, but can no longer report that they have exited.
-        let is_still_stopping = |peer: &Member| {
-            let left = peer.state == MemberState::Left && peer.meta.leaving;
-            left && self.fence.away_since(&peer.id).is_some_and(|since| now.mono.since(since) < stop_time)
-        };
-
-        peers(cluster)
-            .filter(|peer| peer.state.is_up() || is_still_stopping(peer))
+        peers(cluster, needs)
+            .filter(|peer| {
+                peer.state.is_up() || (peer.has_shut_down() && self.absences.is_recent(&peer.id, now.mono, stop_time))
+            })
             .filter_map(|peer| cluster.reports.of(&peer.id))
             .flat_map(|report| report.tasks.values())
             .any(|task| self.is_rival(now, cluster, task, slot, goal))
@@ -357,12 +363,18 @@ impl Agent {
     }
 }
 
-/// Returns the other members that follow the single-writer rule, in any state. An older node keeps its task until a
-/// successor runs, so waiting for an older node would deadlock.
-fn peers<'a>(cluster: StateRef<'a>) -> impl Iterator<Item = &'a Member> + use<'a> {
+/// Returns the other members that stop such a task first, in any state. Unless the service is fenced, an older node
+/// keeps its task until a successor runs, so waiting for an older node would deadlock.
+fn peers<'a>(cluster: StateRef<'a>, needs: Option<Needs>) -> impl Iterator<Item = &'a Member> + use<'a> {
     let own = cluster.membership.own().id;
-    let members = cluster.membership.members().values();
-    members.filter(move |member| member.id != own && Rules::of(member.meta.plan_version) >= Rules::V15)
+    let others = cluster.membership.members().values().filter(move |member| member.id != own);
+    others.filter(move |member| needs == Some(Needs::Majority) || Rules::of(member.meta.plan_version) >= Rules::V15)
+}
+
+/// Returns `true` if a member has confirmed its own report since it came up, and after confirmation number `asked`. A
+/// relayed report is not enough, because it may be out of date.
+fn has_confirmed(cluster: StateRef<'_>, node: &NodeId, asked: u64) -> bool {
+    cluster.reports.has_confirmed_since(node, asked) && cluster.reports.of(node).is_some()
 }
 
 /// Returns the assigned slots of a service that have not finished moving or starting.

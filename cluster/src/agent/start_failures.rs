@@ -220,7 +220,7 @@ impl Agent {
         }
 
         let spec = &service.spec;
-        let stops_first = !spec.mode.is_job() && (spec.is_fenced() || single_writer::applies_to(service, &goal));
+        let stops_first = !spec.mode.is_job() && single_writer::stops_first(service, &goal);
         let is_served = evidence.slots_here == 0 && evidence.slots_elsewhere >= spec.replicas as usize;
         let is_disruptive = stops_first && !spec.mode.is_global() && is_served;
         if failing.has_timed_out(now.mono, &evidence, is_disruptive) && !self.is_retrying(service.id, revision) {

@@ -6,6 +6,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use super::guard::POLL_INTERVAL;
 use super::rolling::wake;
 use super::{Agent, AgentAction, Slot};
 use crate::clock::{Instant, Now};
@@ -21,6 +22,7 @@ use crate::plan::{self, StateRef};
 use crate::reports::NodeReport;
 use crate::reports::standing::Standing;
 use crate::reports::task::TaskState;
+use crate::reports::waits::Wait;
 use crate::rules::Rules;
 
 /// How long a node that has booted alone waits for a late link, before it starts the tasks that are its own.
@@ -37,9 +39,6 @@ const RETURN_WAIT: Duration = Duration::from_secs(2);
 /// How long a node may be down and still keep its tasks. After a silence of [`FAILOVER_DELAY_MIN`], it can take
 /// another five seconds until the node is dialled again.
 const STAND_IN_TIME: Duration = Duration::from_secs(20);
-
-/// How often a waiting slot is checked.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Takeover {
@@ -139,30 +138,34 @@ impl Agent {
         }
     }
 
-    /// Returns `true` if a slot may start. Otherwise schedules another check.
-    pub(super) fn may_take_over(
+    /// Returns the reason why a slot must not start here because of other nodes that may run it, and then schedules
+    /// another check.
+    pub(super) fn takeover_wait(
         &mut self,
         now: Now,
         cluster: StateRef<'_>,
         service: &Service,
         slot: Slot,
         task: &TaskSpec,
-    ) -> bool {
+    ) -> Option<Wait> {
         let Takeover { resident, handed_over, delayed, .. } = &self.takeover;
         let belongs_here = resident.contains(&slot) || handed_over.contains(&slot);
         let is_allowed = belongs_here
             || (!delayed.contains(&slot) && self.is_allowed_by_standing(now, cluster, service, slot, task));
-        // The check for another writer applies to every slot, including a slot that belongs here.
-        let may_start = is_allowed && !self.may_write_on_other_side(cluster, service, slot, task);
 
-        if !may_start {
-            wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
-            if service.spec.guards_share(task) {
-                // A link can return for a moment, so the other side must confirm that it has heard from this node.
-                self.single_writer.arrive_again(now, slot);
-            }
+        // The guard applies to every slot, including a slot that belongs here.
+        let needs = service.spec.needs(task);
+        let guard_wait = needs.and_then(|needs| self.guard_wait(needs, cluster, service, slot));
+        if is_allowed && guard_wait.is_none() {
+            return None;
         }
-        may_start
+
+        wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
+        if needs.is_some() {
+            // A link can return for a moment, so the other side must confirm that it has heard from this node.
+            self.single_writer.arrive_again(now, slot);
+        }
+        Some(guard_wait.unwrap_or(Wait::Takeover))
     }
 
     fn is_allowed_by_standing(
@@ -184,7 +187,7 @@ impl Agent {
             && !mutation::on(Mutation::MinorityTakesAll);
 
         // A service that is new here may exist on the other side as well, so even a command starts no writer.
-        if is_guarded && task.container.mounts.iter().any(|mount| task.is_writable_share(mount)) {
+        if is_guarded && service.spec.has_exclusive_share(task) {
             return false;
         }
         if is_guarded && service.spec.mode.is_job() {
@@ -244,7 +247,7 @@ impl Agent {
             delay = delay.max(DOUBT_MAX);
         }
 
-        let recent = self.fence.away.iter().filter(|(_, since)| now.mono.since(**since) < delay.max(STAND_IN_TIME));
+        let recent = self.absences.since.iter().filter(|(_, since)| now.mono.since(**since) < delay.max(STAND_IN_TIME));
         let mut recent = recent.filter(|(node, _)| may_return(cluster, node)).peekable();
         if recent.peek().is_none() || is_taken_over(cluster) || mutation::on(Mutation::FailoverDelayIgnored) {
             return;

@@ -57,9 +57,6 @@ impl Agent {
         if self.is_held(service, aim.task, slot.1) {
             return Err(Wait::VolumeHeld);
         }
-        if !self.passes_fence(now, cluster, service, slot.1) {
-            return Err(Wait::Fence);
-        }
 
         // This moves the slot to the new revision, and a slot that has moved stays moved.
         if !self.is_restart_due(now, cluster, candidate) {
@@ -68,8 +65,8 @@ impl Agent {
         let block = block.ok_or(Wait::Addresses)?;
 
         // These checks report the wait and ask other nodes, which a finished slot must not do.
-        if !self.may_take_over(now, cluster, service, slot, aim.task) {
-            return Err(Wait::Takeover);
+        if let Some(wait) = self.takeover_wait(now, cluster, service, slot, aim.task) {
+            return Err(wait);
         }
         if !self.is_only_writer(now, cluster, slot, service, &goals.of(service)) {
             return Err(Wait::OtherWriter);

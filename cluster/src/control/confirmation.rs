@@ -8,8 +8,10 @@ use core::time::Duration;
 use super::Context;
 use crate::clock::Instant;
 use crate::id::NodeId;
+use crate::intent::model::service::writers::Needs;
 use crate::membership::member::{Member, MemberState};
 use crate::record::Record;
+use crate::reports::task::TaskState;
 use crate::rules::Rules;
 
 /// How long a node listens for the members that were off, before it relies on the confirmation again.
@@ -32,16 +34,14 @@ impl Confirmation {
     }
 
     /// Records that the members which do not respond now are off.
-    pub(crate) fn confirm(&mut self, ctx: &mut Context) {
+    pub(crate) fn confirm(&mut self, ctx: &Context) {
         self.off = silent(ctx).map(|member| (member.id, member.meta.epoch)).collect();
         self.interrupted_at = None;
-        ctx.is_takeover_restored = false;
     }
 
     /// Forgets the members that have returned. Returns `true` if the confirmation covers all members that are down.
     pub(super) fn update(&mut self, ctx: &mut Context, is_link_down: bool) -> bool {
         if self.off.is_empty() {
-            ctx.is_takeover_restored = false;
             self.persist(ctx);
             return false;
         }
@@ -62,8 +62,10 @@ impl Confirmation {
         // A member that has failed since may be running behind a partition, together with those that were off.
         if has_other_failed || (is_link_down && self.interrupted_at.is_some()) {
             self.interrupted_at = Some(ctx.now.mono);
+        } else {
+            // A writer would have stopped if this side had been away for long, and waiting would only stop it now.
+            self.interrupted_at.take_if(|at| ctx.now.mono.since(*at) >= LISTEN_TIME || runs_writer(ctx));
         }
-        self.interrupted_at.take_if(|at| ctx.now.mono.since(*at) >= LISTEN_TIME);
         self.interrupted_at.is_none() && !self.off.is_empty()
     }
 
@@ -79,6 +81,14 @@ impl Confirmation {
     pub(crate) fn record(&self) -> Option<Record> {
         (!self.persisted.is_empty()).then(|| Record::ConfirmedOff(self.persisted.clone()))
     }
+}
+
+/// Returns `true` if the only writer of a share runs on a member that is up.
+fn runs_writer(ctx: &Context) -> bool {
+    let reports = ctx.reports.iter().filter(|(node, _)| ctx.membership.is_up(node));
+    let running = reports.flat_map(|(_, report)| report.tasks.values()).filter(|task| task.state == TaskState::Running);
+    let mut services = running.filter_map(|task| ctx.intent.service(&task.service));
+    services.any(|service| service.spec.needs(&service.spec.task) == Some(Needs::NoRival))
 }
 
 /// Returns the members that are not alive, or whose report has not arrived.

@@ -1,16 +1,17 @@
 //! The state that all controllers work on.
 
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 
-use crate::clock::Now;
+use crate::clock::{Instant, Now};
 use crate::config::Config;
 use crate::gossip::{Gossip, Replica};
 use crate::hash;
-use crate::id::NodeId;
+use crate::id::{NodeId, RolloutId, ServiceId};
 use crate::intent::key::Key;
 use crate::intent::model::deployment::Deployment;
 use crate::intent::{Entry, Intent};
-use crate::knowledge::{ClockWatch, Knowledge, Step};
+use crate::knowledge::{ClockWatch, Coverage, Knowledge, Step};
 use crate::membership::Membership;
 use crate::membership::member::{Member, MemberState};
 use crate::outbox::Outbox;
@@ -28,8 +29,10 @@ pub(crate) struct Context {
     /// The time of the input that is being handled.
     pub(crate) now: Now,
     pub(crate) clock: ClockWatch,
-    /// See [`Knowledge::is_takeover_restored`].
-    pub(crate) is_takeover_restored: bool,
+    /// The coverage that follows from this node's standing. See [`Self::knowledge`].
+    pub(crate) coverage: Coverage,
+    /// When this node first judged each canary in its hold.
+    pub(crate) holds: BTreeMap<ServiceId, (RolloutId, Instant)>,
     pub(crate) intent: Intent,
     pub(crate) membership: Membership,
     pub(crate) reports: Reports,
@@ -116,18 +119,16 @@ impl Context {
     /// Returns the facts that decide whether this node may take a step that cannot be undone.
     pub(crate) fn knowledge(&self) -> Knowledge {
         Knowledge {
-            is_catching_up: !self.gossip.is_settled(),
-            standing: self.standing(),
-            is_takeover_restored: self.is_takeover_restored,
+            state: if self.gossip.is_settled() { self.coverage } else { Coverage::CatchingUp },
             has_clock_jumped: self.clock.has_jumped(),
             clock_check: self.clock.check,
             is_clock_settling: self.clock.is_settling(),
         }
     }
 
-    /// Returns `true` if this node knows the replicated state well enough to take a step that cannot be undone.
-    pub(crate) fn may_decide(&self) -> bool {
-        self.knowledge().doubt(Step::Irreversible).is_none()
+    /// Returns `true` if this node knows the replicated state well enough to take a step.
+    pub(crate) fn may_take(&self, step: Step) -> bool {
+        self.knowledge().doubt(step).is_none()
     }
 
     /// Returns the time by which records are deleted for their age.

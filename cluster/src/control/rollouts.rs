@@ -11,6 +11,7 @@ use super::{Context, verdicts};
 use crate::id::{NodeId, RolloutId};
 use crate::intent::model::service::Service;
 use crate::intent::model::update::Ruling;
+use crate::knowledge::Step;
 use crate::plan::rollout;
 
 #[derive(Clone, Debug, Default)]
@@ -47,7 +48,7 @@ impl RolloutController {
             trust: ctx.intent.trust_changes(),
             running: ctx.reports.running_changes(),
             rollouts: ctx.reports.rollout_changes(),
-            has_doubt: !ctx.may_decide(),
+            has_doubt: !ctx.may_take(Step::Verdict),
         };
         let is_due = changes != self.seen || plan_changed || self.is_waiting;
         if !is_due || !ctx.is_ready() {

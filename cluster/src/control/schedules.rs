@@ -265,7 +265,7 @@ fn is_ahead(scheduled: &Scheduled, now: Now) -> bool {
 }
 
 fn trusts_clock(ctx: &Context) -> bool {
-    ctx.knowledge().doubt(Step::Timed).is_none()
+    ctx.may_take(Step::Timed)
 }
 
 /// A manager whose clock is wrong is responsible only if all managers' clocks are wrong.

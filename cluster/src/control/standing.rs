@@ -8,8 +8,10 @@ use super::Context;
 use super::confirmation::Confirmation;
 use crate::clock::Instant;
 use crate::id::NodeId;
+use crate::knowledge::Coverage;
 use crate::membership::member::MemberState;
 use crate::mutation::{self, Mutation};
+use crate::plan;
 use crate::reports::standing::Standing;
 use crate::rules::Rules;
 
@@ -21,6 +23,8 @@ pub(crate) struct StandingController {
     pub(crate) is_link_down: bool,
     /// When the node started or its link came up. `None` once it has caught up or has stopped waiting.
     unsynced_since: Option<Instant>,
+    /// Whether a majority or an operator has shown since the start that this node's disk has not gone back in time.
+    is_disk_current: bool,
     pub(crate) confirmation: Confirmation,
     /// The members that this node reached when it last lacked a majority.
     side: BTreeSet<NodeId>,
@@ -30,7 +34,20 @@ pub(crate) struct StandingController {
 
 impl StandingController {
     pub(crate) fn new(now: Instant, confirmation: Confirmation) -> Self {
-        Self { is_link_down: false, unsynced_since: Some(now), confirmation, side: BTreeSet::new(), rejoined_at: None }
+        Self {
+            is_link_down: false,
+            unsynced_since: Some(now),
+            is_disk_current: false,
+            confirmation,
+            side: BTreeSet::new(),
+            rejoined_at: None,
+        }
+    }
+
+    /// Handles `shoal failover now`.
+    pub(crate) fn take_over(&mut self, ctx: &Context) {
+        self.confirmation.confirm(ctx);
+        self.is_disk_current = true;
     }
 
     /// Updates the standing in this node's report. Returns `true` if it has changed.
@@ -46,13 +63,28 @@ impl StandingController {
         if !standing.is_isolated() {
             self.unsynced_since = None;
             self.rejoined_at = None;
+            self.is_disk_current |= standing == Standing::Majority || ctx.membership.has_majority();
         }
+        ctx.coverage = self.coverage(ctx, standing);
 
         let is_changed = standing != ctx.standing();
         if is_changed {
             ctx.reports.report_standing(standing);
         }
         is_changed
+    }
+
+    fn coverage(&self, ctx: &Context, standing: Standing) -> Coverage {
+        if !standing.is_isolated() {
+            return if self.is_disk_current { Coverage::Majority } else { Coverage::AsStored };
+        }
+
+        // A member that returns joins the side only after this node has caught up with it.
+        let mut managers = ctx.membership.insiders().filter(|it| it.id != ctx.own && plan::manages(&ctx.intent, it));
+        if managers.all(|manager| self.side.contains(&manager.id) && ctx.membership.responds(manager)) {
+            return if self.is_disk_current { Coverage::Managers } else { Coverage::AsStored };
+        }
+        if standing == Standing::Unsynced { Coverage::CatchingUp } else { Coverage::Partial }
     }
 
     fn next(&mut self, ctx: &mut Context) -> Standing {
@@ -88,10 +120,9 @@ impl StandingController {
         }
 
         // Suspicions alone move no slot.
-        let members = ctx.membership.members();
-        ctx.membership.others_up().len() + 1 == members.len()
-            || ctx.membership.has_majority()
-            || members.values().all(|member| member.state != MemberState::Down)
+        let is_none_down = ctx.membership.members().values().all(|member| member.state != MemberState::Down);
+        ctx.membership.has_majority()
+            || (is_none_down && ctx.membership.tally(|member| member.state.is_up()).has_majority())
     }
 
     /// Returns `true` once this node knows what the returning members know. In a busy cluster, the digests may never

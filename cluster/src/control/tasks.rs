@@ -16,7 +16,7 @@ use crate::rules::Rules;
 
 #[derive(Clone, Debug)]
 pub(crate) struct TaskController {
-    agent: Agent,
+    pub(crate) agent: Agent,
     /// Whether the agent must reconcile even if the plan is unchanged.
     reconcile_due: bool,
     /// The tasks that were started or stopped in this turn, with the assignments at that moment.

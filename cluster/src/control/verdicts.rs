@@ -6,6 +6,7 @@ use super::Context;
 use crate::id::NodeId;
 use crate::intent::model::service::Service;
 use crate::intent::model::update::{Authority, Basis, Ruling, Verdict};
+use crate::knowledge::Step;
 use crate::membership::member::MemberState;
 use crate::reports::standing::Standing;
 use crate::rules::Rules;
@@ -13,9 +14,9 @@ use crate::rules::Rules;
 /// Returns this node's right to decide about the rollout of a service.
 fn authority(ctx: &Context, service: &Service) -> Authority {
     let author = service.changes.rollout_author().unwrap_or(service.author);
-    if ctx.may_decide() {
+    if ctx.may_take(Step::Verdict) {
         // The operator may be wrong about the other nodes, which may have reported an outcome of their own.
-        if ctx.knowledge().standing == Standing::TakenOver { Authority::Operator } else { Authority::Full }
+        if ctx.standing() == Standing::TakenOver { Authority::Operator } else { Authority::Full }
     } else if author == ctx.own || has_reported(ctx, &author) {
         Authority::Operator
     } else {
@@ -66,7 +67,7 @@ pub(super) fn may_promote(ctx: &Context, service: &Service) -> bool {
 ///
 /// Every manager does that at once, so that no client takes the pause for the outcome.
 pub(super) fn resumptions(ctx: &Context) -> Vec<Ruling> {
-    if ctx.intent.signatory().is_none() || !ctx.may_decide() {
+    if ctx.intent.signatory().is_none() || !ctx.may_take(Step::Verdict) {
         return Vec::new();
     }
 

@@ -10,7 +10,6 @@ use super::model::service::Service;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Feature {
     Job,
-    Fenced,
     /// The service has had a rollout.
     Rollout,
     /// The current version or an earlier version has ports.
@@ -22,12 +21,11 @@ pub(crate) enum Feature {
 }
 
 impl Feature {
-    const ALL: [Self; 6] = [Self::Job, Self::Fenced, Self::Rollout, Self::Ports, Self::Mounts, Self::Files];
+    const ALL: [Self; 5] = [Self::Job, Self::Rollout, Self::Ports, Self::Mounts, Self::Files];
 
     fn is_used_by(self, service: &Service) -> bool {
         match self {
             Self::Job => service.spec.mode.is_job(),
-            Self::Fenced => service.spec.is_fenced(),
             Self::Rollout => service.rollout.is_some(),
             Self::Ports => service.versions().any(|(_, spec)| !spec.endpoint.ports.is_empty()),
             Self::Mounts => service.versions().any(|(_, spec)| !spec.task.container.mounts.is_empty()),

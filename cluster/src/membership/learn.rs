@@ -24,7 +24,7 @@ impl Membership {
         if member.id == self.own.id {
             return self.refute_if_wrong(now, &member);
         }
-        if self.is_outsider(&member.id) {
+        if self.is_outsider(&member.id) || (member.has_shut_down() && !self.may_witness_shutdown(&member, from)) {
             return false;
         }
 

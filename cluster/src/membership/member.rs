@@ -43,6 +43,11 @@ mod shared {
 }
 
 impl Member {
+    /// Returns `true` if the member has announced that it stops. A member that was removed has left without doing so.
+    pub(crate) fn has_shut_down(&self) -> bool {
+        self.state == MemberState::Left && self.meta.leaving
+    }
+
     /// Returns `true` if this record wins over `other` when the two are merged.
     ///
     /// All nodes use the same total order: incarnation, then state, then metadata. The metadata differs at equal

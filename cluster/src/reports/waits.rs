@@ -27,8 +27,8 @@ pub enum Wait {
     VolumeElsewhere,
     /// One of the volumes is being moved, or the node's copy is outdated.
     VolumeHeld,
-    /// The service is fenced, and the fence does not allow the start yet.
-    Fence,
+    /// The service is fenced, and the node has no majority.
+    NoMajority,
     /// The restart delay has not expired, or the restart policy allows no further task.
     RestartPolicy,
     /// The node has no block of addresses, or no free address.

@@ -6,7 +6,6 @@ use super::Views;
 use crate::id::NodeId;
 use crate::intent::model::backups::BackupSchedule;
 use crate::intent::model::service::{Service, ServiceSpec};
-use crate::knowledge::{Knowledge, Step};
 use crate::plan::backups::{Facts, Status};
 use crate::reports::task::TaskState;
 
@@ -50,10 +49,9 @@ fn may_report(views: &Views, schedule: &BackupSchedule, node: &NodeId) -> bool {
 
 /// A backup of an outdated state would start a branch, or take the place of the current state.
 ///
-/// All nodes must choose the same runner, so this uses only the standing that a node has reported. The runner checks
-/// the rest of its knowledge itself.
+/// All nodes must choose the same runner, so this uses only what they all see. The runner checks its knowledge itself.
 fn may_save_state(views: &Views, node: &NodeId) -> bool {
-    let standing = views.failovers.get(node).map(|failover| failover.standing).unwrap_or_default();
-    let reported = Knowledge { standing, ..Knowledge::default() };
-    views.is_manager(node) && views.is_up(node) && reported.doubt(Step::Backup).is_none()
+    let is_isolated = views.failovers.get(node).is_some_and(|failover| failover.standing.is_isolated());
+    let mut managers = views.members.iter().filter(|member| views.is_manager(&member.id));
+    views.is_manager(node) && views.is_up(node) && (!is_isolated || managers.all(|manager| manager.state.is_up()))
 }

@@ -185,8 +185,8 @@ mod tests {
                 let expected = (before.as_ref(), intent.service_named(&written.spec.name));
                 prop_assert_eq!(changes, Vec::from_iter((expected != (None, None)).then_some(expected)));
 
-                let fenced = intent.services().filter(|service| service.spec.is_fenced());
-                prop_assert!(intent.services_with(Feature::Fenced).eq(fenced));
+                let jobs = intent.services().filter(|service| service.spec.mode.is_job());
+                prop_assert!(intent.services_with(Feature::Job).eq(jobs));
             }
         }
     }

@@ -209,15 +209,18 @@ fn jump_of_the_clock_does_not_shorten_the_hold() {
 }
 
 #[test]
-fn clock_that_disagrees_does_not_end_the_hold() {
-    let mut world = holding(web(AUTOMATIC));
-    let phase = judge(&mut world, 0, GOOD);
-    world.input(0, Input::ClockCheck(ClockCheck::Ahead));
-    world.run(2 * MINUTE);
-    assert_eq!(judge(&mut world, 0, GOOD), phase);
+fn clock_that_disagrees_neither_shortens_nor_prolongs_the_hold() {
+    for error_ms in [0, 3_600_000, -3_600_000] {
+        let mut world = holding(web(AUTOMATIC));
+        let phase = judge(&mut world, 0, GOOD);
+        world.clock_error_ms = error_ms;
+        world.input(0, Input::ClockCheck(ClockCheck::Ahead));
+        world.run(MINUTE / 2);
+        assert_eq!(judge(&mut world, 0, GOOD), phase);
 
-    world.input(0, Input::ClockCheck(ClockCheck::Agrees));
-    assert_eq!(judge(&mut world, 0, GOOD), Phase::Promoted);
+        world.run(MINUTE / 2);
+        assert_eq!(judge(&mut world, 0, GOOD), Phase::Promoted);
+    }
 }
 
 #[test]

@@ -809,7 +809,7 @@ fn end_vectors() -> Vec<(&'static str, Vec<u8>)> {
     use shoal_cluster::reports::waits::{Wait, Waits};
 
     let task = TaskReport { reported_end: Some(Unhealthy), is_stand_in: true, ..task() };
-    let waits = Waits::from([((task.service, 1), Wait::Fence), ((task.service, 2), Wait::Room)]);
+    let waits = Waits::from([((task.service, 1), Wait::NoMajority), ((task.service, 2), Wait::Room)]);
     vec![
         ("value task end", extension::encode(&task).split_off(wire::encode(&task).len())),
         ("value ends", wire::encode(&[NeverStarted, Exited, ServerStopped, Unhealthy, Interrupted])),

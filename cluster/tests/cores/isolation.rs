@@ -9,7 +9,7 @@ use shoal_cluster::intent::model::service::{Mode, PARTITION_LABEL, RestartCondit
 use shoal_cluster::intent::model::verbatim::HEARTBEAT;
 use shoal_cluster::knowledge::{Doubt, Step};
 use shoal_cluster::reports::standing::Standing;
-use shoal_cluster::{Command, Input, TaskEvent};
+use shoal_cluster::{Command, Input, TaskEvent, TrustCommand};
 
 use crate::support::{World, node_id, spec};
 
@@ -209,17 +209,48 @@ fn request_survives_restarts() {
 #[test]
 fn stored_request_allows_backups_but_no_deletions() {
     let mut world = taken_over(2, 1);
-    assert_eq!(world.views(0).knowledge.doubt(Step::Irreversible), None);
+    assert_eq!(world.views(0).knowledge.doubt(Step::Deletion), None);
 
     cut_power(&mut world, 0);
     world.start(0);
     assert_eq!(standing_after(&mut world, 10 * MINUTE), Standing::TakenOver);
     let knowledge = world.views(0).knowledge;
-    assert_eq!(knowledge.doubt(Step::Irreversible), Some(Doubt::TakeoverRestored));
+    assert_eq!(knowledge.doubt(Step::Deletion), Some(Doubt::Restarted));
     assert_eq!(knowledge.doubt(Step::Backup), None);
 
     world.apply(0, Command::TakeOver).unwrap();
-    assert_eq!(world.views(0).knowledge.doubt(Step::Irreversible), None);
+    assert_eq!(world.views(0).knowledge.doubt(Step::Deletion), None);
+}
+
+#[test]
+fn stored_request_blocks_no_deletions_with_a_majority() {
+    let mut world = taken_over(3, 2);
+    world.crash(0);
+    world.start(0);
+    world.run(2 * MINUTE);
+    assert_eq!(world.views(0).knowledge.doubt(Step::Deletion), None);
+}
+
+#[test]
+fn missing_worker_blocks_only_verdicts() {
+    let doubts = |world: &mut World| {
+        world.run(MINUTE);
+        [Step::Backup, Step::Deletion, Step::Verdict].map(|step| world.views(0).knowledge.doubt(step))
+    };
+
+    let mut world = World::newest(2);
+    world.side.insert(1);
+    assert_eq!(doubts(&mut world), [Some(Doubt::NoMajority); 3], "the other manager can write");
+
+    world.heal();
+    world.apply(0, Command::Trust(TrustCommand::Demote(node_id(1)))).unwrap();
+    world.run(MINUTE);
+    cut_power(&mut world, 1);
+    assert_eq!(doubts(&mut world), [None, None, Some(Doubt::NoMajority)]);
+
+    cut_power(&mut world, 0);
+    world.start(0);
+    assert_eq!(doubts(&mut world), [None, Some(Doubt::Restarted), Some(Doubt::Restarted)]);
 }
 
 #[test]

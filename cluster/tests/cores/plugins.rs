@@ -55,7 +55,7 @@ fn runs(world: &mut World, wanted: [usize; 3]) {
 fn global_volume_follows_its_tasks() {
     for service in [mounting("data", 2), per_slot(2)] {
         let mut world = settled();
-        assert!(service.guards_share(&service.task));
+        assert!(service.has_lease(&service.task));
         world.apply(0, Command::CreateService(service)).unwrap();
         runs(&mut world, [0, 0, 0]);
 

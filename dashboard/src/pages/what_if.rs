@@ -116,15 +116,12 @@ fn cards<'a>(snapshot: &'a Snapshot, failed: &BTreeSet<usize>, plan: &PlanAnswer
 
 fn forecast<'a>(context: &Context<'a>, failed: &BTreeSet<usize>, plan: &PlanAnswer) -> Forecast<'a> {
     let snapshot = context.snapshot;
-    let impacts = impact::of_services(snapshot, failed, plan);
+    let impacts = impact::of_services(snapshot, plan);
     let (tone, headline) = headline(&impacts);
 
     let mut notes = Vec::new();
     if !impact::survivors(snapshot, failed).any(|node| node.is_manager) {
         notes.push("No manager would be left, so the cluster would accept no changes until one returns.");
-    }
-    if impacts.iter().any(|impact| impact.is_fenced_off) {
-        notes.push("The remaining nodes would not be a majority, so fenced services would stop.");
     }
 
     let unlisted = snapshot.services.iter().filter(|service| service.is_global || impact::has_ended(service));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use shoal_cluster::Views;
-use shoal_cluster::knowledge::Step;
+use shoal_cluster::knowledge::{Knowledge, Step};
 use tokio::sync::watch;
 
 use crate::clock::CheckedClock;
@@ -31,7 +31,7 @@ impl ExpiryClock {
 
     /// Returns the time, or `None` if this node must not delete anything by its age now.
     pub(crate) fn now(&mut self) -> Option<SystemTime> {
-        let knowledge = self.views.as_ref().map(|views| views.borrow().knowledge).unwrap_or_default();
+        let knowledge = self.views.as_ref().map_or(Knowledge::ALONE, |views| views.borrow().knowledge);
         self.clock.read(knowledge, Step::ByClock)
     }
 }

@@ -16,7 +16,7 @@ use shoal_engine::images::copies;
 use shoal_sys::readers;
 use tokio::task::JoinError;
 
-use crate::describe::names::{node_name, slot_name};
+use crate::describe::names::{node_name, service_name, slot_name};
 use crate::describe::{attempts, host_data};
 
 type Slot = (ServiceId, u32);
@@ -61,6 +61,7 @@ fn status_of(views: &Views, id: NodeId) -> DrainStatus {
         up: is_up(views, &id),
         drained: views.nodes.get(&id).is_some_and(|node| node.spec.availability == Availability::Drain),
         blocked: blocked(views, &forecast, id, &affected),
+        needed_by: needed_by(views, &forecast, id),
         left_behind: left_behind(views, &forecast, id, &live),
         running: live.iter().map(|slot| slot_name(views, slot)).collect(),
         starting: affected.iter().filter(is_moving).map(|slot| slot_name(views, slot)).collect(),
@@ -113,6 +114,15 @@ fn blocked(views: &Views, forecast: &Forecast, id: NodeId, affected: &BTreeSet<S
         });
     }
     blocked
+}
+
+/// Returns the running services that stop if the drained node `id` shuts down.
+fn needed_by(views: &Views, forecast: &Forecast, id: NodeId) -> Vec<String> {
+    let stopped = views.stopped_by_shutdown(&forecast.after.assignments(), id);
+    let running = views.tasks.iter().filter(|task| task.report.state == TaskState::Running && is_up(views, &task.node));
+    let services: BTreeSet<ServiceId> =
+        running.map(slot_of).filter(|slot| stopped.contains(slot)).map(|(service, _)| service).collect();
+    services.iter().map(|service| service_name(views, service)).collect()
 }
 
 /// Describes the slots with a live task on the node `id` that move away from their data in a bind mount.

@@ -1,7 +1,7 @@
 //! Checks that two nodes never run the same slot of a fenced service at once, under any fault.
 //!
 //! The checker looks at the simulated containers, which outlive their daemon until their lease expires. See
-//! `docs/internals/membership.md#fenced-services`.
+//! `docs/internals/membership.md#one-writer`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

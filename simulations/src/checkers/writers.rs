@@ -3,6 +3,7 @@
 
 use shoal_cluster::intent::model::service::TaskSpec;
 use shoal_cluster::intent::model::service::container::MountSource;
+use shoal_cluster::intent::model::service::writers::Needs;
 use shoal_cluster::intent::model::update::{UpdateOrder, Verdict};
 use shoal_cluster::{Cluster, ServiceId, TaskOrder};
 
@@ -24,7 +25,8 @@ pub(super) fn stops_first(core: &Cluster, id: &ServiceId) -> bool {
 /// Returns `true` if a node may stop this task because the other side of a partition could replace it.
 pub(super) fn yields_share(core: &Cluster, order: &TaskOrder) -> bool {
     let service = core.intent().service(&order.service);
-    service.is_some_and(|service| service.spec.guards_share(&order.spec)) && !core.membership().has_majority()
+    service.is_some_and(|service| service.spec.needs(&order.spec) == Some(Needs::NoRival))
+        && !core.membership().has_majority()
 }
 
 /// Returns `true` if a task has a writable share or bind mount. The workload never mounts sockets.

@@ -162,12 +162,20 @@ impl Scenario {
         let options: Vec<String> = nodes.iter().map(|node| format!("{option} node{node}")).collect();
         self.type_line(&format!("shoal plan {}", options.join(" ")));
 
-        let core = self.core();
-        let changes: Vec<Change> = nodes.iter().map(|node| change(self.world.nodes[node].id)).collect();
-        let moves = forecast::Forecast::of(core.plan().inputs().as_ref().clone(), &changes).moves();
-        let slots = moves.iter().filter_map(|moved| {
-            let name = core.intent().service(&moved.slot.0)?.spec.name.as_str();
-            Some((Service::all().find(|service| service.name() == name)?, moved.slot.1))
+        let ids: Vec<NodeId> = nodes.iter().map(|node| self.world.nodes[node].id).collect();
+        let changes: Vec<Change> = ids.into_iter().map(change).collect();
+        let at = self.at();
+        let Some(Daemon::Current(core)) = &mut self.world.nodes[at].daemon else {
+            panic!("the operator's manager runs no daemon");
+        };
+
+        let views = core.views();
+        let forecast = forecast::Forecast::of(views.inputs.as_ref().clone(), &changes);
+        let mut slots = views.stopped_by_failures(&forecast.after.assignments(), &changes);
+        slots.extend(forecast.moves().iter().map(|moved| moved.slot));
+        let slots = slots.iter().filter_map(|(id, slot)| {
+            let name = views.service(id)?.spec.name.as_str();
+            Some((Service::all().find(|service| service.name() == name)?, *slot))
         });
         self.model.forecast = Some(Forecast { slots: slots.collect(), side });
     }
@@ -180,7 +188,7 @@ impl Scenario {
         let refusal = |step| views.knowledge.doubt(step).map(|doubt| doubt.to_string());
         let mut readings = Readings {
             backup_refusal: refusal(Step::Backup),
-            clean_up_refusal: refusal(Step::Irreversible),
+            clean_up_refusal: refusal(Step::Deletion),
             ..Readings::default()
         };
 

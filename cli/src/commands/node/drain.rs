@@ -48,6 +48,17 @@ pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) 
         output.warning(warning);
     }
 
+    if let Some(risk) = majority_risk(&status)
+        && !args.force
+    {
+        output.warning(&risk);
+        ensure!(
+            ask(&format!("Drain {} anyway?", status.node))?,
+            "{} is not safe to reboot, and nothing was changed. Use --force to drain it anyway",
+            status.node
+        );
+    }
+
     let moves = choose_moves(args, &status, client, output).await?;
     let stopping = stopping(&status.blocked, &moves);
     if !stopping.is_empty() && !args.force {
@@ -91,9 +102,23 @@ pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) 
         bail!("{node} is drained, but {}", blocked.describe());
     }
 
-    output.line(&format!("{node} is drained and safe to reboot."))?;
+    match majority_risk(&status) {
+        Some(risk) => output.line(&format!("{node} is drained, but {risk}."))?,
+        None => output.line(&format!("{node} is drained and safe to reboot."))?,
+    }
     output.note(&format!("To use it again, run: shoal node update --availability active {node}"));
     Ok(ExitCode::SUCCESS)
+}
+
+fn majority_risk(status: &DrainStatus) -> Option<String> {
+    let DrainStatus { node, needed_by, .. } = status;
+    (!needed_by.is_empty()).then(|| {
+        format!(
+            "a shutdown of {node} stops {}, because the other nodes have no majority without it. Start or remove the \
+             missing nodes first",
+            needed_by.join(", ")
+        )
+    })
 }
 
 async fn fetch(args: &DrainArgs, client: &Client) -> anyhow::Result<DrainStatus> {

@@ -254,6 +254,10 @@ fn stopping(drain: &DrainStatus, services: &Services) -> BTreeMap<String, String
         }
     }
 
+    for service in &drain.needed_by {
+        stopping.insert(service.clone(), "the other nodes have no majority without this node".to_owned());
+    }
+
     // The forecast leaves out global services. Only their slots have the plain name of the service.
     for slot in &drain.running {
         if services.running(slot) == 1 {

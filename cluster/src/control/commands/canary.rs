@@ -37,11 +37,11 @@ pub(super) fn promote(ctx: &mut Context, id: ServiceId) -> Result<Receipt, Comma
 pub(super) fn judge(ctx: &mut Context, id: ServiceId, rollout: RolloutId, evidence: &Evidence) -> Receipt {
     if ctx.is_ready()
         && !ctx.intent.is_frozen(&id)
+        && let Some(now_ms) = hold_clock_ms(ctx, id, rollout)
         && let Some(service) = ctx.intent.service(&id)
-        && service.rollout.is_some_and(|current| current.id == rollout)
         && let Some(canary) = ctx.intent.undecided_canary(service)
     {
-        let phase = next_phase(service, &canary, evidence, ctx.state(), ctx.now.wall_ms);
+        let phase = next_phase(service, &canary, evidence, ctx.state(), now_ms);
         if phase != canary.phase
             && may_advance(ctx, service, canary.phase, phase)
             && let Some(ruling) = verdicts::permitted(ctx, ruling(id, rollout, phase))
@@ -52,25 +52,31 @@ pub(super) fn judge(ctx: &mut Context, id: ServiceId, rollout: RolloutId, eviden
     Receipt::Done
 }
 
-/// Returns `true` if this node knows enough to move a canary to the phase `next`.
-fn may_advance(ctx: &Context, service: &Service, current: Phase, next: Phase) -> bool {
-    // A rejection does not wait for the clock. `verdicts::permitted` decides whether it rolls the update back.
-    if matches!(next, Phase::Rejected(_)) {
-        return true;
+/// Returns the time by which a canary's hold is measured, or `None` unless the rollout has an undecided canary.
+///
+/// A clock that is in doubt may have changed since the hold began. The hold then counts only for as long as this node
+/// has watched it.
+fn hold_clock_ms(ctx: &mut Context, id: ServiceId, rollout: RolloutId) -> Option<u64> {
+    let service = ctx.intent.service(&id).filter(|service| service.rollout.is_some_and(|it| it.id == rollout))?;
+    let Some(since_ms) = ctx.intent.undecided_canary(service)?.phase.since_ms() else { return Some(ctx.now.wall_ms) };
+
+    ctx.holds
+        .retain(|other, (watched, _)| ctx.intent.service(other).is_some() && (*other != id || *watched == rollout));
+    let (_, watched_since) = *ctx.holds.entry(id).or_insert((rollout, ctx.now.mono));
+    if ctx.knowledge().doubt_about_clock().is_none() {
+        return Some(ctx.now.wall_ms);
     }
-    if !can_time_hold(ctx, current) {
-        return false;
-    }
-    next != Phase::Promoted || verdicts::may_promote(ctx, service)
+    Some(since_ms.saturating_add(ctx.now.mono.since(watched_since).as_millis() as u64))
 }
 
-/// A clock that disagrees with the others may have changed since the hold began, for example during a restart. A start
-/// that is dated during a jump to the past would end the hold as soon as the clock returns.
-fn can_time_hold(ctx: &Context, phase: Phase) -> bool {
-    let knowledge = ctx.knowledge();
-    match phase.since_ms() {
-        Some(_) => knowledge.doubt_about_clock().is_none(),
-        None => knowledge.doubt(Step::Timed) != Some(Doubt::ClockJumped),
+/// Returns `true` if this node knows enough to move a canary to the phase `next`.
+fn may_advance(ctx: &Context, service: &Service, current: Phase, next: Phase) -> bool {
+    match next {
+        // `verdicts::permitted` decides whether a rejection rolls the update back.
+        Phase::Rejected(_) => true,
+        Phase::Promoted => verdicts::may_promote(ctx, service),
+        // A start that is dated during a jump to the past would end the hold as soon as the clock returns.
+        _ => current != Phase::Starting || ctx.knowledge().doubt(Step::Timed) != Some(Doubt::ClockJumped),
     }
 }
 

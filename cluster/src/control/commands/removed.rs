@@ -16,6 +16,7 @@ use crate::intent::model::object::{Data, DataKind, Network};
 use crate::intent::model::removed::RemovedObject;
 use crate::intent::model::table::Row;
 use crate::io::CommandError;
+use crate::knowledge::Step;
 use crate::membership::member::MemberState;
 use crate::plan;
 use crate::rules::Rules;
@@ -30,7 +31,7 @@ pub(super) fn needs_copy(ctx: &Context) -> bool {
     let mut managers = ctx.membership.insiders().filter(|member| plan::manages(&ctx.intent, member));
     let is_manager_silent = managers.any(|member| member.state != MemberState::Alive);
 
-    let has_doubt = !ctx.may_decide();
+    let has_doubt = !ctx.may_take(Step::Deletion);
     let has_other_managers = ctx.intent.role_log().managers().any(|node| node != ctx.own);
     ctx.intent.rules() >= Rules::V17 && (is_manager_silent || (has_doubt && has_other_managers))
 }

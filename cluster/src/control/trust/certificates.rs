@@ -119,8 +119,8 @@ pub(super) fn maintain(ctx: &mut Context, authenticated: &BTreeSet<NodeId>, cont
 }
 
 fn needs_renewal(ctx: &Context, certificate: &Certificate, root: ObjectId, lifetime_ms: u64) -> bool {
-    let expires_soon = ctx.now.wall_ms >= certificate.until_ms.saturating_sub(lifetime_ms / 3)
-        && ctx.knowledge().doubt(Step::Timed).is_none();
+    let expires_soon =
+        ctx.now.wall_ms >= certificate.until_ms.saturating_sub(lifetime_ms / 3) && ctx.may_take(Step::Timed);
     let lifetime_changed = certificate.until_ms.saturating_sub(certificate.issued_ms) != lifetime_ms;
     let role_changed = certificate.manager != is_manager(ctx, certificate.node);
 

@@ -12,6 +12,7 @@ use crate::intent::key::{Key, Kind};
 use crate::intent::model::contents::{ContentRef, ContentState, ContentVersion};
 use crate::intent::model::table::Row;
 use crate::intent::{Feature, Intent};
+use crate::knowledge::Step;
 use crate::limits::UNUSED_CONTENTS_MAX;
 use crate::plan;
 
@@ -53,7 +54,7 @@ impl Retention {
 /// Returns `true` if a manager may have written services that this node does not know. A majority does not rule
 /// that out, because the other managers accept writes too.
 pub(crate) fn may_lack_services(ctx: &Context) -> bool {
-    !ctx.may_decide()
+    !ctx.may_take(Step::Deletion)
         || ctx.membership.insiders().any(|member| !member.state.is_up() && plan::manages(&ctx.intent, member))
 }
 

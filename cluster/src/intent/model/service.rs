@@ -36,7 +36,7 @@ pub mod runtime;
 pub(super) mod settings;
 mod task;
 pub mod volume_template;
-pub(crate) mod writers;
+pub mod writers;
 
 pub use task::{ImageRef, RESTART_DELAY_MAX, Resources, RestartCondition, RestartPolicy, TaskSpec};
 
@@ -251,7 +251,7 @@ impl ServiceSpec {
     }
 
     /// Returns `true` if the service runs only on the majority side of a partition, so that no slot ever runs on both
-    /// sides. See `docs/internals/membership.md#fenced-services`.
+    /// sides. See `docs/internals/membership.md#one-writer`.
     pub fn is_fenced(&self) -> bool {
         self.labels.get(PARTITION_LABEL).is_some_and(|value| value == FENCED)
     }

@@ -5,9 +5,11 @@ use std::time::Duration;
 use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::intent::model::service::container::{Mount, VolumeName, VolumeOptions};
 use shoal_cluster::intent::model::service::{PARTITION_LABEL, ServiceSpec};
+use shoal_cluster::plan::forecast::Change;
 use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, TaskId, TrustCommand};
 
+use super::shut_down;
 use crate::support::{World, node_id, spec};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -222,4 +224,143 @@ fn available_writer_keeps_running() {
     world.side.insert(writer);
     world.run(60 * SECOND);
     assert_eq!(world.all_containers().count(), 2);
+}
+
+fn fenced() -> ServiceSpec {
+    let mut spec = spec("db", 1);
+    spec.labels.insert(PARTITION_LABEL.to_owned(), "fenced".to_owned());
+    spec
+}
+
+#[test]
+fn nodes_that_have_shut_down_may_return_behind_a_partition() {
+    for spec in [database(), fenced()] {
+        let (mut world, writer, others) = cluster(3, spec);
+        for node in &others {
+            shut_down(&mut world, *node);
+        }
+        assert_eq!(writer_after(&mut world, 20), None, "the last of three nodes has no majority");
+
+        world.side.insert(writer);
+        for node in &others {
+            world.start(*node);
+        }
+        assert!(node_after(&mut world, 120).is_some_and(|node| node != writer));
+    }
+}
+
+#[test]
+fn one_of_two_nodes_has_the_majority_after_a_shutdown() {
+    for spec in [database(), fenced()] {
+        let (mut world, writer, others) = cluster(2, spec);
+        shut_down(&mut world, writer);
+        let successor = writer_after(&mut world, 20);
+        assert_eq!(successor.map(|(node, _)| node), Some(others[0]));
+
+        world.side.insert(writer);
+        world.start(writer);
+        assert_eq!(writer_after(&mut world, 400), successor);
+    }
+}
+
+#[test]
+fn nodes_that_shut_down_together_get_no_majority_apart() {
+    let (mut world, ..) = cluster(2, fenced());
+    for node in 0..2 {
+        world.apply(node, Command::Leave).unwrap();
+    }
+    world.run(SECOND);
+
+    world.side.insert(0);
+    for node in 0..2 {
+        power_off(&mut world, node);
+        world.start(node);
+    }
+    assert_eq!(writer_after(&mut world, 400), None);
+}
+
+#[test]
+fn replicas_on_one_share_stay_on_the_last_node() {
+    let mut world = World::newest(3);
+    world.apply(0, Command::CreateService(ServiceSpec { replicas: 3, ..database() })).unwrap();
+    world.run(20 * SECOND);
+    let own = *world.nodes[0].containers.keys().next().unwrap();
+
+    power_off(&mut world, 1);
+    power_off(&mut world, 2);
+    world.run(120 * SECOND);
+    assert!(world.nodes[0].containers.contains_key(&own));
+    assert_eq!(world.nodes[0].containers.len(), 3);
+}
+
+#[test]
+fn daemon_restart_keeps_a_confirmed_writer() {
+    let (mut world, writer, others) = cluster(3, database());
+    for node in others {
+        power_off(&mut world, node);
+    }
+    writer_after(&mut world, 60);
+    world.apply(writer, Command::TakeOver).unwrap();
+    let before = writer_after(&mut world, 10);
+    assert!(before.is_some());
+
+    world.crash(writer);
+    world.start(writer);
+    assert!(!world.core(writer).may_take_lease());
+    assert_eq!(writer_after(&mut world, 8), before);
+    assert!(world.core(writer).may_take_lease());
+    assert_eq!(writer_after(&mut world, 60), before);
+}
+
+#[test]
+fn restarting_daemon_takes_no_lease_while_it_is_cut_off() {
+    for spec in [database(), fenced()] {
+        let (mut world, writer, _) = cluster(3, spec);
+        world.side.insert(writer);
+        world.crash(writer);
+        world.start(writer);
+
+        while !world.nodes[writer].containers.is_empty() {
+            assert!(!world.core(writer).may_take_lease());
+            world.run(SECOND);
+        }
+        world.run(2 * SECOND);
+        assert!(world.core(writer).may_take_lease(), "later tasks need the lease");
+    }
+}
+
+#[test]
+fn forecast_names_what_a_lost_majority_stops() {
+    // The numbers are the nodes and the dead nodes. The results are for a failure and a shutdown of one more node.
+    for (spec, count, dead, expected) in [
+        (database(), 3, 0, [false, false]),
+        (database(), 3, 1, [true, true]),
+        (database(), 4, 1, [false, false]),
+        (fenced(), 4, 1, [true, true]),
+        (fenced(), 2, 0, [true, false]),
+    ] {
+        for (is_orderly, stops) in [false, true].into_iter().zip(expected) {
+            let (mut world, writer, others) = cluster(count, spec.clone());
+            for node in &others[1..][..dead] {
+                power_off(&mut world, *node);
+            }
+            let before = writer_after(&mut world, 30);
+
+            let lost = node_id(others[0]);
+            let views = world.views(writer);
+            let predicted = if is_orderly {
+                views.stopped_by_shutdown(&views.assignments, lost)
+            } else {
+                views.stopped_by_failures(&views.assignments, &[Change::Fail(lost)])
+            };
+            assert_eq!(!predicted.is_empty(), stops, "{count} nodes, {dead} dead");
+
+            if is_orderly {
+                shut_down(&mut world, others[0]);
+            } else {
+                power_off(&mut world, others[0]);
+            }
+            assert_eq!(writer_after(&mut world, 60) != before, stops, "{count} nodes, {dead} dead");
+        }
+    }
 }

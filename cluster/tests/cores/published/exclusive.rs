@@ -136,6 +136,25 @@ fn start_first_update_reuses_the_only_resource() {
     });
 }
 
+#[test]
+fn update_keeps_the_old_resources_until_it_ends() {
+    let has_gpus = |world: &World| world.all_containers().any(|order| !order.resources.is_empty());
+    let mut world = gpu_world();
+    let mut spec = with_gpus("old", 1, 3);
+    spec.update.monitor_ms = 30_000;
+    let old = create(&mut world, 0, spec).unwrap();
+    world.run(Duration::from_secs(60));
+
+    update(&mut world, 0, old, |spec| spec.task.container.generic_resources.clear()).unwrap();
+    world.run_until("the old task has stopped", |world| !has_gpus(world));
+    create(&mut world, 0, with_gpus("new", 1, 3)).unwrap();
+    world.run(Duration::from_secs(15));
+    assert!(world.views(0).verdict(&old).is_open() && !has_gpus(&world), "a rollback would stop the new service");
+
+    world.run_until("the new service runs", |world| has_gpus(world));
+    assert!(!world.views(0).verdict(&old).is_open());
+}
+
 fn relabel(world: &mut World, node: usize, key: &str, value: &str) {
     world.apply(node, Command::Relabel([(key.to_owned(), value.to_owned())].into())).unwrap();
 }

@@ -3,7 +3,6 @@
 use std::collections::{BTreeSet, HashMap};
 
 use shoal_api::status::PlanAnswer;
-use shoal_cluster::membership::member::MemberState;
 
 use crate::snapshot::{Node, Service, Snapshot, State};
 use crate::widgets::Badge;
@@ -16,8 +15,6 @@ pub(super) struct Impact<'a> {
     pub(super) after: usize,
     /// The number of tasks that start again on another node.
     pub(super) moved: usize,
-    /// Whether the service stops because the remaining nodes are not a majority.
-    pub(super) is_fenced_off: bool,
 }
 
 /// Starts with the worst outcome.
@@ -72,12 +69,8 @@ pub(super) fn has_ended(service: &Service) -> bool {
 }
 
 /// Returns the affected services, starting with the worst outcome.
-pub(super) fn of_services<'a>(snapshot: &'a Snapshot, failed: &BTreeSet<usize>, plan: &PlanAnswer) -> Vec<Impact<'a>> {
-    let counts = |node: &&Node| node.counts_for_majority && node.state != MemberState::Left;
-    let has_majority =
-        2 * survivors(snapshot, failed).filter(counts).count() > snapshot.nodes.iter().filter(counts).count();
-
-    let unaffected = |service| Impact { service, before: 0, after: 0, moved: 0, is_fenced_off: false };
+pub(super) fn of_services<'a>(snapshot: &'a Snapshot, plan: &PlanAnswer) -> Vec<Impact<'a>> {
+    let unaffected = |service| Impact { service, before: 0, after: 0, moved: 0 };
     let mut impacts: HashMap<&str, Impact<'a>> =
         snapshot.services.iter().map(|service| (service.name.as_str(), unaffected(service))).collect();
 
@@ -97,10 +90,7 @@ pub(super) fn of_services<'a>(snapshot: &'a Snapshot, failed: &BTreeSet<usize>, 
     }
 
     let mut affected = Vec::new();
-    for mut impact in impacts.into_values() {
-        if impact.service.is_fenced && !has_majority && impact.before > 0 {
-            impact = Impact { after: 0, moved: 0, is_fenced_off: true, ..impact };
-        }
+    for impact in impacts.into_values() {
         if (impact.moved > 0 || impact.after < impact.before) && !has_ended(impact.service) {
             affected.push(impact);
         }

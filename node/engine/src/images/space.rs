@@ -53,7 +53,7 @@ pub async fn watch(images: Arc<Images>, policy: Policy) {
 
         // Only time that this node has observed counts, so neither a wrong clock nor an outage ages an image.
         let views = images.views.borrow().clone();
-        if views.knowledge.doubt(Step::Irreversible).is_none() {
+        if views.knowledge.doubt(Step::Deletion).is_none() {
             uncounted += BUSY_INTERVAL;
         }
 
@@ -181,7 +181,7 @@ fn removal_of(
     is_disk_full: bool,
 ) -> Option<Removal> {
     // The other nodes may have deployed an image that looks unused here.
-    let may_expire = !policy.keeps_old_images && views.knowledge.doubt(Step::Irreversible).is_none();
+    let may_expire = !policy.keeps_old_images && views.knowledge.doubt(Step::Deletion).is_none();
     if may_expire && needs.has_expired(image, false) {
         return Some(Removal::Now);
     }

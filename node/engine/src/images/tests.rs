@@ -17,12 +17,12 @@ use shoal_cluster::intent::model::node::{Availability, NodeIntent, NodeSpec};
 use shoal_cluster::intent::model::object::Encrypted;
 use shoal_cluster::intent::model::service::{ImageRef, Service, ServiceSpec, TaskSpec};
 use shoal_cluster::intent::model::update::Verdict;
+use shoal_cluster::knowledge::Coverage;
 use shoal_cluster::limits::IMAGES_PER_NODE_MAX;
 use shoal_cluster::membership::member::{Member, MemberState, NodeMeta, Role};
 use shoal_cluster::name::Name;
 use shoal_cluster::plan::placement::{Amounts, Inputs, NodeInput, Placement, ServiceInput};
 use shoal_cluster::plan::routes::Routes;
-use shoal_cluster::reports::standing::Standing;
 use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::view::{Agreement, RolloutView, TaskView};
 use shoal_cluster::wire::extension;
@@ -490,7 +490,7 @@ fn node_in_doubt_removes_only_spare_copies() {
     let folder = tempfile::tempdir().unwrap();
     let store = ImageStore::open(folder.path()).unwrap();
     let mut views = views(1, &[]);
-    views.knowledge.standing = Standing::Minority;
+    views.knowledge.state = Coverage::Partial;
     for version in 1..=13 {
         deploy(&store, &mut views, &format!("app:{version}"));
         prune(&store, &views, node(1), FULL);
@@ -499,7 +499,7 @@ fn node_in_doubt_removes_only_spare_copies() {
     prune(&store, &views, node(1), FULL);
     assert_eq!(versions_in(&store), (1..=4).chain(6..=13).collect::<Vec<_>>());
 
-    views.knowledge.standing = Standing::TakenOver;
+    views.knowledge.state = Coverage::Managers;
     prune(&store, &views, node(1), FULL);
     assert_eq!(versions_in(&store), [12, 13]);
 }

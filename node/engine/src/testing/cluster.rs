@@ -149,7 +149,7 @@ pub fn views() -> Views {
         settled: true,
         is_recovering: false,
         has_own_tasks: true,
-        knowledge: Default::default(),
+        knowledge: shoal_cluster::knowledge::Knowledge::ALONE,
         majority: true,
         rollouts: BTreeMap::new(),
         removed: BTreeMap::new(),

@@ -240,7 +240,7 @@ fn retention(views: &Views, schedule: ObjectId) -> Result<Retention, Obstacle> {
 
     let keep = current.spec.keep;
     let has_periods = keep != Retention { last: keep.last, ..Retention::default() };
-    if let Some(doubt) = views.knowledge.doubt(if has_periods { Step::ByClock } else { Step::Irreversible }) {
+    if let Some(doubt) = views.knowledge.doubt(if has_periods { Step::ByClock } else { Step::Deletion }) {
         return Err(Obstacle::Doubt(doubt));
     }
     if views.backup_status(current, now_ms()).findings().error.is_some() {
@@ -283,7 +283,7 @@ async fn record(node: &BackupAccess, result: &BackupResult) -> bool {
 mod tests {
     use shoal_cluster::intent::model::object::ObjectName;
     use shoal_cluster::knowledge::ClockCheck;
-    use shoal_cluster::reports::standing::Standing;
+    use shoal_cluster::knowledge::Coverage;
 
     use super::*;
 
@@ -306,10 +306,10 @@ mod tests {
             [BackupSchedule { id, spec, since_ms: 0, requests: 1, known_slots: 0 }].into_iter().collect();
         assert_eq!(retention(&views, id), Ok(keep));
 
-        views.knowledge.standing = Standing::Minority;
+        views.knowledge.state = Coverage::Partial;
         assert_eq!(retention(&views, id), Err(Obstacle::Doubt(Doubt::NoMajority)));
 
-        views.knowledge.standing = Standing::TakenOver;
+        views.knowledge.state = Coverage::Managers;
         views.knowledge.clock_check = ClockCheck::Ahead;
         assert_eq!(retention(&views, id), Err(Obstacle::Doubt(Doubt::ClockDisagrees)));
     }

@@ -76,7 +76,7 @@ pub(super) async fn extend(node: &BackupAccess) -> anyhow::Result<()> {
 }
 
 fn extensions(views: &Views) -> Vec<Extension> {
-    let may_extend = views.upgrade.rules() >= Rules::V17 && views.knowledge.doubt(Step::Irreversible).is_none();
+    let may_extend = views.upgrade.rules() >= Rules::V17 && views.knowledge.doubt(Step::Deletion).is_none();
     if views.backups.schedules.is_empty() || !may_extend {
         return Vec::new();
     }

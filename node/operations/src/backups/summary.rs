@@ -19,8 +19,8 @@ use super::ERROR_BYTES_MAX;
 use crate::describe::names::node_name;
 use crate::volumes::inventories::is_up;
 
-const NO_CURRENT_MANAGER: &str = "no manager has caught up with a majority of the nodes, so the cluster state may be \
-                                  outdated (if the missing nodes are off, run `shoal failover now`)";
+const NO_CURRENT_MANAGER: &str = "no manager reaches a majority of the nodes or all other managers, so the cluster \
+                                  state may be outdated (if the missing nodes are off, run `shoal failover now`)";
 
 /// Explains why no node can run a backup at the moment.
 fn obstacle(views: &Views, status: &Status<'_>) -> Option<String> {

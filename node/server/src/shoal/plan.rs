@@ -215,7 +215,9 @@ fn check_joins(changes: &[Change]) -> Result<(), ApiError> {
 
 fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
     let forecast = Forecast::of(Inputs::clone(&views.inputs), changes);
-    let planned = forecast.after.assignments();
+    let placed = forecast.after.assignments();
+    let stopped = views.stopped_by_failures(&placed, changes);
+    let planned: Assignments = placed.iter().filter(|(slot, _)| !stopped.contains(slot)).collect();
     let before = views.with_running_jobs(forecast.before.assignments(), &[]);
     let after = views.with_running_jobs(planned.clone(), changes);
     let moves = Move::between(&before, &after);
@@ -227,8 +229,12 @@ fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
         slot: format!("{}.{}", service_name(views, &one.slot.0), one.slot.1),
         from: one.from.map(|node| named(&node)),
         to: one.to.map(|node| named(&node)),
-        why: forecast.why(one).map(|why| explain(views, &one.slot, &why)).unwrap_or_default()
-            + &loss_note(views, one, changes),
+        why: if stopped.contains(&one.slot) {
+            "it must not run twice, and the remaining nodes would not be a majority".to_owned()
+        } else {
+            forecast.why(one).map(|why| explain(views, &one.slot, &why)).unwrap_or_default()
+                + &loss_note(views, one, changes)
+        },
     });
 
     let inputs = [forecast.before.inputs(), forecast.after.inputs()];
@@ -245,7 +251,7 @@ fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
         nodes: nodes.collect(),
         moved: moves.len() as u64,
         moves: shown.collect(),
-        pending: forecast.after.pending().saturating_sub(after.len() - planned.len()) as u64,
+        pending: (forecast.after.pending() + stopped.len()).saturating_sub(after.len() - planned.len()) as u64,
         assignments: assigned(views, &after, named),
         reserved: Reserved::of(forecast.after.inputs(), &planned),
         approximate: has_join || forecast.is_approximate(),

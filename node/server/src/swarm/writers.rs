@@ -63,7 +63,7 @@ fn overlap(spec: &ServiceSpec) -> Option<Overlap> {
         return writable().find_map(volume_name).filter(|_| is_replicated).map(Overlap::StartFirst);
     }
 
-    if spec.labels.contains_key(PARTITION_LABEL) || is_tied_to_one_node(spec) || spec.guards_share(&spec.task) {
+    if spec.labels.contains_key(PARTITION_LABEL) || is_tied_to_one_node(spec) || spec.has_lease(&spec.task) {
         return None;
     }
 

@@ -8,7 +8,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::container::{Mount, MountSource, VolumeName};
-use super::{PARTITION_LABEL, ServiceSpec, TaskSpec};
+use super::{Mode, PARTITION_LABEL, ServiceSpec, TaskSpec};
 use crate::intent::model::update::UpdateOrder;
 
 /// Data that outlives the tasks that write to it.
@@ -17,6 +17,15 @@ pub(crate) enum Storage {
     Volume(VolumeName),
     /// A path on the host, or the device of a share, which volumes with different names can have in common.
     Path(String),
+}
+
+/// What the node of a task that must not run twice needs in order to keep that task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Needs {
+    /// The service is fenced.
+    Majority,
+    /// The task is the only writer of a share. It runs for as long as no other node could start it.
+    NoRival,
 }
 
 /// The directories of a host that hold no lasting data.
@@ -108,12 +117,32 @@ impl ServiceSpec {
         self.update.order == UpdateOrder::StopFirst && !self.mode.is_global()
     }
 
-    /// Returns `true` if tasks with this spec stop when their daemon is silent, and are replaced only after that.
+    /// Returns what a node needs in order to keep a task with this spec, if the task must not run twice.
+    pub fn needs(&self, task: &TaskSpec) -> Option<Needs> {
+        if self.is_fenced() {
+            return Some(Needs::Majority);
+        }
+        (self.has_lease(task) && self.has_exclusive_share(task)).then_some(Needs::NoRival)
+    }
+
+    /// Returns `true` if tasks with this spec stop when their daemon is silent.
     ///
-    /// This is the default for tasks that write to a share. Either value of [`PARTITION_LABEL`] overrides it.
-    pub fn guards_share(&self, task: &TaskSpec) -> bool {
-        self.stops_first()
-            && !self.labels.contains_key(PARTITION_LABEL)
-            && task.container.mounts.iter().any(|mount| task.is_writable_share(mount))
+    /// This is the default for tasks that write to a share, even for several replicas, because scaling down to one
+    /// replica restarts no task. Either value of [`PARTITION_LABEL`] overrides it.
+    pub fn has_lease(&self, task: &TaskSpec) -> bool {
+        let writes_to_share = task.container.mounts.iter().any(|mount| task.is_writable_share(mount));
+        self.is_fenced() || (writes_to_share && self.stops_first() && !self.labels.contains_key(PARTITION_LABEL))
+    }
+
+    /// Returns `true` if a task writes to a share that is not common to several replicas.
+    pub(crate) fn has_exclusive_share(&self, task: &TaskSpec) -> bool {
+        let has_replicas = self.mode == Mode::Replicated && self.replicas > 1;
+        let mut shares = task.container.mounts.iter().filter(|mount| task.is_writable_share(mount));
+        shares.any(|mount| match &mount.source {
+            MountSource::Volume { name: Some(name), .. } if has_replicas => {
+                task.container.varying_template(name).is_some()
+            }
+            _ => true,
+        })
     }
 }

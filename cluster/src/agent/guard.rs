@@ -1,8 +1,7 @@
-//! Keeps a task from writing to a share while the other side of a partition may replace it.
+//! Keeps a task that must not run twice from running while the other side of a partition may replace it.
 //!
-//! The other side starts a writer only with a majority, and only after a delay ([`super::single_writer`]). A node
-//! therefore stops its writers when the missing members could form a majority. Unlike a fenced task, a writer keeps
-//! running in a tie, such as the loss of one of two nodes. See `docs/internals/rollouts.md#writers-in-a-partition`.
+//! The other side starts such a task only with a majority, and only after a delay ([`super::single_writer`]). Within
+//! that delay, a node stops the tasks whose [`Needs`] it does not meet. See `docs/internals/membership.md#one-writer`.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -13,15 +12,18 @@ use super::takeover::is_taken_over;
 use super::{Agent, AgentAction, Slot};
 use crate::clock::{Instant, Now};
 use crate::id::NodeId;
-use crate::intent::model::service::{Service, TaskSpec};
+use crate::intent::model::service::Service;
+use crate::intent::model::service::writers::Needs;
 use crate::io::TaskCommand;
 use crate::membership::member::MemberState;
+use crate::mutation::{self, Mutation};
 use crate::plan::{self, StateRef};
 use crate::reports::standing::Standing;
 use crate::reports::task::TaskState;
+use crate::reports::waits::Wait;
 use crate::rules::Rules;
 
-/// How long an outnumbered node keeps its writers, because daemons may only be restarting. The rest of
+/// How long a node keeps its tasks without enough members, because daemons may only be restarting. The rest of
 /// [`crate::limits::FENCE`] is for noticing the partition.
 const GRACE: Duration = Duration::from_secs(10);
 
@@ -29,57 +31,82 @@ const GRACE: Duration = Duration::from_secs(10);
 /// from members that have not heard from it.
 const STEADY: Duration = Duration::from_secs(5);
 
-/// How often a node with writers checks its peers. Suspicions do not change the plan, so they do not wake the agent.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a node checks its guarded tasks and its waiting slots. Suspicions do not change the plan, so they do not
+/// wake the agent.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-const STOP_REASON: &str = "stopped writing to a share, because its node could not reach most of the cluster";
+const STOP_REASON: &str = "stopped so that it cannot run twice, because its node could not reach most of the cluster";
 
-/// This node's recent history of being outnumbered.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Shares {
+pub(super) struct Guard {
+    without_majority: Grace,
+    outnumbered: Grace,
+    /// Whether the agent has found that no task here is at risk of running twice.
+    is_clear: bool,
+}
+
+/// This node's recent history of reaching too few members.
+#[derive(Clone, Copy, Debug, Default)]
+struct Grace {
     /// When the last [`GRACE`] began.
-    outnumbered_at: Option<Instant>,
-    /// Since when the node has not been outnumbered. `None` while it is.
+    began: Option<Instant>,
+    /// Since when the node has reached enough members. `None` while it does not.
     safe_since: Option<Instant>,
 }
 
-impl Shares {
-    /// Records whether the node is outnumbered now. Returns `true` if its writers must stop.
-    fn observe(&mut self, now: Instant, is_outnumbered: bool) -> bool {
-        if !is_outnumbered {
+impl Grace {
+    /// Records whether the node reaches too few members now. Returns `true` if its tasks must stop.
+    fn observe(&mut self, now: Instant, is_at_risk: bool) -> bool {
+        if !is_at_risk {
             self.safe_since.get_or_insert(now);
             return false;
         }
 
         if self.safe_since.take().is_some_and(|since| now.since(since) >= STEADY) {
-            self.outnumbered_at = None;
+            self.began = None;
         }
-        now.since(*self.outnumbered_at.get_or_insert(now)) >= GRACE
+        now.since(*self.began.get_or_insert(now)) >= GRACE
     }
 }
 
 impl Agent {
-    /// Stops the writers that the other side of a partition is about to replace, and gives up their slots.
-    pub(super) fn stop_outnumbered_writers(&mut self, now: Now, cluster: StateRef<'_>) {
-        let must_stop = self.shares.observe(now.mono, is_outnumbered(cluster, &self.own));
+    /// Returns `true` if the last reconciliation found no task that another node could be about to replace.
+    pub(crate) fn is_guard_clear(&self) -> bool {
+        self.guard.is_clear
+    }
+
+    /// Stops the tasks that the other side of a partition is about to replace, and gives up their slots.
+    pub(super) fn stop_guarded(&mut self, now: Now, cluster: StateRef<'_>) {
+        let is_fence_due = self.guard.without_majority.observe(now.mono, lacks_majority(cluster));
+        let is_share_due = self.guard.outnumbered.observe(now.mono, is_outnumbered(cluster, &self.own));
+        self.guard.is_clear = true;
 
         // Exited tasks are included, so that a slot between two tasks is given up too.
-        let mut replaceable = Vec::new();
+        let mut due = Vec::new();
         for task in self.tasks.values() {
+            if task.report.state.is_final() && !self.takeover.resident.contains(&task.slot()) {
+                continue;
+            }
             let Some(service) = cluster.intent.service(&task.report.service) else { continue };
-            let is_in_use = !task.report.state.is_final() || self.takeover.resident.contains(&task.slot());
             let spec = task_spec(service, task.report.revision).unwrap_or(&service.spec.task);
-            if !is_in_use || !service.spec.guards_share(spec) {
+            let Some(needs) = service.spec.needs(spec) else { continue };
+
+            wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
+            if self.meets(needs, cluster, service, task.report.slot) {
                 continue;
             }
 
-            wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
-            if must_stop && !self.is_irreplaceable(cluster, service, task.report.slot) {
-                replaceable.push((task.report.id, task.slot()));
+            self.guard.is_clear = false;
+            let is_due = match needs {
+                Needs::Majority => is_fence_due,
+                Needs::NoRival => is_share_due,
+            };
+            if is_due {
+                due.push((task.report.id, task.slot()));
             }
         }
 
-        for (id, slot) in replaceable {
+        for (id, slot) in due {
             // The slot may soon run elsewhere, so its next task here must wait like the task of a slot that has moved.
             self.takeover.give_up(slot);
             self.single_writer.arrive_again(now, slot);
@@ -95,22 +122,38 @@ impl Agent {
         }
     }
 
-    /// Returns `true` if a writer must not start here, because it may run on the other side of a partition.
-    pub(super) fn may_write_on_other_side(
+    /// Returns `true` if this node may keep a slot's task now.
+    fn meets(&self, needs: Needs, cluster: StateRef<'_>, service: &Service, slot: u32) -> bool {
+        match needs {
+            Needs::Majority => !lacks_majority(cluster),
+            Needs::NoRival => !is_outnumbered(cluster, &self.own) || self.is_irreplaceable(cluster, service, slot),
+        }
+    }
+
+    /// Returns the reason why a guarded slot must not start here: it may run on the other side of a partition.
+    pub(super) fn guard_wait(
         &self,
+        needs: Needs,
         cluster: StateRef<'_>,
         service: &Service,
         slot: Slot,
-        task: &TaskSpec,
-    ) -> bool {
-        if !service.spec.guards_share(task) {
-            return false;
+    ) -> Option<Wait> {
+        let may_keep = self.meets(needs, cluster, service, slot.1);
+        match needs {
+            Needs::Majority => (!may_keep).then_some(Wait::NoMajority),
+            Needs::NoRival => (!may_keep || self.may_have_lasting_rival(cluster, slot)).then_some(Wait::Takeover),
         }
-        if is_outnumbered(cluster, &self.own) && !self.is_irreplaceable(cluster, service, slot.1) {
-            return true;
-        }
+    }
+
+    /// Returns `true` if a writer that starts here could run next to another one for as long as a partition lasts.
+    fn may_have_lasting_rival(&self, cluster: StateRef<'_>, slot: Slot) -> bool {
         if self.takeover.resident.contains(&slot) {
             return false;
+        }
+
+        // The other side can have a majority that leaves out this node, while this side sees a tie.
+        if !cluster.membership.own().meta.counts && !is_taken_over(cluster) {
+            return true;
         }
 
         // In a tie, the other side keeps its writer for as long as it likes. So does a node with an earlier release.
@@ -147,6 +190,10 @@ impl Agent {
     }
 }
 
+fn lacks_majority(cluster: StateRef<'_>) -> bool {
+    !cluster.membership.has_majority() && !mutation::on(Mutation::FenceIgnored)
+}
+
 /// Returns `true` if the missing members could form a majority, and no operator has confirmed that they are off.
 fn is_outnumbered(cluster: StateRef<'_>, own: &NodeId) -> bool {
     // A node that is cut off may count a manager as up long after it has last heard from that manager.
@@ -163,9 +210,9 @@ mod tests {
 
     /// Returns the second at which writers stop. Each `x` is a second in which the node is outnumbered.
     fn stops_at(seconds: &str) -> Option<usize> {
-        let mut shares = Shares::default();
+        let mut grace = Grace::default();
         let at = |second: usize| Instant::from_micros(second as u64 * 1_000_000);
-        seconds.chars().enumerate().position(|(second, state)| shares.observe(at(second), state == 'x'))
+        seconds.chars().enumerate().position(|(second, state)| grace.observe(at(second), state == 'x'))
     }
 
     #[test]

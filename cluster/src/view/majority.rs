@@ -1,0 +1,61 @@
+//! Predicts which slots stop because the loss of some nodes takes the majority from the others.
+
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+
+use super::Views;
+use crate::id::{NodeId, ServiceId};
+use crate::intent::model::service::writers::Needs;
+use crate::membership::majority::{Presence, Tally};
+use crate::plan::forecast::Change;
+use crate::plan::placement::Assignments;
+
+impl Views {
+    /// Returns the slots in `assignments` that run nowhere after the failures among these changes.
+    pub fn stopped_by_failures(&self, assignments: &Assignments, changes: &[Change]) -> BTreeSet<(ServiceId, u32)> {
+        let mut failed = Vec::new();
+        for change in changes {
+            if let Change::Fail(node) = change {
+                failed.push(*node);
+            }
+        }
+        self.stopped_without(assignments, &failed, Presence::Missing)
+    }
+
+    /// Returns the slots in `assignments` that run nowhere after the orderly shutdown of a node.
+    pub fn stopped_by_shutdown(&self, assignments: &Assignments, node: NodeId) -> BTreeSet<(ServiceId, u32)> {
+        self.stopped_without(assignments, &[node], Presence::ShutDown)
+    }
+
+    fn stopped_without(
+        &self,
+        assignments: &Assignments,
+        lost: &[NodeId],
+        loss: Presence,
+    ) -> BTreeSet<(ServiceId, u32)> {
+        let members = self.members.iter().filter(|member| !self.removed.contains_key(&member.id));
+        let tally = Tally::of(members, |member| match Presence::of(member, member.state.is_up()) {
+            Presence::Reached if lost.contains(&member.id) => loss,
+            presence => presence,
+        });
+
+        let mut stopped = BTreeSet::new();
+        if !lost.iter().any(|node| self.is_up(node)) || tally.has_majority() {
+            return stopped;
+        }
+
+        for service in self.services.iter() {
+            let (_, task) = service.effective(self.verdict(&service.id));
+            let Some(needs) = service.spec.needs(task) else { continue };
+
+            for (slot, node) in assignments.slots(&service.id) {
+                let mut volumes = task.container.volumes_of_slot(slot);
+                let has_own_volume = volumes.any(|name| self.volumes.get(&name) == Some(&node));
+                if needs == Needs::Majority || lost.contains(&node) || (tally.is_outnumbered() && !has_own_volume) {
+                    stopped.insert((service.id, slot));
+                }
+            }
+        }
+        stopped
+    }
+}
