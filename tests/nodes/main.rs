@@ -78,6 +78,7 @@ fn main() -> Result<ExitCode> {
     all.extend(upgrade::suites());
     all.extend([
         Suite::new("operating/failover", operating::failover::tests()),
+        Suite::new("operating/majority", operating::majority::tests()),
         Suite::new("operating/boot", operating::boot::tests()),
         Suite::new("operating/daemon", operating::daemon::tests()),
         Suite::new("cluster/one", cluster::tests_on_one_node()),

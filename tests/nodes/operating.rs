@@ -6,6 +6,7 @@ mod backups;
 pub(crate) mod boot;
 pub(crate) mod daemon;
 pub(crate) mod failover;
+pub(crate) mod majority;
 mod rebalancing;
 mod slot_volumes;
 mod start_failures;

@@ -27,6 +27,7 @@ pub(super) fn start(
     let views = &shared.views;
     let runtime = shared.runtime.clone();
 
+    let leaving = Arc::default();
     let handler = QueryHandler {
         own,
         data: data.to_owned(),
@@ -38,11 +39,12 @@ pub(super) fn start(
         https: https.clone(),
         task_users: Arc::clone(&shared.task_users),
         audit: Arc::clone(&audit),
+        leaving: Arc::clone(&leaving),
         views: views.clone(),
     };
     let handler = handler.into_fn();
     let send = tasks::querier(own, Arc::clone(&handler), transport.clone(), views.clone());
-    let queries = Queries { own, send, views: views.clone() };
+    let queries = Queries { own, send, leaving, views: views.clone() };
     supervisor::spawn_permanent("audit-copies", copier::run(Arc::clone(&audit), queries.clone()));
 
     let task_counts = Arc::new(TaskCounts::default());

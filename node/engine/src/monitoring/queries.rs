@@ -14,7 +14,7 @@ use shoal_cluster::{NodeId, TaskId, Views};
 use shoal_containers::Runtime;
 use shoal_overlay::Overlay;
 use shoal_sys::readers;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{RwLock, Semaphore, watch};
 use tokio::time::timeout;
 
 use super::audit::{AuditLog, Filter, Line};
@@ -64,13 +64,15 @@ pub enum Query {
     Release(TaskId),
     /// Returns whether the node knows at least one of these objects. Since format 17.
     Knows(Vec<Wanted>),
+    /// Returns whether the node is a manager that is not about to leave. Since format 18.
+    Stays,
 }
 
 impl Query {
     /// Returns `true` if the cluster itself depends on the response, which therefore must not wait for read requests.
     fn is_internal(&self) -> bool {
         // The verdict on a canary needs the request counts.
-        matches!(self, Self::CopyAudit { .. } | Self::Release(_) | Self::Traffic { .. })
+        matches!(self, Self::CopyAudit { .. } | Self::Release(_) | Self::Traffic { .. } | Self::Stays)
     }
 }
 
@@ -79,6 +81,8 @@ impl Query {
 pub struct Queries {
     pub own: NodeId,
     pub send: QueryFn,
+    /// Locked for writing while this node handles a request to leave.
+    pub leaving: Arc<RwLock<()>>,
     pub views: watch::Receiver<Arc<Views>>,
 }
 
@@ -159,6 +163,8 @@ pub struct QueryHandler {
     pub https: Https,
     pub task_users: Arc<TaskUsers>,
     pub audit: Arc<AuditLog>,
+    /// See [`Queries::leaving`].
+    pub leaving: Arc<RwLock<()>>,
     pub views: watch::Receiver<Arc<Views>>,
 }
 
@@ -221,6 +227,12 @@ impl QueryHandler {
             Query::Knows(wanted) => {
                 let views = Arc::clone(&self.views.borrow());
                 serde_json::to_vec(&wanted.iter().any(|object| object.is_in(&views)))
+            }
+            Query::Stays => {
+                let views = self.views();
+                let is_leaving =
+                    self.leaving.try_read().is_err() || views.member(&own).is_none_or(|it| it.meta.leaving);
+                serde_json::to_vec(&(views.is_manager(&own) && !is_leaving))
             }
             Query::Release(task) => serde_json::to_vec(&self.task_users.release(task).await),
             Query::Requests(filter) => serde_json::to_vec(&requests::local(&self.https, &self.data, filter).await?),

@@ -1,7 +1,12 @@
 //! Determines whether a cluster has a manager, and whether it keeps one when a node leaves.
 
+use std::collections::BTreeMap;
+
+use futures::StreamExt;
 use shoal_cluster::reports::standing::Standing;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, Views};
+use shoal_engine::monitoring::queries::{Queries, Query};
 
 /// The reason why a manager may leave only with `--force`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -20,6 +25,8 @@ pub enum LeaveRisk {
         "this manager has not caught up with the cluster, and may be its last manager. Wait or start the other nodes"
     )]
     Unsynced,
+    #[error("no other manager has confirmed that it stays, so the cluster could be left without a manager. Try again")]
+    Unconfirmed,
 }
 
 /// Returns the reason why the cluster may be left without a manager if the node `own` leaves now.
@@ -37,6 +44,32 @@ pub fn leave_risk(views: &Views, own: &NodeId) -> Option<LeaveRisk> {
         return Some(LeaveRisk::LastManager);
     }
     (views.standing == Standing::Unsynced).then_some(LeaveRisk::Unsynced)
+}
+
+/// Like [`leave_risk`], but also asks the other managers, which may have received the same command at this moment.
+///
+/// The caller must hold [`Queries::leaving`]. Of two managers that both do, at least one then sees the other's lock.
+pub async fn confirm_leave(views: &Views, queries: &Queries) -> Result<(), LeaveRisk> {
+    if let Some(risk) = leave_risk(views, &queries.own) {
+        return Err(risk);
+    }
+    if !views.is_manager(&queries.own) {
+        return Ok(());
+    }
+
+    let mut asked = BTreeMap::new();
+    for member in views.members.iter().filter(|it| it.id != queries.own && views.is_manager(&it.id)) {
+        if member.meta.rules() >= Rules::V18 {
+            asked.insert(member.id, Query::Stays);
+        } else if member.state.is_up() && !member.meta.leaving {
+            // An earlier release cannot be asked.
+            return Ok(());
+        }
+    }
+
+    let answers = queries.ask_each::<bool>(asked);
+    let is_confirmed = answers.any(|(_, stays)| std::future::ready(stays == Ok(true))).await;
+    if is_confirmed { Ok(()) } else { Err(LeaveRisk::Unconfirmed) }
 }
 
 /// Returns `true` if any member is a manager, even if it is down.

@@ -168,7 +168,7 @@ mod tests {
             None => std::future::pending().boxed(),
         });
 
-        let queries = Queries { own: node(1), send, views };
+        let queries = Queries { own: node(1), send, leaving: Arc::default(), views };
         let view_refresh = ViewThrottle::default().view_refresh();
         wait_for(&queries, &view_refresh, vec![wanted(ObjectKind::Service, "web")]).await;
         count.load(Ordering::Relaxed)

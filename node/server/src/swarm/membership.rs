@@ -21,6 +21,7 @@ use shoal_mesh::identity::admission::DEFAULT_PORT;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::managers;
 use shoal_operations::membership::{Endpoints, JoinRequest, MembershipState};
+use shoal_operations::monitoring::MonitoringAccess;
 use shoal_sys::host;
 use tokio::sync::oneshot;
 
@@ -29,6 +30,7 @@ use super::{lock, nodes, settings};
 use crate::http::body::Parsed;
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::Params;
+use crate::monitoring;
 
 /// The port on which Swarm managers admit nodes.
 const SWARM_PORT: u16 = 2377;
@@ -125,7 +127,8 @@ async fn enter(
 }
 
 /// `POST /swarm/leave`: hands over this node's tasks and images, leaves the cluster permanently, and then responds.
-pub(crate) async fn leave(State(cluster): State<ClusterAccess>, params: Params) -> Result<impl IntoResponse, ApiError> {
+pub(crate) async fn leave(State(node): State<MonitoringAccess>, params: Params) -> Result<impl IntoResponse, ApiError> {
+    let cluster = node.cluster.clone();
     let MembershipState::Member(daemon) = &cluster.membership else {
         if cluster.is_locked() {
             if !params.flag("force") {
@@ -136,8 +139,10 @@ pub(crate) async fn leave(State(cluster): State<ClusterAccess>, params: Params) 
         return Err(ApiError::Unavailable("This node is not part of a swarm".to_owned()));
     };
 
+    let queries = &monitoring::member_sources(&node)?.queries;
+    let _leaving = queries.leaving.write().await;
     if !params.flag("force")
-        && let Some(risk) = managers::leave_risk(&cluster.views(), &cluster.about.id)
+        && let Err(risk) = managers::confirm_leave(&cluster.views(), queries).await
     {
         return Err(ApiError::Unavailable(format!("{risk}, or use `--force` to suppress this message.")));
     }
