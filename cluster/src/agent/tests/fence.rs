@@ -98,7 +98,7 @@ fn confirmations_from_before_a_split_expire() {
     world.membership = seen(&[(1, Suspect), (2, Down)]);
     world.settle();
     world.membership = seen(&[(1, Alive), (2, Alive)]);
-    pass_and_confirm(&mut world, SECOND, &[2]);
+    pass_and_confirm(&mut world, SECOND * 2, &[2]);
     assert!(world.running().is_empty(), "node 1 last confirmed before node 2 was briefly down");
 
     pass_and_confirm(&mut world, SECOND, &[1]);
@@ -150,7 +150,7 @@ fn minority_stops_fenced_tasks() {
 
     world.membership = seen(&[(1, Down), (2, Suspect)]);
     world.settle();
-    world.pass(SECOND * 3);
+    world.pass(SECOND * 10);
     assert!(world.running().is_empty() && world.drained.is_empty());
     world.pass(SECOND * 600);
     assert_eq!(world.started.len(), 1);
@@ -170,7 +170,7 @@ fn fenced_task_outlasts_only_a_short_absence() {
     for state in [Suspect, Alive, Down] {
         world.membership = seen(&[(1, state)]);
         world.settle();
-        world.pass(SECOND * 2);
+        world.pass(SECOND * 9);
         assert_eq!(world.running(), [(1, 1)]);
     }
 

@@ -113,6 +113,17 @@ fn only_writable_data_mounts_stop_first() {
 }
 
 #[test]
+fn report_from_before_an_absence_stops_no_writer() {
+    let mut world = running_here(database_on_share());
+    report_remote(&mut world, &[(1, TaskState::Running)]);
+    world.reports.mark_unconfirmed(id(1), 1, true);
+
+    world.assigned = Some(id(1));
+    world.hand_over();
+    assert_eq!(world.running(), [(1, 1)]);
+}
+
+#[test]
 fn start_first_service_moves_without_a_gap() {
     let mut service = database(1);
     service.spec.update.order = UpdateOrder::StartFirst;

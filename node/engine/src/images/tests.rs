@@ -17,7 +17,7 @@ use shoal_cluster::intent::model::node::{Availability, NodeIntent, NodeSpec};
 use shoal_cluster::intent::model::object::Encrypted;
 use shoal_cluster::intent::model::service::{ImageRef, Service, ServiceSpec, TaskSpec};
 use shoal_cluster::intent::model::update::Verdict;
-use shoal_cluster::knowledge::Coverage;
+use shoal_cluster::knowledge::{Coverage, Knowledge};
 use shoal_cluster::limits::IMAGES_PER_NODE_MAX;
 use shoal_cluster::membership::member::{Member, MemberState, NodeMeta, Role};
 use shoal_cluster::name::Name;
@@ -144,7 +144,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         settled: true,
         is_recovering: false,
         has_own_tasks: true,
-        knowledge: Default::default(),
+        knowledge: Knowledge::ALONE,
         majority: true,
         members,
         blocks: BTreeMap::new(),
