@@ -2,7 +2,7 @@
 //!
 //! The lease is a file in memory whose modification time the driver updates every second while its loop is running.
 //! Such a task is stopped when the file has not been updated for too long. See
-//! `docs/internals/membership.md#fenced-services`.
+//! `docs/internals/membership.md#the-lease`.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,8 +19,6 @@ use shoal_cluster::{Cluster, NodeId};
 use tokio::time::Instant;
 
 const TOUCH_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a new daemon may need to find the tasks that its predecessor has left running.
-const RECOVERY_MAX: Duration = Duration::from_secs(10);
 
 /// Returns the path of a node's lease file.
 ///
@@ -54,7 +52,6 @@ fn link(path: &Path, target: &Path) -> io::Result<()> {
 pub struct Lease {
     renewals: SyncSender<()>,
     renewed: Option<Instant>,
-    started: Instant,
 }
 
 impl Lease {
@@ -68,11 +65,15 @@ impl Lease {
                 }
             }
         });
-        Self { renewals, renewed: None, started: Instant::now() }
+        Self { renewals, renewed: None }
     }
 
     pub(super) fn renew_if_due(&mut self, core: &Cluster) {
-        if self.is_due(|| core.membership().has_majority(), || runs_fenced_tasks(core)) {
+        let is_due = match self.renewed {
+            Some(renewed) => renewed.elapsed() >= TOUCH_INTERVAL,
+            None => core.may_take_lease(),
+        };
+        if is_due {
             self.renew();
         }
     }
@@ -81,15 +82,6 @@ impl Lease {
         self.renewed = Some(Instant::now());
         // This fails if an earlier renewal is still waiting.
         let _ = self.renewals.try_send(());
-    }
-
-    /// A new daemon takes over its predecessor's lease only if it has the majority or no fenced tasks. Otherwise a
-    /// daemon that keeps restarting would keep them running on a node that is cut off.
-    fn is_due(&self, has_majority: impl Fn() -> bool, runs_fenced_tasks: impl Fn() -> bool) -> bool {
-        match self.renewed {
-            Some(renewed) => renewed.elapsed() >= TOUCH_INTERVAL,
-            None => has_majority() || (self.started.elapsed() >= RECOVERY_MAX && !runs_fenced_tasks()),
-        }
     }
 }
 
@@ -102,12 +94,6 @@ fn touch(file: &Path) -> io::Result<()> {
     }
 }
 
-fn runs_fenced_tasks(core: &Cluster) -> bool {
-    let Some(report) = core.reports().of(&core.membership().own().id) else { return false };
-    let mut fenced = core.intent().services().filter(|service| service.spec.is_fenced());
-    fenced.any(|service| report.tasks_in(service.id, 0..=u32::MAX).any(|task| !task.state.is_final()))
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::SystemTime;
@@ -115,23 +101,6 @@ mod tests {
     use nix::sched::{CloneFlags, unshare};
 
     use super::*;
-
-    #[test]
-    fn new_daemon_needs_the_majority_or_no_fenced_tasks() {
-        let renews = |age: Duration, has_majority: bool, runs_fenced_tasks: bool| {
-            let lease = Lease { started: Instant::now() - age, ..Lease::new(PathBuf::new()) };
-            lease.is_due(|| has_majority, || runs_fenced_tasks)
-        };
-
-        assert!(renews(Duration::ZERO, true, true));
-        assert!(!renews(Duration::ZERO, false, false), "the tasks may not have been found yet");
-        assert!(!renews(RECOVERY_MAX, false, true));
-        assert!(renews(RECOVERY_MAX, false, false));
-    }
-
-    fn modified(path: &Path) -> SystemTime {
-        fs::metadata(path).unwrap().modified().unwrap()
-    }
 
     #[test]
     fn earlier_releases_share_the_lease() {
