@@ -53,7 +53,8 @@ pub(crate) fn own_membership(meta: NodeMeta) -> Membership {
 
 /// Creates the membership of node 0 with these other members.
 pub(crate) fn membership(others: &[(u8, MemberState)]) -> Membership {
-    let mut membership = own_membership(Arc::unwrap_or_clone(member(0, MemberState::Alive).meta));
+    let meta = Arc::unwrap_or_clone(member(0, MemberState::Alive).meta);
+    let mut membership = own_membership(NodeMeta { counts: true, ..meta });
     for (number, state) in others {
         membership.restore(member(*number, *state));
     }

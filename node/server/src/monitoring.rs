@@ -16,6 +16,6 @@ use shoal_operations::monitoring::MonitoringAccess;
 use crate::http::error::ApiError;
 
 /// Returns the sources that only a running member has.
-pub(crate) fn member_sources(node: &MonitoringAccess) -> Result<&MemberSources, ApiError> {
+fn member_sources(node: &MonitoringAccess) -> Result<&MemberSources, ApiError> {
     node.monitoring.member.as_ref().ok_or_else(|| ApiError::not_member(&node.cluster))
 }

@@ -61,6 +61,7 @@ fn running_here(service: Service) -> World {
     let replicas = service.spec.replicas as usize;
     let mut world = World::new(&[service]).recovered(Vec::new());
     world.confirm_arrivals();
+    world.pass(SECOND);
     assert_eq!(world.running().len(), replicas);
     world
 }
@@ -241,6 +242,7 @@ fn share_waits_until_a_down_node_has_stopped_writing() {
         assert!(world.started.is_empty(), "{state:?}");
 
         world.pass(SECOND * 3);
+        world.pass(SECOND);
         assert_eq!(world.running(), [(1, 1)]);
         assert!(world.started[0].fenced, "the task has a lease");
     }
@@ -254,6 +256,7 @@ fn share_is_not_restarted_on_old_reports() {
     assert_eq!(world.running(), []);
 
     world.confirm_arrivals();
+    world.pass(SECOND);
     assert_eq!(world.running(), [(1, 1)]);
 }
 

@@ -249,7 +249,8 @@ fn nodes_that_left_together_find_each_other() {
     }
     network.run(Duration::from_millis(50));
     for number in 0..4 {
-        assert!((0..4).all(|other| network.state(number, other) == Some(MemberState::Left)));
+        // Each could otherwise use the shutdown of the others to break a tie.
+        assert!((0..4).all(|other| (network.state(number, other) == Some(MemberState::Left)) == (other == number)));
         network.kill(number, false);
     }
 

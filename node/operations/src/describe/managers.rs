@@ -46,13 +46,10 @@ pub fn leave_risk(views: &Views, own: &NodeId) -> Option<LeaveRisk> {
     (views.standing == Standing::Unsynced).then_some(LeaveRisk::Unsynced)
 }
 
-/// Like [`leave_risk`], but also asks the other managers, which may have received the same command at this moment.
+/// Asks the other managers whether one of them stays. They may have been told to leave at the same moment.
 ///
 /// The caller must hold [`Queries::leaving`]. Of two managers that both do, at least one then sees the other's lock.
 pub async fn confirm_leave(views: &Views, queries: &Queries) -> Result<(), LeaveRisk> {
-    if let Some(risk) = leave_risk(views, &queries.own) {
-        return Err(risk);
-    }
     if !views.is_manager(&queries.own) {
         return Ok(());
     }

@@ -30,7 +30,6 @@ use super::{lock, nodes, settings};
 use crate::http::body::Parsed;
 use crate::http::error::{ApiError, abbreviate};
 use crate::http::params::Params;
-use crate::monitoring;
 
 /// The port on which Swarm managers admit nodes.
 const SWARM_PORT: u16 = 2377;
@@ -139,12 +138,16 @@ pub(crate) async fn leave(State(node): State<MonitoringAccess>, params: Params) 
         return Err(ApiError::Unavailable("This node is not part of a swarm".to_owned()));
     };
 
-    let queries = &monitoring::member_sources(&node)?.queries;
+    let is_forced = params.flag("force");
+    let refuse = |risk| ApiError::Unavailable(format!("{risk}, or use `--force` to suppress this message."));
+    if !is_forced && let Some(risk) = managers::leave_risk(&cluster.views(), &cluster.about.id) {
+        return Err(refuse(risk));
+    }
+
+    let queries = &node.monitoring.member.as_ref().ok_or_else(|| ApiError::not_member(&cluster))?.queries;
     let _leaving = queries.leaving.write().await;
-    if !params.flag("force")
-        && let Err(risk) = managers::confirm_leave(&cluster.views(), queries).await
-    {
-        return Err(ApiError::Unavailable(format!("{risk}, or use `--force` to suppress this message.")));
+    if !is_forced {
+        managers::confirm_leave(&cluster.views(), queries).await.map_err(refuse)?;
     }
 
     // The views no longer list the images of a node that has left.
