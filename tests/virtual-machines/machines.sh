@@ -4,8 +4,10 @@
 : "${work:?}" "${system:?}"
 
 network=198.18.108
+# Only the machine with this number keeps the NFS packages. The others have neither rpcbind nor `mount.nfs`.
+nas=4
 system_packages=apparmor,busybox,curl,dbus,iproute2,kmod,linux-image-cloud-amd64,nftables,openssh-server,procps
-system_packages+=,systemd-sysv,udev,ufw,zstd
+system_packages+=,nfs-kernel-server,systemd-sysv,udev,ufw,zstd
 kernel_options='root=/dev/vda rw console=ttyS0 net.ifnames=0 quiet systemd.mask=serial-getty@ttyS0.service'
 # These options shorten the emulation, and keep the guest from giving up on a busy host.
 kernel_options+=' mitigations=off norandmaps nokaslr cryptomgr.notests no_timer_check nowatchdog tsc=reliable'
@@ -19,7 +21,7 @@ bootstrap_system() {
         "$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)" "$system" "$mirror" >/dev/null
 }
 
-# Runs a command on the machines' network, where `ssh vm1` and `ssh vm2` work.
+# Runs a command on the machines' network, where `ssh vm1`, `ssh vm2` and so on work.
 laptop() {
     nsenter "--net=$work/network" env -i "HOME=$work" "PATH=$work/bin:$PATH" "$@"
 }
@@ -34,6 +36,7 @@ disconnect() {
 }
 
 create_network() {
+    local number
     touch "$work/network"
     unshare "--net=$work/network" ip link set lo up
     laptop ip link add switch address 52:54:00:00:01:00 up type bridge
@@ -50,11 +53,10 @@ BatchMode yes
 ConnectTimeout 120
 ServerAliveInterval 120
 LogLevel ERROR
-Host vm1
-    HostName $network.1
-Host vm2
-    HostName $network.2
 END
+    for number in $(seq $nas); do
+        printf 'Host vm%s\n    HostName %s\n' "$number" "$network.$number" >>"$work/ssh_config"
+    done
     printf '#!/bin/sh\nexec %q -F %q "$@"\n' "$(command -v ssh)" "$work/ssh_config" |
         install -D /dev/stdin "$work/bin/ssh"
 }
@@ -64,6 +66,12 @@ create_machine() {
     install_once "$system" bootstrap_system "$system_packages"
     mkdir "$work/$1"
     cp -a "$system" "$root"
+    if [ "$1" != $nas ]; then
+        # The packages' scripts must not try to stop services outside the machine.
+        printf '#!/bin/sh\nexit 101\n' | install /dev/stdin "$root/usr/sbin/policy-rc.d"
+        chroot "$root" dpkg --purge nfs-kernel-server nfs-common rpcbind &>"$work/$1/purge.log"
+        rm "$root/usr/sbin/policy-rc.d"
+    fi
 
     echo "vm$1" >"$root/etc/hostname"
     echo "127.0.0.1 localhost vm$1" >"$root/etc/hosts"
@@ -83,7 +91,7 @@ create_machine() {
 }
 
 power_on() {
-    # The first machine runs the traffic suite. The second machine is small, so that its memory fills quickly.
+    # The first machine runs the traffic suite. The others are small, so that their memory fills quickly.
     local size=(-smp 2 -m 3072)
     [ "$1" = 1 ] || size=(-smp 1 -m 768)
 
@@ -107,8 +115,11 @@ cut_power() {
 }
 
 remove_machines() {
-    cut_power 1
-    cut_power 2
+    local number
+    for number in $(seq $nas); do
+        cut_power "$number"
+        rm -rf "${work:?}/$number"
+    done
     if mountpoint -q "$work/network"; then umount "$work/network"; fi
-    rm -rf "${work:?}"/{1,2,bin,network,key,key.pub,known_hosts,ssh_config}
+    rm -rf "${work:?}"/{bin,network,key,key.pub,known_hosts,ssh_config}
 }
