@@ -30,10 +30,9 @@ type Ports = BTreeSet<(Protocol, u16)>;
 /// The ports on which the base revision of each update has listened. A stop-first update may stop its last task.
 pub(super) type ServedPorts = BTreeMap<(ServiceId, u64), Ports>;
 
-/// How far a task of an update has come in opening the ports of its predecessors.
+/// How long a task of an update has listened only at a loopback address.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PortCheck {
-    has_passed: bool,
     on_loopback_since: Option<Instant>,
     /// The error of a task that has failed the check.
     pub(super) error: Option<String>,
@@ -41,31 +40,20 @@ pub(super) struct PortCheck {
 
 impl PortCheck {
     /// Returns `true` if the update must wait for the task, and sets the error once it has waited for too long.
-    fn waits(&mut self, now: Instant, task: TaskId, service: &Service, served: &Ports, own: &NodeReport) -> bool {
-        let Some(listeners) = own.listening.get(&task) else { return false };
-        if self.has_passed || served.is_empty() {
+    ///
+    /// `served` is `None` if this daemon has seen no task of the base, as after a reboot. Any port then counts.
+    fn waits(&mut self, now: Instant, task: TaskId, served: Option<&Ports>, own: &NodeReport) -> bool {
+        // A closed port is no mistake: the server may be slow, be a standby, or no longer need the port.
+        let on_loopback = own.symptoms.get(&Symptom::LoopbackOnly(task)).and_then(|port| port.parse::<u16>().ok());
+        let Some(port) = on_loopback.filter(|port| served.is_none_or(|all| all.contains(&(Protocol::Tcp, *port))))
+        else {
+            *self = Self::default();
             return false;
-        }
-
-        let is_on_loopback = own.symptoms.contains_key(&Symptom::LoopbackOnly(task));
-        let required: Ports = service.client_ports().filter(|port| served.contains(port)).collect();
-        self.has_passed = if required.is_empty() {
-            served.iter().any(|port| listeners.serves(*port))
-        } else {
-            required.iter().all(|port| listeners.serves(*port))
         };
 
-        // A closed port is no mistake: the server may be slow, be a standby, or no longer need the port.
-        if self.has_passed || !is_on_loopback {
-            *self = Self { has_passed: self.has_passed, ..Self::default() };
-            return false;
-        }
-
-        let has_timed_out = now.since(*self.on_loopback_since.get_or_insert(now)) >= LOOPBACK_TIMEOUT;
-        if has_timed_out && let Some((_, port)) = required.iter().chain(served).find(|port| !listeners.serves(**port)) {
-            self.error = Some(format!(
-                "task: the previous version served port {port}, but this version listens only at a loopback address"
-            ));
+        if now.since(*self.on_loopback_since.get_or_insert(now)) >= LOOPBACK_TIMEOUT {
+            self.error =
+                Some(format!("task: listens on port {port} only at a loopback address, which clients cannot reach"));
         }
         true
     }
@@ -88,12 +76,12 @@ impl Agent {
 
             let mut waits = false;
             if let Some(base) = checked_base(service, goals) {
-                let served = self.served_ports.entry((service.id, base)).or_default();
-                if served.is_empty() {
-                    *served = served_by(cluster, service.id, base);
+                let key = (service.id, base);
+                if self.served_ports.get(&key).is_none_or(Ports::is_empty) {
+                    self.served_ports.extend(served_by(cluster, service.id, base).map(|ports| (key, ports)));
                 }
                 let is_checked = is_running && task.report.revision == goals.of(service).target.revision;
-                waits = is_checked && task.ports.waits(now.mono, task.report.id, service, served, own);
+                waits = is_checked && task.ports.waits(now.mono, task.report.id, self.served_ports.get(&key), own);
             }
 
             if waits {
@@ -129,13 +117,13 @@ fn checked_base<'a>(service: &'a Service, goals: &mut Goals<'a>) -> Option<u64> 
     (is_update && !is_ignored(&service.spec.labels, PORT_NOT_LISTENING)).then_some(base.revision)
 }
 
-/// Returns the ports on which the running tasks of a revision listen.
-fn served_by(cluster: StateRef<'_>, service: ServiceId, revision: u64) -> Ports {
-    let mut ports = Ports::new();
+/// Returns the ports on which the tasks of a revision listen, or `None` if no such task is known.
+fn served_by(cluster: StateRef<'_>, service: ServiceId, revision: u64) -> Option<Ports> {
+    let mut ports: Option<Ports> = None;
     for (_, report) in cluster.reports.iter() {
         let tasks = report.tasks_in(service, 0..=u32::MAX).filter(|task| task.revision == revision);
         for listeners in tasks.filter_map(|task| report.listening.get(&task.id)) {
-            ports.extend(listeners.iter().map(|listener| (listener.protocol, listener.port)));
+            ports.get_or_insert_default().extend(listeners.iter().map(|listener| (listener.protocol, listener.port)));
         }
     }
     ports

@@ -109,6 +109,24 @@ fn server_that_stays_on_loopback_for_a_while_is_not_stopped() {
 }
 
 #[test]
+fn release_on_loopback_does_not_complete_after_a_reboot() {
+    for (is_published, seconds) in [(true, 10), (false, 10), (true, 60)] {
+        let mut world = updating(web(1, is_published), Binding::Reachable);
+        run(&mut world, seconds, Binding::Reachable, Binding::Loopback);
+
+        for node in 0..2 {
+            world.crash(node);
+            world.nodes[node].containers.clear();
+        }
+        for node in 0..2 {
+            world.start(node);
+        }
+        run(&mut world, 90, Binding::Reachable, Binding::Loopback);
+        assert_eq!(outcome(&mut world), (Verdict::Paused, 0), "{is_published} {seconds}");
+    }
+}
+
+#[test]
 fn only_a_move_to_loopback_holds_an_update_back() {
     let mut ignored = web(1, true);
     ignored.labels.insert(IGNORE_LABEL.to_owned(), "crash-loop, port-not-listening".to_owned());
