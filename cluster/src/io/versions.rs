@@ -36,8 +36,8 @@ pub enum VersionError {
     Irreversible { stack: ObjectName, reason: String },
     #[error(
         "cannot roll back stack {stack}: another command has changed service {service} since the deployment, and the \
-         rollback would undo that too; run `shoal service rollback {service}` to undo only the last change, or deploy \
-         the earlier files"
+         rollback would undo that too; find the version before the deployment with `shoal service history {service}`, \
+         run `shoal service rollback --to VERSION {service}` and repeat this command, or deploy the earlier files"
     )]
     ChangedSince { stack: ObjectName, service: Name },
 }

@@ -441,7 +441,16 @@ fn stack_rollback_refuses_to_undo_later_scaling() {
     for replicas in [5, 6] {
         update(&mut world, |spec| spec.replicas = replicas);
     }
-    assert!(is_changed_since(&roll_back_stack(&mut world, 2)));
+    let refusal = roll_back_stack(&mut world, 2);
+    assert!(is_changed_since(&refusal));
+
+    // A plain `service rollback` would only switch between 5 and 6 replicas.
+    assert!(refusal.unwrap_err().to_string().contains("`shoal service rollback --to VERSION web`"));
+    let before = world.only_service(0).history.last().unwrap().version;
+    roll_back(&mut world, Some(before));
+    assert_eq!(roll_back_stack(&mut world, 2), Ok(()));
+    world.run(MINUTE);
+    assert_eq!(world.releases(), [1; 3]);
 }
 
 #[test]
