@@ -257,7 +257,6 @@ impl Agent {
         self.assign_containers(block);
         self.record_completions(cluster);
         self.update_pinned(cluster);
-        self.update_constraints(cluster);
         let mut goals = Goals::new(cluster);
 
         // Observe first, because the steps that stop and start tasks read what these steps record.

@@ -33,7 +33,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-pub(crate) use self::inputs::{capacity, manages, reserved, stranded};
+pub(crate) use self::inputs::{capacity, is_spread_by_force, manages, reserved, stranded};
 use self::names::{Names, Owners};
 use self::placement::{Assignments, Binding, Exclusive, Inputs, NodeInput, Placed, ServiceInput};
 use self::plugins::Plugins;
@@ -44,7 +44,7 @@ use crate::address::{Block, Overlay, Pool};
 use crate::hash::{self, Sum};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
-use crate::intent::model::service::{Mode, Service};
+use crate::intent::model::service::{Mode, Service, ServiceSpec};
 use crate::membership::Membership;
 use crate::membership::member::Member;
 use crate::membership::member::MemberState;
@@ -84,6 +84,12 @@ impl StateRef<'_> {
         services.retain(|other| other.id != service.id);
         services.push(input);
         placement::Placement::of(inputs)
+    }
+
+    /// Returns `true` if a member suits the spec `from`, but none suits the spec `to`. Members that are down count too.
+    pub(crate) fn excludes_all_members(&self, from: &ServiceSpec, to: &ServiceSpec) -> bool {
+        let nodes = || self.membership.insiders().map(|member| inputs::node_input(member, self.intent));
+        !nodes().any(|node| node.suits(to)) && nodes().any(|node| node.suits(from))
     }
 
     /// Returns the members that may be on the other side of a partition, if this node lacks a majority.

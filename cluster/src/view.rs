@@ -3,9 +3,9 @@
 mod backups;
 mod changes;
 pub(crate) mod compute;
-mod jobs;
 mod majority;
 mod reported;
+mod running;
 mod services;
 mod tasks;
 

@@ -1,44 +1,59 @@
 //! Distinguishes a node that has changed from an update that has excluded the node.
 //!
-//! A task must leave a node that has lost a label. If an update has excluded the node, the task stays until another
-//! node runs its slot, so that a mistyped constraint stops nothing. See `docs/internals/rollouts.md#handover`.
+//! A task must leave a node that has lost a label. If an update has excluded the node, the task stays until the rollout
+//! has reached its slot and another node runs it. See `docs/internals/rollouts.md#updates-that-move-tasks`.
 
-use super::Agent;
-use super::reconcile::task_spec;
+use super::rolling::Goals;
 use super::task::Task;
-use crate::intent::model::constraint::Constraint;
-use crate::intent::model::service::TaskSpec;
-use crate::plan::StateRef;
-use crate::plan::placement::NodeInput;
-use crate::reports::task::TaskState;
+use super::{Agent, handover};
+use crate::id::NodeId;
+use crate::intent::model::service::Service;
+use crate::plan::{StateRef, is_spread_by_force};
+use crate::reports::task::{TaskReport, TaskState};
 
-fn meets(node: &NodeInput, constraints: &[Constraint]) -> bool {
-    constraints.iter().all(|constraint| node.meets(constraint))
+/// Returns `true` if the spec in force rules out a node. Unlike the plan, this ignores where the volumes are.
+fn is_excluded(node: &NodeId, service: &Service, cluster: StateRef<'_>) -> bool {
+    cluster.plan.node_input(node).is_some_and(|input| !input.suits(&cluster.intent.in_force(service)))
+}
+
+/// Returns `true` if a node may keep a task by the rules of the task's own revision.
+fn may_keep(node: &NodeId, task: &TaskReport, service: &Service, cluster: StateRef<'_>) -> bool {
+    let Some(input) = cluster.plan.node_input(node) else { return false };
+    let Some(member) = cluster.membership.members().get(node) else { return false };
+
+    !service.spec.mode.is_job()
+        && !handover::is_evacuating(member, cluster)
+        && service.spec_of(task.revision).is_none_or(|spec| input.suits(spec))
+}
+
+/// Returns `true` if an update moves the slot of a task away from `node`, but has not reached that slot yet. The
+/// slot's old node and its new node both ask this.
+pub(super) fn awaits_turn<'a>(
+    node: &NodeId,
+    task: &TaskReport,
+    service: &'a Service,
+    cluster: StateRef<'a>,
+    goals: &mut Goals<'a>,
+) -> bool {
+    let is_outdated = task.state == TaskState::Running && task.revision != goals.of(service).target.revision;
+    is_outdated
+        && (is_excluded(node, service, cluster) || is_spread_by_force(cluster.intent, service))
+        && may_keep(node, task, service, cluster)
+        && !goals.reaches(service, task.slot)
 }
 
 impl Agent {
-    /// Keeps [`Task::constraints`] up to date.
-    pub(super) fn update_constraints(&mut self, cluster: StateRef<'_>) {
-        let Some(node) = cluster.plan.node_input(&self.own) else { return };
-
-        for task in self.tasks.values_mut().filter(|task| task.report.state < TaskState::Stopping) {
-            let Some(service) = cluster.intent.service(&task.report.service) else { continue };
-            let is_back = cluster.intent.verdict(service).is_back();
-            let spec = service.base().filter(|_| is_back).map_or(&service.spec, |base| &base.spec);
-            let current = &spec.placement.constraints;
-
-            if task.constraints.as_ref() == Some(current) {
-                continue;
-            }
-            if meets(node, current) {
-                task.constraints = Some(current.clone());
-            } else if task.constraints.is_none() {
-                // The task is older than this daemon, so only the history shows why it may have started here.
-                let versions = service.history.iter().filter(|kept| kept.revision == task.report.revision);
-                let mut earlier = versions.map(|kept| &kept.spec.placement.constraints);
-                task.constraints = Some(earlier.find(|earlier| meets(node, earlier)).unwrap_or(current).clone());
-            }
-        }
+    /// Returns `true` if a slot that is assigned here [awaits its turn](awaits_turn) on another node.
+    pub(super) fn awaits_turn_elsewhere<'a>(
+        &self,
+        service: &'a Service,
+        slot: u32,
+        cluster: StateRef<'a>,
+        goals: &mut Goals<'a>,
+    ) -> bool {
+        cluster.reports.iter().filter(|(node, _)| **node != self.own).any(|(node, report)| {
+            report.tasks_in(service.id, slot..=slot).any(|task| awaits_turn(node, task, service, cluster, goals))
+        })
     }
 
     /// Like [`Self::must_go`], but returns `false` if only an update of the service has excluded this node.
@@ -48,28 +63,11 @@ impl Agent {
 
     fn is_excluded_by_update(&self, task: &Task, cluster: StateRef<'_>) -> bool {
         let Some(service) = cluster.intent.service(&task.report.service) else { return false };
-        let Some(node) = cluster.plan.node_input(&self.own) else { return false };
-        if service.spec.mode.is_job() || self.is_evacuating(cluster) {
-            return false;
-        }
 
         // The tasks of a global service have no successors. They stay only while no node at all can run the service.
-        let has_other_reason = if service.spec.mode.is_global() {
-            cluster.plan.assignments.slots(&service.id).next().is_some()
-        } else {
-            self.has_lost_volume(task, cluster)
-        };
-        if has_other_reason {
+        if service.spec.mode.is_global() && cluster.plan.assignments.slots(&service.id).next().is_some() {
             return false;
         }
-
-        let has_devices =
-            |spec: &TaskSpec| spec.shared_devices().iter().all(|device| device.is_announced(&node.engine_labels));
-        let spec = cluster.intent.in_force(service);
-        let suits_update =
-            meets(node, &spec.placement.constraints) && node.runs(&spec.platforms()) && has_devices(&spec.task);
-        let suits_task = task.constraints.as_ref().is_some_and(|constraints| meets(node, constraints))
-            && task_spec(service, task.report.revision).is_none_or(has_devices);
-        suits_task && !suits_update
+        is_excluded(&self.own, service, cluster) && may_keep(&self.own, &task.report, service, cluster)
     }
 }

@@ -132,8 +132,10 @@ impl Agent {
             report.tasks_in(id, slot..=slot).filter(|other| !is_fallback || other.revision != goal.target.revision);
         let mut running =
             there.filter(|other| other.state == TaskState::Running).map(|other| other.revision).peekable();
-        // A rollout that waits for an operator never replaces the task on the assigned node, however old it is.
-        let is_held = cluster.intent.undecided_canary(service).is_some() && !goals.reaches(service, slot);
+        // A rollout may never reach the slot, and the task on the assigned node then stays, however old it is.
+        let may_go_back =
+            task.report.revision != goal.target.revision || cluster.intent.undecided_canary(service).is_some();
+        let is_held = may_go_back && !goals.reaches(service, slot);
         if (goal.stage == Stage::Frozen || is_held) && running.peek().is_some() {
             return true;
         }

@@ -10,7 +10,7 @@ use super::rolling::{Goals, wake};
 use super::room::is_crowded;
 use super::task::{Task, Trial};
 use super::wait::Candidate;
-use super::{Agent, AgentAction, Slot, block, single_writer};
+use super::{Agent, AgentAction, Slot, block, constraints, single_writer};
 use crate::address::{Addresses, Block};
 use crate::clock::Now;
 use crate::id::{NodeId, TaskId};
@@ -178,6 +178,12 @@ impl Agent {
 
         match cluster.plan.assignments.get(&task.slot()) {
             Some(node) if *node == self.own || mutation::on(Mutation::DoublePlacement) => Decision::Keep,
+            Some(node)
+                if constraints::awaits_turn(&self.own, report, service, cluster, goals)
+                    && !self.is_succeeded(node, task, cluster, service, goals) =>
+            {
+                Decision::Keep
+            }
             // A task that stops first cannot be kept if the move turns out to be a mistake.
             Some(node)
                 if handover::is_claim_stale(node, task, cluster)
@@ -507,8 +513,7 @@ impl Agent {
 
 /// Returns the task spec of a revision, if the service still has it.
 pub(super) fn task_spec(service: &Service, revision: u64) -> Option<&TaskSpec> {
-    let earlier = || service.history.iter().find(|kept| kept.revision == revision).map(|kept| &kept.spec.task);
-    if service.revision == revision { Some(&service.spec.task) } else { earlier() }
+    service.spec_of(revision).map(|spec| &spec.task)
 }
 
 /// Returns `true` if even a start-first task may have to stop its predecessor, to get its generic resources.

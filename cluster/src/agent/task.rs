@@ -10,7 +10,6 @@ use super::ports::PortCheck;
 use super::servers::ServerSigns;
 use crate::clock::{Instant, Now};
 use crate::id::RolloutDirection;
-use crate::intent::model::constraint::Constraint;
 use crate::intent::model::service::container::VolumeName;
 use crate::intent::model::service::generic::Supplies;
 use crate::intent::model::service::writers::Storage;
@@ -42,8 +41,6 @@ pub(super) struct Task {
     pub(super) trial: Option<Trial>,
     /// Whether the slot stays pinned to this node when the task exits.
     pub(super) pinned: bool,
-    /// The last constraints of the service that this node has met.
-    pub(super) constraints: Option<Vec<Constraint>>,
     /// Since when the decision has been [`super::handover::Decision::StopSoon`].
     pub(super) spare_since: Option<Instant>,
     pub(super) signs: ServerSigns,
@@ -97,7 +94,6 @@ impl Task {
             number,
             trial: None,
             pinned: false,
-            constraints: None,
             spare_since: None,
             signs: ServerSigns::default(),
             ports: PortCheck::default(),

@@ -51,6 +51,9 @@ impl Agent {
         if is_job_held {
             return Err(Wait::Job);
         }
+        if self.awaits_turn_elsewhere(service, slot.1, cluster, goals) {
+            return Err(Wait::Turn);
+        }
         if !service.spec.mode.is_global() && self.is_away(cluster, slot.1, aim.task) {
             return Err(Wait::VolumeElsewhere);
         }

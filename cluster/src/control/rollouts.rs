@@ -66,6 +66,7 @@ impl RolloutController {
 
         let mut rulings: Vec<Ruling> =
             proposed.into_iter().filter_map(|ruling| verdicts::permitted(ctx, ruling)).collect();
+        // A resumption comes last, so that it overrides a late completion and the failures are judged again.
         rulings.extend(verdicts::resumptions(ctx));
         for ruling in &rulings {
             verdicts::write(ctx, ruling);

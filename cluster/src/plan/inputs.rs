@@ -71,7 +71,7 @@ fn needs_host(intent: &Intent, service: &Service) -> bool {
 
 /// Returns `true` while a forced update rebalances a service that needs its hosts. Other services do not have to move
 /// during the update, because they are rebalanced after it.
-pub(super) fn is_spread_by_force(intent: &Intent, service: &Service) -> bool {
+pub(crate) fn is_spread_by_force(intent: &Intent, service: &Service) -> bool {
     intent.rules() >= Rules::V18
         && intent.verdict(service) == Verdict::Progressing
         && intent.undecided_canary(service).is_none()

@@ -25,9 +25,9 @@ pub(super) fn moves_max(intent: &Intent, service: &Service) -> Option<u32> {
         return None;
     }
 
-    // A rollout already replaces as many tasks as the parallelism allows.
-    if service.base().is_some() && intent.verdict(service).is_open() && !is_spread_by_force(intent, service) {
-        return Some(0);
+    // A rollout already replaces as many tasks as the parallelism allows. In a forced update, it paces the moves too.
+    if service.base().is_some() && intent.verdict(service).is_open() {
+        return Some(if is_spread_by_force(intent, service) { u32::MAX } else { 0 });
     }
 
     let parallelism = service.spec.update.parallelism;

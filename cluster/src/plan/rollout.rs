@@ -375,9 +375,13 @@ pub fn ruling(service: &Service, verdict: Verdict, cluster: StateRef<'_>) -> Opt
     let needs_promotion = is_held && (canary != Phase::Starting || !progress.slots.is_empty());
     let is_over = progress.is_over(service) && !needs_promotion;
 
+    // With the other failure actions, the update waits, because the operator may still add or label a node.
+    let fits_nowhere =
+        || !is_over && service.base().is_some_and(|base| cluster.excludes_all_members(&base.spec, &service.spec));
+
     let back = verdict.is_back();
     let (verdict, task) = match goal.config.failure_action {
-        FailureAction::Rollback if has_failed && !back && goal.base.is_some() => {
+        FailureAction::Rollback if (has_failed || fits_nowhere()) && !back && goal.base.is_some() => {
             (Verdict::RolledBack, progress.failed_task)
         }
         FailureAction::Rollback | FailureAction::Pause if has_failed => {

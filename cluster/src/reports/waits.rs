@@ -43,6 +43,8 @@ pub enum Wait {
     Resources,
     /// Running tasks of unassigned slots hold the CPU or the memory that the task reserves.
     Room,
+    /// An update moves the slot to this node, but has not reached it yet. The old task still runs.
+    Turn,
 }
 
 impl Reports {

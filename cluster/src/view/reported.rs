@@ -178,7 +178,7 @@ fn tasks(cluster: StateRef<'_>, service: ServiceId, nodes: &BTreeSet<NodeId>) ->
         let reachable = cluster.membership.is_up(node);
         tasks.extend(reported.tasks_in(service, 0..=u32::MAX).map(|report| {
             let assigned = cluster.plan.assignments.get(&(service, report.slot)) == Some(node)
-                || super::jobs::keeps_running(cluster, node, report);
+                || super::running::keeps_running(cluster, node, report);
             TaskView { node: *node, report: report.clone(), reachable, desired: assigned && !report.state.is_final() }
         }));
     }

@@ -22,6 +22,7 @@ mod intent;
 mod isolation;
 mod last_working;
 mod merges;
+mod moving_updates;
 mod objects;
 mod pauses;
 mod placement;

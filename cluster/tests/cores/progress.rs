@@ -1,19 +1,17 @@
 //! Tests that slots keep their progress in an update, and that only tasks prove a release.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_cluster::intent::model::constraint::Constraint;
+use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::container::{Mount, MountSource};
-use shoal_cluster::intent::model::service::{Mode, ServiceSpec};
 use shoal_cluster::intent::model::update::{FailureAction, UpdateOrder, Verdict};
-use shoal_cluster::{Command, Input, TaskEvent, TaskId};
+use shoal_cluster::{Command, Input, TaskEvent};
 
 use crate::support::releases::{MINUTE, release_of, set_release};
 use crate::support::{World, spec};
 
 /// Returns a cluster that runs release 1.
-fn running(nodes: usize, replicas: u32, edit: impl FnOnce(&mut ServiceSpec)) -> World {
+pub(crate) fn running(nodes: usize, replicas: u32, edit: impl FnOnce(&mut ServiceSpec)) -> World {
     let mut world = World::newest(nodes);
     let mut web = spec("web", replicas);
     set_release(&mut web, 1);
@@ -39,10 +37,6 @@ fn pause_at(world: &mut World, release: u8) {
 fn canary(spec: &mut ServiceSpec, tasks: u32) {
     spec.labels.insert("shoal.canary".to_owned(), tasks.to_string());
     set_release(spec, 2);
-}
-
-fn task_ids(world: &World) -> BTreeSet<TaskId> {
-    world.all_containers().map(|order| order.id).collect()
 }
 
 fn base_release(world: &World) -> String {
@@ -191,65 +185,37 @@ fn scaling_down_a_canary_keeps_an_old_task() {
 }
 
 #[test]
-fn update_that_no_node_can_run_stops_no_task() {
-    let typos: [fn(&mut ServiceSpec); 3] = [
-        |spec| spec.placement.constraints = vec![Constraint::parse("node.labels.teir==web").unwrap()],
-        |spec| {
-            spec.placement.constraints = vec![Constraint::parse("node.hostname==nowhere").unwrap()];
-            set_release(spec, 2);
-        },
-        |spec| spec.task.container.architecture = Some("arm64".to_owned()),
-    ];
-    for mode in [Mode::Replicated, Mode::Global] {
-        for typo in typos {
-            let mut world = running(2, 2, |spec| spec.mode = mode);
-            let before = task_ids(&world);
-            assert_eq!(before.len(), 2);
-
-            world.update(0, typo);
-            world.run(Duration::from_secs(10));
-            world.crash(1);
-            world.start(1);
-            world.run(Duration::from_secs(10));
-            world.update(0, |spec| spec.update.delay_ms = 1);
-            world.run(MINUTE);
-            assert_eq!(task_ids(&world), before, "{mode:?}");
-        }
-    }
-}
-
-#[test]
-fn constraint_that_a_node_meets_moves_the_tasks() {
-    for (mode, tasks) in [(Mode::Replicated, 2), (Mode::Global, 1)] {
-        let mut world = running(2, 2, |spec| spec.mode = mode);
-        let constraint = Constraint::parse("node.hostname==node-1").unwrap();
-        world.update(0, |spec| spec.placement.constraints = vec![constraint]);
-        world.run(MINUTE);
-        assert_eq!([0, 1].map(|node| world.nodes[node].containers.len()), [0, tasks]);
-    }
-}
-
-#[test]
-fn forced_update_spreads_tasks_that_leave_no_data() {
-    for (path, read_only, by_itself, by_force) in
-        [("/etc/localtime", true, 2, 2), ("/srv/www", true, 0, 2), ("/srv/db", false, 0, 0)]
+fn first_version_that_keeps_failing_is_not_restored() {
+    for (is_broken, expected) in [(true, (vec![2], Verdict::Completed)), (false, (vec![1], Verdict::RollbackCompleted))]
     {
-        let mount = Mount { target: "/data".into(), read_only, source: MountSource::Bind(path.into()) };
-        let mut world = running(2, 4, |spec| spec.task.container.mounts.push(mount));
-        world.crash(1);
-        world.nodes[1].containers.clear();
-        world.run(MINUTE * 2);
-        world.start(1);
-        world.run(MINUTE * 5);
-        assert_eq!(world.nodes[1].containers.len(), by_itself, "{path}");
+        let mut world = World::newest(1);
+        let mut web = spec("web", 1);
+        set_release(&mut web, 1);
+        web.update.failure_action = FailureAction::Rollback;
+        world.apply(0, Command::CreateService(web)).unwrap();
+        world.run_failing(MINUTE, |_, _| is_broken);
 
+        // Only the first task of the fix fails.
         world.update(0, |spec| set_release(spec, 2));
+        world.run_failing(Duration::from_secs(2), |_, order| release_of(order) == 2);
         world.run(MINUTE);
-        assert_eq!(world.nodes[1].containers.len(), by_itself, "{path}: an ordinary update moves nothing");
-
-        world.update(0, |spec| spec.task.force_update += 1);
-        world.run(MINUTE);
-        assert_eq!([0, 1].map(|node| world.nodes[node].containers.len()), [4 - by_force, by_force], "{path}");
-        assert_eq!(world.verdict(0), Verdict::Completed);
+        assert_eq!((world.releases(), world.verdict(0)), expected);
     }
+}
+
+#[test]
+fn backup_has_the_release_that_works_after_a_pause_by_a_cut_off_manager() {
+    let mut world = running(3, 3, |_| {});
+    world.update(0, |spec| set_release(spec, 2));
+    world.run(Duration::from_secs(1));
+    world.crash(0);
+    world.crash(2);
+    world.run_failing(MINUTE, |_, order| release_of(order) == 2);
+    assert_eq!(world.verdict(1), Verdict::Paused);
+
+    world.update(1, |spec| spec.replicas = 1);
+    world.run(MINUTE * 2);
+    assert_eq!(world.releases(), [2]);
+    let service = world.only_service(1);
+    assert_eq!(world.views(1).saved_spec(&service).task.env, ["2"]);
 }

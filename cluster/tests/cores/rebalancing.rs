@@ -40,7 +40,7 @@ fn power_off(world: &mut World, node: usize) {
     world.nodes[node].containers.clear();
 }
 
-fn set_availability(world: &mut World, node: usize, availability: Availability) {
+pub(crate) fn set_availability(world: &mut World, node: usize, availability: Availability) {
     let node = node_id(node);
     let version = world.core(0).intent().nodes().get(&node).map_or(0, |current| current.index);
     let spec = NodeSpec { availability, ..NodeSpec::default() };

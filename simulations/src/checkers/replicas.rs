@@ -10,7 +10,8 @@
 //!   previous revision is flawed or has finished in them. [`super::stranded`] checks that no other node has room.
 //! - A slot on a node that cannot start containers may be empty or outdated, but only if no other node is eligible.
 //! - A node keeps its outdated tasks while it blames its host for a flawed revision.
-//! - While an update is held up, a task stays with the volumes of its revision, wherever its slot is assigned.
+//! - While an update is held up, a task stays with the volumes of its revision, or on a node that the update excludes,
+//!   wherever its slot is assigned.
 //! - A released core keeps its task in an unassigned slot next to other tasks. In an update that is held up, it
 //!   also starts no task if it lacks the volumes of the previous revision.
 //! - Without a majority, no fenced task runs.
@@ -183,6 +184,7 @@ impl Allowed {
         of_slot.or_else(|| {
             first([
                 (Exception::ReplicasOldVolumes, stays_with_volumes(core, node, order, at)),
+                (Exception::ExcludedByUpdate, awaits_move(core, node, order)),
                 (Exception::RolloutsRelease, is_ahead_of_stalled_update(core, order)),
             ])
         })
@@ -327,6 +329,16 @@ fn stays_with_volumes(core: &Cluster, node: NodeId, order: &TaskOrder, at: NodeI
     is_outdated && !is_drained && base_volumes_elsewhere(core, &order.service, order.slot, at) == Some(node)
 }
 
+/// Returns `true` if an outdated task runs on a node that an unfinished rollout excludes. The rollouts checker reports
+/// a rollout that should have finished.
+fn awaits_move(core: &Cluster, node: NodeId, order: &TaskOrder) -> bool {
+    let Some(service) = core.intent().service(&order.service) else { return false };
+    let verdict = core.intent().verdict(service);
+    (verdict.is_open() || verdict.is_paused())
+        && order.revision != service.effective(verdict).0
+        && core.plan().inputs().nodes.iter().any(|it| it.id == node && !it.suits(&core.intent().in_force(service)))
+}
+
 /// Returns `true` if a node does not update its tasks of a service, because it cannot start the new revision or
 /// because of a bug in its release.
 fn is_passed_over(core: &Cluster, id: &ServiceId, node: &NodeId) -> bool {
@@ -384,6 +396,7 @@ pub(super) fn may_stay_behind(core: &Cluster, node: NodeId, order: &TaskOrder) -
         (Exception::ReplicasRelease, is_stranded),
         (Exception::RolloutsRelease, is_ahead_of_stalled_update(core, order)),
         (Exception::ReplicasOldVolumes, stays_with_volumes(core, node, order, at)),
+        (Exception::ExcludedByUpdate, awaits_move(core, node, order)),
     ]))
 }
 

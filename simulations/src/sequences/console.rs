@@ -9,9 +9,9 @@ use shoal_cluster::intent::model::object::{DataKind, ObjectName};
 use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::intent::model::service::{self, ServiceSpec};
 use shoal_cluster::knowledge::Step;
-use shoal_cluster::plan::forecast::{self, Change};
+use shoal_cluster::plan::forecast::{self, Change, Move};
 use shoal_cluster::signer::vault::Plain;
-use shoal_cluster::{Cluster, Command, CommandError, NewObject, NodeId, ObjectId};
+use shoal_cluster::{Cluster, Command, CommandError, NewObject, NodeId, ObjectId, Views};
 
 use super::model::{Forecast, Readings};
 use super::nodes::Nodes;
@@ -162,29 +162,30 @@ impl Scenario {
         let options: Vec<String> = nodes.iter().map(|node| format!("{option} node{node}")).collect();
         self.type_line(&format!("shoal plan {}", options.join(" ")));
 
-        let ids: Vec<NodeId> = nodes.iter().map(|node| self.world.nodes[node].id).collect();
-        let changes: Vec<Change> = ids.into_iter().map(change).collect();
-        let at = self.at();
-        let Some(Daemon::Current(core)) = &mut self.world.nodes[at].daemon else {
-            panic!("the operator's manager runs no daemon");
-        };
-
-        let views = core.views();
+        let changes: Vec<Change> = nodes.iter().map(|node| change(self.world.nodes[node].id)).collect();
+        let views = self.views(self.at());
         let forecast = forecast::Forecast::of(views.inputs.as_ref().clone(), &changes);
-        let mut slots = views.stopped_by_failures(&forecast.after.assignments(), &changes);
-        slots.extend(forecast.moves().iter().map(|moved| moved.slot));
+        let before = views.with_lost_tasks(forecast.before.assignments(), &changes);
+        let after = forecast.after.assignments();
+        let mut slots = views.stopped_by_failures(&after, &changes);
+        slots.extend(Move::between(&before, &after).iter().map(|moved| moved.slot));
         let slots = slots.iter().filter_map(|(id, slot)| {
             let name = views.service(id)?.spec.name.as_str();
             Some((Service::all().find(|service| service.name() == name)?, *slot))
         });
-        self.model.forecast = Some(Forecast { slots: slots.collect(), side });
+        let slots = slots.collect();
+        self.model.forecast = Some(Forecast { slots, side });
     }
 
-    pub(super) fn read(&mut self, manager: usize) -> Readings {
+    fn views(&mut self, manager: usize) -> &Views {
         let Some(Daemon::Current(core)) = &mut self.world.nodes[manager].daemon else {
             panic!("node{manager} runs no daemon in a quiet cluster");
         };
-        let views = core.views();
+        core.views()
+    }
+
+    pub(super) fn read(&mut self, manager: usize) -> Readings {
+        let views = self.views(manager);
         let refusal = |step| views.knowledge.doubt(step).map(|doubt| doubt.to_string());
         let mut readings = Readings {
             backup_refusal: refusal(Step::Backup),

@@ -113,8 +113,8 @@ pub(super) struct Model {
     pub(super) now_us: u64,
     pub(super) machines: Machines,
     pub(super) containers: BTreeMap<TaskId, Container>,
-    /// The last release that has worked in each slot since the last rollback, and the machines that have seen that.
-    pub(super) progress: BTreeMap<Slot, (u32, Nodes)>,
+    /// The last contents that have worked in each slot since the last rollback, and the machines that have seen that.
+    pub(super) progress: BTreeMap<Slot, (Contents, Nodes)>,
     /// The downgrades that are right only if the quiet cluster shows an automatic rollback.
     pub(super) downgrades: Vec<(Service, Harm)>,
     /// The slots that an update has stopped and that do not work again yet, each with its machine.
@@ -243,7 +243,7 @@ impl Model {
         self.updating.remove(&container.slot());
         if !self.machines.requests(container.node).of(container.service).is_rejected(container.contents) {
             let witnesses = self.machines.side(container.node);
-            self.progress.insert(container.slot(), (container.contents.release.number, witnesses));
+            self.progress.insert(container.slot(), (container.contents, witnesses));
         }
     }
 

@@ -185,15 +185,23 @@ pub(super) fn no_downgrade(model: &Model, created: &Container) -> Result<(), Har
     let service = created.service;
     let release = created.contents.release;
     let Some(&(reached, witnesses)) = model.progress.get(&created.slot()) else { return Ok(()) };
-    if release.number >= reached || (witnesses & model.machines.side(created.node)).is_empty() {
+    if release.number >= reached.release.number || (witnesses & model.machines.side(created.node)).is_empty() {
         return Ok(());
     }
 
     let mut recent = model.machines.recent_requests(created.node, model.now_us);
-    if recent.any(|requests| requests.of(service).current.contents.release == release) {
+    let is_requested = recent.any(|requests| {
+        let history = requests.of(service);
+        // The operator has given up the contents that this slot ran, and they have left no data. The slot joins the
+        // replicas that still run the last release that worked.
+        let starts_over = service.is_stateless() && reached != history.current.contents;
+        history.current.contents.release == release
+            || (starts_over && history.last_working().contents.release == release)
+    });
+    if is_requested {
         return Ok(());
     }
-    Rule::NoDowngrade.broken(service.short_name(), format!("{created} starts, but release {reached} has run there"))
+    Rule::NoDowngrade.broken(service.short_name(), format!("{created} starts, but {reached} has run there"))
 }
 
 /// Rule 3, for the slots that a restore would start.
@@ -321,7 +329,7 @@ fn slots_lost_to_update(model: &Model, history: &History, service: Service, requ
     // By rule 3, a slot that an earlier update has reached cannot return to the last release that worked.
     let last_working = history.last_working().contents.release.number;
     let reached =
-        model.progress.iter().filter(|((other, _), (release, _))| *other == service && *release > last_working);
+        model.progress.iter().filter(|((other, _), (ran, _))| *other == service && ran.release.number > last_working);
     reached.count().max(1)
 }
 

@@ -108,6 +108,12 @@ impl Scenario {
             self.observe();
         }
         self.wait(COMMAND_US);
+
+        // An update that no node can run is rolled back without starting or stopping a task.
+        if let Some(manager) = self.operator() {
+            let readings = BTreeMap::from([(manager, self.read(manager))]);
+            self.note_rollbacks(&readings);
+        }
         self.say("# Continue as soon as the first task starts or stops.".to_owned());
     }
 

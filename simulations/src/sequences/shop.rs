@@ -83,6 +83,11 @@ impl Service {
         if self == Self::Web { UpdateOrder::StartFirst } else { UpdateOrder::StopFirst }
     }
 
+    /// Returns `true` if a task leaves no data that a later task could read.
+    pub(super) fn is_stateless(self) -> bool {
+        matches!(self, Self::Web | Self::Agent)
+    }
+
     /// Returns `true` if two tasks of the service must never run at once.
     pub(super) fn is_exclusive(self) -> bool {
         matches!(self, Self::Db | Self::Writer | Self::Ledger)

@@ -9,18 +9,19 @@ use super::{canary, check_index, contents, deployments, https, objects, ports, r
 use crate::control::Context;
 use crate::control::upgrade::{check_format, check_understood};
 use crate::hash;
-use crate::id::{ObjectId, RolloutId, ServiceId};
+use crate::id::{NodeId, ObjectId, RolloutId, ServiceId};
 use crate::intent::key::Key;
 use crate::intent::model::contents::ContentRef;
 use crate::intent::model::history::{Ended, Kept};
 use crate::intent::model::runs::{Runs, Scheduled};
 use crate::intent::model::schedule::{self, Schedule};
 use crate::intent::model::service::changes::{Changes, Update};
-use crate::intent::model::service::{Service, ServiceSpec};
+use crate::intent::model::service::{Mode, Service, ServiceSpec};
 use crate::intent::model::update::{Rollout, Verdict};
 use crate::io::{CommandError, Receipt};
 use crate::limits::{BASE_PORTS_MAX, SERVICES_MAX, USER_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::plan::https::HttpsError;
+use crate::reports::task::{End, TaskState};
 use crate::rules::Rules;
 use crate::wire::extension::{self, Extensible};
 
@@ -207,7 +208,12 @@ pub(super) fn delete(ctx: &mut Context, service: &Service) {
 }
 
 /// Builds the next version of a service. `backward` is `true` for a rollback.
-pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, backward: bool) -> Service {
+pub(super) fn next_version(ctx: &Context, current: &Service, mut spec: ServiceSpec, backward: bool) -> Service {
+    // Constraints are not part of the revision. The tasks that they exclude need one, or they would all move at once.
+    if excludes_tasks(ctx, current, &spec) {
+        spec.task.force_update = current.next_force_update(spec.task.force_update);
+    }
+
     let verdict = ctx.intent.verdict(current);
     let task_revision = spec.task.revision();
     let scheduled = scheduled(ctx, Some(current), &spec);
@@ -264,10 +270,42 @@ pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, 
     }
 }
 
+/// Returns `true` if the next spec rules out a node that may run a task of the same revision.
+fn excludes_tasks(ctx: &Context, current: &Service, next: &ServiceSpec) -> bool {
+    let revision = next.task.revision();
+    let Some(earlier) = current.spec_of(revision) else { return false };
+
+    let may_have_task = |node: &NodeId| {
+        let Some(report) = ctx.reports.of(node) else { return true };
+        report.tasks_in(current.id, 0..=u32::MAX).any(|task| task.revision == revision && task.pins_slot())
+    };
+    let mut excluded = ctx.plan.inputs().nodes.iter().filter(|node| node.suits(earlier) && !node.suits(next));
+    let excludes_all = ctx.state().excludes_all_members(earlier, next);
+
+    match next.mode {
+        Mode::Replicated => excludes_all || excluded.any(|node| may_have_task(&node.id)),
+        // The tasks of a global service do not move, so those on the remaining nodes are left alone.
+        Mode::Global => excludes_all,
+        Mode::ReplicatedJob { .. } | Mode::GlobalJob => false,
+    }
+}
+
+/// Returns `true` if a service has tasks that have failed by themselves, and no task that works or has worked.
+fn has_only_failed(ctx: &Context, service: &Service) -> bool {
+    let tasks = ctx.reports.iter().flat_map(|(_, report)| report.tasks_in(service.id, 0..=u32::MAX));
+    let mut tried = tasks.filter(|task| task.state >= TaskState::Running).peekable();
+
+    !ctx.plan.inputs().has_down_members
+        && tried.peek().is_some()
+        && tried.all(|task| task.outcome() == TaskState::Failed && task.end() != Some(End::Interrupted))
+}
+
 /// Returns the history of the next version of a service, whose base decides where an automatic rollback goes.
 fn next_history(ctx: &Context, current: &Service, spec: &ServiceSpec, starts_update: bool) -> Vec<Kept> {
     let verdict = ctx.intent.verdict(current);
-    let ended = ctx.intent.proven_verdict(current).ended();
+    // The first version has no rollout, and therefore no verdict that could say whether it has worked.
+    let is_broken = current.rollout.is_none() && has_only_failed(ctx, current);
+    let ended = if is_broken { Ended::Replaced } else { ctx.intent.proven_verdict(current).ended() };
     // A rollback that keeps secrets has added a version to the history, which may then exceed its limits.
     let has_grown = verdict.is_back() && !current.kept_secrets.is_empty();
 

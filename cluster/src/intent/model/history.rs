@@ -47,6 +47,14 @@ impl Service {
         core::iter::once((self.version, &self.spec)).chain(self.history.iter().map(|kept| (kept.version, &kept.spec)))
     }
 
+    /// Returns the last spec that was written with a revision, if the service still has it.
+    pub(crate) fn spec_of(&self, revision: u64) -> Option<&ServiceSpec> {
+        if self.revision == revision {
+            return Some(&self.spec);
+        }
+        self.history.iter().find(|kept| kept.revision == revision).map(|kept| &kept.spec)
+    }
+
     /// Returns the newest earlier revision that was rolled out completely. Slots run this revision until the rollout
     /// reaches them, and a rollback returns to it.
     pub fn base(&self) -> Option<&Kept> {

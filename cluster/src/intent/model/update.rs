@@ -183,13 +183,9 @@ impl Ruling {
     pub(crate) fn awaited_proof(&self) -> Option<RolloutDirection> {
         match self.verdict {
             Verdict::Completed if self.is_unproven => Some(self.rollout.forward()),
-            Verdict::Paused if !self.is_provisional() => Some(self.rollout.forward()),
+            Verdict::Paused => Some(self.rollout.forward()),
             Verdict::RollbackPaused => Some(self.rollout.rollback()),
-            Verdict::Progressing
-            | Verdict::Completed
-            | Verdict::Paused
-            | Verdict::RolledBack
-            | Verdict::RollbackCompleted => None,
+            Verdict::Progressing | Verdict::Completed | Verdict::RolledBack | Verdict::RollbackCompleted => None,
         }
     }
 

@@ -10,6 +10,7 @@ use super::{Binding, Exclusive, Room};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::model::constraint::{Attribute, Constraint, Spread};
 use crate::intent::model::job::SlotSet;
+use crate::intent::model::service::ServiceSpec;
 use crate::intent::model::service::devices::DeviceName;
 use crate::limits::TASKS_PER_NODE_MAX;
 use crate::mutation::{self, Mutation};
@@ -210,6 +211,13 @@ impl NodeInput {
             | Attribute::EngineLabel(_) => actual.eq_ignore_ascii_case(wanted),
         };
         same == constraint.equal
+    }
+
+    /// Like [`ServiceInput::may_run_on`], but for any spec of a service.
+    pub fn suits(&self, spec: &ServiceSpec) -> bool {
+        spec.placement.constraints.iter().all(|constraint| self.meets(constraint))
+            && self.runs(&spec.platforms())
+            && spec.task.shared_devices().iter().all(|device| device.is_announced(&self.engine_labels))
     }
 
     /// Returns `true` if the node can run an image for these platforms.

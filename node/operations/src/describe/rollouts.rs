@@ -80,6 +80,9 @@ pub fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
     }
     let rejection = match view.canary.map(|canary| canary.phase) {
         Some(Phase::Rejected(comparison)) => format!(" after the canary was rejected ({})", rates(&comparison)),
+        _ if view.verdict.is_back() && !views.inputs.nodes.iter().any(|node| node.suits(&service.spec)) => {
+            " (no node meets the constraints or the platform of the update)".to_owned()
+        }
         _ => String::new(),
     };
     let wait = views.undecided_canary(&service.id).map(|canary| format!(", {}", canary_wait(service, &canary, None)));

@@ -218,7 +218,7 @@ fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
     let placed = forecast.after.assignments();
     let stopped = views.stopped_by_failures(&placed, changes);
     let planned: Assignments = placed.iter().filter(|(slot, _)| !stopped.contains(slot)).collect();
-    let before = views.with_running_jobs(forecast.before.assignments(), &[]);
+    let before = views.with_lost_tasks(views.with_running_jobs(forecast.before.assignments(), &[]), changes);
     let after = views.with_running_jobs(planned.clone(), changes);
     let moves = Move::between(&before, &after);
     let there: HashMap<NodeId, &String> =

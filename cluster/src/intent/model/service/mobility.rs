@@ -50,9 +50,11 @@ impl Service {
 
     /// Returns `true` if the last update only replaces the tasks of the base, as `service update --force` does.
     pub(crate) fn is_forced_update(&self) -> bool {
-        let Some(base) = self.base().map(|base| &base.spec.task) else { return false };
+        let Some(base) = self.base().map(|base| &base.spec) else { return false };
         let force_update = self.spec.task.force_update;
-        force_update > base.force_update && self.spec.task == TaskSpec { force_update, ..base.clone() }
+        force_update > base.task.force_update
+            && self.spec.task == TaskSpec { force_update, ..base.task.clone() }
+            && self.spec.placement.constraints == base.placement.constraints
     }
 }
 

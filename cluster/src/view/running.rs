@@ -1,7 +1,8 @@
-//! Shows the running tasks of replicated jobs where they are.
+//! Shows running tasks where they are, if that is not where the plan has their slots.
 //!
 //! The plan places a job's runners without regard to their tasks. A running task stays on its node even if its runner
-//! moves, so the plan alone would show moves that never happen.
+//! moves, so the plan alone would show moves that never happen. It would also miss the loss of a task that keeps
+//! running because its slot has no other node, or no successor that works.
 
 use alloc::vec::Vec;
 
@@ -32,14 +33,24 @@ pub(super) fn keeps_running(cluster: StateRef<'_>, node: &NodeId, task: &TaskRep
         && cluster.plan.may_run_slot(node, &(job.id, task.slot))
 }
 
+fn is_lost(node: NodeId, changes: &[Change]) -> bool {
+    changes.contains(&Change::Fail(node)) || changes.contains(&Change::Drain(node))
+}
+
 impl Views {
+    /// Returns assignments that include the running tasks of the nodes which the `changes` fail or drain.
+    pub fn with_lost_tasks(&self, assignments: Assignments, changes: &[Change]) -> Assignments {
+        let running = self.tasks.iter().filter(|task| task.reachable && task.report.state == TaskState::Running);
+        let lost = running.filter(|task| is_lost(task.node, changes));
+        assignments.iter().chain(lost.map(|task| ((task.report.service, task.report.slot), task.node))).collect()
+    }
+
     /// Returns assignments in which the running slots of jobs are on their current nodes, unless one of the `changes`
     /// fails or drains such a node.
     pub fn with_running_jobs(&self, assignments: Assignments, changes: &[Change]) -> Assignments {
         let mut staying = Vec::new();
         for task in self.tasks.iter().filter(|task| self.completed.contains_key(&task.report.service)) {
-            let is_lost = changes.contains(&Change::Fail(task.node)) || changes.contains(&Change::Drain(task.node));
-            if task.desired && task.report.state == TaskState::Running && !is_lost {
+            if task.desired && task.report.state == TaskState::Running && !is_lost(task.node, changes) {
                 staying.push(((task.report.service, task.report.slot), task.node));
             }
         }
