@@ -294,6 +294,22 @@ fn replicas_on_one_share_stay_on_the_last_node() {
 }
 
 #[test]
+fn replicas_with_a_directory_each_stop_when_cut_off() {
+    let mut spec = ServiceSpec { replicas: 3, ..database() };
+    for options in spec.task.container.volume_options.values_mut() {
+        options.device = ":/data/{{.Task.Slot}}".to_owned();
+    }
+    let mut world = World::newest(3);
+    world.apply(0, Command::CreateService(spec)).unwrap();
+    world.run(20 * SECOND);
+    assert_eq!(world.nodes[0].containers.len(), 1);
+
+    world.side.insert(0);
+    world.run(30 * SECOND);
+    assert!(world.nodes[0].containers.is_empty());
+}
+
+#[test]
 fn daemon_restart_keeps_a_confirmed_writer() {
     let (mut world, writer, others) = cluster(3, database());
     for node in others {

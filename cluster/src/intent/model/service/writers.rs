@@ -69,6 +69,14 @@ impl TaskSpec {
         paths
     }
 
+    /// Returns `true` if a template in a volume's name or options may give each task other data.
+    fn may_vary(&self, volume: &VolumeName) -> bool {
+        let share = self.container.volume_options.get(volume);
+        let of_share = share.into_iter().flat_map(|share| [&share.device, &share.options]);
+        let of_plugin = self.container.driver_of(volume).into_iter().flat_map(|driver| driver.options.values());
+        self.container.varying_template(volume).is_some() || of_share.chain(of_plugin).any(|text| text.contains("{{"))
+    }
+
     /// Returns the first mounted volume whose data is outside the cluster, on a share or with a plugin.
     pub fn external_volume(&self) -> Option<&VolumeName> {
         let container = &self.container;
@@ -139,9 +147,7 @@ impl ServiceSpec {
         let has_replicas = self.mode == Mode::Replicated && self.replicas > 1;
         let mut shares = task.container.mounts.iter().filter(|mount| task.is_writable_share(mount));
         shares.any(|mount| match &mount.source {
-            MountSource::Volume { name: Some(name), .. } if has_replicas => {
-                task.container.varying_template(name).is_some()
-            }
+            MountSource::Volume { name: Some(name), .. } if has_replicas => task.may_vary(name),
             _ => true,
         })
     }
