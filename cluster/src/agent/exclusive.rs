@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use super::task::Task;
 use super::{Agent, Slot};
 use crate::clock::Now;
-use crate::id::TaskId;
+use crate::id::{NodeId, TaskId};
 use crate::intent::model::service::TaskSpec;
 use crate::intent::model::service::generic::{Supplies, Supply};
 use crate::intent::model::update::Verdict;
@@ -41,7 +41,10 @@ impl Agent {
         let mut given = Supplies::new();
         for (kind, count) in &spec.container.generic_resources {
             let mut free = Supply::of_node(&cluster.membership.own().meta.labels, kind)?;
-            let kept = self.tasks.values().filter(|task| task.report.service != slot.0 && may_return(task, cluster));
+            let kept = self
+                .tasks
+                .values()
+                .filter(|task| task.report.service != slot.0 && may_return(task, &self.own, cluster));
             for held in live().chain(kept).filter_map(|task| task.resources.get(kind)) {
                 free.remove(held);
             }
@@ -81,10 +84,12 @@ impl Agent {
 }
 
 /// Returns `true` if an update has replaced a task, and its rollback would need the task's resources again.
-fn may_return(task: &Task, cluster: StateRef<'_>) -> bool {
+///
+/// A slot that has moved away keeps nothing here, or two updates that trade nodes would wait for each other.
+fn may_return(task: &Task, own: &NodeId, cluster: StateRef<'_>) -> bool {
     let Some(service) = cluster.intent.service(&task.report.service) else { return false };
     service.rollout.is_some()
         && cluster.intent.verdict(service) == Verdict::Progressing
         && service.base().is_some_and(|base| base.revision == task.report.revision)
-        && service.spec.has_slot(task.report.slot)
+        && cluster.plan.assignments.get(&task.slot()) == Some(own)
 }

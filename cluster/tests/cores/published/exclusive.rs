@@ -107,6 +107,26 @@ fn services_with_one_port_can_trade_nodes() {
 }
 
 #[test]
+fn services_with_resources_can_trade_nodes() {
+    let on = |node: usize| vec![Constraint::parse(&format!("node.hostname==node-{node}")).unwrap()];
+    let mut world = gpu_world();
+    relabel(&mut world, 0, "shoal.resource.gpu", "a");
+    let ids = [0, 1].map(|node| {
+        let mut spec = with_gpus(&format!("web{node}"), 1, 1);
+        spec.placement.constraints = on(node);
+        create(&mut world, 0, spec).unwrap()
+    });
+    world.run_until("both run", |world| gpus_in_use(world).len() == 2);
+
+    for node in [0, 1] {
+        update(&mut world, 0, ids[node], |spec| spec.placement.constraints = on(1 - node)).unwrap();
+    }
+    world.run_until("they have traded", |world| {
+        [0, 1].iter().all(|node| world.nodes[1 - node].containers.values().any(|order| order.service == ids[*node]))
+    });
+}
+
+#[test]
 fn named_resource_goes_to_one_task() {
     let mut world = gpu_world();
     let large = create(&mut world, 0, with_gpus("large", 2, 2)).unwrap();
