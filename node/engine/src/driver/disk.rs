@@ -65,6 +65,8 @@ impl Driver {
                     let membership = self.core.membership();
                     if roll_call.rules_out_failover(membership) {
                         self.lease.renew();
+                    } else if roll_call.has_begun() {
+                        self.lease.doubt();
                     }
 
                     let ping = roll_call.begin();

@@ -19,6 +19,8 @@ use shoal_cluster::{Cluster, NodeId};
 use tokio::time::Instant;
 
 const TOUCH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the lease is not renewed after a failed roll call. The core needs that time to notice a partition.
+const DOUBT: Duration = Duration::from_secs(8);
 
 /// Returns the path of a node's lease file.
 ///
@@ -51,7 +53,8 @@ fn link(path: &Path, target: &Path) -> io::Result<()> {
 #[derive(Debug)]
 pub struct Lease {
     renewals: SyncSender<()>,
-    renewed: Option<Instant>,
+    /// When the next renewal is due. `None` before the first renewal.
+    due: Option<Instant>,
 }
 
 impl Lease {
@@ -65,12 +68,12 @@ impl Lease {
                 }
             }
         });
-        Self { renewals, renewed: None }
+        Self { renewals, due: None }
     }
 
     pub(super) fn renew_if_due(&mut self, core: &Cluster) {
-        let is_due = match self.renewed {
-            Some(renewed) => renewed.elapsed() >= TOUCH_INTERVAL,
+        let is_due = match self.due {
+            Some(due) => Instant::now() >= due,
             None => core.may_take_lease(),
         };
         if is_due {
@@ -78,8 +81,13 @@ impl Lease {
         }
     }
 
+    /// Postpones the next renewal. Otherwise a disk that recovers for a moment would keep a cut-off writer running.
+    pub(super) fn doubt(&mut self) {
+        self.due = self.due.map(|_| Instant::now() + DOUBT);
+    }
+
     pub(super) fn renew(&mut self) {
-        self.renewed = Some(Instant::now());
+        self.due = Some(Instant::now() + TOUCH_INTERVAL);
         // This fails if an earlier renewal is still waiting.
         let _ = self.renewals.try_send(());
     }
@@ -123,6 +131,21 @@ mod tests {
 
         fs::remove_file(&new).unwrap();
         touch(&old).expect("an old daemon must work after a reboot");
+    }
+
+    #[test]
+    fn failed_roll_call_postpones_the_renewal() {
+        let core = crate::driver::tests::single_core(crate::driver::Clock::start());
+        let (renewals, requested) = sync_channel(1);
+        let mut lease = Lease { renewals, due: Some(Instant::now()) };
+
+        lease.doubt();
+        lease.renew_if_due(&core);
+        assert!(requested.try_recv().is_err());
+
+        lease.due = Some(Instant::now());
+        lease.renew_if_due(&core);
+        assert!(requested.try_recv().is_ok());
     }
 
     #[test]

@@ -28,6 +28,10 @@ impl RollCall {
             .encode()
     }
 
+    pub(super) fn has_begun(&self) -> bool {
+        self.number != 0
+    }
+
     pub(super) fn receive(&mut self, own: NodeId, from: NodeId, bytes: &[u8]) {
         let Ok(Some(Message::Membership(message))) = Message::decode(bytes) else { return };
         let is_response = message.body == Body::Ack { number: self.number };
