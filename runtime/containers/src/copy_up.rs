@@ -55,6 +55,8 @@ pub(super) fn fill(source: &OwnedFd, volume: &Path, root: u32) -> io::Result<()>
             write_complete_copy(&image, &top, root)?;
         }
         move_entries(&open_directory(&top, COMPLETE.as_ref())?, &top)?;
+        // Without the copy, the volume counts as filled, so a crash must not find it with the wrong owner.
+        copy_metadata(&top, &fs::metadata(&image)?, root)?;
         fs::remove_dir_all(volume.join(COMPLETE))?;
         clean_up(volume);
     }

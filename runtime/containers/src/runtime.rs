@@ -167,6 +167,14 @@ impl Runtime {
             if !bundle.is_dir() {
                 continue;
             }
+
+            // A bundle without a spec is deleted, so an error must not look like a missing spec.
+            let spec = bundle.join(crate::bundle::SPEC);
+            if let Err(error) = fs::read(&spec)
+                && error.kind() != std::io::ErrorKind::NotFound
+            {
+                return Err(io_error(format!("read {}", spec.display()))(error));
+            }
             adoptions.spawn(adopt::adopt(self.inner.shim.clone(), bundle));
         }
 
