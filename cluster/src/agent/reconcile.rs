@@ -177,10 +177,15 @@ impl Agent {
         }
 
         match cluster.plan.assignments.get(&task.slot()) {
+            // The slot's old node has returned in time, and the update has still not reached the slot.
+            Some(_) if report.is_stand_in && self.awaits_turn_elsewhere(service, report.slot, cluster, goals) => {
+                Decision::StopSoon
+            }
             Some(node) if *node == self.own || mutation::on(Mutation::DoublePlacement) => Decision::Keep,
             Some(node)
                 if constraints::awaits_turn(&self.own, report, service, cluster, goals)
-                    && !self.is_succeeded(node, task, cluster, service, goals) =>
+                    && (has_stand_in(node, task.slot(), cluster)
+                        || !self.is_succeeded(node, task, cluster, service, goals)) =>
             {
                 Decision::Keep
             }
@@ -509,6 +514,11 @@ impl Agent {
         let own = cluster.plan.assignments.of(&self.own).filter(|slot| !cluster.intent.is_frozen(&slot.0));
         own.filter_map(|slot| Some((slot, cluster.intent.service(&slot.0)?))).collect()
     }
+}
+
+fn has_stand_in(node: &NodeId, (service, slot): Slot, cluster: StateRef<'_>) -> bool {
+    let mut tasks = cluster.reports.of(node).into_iter().flat_map(|report| report.tasks_in(service, slot..=slot));
+    tasks.any(|task| task.is_stand_in && !task.state.is_final())
 }
 
 /// Returns the task spec of a revision, if the service still has it.

@@ -9,10 +9,12 @@ use alloc::vec::Vec;
 use super::Views;
 use crate::id::NodeId;
 use crate::intent::model::node::Availability;
+use crate::intent::model::service::{Mode, Service};
 use crate::plan::StateRef;
 use crate::plan::forecast::Change;
 use crate::plan::placement::Assignments;
 use crate::reports::task::{TaskReport, TaskState};
+use crate::reports::waits::Wait;
 
 /// Returns `true` if a task belongs to a replicated job and keeps running on its node, wherever its slot is assigned.
 pub(super) fn keeps_running(cluster: StateRef<'_>, node: &NodeId, task: &TaskReport) -> bool {
@@ -38,6 +40,15 @@ fn is_lost(node: NodeId, changes: &[Change]) -> bool {
 }
 
 impl Views {
+    /// Returns `true` if a slot's running task stays where it is, because no node can take the slot or because an
+    /// update has not reached it.
+    pub fn keeps_old_task(&self, service: &Service, slot: u32) -> bool {
+        // A global service has no pending task, so clients would take its remaining tasks for a success.
+        let is_replica = service.spec.mode == Mode::Replicated && service.spec.has_slot(slot);
+        let slot = (service.id, slot);
+        is_replica && (self.assignments.get(&slot).is_none() || self.waits.get(&slot) == Some(&Wait::Turn))
+    }
+
     /// Returns assignments that include the running tasks of the nodes which the `changes` fail or drain.
     pub fn with_lost_tasks(&self, assignments: Assignments, changes: &[Change]) -> Assignments {
         let running = self.tasks.iter().filter(|task| task.reachable && task.report.state == TaskState::Running);

@@ -81,11 +81,42 @@ fn canary_holds_back_a_new_constraint() {
         world.run(MINUTE * 5);
         assert_eq!(counts(&world), [2, 1], "kind {index}");
         assert_eq!(world.views(0).waits.get(&(id, 3)), Some(&Wait::Turn));
+        let service = world.only_service(0);
+        assert_eq!([1, 3].map(|slot| world.views(0).keeps_old_task(&service, slot)), [false, true]);
 
         world.apply(0, Command::PromoteCanary(id)).unwrap();
         world.run(MINUTE);
         assert_eq!(counts(&world), [0, 3], "kind {index}");
     }
+}
+
+#[test]
+fn daemon_restart_moves_no_slot_before_its_turn() {
+    let mut world = on_first_node(|_| {});
+    world.update(0, |spec| {
+        constrain(spec, "node-1");
+        spec.labels.insert("shoal.canary".to_owned(), "1".to_owned());
+    });
+    world.run(MINUTE);
+    let before = task_ids(&world);
+
+    world.crash(0);
+    world.run(Duration::from_secs(5));
+    assert_eq!(counts(&world), [2, 3]);
+    world.start(0);
+    world.run(MINUTE);
+    assert_eq!(task_ids(&world), before);
+}
+
+#[test]
+fn corrected_constraint_restarts_nothing() {
+    let mut world = on_first_node(|_| {});
+    let before = task_ids(&world);
+    for hostname in ["typo", "node-0"] {
+        world.update(0, |spec| constrain(spec, hostname));
+        world.run(MINUTE);
+    }
+    assert_eq!((task_ids(&world), world.verdict(0)), (before, Verdict::Completed));
 }
 
 #[test]

@@ -209,6 +209,9 @@ pub(super) fn delete(ctx: &mut Context, service: &Service) {
 
 /// Builds the next version of a service. `backward` is `true` for a rollback.
 pub(super) fn next_version(ctx: &Context, current: &Service, mut spec: ServiceSpec, backward: bool) -> Service {
+    if let Some(force_update) = force_update_before_move(ctx, current, &spec) {
+        spec.task.force_update = force_update;
+    }
     // Constraints are not part of the revision. The tasks that they exclude need one, or they would all move at once.
     if excludes_tasks(ctx, current, &spec) {
         spec.task.force_update = current.next_force_update(spec.task.force_update);
@@ -270,6 +273,19 @@ pub(super) fn next_version(ctx: &Context, current: &Service, mut spec: ServiceSp
     }
 }
 
+/// Returns the base's `ForceUpdate` if the next spec only corrects the constraints of an unfinished move.
+fn force_update_before_move(ctx: &Context, current: &Service, next: &ServiceSpec) -> Option<u64> {
+    let base = &current.base()?.spec;
+    let constraints = &current.spec.placement.constraints;
+    let is_moving = matches!(ctx.intent.verdict(current), Verdict::Progressing | Verdict::Paused)
+        && *constraints != base.placement.constraints;
+
+    let is_correction = next.placement.constraints != *constraints && next.task == current.spec.task;
+    let force_update = base.task.force_update;
+    let has_same_tasks = TaskSpec { force_update, ..next.task.clone() } == base.task;
+    (is_moving && is_correction && has_same_tasks).then_some(force_update)
+}
+
 /// Returns `true` if the next spec rules out a node that may run a task of the same revision.
 fn excludes_tasks(ctx: &Context, current: &Service, next: &ServiceSpec) -> bool {
     let revision = next.task.revision();
@@ -290,7 +306,7 @@ fn excludes_tasks(ctx: &Context, current: &Service, next: &ServiceSpec) -> bool 
     }
 }
 
-/// Returns `true` if a service has tasks that have failed by themselves, and no task that works or has worked.
+/// Returns `true` if a service has tasks that have failed by themselves, and no task that runs or has ended otherwise.
 fn has_only_failed(ctx: &Context, service: &Service) -> bool {
     let tasks = ctx.reports.iter().flat_map(|(_, report)| report.tasks_in(service.id, 0..=u32::MAX));
     let mut tried = tasks.filter(|task| task.state >= TaskState::Running).peekable();

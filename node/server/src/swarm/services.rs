@@ -377,11 +377,7 @@ pub(crate) fn wanted(views: &Views, service: &Service) -> u64 {
 
 /// Returns the number of a service's tasks that are running on reachable nodes, except for those that are moving away.
 pub(crate) fn running(views: &Views, service: ServiceId) -> u64 {
-    // A task keeps serving if its slot has room on no node.
-    let is_stranded = |slot: u32| {
-        views.assignments.get(&(service, slot)).is_none()
-            && views.service(&service).is_some_and(|it| it.spec.mode == Mode::Replicated && it.spec.has_slot(slot))
-    };
+    let is_stranded = |slot| views.service(&service).is_some_and(|service| views.keeps_old_task(service, slot));
     let tasks =
         views.tasks_of(&service).iter().filter(|task| task.reachable && task.report.state == TaskState::Running);
     tasks.filter(|task| task.desired || is_stranded(task.report.slot)).count() as u64

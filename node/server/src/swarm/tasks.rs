@@ -371,15 +371,13 @@ fn is_live(task: &TaskView) -> bool {
     task.desired && task.reachable && !task.report.state.is_final() && task.report.state != TaskState::Stopping
 }
 
-/// Returns `true` if a task still serves clients although its slot is not assigned to its node: no node can take the
-/// slot, or the service has a stop delay and the slot is moving.
+/// Returns `true` if a task still serves clients although its slot is not assigned to its node: the slot keeps it, or
+/// the service has a stop delay and the slot is moving.
 ///
 /// Proxies route only to tasks whose desired state is `running`, and would otherwise find no task.
 fn awaits_successor(views: &Views, task: &TaskView, service: Option<&Service>) -> bool {
     let Some(service) = service.filter(|service| service.spec.has_slot(task.report.slot)) else { return false };
-    // A global service has no pending task, so clients would take its remaining tasks for a success.
-    let is_stranded =
-        service.spec.mode == Mode::Replicated && views.assignments.get(&(service.id, task.report.slot)).is_none();
+    let is_stranded = views.keeps_old_task(service, task.report.slot);
     task.reachable && task.report.state == TaskState::Running && (is_stranded || service.spec.has_stop_delay())
 }
 
