@@ -70,7 +70,7 @@ use block::HostNumbers;
 use containers::Containers;
 use guard::Guard;
 use identity::Position;
-use ports::ServedPorts;
+use ports::ServingBases;
 use preparation::Preparation;
 use removed_writers::RemovedWriters;
 use restart::Restart;
@@ -162,7 +162,7 @@ pub struct Agent {
     removed_writers: RemovedWriters,
     start_failures: StartFailures,
     takeover: Takeover,
-    served_ports: ServedPorts,
+    serving_bases: ServingBases,
     /// The waiting slots, as they were last reported.
     waits: Waits,
     /// The slots that this node ran until it shut down. A shutdown removes the containers, so nothing else shows that.
@@ -202,7 +202,7 @@ impl Agent {
             removed_writers: RemovedWriters::default(),
             start_failures: StartFailures::default(),
             takeover: Takeover::default(),
-            served_ports: ServedPorts::new(),
+            serving_bases: ServingBases::new(),
             waits: Waits::new(),
             stopped_slots: BTreeSet::new(),
             held_volumes: BTreeSet::new(),

@@ -1,9 +1,9 @@
-//! Fails an update whose tasks listen only at a loopback address, on ports that the previous revision has served.
+//! Fails an update whose tasks listen only at a loopback address, although the previous revision was reachable.
 //!
 //! A health check runs inside the task, so it passes even if the server listens only on 127.0.0.1. See
 //! `docs/internals/rollouts.md#closed-ports`.
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -11,7 +11,6 @@ use core::time::Duration;
 
 use super::rolling::{Goals, wake};
 use super::{Agent, AgentAction};
-use crate::address::Protocol;
 use crate::clock::{Instant, Now};
 use crate::id::{ServiceId, TaskId};
 use crate::intent::model::service::Service;
@@ -25,10 +24,8 @@ const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a closed port is checked. Symptoms do not wake the agent.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-type Ports = BTreeSet<(Protocol, u16)>;
-
-/// The ports on which the base revision of each update has listened. A stop-first update may stop its last task.
-pub(super) type ServedPorts = BTreeMap<(ServiceId, u64), Ports>;
+/// Whether the base revision of each update has listened on any port. A stop-first update may stop its last task.
+pub(super) type ServingBases = BTreeMap<(ServiceId, u64), bool>;
 
 /// How long a task of an update has listened only at a loopback address.
 #[derive(Clone, Debug, Default)]
@@ -40,13 +37,9 @@ pub(super) struct PortCheck {
 
 impl PortCheck {
     /// Returns `true` if the update must wait for the task, and sets the error once it has waited for too long.
-    ///
-    /// `served` is `None` if this daemon has seen no task of the base, as after a reboot. Any port then counts.
-    fn waits(&mut self, now: Instant, task: TaskId, served: Option<&Ports>, own: &NodeReport) -> bool {
+    fn waits(&mut self, now: Instant, task: TaskId, own: &NodeReport) -> bool {
         // A closed port is no mistake: the server may be slow, be a standby, or no longer need the port.
-        let on_loopback = own.symptoms.get(&Symptom::LoopbackOnly(task)).and_then(|port| port.parse::<u16>().ok());
-        let Some(port) = on_loopback.filter(|port| served.is_none_or(|all| all.contains(&(Protocol::Tcp, *port))))
-        else {
+        let Some(port) = own.symptoms.get(&Symptom::LoopbackOnly(task)) else {
             *self = Self::default();
             return false;
         };
@@ -65,7 +58,7 @@ impl Agent {
     /// A failure stops no task, because a database may be converting its files. Only a rollback does that.
     pub(super) fn watch_ports<'a>(&mut self, now: Now, cluster: StateRef<'a>, goals: &mut Goals<'a>) {
         let Some(own) = cluster.reports.of(&self.own) else { return };
-        self.served_ports.retain(|(id, base), _| {
+        self.serving_bases.retain(|(id, base), _| {
             cluster.intent.service(id).and_then(|service| checked_base(service, goals)) == Some(*base)
         });
 
@@ -77,11 +70,14 @@ impl Agent {
             let mut waits = false;
             if let Some(base) = checked_base(service, goals) {
                 let key = (service.id, base);
-                if self.served_ports.get(&key).is_none_or(Ports::is_empty) {
-                    self.served_ports.extend(served_by(cluster, service.id, base).map(|ports| (key, ports)));
+                if self.serving_bases.get(&key) != Some(&true) {
+                    self.serving_bases.extend(is_serving(cluster, service.id, base).map(|serves| (key, serves)));
                 }
+
+                // This daemon may have seen no task of the base, as after a reboot.
+                let was_reachable = self.serving_bases.get(&key) != Some(&false);
                 let is_checked = is_running && task.report.revision == goals.of(service).target.revision;
-                waits = is_checked && task.ports.waits(now.mono, task.report.id, self.served_ports.get(&key), own);
+                waits = is_checked && was_reachable && task.ports.waits(now.mono, task.report.id, own);
             }
 
             if waits {
@@ -117,14 +113,11 @@ fn checked_base<'a>(service: &'a Service, goals: &mut Goals<'a>) -> Option<u64> 
     (is_update && !is_ignored(&service.spec.labels, PORT_NOT_LISTENING)).then_some(base.revision)
 }
 
-/// Returns the ports on which the tasks of a revision listen, or `None` if no such task is known.
-fn served_by(cluster: StateRef<'_>, service: ServiceId, revision: u64) -> Option<Ports> {
-    let mut ports: Option<Ports> = None;
-    for (_, report) in cluster.reports.iter() {
+/// Returns whether a task of a revision listens on any port, or `None` if no such task is known.
+fn is_serving(cluster: StateRef<'_>, service: ServiceId, revision: u64) -> Option<bool> {
+    let listeners = cluster.reports.iter().flat_map(|(_, report)| {
         let tasks = report.tasks_in(service, 0..=u32::MAX).filter(|task| task.revision == revision);
-        for listeners in tasks.filter_map(|task| report.listening.get(&task.id)) {
-            ports.get_or_insert_default().extend(listeners.iter().map(|listener| (listener.protocol, listener.port)));
-        }
-    }
-    ports
+        tasks.filter_map(|task| report.listening.get(&task.id))
+    });
+    listeners.map(|listeners| !listeners.is_empty()).max()
 }

@@ -17,6 +17,8 @@ use crate::support::{World, spec};
 enum Binding {
     Reachable,
     Loopback,
+    /// Like `Loopback`, but on port 3000.
+    OtherLoopback,
     Nothing,
 }
 
@@ -48,6 +50,8 @@ fn run(world: &mut World, seconds: u64, old: Binding, new: Binding) {
                 listening.insert(*id, [Listener { protocol: Protocol::Tcp, port: 80, families }].into_iter().collect());
                 if binding == Binding::Loopback {
                     symptoms.insert(Symptom::LoopbackOnly(*id), "80".to_owned());
+                } else if binding == Binding::OtherLoopback {
+                    symptoms.insert(Symptom::LoopbackOnly(*id), "3000".to_owned());
                 }
             }
             world.input(node, Input::Symptoms(symptoms));
@@ -91,6 +95,13 @@ fn release_on_loopback_fails_the_update() {
         assert_eq!(outcome(&mut world), expected, "{replicas} {order:?} {action:?}");
         assert!(world.views(0).tasks.iter().any(|task| task.report.error.contains("port 80")));
     }
+}
+
+#[test]
+fn release_on_another_loopback_port_fails_the_update() {
+    let mut world = updating(web(1, true), Binding::Reachable);
+    run(&mut world, 60, Binding::Reachable, Binding::OtherLoopback);
+    assert_eq!(outcome(&mut world), (Verdict::Paused, 0));
 }
 
 #[test]

@@ -44,6 +44,7 @@ pub async fn observe(node: MonitoringAccess, local: LocalContainers, reported: w
     let LocalContainers { runtime, health, executor, standalone } = local;
     let own = node.cluster.about.id;
     let (_, mut events) = standalone.events.subscribe(None);
+    let mut of_executor = executor.subscribe();
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
@@ -65,6 +66,11 @@ pub async fn observe(node: MonitoringAccess, local: LocalContainers, reported: w
                     }
                     _ => {}
                 }
+                continue;
+            }
+            // A task on loopback must be known before its monitor period ends, which can be before the next tick.
+            Ok(()) = of_executor.changed() => {
+                reported.send_modify(|symptoms| symptoms.extend(executor.current()));
                 continue;
             }
             _ = ticks.tick() => {}
