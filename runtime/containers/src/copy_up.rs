@@ -4,8 +4,8 @@
 //! files cannot change during the copy. Symbolic links are copied and never followed. Other containers may change the
 //! volume meanwhile, so all writes go through descriptors.
 //!
-//! The files are copied to a draft directory, and move into the volume only when all of them are on disk. A failed copy
-//! therefore leaves the volume empty, and no later attempt has to delete a file outside the draft.
+//! The files are copied to a draft directory, and move into the volume only when all of them are on disk. A failed
+//! copy therefore leaves the volume empty, and no later attempt has to delete a file outside the draft.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, FileTimes, Metadata};

@@ -220,7 +220,8 @@ impl ImageStore {
         Ok(store)
     }
 
-    /// Replaces a damaged or missing index with all images that the blobs contain. Tasks and containers find them by digest.
+    /// Replaces a damaged or missing index with all images that the blobs contain. Tasks and containers find them by
+    /// digest.
     fn rebuild_index(&self, path: &Path) -> Result<(), StoreError> {
         let kept = path.with_extension("damaged");
         if path.exists() {

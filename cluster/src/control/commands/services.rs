@@ -16,7 +16,7 @@ use crate::intent::model::history::{Ended, Kept};
 use crate::intent::model::runs::{Runs, Scheduled};
 use crate::intent::model::schedule::{self, Schedule};
 use crate::intent::model::service::changes::{Changes, Update};
-use crate::intent::model::service::{Mode, Service, ServiceSpec};
+use crate::intent::model::service::{Mode, Service, ServiceSpec, TaskSpec};
 use crate::intent::model::update::{Rollout, Verdict};
 use crate::io::{CommandError, Receipt};
 use crate::limits::{BASE_PORTS_MAX, SERVICES_MAX, USER_BYTES_MAX, VALUE_BYTES_MAX};

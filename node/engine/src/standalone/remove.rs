@@ -98,7 +98,7 @@ async fn mark_for_removal(container: &Container, locked: &Locked) {
         return container.save_or_warn(locked).await;
     }
 
-    // The next daemon deletes a marked directory without a record, and there is no volume that it would have to remove.
+    // The next daemon deletes a marked directory without a record, and has no volume to remove.
     // If a power cut brings the record back, the boot removes the container again, so this needs no sync.
     let path = container.directory.join(record::FILE);
     if let Err(error) = on_disk("delete the record", move || unless_missing(fs::remove_file(path))).await {

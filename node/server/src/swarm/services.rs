@@ -16,7 +16,7 @@ use shoal_api::status::{Conflict, Created, Stored};
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_api::versions::DEPLOYMENT_HEADER;
 use shoal_cluster::intent::model::service::container::{Mount, MountSource};
-use shoal_cluster::intent::model::service::{Mode, Service, ServiceSpec};
+use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::rules::Rules;

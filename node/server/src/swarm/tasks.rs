@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde_json::Value;
 use shoal_api::services::{CONDITION_LABEL, END_LABEL, PENDING_LABEL, PendingCode, TaskCondition};
 use shoal_api::timestamp::{now_ms, rfc3339};
-use shoal_cluster::intent::model::service::{Mode, Service};
+use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::verbatim::{Verbatim, finished_tasks_kept, task_history_limit};
 use shoal_cluster::plan::next_task::{NextTask, after, stand_in};
 use shoal_cluster::reports::task::{TaskReport, TaskState};
