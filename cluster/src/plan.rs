@@ -86,7 +86,7 @@ impl StateRef<'_> {
         placement::Placement::of(inputs)
     }
 
-    /// Returns `true` if a member suits the spec `from`, but none suits the spec `to`. Members that are down count too.
+    /// Returns `true` if a member suits the spec `from`, but none suits the spec `to`. Absent members count too.
     pub(crate) fn excludes_all_members(&self, from: &ServiceSpec, to: &ServiceSpec) -> bool {
         let nodes = || self.membership.insiders().map(|member| inputs::node_input(member, self.intent));
         !nodes().any(|node| node.suits(to)) && nodes().any(|node| node.suits(from))

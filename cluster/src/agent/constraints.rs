@@ -1,7 +1,7 @@
 //! Distinguishes a node that has changed from an update that has excluded the node.
 //!
-//! A task must leave a node that has lost a label. If an update has excluded the node, the task stays until the rollout
-//! has reached its slot and another node runs it. See `docs/internals/rollouts.md#updates-that-move-tasks`.
+//! A task must leave a node that has lost a label. If an update has excluded the node, the task stays until the
+//! rollout has reached its slot and another node runs it. See `docs/internals/rollouts.md#updates-that-move-tasks`.
 
 use super::rolling::Goals;
 use super::task::Task;

@@ -197,7 +197,6 @@ impl Node {
 
         // Serve requests from other nodes.
         let shared = Shared::new(own, views.clone(), &stores, &executor, overlay, dns);
-        transport.serve_blobs(images.blob_source());
         let https = start_https(&shared, &vault, data, commands.clone());
         let (monitoring, query_handler, queries) = monitoring::start(&shared, &transport, &https, data, stores.audit);
         let local = local_tasks(args, &shared, &executor, &stores.volumes, &health, &transport, commands.clone());
@@ -511,6 +510,7 @@ fn start_images(
     let registries = Registries::new(args.registries())?;
     let images = Images::new(own, store, Some(transport.clone()), registries, views.clone(), list_sender);
     let images = Arc::new(images.with_tag_writer(images::TagWriter { own, views: views.clone(), commands }));
+    transport.serve_blobs(images.blob_source());
 
     let high_water = args.image_high_water;
     let policy = images::space::Policy { high_water_percent: high_water, keeps_old_images: args.keep_old_images };

@@ -110,6 +110,10 @@ mod tests {
 
     use super::*;
 
+    fn modified(path: &Path) -> SystemTime {
+        fs::metadata(path).unwrap().modified().unwrap()
+    }
+
     #[test]
     fn earlier_releases_share_the_lease() {
         let directory = tempfile::tempdir().unwrap();
