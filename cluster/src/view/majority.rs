@@ -11,7 +11,7 @@ use crate::plan::forecast::Change;
 use crate::plan::placement::Assignments;
 
 impl Views {
-    /// Returns the slots in `assignments` that run nowhere after the failures among these changes.
+    /// Returns the slots that run nowhere after the failures among these changes, despite their `assignments`.
     pub fn stopped_by_failures(&self, assignments: &Assignments, changes: &[Change]) -> BTreeSet<(ServiceId, u32)> {
         let mut failed = Vec::new();
         for change in changes {
@@ -22,7 +22,7 @@ impl Views {
         self.stopped_without(assignments, &failed, Presence::Missing)
     }
 
-    /// Returns the slots in `assignments` that run nowhere after the orderly shutdown of a node.
+    /// Returns the slots that run nowhere after the orderly shutdown of a node, despite their `assignments`.
     pub fn stopped_by_shutdown(&self, assignments: &Assignments, node: NodeId) -> BTreeSet<(ServiceId, u32)> {
         self.stopped_without(assignments, &[node], Presence::ShutDown)
     }
@@ -44,11 +44,15 @@ impl Views {
             return stopped;
         }
 
+        // A task also runs while its slot has no node.
+        let staying = self.running_tasks().filter(|(_, node)| !lost.contains(node));
+        let locations: Assignments = staying.chain(assignments.iter()).collect();
+
         for service in self.services.iter() {
             let (_, task) = service.effective(self.verdict(&service.id));
             let Some(needs) = service.spec.needs(task) else { continue };
 
-            for (slot, node) in assignments.slots(&service.id) {
+            for (slot, node) in locations.slots(&service.id) {
                 let mut volumes = task.container.volumes_of_slot(slot);
                 let has_own_volume = volumes.any(|name| self.volumes.get(&name) == Some(&node));
                 if needs == Needs::Majority || lost.contains(&node) || (tally.is_outnumbered() && !has_own_volume) {

@@ -7,7 +7,7 @@
 use alloc::vec::Vec;
 
 use super::Views;
-use crate::id::NodeId;
+use crate::id::{NodeId, ServiceId};
 use crate::intent::model::node::Availability;
 use crate::intent::model::service::{Mode, Service};
 use crate::plan::StateRef;
@@ -49,11 +49,17 @@ impl Views {
         is_replica && (self.assignments.get(&slot).is_none() || self.waits.get(&slot) == Some(&Wait::Turn))
     }
 
-    /// Returns assignments that include the running tasks of the nodes which the `changes` fail or drain.
+    /// Returns assignments that include the running tasks which the `changes` stop.
     pub fn with_lost_tasks(&self, assignments: Assignments, changes: &[Change]) -> Assignments {
+        let stopped = self.stopped_by_failures(&assignments, changes);
+        let lost = self.running_tasks().filter(|(slot, node)| is_lost(*node, changes) || stopped.contains(slot));
+        assignments.iter().chain(lost).collect()
+    }
+
+    /// Returns the slot and the node of each task that runs on a node that is up.
+    pub(super) fn running_tasks(&self) -> impl Iterator<Item = ((ServiceId, u32), NodeId)> {
         let running = self.tasks.iter().filter(|task| task.reachable && task.report.state == TaskState::Running);
-        let lost = running.filter(|task| is_lost(task.node, changes));
-        assignments.iter().chain(lost.map(|task| ((task.report.service, task.report.slot), task.node))).collect()
+        running.map(|task| ((task.report.service, task.report.slot), task.node))
     }
 
     /// Returns assignments in which the running slots of jobs are on their current nodes, unless one of the `changes`

@@ -251,7 +251,8 @@ fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
         nodes: nodes.collect(),
         moved: moves.len() as u64,
         moves: shown.collect(),
-        pending: (forecast.after.pending() + stopped.len()).saturating_sub(after.len() - planned.len()) as u64,
+        pending: (forecast.after.pending() + placed.len() - planned.len()).saturating_sub(after.len() - planned.len())
+            as u64,
         assignments: assigned(views, &after, named),
         reserved: Reserved::of(forecast.after.inputs(), &planned),
         approximate: has_join || forecast.is_approximate(),

@@ -82,7 +82,7 @@ pub(crate) fn rollback_undoes_whole_deployments() -> Result<()> {
 
     node.ok("service update --env-add RELEASE=3 shop_app")?;
     for command in ["stack rollback --dry-run shop", "stack rollback shop"] {
-        ensure_contains(&node.fails(command)?, &["shoal service rollback shop_app"])?;
+        ensure_contains(&node.fails(command)?, &["shoal service rollback --to VERSION shop_app"])?;
     }
     node.ok("service rollback shop_app")?;
 
