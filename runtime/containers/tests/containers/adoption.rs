@@ -23,7 +23,8 @@ pub(crate) const CASES: &[Case] = cases![
     reboot_is_reported_as_an_exit,
     bundle_with_empty_spec_is_removed,
     two_daemons_cannot_share_a_directory,
-    broken_bundles_do_not_prevent_startup
+    broken_bundles_do_not_prevent_startup,
+    bundle_that_cannot_be_read_is_kept
 ];
 
 /// Entry point for `--as-daemon STATE_DIR CGROUP_PARENT`. Creates three containers and waits to be killed.
@@ -259,6 +260,17 @@ fn two_daemons_cannot_share_a_directory(lab: &Lab) {
         drop(runtime);
         lab.open().await;
     });
+}
+
+fn bundle_that_cannot_be_read_is_kept(lab: &Lab) {
+    // Reading a directory fails with an error other than "not found".
+    let bundle = lab.state_dir().join("containers/unreadable");
+    fs::create_dir_all(bundle.join("spec.json")).unwrap();
+
+    let shim = ShimCommand { exe: std::env::current_exe().unwrap(), runtime: None };
+    let opened = lab.block_on(Runtime::open(lab.state_dir(), shim));
+    assert!(opened.is_err_and(|error| error.to_string().contains("spec.json")));
+    fs::remove_dir_all(bundle).unwrap();
 }
 
 fn broken_bundles_do_not_prevent_startup(lab: &Lab) {
