@@ -219,6 +219,11 @@ impl Moves {
         if nodes[node].containers.iter().any(stays) {
             return Ok(());
         }
+        // Neither does stopping a stand-in whose original still runs on another node.
+        let mut all = nodes.iter().flat_map(|node| node.containers.iter());
+        if all.any(|other| stays(other) && other.order.revision == order.revision) {
+            return Ok(());
+        }
         self.moved(at_us, nodes, node, service, &goal, order)
     }
 
