@@ -29,6 +29,9 @@ pub fn on_node(views: &Views, service: &Service, slot: u32) -> Option<String> {
         Some(Wait::VolumeHeld) => "waits for a volume that is being moved, or whose copy on its node is outdated",
         Some(Wait::NoMajority) => "fenced: this side has no majority of the members",
         Some(Wait::Addresses) => "waits for an address: its node has none left",
+        Some(Wait::OtherWriter) if service.spec.is_fenced() => {
+            "fenced: waits until no other node can still run its task"
+        }
         Some(Wait::OtherWriter) => "waits until no other node can still write to its data",
         Some(Wait::RemovedWriter) => "waits until a task of a removed service has stopped writing to its data",
         Some(Wait::Resources) => "waits until other tasks release the host ports or generic resources that it needs",
