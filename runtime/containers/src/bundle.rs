@@ -42,6 +42,7 @@ pub(super) const CGROUPS: &str = "cgroups";
 pub(super) const MOUNT: &str = "mount";
 pub(super) const SHARE: &str = "share";
 pub(super) const SUBPATH: &str = "subpath";
+pub(super) const RUNNING_HOOK: &str = "running-hook";
 pub(super) const MOUNTS: &str = "mounts.json";
 pub(super) const MOUNT_FAILURE: &str = "mount-failure.json";
 pub(super) const RESERVE: &str = "reserve";

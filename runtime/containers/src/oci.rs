@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 
 use super::cgroup::cpu_bandwidth;
+use super::dev_mounts;
 use super::device_rule::{self, DeviceRule};
 use super::network::is_interface_sysctl;
 use super::seccomp::Filter;
@@ -143,6 +144,7 @@ pub(super) fn config(
 
     let mut rules = device_rule::of(spec);
     rules.extend(devices.iter().map(FoundDevice::rule));
+    let missing = devices.iter().filter(|found| !dev_mounts::provides(spec, &found.target));
 
     let process = process(spec, user, host);
     let mut linux = json!({
@@ -152,7 +154,7 @@ pub(super) fn config(
         "maskedPaths": masked,
         "readonlyPaths": read_only,
         "sysctl": sysctls(spec),
-        "devices": devices.iter().map(|found| device(spec, found)).collect::<Vec<_>>(),
+        "devices": missing.map(|found| device(spec, user, found)).collect::<Vec<_>>(),
     });
     if spec.privileged {
         linux["resources"]["devices"] = json!([{ "allow": true, "access": "rwm" }]);
@@ -337,11 +339,12 @@ fn resources(limits: Limits, devices: &[DeviceRule<'_>], host: &HostFacts) -> Va
     resources
 }
 
-/// Describes a device node to create. It has the same owner in the container as on the host.
-fn device(spec: &ContainerSpec, found: &FoundDevice) -> Value {
+/// Describes a device node to create. Its group and mode are the same as on the host.
+fn device(spec: &ContainerSpec, user: &User, found: &FoundDevice) -> Value {
+    let uid = if user.uid != 0 && spec.user_devices.contains(&found.target) { user.uid } else { found.uid };
     json!({
         "path": found.target, "type": found.kind, "major": found.major, "minor": found.minor,
-        "fileMode": found.mode & 0o777, "uid": spec.host_id(found.uid), "gid": spec.host_id(found.gid),
+        "fileMode": found.mode & 0o777, "uid": spec.host_id(uid), "gid": spec.host_id(found.gid),
     })
 }
 
@@ -387,7 +390,13 @@ fn mounts(spec: &ContainerSpec, host: &HostFacts) -> Vec<Value> {
             _ => mount("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", &shm_size]),
         },
     ];
-    mounts.extend(spec.mounts.iter().map(|mount| requested_mount(spec, mount)));
+    for mount in &spec.mounts {
+        let mut requested = requested_mount(spec, mount);
+        if let Some(path) = dev_mounts::staging_path(mount) {
+            requested["destination"] = json!(path);
+        }
+        mounts.push(requested);
+    }
 
     if spec.user_namespace.is_some() {
         // The host's root creates these mounts, and would appear as `nobody` in the user namespace.

@@ -24,7 +24,7 @@ use self::spawner::NewShim;
 use super::cgroup::{self, Cgroup};
 use super::oci_runtime::OciRuntime;
 use super::protocol::{Failure, Greeting, line};
-use super::{ContainerSpec, Exit, FailureKind, bundle, classic_mounts, rootfs};
+use super::{ContainerSpec, Exit, FailureKind, bundle, classic_mounts, hooks, rootfs};
 
 /// Disk space reserved for `exit.json` and its directory entry, in bytes.
 const RESERVE_BYTES: usize = 16 * 1024;
@@ -59,10 +59,11 @@ pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         (Some(bundle), Some("freeze")) => freeze::hold(Path::new(&bundle), &option.unwrap_or_default()),
         (Some(bundle), Some("thaw")) => freeze::thaw(Path::new(&bundle)),
         (Some(bundle), Some("mount")) => classic_mounts::create_deferred(Path::new(&bundle)),
+        (Some(bundle), Some("hook")) => hooks::run(Path::new(&bundle), option, arguments),
         (Some(directory), Some("view")) => view::send(Path::new(&directory)),
         _ => Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            "usage: shim spawn, or shim BUNDLE sweep|mount|freeze|thaw|view (internal commands of the daemon)",
+            "usage: shim spawn, or shim BUNDLE sweep|mount|hook|freeze|thaw|view (internal commands of the daemon)",
         )),
     };
 

@@ -120,6 +120,9 @@ pub struct ContainerSpec {
     /// Programs that prepare the container, such as a GPU vendor's hooks. They run as root on the host.
     #[serde(with = "named")]
     pub hooks: Vec<Hook>,
+    /// The targets of the devices that belong to the container's user, instead of their owner on the host.
+    #[serde(with = "named")]
+    pub user_devices: Vec<String>,
 }
 
 impl ContainerSpec {

@@ -26,7 +26,7 @@ use super::super::user::{self, User};
 use super::super::user_namespace::{self, UserNamespace};
 use super::super::{
     AppArmor, ContainerSpec, FailureKind, Mount, MountSource, Namespace, Tuning, apparmor, bundle, capabilities,
-    classic_mounts, copy_up, etc, network,
+    classic_mounts, copy_up, dev_mounts, etc, hooks, network,
 };
 use super::shared_mounts::SharedMounts;
 use super::{devices, share, subpath};
@@ -100,6 +100,9 @@ pub(super) fn create(
     } else {
         None
     };
+    if is_native {
+        hooks::wrap(&mut config, &absolute("")?);
+    }
     let are_mounts_deferred = is_native && classic_mounts::are_needed();
     if are_mounts_deferred {
         classic_mounts::defer(&mut config, &open_root(&spec)?)?;
@@ -108,7 +111,7 @@ pub(super) fn create(
 
     let (streams, ends) = open_streams(&spec, spec.host_id(user.uid))
         .map_err(Failure::doing(FailureKind::Host, "open the pipes of the container"))?;
-    let created = oci_runtime.create(&spec, streams, identity);
+    let created = oci_runtime.create(&spec, streams, identity).map_err(hooks::explain);
     let created =
         created.map_err(|failure| classic_mounts::failure().filter(|_| are_mounts_deferred).unwrap_or(failure));
 
@@ -124,6 +127,7 @@ pub(super) fn create(
         cgroup.update(applied, Resources { tuning: &spec.tuning, ..applied }).map_err(Failure::host)?;
     }
 
+    dev_mounts::attach(&spec, init_process.pid.as_raw())?;
     shared.attach(init_process.pid.as_raw())?;
     if spec.network() == Namespace::Private {
         network::bring_up_loopback(init_process.pid.as_raw())

@@ -8,11 +8,9 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
-use libcontainer::syscall::linux::{AT_RECURSIVE, MOVE_MOUNT_F_EMPTY_PATH, MOVE_MOUNT_T_EMPTY_PATH};
-use libcontainer::syscall::syscall::create_syscall;
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
 
@@ -50,19 +48,9 @@ impl SharedMounts {
             return Ok(());
         }
 
-        let attached =
-            mount_namespace::of(pid).and_then(|namespace| mount_namespace::inside(&namespace, || self.attach_here()));
+        let attach = || self.0.iter().try_for_each(|(tree, target)| mount_namespace::attach(tree, target));
+        let attached = mount_namespace::of(pid).and_then(|namespace| mount_namespace::inside(&namespace, attach));
         attached.map_err(Failure::doing(FailureKind::Mount, "attach a bind mount with shared propagation"))
-    }
-
-    fn attach_here(&self) -> io::Result<()> {
-        for (tree, target) in &self.0 {
-            let mount_point = open(Path::new(target), OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
-            let flags = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH;
-            let moved = create_syscall().move_mount(tree.as_fd(), None, mount_point.as_fd(), None, flags);
-            moved.map_err(io::Error::other)?;
-        }
-        Ok(())
     }
 }
 
@@ -81,8 +69,7 @@ fn copy_tree(source: &Path) -> io::Result<OwnedFd> {
         return Err(io::Error::other("it is not on a shared mount; run `mount --make-rshared /` on this node"));
     }
 
-    let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | AT_RECURSIVE;
-    create_syscall().open_tree(libc::AT_FDCWD, source.to_str(), flags).map_err(io::Error::other)
+    mount_namespace::copy_tree(source)
 }
 
 /// Returns `true` if the mount with this id belongs to a peer group. See proc_pid_mountinfo(5).

@@ -20,6 +20,9 @@ pub(crate) const CASES: &[Case] = cases![
     missing_source_or_device_is_reported,
     mount_cannot_escape_through_a_symlink,
     host_devices_are_usable,
+    bind_mount_at_dev_leaves_its_source_unchanged,
+    devices_can_be_inside_bind_mounts,
+    device_can_belong_to_the_user,
     hook_sees_the_mounts,
     sysctls_ulimits_and_groups_are_set,
     init_reaps_and_forwards_signals,
@@ -247,6 +250,60 @@ fn host_devices_are_usable(lab: &Lab) {
     assert!(text.contains("1, 7") && text.to_lowercase().contains("space left"), "{text}");
 }
 
+/// Returns a private directory that resembles the host's `/dev`, which a faulty runtime would damage.
+fn fake_dev(lab: &Lab) -> std::path::PathBuf {
+    let dev = lab.top().join("dev");
+    for directory in ["pts", "shm", "usb"] {
+        fs::create_dir_all(dev.join(directory)).unwrap();
+    }
+    for (name, major, minor) in [("null", "1", "3"), ("ptmx", "5", "2"), ("usb/stick", "1", "5")] {
+        assert!(Command::new("mknod").arg(dev.join(name)).args(["c", major, minor]).status().unwrap().success());
+    }
+    std::os::unix::fs::symlink("/proc/self/fd", dev.join("fd")).unwrap();
+    dev
+}
+
+fn bind_mount_at_dev_leaves_its_source_unchanged(lab: &Lab) {
+    let dev = fake_dev(lab);
+    let list = || Command::new("find").arg(&dev).args(["-printf", "%p %y %i %C@\n"]).output().unwrap().stdout;
+    let before = list();
+
+    for (target, readonly, tty) in [("/dev", false, false), ("/dev/", true, true)] {
+        let (_, text) = lab.run(&ContainerSpec {
+            mounts: vec![mount(target, readonly, MountSource::Bind(dev.clone()))],
+            devices: vec![Device { host: "/dev/full".into(), target: "/dev/new".to_owned(), access: "rw".to_owned() }],
+            tty,
+            ..lab.spec("dev", "echo own >/dev/shm/file && ls /dev/usb /dev/pts && cat /dev/shm/file")
+        });
+        assert!(["stick", "ptmx", "own"].iter().all(|word| text.contains(word)), "{text}");
+        assert_eq!(list(), before);
+    }
+}
+
+fn devices_can_be_inside_bind_mounts(lab: &Lab) {
+    let usb = fake_dev(lab).join("usb");
+    let (_, text) = lab.run(&ContainerSpec {
+        devices: vec![Device { host: usb.join("stick"), target: "/dev/usb/stick".to_owned(), access: "rw".to_owned() }],
+        mounts: vec![
+            mount("/dev/usb", false, MountSource::Bind(usb.clone())),
+            mount("/dev/random", false, MountSource::Bind(usb.join("stick"))),
+        ],
+        ..lab.spec("inside", "ls -l /dev/usb/stick /dev/random")
+    });
+    assert_eq!(text.matches("1, 5").count(), 2, "{text}");
+}
+
+fn device_can_belong_to_the_user(lab: &Lab) {
+    let host = fake_dev(lab).join("usb/stick");
+    let (_, text) = lab.run(&ContainerSpec {
+        user: "1000:1000".to_owned(),
+        devices: vec![Device { host, target: "/dev/render".to_owned(), access: "rw".to_owned() }],
+        user_devices: words(&["/dev/render"]),
+        ..lab.spec("owner", "echo >/dev/render && echo opened")
+    });
+    assert_eq!(text, "opened\n");
+}
+
 fn hook_sees_the_mounts(lab: &Lab) {
     let library = lab.top().join("library");
     fs::write(&library, "driver\n").unwrap();
@@ -270,7 +327,7 @@ fn hook_sees_the_mounts(lab: &Lab) {
     assert!(text.starts_with("driver\n") && mounted.contains(" ro,nosuid,") && mounted.contains("noexec"), "{text}");
 
     let text = refused(lab, &ContainerSpec { hooks: vec![hook("exit 3")], ..lab.spec("missing", "true") });
-    assert!(text.contains("hook"), "{text}");
+    assert!(text.contains("the hook /bin/sh failed"), "{text}");
 }
 
 fn sysctls_ulimits_and_groups_are_set(lab: &Lab) {
