@@ -8,6 +8,8 @@ use shoal_cluster::intent::model::service::devices::{ALL, DeviceName, GPU};
 
 /// The driver of a request for devices with full CDI names.
 const CDI: &str = "cdi";
+/// The name of NVIDIA's driver, and of its OCI runtime.
+pub const NVIDIA: &str = "nvidia";
 /// The count of a request for all GPUs.
 pub const COUNT_ALL: i64 = -1;
 /// The maximum number of devices that one request names.
@@ -40,6 +42,14 @@ impl DeviceRequest {
     pub fn named(names: impl IntoIterator<Item = DeviceName>) -> Self {
         let device_ids = Some(names.into_iter().map(|name| name.to_string()).collect());
         Self { driver: CDI.to_owned(), device_ids, ..Self::default() }
+    }
+
+    /// Returns the request that `runtime: nvidia` stands for in a container with these variables, if it gets any GPU.
+    pub fn of_nvidia_runtime(env: &[String]) -> Option<Self> {
+        let visible = env.iter().rev().find_map(|entry| entry.strip_prefix("NVIDIA_VISIBLE_DEVICES=")).unwrap_or(ALL);
+        let device_ids = Some(visible.split(',').map(|id| id.trim().to_owned()).collect());
+        let request = Self { driver: NVIDIA.to_owned(), device_ids, ..Self::default() };
+        (!matches!(visible, "" | "none" | "void")).then_some(request)
     }
 
     /// Returns the vendor that the request is limited to, such as `nvidia`.

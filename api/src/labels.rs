@@ -77,6 +77,7 @@ const KNOWN: &[Known] = &[
     Known { name: "shoal.new-privileges", place: Place::Task, needs: None },
     Known { name: "shoal.userns", place: Place::Task, needs: None },
     Known { name: "shoal.devices", place: Place::Task, needs: None },
+    Known { name: "shoal.gpu-vendor", place: Place::Task, needs: None },
     Known { name: "shoal.apparmor", place: Place::Task, needs: None },
     Known { name: "shoal.reload-signal", place: Place::Task, needs: None },
     Known { name: "shoal.problems.ignore", place: Place::Service, needs: None },

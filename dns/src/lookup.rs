@@ -9,7 +9,7 @@ use hickory_proto::rr::rdata::{PTR, SRV};
 use hickory_proto::rr::{Name, RData, RecordType};
 use shoal_cluster::TaskId;
 use shoal_cluster::address::Addresses;
-use shoal_cluster::intent::model::service::network::{Port, Protocol};
+use shoal_cluster::intent::model::service::network::{Port, Protocol, split_port_name};
 use shoal_cluster::plan::names::ZONE;
 use smallvec::SmallVec;
 
@@ -82,7 +82,7 @@ impl Lookup<'_> {
                 let port = port.strip_prefix('_')?;
                 let protocol = if over == "_tcp" { Protocol::Tcp } else { Protocol::Udp };
                 self.srv_records(service, port.parse().ok(), |published| {
-                    published.protocol == protocol && published.name.eq_ignore_ascii_case(port)
+                    published.protocol == protocol && split_port_name(&published.name).0.eq_ignore_ascii_case(port)
                 })
             }
             [.., "in-addr" | "ip6", "arpa"] => self.ptr_records(reversed(name)?),

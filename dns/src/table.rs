@@ -163,6 +163,7 @@ impl Table {
     ///
     /// A task gets the virtual address if the name matches a single service, unless the query has the `tasks.` prefix.
     /// A starting task also gets the other starting tasks of its own service, which it may need to become healthy.
+    /// It gets them instead of a virtual address that leads to no task, so that it can reach itself.
     pub(crate) fn find(&self, scope: Scope<'_>, name: &str, tasks: bool) -> Option<MatchedServices> {
         self.scopes.matching(scope, name, |names, is_task| {
             let known = self.services.read();
@@ -174,18 +175,20 @@ impl Table {
                 _ => None,
             };
 
-            let virtual_address = details.filter(|_| !tasks).and_then(|details| details.virtual_address);
+            let starting = details.map(|details| details.starting_peers(scope.client)).unwrap_or_default();
+            let needs_itself = !starting.is_empty() && found[0].1.addresses.is_empty();
+            let virtual_address =
+                if tasks || needs_itself { None } else { details.and_then(|all| all.virtual_address) };
             if virtual_address.is_none_or(|addresses| addresses.v4.is_none()) {
                 for (_, service) in &found {
                     service.revealed.record();
                 }
             }
 
-            let without_address = details.filter(|_| virtual_address.is_none());
             Some(MatchedServices {
                 services: found.iter().map(|(_, service)| Arc::clone(service)).collect(),
                 virtual_address,
-                starting: without_address.map(|details| details.starting_peers(scope.client)).unwrap_or_default(),
+                starting: if virtual_address.is_none() { starting } else { Vec::new() },
                 filters: self.scopes.filters(),
             })
         })

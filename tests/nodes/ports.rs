@@ -3,6 +3,7 @@
 //! These tests need root and share one cluster.
 
 mod early_stop;
+mod from_compose;
 mod gpus;
 mod options;
 mod silence;
@@ -23,6 +24,7 @@ use crate::support::harness::{self, named_by_function};
 use crate::support::hosts::{Host, Hosts, ip};
 use crate::support::{Node, PROGRAM, docker, inside, text, tools, until};
 use early_stop::only_unused_tasks_stop_early;
+use from_compose::{compose_guide_works, loopback_port_is_private};
 use gpus::gpus_are_reserved_and_shared;
 use options::{
     generic_resources_reach_the_environment, host_network_uses_the_ports_of_the_node, port_range_survives_a_restart,
@@ -48,6 +50,8 @@ const TESTS: &[(&str, Test)] = named_by_function![
     prefer_local_overrides_balancing,
     host_port_opens_only_with_task,
     allow_label_filters_clients,
+    loopback_port_is_private,
+    compose_guide_works,
     busy_port_opens_once_free,
     port_53_can_be_published,
     udp_without_replies_keeps_arriving,

@@ -127,7 +127,7 @@ fn adapt(dependency: &mut Dependency, target: Option<&ServiceSpec>, warn: &mut i
     let name = dependency.service.as_str();
     let Some(target) = target else {
         if dependency.required {
-            warn(format!("{name} is ignored: the files declare no such service"));
+            warn(format!("{name} is ignored: the files declare no such service, or its profile is not selected"));
         }
         return false;
     };
@@ -209,6 +209,7 @@ mod tests {
     fn read(files: &[&str]) -> (Vec<String>, Vec<String>) {
         let context = ReadContext {
             build: false,
+            profiles: &[],
             stack: "s",
             folder: std::path::Path::new("/"),
             variables: &|_| None,

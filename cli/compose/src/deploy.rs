@@ -76,6 +76,29 @@ pub(super) fn read(at: &Located<'_>) -> Result<Deploy, ComposeError> {
 }
 
 impl Deploy {
+    /// Applies the resource keys of a service that are outside `deploy`, unless `deploy` sets the same resource.
+    pub(super) fn add_resource(&mut self, key: &str, at: &Located<'_>) -> Result<(), ComposeError> {
+        let value = match key {
+            _ if at.is_null() || at.integer() == Ok(-1) => 0,
+            "cpus" => parse_cpus(&at.text()?).map_err(|reason| invalid(at, reason))?,
+            "pids_limit" => at.count()?,
+            _ => at.bytes()?,
+        };
+        // 0 and -1 mean that there is no limit.
+        if value == 0 {
+            return Ok(());
+        }
+
+        let resource = match key {
+            "cpus" => &mut self.limits.get_or_insert_default().nano_cpus,
+            "pids_limit" => &mut self.limits.get_or_insert_default().pids,
+            "mem_limit" => &mut self.limits.get_or_insert_default().memory_bytes,
+            _ => &mut self.reservations.get_or_insert_default().memory_bytes,
+        };
+        resource.get_or_insert(value);
+        Ok(())
+    }
+
     /// Returns the service mode for the API. `replicas` is the fallback if the section has no replica count.
     pub(super) fn mode(&self, replicas: Option<i64>) -> ServiceSpecMode {
         let replicas = self.replicas.or(replicas);

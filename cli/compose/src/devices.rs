@@ -1,4 +1,4 @@
-//! Reads `gpus` and `deploy.resources.reservations.devices`, and adds device requests to a service.
+//! Reads `devices`, `gpus` and `deploy.resources.reservations.devices`, and adds device requests to a service.
 //!
 //! Docker's service spec has no field for devices. A number of GPUs becomes a generic resource, so each task gets its
 //! own. Devices with names are listed in a container label, and are shared.
@@ -6,9 +6,30 @@
 use bollard::models::{GenericResourcesInner, GenericResourcesInnerDiscreteResourceSpec as Discrete, TaskSpec};
 use shoal_api::devices::{COUNT_ALL, DeviceRequest, Selection, parse_count};
 use shoal_api::services::DEVICES;
-use shoal_cluster::intent::model::service::devices::GPU;
+use shoal_cluster::intent::model::service::devices::{GPU, VENDOR_LABEL};
 
 use super::tree::{ComposeError, Located, invalid};
+
+/// Reads one item of a service's `devices`, and returns it in the short syntax.
+pub(super) fn mapping(at: &Located<'_>) -> Result<String, ComposeError> {
+    if !at.is_map() {
+        return at.text();
+    }
+
+    let source = at.get("source").ok_or_else(|| invalid(at, "expected a key `source`"))?.text()?;
+    let mut target = source.clone();
+    let mut permissions = "rwm".to_owned();
+    for (key, at) in at.entries()? {
+        match key {
+            "source" => {}
+            "target" => target = at.text()?,
+            "permissions" => permissions = at.text()?,
+            _ => return Err(at.unknown()),
+        }
+    }
+    // A CDI device has only a name.
+    Ok(if source.starts_with('/') { format!("{source}:{target}:{permissions}") } else { source })
+}
 
 /// Reads the `gpus` key, which is `all` or a list of requests.
 pub(super) fn gpus(at: &Located<'_>) -> Result<Vec<DeviceRequest>, ComposeError> {
@@ -46,8 +67,15 @@ fn request(at: &Located<'_>, mut request: DeviceRequest) -> Result<DeviceRequest
     Ok(request)
 }
 
-/// Adds the requested devices to those that a task already has. The request's vendor is ignored.
+/// Adds the requested devices to those that a task already has.
 pub fn add(task: &mut TaskSpec, request: &DeviceRequest) -> Result<(), String> {
+    if let Some(vendor) = request.vendor() {
+        let labels = task.container_spec.get_or_insert_default().labels.get_or_insert_default();
+        if labels.insert(VENDOR_LABEL.to_owned(), vendor.to_owned()).is_some_and(|other| other != vendor) {
+            return Err("requests GPUs with several drivers: list them by their CDI names in `devices`".to_owned());
+        }
+    }
+
     match request.selection()? {
         Selection::AnyGpus(0) => {}
         Selection::AnyGpus(_) => reserve(task, request.count),

@@ -48,11 +48,7 @@ pub(super) fn env_files(
             if let (Some(value), Some(verbatim)) = (&entry.value, entry.verbatim) {
                 scope.docker_readings.add(&context.scoped(service), entry.name, value, verbatim);
             }
-            // Several services often share a file.
-            let warning = entry.warning.map(|warning| format!("{path}: {warning}"));
-            if let Some(warning) = warning.filter(|warning| !scope.warnings.contains(warning)) {
-                scope.warnings.push(warning);
-            }
+            scope.warnings.extend(entry.warning.map(|warning| format!("{path}: {warning}")));
             variables.push((entry.name.to_owned(), entry.value));
         }
     }

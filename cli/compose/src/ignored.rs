@@ -20,15 +20,21 @@ pub(super) fn key(what: &str, key: &str, at: &Located<'_>, warnings: &mut Vec<St
     Ok(())
 }
 
+/// Returns `true` if a service behaves the same without a key. A link with an alias adds a name, so it matters.
+pub(super) fn is_harmless(key: &str, at: &Located<'_>) -> bool {
+    match key {
+        "container_name" | "expose" | "pull_policy" | "develop" | "attach" | "annotations" => true,
+        "links" | "external_links" => at.texts().is_ok_and(|links| links.iter().all(|link| !link.contains(':'))),
+        _ => false,
+    }
+}
+
 /// Returns the reason why a key is ignored.
 fn ignored(key: &str) -> Option<&'static str> {
     Some(match key {
         "build" => "pass --build to build the image",
-        "container_name" => "containers are named after their tasks",
-        "links" => "the names of services resolve without links: use `depends_on` to order a deployment",
-        "expose" => "all ports are open inside a network",
-        "external_links" => "the names of other services resolve without links",
-        "pull_policy" | "platform" => "each node pulls missing images for its own platform",
+        "links" | "external_links" => "services resolve by their names: add other names to `aliases` under `networks`",
+        "platform" => "each node pulls missing images for its own platform",
         "network_mode" => "to use the host's network, attach the service to an external network named `host`",
         "privileged" => "tasks cannot run privileged: list the capabilities that the service needs in `cap_add`",
         "pid" | "ipc" | "uts" | "cgroup" | "cgroupns_mode" => "each task has its own namespaces",
@@ -39,7 +45,6 @@ fn ignored(key: &str) -> Option<&'static str> {
         "enable_ipv4" | "enable_ipv6" => "network addresses are assigned automatically",
         "runtime" | "isolation" => "each node has one runtime: set it with `shoal up --runtime`",
         "oom_kill_disable" | "mem_swappiness" => "the kernel's defaults apply",
-        "profiles" | "develop" | "attach" | "annotations" => "it does not apply to a cluster",
         _ => return None,
     })
 }
@@ -48,17 +53,12 @@ fn ignored(key: &str) -> Option<&'static str> {
 fn instead(key: &str) -> Option<&'static str> {
     Some(match key {
         "network_mode" => "every service must be on a network, so use one with `internal: true`",
-        "cpus" | "cpu_quota" | "cpu_period" | "cpu_shares" | "cpuset" | "cpu_count" | "cpu_percent" => {
-            "use `deploy.resources.limits.cpus`"
-        }
-        "mem_limit" | "memswap_limit" => "use `deploy.resources.limits.memory`",
-        "mem_reservation" => "use `deploy.resources.reservations.memory`",
-        "pids_limit" => "use `deploy.resources.limits.pids`",
+        "cpu_quota" | "cpu_period" | "cpu_shares" | "cpuset" | "cpu_count" | "cpu_percent" => "use `cpus`",
+        "memswap_limit" => "remove it, because memory and swap together are limited to twice the `mem_limit`",
         "volumes_from" | "volume_driver" => {
             "declare a volume in the top-level `volumes` section, and list it under `volumes` in each service"
         }
         "credential_spec" => "remove it, because it applies only to Windows",
-        "extends" => "pass the other file with -c, or use a YAML anchor",
         _ => return None,
     })
 }

@@ -34,9 +34,7 @@ impl<'a> Variables<'a> {
 
     /// Returns a warning for each unset variable that was replaced with an empty string.
     pub(super) fn warnings(self) -> Vec<String> {
-        let warning = |name: String| {
-            format!("the variable {name} is not set and is replaced with an empty string; .env files are not read")
-        };
+        let warning = |name: String| format!("the variable {name} is not set and is replaced with an empty string");
         self.unset.into_iter().map(warning).collect()
     }
 

@@ -19,9 +19,11 @@ mod generic;
 mod health;
 mod ignored;
 mod interpolate;
+mod load;
 mod merge;
 mod mounts;
 mod networks;
+mod paths;
 pub mod ports;
 mod readings;
 pub mod security;
@@ -29,12 +31,11 @@ mod service;
 mod tree;
 mod words;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::path::Path;
 
 use bollard::models::ServiceSpec;
-use serde_json::Value;
 use shoal_cluster::intent::model::object::DataKind;
 
 pub use build::{Build, BuildSecrets, Dockerfile};
@@ -73,7 +74,9 @@ pub struct Stack {
     pub dependencies: Dependencies,
     /// The values that `docker stack deploy` reads differently.
     pub docker_readings: DockerReadings,
-    /// One message for each setting that was ignored, with the reason.
+    /// The services that are left out, because none of their profiles is selected.
+    pub skipped: Vec<String>,
+    /// One message for each setting that was ignored, with the reason. The last message lists the harmless settings.
     pub warnings: Vec<String>,
 }
 
@@ -93,6 +96,8 @@ pub struct ReadContext<'a> {
     pub folder: &'a Path,
     /// Whether the `build` keys are read. Otherwise they are ignored with a warning.
     pub build: bool,
+    /// The selected profiles. `*` selects all.
+    pub profiles: &'a [String],
     /// Looks up a variable for `${NAME}` or for an environment entry without a value.
     pub variables: &'a dyn Fn(&str) -> Option<String>,
     /// Reads a file relative to the Compose file's directory, with a size limit in bytes.
@@ -107,6 +112,13 @@ impl ReadContext<'_> {
         format!("{}_{name}", self.stack)
     }
 
+    /// Returns `true` if a service has no profiles, or if one of them is selected.
+    fn selects(&self, service: &Located<'_>) -> Result<bool, ComposeError> {
+        let Some(at) = service.get("profiles") else { return Ok(true) };
+        let own = at.texts()?;
+        Ok(own.is_empty() || self.profiles.iter().any(|profile| profile == "*" || own.contains(profile)))
+    }
+
     /// Adds the stack's namespace label to `labels`.
     fn labelled(&self, mut labels: HashMap<String, String>) -> HashMap<String, String> {
         labels.insert(NAMESPACE_LABEL.to_owned(), self.stack.to_owned());
@@ -119,17 +131,11 @@ impl ReadContext<'_> {
 /// # Errors
 /// The error lists the invalid keys, each with its path in the file.
 pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, ComposeError> {
-    let mut file = Value::Object(serde_json::Map::new());
-    let mut warnings = Vec::new();
-    let mut variables = interpolate::Variables::new(context.variables);
-    let mut docker_readings = DockerReadings::default();
-    for text in texts {
-        let mut next = tree::parse(text, &mut warnings)?;
-        docker_readings.add_numbers(&next, text, |service| context.scoped(service));
-        interpolate::values(&mut next, "", &mut variables)?;
-        merge::merge(&mut file, next, "");
-    }
-    warnings.extend(variables.warnings());
+    let mut loader = load::Loader::new(context);
+    let file = loader.load(texts)?;
+    let mut docker_readings = loader.docker_readings;
+    let mut warnings = loader.warnings;
+    let mut harmless = BTreeSet::new();
 
     let root = Located::root(&file);
     let mut errors = Vec::new();
@@ -141,12 +147,12 @@ pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, Compos
         }
         // `version` is obsolete. As in Docker, the stack name comes from the command line.
         "version" | "name" => Ok(()),
-        "include" => Err(invalid(&at, "is not supported: pass each file with -c")),
         _ => Err(at.unknown()),
     });
 
     let mut section = |name: &str| sections.remove(name).unwrap_or_default();
-    let mut networks = networks::Networks::read(section("networks"), context, &mut warnings, &mut errors);
+    let mut networks =
+        networks::Networks::read(section("networks"), context, &mut warnings, &mut harmless, &mut errors);
     let volumes = mounts::Volumes::read(section("volumes"), context, &mut errors);
     let mut secrets = files::DataSection::read(DataKind::Secret, section("secrets"), context, &mut errors);
     let mut configs = files::DataSection::read(DataKind::Config, section("configs"), context, &mut errors);
@@ -161,15 +167,36 @@ pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, Compos
         configs: &mut configs,
         docker_readings: &mut docker_readings,
         warnings: &mut warnings,
+        harmless: &mut harmless,
     };
-    let entries = section("services");
+    let mut entries = Vec::new();
+    let mut skipped = Vec::new();
+    for (name, at) in section("services") {
+        if context.selects(&at)? {
+            entries.push((name, at));
+        } else {
+            skipped.push(context.scoped(name));
+        }
+    }
     let services = entries.iter().map(|(name, at)| service::read(name, at, &mut scope));
     let services = tree::collect_all(errors.into_iter().map(Err).chain(services))?;
+    if services.is_empty() && !skipped.is_empty() {
+        return Err(invalid(&root, "has only services with `profiles`: select a profile with --profile"));
+    }
     if services.is_empty() {
         return Err(invalid(&root, "declares no services: expected a section `services`"));
     }
 
     let dependencies = dependencies::read(&entries, &services, context, &mut warnings);
+
+    // Files and services can cause the same warning.
+    let mut seen = BTreeSet::new();
+    warnings.retain(|warning| seen.insert(warning.clone()));
+    if !harmless.is_empty() {
+        warnings
+            .push(format!("these settings are not needed and are ignored: {}", Vec::from_iter(harmless).join(", ")));
+    }
+
     Ok(Stack {
         services,
         networks: networks.used(),
@@ -178,6 +205,7 @@ pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, Compos
         builds,
         dependencies,
         docker_readings,
+        skipped,
         warnings,
     })
 }

@@ -1,7 +1,7 @@
 //! Merges several Compose files as `docker stack` does, with later files overriding earlier files.
 //!
 //! Maps are merged by key, even if they are written as lists. Lists are concatenated, but a later item replaces
-//! earlier items for the same port, mount target, secret or config. All other values are replaced.
+//! earlier items for the same port, mount target, device, secret or config. All other values are replaced.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use bollard::models::EndpointPortConfig;
 use serde_json::Value;
 
 use super::tree::Located;
-use super::{mounts, ports};
+use super::{devices, mounts, ports};
 
 /// The keys whose maps can also be written as lists of `NAME=value` or of names.
 const MAPS: [&str; 7] = ["environment", "labels", "sysctls", "networks", "driver_opts", "depends_on", "args"];
@@ -53,7 +53,7 @@ pub(super) fn merge(under: &mut Value, over: Value, key: &str) {
 }
 
 /// Converts a value from its short syntax to the equivalent map or list.
-fn long_form(value: Value, key: &str) -> Value {
+pub(super) fn long_form(value: Value, key: &str) -> Value {
     if LISTS.contains(&key) && value.is_string() {
         return Value::Array(vec![value]);
     }
@@ -72,6 +72,10 @@ fn identities(key: &str, item: &Value) -> Vec<String> {
     let identities = match key {
         "ports" => ports::read(&at, &mut Vec::new()).ok().map(|ports| ports.iter().map(place).collect()),
         "volumes" => mounts::target(&at).map(|target| vec![target]),
+        "devices" => devices::mapping(&at).ok().map(|text| {
+            let target = text.split(':').take(2).filter(|part| part.starts_with('/')).last();
+            vec![target.unwrap_or(&text).to_owned()]
+        }),
         "secrets" | "configs" => item.get("source").unwrap_or(item).as_str().map(|source| vec![source.to_owned()]),
         _ => None,
     };

@@ -1,6 +1,6 @@
 //! Reads the top-level `volumes` section and the mounts of services.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bollard::models::{
     Mount, MountBindOptions, MountBindOptionsPropagationEnum, MountTmpfsOptions, MountType, MountVolumeOptions,
@@ -50,10 +50,15 @@ impl Volumes {
         at: &Located<'_>,
         context: &ReadContext<'_>,
         warnings: &mut Vec<String>,
+        harmless: &mut BTreeSet<String>,
     ) -> Result<Mount, ComposeError> {
         let mut ignored = Vec::new();
         let mount = if at.is_map() { long(at, &mut ignored)? } else { short(at, &mut ignored)? };
         for option in ignored {
+            if ["z", "Z", "cached", "delegated", "consistent", "consistency"].contains(&option.as_str()) {
+                harmless.insert(format!("the mount option `{option}`"));
+                continue;
+            }
             let target = mount.target.as_deref().unwrap_or_default();
             warnings.push(format!("mount {target}: the option `{option}` is ignored: it has no effect on services"));
         }
@@ -119,6 +124,7 @@ pub(super) fn tmpfs(at: &Located<'_>) -> Result<Mount, ComposeError> {
     let (target, options) = text.split_once(':').unwrap_or((&text, ""));
     let mut tmpfs = MountTmpfsOptions::default();
     let mut read_only = None;
+    let mut owner = [0_u32; 2];
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option.split_once('=') {
             // These options are the defaults.
@@ -133,10 +139,21 @@ pub(super) fn tmpfs(at: &Located<'_>) -> Result<Mount, ComposeError> {
                     i64::from_str_radix(mode, 8).map_err(|_| invalid(at, "expected a file mode such as 1777"))?;
                 tmpfs.mode = Some(mode);
             }
+            Some((name @ ("uid" | "gid"), id)) => {
+                let id = id.parse().map_err(|_| invalid(at, format!("expected a number after {name}=")))?;
+                owner[usize::from(name == "gid")] = id;
+            }
             Some(_) | None => {
-                return Err(invalid(at, format!("the option {option:?} is not supported: use size, mode or ro")));
+                let reason = format!("the option {option:?} is not supported: use size, mode, uid, gid or ro");
+                return Err(invalid(at, reason));
             }
         }
+    }
+
+    // A node returns both IDs or neither. Do the same, so that an unchanged file does not cause an update.
+    if owner != [0, 0] {
+        let options = ["uid", "gid"].into_iter().zip(owner).map(|(name, id)| vec![name.to_owned(), id.to_string()]);
+        tmpfs.options = Some(options.collect());
     }
 
     Ok(Mount {

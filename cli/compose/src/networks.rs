@@ -42,6 +42,7 @@ impl Networks {
         section: Vec<(&str, Located<'_>)>,
         context: &ReadContext<'_>,
         warnings: &mut Vec<String>,
+        harmless: &mut BTreeSet<String>,
         errors: &mut Vec<ComposeError>,
     ) -> Self {
         let plain = |name: &str| Network {
@@ -55,7 +56,7 @@ impl Networks {
 
         let mut declared = BTreeMap::from([(DEFAULT.to_owned(), plain(DEFAULT))]);
         for (name, at) in section {
-            let network = match network(name, plain(name), &at, context, warnings) {
+            let network = match network(name, plain(name), &at, context, warnings, harmless) {
                 Ok(network) => network,
                 Err(error) => {
                     errors.push(error);
@@ -182,6 +183,7 @@ fn network(
     at: &Located<'_>,
     context: &ReadContext<'_>,
     warnings: &mut Vec<String>,
+    harmless: &mut BTreeSet<String>,
 ) -> Result<Network, ComposeError> {
     let mut naming = Naming::default();
     for (key, at) in at.entries()? {
@@ -189,7 +191,7 @@ fn network(
             "driver" => match at.text()?.as_str() {
                 "overlay" | "" => {}
                 "bridge" => {
-                    warnings.push(format!("network {name}: `driver: bridge` is ignored: networks span all nodes"));
+                    harmless.insert("`driver: bridge`".to_owned());
                 }
                 other => return Err(invalid(&at, format!("the driver {other:?} is not supported, only overlay"))),
             },

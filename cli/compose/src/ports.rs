@@ -1,8 +1,11 @@
 //! Parses published ports in the short and long syntax. `--publish` uses the same parser.
 
+use std::net::IpAddr;
+
 use bollard::models::{
     EndpointPortConfig, EndpointPortConfigProtocolEnum as Protocol, EndpointPortConfigPublishModeEnum as PublishMode,
 };
+use shoal_cluster::intent::model::service::network::split_port_name;
 use shoal_cluster::limits::PORTS_MAX;
 
 use super::tree::{ComposeError, Located, invalid};
@@ -12,7 +15,7 @@ use super::tree::{ComposeError, Located, invalid};
 pub struct Short {
     /// One entry for each port in the range.
     pub ports: Vec<EndpointPortConfig>,
-    /// The host address, if the value has one.
+    /// The host address, if the value has one that the ports cannot be limited to.
     pub address: Option<String>,
 }
 
@@ -24,8 +27,7 @@ pub(super) fn read(at: &Located<'_>, warnings: &mut Vec<String>) -> Result<Vec<E
     let text = at.text()?;
     let Short { ports, address } = short(&text).map_err(|reason| invalid(at, reason))?;
     if let Some(address) = address {
-        warnings
-            .push(format!("the address {address} of the port {text} is ignored: ports are published on every node"));
+        warnings.push(format!("the address {address} of the port {text} is ignored: it is open on all addresses"));
     }
     Ok(ports)
 }
@@ -61,7 +63,29 @@ pub fn short(text: &str) -> Result<Short, String> {
         published_port,
         ..plain()
     };
-    Ok(Short { ports: pairs.into_iter().map(port).collect(), address })
+    let mut ports: Vec<EndpointPortConfig> = pairs.into_iter().map(port).collect();
+    let address = address.filter(|address| !ports.iter_mut().all(|port| set_address(port, address)));
+    Ok(Short { ports, address })
+}
+
+/// Limits a port to a host address. Returns `false` unless that is a loopback address or stands for all addresses.
+fn set_address(port: &mut EndpointPortConfig, text: &str) -> bool {
+    let text = match text {
+        "" => "0.0.0.0",
+        "localhost" => "127.0.0.1",
+        text => text.trim_matches(['[', ']']),
+    };
+    let Ok(address) = text.parse().map(|address: IpAddr| address.to_canonical()) else { return false };
+
+    if address.is_loopback() {
+        port.name = Some(format!("{}@{address}", port.name.as_deref().unwrap_or_default()));
+    }
+    address.is_loopback() || address.is_unspecified()
+}
+
+/// Returns the loopback address to which a port is limited.
+pub fn loopback(port: &EndpointPortConfig) -> Option<IpAddr> {
+    split_port_name(port.name.as_deref()?).1
 }
 
 /// Returns the defaults for a port: TCP in ingress mode, without port numbers.
@@ -88,10 +112,17 @@ fn long(at: &Located<'_>) -> Result<EndpointPortConfig, ComposeError> {
             "name" => port.name = Some(text()?),
             // This key is only a hint for other tools.
             "app_protocol" => {}
+            // The address is stored in the name, so it is read last.
+            "host_ip" => {}
             _ => return Err(at.unknown()),
         }
     }
 
+    if let Some(at) = at.get("host_ip")
+        && !set_address(&mut port, &at.text()?)
+    {
+        return Err(invalid(&at, "is not supported: use a loopback address such as 127.0.0.1, or remove it"));
+    }
     if port.target_port.is_none() {
         return Err(invalid(at, "expected a key `target`"));
     }

@@ -1,11 +1,12 @@
 //! Converts one service of a Compose file to a service spec of the Docker API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bollard::models::{
     EndpointSpec, ResourcesUlimits, ServiceSpec, TaskSpec, TaskSpecContainerSpec, TaskSpecLogDriver, TaskSpecResources,
     TaskSpecRestartPolicy, TaskSpecRestartPolicyConditionEnum as Condition,
 };
+use shoal_api::devices::{DeviceRequest, NVIDIA};
 use shoal_api::extra_hosts::parse_address;
 use shoal_api::services::{DEVICES, USERNS};
 
@@ -29,6 +30,8 @@ pub(super) struct ServiceContext<'a, 'b> {
     pub(super) configs: &'a mut DataSection,
     pub(super) docker_readings: &'a mut DockerReadings,
     pub(super) warnings: &'a mut Vec<String>,
+    /// The ignored settings that change nothing for their services.
+    pub(super) harmless: &'a mut BTreeSet<String>,
 }
 
 /// A partially read service.
@@ -56,19 +59,23 @@ pub(super) fn read(
     let mut networks = None;
     let mut build = None;
     let mut device_requests = Vec::new();
+    let mut has_nvidia_runtime = false;
+    let mut resources = Vec::new();
     let mut errors = Vec::new();
     tree::each(at, &mut errors, |key, at| {
         match key {
             "build" if scope.context.build => build = (!at.is_null()).then_some(at),
             "deploy" => draft.deploy = deploy::read(&at)?,
             "gpus" => device_requests = devices::gpus(&at)?,
-            // Dependencies are read when all services are known.
-            "depends_on" => {}
+            "runtime" if at.text().is_ok_and(|runtime| runtime == NVIDIA) => has_nvidia_runtime = true,
+            "cpus" | "mem_limit" | "mem_reservation" | "pids_limit" => resources.push((key, at)),
+            // Profiles have been applied, and dependencies are read when all services are known.
+            "depends_on" | "profiles" => {}
             "networks" => networks = (!at.is_empty()).then_some(at),
             "secrets" => draft.container.secrets = Some(scope.secrets.secrets(&at)?),
             "configs" => draft.container.configs = Some(scope.configs.configs(&at)?),
             "volumes" => {
-                let mount = |at: &Located<'_>| scope.volumes.mount(at, scope.context, scope.warnings);
+                let mount = |at: &Located<'_>| scope.volumes.mount(at, scope.context, scope.warnings, scope.harmless);
                 let mounts = tree::collect_all(at.items()?.iter().map(mount))?;
                 draft.container.mounts.get_or_insert_default().extend(mounts);
             }
@@ -79,11 +86,17 @@ pub(super) fn read(
                 draft.endpoint.ports = Some(ports.concat()).filter(|ports| !ports.is_empty());
             }
             _ if draft.container_key(key, &at)? || draft.process_key(key, &at)? => {}
+            _ if ignored::is_harmless(key, &at) => {
+                scope.harmless.insert(format!("`{key}`"));
+            }
             _ => ignored::key(&format!("service {name}"), key, &at, scope.warnings)?,
         }
         Ok(())
     });
 
+    for (key, at) in resources {
+        errors.extend(draft.deploy.add_resource(key, &at).err());
+    }
     if let Some(at) = &build {
         let default_name = format!("{}-{name}", scope.context.stack).to_lowercase();
         let image = draft.container.image.get_or_insert(default_name);
@@ -94,13 +107,16 @@ pub(super) fn read(
     device_requests.append(&mut draft.deploy.devices);
     let mut spec = draft.finish(scope.context);
     spec.name = Some(scope.context.scoped(name));
-    for request in &device_requests {
-        let added = devices::add(spec.task_template.get_or_insert_default(), request);
-        errors.extend(added.err().map(|reason| invalid(at, reason)));
+    let task = spec.task_template.get_or_insert_default();
+    if has_nvidia_runtime && device_requests.is_empty() {
+        let env = task.container_spec.as_ref().and_then(|container| container.env.as_deref());
+        device_requests.extend(DeviceRequest::of_nvidia_runtime(env.unwrap_or_default()));
     }
-    if device_requests.iter().any(|request| request.vendor().is_some()) {
-        let why = "tasks get GPUs of any vendor, so add a placement constraint if your nodes have several vendors";
-        scope.warnings.push(format!("service {name}: the `driver` of its devices is ignored: {why}"));
+    for request in &mut device_requests {
+        if has_nvidia_runtime && request.driver.is_empty() {
+            NVIDIA.clone_into(&mut request.driver);
+        }
+        errors.extend(devices::add(task, request).err().map(|reason| invalid(at, reason)));
     }
 
     match scope.networks.attach(name, networks.as_ref(), scope.warnings) {
@@ -126,7 +142,10 @@ impl Draft {
             "hostname" => container.hostname = Some(at.text()?),
             "labels" => container.labels.get_or_insert_default().extend(at.labels()?),
             "userns_mode" => label(container, USERNS, at.text()?),
-            "devices" => label(container, DEVICES, at.texts()?.join(",")),
+            "devices" => {
+                let mappings = tree::collect_all(at.items_or_one()?.iter().map(devices::mapping))?;
+                label(container, DEVICES, mappings.join(","));
+            }
             "read_only" => container.read_only = Some(at.boolean()?),
             "init" => container.init = Some(at.boolean()?),
             "tty" => container.tty = Some(at.boolean()?),

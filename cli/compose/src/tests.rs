@@ -7,6 +7,8 @@ use bollard::models::{EndpointPortConfigProtocolEnum as Protocol, MountType, Ser
 
 use super::*;
 
+mod single_machine;
+
 const VOTING_APP: &str = r#"
 version: "3.8"
 x-logging: &logging
@@ -89,7 +91,8 @@ fn context(read: &dyn Fn(&Path, usize) -> io::Result<Vec<u8>>) -> ReadContext<'_
         "HOME" => Some("/home/anna".to_owned()),
         _ => None,
     };
-    ReadContext { check: &|_| Ok(()), stack: "shop", build: false, folder: Path::new("/srv/shop"), variables, read }
+    let folder = Path::new("/srv/shop");
+    ReadContext { check: &|_| Ok(()), stack: "shop", build: false, profiles: &[], folder, variables, read }
 }
 
 fn files(path: &Path, _: usize) -> io::Result<Vec<u8>> {
@@ -135,7 +138,6 @@ fn counted_gpus_are_reserved_and_named_gpus_are_shared() {
         assert_eq!((resource["Value"].as_i64(), stack.warnings.len()), (count, 0), "{keys}");
     }
 
-    assert!(read(&reserving("driver: nvidia, count: 1")).unwrap().warnings[0].contains("any vendor"));
     for (device, error) in [("capabilities: [tpu]", "capability gpu"), ("driver: a, count: 1, device_ids: [a]", "both")]
     {
         let message = read(&reserving(device)).unwrap_err().to_string();
@@ -351,11 +353,9 @@ networks:
     for (what, key) in [
         ("service web", "`privileged`"),
         ("service web", "`network_mode`"),
-        ("service web", "`container_name`"),
         ("service web", "`security_opt: apparmor:unconfined`"),
         ("service web on network front", "`ipv4_address`"),
         ("bind mount /srv", "`create_host_path`"),
-        ("network front", "`driver: bridge`"),
         ("network front", "the option `mtu`"),
     ] {
         let prefix = format!("{what}: {key} is ignored");
@@ -364,7 +364,8 @@ networks:
     }
 
     assert!(stack.warnings[0].starts_with("the variable TYPO is not set"), "{:#?}", stack.warnings);
-    assert_eq!(stack.warnings.len(), 9, "{:#?}", stack.warnings);
+    assert_eq!(stack.warnings.len(), 8, "{:#?}", stack.warnings);
+    assert!(stack.warnings[7].ends_with("ignored: `container_name`, `driver: bridge`"), "{:#?}", stack.warnings);
     let mounts = container(&service(&stack, "shop_web")).mounts.unwrap();
     assert_eq!(mounts[0].tmpfs_options.clone().unwrap().size_bytes, Some(256 << 20));
 }
@@ -424,7 +425,7 @@ fn errors_include_the_key_path() {
     for (text, part) in [
         ("services: { web: { image: a, priviledged: true } }", "services.web.priviledged: is not supported: remove it"),
         ("services: { web: { image: a, network_mode: none } }", "services.web.network_mode: is not supported: every"),
-        ("services: { web: { image: a, mem_limit: 1g } }", "`deploy.resources.limits.memory`"),
+        ("services: { web: { image: a, cpu_shares: 5 } }", "use `cpus`"),
         ("services: { web: { image: a, security_opt: ['sandbox:own'] } }", "services.web.security_opt[0]: is not"),
         (
             "services: { web: { image: a, deploy: { replicas: many } } }",
@@ -444,10 +445,10 @@ fn errors_include_the_key_path() {
             "services.web.image: the variable IMAGE is required: say which",
         ),
         ("services: { web: { image: a, deploy: { mode: global, replicas: 2 } } }", "remove `replicas`"),
-        ("services: { web: { image: a, extends: { service: b } } }", "services.web.extends: is not supported"),
+        ("services: { web: { image: a, extends: { service: b } } }", "services.web.extends: the service \"b\" is not"),
         ("services: { web: { image: a, extra_hosts: [a=b] } }", "services.web.extra_hosts[0]: \"b\" is not an IP"),
         ("secrets: { a: { file: gone } }\nservices: {}", "secrets.a.file: cannot read gone"),
-        ("include: [other.yml]", "pass each file with -c"),
+        ("include: [other.yml]", "include[0]: cannot read ./other.yml"),
         ("{}", "declares no services"),
         ("services: [", "not a valid YAML file"),
     ] {

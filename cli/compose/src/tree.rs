@@ -1,6 +1,7 @@
 //! Parses a Compose file into a tree, and tracks the path of each value so that errors can name it.
 
 use std::collections::HashMap;
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Map, Value};
@@ -29,6 +30,19 @@ pub enum ComposeError {
     },
     #[error("{} errors:{}", .0.len(), .0.iter().map(|error| format!("\n  {error}")).collect::<String>())]
     Several(Vec<ComposeError>),
+    /// The error is in a file that `include` or `extends` has loaded.
+    #[error("{file}: {error}")]
+    InFile { file: String, error: Box<ComposeError> },
+}
+
+impl ComposeError {
+    /// Names the file that has the error, unless the error already names one.
+    pub(super) fn in_file(self, path: &Path) -> Self {
+        match self {
+            Self::InFile { .. } => self,
+            error => Self::InFile { file: path.display().to_string(), error: Box::new(error) },
+        }
+    }
 }
 
 /// Collects all values or all errors, so that the user can fix every error in a file at once.
@@ -104,6 +118,11 @@ pub(super) fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Value, Com
     });
     let documents = documents.map_err(|error| ComposeError::Yaml(shoal_api::text::with_cause(text, &error)))?;
 
+    // The parser drops tags.
+    if text.contains(": !reset") || text.contains(": !override") {
+        warnings.push("the tags !reset and !override are ignored, so their values are merged as usual".to_owned());
+    }
+
     let mut documents = documents.into_iter().filter(|document| !document.is_null());
     let first = documents.next().unwrap_or_else(|| Value::Object(Map::new()));
     if documents.next().is_some() {
@@ -127,6 +146,15 @@ impl<'a> Located<'a> {
     fn child(&self, key: &str, value: &'a Value) -> Self {
         let path = if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) };
         Self { path, value }
+    }
+
+    pub(super) fn value(&self) -> &'a Value {
+        self.value
+    }
+
+    /// Returns the value of a key, if this is a map that has the key.
+    pub(super) fn get(&self, key: &str) -> Option<Self> {
+        Some(self.child(key, self.value.get(key)?))
     }
 
     /// Returns `true` if the key has no value.

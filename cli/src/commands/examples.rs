@@ -281,6 +281,9 @@ Examples:
   # Deploy or update the stack named shop
   shoal stack deploy -c compose.yaml shop
 
+  # Read the same files as Docker Compose, and include the services of a profile
+  shoal stack deploy --profile monitoring shop
+
   # Preview the changes that an override file would make
   shoal stack deploy -c compose.yaml -c production.yaml --dry-run shop
 

@@ -15,7 +15,7 @@ mod mode;
 pub(super) mod mounts;
 mod options;
 pub(super) mod overwritten;
-mod ports;
+pub(super) mod ports;
 mod progress;
 mod references;
 mod reload;
@@ -237,6 +237,7 @@ pub(super) async fn change(
         let client = logins::logged_in(client, new_image).await;
         let id = service.id.as_deref().unwrap_or(name);
         let version = service.version.as_ref().and_then(|version| version.index).unwrap_or_default();
+        ports::check_loopback(&spec, &client).await?;
         match client.update_service(id, version, &spec).await {
             Ok(stored) => {
                 output.stored(&stored);

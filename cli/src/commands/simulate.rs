@@ -82,7 +82,8 @@ fn services(path: &Path) -> anyhow::Result<Vec<ServiceSpec>> {
     }
 
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
-    let stack = stack::read_with(&[path.to_owned()], &stack::EnvFileArgs::default(), &name, false, &|_| Ok(()))?;
+    let sources = stack::SourceArgs { files: vec![path.to_owned()], ..Default::default() };
+    let stack = stack::read_with(&sources, &name, false, &|_| Ok(()))?;
     Ok(stack.services.iter().map(accept_outline).collect::<Result<Vec<ServiceSpec>, _>>()?)
 }
 

@@ -19,13 +19,13 @@ mod ports;
 mod query;
 mod rollback;
 mod rollout;
+mod sources;
 mod step;
 mod variables;
 mod watch;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
@@ -45,7 +45,7 @@ use crate::remote::target::TargetArgs;
 use name::StackName;
 use plan::PlanOptions;
 #[cfg(feature = "node")]
-pub(super) use {files::read_with, variables::EnvFileArgs};
+pub(super) use {files::read_with, sources::SourceArgs};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -113,11 +113,8 @@ pub enum StackClientCommand {
 
 #[derive(Debug, Args)]
 pub struct DeployArgs {
-    /// Path to a Compose file, or `-` for standard input. Later files override earlier files (repeatable).
-    #[arg(short = 'c', long = "compose-file", value_name = "FILE", required = true)]
-    files: Vec<PathBuf>,
     #[command(flatten)]
-    variables: variables::EnvFileArgs,
+    sources: sources::SourceArgs,
     /// Build the images of the services that have a `build` key before deploying.
     #[arg(long)]
     build: bool,
@@ -209,7 +206,7 @@ fn report_empty(stack: &StackName, output: &mut Output) -> ExitCode {
 }
 
 async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let stack = files::read(&args.files, &args.variables, args.stack.as_str(), args.build)?;
+    let stack = files::read(&args.sources, args.stack.as_str(), args.build)?;
     for warning in &stack.warnings {
         output.warning_once(warning);
     }
@@ -217,6 +214,9 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
     // A worker does not return the full specs of services, so every service would appear to have changed.
     ensure!(client.info().await?.swarm.control_available != Some(false), CommandError::NotManager);
     files::validate_on_node(&stack, client).await?;
+    for spec in &stack.services {
+        service::ports::check_loopback(spec, client).await?;
+    }
 
     let built = builds::run(&stack, &args, client, output).await?;
 

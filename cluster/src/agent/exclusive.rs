@@ -9,10 +9,12 @@ use super::{Agent, Slot};
 use crate::clock::Now;
 use crate::id::{NodeId, TaskId};
 use crate::intent::model::service::TaskSpec;
+use crate::intent::model::service::devices::GPU;
 use crate::intent::model::service::generic::{Supplies, Supply};
 use crate::intent::model::update::Verdict;
 use crate::plan::StateRef;
 use crate::reports::task::TaskState;
+use crate::rules::Rules;
 
 impl Agent {
     /// Returns the generic resources for a new task, or `None` if other tasks still hold them or one of its ports.
@@ -41,6 +43,12 @@ impl Agent {
         let mut given = Supplies::new();
         for (kind, count) in &spec.container.generic_resources {
             let mut free = Supply::of_node(&cluster.membership.own().meta.labels, kind)?;
+            if let Some(vendor) = spec.gpu_vendor()
+                && kind == GPU
+                && cluster.intent.rules() >= Rules::V18
+            {
+                free = free.of_vendor(vendor);
+            }
             let kept = self
                 .tasks
                 .values()

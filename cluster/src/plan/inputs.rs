@@ -10,6 +10,7 @@ use super::volumes::{self, Affinities};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
 use crate::intent::model::node::Availability;
+use crate::intent::model::service::devices::{DeviceName, GPU, vendor_kind};
 use crate::intent::model::service::mobility::Mobility;
 use crate::intent::model::service::{Mode, REBALANCE_LABEL, Service, ServiceSpec};
 use crate::intent::model::update::Verdict;
@@ -181,6 +182,20 @@ pub(super) fn service_input(
     let is_one_per_node = intent.rules() >= Rules::V5 && spec.endpoint.is_on_hosts();
 
     exclusive.resources.clone_from(&spec.task.container.generic_resources);
+    let mut devices = if intent.rules() >= Rules::V17 { spec.task.shared_devices() } else { BTreeSet::new() };
+    if let Some(vendor) = spec.task.gpu_vendor()
+        && intent.rules() >= Rules::V18
+    {
+        // A reserved GPU counts twice: among all GPUs of its node, and among those of its vendor.
+        let kind = vendor_kind(vendor);
+        if let Some(&count) = exclusive.resources.get(GPU) {
+            exclusive.resources.insert(kind.clone(), count);
+        }
+        let narrow = |device: DeviceName| {
+            if device.kind == GPU { DeviceName { kind: kind.clone(), ..device } } else { device }
+        };
+        devices = devices.into_iter().map(narrow).collect();
+    }
     if !exclusive.is_empty() {
         exclusive.since_ms = exclusive.since_ms.max(service.created_ms);
     }
@@ -195,7 +210,7 @@ pub(super) fn service_input(
         stranded: service.reserved_before.map(|_| stranded(service)),
         constraints: placement.constraints.clone(),
         platforms: spec.platforms(),
-        devices: if intent.rules() >= Rules::V17 { spec.task.shared_devices() } else { BTreeSet::new() },
+        devices,
         spread: placement.spread.clone(),
         replicas_per_node_max: if is_one_per_node { 1 } else { placement.replicas_per_node_max },
         pinned,

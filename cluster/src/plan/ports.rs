@@ -6,6 +6,7 @@
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
+use core::net::IpAddr;
 
 use super::placement::Exclusive;
 use crate::id::ServiceId;
@@ -35,6 +36,8 @@ pub struct Claim {
     /// The port on which the tasks listen.
     pub target: u16,
     pub mode: PublishMode,
+    /// The loopback address to which the port is limited.
+    pub loopback: Option<IpAddr>,
     /// The time of the claim, in milliseconds since the Unix epoch on the author's clock.
     pub since_ms: u64,
 }
@@ -74,7 +77,13 @@ pub fn ports(intent: &Intent) -> Ports {
             let Some(outside) = port.outside() else { continue };
             let is_restored = written.as_ref().is_some_and(|written| !written.contains_key(&outside));
             let since_ms = service.published_ms(outside);
-            let claim = Claim { service: service.id, target: port.target, mode: port.mode, since_ms };
+            let claim = Claim {
+                service: service.id,
+                target: port.target,
+                mode: port.mode,
+                loopback: port.loopback(),
+                since_ms,
+            };
             ranked.entry(outside).or_default().push((is_restored, claim));
         }
     }

@@ -365,6 +365,7 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         vec![("value unproven", extension::encode(&Ruling { is_unproven: true, ..ruling() }))],
         deployment_vectors(),
         end_vectors(),
+        tmpfs_owner_vectors(),
     ]
     .concat()
 }
@@ -647,6 +648,12 @@ fn runtime_option_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value apparmor modes", wire::encode(&(AppArmor::Default, AppArmor::Disabled))),
         ("value template", extension::encode(&object("key", DataSpec { bytes: 1, is_template: true }))),
     ]
+}
+
+fn tmpfs_owner_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    let mut task = service().spec.task;
+    task.container.tmpfs_owners.insert("/a".into(), (1, 2));
+    vec![("value tmpfs owners", wire::encode(&extension::ExtensionFields::of(&task)))]
 }
 
 fn start_failure_vectors() -> Vec<(&'static str, Vec<u8>)> {

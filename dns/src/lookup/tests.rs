@@ -142,6 +142,20 @@ fn starting_tasks_have_only_their_own_names() {
 }
 
 #[test]
+fn starting_task_reaches_itself_while_no_task_is_healthy() {
+    let table = table();
+    let details = ServiceDetails { virtual_address: Some(addresses(200)), ..service(&[], &[(1, 7, "idle-1")]) };
+    table.details.write().services.insert("idle".to_owned(), details);
+    table.details.write().services.get_mut("db").unwrap().virtual_address = Some(addresses(201));
+    table.scopes.set_client(client(7), Some("idle"));
+
+    for (host, name, expected) in [(7, "idle", 7), (APP, "idle", 200), (STARTING, "db", 201)] {
+        let lookup = Lookup { table: &table, scope: client(host).into(), kind: RecordType::A };
+        assert_eq!(lookup.records(&Name::from_ascii(name).unwrap(), &[name]), Some(vec![client(expected).into()]));
+    }
+}
+
+#[test]
 fn dotted_alias_hides_only_its_own_addresses() {
     check(APP, "auth.example.com", Some(&[1]));
     check(APP, "tasks.auth.example.com", Some(&[1]));

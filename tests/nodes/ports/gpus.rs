@@ -152,6 +152,7 @@ fn standalone_containers_get_gpus(host: &Host, compose: &Path) -> Result<()> {
         (host.ok(&run("--gpus 1"))?, "fake0"),
         (host.ok(&run("--device example.com/gpu=GPU-b"))?, "fake1"),
         (with_docker(run("--gpus all"))?, "fake0 fake1"),
+        (with_docker(run("--runtime nvidia --gpus 1"))?, "fake0"),
         (with_docker(run("--device example.com/gpu=1 --read-only"))?, "fake1"),
         (composed, "fake1"),
     ] {

@@ -60,6 +60,7 @@ pub(super) async fn run(args: ServiceCreateArgs, client: &Client, output: &mut O
     uses.apply(&mut spec);
     check_support(&spec, client).await?;
 
+    super::ports::check_loopback(&spec, client).await?;
     let created = logins::logged_in(client, super::image_of(&spec)).await.create_service(&spec).await?;
     output.line(&created.id)?;
     output.stored(&created.stored);

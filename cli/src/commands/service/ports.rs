@@ -1,9 +1,12 @@
 //! Parses, edits and formats lists of published ports.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use bollard::models::EndpointPortConfig;
+use bollard::models::{EndpointPortConfig, ServiceSpec};
+use shoal_client::Client;
+use shoal_cluster::rules::Rules;
 use shoal_compose::ports::{self, Short};
 
 use super::fields::Fields;
@@ -25,7 +28,7 @@ fn short(flag: &str, text: &str) -> anyhow::Result<Vec<EndpointPortConfig>> {
     let Short { ports, address } = ports::short(text).map_err(|reason| anyhow::anyhow!("{flag} {text}: {reason}"))?;
     if let Some(address) = address {
         anyhow::bail!(
-            "{flag} {text}: ports are published on all addresses of every node: remove the address {address}"
+            "{flag} {text}: a port is open on all addresses, or only on 127.0.0.1: remove the address {address}"
         );
     }
     Ok(ports)
@@ -50,6 +53,22 @@ fn long(flag: &'static str, text: &str) -> anyhow::Result<EndpointPortConfig> {
     Ok(port)
 }
 
+/// Rejects a port on a loopback address while a node may have an earlier release, which would make the port public.
+///
+/// The node checks this too, unless it has an earlier release itself.
+pub(in crate::commands) async fn check_loopback(spec: &ServiceSpec, client: &Client) -> anyhow::Result<()> {
+    let mut ports = spec.endpoint_spec.iter().flat_map(|endpoint| endpoint.ports.iter().flatten());
+    let Some(address) = ports.find_map(ports::loopback) else { return Ok(()) };
+
+    anyhow::ensure!(
+        Rules::of(client.status().await?.upgrade.in_force) >= Rules::V18,
+        "service {}: a port on {address} needs format 18, because earlier releases would make it public: upgrade all \
+         nodes first (see `shoal upgrade`)",
+        spec.name.as_deref().unwrap_or_default()
+    );
+    Ok(())
+}
+
 /// Removes the ports that have the target port and protocol of one in `removed`, and then appends `added`.
 pub(super) fn edit(list: &mut Vec<EndpointPortConfig>, added: &[EndpointPortConfig], removed: &[EndpointPortConfig]) {
     let target = |port: &EndpointPortConfig| (port.target_port, port.protocol.or(ports::plain().protocol));
@@ -63,6 +82,7 @@ pub(super) fn edit(list: &mut Vec<EndpointPortConfig>, added: &[EndpointPortConf
 
 /// Consecutive published ports whose targets are either consecutive or all the same.
 struct PortRange {
+    address: Option<IpAddr>,
     protocol: String,
     published: RangeInclusive<i64>,
     targets: RangeInclusive<i64>,
@@ -88,13 +108,16 @@ pub(super) fn summary<'a>(ports: impl Iterator<Item = &'a EndpointPortConfig>) -
         let protocol = port.protocol.map(|protocol| protocol.to_string()).unwrap_or_default();
         let published = port.published_port.unwrap_or_default();
         let target = port.target_port.unwrap_or_default();
+        let address = ports::loopback(port);
 
         match ranges.last_mut() {
-            Some(last) if last.is_continued_by(&protocol, published, target) => {
+            Some(last) if last.address == address && last.is_continued_by(&protocol, published, target) => {
                 last.published = *last.published.start()..=published;
                 last.targets = *last.targets.start()..=target;
             }
-            _ => ranges.push(PortRange { protocol, published: published..=published, targets: target..=target }),
+            _ => {
+                ranges.push(PortRange { address, protocol, published: published..=published, targets: target..=target })
+            }
         }
     }
 
@@ -105,8 +128,14 @@ pub(super) fn summary<'a>(ports: impl Iterator<Item = &'a EndpointPortConfig>) -
             format!("{}-{}", range.start(), range.end())
         }
     };
-    let show =
-        |range: &PortRange| format!("*:{}->{}/{}", numbers(&range.published), numbers(&range.targets), range.protocol);
+    let show = |range: &PortRange| {
+        let address = match range.address {
+            Some(IpAddr::V4(address)) => address.to_string(),
+            Some(IpAddr::V6(address)) => format!("[{address}]"),
+            None => "*".to_owned(),
+        };
+        format!("{address}:{}->{}/{}", numbers(&range.published), numbers(&range.targets), range.protocol)
+    };
     ranges.iter().map(show).collect::<Vec<_>>().join(", ")
 }
 
@@ -144,6 +173,12 @@ mod tests {
     }
 
     #[test]
+    fn loopback_address_is_shown() {
+        let list = ["127.0.0.1:80-81:80-81", "0.0.0.0:82:82", "[::1]:83:83"].map(|text| read(text).unwrap()).concat();
+        assert_eq!(summary(list.iter()), "127.0.0.1:80-81->80-81/tcp, *:82->82/tcp, [::1]:83->83/tcp");
+    }
+
+    #[test]
     fn removing_a_port_splits_its_range() {
         let mut list = read("10000-20000:10000-20000/udp").unwrap();
         let removed = [read("10001/udp").unwrap(), read("10002").unwrap()].concat();
@@ -154,7 +189,7 @@ mod tests {
     #[test]
     fn errors_explain_invalid_ports() {
         for (invalid, part) in [
-            ("127.0.0.1:80:80", "remove the address"),
+            ("192.0.2.1:80:80", "remove the address"),
             ("0", "not a port"),
             ("8000-8002:80-81", "differ in length"),
             ("80:80/sctp", "tcp or udp"),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Context;
@@ -16,18 +16,16 @@ use shoal_client::Client;
 use shoal_compose::{Dependency, FILE_BYTES_MAX, Network, ReadContext, SecretOrConfig, Stack};
 
 use super::name::StackName;
-use super::variables::{EnvFileArgs, Variables};
+use super::sources::SourceArgs;
+use super::variables::Variables;
 use crate::commands::input;
 use crate::commands::output::Output;
 use crate::remote::session::ssh_host;
 
 #[derive(Debug, Args)]
 pub struct ConfigArgs {
-    /// Path to a Compose file, or `-` for standard input. Later files override earlier files (repeatable).
-    #[arg(short = 'c', long = "compose-file", value_name = "FILE", required = true)]
-    files: Vec<PathBuf>,
     #[command(flatten)]
-    variables: EnvFileArgs,
+    sources: SourceArgs,
     /// Also validate the `build` keys, as `stack deploy --build` does. Nothing is built.
     #[arg(long)]
     build: bool,
@@ -37,7 +35,7 @@ pub struct ConfigArgs {
 }
 
 pub(super) fn config(args: &ConfigArgs) -> anyhow::Result<ExitCode> {
-    let stack = read(&args.files, &args.variables, args.stack.as_str(), args.build)?;
+    let stack = read(&args.sources, args.stack.as_str(), args.build)?;
     let mut output = Output::new();
     for warning in &stack.warnings {
         output.warning(warning);
@@ -48,13 +46,13 @@ pub(super) fn config(args: &ConfigArgs) -> anyhow::Result<ExitCode> {
 
 /// Reads Compose files using this process's environment, and validates the services as a node would. Relative paths
 /// are resolved against the directory of the first file.
-pub(super) fn read(files: &[PathBuf], env_files: &EnvFileArgs, stack: &str, build: bool) -> anyhow::Result<Stack> {
+pub(super) fn read(sources: &SourceArgs, stack: &str, build: bool) -> anyhow::Result<Stack> {
     #[cfg(feature = "node")]
     let check = |spec: &ServiceSpec| shoal_node::validate_offline(spec).map_err(|why| why.to_string());
     #[cfg(not(feature = "node"))]
     let check = |_: &ServiceSpec| Ok(());
 
-    read_with(files, env_files, stack, build, &check)
+    read_with(&sources.or_default_files()?, stack, build, &check)
 }
 
 /// Has the node validate all services before anything is deployed. A client-only build cannot validate them itself,
@@ -76,21 +74,29 @@ pub(super) async fn validate_on_node(stack: &Stack, client: &Client) -> anyhow::
 
 /// Like [`read`], but with a custom check for services.
 pub(in crate::commands) fn read_with(
-    files: &[PathBuf],
-    env_files: &EnvFileArgs,
+    sources: &SourceArgs,
     stack: &str,
     build: bool,
     check: &dyn Fn(&ServiceSpec) -> Result<(), String>,
 ) -> anyhow::Result<Stack> {
+    let files = &sources.files;
     let texts = files.iter().map(|path| input::text(path, FILE_BYTES_MAX)).collect::<anyhow::Result<Vec<_>>>()?;
     let folder = files.first().and_then(|path| path.parent()).unwrap_or(Path::new(""));
     let absolute = std::path::absolute(folder.join("."))?;
-    let variables = Variables::load(env_files)?;
+    let variables = Variables::load(&sources.env_file)?;
+    let mut profiles = sources.profile.clone();
+    if profiles.is_empty()
+        && let Some(list) = variables.get("COMPOSE_PROFILES")
+    {
+        profiles.extend(list.split(',').map(|profile| profile.trim().to_owned()));
+    }
+
     let context = ReadContext {
         stack,
         build,
         check,
         folder: &absolute,
+        profiles: &profiles,
         variables: &|name| variables.get(name),
         read: &|path, bytes_max| {
             let bytes = input::limited(std::fs::File::open(folder.join(path))?, bytes_max)?;
@@ -107,7 +113,10 @@ pub(in crate::commands) fn read_with(
     }
 
     let mut stack = read.with_context(|| names.join(", "))?;
-    stack.warnings.extend(label_warnings(&stack));
+    stack.warnings = [label_warnings(&stack), stack.warnings].concat();
+    if !stack.skipped.is_empty() {
+        Output::new().note(&format!("Skipping {}: use --profile to select their profiles", stack.skipped.join(", ")));
+    }
     Ok(stack)
 }
 

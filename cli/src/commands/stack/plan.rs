@@ -73,6 +73,8 @@ pub(super) fn deploy(
         }
         if options.prune {
             steps.push(removed(&owned));
+        } else if owned.kind == ObjectKind::Service && stack.skipped.iter().any(|name| name == owned.name) {
+            steps.push(step(owned.kind, owned.name, Change::NotPruned, "profile not selected, --prune removes it"));
         } else {
             steps.push(step(owned.kind, owned.name, Change::NotPruned, "not in the files, --prune removes it"));
         }

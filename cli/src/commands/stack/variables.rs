@@ -1,26 +1,17 @@
 //! Looks up the variables of Compose files, in the environment and in the files of `--env-file`.
 //!
-//! Like `docker stack deploy`, shoal does not read `.env` by itself. It warns if that changes the result.
+//! Like `docker stack deploy`, `-c` does not read `.env` by itself. It warns if that changes the result.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use clap::Args;
 use shoal_compose::{ENV_FILE_BYTES_MAX, dotenv};
 
 use crate::commands::input;
 
 /// The file that Docker Compose reads by default.
-const DEFAULT_FILE: &str = ".env";
-
-#[derive(Debug, Default, Args)]
-pub struct EnvFileArgs {
-    /// Read the variables of the Compose files from a file such as .env. The shell's variables and later files take
-    /// precedence (repeatable).
-    #[arg(long, value_name = "FILE")]
-    env_file: Vec<PathBuf>,
-}
+pub(super) const DEFAULT_FILE: &str = ".env";
 
 #[derive(Default)]
 pub(super) struct Variables {
@@ -32,9 +23,9 @@ pub(super) struct Variables {
 }
 
 impl Variables {
-    pub(super) fn load(args: &EnvFileArgs) -> anyhow::Result<Self> {
+    pub(super) fn load(files: &[PathBuf]) -> anyhow::Result<Self> {
         let mut variables = Self::default();
-        for path in &args.env_file {
+        for path in files {
             variables.read(path)?;
         }
         Ok(variables)

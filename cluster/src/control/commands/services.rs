@@ -404,6 +404,10 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
     if !service.spec.task.shared_devices().is_empty() {
         check_format(ctx, Rules::V17)?;
     }
+    // An earlier release would open such a port on all addresses.
+    if service.spec.endpoint.ports.iter().any(|port| port.loopback().is_some()) {
+        check_format(ctx, Rules::V18)?;
+    }
 
     deployments::record_write(ctx, &service.spec)?;
 

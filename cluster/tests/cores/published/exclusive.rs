@@ -371,6 +371,36 @@ fn shared_device_needs_format_17() {
 }
 
 #[test]
+fn tasks_get_only_the_gpus_of_their_vendor() {
+    let of_vendor = |mut spec: ServiceSpec| {
+        spec.task.labels.insert("shoal.gpu-vendor".to_owned(), "b".to_owned());
+        spec
+    };
+    let mut world = gpu_world();
+    relabel(&mut world, 0, GPUS, "a.com/gpu=0,a.com/gpu=1,b.com/gpu=0");
+    relabel(&mut world, 1, GPUS, "b.com/gpu=1");
+    let id = create(&mut world, 0, of_vendor(with_gpus("reserves", 3, 1))).unwrap();
+    world.run_until("two tasks fit", |world| gpus_in_use(world) == ["b.com/gpu=0", "b.com/gpu=1"]);
+    assert!(obstacles(&mut world, &id).contains("insufficient resources"));
+
+    update(&mut world, 0, id, |spec| spec.replicas = 0).unwrap();
+    relabel(&mut world, 0, "shoal.device.a.com/gpu", "0");
+    relabel(&mut world, 2, "shoal.device.b.com/gpu", "0");
+    create(&mut world, 0, of_vendor(sharing("shares", 2, "gpu=all"))).unwrap();
+    world.run_until("the tasks share the vendor's GPU", |world| tasks_by_node(world) == [0, 0, 2]);
+}
+
+#[test]
+fn loopback_port_needs_format_18() {
+    let mut world = World::tuned(1, |config| config.meta.wire_version = 17);
+    world.run_until("format 17 is in force", |world| world.views(0).upgrade.in_force == 17);
+    let mut spec = publishing("db", 5432);
+    spec.endpoint.ports[0].name = "@127.0.0.1".to_owned();
+    let result = create(&mut world, 0, spec);
+    assert!(matches!(result, Err(CommandError::FormatBehind { needs: 18, .. })), "{result:?}");
+}
+
+#[test]
 fn long_port_range_reaches_all_nodes() {
     let mut world = settled();
     let web = create(&mut world, 0, publishing("web", 8080)).unwrap();

@@ -11,6 +11,7 @@ mod tests;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use shoal_api::devices::{DeviceRequest, NVIDIA};
 use shoal_containers::ContainerSpec;
 
 pub use self::catalog::Catalog;
@@ -47,9 +48,10 @@ impl Cdi {
 
     /// Adds the devices that a container requests to its spec. The spec must already have all other mounts.
     pub(crate) async fn inject(&self, host: &HostConfig, spec: &mut ContainerSpec) -> Result<(), String> {
-        match host.device_requests.as_deref() {
-            None | Some([]) => Ok(()),
-            Some(requests) => self.read().await.inject(requests, spec),
+        let mut requests = host.device_requests.clone().unwrap_or_default();
+        if requests.is_empty() && host.runtime == NVIDIA {
+            requests.extend(DeviceRequest::of_nvidia_runtime(&spec.env));
         }
+        if requests.is_empty() { Ok(()) } else { self.read().await.inject(&requests, spec) }
     }
 }

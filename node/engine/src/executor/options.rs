@@ -62,10 +62,14 @@ pub(super) fn apply(
     let options = &task.container;
     spec.hosts.extend(options.hosts.iter().map(|ExtraHost { address, names }| (*address, names.join(" "))));
 
-    let mounts = options.mounts.iter().enumerate().filter(|(_, mount)| shared_memory(mount).is_none());
+    let is_created = |mount: &Mount| shared_memory(mount).is_none() || options.tmpfs_owners.contains_key(&mount.target);
+    let mounts = options.mounts.iter().enumerate().filter(|(_, mount)| is_created(mount));
     spec.mounts = mounts.map(|(number, mount)| runtime_mount(options, mount, |name| directory(number, name))).collect();
     spec.mounts.extend(files::mounts(&options.files, secrets));
     spec.subpaths.clone_from(&options.subpaths);
+    for (target, (uid, gid)) in &options.tmpfs_owners {
+        spec.tmpfs_options.insert(target.clone(), vec![format!("uid={uid}"), format!("gid={gid}")]);
+    }
     let shared = options.propagation.iter().filter(|(_, mode)| mode.is_shared());
     spec.shared_mounts = shared.map(|(target, _)| target.clone()).collect();
 

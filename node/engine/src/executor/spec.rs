@@ -8,7 +8,7 @@ use shoal_api::extra_hosts::HOST_GATEWAY;
 use shoal_cluster::TaskOrder;
 use shoal_cluster::address::Addresses;
 use shoal_cluster::intent::model::service::container::Dns;
-use shoal_cluster::intent::model::service::devices::DeviceName;
+use shoal_cluster::intent::model::service::devices::{DeviceName, GPU};
 use shoal_cluster::intent::model::service::generic::Supply;
 use shoal_cluster::intent::model::service::runtime::AppArmor;
 use shoal_cluster::plan::names::ZONE;
@@ -72,7 +72,18 @@ fn device_requests(order: &TaskOrder) -> Option<Vec<DeviceRequest>> {
             names.extend(units.iter().filter_map(|unit| DeviceName::parse(unit)));
         }
     }
-    (!names.is_empty()).then(|| vec![DeviceRequest::named(names)])
+
+    let mut requests = Vec::new();
+    if let Some(vendor) = order.spec.gpu_vendor() {
+        let gpus: Vec<DeviceName> = names.extract_if(.., |name| name.kind == GPU).collect();
+        if !gpus.is_empty() {
+            requests.push(DeviceRequest { driver: vendor.to_owned(), ..DeviceRequest::named(gpus) });
+        }
+    }
+    if !names.is_empty() {
+        requests.push(DeviceRequest::named(names));
+    }
+    (!requests.is_empty()).then_some(requests)
 }
 
 /// Returns the variables that describe a task to its own processes.

@@ -238,7 +238,7 @@ pub(super) fn expand(order: &mut TaskOrder, context: Context<'_>) -> Result<(), 
         }
     }
 
-    // Drivers, propagation modes and subpaths are stored by mount target, so their keys change with the targets.
+    // These options are stored by mount target, so their keys change with the targets.
     let container = &mut order.spec.container;
     let expanded = |target: String| replace(&target, value).unwrap_or(target);
     let drivers = std::mem::take(&mut container.volume_drivers).into_iter();
@@ -247,6 +247,8 @@ pub(super) fn expand(order: &mut TaskOrder, context: Context<'_>) -> Result<(), 
     container.propagation = modes.map(|(target, mode)| (expanded(target), mode)).collect();
     let subpaths = std::mem::take(&mut container.subpaths).into_iter();
     container.subpaths = subpaths.map(|(target, path)| (expanded(target), path)).collect();
+    let owners = std::mem::take(&mut container.tmpfs_owners).into_iter();
+    container.tmpfs_owners = owners.map(|(target, owner)| (expanded(target), owner)).collect();
 
     match order.spec.hostname.as_ref().filter(|name| name.len() > HOSTNAME_BYTES_MAX) {
         Some(name) => {

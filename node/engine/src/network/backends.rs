@@ -28,6 +28,8 @@ pub(super) const WAIT_FOR_TASK: Duration = Duration::from_secs(5);
 pub struct ServedPort {
     /// The service's name.
     pub(super) service: String,
+    /// The loopback address to which the port is limited. Only the daemon's proxy serves such a port.
+    pub(super) loopback: Option<IpAddr>,
     /// The port as it is forwarded once this node has opened it.
     pub(super) forwarded: ForwardedPort,
     /// The addresses of all running tasks, including tasks that get no new connections. `None` until the views settle.
@@ -228,6 +230,7 @@ impl Port<'_> {
         let labels = &self.service.spec.labels;
         ServedPort {
             service: self.service.spec.name.to_string(),
+            loopback: self.claim.loopback,
             live: views.settled.then(|| live.flat_map(|task| task.report.addresses.iter()).collect()),
             forwarded: ForwardedPort {
                 is_held: true,

@@ -124,7 +124,8 @@ impl LoadBalancer {
         open: &BTreeSet<Outside>,
         now: Instant,
     ) -> BTreeMap<PublishedPort, ForwardedPort> {
-        self.published.update(served.keys().filter_map(port_numbers), now);
+        let public = served.iter().filter(|(_, port)| port.loopback.is_none());
+        self.published.update(public.clone().filter_map(|(outside, _)| port_numbers(outside)), now);
         self.held.update(open.iter().filter_map(port_numbers), now);
         let closing =
             |number: &PublishedPort| ForwardedPort { is_held: self.held.contains(number), ..Default::default() };
@@ -135,7 +136,7 @@ impl LoadBalancer {
         let older: BTreeSet<NodeId> = older.map(|member| member.id).collect();
         let is_ambiguous = shares_its_address(views);
 
-        for (outside, port) in served {
+        for (outside, port) in public {
             let Some(number) = port_numbers(outside) else { continue };
             let mut forwarded = ForwardedPort { is_held: self.held.contains(&number), ..port.forwarded.clone() };
 

@@ -204,11 +204,13 @@ fn withheld(
     let mut named: BTreeSet<Addresses> =
         views.names.services.get(service.spec.name.folded()).into_iter().flatten().copied().collect();
 
+    let is_ipv4_only = super::labels::listens_on_ipv6(&service.spec.labels) == Some(false);
     let mut tasks = Vec::new();
     let mut serving = Vec::new();
     for task in views.tasks_of(&service.id).iter().filter(|task| !task.report.state.is_final()) {
         let listeners = views.listening.get(&task.report.id);
-        let accepted = listeners.map(|listeners| accepted_families(listeners, &service.spec.endpoint.ports));
+        let observed = listeners.map(|listeners| accepted_families(listeners, &service.spec.endpoint.ports));
+        let accepted = if is_ipv4_only && task.report.addresses.v4.is_some() { Some(Families::V4) } else { observed };
         // A starting task has names before its ports are first reported.
         let is_new = task.report.state == TaskState::Starting;
         tasks.push((task.report.addresses, accepted.or(is_new.then_some(Families::NONE))));
@@ -348,6 +350,20 @@ mod tests {
         assert_eq!(details.virtual_address, Some(address));
         assert_eq!(withheld(&views, service, Some(address), &HashSet::new()), [IpAddr::V6(address.v6)]);
         assert_eq!(withheld(&views, service, Some(address), &HashSet::from([v4])), [v4], "it served only IPv6");
+    }
+
+    #[test]
+    fn ipv6_label_withholds_ipv6_addresses() {
+        let mut views = crate::testing::views();
+        let mut service = views.services[1].clone();
+        let mut task = views.tasks[1].clone();
+        task.report.addresses = views.blocks[&task.node].host(7);
+        views.listening = Arc::new([(task.report.id, listeners(&[(80, BOTH)]))].into());
+        views.tasks = vec![task.clone()].into();
+        assert!(withheld(&views, &service, None, &HashSet::new()).is_empty());
+
+        service.spec.labels.insert("shoal.ipv6".to_owned(), "off".to_owned());
+        assert_eq!(withheld(&views, &service, None, &HashSet::new()), [IpAddr::V6(task.report.addresses.v6)]);
     }
 
     #[test]

@@ -17,7 +17,7 @@ mod udp;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
@@ -50,12 +50,15 @@ const DNS_PORT: u16 = 53;
 /// A loopback address on which no DNS server listens unless it listens on all addresses.
 const UNUSED_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 53, 53, 53);
 
+/// A port, and the loopback address to which it is limited.
+type Binding = (Outside, Option<IpAddr>);
+
 /// The published ports of this node.
 #[derive(Debug, Default)]
 pub struct Ports {
     open: Mutex<BTreeMap<Outside, Open>>,
     /// The sockets inherited from the previous daemon. The first call to [`Self::follow`] reuses or closes them.
-    inherited: Mutex<BTreeMap<Outside, Socket>>,
+    inherited: Mutex<BTreeMap<Binding, Socket>>,
     /// The ports that could not be opened, each with its service and the error.
     closed: Mutex<BTreeMap<Outside, (String, io::ErrorKind)>>,
     permits: Permits,
@@ -73,7 +76,7 @@ struct Open {
 impl Ports {
     /// Creates the port manager. Inherited sockets in `inherited` are reused for ports that are still published.
     pub fn new(inherited: Vec<OwnedFd>) -> Self {
-        let sockets = inherited.into_iter().map(Socket::from).filter_map(|socket| Some((port_of(&socket)?, socket)));
+        let sockets = inherited.into_iter().map(Socket::from).filter_map(|socket| Some((binding_of(&socket)?, socket)));
         Self { inherited: Mutex::new(sockets.collect()), ..Self::default() }
     }
 
@@ -113,7 +116,7 @@ impl Ports {
         }
 
         let mut closed = self.closed.lock();
-        open.retain(|outside, _| wanted.contains_key(outside));
+        open.retain(|outside, known| wanted.get(outside).is_some_and(|port| port.loopback == loopback(known.address)));
         closed.retain(|outside, _| wanted.contains_key(outside));
 
         let mut available = BTreeSet::new();
@@ -132,12 +135,13 @@ impl Ports {
             }
 
             let service = backends.service.clone();
+            let binding = (outside, port.loopback);
             let opened = if open.len() + available.len() >= self.permits.ports_max {
                 Err(io::ErrorKind::QuotaExceeded.into())
-            } else if may_open || self.inherited.lock().contains_key(&outside) {
-                self.open(outside, backends).map(Some)
+            } else if may_open || self.inherited.lock().contains_key(&binding) {
+                self.open(binding, backends).map(Some)
             } else {
-                bind(outside).map(|_| None)
+                bind(binding).map(|_| None)
             };
             match opened {
                 Ok(None) => {
@@ -162,9 +166,9 @@ impl Ports {
         open.keys().copied().chain(available).collect()
     }
 
-    fn open(&self, outside: Outside, backends: Backends) -> io::Result<Open> {
-        let inherited = self.inherited.lock().remove(&outside);
-        let socket = inherited.map_or_else(|| bind(outside), Ok)?;
+    fn open(&self, binding @ (outside, _): Binding, backends: Backends) -> io::Result<Open> {
+        let inherited = self.inherited.lock().remove(&binding);
+        let socket = inherited.map_or_else(|| bind(binding), Ok)?;
         let address = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::InvalidData)?;
 
         let (sender, receiver) = watch::channel(Arc::new(backends));
@@ -190,8 +194,8 @@ impl Ports {
     pub fn taken(&self, outside: Outside) -> Option<String> {
         // Hold the lock, so that `follow` does not try to open the port during this test.
         let open = self.open.lock();
-        let is_taken =
-            !open.contains_key(&outside) && bind(outside).is_err_and(|why| why.kind() == io::ErrorKind::AddrInUse);
+        let is_taken = !open.contains_key(&outside)
+            && bind((outside, None)).is_err_and(|why| why.kind() == io::ErrorKind::AddrInUse);
         drop(open);
 
         is_taken.then(|| format!("port {} is taken: {}", shown(outside), holder::of(outside)))
@@ -231,7 +235,7 @@ pub fn listen(number: u16) -> Result<std::net::TcpListener, String> {
     let port = (Protocol::Tcp, number);
     let explain =
         |error: io::Error| if error.kind() == io::ErrorKind::AddrInUse { holder::of(port) } else { error.to_string() };
-    bind(port).map(Into::into).map_err(explain)
+    bind((port, None)).map(Into::into).map_err(explain)
 }
 
 /// Formats a port as Docker does, such as `8080/tcp`.
@@ -244,22 +248,29 @@ pub fn shown((protocol, number): Outside) -> String {
     format!("{number}/{protocol}")
 }
 
-/// Returns the protocol and the port of a socket that is bound to all addresses.
-fn port_of(socket: &Socket) -> Option<Outside> {
-    let address = socket.local_addr().ok()?.as_socket()?;
-    let protocol = if socket.r#type().ok()? == Type::DGRAM { Protocol::Udp } else { Protocol::Tcp };
-    address.ip().is_unspecified().then_some((protocol, address.port()))
+fn loopback(address: SocketAddr) -> Option<IpAddr> {
+    Some(address.ip()).filter(IpAddr::is_loopback)
 }
 
-/// Binds a port on all addresses of the host, including IPv6 addresses if the kernel supports IPv6.
-fn bind((protocol, port): Outside) -> io::Result<Socket> {
+/// Returns the port of a socket that is bound to all addresses or to a loopback address.
+fn binding_of(socket: &Socket) -> Option<Binding> {
+    let address = socket.local_addr().ok()?.as_socket()?;
+    let protocol = if socket.r#type().ok()? == Type::DGRAM { Protocol::Udp } else { Protocol::Tcp };
+    let binding = ((protocol, address.port()), loopback(address));
+    (address.ip().is_unspecified() || address.ip().is_loopback()).then_some(binding)
+}
+
+/// Binds a port on its loopback address, or else on all addresses of the host, including IPv6 if the kernel has it.
+fn bind(((protocol, port), loopback): Binding) -> io::Result<Socket> {
     let kind = if protocol == Protocol::Udp { Type::DGRAM } else { Type::STREAM };
-    let (socket, address): (Socket, SocketAddr) = match Socket::new(Domain::IPV6, kind, None) {
-        Ok(socket) => {
-            socket.set_only_v6(false)?;
-            (socket, (Ipv6Addr::UNSPECIFIED, port).into())
-        }
-        Err(_) => (Socket::new(Domain::IPV4, kind, None)?, (Ipv4Addr::UNSPECIFIED, port).into()),
+    let (socket, address): (Socket, SocketAddr) = if let Some(loopback) = loopback {
+        let address = SocketAddr::new(loopback, port);
+        (Socket::new(Domain::for_address(address), kind, None)?, address)
+    } else if let Ok(socket) = Socket::new(Domain::IPV6, kind, None) {
+        socket.set_only_v6(false)?;
+        (socket, (Ipv6Addr::UNSPECIFIED, port).into())
+    } else {
+        (Socket::new(Domain::IPV4, kind, None)?, (Ipv4Addr::UNSPECIFIED, port).into())
     };
 
     socket.set_nonblocking(true)?;
@@ -267,7 +278,9 @@ fn bind((protocol, port): Outside) -> io::Result<Socket> {
         socket.set_reuse_address(true)?;
     }
 
-    share_dns_port(&socket, kind, port)?;
+    if loopback.is_none() {
+        share_dns_port(&socket, kind, port)?;
+    }
     socket.bind(&address.into())?;
     if kind == Type::STREAM {
         socket.listen(BACKLOG)?;

@@ -1,5 +1,7 @@
 //! Rejects the options of a standalone container that are invalid or not supported.
 
+use shoal_api::devices::NVIDIA;
+
 use super::{Error, Record, restart};
 use crate::container::config::Isolation;
 use crate::container::signal::parse_signal;
@@ -39,7 +41,11 @@ fn check_supported(record: &Record) -> Result<(), Error> {
         (!is_empty(&host.blkio_weight_device), "--blkio-weight-device", "use --blkio-weight"),
         (host.cpu_realtime_period != 0 || host.cpu_realtime_runtime != 0, "--cpu-rt-*", "use --cpu-shares"),
         (host.storage_opt.as_ref().is_some_and(|all| !all.is_empty()), "--storage-opt", "remove the option"),
-        (non_empty(&host.runtime).is_some_and(|name| name != "runc"), "--runtime", "use `shoal up --runtime`"),
+        (
+            non_empty(&host.runtime).is_some_and(|name| !["runc", NVIDIA].contains(&name)),
+            "--runtime",
+            "use `shoal up --runtime`",
+        ),
         (non_empty(&host.userns_mode).is_some_and(|mode| mode != "host"), "this --userns mode", "remove the option"),
         (!host.cgroup.is_empty(), "HostConfig.Cgroup", "use --cgroup-parent"),
         (matches!(host.isolation, Isolation::Process | Isolation::Hyperv), "--isolation", "remove the option"),

@@ -45,6 +45,7 @@ fn canonical_options(options: &mut ContainerOptions) {
     }
     options.mounts.sort_by(|one, other| one.target.cmp(&other.target));
     canonical_targets(&mut options.subpaths);
+    canonical_targets(&mut options.tmpfs_owners);
     canonical_targets(&mut options.propagation);
     canonical_targets(&mut options.volume_drivers);
 

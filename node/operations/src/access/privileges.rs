@@ -68,6 +68,7 @@ pub(super) fn class_of_label(key: &str) -> Option<Class> {
         | "canary.max-error-rate"
         | "canary.min-requests"
         | "reload-signal"
+        | "gpu-vendor"
         | "problems.ignore"
         | "stack.rerun"
         | "https.ejection"
@@ -213,6 +214,7 @@ impl Privileges {
             log: _,
             templated_files: _,
             pins: _,
+            tmpfs_owners: _,
             architecture: _,
         } = options;
 
@@ -278,9 +280,13 @@ impl Privileges {
 
     fn add_ports(&mut self, ownership: &Ownership<'_>, endpoint: &Endpoint) {
         let Endpoint { ports, mode: _ } = endpoint;
-        for Port { published, protocol, target, mode, name: _ } in ports {
+        for port @ Port { published, protocol, target, mode, name: _ } in ports {
             if !ownership.scope.ports.contains(published) {
-                self.add(Class::Fixed, format!("the published port {published}:{target}"), &(protocol, mode));
+                self.add(
+                    Class::Fixed,
+                    format!("the published port {published}:{target}"),
+                    &(protocol, mode, port.loopback()),
+                );
             }
         }
     }

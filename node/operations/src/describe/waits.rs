@@ -2,7 +2,7 @@
 
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::container::VolumeName;
-use shoal_cluster::intent::model::service::devices::GPU;
+use shoal_cluster::intent::model::service::devices::{GPU, vendor_in};
 use shoal_cluster::intent::model::service::generic::Supply;
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::membership::member::MemberState;
@@ -113,9 +113,14 @@ pub fn exclusive_note(views: &Views, service: &Service) -> String {
     for (kind, count) in &input.exclusive.resources {
         let supplies = views.inputs.nodes.iter().filter_map(|node| Supply::of_node(&node.engine_labels, kind));
         let total = supplies.map(|supply| supply.count()).fold(0, u64::saturating_add);
-        notes.push(if kind == GPU {
+        notes.push(if let Some(vendor) = vendor_in(kind) {
+            format!("the nodes that are up have {total} of the vendor {vendor}")
+        } else if kind == GPU {
             let gpus = if *count == 1 { "a GPU".to_owned() } else { format!("{count} GPUs") };
-            format!("each task needs {gpus} that no other task has reserved, and the nodes that are up have {total}")
+            let advice = if total > 0 { " (to share GPUs, use `count: all` or `--gpus all`)" } else { "" };
+            format!(
+                "each task needs {gpus} that no other task has reserved, and the nodes that are up have {total}{advice}"
+            )
         } else {
             format!(
                 "each task reserves {kind}={count}, and the nodes declare {total} in total \

@@ -94,8 +94,13 @@ pub(crate) async fn serve_clients(
                 let _ = timeout(PERMIT_WAIT, refuse(stream, limits)).await;
                 continue;
             };
-            let connection =
-                Connection { stream, session: Session::default(), _permit: permit, stream_permit: Arc::default() };
+            let connection = Connection {
+                stream,
+                session: Session::default(),
+                _permit: permit,
+                stream_permit: Arc::default(),
+                is_past_first_line: false,
+            };
             let streams = Arc::clone(&streams);
             open.spawn(serve_connection(
                 connection,
@@ -211,6 +216,7 @@ struct Connection {
     _permit: OwnedSemaphorePermit,
     /// The stream permit, if the latest request was a stream.
     stream_permit: Arc<Mutex<StreamPermit>>,
+    is_past_first_line: bool,
 }
 
 nix::ioctl_read_bad!(
@@ -230,9 +236,25 @@ impl Connection {
     }
 }
 
+const ENCODED_QUOTE: &[u8] = b"%22";
+
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
+        if self.is_past_first_line || buffer.remaining() < ENCODED_QUOTE.len() {
+            return Pin::new(&mut self.stream).poll_read(cx, buffer);
+        }
+
+        // Docker accepts unencoded quotes in a query, as `curl -g` sends them, but hyper does not. Only hyper knows
+        // where later requests begin, so this applies to the first one.
+        let mut bytes = vec![0; buffer.remaining() / ENCODED_QUOTE.len()];
+        let mut received = ReadBuf::new(&mut bytes);
+        std::task::ready!(Pin::new(&mut self.stream).poll_read(cx, &mut received))?;
+        for byte in received.filled() {
+            self.is_past_first_line |= *byte == b'\n';
+            let is_encoded = *byte == b'"' && !self.is_past_first_line;
+            buffer.put_slice(if is_encoded { ENCODED_QUOTE } else { std::slice::from_ref(byte) });
+        }
+        Poll::Ready(Ok(()))
     }
 }
 

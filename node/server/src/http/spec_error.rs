@@ -67,7 +67,7 @@ fn advice(field: &str) -> &'static str {
         "BindOptions.NonRecursive" | "BindOptions.ReadOnlyNonRecursive" => "; bind each directory that the task needs",
         "BindOptions.ReadOnlyForceRecursive" => "; remove the option, because read-only mounts are always recursive",
         "BindOptions.CreateMountpoint" => "; create the directory on each node, or use a volume",
-        "TmpfsOptions.Options" => "; use tmpfs-size and tmpfs-mode, or a volume",
+        "TmpfsOptions.Options" => "; a tmpfs can have a size, a mode, and a numeric uid and gid",
         "ImageOptions" => "; copy the files into the service's image",
         "Resources.SwapBytes" | "Resources.MemorySwappiness" => "; use --limit-memory, which also limits swap",
         "Networks.DriverOpts" => "; remove the option, and set network parameters with --sysctl",

@@ -20,7 +20,13 @@ fn contested() -> Views {
     let protocol = Protocol::Tcp;
     let shared = Port { name, protocol, target: 80, published: 8080, mode: PublishMode::Ingress };
     let own = Port { published: 8081, mode: PublishMode::Host, ..shared.clone() };
-    let claim = |service, port: &Port, since_ms| Claim { service, target: port.target, mode: port.mode, since_ms };
+    let claim = |service, port: &Port, since_ms| Claim {
+        service,
+        target: port.target,
+        mode: port.mode,
+        loopback: None,
+        since_ms,
+    };
     let wanted = vec![claim(DB, &shared, 1), claim(WEB, &shared, 2)];
     views.ports = [((protocol, 8080), wanted), ((protocol, 8081), vec![claim(WEB, &own, 2)])].into();
     views.services[0].spec.endpoint.ports = vec![shared.clone()];

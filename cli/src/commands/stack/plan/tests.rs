@@ -26,6 +26,7 @@ configs: { conf: { content: "a = 1" } }
 
 fn stack(text: &str) -> Stack {
     let context = ReadContext {
+        profiles: &[],
         build: false,
         stack: "shop",
         folder: std::path::Path::new("/srv/shop"),

@@ -93,6 +93,9 @@ pub struct ContainerOptions {
     /// The architecture of the image, if it is known to run on only one. Clients do not see this field.
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub architecture: Option<String>,
+    /// The user ID and group ID of each tmpfs that does not belong to root, by mount target.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub tmpfs_owners: BTreeMap<String, (u32, u32)>,
 }
 
 /// The arguments of `mount -t TYPE -o OPTIONS DEVICE` for a volume that is mounted from elsewhere.

@@ -11,6 +11,8 @@ use super::TaskSpec;
 
 /// The container label with a comma-separated list of devices. Each is a host path or a [`DeviceName`].
 pub const DEVICES_LABEL: &str = "shoal.devices";
+/// The container label that limits a task's GPUs to one vendor, such as `nvidia`.
+pub const VENDOR_LABEL: &str = "shoal.gpu-vendor";
 /// The prefix of the engine labels that list the names of a node's devices. The kind follows it.
 pub const LABEL_PREFIX: &str = "shoal.device.";
 /// Replaces the names of a kind if they do not fit into the engine labels. The node may then have any name.
@@ -26,7 +28,7 @@ const NAME_BYTES_MAX: usize = 512;
 /// A CDI device such as `nvidia.com/gpu=0`, or a GPU of any vendor such as `gpu=0` or `gpu=all`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeviceName {
-    /// `VENDOR/CLASS`, or [`GPU`].
+    /// `VENDOR/CLASS`, or [`GPU`]. Placement also uses the result of [`vendor_kind`].
     pub kind: String,
     pub name: String,
 }
@@ -46,7 +48,7 @@ impl DeviceName {
 
     /// Returns `true` if this is `gpu=all`, which does not depend on a vendor's device named `all`.
     pub fn is_all_gpus(&self) -> bool {
-        self.kind == GPU && self.name == ALL
+        (self.kind == GPU || vendor_in(&self.kind).is_some()) && self.name == ALL
     }
 
     /// Returns `true` if this name selects the device with the given `VENDOR/CLASS` and name.
@@ -55,7 +57,8 @@ impl DeviceName {
     }
 
     fn selects_kind(&self, kind: &str) -> bool {
-        self.kind == kind || (self.kind == GPU && is_gpu(kind))
+        let is_any_gpu = self.kind == GPU || vendor_in(&self.kind) == Some(vendor_of(kind));
+        self.kind == kind || (is_any_gpu && is_gpu(kind))
     }
 
     /// Returns `true` if a node with these engine labels announces the device.
@@ -82,6 +85,21 @@ pub fn is_gpu(kind: &str) -> bool {
     kind.split_once('/').is_some_and(|(_, class)| class == GPU)
 }
 
+/// Returns the short name of the vendor in a `VENDOR/CLASS`, such as `nvidia` for `nvidia.com/gpu`.
+pub fn vendor_of(kind: &str) -> &str {
+    kind.split(['.', '/']).next().unwrap_or(kind)
+}
+
+/// Returns the kind that stands for the GPUs of one vendor, such as `nvidia gpu`. Specs cannot contain such a kind.
+pub fn vendor_kind(vendor: &str) -> String {
+    alloc::format!("{vendor} {GPU}")
+}
+
+/// Returns the vendor in a result of [`vendor_kind`], or `None` for any other kind.
+pub fn vendor_in(kind: &str) -> Option<&str> {
+    kind.strip_suffix(GPU)?.strip_suffix(' ')
+}
+
 /// Returns the kind and the name of each device that a node lists in its engine labels.
 pub fn announced(labels: &BTreeMap<String, String>) -> impl Iterator<Item = (&str, &str)> {
     let kinds = labels.iter().filter_map(|(key, names)| Some((key.strip_prefix(LABEL_PREFIX)?, names)));
@@ -93,6 +111,11 @@ impl TaskSpec {
     pub fn shared_devices(&self) -> BTreeSet<DeviceName> {
         let listed = self.labels.get(DEVICES_LABEL).into_iter().flat_map(|list| list.split(','));
         listed.filter_map(DeviceName::parse).collect()
+    }
+
+    /// Returns the vendor whose GPUs the task gets, unless it asks for them by their full CDI names.
+    pub fn gpu_vendor(&self) -> Option<&str> {
+        self.labels.get(VENDOR_LABEL).map(String::as_str).filter(|vendor| !vendor.is_empty())
     }
 }
 

@@ -12,6 +12,7 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::SpecError;
+use super::devices::{DeviceName, GPU, vendor_in, vendor_of};
 use crate::limits::{CONTAINER_OPTIONS_MAX, NAME_BYTES_MAX};
 
 /// The prefix of the engine labels that announce resources. The kind follows it.
@@ -49,7 +50,18 @@ impl Supply {
 
     /// Returns a node's units of one kind, given its engine labels.
     pub fn of_node(labels: &BTreeMap<String, String>, kind: &str) -> Option<Self> {
-        labels.get(&format!("{LABEL_PREFIX}{kind}")).map(|text| Self::parse(text))
+        match vendor_in(kind) {
+            Some(vendor) => Self::of_node(labels, GPU).map(|gpus| gpus.of_vendor(vendor)),
+            None => labels.get(&format!("{LABEL_PREFIX}{kind}")).map(|text| Self::parse(text)),
+        }
+    }
+
+    /// Removes the CDI devices of other vendors. Units without a CDI name may be of any vendor.
+    pub(crate) fn of_vendor(mut self, vendor: &str) -> Self {
+        if let Self::Named(names) = &mut self {
+            names.retain(|name| DeviceName::parse(name).is_none_or(|device| vendor_of(&device.kind) == vendor));
+        }
+        self
     }
 
     pub fn count(&self) -> u64 {

@@ -95,6 +95,7 @@ impl TaskSpec {
             volume_drivers: _,
             propagation: _,
             subpaths: _,
+            tmpfs_owners: _,
             // Placement checks these.
             generic_resources: _,
             architecture: _,

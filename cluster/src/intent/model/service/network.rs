@@ -4,6 +4,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use core::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
@@ -62,7 +63,7 @@ pub enum EndpointMode {
 /// A published port of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Port {
-    /// An optional name, which may be empty.
+    /// An optional name, which may be empty. It can end with a loopback address, see [`split_port_name`].
     pub name: String,
     pub protocol: Protocol,
     /// The port on which the tasks listen. Never 0.
@@ -120,6 +121,25 @@ impl Port {
     pub fn outside(&self) -> Option<Outside> {
         (self.published != 0 && self.protocol != Protocol::Sctp).then_some((self.protocol, self.published))
     }
+
+    /// Returns the loopback address to which the port is limited, or `None` if it is open on all addresses.
+    pub fn loopback(&self) -> Option<IpAddr> {
+        split_port_name(&self.name).1
+    }
+}
+
+/// Splits a port's name such as `sql@127.0.0.1` into the name itself and the loopback address.
+///
+/// Docker's API has no field for the address. Unlike a label, the name stays with its port in every update, merge and
+/// rollback, so none of them can make the port public by accident.
+pub fn split_port_name(text: &str) -> (&str, Option<IpAddr>) {
+    if let Some((name, address)) = text.rsplit_once('@')
+        && let Ok(address) = address.parse::<IpAddr>()
+        && address.is_loopback()
+    {
+        return (name, Some(address));
+    }
+    (text, None)
 }
 
 /// Validates the number of networks, aliases and ports, and rejects duplicates.

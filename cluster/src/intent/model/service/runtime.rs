@@ -64,6 +64,7 @@ impl ContainerOptions {
         };
 
         map(&self.subpaths)
+            + self.tmpfs_owners.keys().map(|target| target.len() + 16).sum::<usize>()
             + self.seccomp_profile.as_ref().map_or(0, String::len)
             + apparmor
             + self.log_driver.as_ref().map_or(0, |driver| driver.name.len() + map(&driver.options))

@@ -193,6 +193,7 @@ impl<'a> Combiner<'a> {
             volume_drivers,
             propagation,
             subpaths,
+            tmpfs_owners,
             oom_score_adj,
             seccomp_profile,
             apparmor,
@@ -228,6 +229,7 @@ impl<'a> Combiner<'a> {
         self.map("mounts", volume_drivers, &theirs.volume_drivers);
         self.map("mounts", propagation, &theirs.propagation);
         self.map("mounts", subpaths, &theirs.subpaths);
+        self.map("mounts", tmpfs_owners, &theirs.tmpfs_owners);
         self.map("volumes", volume_options, &theirs.volume_options);
         self.map("volumes", volume_templates, &theirs.volume_templates);
 

@@ -65,6 +65,7 @@ impl Extensible for TaskSpec {
         extension_field!(17, since 7, container.generic_resources),
         extension_field!(18, since 16, container.pins),
         extension_field!(19, since 16, container.architecture),
+        extension_field!(20, since 18, container.tmpfs_owners),
     ];
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 use shoal_api::devices::{DeviceRequest, Selection};
-use shoal_cluster::intent::model::service::devices::{ALL, DeviceName, GPU, is_gpu};
+use shoal_cluster::intent::model::service::devices::{ALL, DeviceName, GPU, is_gpu, vendor_of};
 use shoal_containers::ContainerSpec;
 
 use super::edits::Edits;
@@ -116,7 +116,7 @@ impl Catalog {
     fn select(&self, request: &DeviceRequest) -> Result<Vec<&DeviceName>, String> {
         // The driver `nvidia` stands for the vendor `nvidia.com`.
         let vendor = request.vendor();
-        let is_of_vendor = |id: &&DeviceName| vendor.is_none() || id.kind.split(['.', '/']).next() == vendor;
+        let is_of_vendor = |id: &&DeviceName| vendor.is_none_or(|vendor| vendor_of(&id.kind) == vendor);
         let of_vendor = vendor.map(|vendor| format!(" of the vendor {vendor:.64}")).unwrap_or_default();
         let mut gpus: Vec<&DeviceName> = self.gpus().into_iter().filter(is_of_vendor).collect();
 

@@ -18,13 +18,15 @@ pub(super) struct Edits {
     additional_gids: Vec<u32>,
 }
 
-/// The type, numbers, mode and owner are taken from the host's node, because the numbers can change at every boot.
+/// The type, numbers, mode and group are taken from the host's node, because the numbers can change at every boot.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct DeviceNode {
     path: String,
     host_path: Option<String>,
     permissions: Option<String>,
+    /// Without an owner in the file, the node belongs to the container's user, as in CDI's reference library.
+    uid: Option<u32>,
 }
 
 #[derive(Debug, PartialEq, Deserialize)]
@@ -73,6 +75,9 @@ impl Edits {
             let access = node.permissions.clone().filter(|text| !text.is_empty()).unwrap_or_else(|| "rwm".to_owned());
             spec.devices.retain(|device| device.target != node.path);
             spec.devices.push(Device { host: node.on_host().into(), target: node.path.clone(), access });
+            if node.uid.is_none() {
+                spec.user_devices.push(node.path.clone());
+            }
         }
         for mount in &self.mounts {
             mount.apply(spec)?;

@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use shoal_api::devices::DeviceRequest;
 use shoal_containers::{HookStage, Mount, MountSource};
 
 use super::*;

@@ -34,7 +34,7 @@ pub(in crate::network) fn views() -> Views {
     service.spec.endpoint.ports = vec![port(8080, 8000)];
     service.revision = NEW_REVISION;
 
-    let claim = Claim { service: service.id, target: 8000, mode: PublishMode::Ingress, since_ms: 0 };
+    let claim = Claim { service: service.id, target: 8000, mode: PublishMode::Ingress, loopback: None, since_ms: 0 };
     views.ports = [(PORT, vec![claim])].into();
     views.services = vec![service].into();
     views.settled = true;

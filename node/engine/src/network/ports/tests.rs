@@ -16,8 +16,8 @@ const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// Opens a free port and returns it with its loopback address.
 fn open(ports: &Ports, protocol: Protocol, tasks: &[SocketAddr]) -> (Open, SocketAddr) {
-    let free = bind((protocol, 0)).unwrap().local_addr().unwrap().as_socket().unwrap().port();
-    (ports.open((protocol, free), Backends::to(tasks)).unwrap(), (LOCALHOST, free).into())
+    let free = bind(((protocol, 0), None)).unwrap().local_addr().unwrap().as_socket().unwrap().port();
+    (ports.open(((protocol, free), None), Backends::to(tasks)).unwrap(), (LOCALHOST, free).into())
 }
 
 async fn echo(mut task: TcpStream) {

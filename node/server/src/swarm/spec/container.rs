@@ -40,6 +40,7 @@ pub(super) fn options(
     let volume_drivers = driver::drivers(&mounts)?;
     let propagation = driver::propagation(&mounts);
     let subpaths = mount::subpaths(&mounts);
+    let tmpfs_owners = mount::tmpfs_owners(&mounts)?;
     let mounts = mounts.into_iter().map(mount::accept);
 
     Ok(ContainerOptions {
@@ -72,6 +73,7 @@ pub(super) fn options(
         templated_files,
         pins: Vec::new(),
         architecture: None,
+        tmpfs_owners,
     })
 }
 
@@ -137,6 +139,7 @@ pub(super) fn show(options: &ContainerOptions, shown: &mut TaskSpecContainerSpec
     let mut mounts: Vec<_> =
         options.mounts.iter().map(|mount| driver::show(options, mount::show(mount, &options.volume_options))).collect();
     mount::show_subpaths(&mut mounts, &options.subpaths);
+    mount::show_tmpfs_owners(&mut mounts, &options.tmpfs_owners);
     volume_names::restore(&mut mounts, &options.volume_templates);
     let ulimits: Vec<_> = options.ulimits.iter().map(show_ulimit).collect();
 

@@ -11,7 +11,7 @@ use shoal_engine::container::signed;
 
 use super::accept::{map, sample, text};
 use super::driver::names_plugin;
-use super::refuse::{check, some};
+use super::refuse::check;
 use crate::http::spec_error::AcceptError;
 
 /// The field that holds the options of a network share.
@@ -70,7 +70,6 @@ fn tmpfs(options: &MountTmpfsOptions) -> Result<MountSource, AcceptError> {
 /// Rejects unsupported mount options, and options that belong to another mount type.
 fn refuse(mount: &DockerMount) -> Result<(), AcceptError> {
     let bind = mount.bind_options.clone().unwrap_or_default();
-    let tmpfs = mount.tmpfs_options.clone().unwrap_or_default();
     let is = |kind| mount.typ == Some(kind);
     check(&[
         (is(MountType::CLUSTER), "--mount type=cluster", "Mounts.Type"),
@@ -88,7 +87,6 @@ fn refuse(mount: &DockerMount) -> Result<(), AcceptError> {
             "--mount bind-recursive=readonly",
             "BindOptions.ReadOnlyForceRecursive",
         ),
-        (some(&tmpfs.options), "--mount tmpfs-options", "TmpfsOptions.Options"),
         (mount.image_options.is_some(), "--mount image-subpath", "ImageOptions"),
     ])?;
 
@@ -103,6 +101,36 @@ fn refuse(mount: &DockerMount) -> Result<(), AcceptError> {
         });
     }
     Ok(())
+}
+
+/// Returns the user and group of each tmpfs that does not belong to root, by mount target.
+pub(super) fn tmpfs_owners(mounts: &[DockerMount]) -> Result<BTreeMap<String, (u32, u32)>, AcceptError> {
+    let mut owners = BTreeMap::new();
+    for mount in mounts {
+        let mut owner = (0, 0);
+        for option in mount.tmpfs_options.iter().flat_map(|tmpfs| tmpfs.options.iter().flatten()) {
+            let id = option.get(1).and_then(|id| id.parse::<u32>().ok());
+            match (option.first().map(String::as_str), id) {
+                (Some("uid"), Some(uid)) => owner.0 = uid,
+                (Some("gid"), Some(gid)) => owner.1 = gid,
+                _ => check(&[(true, "--mount tmpfs-options", "TmpfsOptions.Options")])?,
+            }
+        }
+        if owner != (0, 0) {
+            owners.insert(without_dots(mount.target.clone().unwrap_or_default()), owner);
+        }
+    }
+    Ok(owners)
+}
+
+/// Adds the owners to tmpfs mounts in Docker's format.
+pub(super) fn show_tmpfs_owners(mounts: &mut [DockerMount], owners: &BTreeMap<String, (u32, u32)>) {
+    for mount in mounts {
+        if let Some((uid, gid)) = mount.target.as_ref().and_then(|target| owners.get(target)) {
+            let options = [("uid", uid), ("gid", gid)].map(|(name, id)| vec![name.to_owned(), id.to_string()]);
+            mount.tmpfs_options.get_or_insert_default().options = Some(options.into());
+        }
+    }
 }
 
 /// Returns the subpaths of volumes, by mount target.

@@ -57,10 +57,6 @@ fn privileges(privileges: &Privileges) -> Result<(), AcceptError> {
     ])
 }
 
-pub(super) fn some<T>(list: &Option<Vec<T>>) -> bool {
-    list.as_ref().is_some_and(|list| !list.is_empty())
-}
-
 fn number(number: Option<i64>) -> bool {
     number.is_some_and(|number| number != 0)
 }

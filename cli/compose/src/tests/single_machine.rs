@@ -1,0 +1,133 @@
+//! Tests the keys of files that were written for Docker Compose. The results match `docker compose config`.
+
+use serde_json::{Value, json};
+
+use super::*;
+
+/// Reads the first file, which can refer to the others.
+fn project(files: &[(&str, &str)]) -> Result<Stack, ComposeError> {
+    let read_file = |path: &Path, _| {
+        let path = shoal_api::paths::clean(&format!("/{}", path.display()));
+        let found = files.iter().find(|(name, _)| *name == &path[1..]);
+        found.map(|(_, text)| text.as_bytes().to_vec()).ok_or(io::Error::from(io::ErrorKind::NotFound))
+    };
+    read(&[files[0].1.to_owned()], &ReadContext { build: true, ..context(&read_file) })
+}
+
+fn with_keys(keys: &str) -> Value {
+    json!(stack(&format!("services: {{ web: {{ image: a, {keys} }} }}")).unwrap().services[0])
+}
+
+#[test]
+fn profiles_select_services() {
+    let text = "services: { a: { image: i, profiles: [] }, b: { image: i, profiles: [x, y] }, \
+                c: { extends: b, profiles: [z], depends_on: [b] } }";
+    for (profiles, skipped) in [("", "shop_b shop_c"), ("z", "shop_b"), ("w,y", ""), ("*", "")] {
+        let profiles: Vec<String> = profiles.split(',').map(str::to_owned).collect();
+        let stack = read(&[text.to_owned()], &ReadContext { profiles: &profiles, ..context(&files) }).unwrap();
+        assert_eq!(stack.skipped.join(" "), skipped);
+        assert_eq!(stack.services.len() + stack.skipped.len(), 3);
+    }
+    assert!(stack("services: { a: { image: i, profiles: [x] } }").unwrap_err().to_string().contains("--profile"));
+}
+
+#[test]
+fn loopback_addresses_limit_ports() {
+    for (port, name) in [
+        ("'127.0.0.1:80:80'", Some("@127.0.0.1")),
+        ("'127.0.0.2::80/udp'", Some("@127.0.0.2")),
+        ("'[::1]:80:80'", Some("@::1")),
+        ("'::ffff:127.0.0.1:80:80'", Some("@127.0.0.1")),
+        ("{ target: 80, host_ip: 127.0.0.1, name: web }", Some("web@127.0.0.1")),
+        ("'0.0.0.0:80:80'", None),
+    ] {
+        assert_eq!(with_keys(&format!("ports: [{port}]"))["EndpointSpec"]["Ports"][0]["Name"].as_str(), name, "{port}");
+    }
+    assert!(stack("services: { a: { image: i, ports: [{ target: 80, host_ip: 192.0.2.1 }] } }").is_err());
+}
+
+#[test]
+fn deploy_overrides_resource_keys() {
+    let keys = "cpus: 0.5, mem_limit: 1k, mem_reservation: 512, pids_limit: 9";
+    let expected = json!({
+        "Limits": { "NanoCPUs": 500_000_000, "MemoryBytes": 1024, "Pids": 9 },
+        "Reservations": { "MemoryBytes": 512 },
+    });
+    assert_eq!(with_keys(keys)["TaskTemplate"]["Resources"], expected);
+
+    let both = with_keys("cpus: 2, mem_limit: 1k, pids_limit: -1, deploy: { resources: { limits: { cpus: 1 } } }");
+    assert_eq!(both["TaskTemplate"]["Resources"]["Limits"], json!({ "NanoCPUs": 1_000_000_000, "MemoryBytes": 1024 }));
+}
+
+#[test]
+fn devices_and_vendors_become_labels() {
+    for (keys, devices, vendor) in [
+        ("devices: [{ source: /dev/a, target: /dev/b, permissions: r }]", Some("/dev/a:/dev/b:r"), None),
+        ("runtime: nvidia", Some("gpu=all"), Some("nvidia")),
+        ("runtime: nvidia, environment: ['NVIDIA_VISIBLE_DEVICES=0,2']", Some("gpu=0,gpu=2"), Some("nvidia")),
+        ("runtime: nvidia, environment: [NVIDIA_VISIBLE_DEVICES=void]", None, None),
+        ("runtime: nvidia, gpus: [count: 1]", None, Some("nvidia")),
+        ("gpus: [driver: amd]", Some("gpu=all"), Some("amd")),
+    ] {
+        let labels = &with_keys(keys)["TaskTemplate"]["ContainerSpec"]["Labels"];
+        assert_eq!(
+            (labels["shoal.devices"].as_str(), labels["shoal.gpu-vendor"].as_str()),
+            (devices, vendor),
+            "{keys}"
+        );
+    }
+}
+
+#[test]
+fn extended_service_keeps_the_paths_of_its_file() {
+    let own = "services: { web: { extends: { file: sub/base.yml, service: b }, environment: [B=own], \
+               devices: ['/dev/zero:/dev/x'], volumes: ['./y:/y'] } }";
+    let base = "services: { a: { image: 'i:$TAG', build: app, env_file: e.env, volumes: ['./x:/x'] }, \
+                b: { extends: a, environment: { A: 1, B: 2 }, devices: ['/dev/full:/dev/x'] } }";
+    let stack = project(&[("", own), ("sub/base.yml", base), ("sub/e.env", "E=sub")]).unwrap();
+
+    assert_eq!(stack.services.len(), 1);
+    assert_eq!(stack.builds["i:v2"].context, Path::new("/srv/shop/sub/app"));
+    let container = container(&stack.services[0]);
+    assert_eq!(container.env.unwrap(), ["A=1", "B=own", "E=sub"]);
+    assert_eq!(container.labels.unwrap()["shoal.devices"], "/dev/zero:/dev/x");
+    let sources: Vec<_> = container.mounts.unwrap().into_iter().filter_map(|mount| mount.source).collect();
+    assert_eq!(sources, ["/srv/shop/sub/x", "/srv/shop/y"]);
+}
+
+#[test]
+fn included_file_has_its_own_directory_and_variables() {
+    let included = "services: { db: { image: '$NAME:$TAG', build: {}, environment: [NAME], user: a, secrets: [key] } }\n\
+                    secrets: { key: { file: key.txt } }";
+    let stack = project(&[
+        ("", "include: [db/compose.yml]\nservices: { db: { user: b }, web: { image: 'w$NAME' } }"),
+        ("db/compose.yml", included),
+        ("db/.env", "NAME=pg\nTAG=unused"),
+        ("db/key.txt", "hunter2"),
+    ]);
+    let stack = stack.unwrap();
+
+    let db = container(&service(&stack, "shop_db"));
+    assert_eq!((db.user.as_deref(), db.env.unwrap()), (Some("b"), vec!["NAME=pg".to_owned()]));
+    assert_eq!(stack.builds["pg:v2"].context, Path::new("/srv/shop/db"));
+    assert_eq!(stack.secrets[0].data.as_deref(), Some(&b"hunter2"[..]));
+    assert_eq!(container(&service(&stack, "shop_web")).image.as_deref(), Some("w"));
+}
+
+#[test]
+fn cycles_and_large_expansions_fail() {
+    let wide = |file: &str| format!("include: [{}]", format!("{file},").repeat(100));
+    let copies: String = (0..100).map(|number| format!("s{number}: {{ extends: big }},")).collect();
+    let copies = format!("services: {{ {copies} big: {{ image: {} }} }}", "i".repeat(1 << 20));
+
+    for (text, part) in [
+        ("services: { a: { extends: b }, b: { extends: a } }", "cycle"),
+        ("services: { a: { extends: { file: own.yml, service: a } } }", "cycle"),
+        ("include: [own.yml]", "cycle"),
+        (&wide("wide.yml"), "more than 16 MiB"),
+        (&copies, "more than 16 MiB"),
+    ] {
+        let error = project(&[("own.yml", text), ("wide.yml", &wide("empty.yml")), ("empty.yml", "")]).unwrap_err();
+        assert!(error.to_string().contains(part), "{error}");
+    }
+}
