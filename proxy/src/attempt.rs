@@ -5,18 +5,21 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use hyper::body::Body;
-use hyper::{Request, Response, StatusCode, header};
+use hyper::{HeaderMap, Request, Response, StatusCode, header};
 use parking_lot::Mutex;
 
 use crate::body::{Content, RequestBody};
+use crate::connection::OpenRequest;
+use crate::headers;
 use crate::log::Record;
 use crate::metrics::Counters;
-use crate::outliers::{Failure, Outliers};
+use crate::outliers::{Departure, Failure, Outliers, Source};
 
-/// A task hangs if a client leaves after it has waited this long for the rest of a body of known length.
-const BODY_STALL: Duration = Duration::from_secs(1);
 /// A body of unknown length that has lasted this long is a stream, which may end in any way.
 const STREAM_AFTER: Duration = Duration::from_secs(1);
+/// The gRPC status codes that blame the server: UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE and DATA_LOSS.
+const GRPC_FAILURES: [u8; 5] = [2, 4, 13, 14, 15];
+const HANG: &str = "the task did not respond before the client gave up";
 
 /// Receives the outcomes of one task on one route.
 pub(crate) struct Outcomes {
@@ -38,6 +41,7 @@ pub(crate) enum Wait {
 }
 
 /// A request that a task has received. If it is dropped, it counts for nothing.
+#[derive(Clone)]
 pub(crate) struct Attempt {
     task: Arc<Outcomes>,
     sent: Instant,
@@ -49,15 +53,25 @@ pub(crate) struct Delivery {
     attempt: Attempt,
     status: StatusCode,
     latency: Duration,
-    /// A response of unknown length may never end, so it was counted with its headers.
-    is_counted: bool,
+    ending: Ending,
     /// Since when the client has waited for the next part of the body.
     waits_since: Option<Instant>,
 }
 
+/// What the end of a response's body means.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ending {
+    /// The response succeeds if the whole body arrives.
+    KnownLength,
+    /// The body may never end, so the response was counted with its headers.
+    Counted,
+    /// The trailers contain the result.
+    Grpc,
+}
+
 impl Outcomes {
     pub(crate) fn count_failed_connection(&self, started: Instant) {
-        self.outliers.lock().record_failure(self.address, Failure::Connection, started, Instant::now());
+        self.outliers.lock().record_failure(self.address, None, Failure::Connection, started, Instant::now());
     }
 }
 
@@ -79,8 +93,13 @@ impl Attempt {
     }
 
     /// Handles the headers of a response. Returns its delivery if the body can still change the outcome.
-    pub(crate) fn respond(self, response: &Response<Content>, latency: Duration, record: &Record) -> Option<Delivery> {
-        let status = response.status();
+    pub(crate) fn respond(
+        self,
+        response: &Response<Content>,
+        latency: Duration,
+        record: &mut Record,
+    ) -> Option<Delivery> {
+        let status = with_grpc_status(response.status(), response.headers(), record);
         let incoming = match response.body() {
             Content::Task { incoming, .. } if !incoming.is_end_stream() && !status.is_server_error() => incoming,
             _ => {
@@ -89,59 +108,111 @@ impl Attempt {
             }
         };
 
-        let is_counted = incoming.size_hint().exact().is_none();
-        if is_counted {
+        let ending = if headers::is_grpc(response.headers()) {
+            Ending::Grpc
+        } else if incoming.size_hint().exact().is_some() {
+            Ending::KnownLength
+        } else {
             self.finish(status, latency, record);
-        }
-        Some(Delivery { attempt: self, status, latency, is_counted, waits_since: None })
+            Ending::Counted
+        };
+        Some(Delivery { attempt: self, status, latency, ending, waits_since: None })
     }
 
     /// Counts a response of the task.
     fn finish(&self, status: StatusCode, latency: Duration, record: &Record) {
         self.task.counters.count_response(status, latency);
 
-        let now = record.started + latency;
         if status.is_server_error() {
-            self.fail(Failure::Status, now);
+            self.fail(Failure::Status, source(record), Instant::now());
         } else {
-            let waited = self.waits_since().map_or(Duration::ZERO, |since| now.saturating_duration_since(since));
-            self.task.outliers.lock().record_success(self.task.address, record.path(), waited, now);
+            self.task.outliers.lock().record_success(self.task.address, source(record), record.started + latency);
         }
     }
 
     /// Counts a response of the proxy itself. A status below 500 means that the client is at fault.
-    pub(crate) fn reject(self, status: StatusCode, latency: Duration) {
+    pub(crate) fn reject(self, status: StatusCode, latency: Duration, record: &Record) {
         self.task.counters.count_response(status, latency);
         if status.is_server_error() {
-            self.fail(Failure::Broken, Instant::now());
+            self.fail(Failure::Broken, source(record), Instant::now());
         }
     }
 
     /// Counts a request that the proxy sends again, because the task has not answered it.
-    pub(crate) fn retry(self, was_reused: bool, now: Instant) {
+    pub(crate) fn retry(self, was_reused: bool, record: &Record, now: Instant) {
         self.task.counters.count_retry();
         // A healthy task can close an idle connection just as a request arrives.
         if !was_reused {
-            self.fail(Failure::Broken, now);
+            self.fail(Failure::Broken, source(record), now);
         }
     }
 
-    /// Counts a request whose client has left before the response.
-    pub(crate) fn abandon(self, record: &mut Record) {
-        let now = Instant::now();
-        let hangs = |since| self.task.outliers.lock().hangs(self.task.address, record.path(), since, now);
-
-        if self.waits_since().is_some_and(hangs) {
-            self.task.counters.count_response(StatusCode::GATEWAY_TIMEOUT, now - record.started);
-            self.fail(Failure::Hang, now);
-            record.set_failure("the task did not respond before the client gave up");
-        } else {
-            self.task.counters.count_retry();
+    /// Counts a request whose client has left before the response. `late` waits for the status of that response.
+    pub(crate) fn abandon(
+        self,
+        open: &mut OpenRequest,
+        late: impl Future<Output = Option<StatusCode>> + Send + 'static,
+    ) {
+        let task = Arc::clone(&self.task);
+        let is_judged = self.waits_since().is_some_and(|since| self.judge_silence(since, open, late));
+        if !is_judged {
+            task.counters.count_retry();
         }
     }
 
-    fn fail(&self, failure: Failure, now: Instant) {
-        self.task.outliers.lock().record_failure(self.task.address, failure, self.sent, now);
+    /// Finds out whether a task hangs, for which a client has waited `since` then. Returns `false`, and counts
+    /// nothing, if the task is clearly not at fault.
+    fn judge_silence(
+        self,
+        since: Instant,
+        open: &mut OpenRequest,
+        late: impl Future<Output = Option<StatusCode>> + Send + 'static,
+    ) -> bool {
+        let source = source(&open.record);
+        let departure = self.task.outliers.lock().record_departure(self.task.address, source, since, Instant::now());
+
+        match departure {
+            Departure::Harmless => return false,
+            Departure::Pending => {}
+            Departure::Hang => {
+                self.count_hang(source);
+                open.record.set_failure(HANG);
+            }
+            Departure::Watch => {
+                let shared = Arc::clone(&open.connection.shared);
+                let mut record = open.record.clone();
+                tokio::spawn(async move {
+                    let status = tokio::time::timeout(shared.limits.hang, late).await.ok().flatten();
+                    self.end_watch(status, &record);
+                    if status.is_none() {
+                        record.set_failure(HANG);
+                        shared.log.request(&record);
+                    }
+                });
+            }
+        }
+        true
+    }
+
+    /// Counts a watched request by its late response, and with it the requests that were left in the meantime.
+    fn end_watch(&self, status: Option<StatusCode>, record: &Record) {
+        let watched = self.task.outliers.lock().end_watch(self.task.address);
+        for (position, source) in watched.into_iter().enumerate() {
+            match status {
+                None => self.count_hang(source),
+                Some(status) if position == 0 => self.finish(status, record.started.elapsed(), record),
+                Some(_) => self.task.counters.count_retry(),
+            }
+        }
+    }
+
+    fn count_hang(&self, source: Source) {
+        self.task.counters.count_response(StatusCode::GATEWAY_TIMEOUT, self.sent.elapsed());
+        self.fail(Failure::Hang, source, Instant::now());
+    }
+
+    fn fail(&self, failure: Failure, source: Source, now: Instant) {
+        self.task.outliers.lock().record_failure(self.task.address, Some(source), failure, self.sent, now);
     }
 
     fn waits_since(&self) -> Option<Instant> {
@@ -158,31 +229,50 @@ impl Delivery {
         self.waits_since = if waits { self.waits_since.or_else(|| Some(Instant::now())) } else { None };
     }
 
-    /// Counts a body that has ended without a fault of the task.
-    pub(crate) fn complete(self, record: &Record) {
-        if !self.is_counted {
-            self.attempt.finish(self.status, self.latency, record);
+    /// Counts a body that has ended, with these trailers.
+    pub(crate) fn complete(self, trailers: Option<&HeaderMap>, record: &mut Record) {
+        if self.ending != Ending::Counted {
+            let status = trailers.map_or(self.status, |trailers| with_grpc_status(self.status, trailers, record));
+            self.attempt.finish(status, self.latency, record);
         }
     }
 
     /// Counts a body that the task has broken off.
-    pub(crate) fn break_off(self, record: &Record) {
-        if !self.is_counted {
-            self.attempt.reject(StatusCode::BAD_GATEWAY, self.latency);
-        } else if record.started.elapsed() < self.latency + STREAM_AFTER {
-            self.attempt.task.counters.count_retry();
-            self.attempt.fail(Failure::Broken, Instant::now());
+    pub(crate) fn break_off(self, record: &mut Record) {
+        let is_stream = self.ending != Ending::KnownLength && record.started.elapsed() >= self.latency + STREAM_AFTER;
+        match self.ending {
+            _ if is_stream => self.complete(None, record),
+            Ending::Counted => self.attempt.retry(false, record, Instant::now()),
+            Ending::KnownLength | Ending::Grpc => self.attempt.reject(StatusCode::BAD_GATEWAY, self.latency, record),
         }
     }
 
-    /// Counts a body whose client has left before its end.
-    pub(crate) fn abandon(self, record: &mut Record) {
-        if self.is_counted || self.waits_since.is_none_or(|since| since.elapsed() < BODY_STALL) {
-            return self.complete(record);
+    /// Counts a body whose client has left before its end. `continues` waits for the next part of the body.
+    pub(crate) fn abandon(self, open: &mut OpenRequest, continues: impl Future<Output = bool> + Send + 'static) {
+        let status = self.status;
+        let is_judged = match self.waits_since {
+            Some(since) if self.ending == Ending::KnownLength => {
+                self.attempt.clone().judge_silence(since, open, async move { continues.await.then_some(status) })
+            }
+            _ => false,
+        };
+        if !is_judged {
+            self.complete(None, &mut open.record);
         }
+    }
+}
 
-        self.attempt.task.counters.count_response(StatusCode::GATEWAY_TIMEOUT, record.started.elapsed());
-        self.attempt.fail(Failure::Hang, Instant::now());
-        record.set_failure("the task did not finish its response before the client gave up");
+fn source(record: &Record) -> Source {
+    Source::new(record.client, &record.method, record.path())
+}
+
+/// Returns status 500 if these headers or trailers report the failure of a gRPC server, and otherwise `status`.
+fn with_grpc_status(status: StatusCode, fields: &HeaderMap, record: &mut Record) -> StatusCode {
+    match fields.get("grpc-status").and_then(|code| code.to_str().ok()?.parse().ok()) {
+        Some(code) if GRPC_FAILURES.contains(&code) => {
+            record.set_failure(format!("the task responded with gRPC status {code}"));
+            StatusCode::INTERNAL_SERVER_ERROR
+        }
+        _ => status,
     }
 }

@@ -35,23 +35,37 @@ pub(crate) const IDLE_MAX: Duration = Duration::from_secs(30);
 const FRESH: Duration = Duration::from_secs(1);
 /// The maximum number of idle HTTP/1.1 connections of one worker to one task.
 const IDLE_CONNECTIONS_MAX: usize = 256;
+/// The kernel closes a connection if the task has acknowledged nothing for this long.
+pub(crate) const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(15);
 
 pub(crate) struct Backend {
     pub(crate) address: SocketAddr,
     /// One pool for each worker.
     pools: Box<[Mutex<Pool>]>,
-    open_requests: AtomicU64,
+    /// The number of open requests, except for streams and WebSockets, which are mostly idle.
+    load: AtomicU64,
     failed: Mutex<Option<Instant>>,
     aborted: CancellationToken,
 }
 
 #[derive(Default)]
 struct Pool {
-    /// The idle connections with the time of their last use, oldest first.
-    http1: Vec<(http1::SendRequest<RequestBody>, Instant)>,
+    /// The idle connections of each [`Patience`] with the time of their last use, oldest first.
+    http1: [Vec<(http1::SendRequest<RequestBody>, Instant)>; 2],
     http2: Vec<(Multiplexed, Instant)>,
 }
 
+/// How long an HTTP/1.1 connection waits for a task that accepts no data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Patience {
+    /// The connection fails after [`UNACKNOWLEDGED_MAX`], because the task is unreachable.
+    Limited,
+    /// The kernel applies that limit to a full receive buffer too, so it would break off an upload that a working task
+    /// reads slowly.
+    Unlimited,
+}
+
+pub(crate) type Sent = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>;
 type Http2Connection = http2::Connection<TokioIo<TcpStream>, RequestBody, AbortableExecutor>;
 
 #[derive(Clone)]
@@ -76,6 +90,8 @@ pub(crate) struct Lease {
     pub(crate) is_reused: bool,
     /// Whether the connection may serve other requests.
     keeps_alive: bool,
+    patience: Patience,
+    is_load: bool,
 }
 
 impl Backend {
@@ -83,14 +99,14 @@ impl Backend {
         Self {
             address,
             pools: (0..workers).map(|_| Mutex::default()).collect(),
-            open_requests: AtomicU64::new(0),
+            load: AtomicU64::new(0),
             failed: Mutex::new(None),
             aborted: CancellationToken::new(),
         }
     }
 
-    pub(crate) fn open_requests(&self) -> u64 {
-        self.open_requests.load(Relaxed)
+    pub(crate) fn load(&self) -> u64 {
+        self.load.load(Relaxed)
     }
 
     /// Returns the time of the last failure, if other tasks should still be preferred.
@@ -120,7 +136,9 @@ impl Backend {
         let is_recent = |used: &Instant| now.saturating_duration_since(*used) < IDLE_MAX;
         for pool in &self.pools {
             let mut pool = pool.lock();
-            pool.http1.retain(|(sender, used)| is_recent(used) && !sender.is_closed());
+            for idle in &mut pool.http1 {
+                idle.retain(|(sender, used)| is_recent(used) && !sender.is_closed());
+            }
             pool.http2.retain(|(connection, used)| is_recent(used) || connection.streams() > 0);
         }
     }
@@ -129,16 +147,23 @@ impl Backend {
         self.pools[workers::index()].lock()
     }
 
-    fn put_back(&self, sender: http1::SendRequest<RequestBody>) {
-        let mut pool = self.pool();
-        if pool.http1.len() < IDLE_CONNECTIONS_MAX {
-            pool.http1.push((sender, Instant::now()));
+    fn put_back(&self, sender: http1::SendRequest<RequestBody>, patience: Patience) {
+        let idle = &mut self.pool().http1[patience as usize];
+        if idle.len() < IDLE_CONNECTIONS_MAX {
+            idle.push((sender, Instant::now()));
         }
     }
 
-    async fn connect(&self, h2c: bool) -> io::Result<Sender> {
+    async fn connect(&self, h2c: bool, patience: Patience) -> io::Result<Sender> {
         let stream = TcpStream::connect(self.address).await?;
         tune(&stream)?;
+        // HTTP/2 has its own flow control, so a slow reader does not fill the receive buffer.
+        if h2c || patience == Patience::Limited {
+            // The limit also applies to keep-alive probes. They must be frequent, or a single loss would reach it.
+            let probes = TcpKeepalive::new().with_time(UNACKNOWLEDGED_MAX / 3).with_interval(Duration::from_secs(1));
+            SockRef::from(&stream).set_tcp_keepalive(&probes)?;
+            SockRef::from(&stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
+        }
         let stream = TokioIo::new(stream);
 
         if !h2c {
@@ -191,9 +216,9 @@ impl Multiplexed {
 }
 
 impl Pool {
-    fn take_http1(&mut self, is_repeatable: bool, now: Instant) -> Option<Sender> {
+    fn take_http1(&mut self, patience: Patience, is_repeatable: bool, now: Instant) -> Option<Sender> {
         let is_usable = |(_, used): &mut (_, Instant)| is_repeatable || now.saturating_duration_since(*used) < FRESH;
-        std::iter::from_fn(|| self.http1.pop_if(is_usable))
+        std::iter::from_fn(|| self.http1[patience as usize].pop_if(is_usable))
             .find(|(sender, _)| sender.is_ready())
             .map(|(sender, _)| Sender::Http1(sender))
     }
@@ -207,9 +232,16 @@ impl Pool {
 }
 
 impl Lease {
-    pub(crate) fn new(backend: &Arc<Backend>, keeps_alive: bool) -> Self {
-        backend.open_requests.fetch_add(1, Relaxed);
-        Self { backend: Arc::clone(backend), sender: None, is_reused: false, keeps_alive }
+    pub(crate) fn new(backend: &Arc<Backend>, keeps_alive: bool, patience: Patience) -> Self {
+        backend.load.fetch_add(1, Relaxed);
+        Self { backend: Arc::clone(backend), sender: None, is_reused: false, keeps_alive, patience, is_load: true }
+    }
+
+    /// Removes the request from the load of its task.
+    pub(crate) fn end_load(&mut self) {
+        if std::mem::take(&mut self.is_load) {
+            self.backend.load.fetch_sub(1, Relaxed);
+        }
     }
 
     /// Takes an open connection from the pool. Returns `false` if there is none.
@@ -219,14 +251,15 @@ impl Lease {
         }
 
         let mut pool = self.backend.pool();
-        self.sender = if h2c { pool.share_http2(now) } else { pool.take_http1(is_repeatable, now) };
+        self.sender = if h2c { pool.share_http2(now) } else { pool.take_http1(self.patience, is_repeatable, now) };
         self.is_reused = self.sender.is_some();
         self.is_reused
     }
 
     /// Opens a new connection.
     pub(crate) async fn connect(&mut self, h2c: bool, limit: Duration) -> io::Result<()> {
-        let connected = tokio::time::timeout(limit, self.backend.until_aborted(self.backend.connect(h2c))).await?;
+        let connecting = self.backend.until_aborted(self.backend.connect(h2c, self.patience));
+        let connected = tokio::time::timeout(limit, connecting).await?;
         let sender = connected.ok_or_else(|| io::Error::other("its node is down"))??;
         if self.keeps_alive
             && let Sender::Http2(connection) = &sender
@@ -237,35 +270,35 @@ impl Lease {
         Ok(())
     }
 
-    pub(crate) async fn send(
-        &mut self,
-        request: Request<RequestBody>,
-    ) -> Result<Response<Incoming>, TrySendError<Request<RequestBody>>> {
-        match self.sender.as_mut().expect("the lease has a connection") {
+    /// Sends a request. The future owns the lease, so that it can outlive the client.
+    pub(crate) async fn send(mut self, request: Request<RequestBody>) -> (Self, Sent) {
+        let sent = match self.sender.as_mut().expect("the lease has a connection") {
             Sender::Http1(sender) => sender.try_send_request(request).await,
             Sender::Http2(connection) => connection.sender.try_send_request(request).await,
-        }
+        };
+        (self, sent)
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        self.backend.open_requests.fetch_sub(1, Relaxed);
+        self.end_load();
         if !self.keeps_alive {
             return;
         }
 
         let Some(Sender::Http1(mut sender)) = self.sender.take() else { return };
         if sender.is_ready() {
-            self.backend.put_back(sender);
+            self.backend.put_back(sender, self.patience);
         } else if !sender.is_closed() {
             // The connection has not noticed the end of the response yet, or is still sending the request.
             let backend = Arc::downgrade(&self.backend);
+            let patience = self.patience;
             tokio::spawn(async move {
                 if sender.ready().await.is_ok()
                     && let Some(backend) = backend.upgrade()
                 {
-                    backend.put_back(sender);
+                    backend.put_back(sender, patience);
                 }
             });
         }

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::fmt;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
@@ -171,17 +172,34 @@ impl ResponseBody {
     /// Counts the outcome for the task once the body has ended.
     fn judge_task(&mut self, polled: &Polled<Failure>) {
         let Some(mut delivery) = self.request.delivery.take() else { return };
+        let is_last = self.is_end_stream();
         let is_node_down = || matches!(&self.content, Content::Task { lease, .. } if lease.backend.is_aborted());
 
+        let record = &mut self.request.record;
         match polled {
-            Poll::Ready(Some(Err(_))) if !is_node_down() => delivery.break_off(&self.request.record),
-            Poll::Ready(Some(Err(_)) | None) => delivery.complete(&self.request.record),
-            Poll::Ready(Some(Ok(_))) if self.is_end_stream() => delivery.complete(&self.request.record),
+            Poll::Ready(Some(Err(_))) if !is_node_down() => delivery.break_off(record),
+            Poll::Ready(Some(Err(_)) | None) => delivery.complete(None, record),
+            Poll::Ready(Some(Ok(frame))) if is_last || frame.is_trailers() => {
+                delivery.complete(frame.trailers_ref(), record);
+            }
             Poll::Ready(Some(Ok(_))) | Poll::Pending => {
                 delivery.set_waits_for_task(polled.is_pending());
                 self.request.delivery = Some(delivery);
             }
         }
+    }
+}
+
+impl Drop for ResponseBody {
+    fn drop(&mut self) {
+        let Some(delivery) = self.request.delivery.take() else { return };
+        let content = std::mem::replace(&mut self.content, Content::Text(None));
+
+        delivery.abandon(&mut self.request, async {
+            // The lease keeps the request in the load of its task.
+            let Content::Task { mut incoming, lease: _lease } = content else { return true };
+            poll_fn(|cx| Pin::new(&mut incoming).poll_frame(cx)).await.is_none_or(|frame| frame.is_ok())
+        });
     }
 }
 

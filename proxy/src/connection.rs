@@ -277,12 +277,6 @@ impl OpenRequest {
 
 impl Drop for OpenRequest {
     fn drop(&mut self) {
-        if let Some(attempt) = self.attempt.take() {
-            attempt.abandon(&mut self.record);
-        }
-        if let Some(delivery) = self.delivery.take() {
-            delivery.abandon(&mut self.record);
-        }
         if !self.record.is_health_check {
             self.connection.shared.log.request(&self.record);
         }

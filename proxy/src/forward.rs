@@ -5,6 +5,7 @@
 
 use std::error::Error;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use hyper::http::uri::{self, Authority, PathAndQuery};
 use hyper::{Request, Response, StatusCode, Uri, Version};
 
 use crate::attempt::{Attempt, Outcomes, Wait};
-use crate::backend::Lease;
+use crate::backend::{Lease, Patience, Sent};
 use crate::body::{ClientError, Content, RequestBody};
 use crate::connection::OpenRequest;
 use crate::metrics::Counters;
@@ -27,6 +28,8 @@ use crate::{headers, interim, log};
 const PAUSE: Duration = Duration::from_millis(50);
 /// The usual number of headers that the proxy adds to a request.
 const ADDED_HEADERS: usize = 6;
+/// A request body of this size fits into the receive buffer of a task that is not reading.
+const SMALL_BODY_BYTES_MAX: u64 = 32 * 1024;
 
 const NO_TASK: Rejection = Rejection(StatusCode::SERVICE_UNAVAILABLE, "the service has no running task");
 const NO_CONNECTION: Rejection = Rejection(StatusCode::BAD_GATEWAY, "no task of the service accepts connections");
@@ -39,6 +42,33 @@ struct Choice {
     outcomes: Arc<Outcomes>,
 }
 
+type Sending = Pin<Box<dyn Future<Output = (Lease, Sent)> + Send>>;
+
+/// A request that waits for its response. If the client leaves, it is dropped and passes the wait on to its attempt.
+struct Exchange<'a> {
+    open: &'a mut OpenRequest,
+    sending: Option<Sending>,
+}
+
+impl Exchange<'_> {
+    async fn run(open: &mut OpenRequest, lease: Lease, request: Request<RequestBody>) -> (Lease, Sent) {
+        let mut exchange = Exchange { open, sending: None };
+        let result = exchange.sending.insert(Box::pin(lease.send(request))).await;
+        exchange.sending = None;
+        result
+    }
+}
+
+impl Drop for Exchange<'_> {
+    fn drop(&mut self) {
+        if let Some(sending) = self.sending.take()
+            && let Some(attempt) = self.open.attempt.take()
+        {
+            attempt.abandon(self.open, async { sending.await.1.ok().map(|response| response.status()) });
+        }
+    }
+}
+
 /// A request that is being forwarded.
 pub(crate) struct Forward<'a> {
     open: &'a mut OpenRequest,
@@ -47,6 +77,8 @@ pub(crate) struct Forward<'a> {
     key: Arc<(String, String)>,
     counters: Arc<Counters>,
     wait: Wait,
+    patience: Patience,
+    is_sticky: bool,
     /// The task that has received the request without responding.
     failed: Option<SocketAddr>,
     authority: HeaderValue,
@@ -69,11 +101,16 @@ impl<'a> Forward<'a> {
             counters: Arc::clone(&route.counters),
             route: None,
             wait: Wait::of(request),
+            patience: Patience::Unlimited,
+            is_sticky: route.is_sticky,
             failed: None,
             authority,
             upgrade: Offer::take(request),
         };
 
+        if forward.upgrade.is_none() && !matches!(forward.wait, Wait::Never) && has_small_body(request) {
+            forward.patience = Patience::Limited;
+        }
         forward.prepare(request, &route);
         if route.policy.options.strips_prefix && !route.key.1.is_empty() {
             strip_prefix(request, &route.key.1).ok_or(bad_request("the path does not start exactly like its route"))?;
@@ -118,8 +155,12 @@ impl<'a> Forward<'a> {
             self.set_protocol(&mut request, h2c)?;
             let copy = is_repeatable.then(|| copy_of(&request));
             interim::forward(&mut request, self.open.responder.clone(), self.open.connection.shared.limits.expect);
+            if matches!(self.wait, Wait::Never) {
+                lease.end_load();
+            }
 
-            let mut error = match lease.send(request).await {
+            let (lease, sent) = Exchange::run(self.open, lease, request).await;
+            let mut error = match sent {
                 Ok(response) => return self.respond(response, lease),
                 Err(error) => error,
             };
@@ -139,8 +180,9 @@ impl<'a> Forward<'a> {
                 }
                 Some(_) => return Err(NO_CONNECTION),
                 None => {
-                    // A healthy task can close an idle connection just as a request arrives.
-                    if !lease.is_reused {
+                    // A healthy task can close an idle connection just as a request arrives. One request that crashes
+                    // a worker must not move the other clients of a sticky task.
+                    if !lease.is_reused && !self.is_sticky {
                         lease.backend.record_failure();
                     }
                     self.failed = Some(lease.backend.address);
@@ -150,7 +192,7 @@ impl<'a> Forward<'a> {
             };
             self.counters.count_retry();
             if let Some(attempt) = self.open.attempt.take() {
-                attempt.retry(lease.is_reused, now);
+                attempt.retry(lease.is_reused, &self.open.record, now);
             }
         }
     }
@@ -218,7 +260,7 @@ impl<'a> Forward<'a> {
         let route = self.route.take().or_else(current)?;
         let target = route.choose(self.open.record.client, self.failed, now)?;
         Some(Choice {
-            lease: Lease::new(&target.backend, !route.policy.options.closes_connections),
+            lease: Lease::new(&target.backend, !route.policy.options.closes_connections, self.patience),
             h2c: target.h2c && self.upgrade.is_none(),
             outcomes: Arc::clone(&target.outcomes),
         })
@@ -243,8 +285,7 @@ impl<'a> Forward<'a> {
         }
 
         // A gRPC stream may be idle indefinitely.
-        let is_grpc = |kind: &HeaderValue| kind.as_bytes().starts_with(b"application/grpc");
-        let is_stream = h2c && request.headers().get(header::CONTENT_TYPE).is_some_and(is_grpc);
+        let is_stream = h2c && headers::is_grpc(request.headers());
         request.body_mut().stall_limit = (!is_stream).then_some(self.open.connection.shared.limits.stall);
 
         *request.version_mut() = if h2c { Version::HTTP_2 } else { Version::HTTP_11 };
@@ -252,7 +293,11 @@ impl<'a> Forward<'a> {
         Ok(())
     }
 
-    fn respond(&mut self, mut response: Response<Incoming>, lease: Lease) -> Result<Response<Content>, Rejection> {
+    fn respond(&mut self, mut response: Response<Incoming>, mut lease: Lease) -> Result<Response<Content>, Rejection> {
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS || response.body().size_hint().exact().is_none() {
+            lease.end_load();
+        }
+
         *response.version_mut() = Version::HTTP_11;
         let status = response.status();
         let fields = response.headers_mut();
@@ -287,6 +332,11 @@ impl<'a> Forward<'a> {
             _ => Err(Rejection(StatusCode::BAD_GATEWAY, "the task switched to a protocol that was not offered")),
         }
     }
+}
+
+fn has_small_body(request: &Request<RequestBody>) -> bool {
+    let length = request.headers().get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
+    request.body().is_end_stream() || length.is_some_and(|length: u64| length <= SMALL_BODY_BYTES_MAX)
 }
 
 /// Some servers use this obsolete coding for a stream that ends with the connection.

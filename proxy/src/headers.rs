@@ -162,3 +162,7 @@ fn join<'a>(values: impl Iterator<Item = &'a HeaderValue>, separator: &[u8]) -> 
 pub(crate) fn address_value(address: IpAddr) -> HeaderValue {
     HeaderValue::try_from(address.to_string()).expect("an IP address is a valid header value")
 }
+
+pub(crate) fn is_grpc(fields: &HeaderMap) -> bool {
+    fields.get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}

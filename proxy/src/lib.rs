@@ -30,7 +30,6 @@ mod proxy_protocol;
 mod request;
 mod routing;
 mod server;
-mod slow_paths;
 mod table;
 mod target;
 #[cfg(test)]
@@ -46,4 +45,4 @@ pub use metrics::{LATENCY_BOUNDS_MS, ServiceMetrics};
 pub use outliers::{FailingTask, Failure};
 pub use server::{Proxy, Scheme};
 pub use table::{Options, Route, Table, Task};
-pub use traffic::{CanaryPeriod, Counts, Series, SeriesKey};
+pub use traffic::{CanaryPeriod, Counts, Series, SeriesKey, Tally};

@@ -30,6 +30,8 @@ pub struct Limits {
     pub connect: Duration,
     /// How long a failing task gets no requests when it is ejected for the first time.
     pub ejection: Duration,
+    /// How long a silent task has to respond after its client has left, before the request counts as a hang.
+    pub hang: Duration,
     /// How long a task has to answer `Expect: 100-continue` before it gets the body anyway.
     pub expect: Duration,
     /// How long a retiring proxy keeps an idle connection open, so that a request that is on its way is not lost.
@@ -48,6 +50,7 @@ impl Default for Limits {
             wait_for_task: Duration::from_secs(10),
             connect: Duration::from_secs(2),
             ejection: Duration::from_secs(5),
+            hang: Duration::from_secs(15),
             expect: Duration::from_secs(1),
             retire_idle: Duration::from_secs(2),
         }

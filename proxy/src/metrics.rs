@@ -30,17 +30,30 @@ pub(crate) struct Counters {
     latency_buckets: [AtomicU64; LATENCY_BOUNDS_MS.len() + 1],
     latency_sum_us: AtomicU64,
     retries: AtomicU64,
+    /// The number of responses below 500 at the time of the last error.
+    successes_at_error: AtomicU64,
 }
 
 impl Counters {
     pub(crate) fn count_response(&self, status: StatusCode, latency: Duration) {
         let class = usize::from(status.as_u16() / 100).clamp(1, 5);
         self.responses[class - 1].fetch_add(1, Relaxed);
+        if class == 5 {
+            self.successes_at_error.store(self.successes(), Relaxed);
+        }
 
         let micros = latency.as_micros() as u64;
         let bucket = LATENCY_BOUNDS_MS.partition_point(|bound| bound * 1_000 < micros);
         self.latency_buckets[bucket].fetch_add(1, Relaxed);
         self.latency_sum_us.fetch_add(micros, Relaxed);
+    }
+
+    pub(crate) fn successes_since_error(&self) -> u64 {
+        self.successes().saturating_sub(self.successes_at_error.load(Relaxed))
+    }
+
+    fn successes(&self) -> u64 {
+        self.responses[..4].iter().map(|count| count.load(Relaxed)).sum()
     }
 
     pub(crate) fn count_retry(&self) {

@@ -5,15 +5,18 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use hyper::Method;
 use serde::{Deserialize, Serialize};
 
-use crate::slow_paths::{PathKey, SlowPaths, USUAL_WAIT};
 use crate::table::Task;
 
+/// The number of outcomes that are kept for each task.
+const OUTCOMES_MAX: usize = u64::BITS as usize;
 /// A task is failing after this many failures in a row, and has recovered after this many successes in a row.
 const STREAK: u32 = 5;
 /// A task is also failing if this many of its last 64 requests have failed.
@@ -29,8 +32,10 @@ const DELAY_FACTOR_MAX: u32 = 12;
 const PROBATION: Duration = Duration::from_secs(600);
 /// A recovered task is reported for this much longer, so that the report of a task that keeps relapsing is steady.
 const REPORT_AFTER_RECOVERY: Duration = Duration::from_secs(10);
-/// A task is no longer reported when its last failure is this old, because its route has no requests.
-const REPORT_MAX: Duration = Duration::from_secs(3_600);
+/// A task is no longer reported when its last failure is this old. This exceeds the longest delay before a trial.
+const REPORT_MAX: Duration = Duration::from_secs(90);
+/// Clients often leave within this time for reasons of their own, such as a click on another link.
+pub(crate) const USUAL_WAIT: Duration = Duration::from_millis(500);
 /// The time that a new task has to accept its first connection. Without a health check, it is ready before it listens.
 const START_MAX: Duration = Duration::from_secs(300);
 /// A waiting request tries to connect many times a second. Only one failure in this period counts.
@@ -39,11 +44,11 @@ const CONNECTION_FAILURE_PERIOD: Duration = Duration::from_secs(1);
 /// The way in which a task has failed a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Failure {
-    /// The task responded with a 5xx status.
+    /// The task responded with a 5xx status, or with a gRPC status that means the same.
     Status,
     /// The task closed the connection, or sent an invalid response.
     Broken,
-    /// The task did not respond before the client gave up.
+    /// The task did not respond, even long after the client had given up.
     Hang,
     /// The task refused the connection, or did not accept it in time.
     Connection,
@@ -57,10 +62,40 @@ pub struct FailingTask {
     pub route: String,
     /// The task's last failure.
     pub failure: Failure,
-    /// Whether other tasks of the route succeed.
-    pub is_outlier: bool,
+    /// The number of failures among the task's last `requests`.
+    pub failures: u32,
+    pub requests: u32,
     /// Whether the task gets only trial requests.
     pub is_ejected: bool,
+}
+
+/// The sender and the target of a request. Clients choose both, so only their hashes are kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Source {
+    client: u32,
+    path: u32,
+}
+
+/// What it means that a client has left without a response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Departure {
+    /// The task is not at fault.
+    Harmless,
+    /// The task may be slow or hanging. The caller keeps the request open, and then calls [`Outliers::end_watch`].
+    Watch,
+    /// An earlier request is being watched, and decides for this request too.
+    Pending,
+    /// The task is already known to hang.
+    Hang,
+}
+
+/// Which failing tasks of a route may be ejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ejects {
+    Never,
+    /// The clients of a sticky task would lose their sessions, so it must not answer at all.
+    SilentTasks,
+    Outliers,
 }
 
 /// The recent outcomes of the tasks of one route.
@@ -69,19 +104,24 @@ pub(crate) struct Outliers {
     tasks: BTreeMap<SocketAddr, History>,
     /// The number of tasks that are ejected, which every request needs to know.
     ejected: usize,
-    slow_paths: SlowPaths,
 }
 
 struct History {
     id: [u8; 16],
     added: Instant,
-    may_be_ejected: bool,
+    ejects: Ejects,
     /// One bit for each of the last 64 outcomes, which is set for a failure. The lowest bit is the latest outcome.
     outcomes: u64,
+    /// The request of each outcome, starting with the latest. A failed connection has no request.
+    sources: VecDeque<Option<Source>>,
+    /// The number of failures since the last response.
+    silent_failures: u32,
     last_failure: Option<(Failure, Instant)>,
     last_response: Option<Instant>,
-    /// The path and the wait of the last request on which the task seemed to hang, until its next success.
-    suspected_hang: Option<(PathKey, Duration)>,
+    /// The last request that its client has left while the task was silent.
+    last_left: Option<Source>,
+    /// The request that is being watched, followed by those that wait for its outcome.
+    watched: Vec<Source>,
     is_outlier: bool,
     /// The last time at which the task stopped being an outlier because its requests succeeded.
     recovered: Option<Instant>,
@@ -98,18 +138,25 @@ struct Ejection {
     next_trial: Instant,
 }
 
+impl Source {
+    pub(crate) fn new(client: IpAddr, method: &Method, path: &str) -> Self {
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        Self { client: hasher.hash_one(client) as u32, path: hasher.hash_one((method, path)) as u32 }
+    }
+}
+
 impl Outliers {
     pub(crate) fn new(first_delay: Duration) -> Self {
-        Self { first_delay, tasks: BTreeMap::new(), ejected: 0, slow_paths: SlowPaths::default() }
+        Self { first_delay, tasks: BTreeMap::new(), ejected: 0 }
     }
 
     /// Replaces the tasks. Those that remain keep their history.
-    pub(crate) fn set_tasks(&mut self, tasks: &[Task], ejects: bool, now: Instant) {
+    pub(crate) fn set_tasks(&mut self, tasks: &[Task], ejects: Ejects, now: Instant) {
         let mut known = std::mem::take(&mut self.tasks);
         for task in tasks {
             let history = known.remove(&task.address).filter(|history| history.id == task.id);
             let mut history = history.unwrap_or_else(|| History::new(task.id, now));
-            history.may_be_ejected = ejects && !task.is_canary;
+            history.ejects = if task.is_canary { Ejects::Never } else { ejects };
             self.tasks.insert(task.address, history);
         }
         self.review();
@@ -133,26 +180,11 @@ impl Outliers {
         }
     }
 
-    /// Records a response with a status below 500, for which the client has waited this long.
-    pub(crate) fn record_success(&mut self, address: SocketAddr, path: &str, waited: Duration, now: Instant) {
+    /// Records a response that is no failure.
+    pub(crate) fn record_success(&mut self, address: SocketAddr, source: Source, now: Instant) {
         let Some(task) = self.tasks.get_mut(&address) else { return };
-        // The late responses of a task that has been hanging must not make its next hang look normal.
-        if waited > USUAL_WAIT && !task.has_just_hung() {
-            self.slow_paths.record(self.slow_paths.key(path), waited, now);
-        } else if waited <= USUAL_WAIT {
-            self.slow_paths.record_quick(path);
-        }
-        // A task that holds a long poll has the most open requests, so it may be silent only because it gets no
-        // others. That shows when it answers for another path as soon as the client has left.
-        if let Some((suspected, waited)) = task.suspected_hang.take()
-            && !task.is_failing()
-            && suspected != self.slow_paths.key(path)
-        {
-            self.slow_paths.record(suspected, waited, now);
-        }
-
+        task.add_outcome(Some(source), None);
         // A long body is counted after responses whose headers came later.
-        task.outcomes <<= 1;
         task.last_response = task.last_response.max(Some(now));
         if !task.is_outlier {
             return;
@@ -167,30 +199,72 @@ impl Outliers {
         }
     }
 
-    /// Returns `true` if the task is at fault for a client that has waited for it `since` then, and gives up now.
-    ///
-    /// The client of a long poll also leaves without a response. But its task answers other requests in the meantime,
-    /// or the path is known to be slow.
-    pub(crate) fn hangs(&mut self, address: SocketAddr, path: &str, since: Instant, now: Instant) -> bool {
-        let Some(task) = self.tasks.get_mut(&address) else { return false };
-        let path = self.slow_paths.key(path);
-        let waited = now.saturating_duration_since(since);
-        if task.last_response.is_some_and(|at| at > since) || self.slow_paths.is_usual(path, waited, now) {
-            return false;
+    /// Records that a client leaves now, after it has waited for a task `since` then.
+    pub(crate) fn record_departure(
+        &mut self,
+        address: SocketAddr,
+        source: Source,
+        since: Instant,
+        now: Instant,
+    ) -> Departure {
+        let is_silent = |task: &History| task.last_response.is_none_or(|at| at <= since);
+        if now.saturating_duration_since(since) <= USUAL_WAIT || !self.tasks.get(&address).is_some_and(is_silent) {
+            return Departure::Harmless;
         }
 
-        task.suspected_hang = Some((path, waited));
-        true
+        let is_unusual_path = self.serves_only_other_paths(source);
+        let Some(task) = self.tasks.get_mut(&address) else { return Departure::Harmless };
+        // A long poll may never get an answer. A task that hangs also leaves other paths unanswered.
+        let is_same_path = task.last_left.replace(source).is_none_or(|last| last.path == source.path);
+        if (is_unusual_path && is_same_path) || task.watched.len() >= OUTCOMES_MAX {
+            return Departure::Harmless;
+        }
+        if task.silent_failures > 0 && matches!(task.last_failure, Some((Failure::Hang, _))) {
+            return Departure::Hang;
+        }
+
+        task.watched.push(source);
+        if task.watched.len() == 1 { Departure::Watch } else { Departure::Pending }
+    }
+
+    /// Returns the requests whose outcome a watch has decided, starting with the watched request.
+    pub(crate) fn end_watch(&mut self, address: SocketAddr) -> Vec<Source> {
+        self.tasks.get_mut(&address).map(|task| std::mem::take(&mut task.watched)).unwrap_or_default()
+    }
+
+    /// Returns `true` if a task would not be failing without one client or one path, and other requests succeed.
+    fn blames_requests(&self, task: &History) -> bool {
+        task.sources_of(true).any(|suspect| {
+            let has_bad_client = !task.is_failing_without(|source| source.client == suspect.client)
+                && task.sources_of(false).any(|source| source.client != suspect.client);
+            // A new task may have served nothing yet. The other tasks then show whether the path works at all.
+            let has_bad_path = !task.is_failing_without(|source| source.path == suspect.path)
+                && (task.sources_of(false).any(|source| source.path != suspect.path)
+                    || self.serves_only_other_paths(suspect));
+            has_bad_client || has_bad_path
+        })
+    }
+
+    fn serves_only_other_paths(&self, source: Source) -> bool {
+        let mut served = self.tasks.values().flat_map(|task| task.sources_of(false)).peekable();
+        served.peek().is_some() && served.all(|other| other.path != source.path)
     }
 
     /// Records the failure of a request that was `sent` at that time.
-    pub(crate) fn record_failure(&mut self, address: SocketAddr, failure: Failure, sent: Instant, now: Instant) {
+    pub(crate) fn record_failure(
+        &mut self,
+        address: SocketAddr,
+        source: Option<Source>,
+        failure: Failure,
+        sent: Instant,
+        now: Instant,
+    ) {
         let Some(task) = self.tasks.get_mut(&address) else { return };
         if failure == Failure::Connection && task.excuses_failed_connection(now) {
             return;
         }
 
-        task.outcomes = (task.outcomes << 1) | 1;
+        task.add_outcome(source, Some(failure));
         task.last_failure = Some((failure, now));
         if failure == Failure::Status {
             task.last_response = Some(now);
@@ -199,8 +273,12 @@ impl Outliers {
         // The review comes first, because this failure may show that an ejected task is no worse than the others.
         let reference = self.review();
         let has_room = self.ejected < self.ejected_max();
+        let is_outlier = self.tasks.get(&address).is_some_and(|task| {
+            let stands_out = is_failing(task.outcomes) && task.failures() >= reference * OUTLIER_FACTOR;
+            task.is_outlier || (stands_out && !self.blames_requests(task))
+        });
         let Some(task) = self.tasks.get_mut(&address) else { return };
-        task.is_outlier |= task.is_failing() && task.failures() >= reference * OUTLIER_FACTOR;
+        task.is_outlier = is_outlier;
 
         match task.ejection {
             // The requests that were already open when the delay began are no trials.
@@ -217,24 +295,24 @@ impl Outliers {
         }
     }
 
-    /// Returns the tasks that fail the requests of this route, which is given as its host and path.
+    /// Returns the outliers and the tasks that accept no connections. The route is given as its host and path.
     pub(crate) fn failing(&self, (host, path): &(String, String), now: Instant) -> Vec<FailingTask> {
         let mut failing = Vec::new();
         for task in self.tasks.values() {
             let Some((failure, failed)) = task.last_failure else { continue };
             let has_just_recovered =
                 task.recovered.is_some_and(|at| now.saturating_duration_since(at) < REPORT_AFTER_RECOVERY);
-            let is_outlier = task.is_outlier || has_just_recovered;
-            let still_fails = task.is_failing() && !task.has_success_streak();
+            let refuses = failure == Failure::Connection && task.silent_failures >= STREAK;
 
-            if (is_outlier || still_fails) && now.saturating_duration_since(failed) < REPORT_MAX {
-                let is_ejected = task.ejection.is_some();
+            if (task.is_outlier || has_just_recovered || refuses) && now.saturating_duration_since(failed) < REPORT_MAX
+            {
                 failing.push(FailingTask {
                     id: task.id,
                     route: format!("{host}{path}"),
                     failure,
-                    is_outlier,
-                    is_ejected,
+                    failures: task.failures(),
+                    requests: task.sources.len() as u32,
+                    is_ejected: task.ejection.is_some(),
                 });
             }
         }
@@ -274,11 +352,14 @@ impl History {
         Self {
             id,
             added: now,
-            may_be_ejected: false,
+            ejects: Ejects::Never,
             outcomes: 0,
+            sources: VecDeque::new(),
+            silent_failures: 0,
             last_failure: None,
             last_response: None,
-            suspected_hang: None,
+            last_left: None,
+            watched: Vec::new(),
             is_outlier: false,
             recovered: None,
             ejection: None,
@@ -290,8 +371,28 @@ impl History {
         self.outcomes.count_ones()
     }
 
-    fn is_failing(&self) -> bool {
-        self.outcomes.trailing_ones() >= STREAK || self.failures() >= FAILURES_MIN
+    fn add_outcome(&mut self, source: Option<Source>, failure: Option<Failure>) {
+        self.outcomes = (self.outcomes << 1) | u64::from(failure.is_some());
+        self.sources.truncate(OUTCOMES_MAX - 1);
+        self.sources.push_front(source);
+
+        let is_response = matches!(failure, None | Some(Failure::Status));
+        self.silent_failures = if is_response { 0 } else { self.silent_failures.saturating_add(1) };
+    }
+
+    /// Returns each request, starting with the latest, and whether it has failed.
+    fn requests(&self) -> impl DoubleEndedIterator<Item = (Option<Source>, bool)> {
+        self.sources.iter().enumerate().map(|(bit, source)| (*source, (self.outcomes >> bit) & 1 == 1))
+    }
+
+    /// Returns the requests that have failed, or those that have succeeded.
+    fn sources_of(&self, failures: bool) -> impl Iterator<Item = Source> {
+        self.requests().filter(move |(_, has_failed)| *has_failed == failures).filter_map(|(source, _)| source)
+    }
+
+    fn is_failing_without(&self, is_left_out: impl Fn(Source) -> bool) -> bool {
+        let others = self.requests().rev().filter(|(source, _)| !source.is_some_and(&is_left_out));
+        is_failing(others.fold(0, |bits, (_, has_failed)| (bits << 1) | u64::from(has_failed)))
     }
 
     fn has_success_streak(&self) -> bool {
@@ -300,11 +401,11 @@ impl History {
 
     /// Returns `true` if the task should be ejected, or stay ejected, provided that enough other tasks remain.
     fn qualifies_for_ejection(&self) -> bool {
-        self.is_outlier && self.may_be_ejected
-    }
-
-    fn has_just_hung(&self) -> bool {
-        self.is_outlier && matches!(self.last_failure, Some((Failure::Hang, _)))
+        match self.ejects {
+            Ejects::Never => false,
+            Ejects::SilentTasks => self.is_outlier && self.silent_failures >= STREAK,
+            Ejects::Outliers => self.is_outlier,
+        }
     }
 
     fn excuses_failed_connection(&self, now: Instant) -> bool {
@@ -319,4 +420,8 @@ impl History {
         self.delay = (self.delay * 2).clamp(first_delay, first_delay * DELAY_FACTOR_MAX);
         self.ejection = Some(Ejection { since: now, next_trial: now + self.delay });
     }
+}
+
+fn is_failing(outcomes: u64) -> bool {
+    outcomes.trailing_ones() >= STREAK || outcomes.count_ones() >= FAILURES_MIN
 }

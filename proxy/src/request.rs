@@ -51,8 +51,8 @@ pub(crate) async fn handle(mut open: OpenRequest, mut request: Request<RequestBo
             let latency = open.record.started.elapsed();
             counters.count_response(response.status(), latency);
             match open.attempt.take() {
-                Some(attempt) if is_from_task => open.delivery = attempt.respond(&response, latency, &open.record),
-                Some(attempt) => attempt.reject(response.status(), latency),
+                Some(attempt) if is_from_task => open.delivery = attempt.respond(&response, latency, &mut open.record),
+                Some(attempt) => attempt.reject(response.status(), latency, &open.record),
                 None => unrouted.count_response(response.status(), latency),
             }
 

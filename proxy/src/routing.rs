@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::attempt::Outcomes;
 use crate::backend::Backend;
 use crate::metrics::Counters;
-use crate::outliers::{FailingTask, Outliers};
+use crate::outliers::{Ejects, FailingTask, Outliers};
 use crate::policy::Policy;
 use crate::table::{self, Options, Table};
 use crate::traffic::{SeriesKey, Traffic};
@@ -60,7 +60,7 @@ pub(crate) struct Route {
     targets: Vec<Target>,
     outliers: Arc<Mutex<Outliers>>,
     prefers_local: bool,
-    is_sticky: bool,
+    pub(crate) is_sticky: bool,
     has_canary: bool,
     rotation: Rotation,
 }
@@ -121,7 +121,12 @@ impl Routing {
             let policy = Arc::clone(policy);
 
             let outliers = self.outliers(&route).unwrap_or_else(|| Arc::new(Outliers::new(settings.ejection).into()));
-            outliers.lock().set_tasks(&route.tasks, !policy.options.keeps_failing_tasks, Instant::now());
+            let ejects = match (policy.options.keeps_failing_tasks, route.is_sticky) {
+                (true, _) => Ejects::Never,
+                (false, true) => Ejects::SilentTasks,
+                (false, false) => Ejects::Outliers,
+            };
+            outliers.lock().set_tasks(&route.tasks, ejects, Instant::now());
             next.add(route, policy, counters, outliers, traffic, workers);
         }
         for routes in next.hosts.values_mut() {
@@ -244,7 +249,7 @@ fn wildcard(host: &str) -> Option<String> {
 }
 
 impl Route {
-    /// Chooses the task with the fewest open requests. A task that has just failed or is ejected is chosen last,
+    /// Chooses the task with the lowest load. A task that has just failed or is ejected is chosen last,
     /// so it still gets the request if no other task accepts it.
     pub(crate) fn choose(&self, client: IpAddr, failed: Option<SocketAddr>, now: Instant) -> Option<&Target> {
         let drawn = self.draw_revision();
@@ -255,7 +260,7 @@ impl Route {
             let backend = &target.backend;
             // Rendezvous hashing, so that all nodes choose the same task.
             let hash = || BuildHasherDefault::<DefaultHasher>::default().hash_one((client, backend.address));
-            let order = if self.is_sticky { hash() } else { backend.open_requests() };
+            let order = if self.is_sticky { hash() } else { backend.load() };
             (
                 backend.recent_failure(now),
                 failed == Some(backend.address),

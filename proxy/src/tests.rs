@@ -362,6 +362,32 @@ fn request_to_an_unreachable_task_is_repeated() {
 }
 
 #[test]
+fn request_on_an_idle_connection_to_a_lost_task_is_repeated() {
+    let mut manual = Manual::start(Options::default());
+    let client = send(manual.running.http, &get("/", ""));
+    let (_, idle) = manual.respond(OK);
+    assert!(rest(client).ends_with("ok"));
+
+    // This filter drops every packet, so the request is never acknowledged.
+    socket2::SockRef::from(&idle).attach_filter(&[socket2::SockFilter::new(6, 0, 0, 0)]).unwrap();
+    let client = send(manual.running.http, &get("/", ""));
+    thread::sleep(2 * SHORT);
+    manual.change(|table| table.routes[0].tasks.push(task(healthy().address, 1)));
+    assert!(rest(client).ends_with("ok"));
+}
+
+#[test]
+fn task_may_pause_while_it_reads_an_upload() {
+    let slow = server(|stream| {
+        thread::sleep(crate::backend::UNACKNOWLEDGED_MAX + 5 * SHORT);
+        stream.write_all(OK.as_bytes()).unwrap();
+        let _ = stream.read_to_end(&mut Vec::new());
+    });
+    let running = start(&[slow.address], Limits::default());
+    assert_eq!(status(&running, &request("POST", &"a".repeat(1 << 20))), "200");
+}
+
+#[test]
 fn open_requests_of_one_client_are_limited() {
     let task = silent();
     let running = start(&[], Limits { requests_per_client: 1, ..Limits::default() });

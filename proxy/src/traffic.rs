@@ -1,6 +1,6 @@
 //! Counts requests by route and by the revision of the task that received them.
 //!
-//! The proxy also keeps the counts of the last minute, so a reader needs no state and a daemon restart loses nothing.
+//! The proxy also keeps the counts of the last minutes, so a reader needs no state and a daemon restart loses nothing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -16,6 +16,8 @@ use crate::metrics::{Counters, LATENCY_BOUNDS_MS};
 pub(crate) const TICK: Duration = Duration::from_secs(10);
 /// The number of whole ticks in [`Series::recent`].
 const RECENT_TICKS: usize = 6;
+/// The number of whole ticks in [`Series::five_minutes`].
+const TICKS_MAX: usize = 30;
 /// The number of ticks for which a series is kept after its last use.
 const UNUSED_TICKS_MAX: u32 = 60;
 const UNUSED_SERIES_MAX: usize = 4_096;
@@ -26,7 +28,7 @@ const UNUSED_SERIES_MAX: usize = 4_096;
 pub struct Counts {
     /// The number of responses that clients got, and of requests on which a task hung until the client gave up.
     pub requests: u64,
-    /// The number of responses with a 5xx status, including the proxy's own, and of requests on which a task hung.
+    /// The number of responses with a 5xx status or a gRPC failure, and of requests on which a task hung.
     pub errors: u64,
     /// The other requests that a task left without a response, because the proxy tried again or the client left.
     pub unanswered: u64,
@@ -122,6 +124,31 @@ pub struct Series {
     pub total: Counts,
     /// The requests of the last 60 to 70 seconds.
     pub recent: Counts,
+    /// The requests of the last 300 to 310 seconds.
+    pub five_minutes: Tally,
+    /// The requests of the last 10 to 20 seconds.
+    pub latest: Tally,
+    pub successes_since_error: u64,
+}
+
+/// The first two numbers of [`Counts`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tally {
+    pub requests: u64,
+    pub errors: u64,
+}
+
+impl From<Counts> for Tally {
+    fn from(counts: Counts) -> Self {
+        Self { requests: counts.requests, errors: counts.errors }
+    }
+}
+
+impl AddAssign for Tally {
+    fn add_assign(&mut self, other: Self) {
+        self.requests = self.requests.saturating_add(other.requests);
+        self.errors = self.errors.saturating_add(other.errors);
+    }
 }
 
 /// All series of a proxy.
@@ -155,7 +182,7 @@ impl Traffic {
         let mut unused = 0;
         self.0.retain(|_, entry| {
             entry.readings.push_back(Counts::of(&entry.counters));
-            if entry.readings.len() > RECENT_TICKS + 1 {
+            if entry.readings.len() > TICKS_MAX + 1 {
                 entry.readings.pop_front();
             }
             if Arc::strong_count(&entry.counters) > 1 {
@@ -174,8 +201,16 @@ impl Traffic {
         for (key, entry) in &self.0 {
             let total = Counts::of(&entry.counters);
             if total != Counts::default() {
-                let recent = total.since(entry.readings.front().copied().unwrap_or_default());
-                series.push(Series { id: entry.id, key: key.clone(), total, recent });
+                let last = |ticks: usize| total.since(entry.readings[entry.readings.len().saturating_sub(ticks + 1)]);
+                series.push(Series {
+                    id: entry.id,
+                    key: key.clone(),
+                    total,
+                    recent: last(RECENT_TICKS),
+                    five_minutes: last(TICKS_MAX).into(),
+                    latest: last(1).into(),
+                    successes_since_error: entry.counters.successes_since_error(),
+                });
             }
         }
         series
@@ -197,9 +232,19 @@ mod tests {
             traffic.tick();
             let series = &traffic.read()[0];
             assert_eq!((series.total.errors, series.recent.errors), (1, u64::from(tick <= 6)), "tick {tick}");
+            assert_eq!([series.latest.errors, series.five_minutes.errors], [tick <= 1, tick <= 30].map(u64::from));
         }
         traffic.tick();
         assert_eq!(traffic.read(), []);
+    }
+
+    #[test]
+    fn error_restarts_the_count_of_successes() {
+        let counters = Counters::default();
+        for status in [StatusCode::OK, StatusCode::BAD_GATEWAY, StatusCode::OK, StatusCode::NOT_FOUND] {
+            counters.count_response(status, Duration::ZERO);
+        }
+        assert_eq!(counters.successes_since_error(), 2);
     }
 
     #[test]

@@ -42,7 +42,7 @@ pub enum Symptom {
     /// The tasks of one slot keep failing.
     Crashes(ServiceId),
     OomKills(ServiceId),
-    /// Most recent requests for a route of the service got status 5xx or no response.
+    /// Many requests for a route of the service fail. Since format 18, one manager judges the requests of all nodes.
     RouteErrors(ServiceId),
     /// The standalone container with this name keeps failing.
     ContainerRestarts(String),

@@ -47,10 +47,11 @@ pub async fn judge(mut cluster: ClusterAccess, queries: Queries) {
 }
 
 fn has_work(views: &Views, own: NodeId) -> bool {
-    if undecided(views).next().is_none() {
-        return false;
-    }
+    undecided(views).next().is_some() && is_judge(views, own)
+}
 
+/// Returns `true` for the one manager that judges the requests of the cluster.
+pub(crate) fn is_judge(views: &Views, own: NodeId) -> bool {
     let managers = views.listed().filter(|member| member.state.is_up() && views.is_manager(&member.id));
     let first = managers.min_by_key(|member| member.meta.name.as_str());
     first.is_some_and(|first| first.id == own)

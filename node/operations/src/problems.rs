@@ -36,6 +36,8 @@ use crate::describe::advice::{Change, in_stack, quoted};
 use crate::describe::pending::PendingReasons;
 use crate::describe::receivers;
 
+pub use clients::failure_of_task;
+
 /// The maximum length of a cause.
 const CAUSE_BYTES_MAX: usize = 4_096;
 

@@ -1,6 +1,6 @@
 //! Observes the failures that only this node can see, and reports them to the cluster.
 //!
-//! A description must not contain numbers that change often, because every change is sent to all nodes.
+//! Every change of a description is sent to all nodes, so only a failing route or task may have changing numbers.
 
 mod connections;
 mod containers;
@@ -25,7 +25,6 @@ use crate::monitoring::MonitoringAccess;
 use connections::ConnectionFailures;
 use containers::ContainerFailures;
 use processes::ProcessLimits;
-use routes::RouteErrors;
 use tasks::TaskFailures;
 
 /// The time between two reports.
@@ -41,6 +40,16 @@ pub struct LocalContainers {
 
 /// Keeps `reported` up to date for as long as the daemon runs.
 pub async fn observe(node: MonitoringAccess, local: LocalContainers, reported: watch::Sender<Symptoms>) {
+    let (judged, of_routes) = watch::channel(Symptoms::new());
+    tokio::join!(routes::judge(&node, judged), report(&node, local, of_routes, reported));
+}
+
+async fn report(
+    node: &MonitoringAccess,
+    local: LocalContainers,
+    of_routes: watch::Receiver<Symptoms>,
+    reported: watch::Sender<Symptoms>,
+) {
     let LocalContainers { runtime, health, executor, standalone } = local;
     let own = node.cluster.about.id;
     let (_, mut events) = standalone.events.subscribe(None);
@@ -51,7 +60,7 @@ pub async fn observe(node: MonitoringAccess, local: LocalContainers, reported: w
     let mut tasks = TaskFailures::new(own);
     let mut processes = ProcessLimits::default();
     let mut containers = ContainerFailures::default();
-    let mut routes = RouteErrors::default();
+    let mut failing_tasks = Vec::new();
     let mut connections = ConnectionFailures::new(own);
 
     loop {
@@ -77,16 +86,22 @@ pub async fn observe(node: MonitoringAccess, local: LocalContainers, reported: w
         }
 
         let views = node.cluster.views();
-        routes.read(&node.https, &views, now_ms()).await;
+        // The last verdicts of the proxy remain while it does not respond.
+        if views.https.is_empty() {
+            failing_tasks.clear();
+        } else if let Some(status) = node.https.metrics().await {
+            failing_tasks = status.failing_tasks;
+        }
         tasks.count_crashes(&views);
         processes.sample(&views, own, &runtime, now_ms()).await;
 
-        let mut symptoms = of_daemon(&node);
+        let mut symptoms = of_daemon(node);
         symptoms.extend(tasks.symptoms(&views, now_ms()));
         symptoms.extend(tasks::of_containers(&views, own, &runtime, &health));
         symptoms.extend(processes.symptoms(now_ms()));
         symptoms.extend(executor.current());
-        symptoms.extend(routes.symptoms(&views, now_ms()));
+        symptoms.extend(routes::of_tasks(&failing_tasks));
+        symptoms.extend(of_routes.borrow().clone());
         symptoms.extend(connections.symptoms(&views, &runtime).await);
         symptoms.extend(containers.symptoms(&standalone.list(), now_ms()));
         if *reported.borrow() != symptoms {

@@ -17,6 +17,7 @@ const TEXT_BYTES_MAX: usize = 512;
 /// The status with which nginx logs a client that left before the response.
 const CLIENT_LEFT: u16 = 499;
 
+#[derive(Clone)]
 pub(crate) struct Record {
     pub(crate) started: Instant,
     pub(crate) client: IpAddr,

@@ -23,11 +23,19 @@ fn tasks(count: u16) -> Vec<Task> {
     (0..count).map(|number| crate::tests::task(address(number), number.into())).collect()
 }
 
+fn source(client: u8, path: &str) -> Source {
+    Source::new([192, 0, 2, client].into(), &Method::GET, path)
+}
+
+fn page() -> Source {
+    source(0, "/")
+}
+
 impl Route {
     fn new(count: u16) -> Self {
         let now = Instant::now();
         let mut outliers = Outliers::new(5 * SECOND);
-        outliers.set_tasks(&tasks(count), true, now);
+        outliers.set_tasks(&tasks(count), Ejects::Outliers, now);
         Self { outliers, count, next: 0, start: now, now }
     }
 
@@ -41,15 +49,28 @@ impl Route {
 
             self.outliers.record_choice(address(task), self.now);
             if fails(task) {
-                self.outliers.record_failure(address(task), Failure::Status, self.now, self.now);
+                self.outliers.record_failure(address(task), Some(page()), Failure::Status, self.now, self.now);
                 failed.push((self.now - self.start).as_secs());
             } else {
-                self.outliers.record_success(address(task), "/", Duration::ZERO, self.now);
+                self.outliers.record_success(address(task), page(), self.now);
             }
             assert!(self.outliers.ejected <= usize::from(self.count / 2));
             self.now += STEP;
         }
         failed
+    }
+
+    /// Lets the first task fail these requests.
+    fn fail(&mut self, failure: Failure, sources: impl Iterator<Item = Source>) {
+        for source in sources {
+            self.outliers.record_failure(address(0), Some(source), failure, self.now, self.now);
+        }
+    }
+
+    /// Lets a client leave the first task after this time.
+    fn leave(&mut self, path: &str, waited: Duration) -> Departure {
+        self.now += waited;
+        self.outliers.record_departure(address(0), source(0, path), self.now - waited, self.now)
     }
 
     fn reported(&self, is_wanted: fn(&FailingTask) -> bool) -> Vec<u8> {
@@ -62,7 +83,7 @@ impl Route {
     }
 
     fn outliers(&self) -> Vec<u8> {
-        self.reported(|task| task.is_outlier)
+        self.reported(|_| true)
     }
 }
 
@@ -86,7 +107,7 @@ fn delays_double_up_to_a_minute() {
 fn task_is_reported_until_it_recovers() {
     let mut route = Route::new(3);
     route.run(1, |task| task == 1);
-    route.now += 600 * SECOND;
+    route.now += 60 * SECOND;
     assert_eq!(route.outliers(), [1], "nothing shows that the task has recovered");
 
     route.run(1, |_| false);
@@ -115,10 +136,10 @@ fn at_most_half_are_ejected() {
 
     let mut fewer = tasks(5);
     fewer.drain(2..4);
-    route.outliers.set_tasks(&fewer, true, route.now);
+    route.outliers.set_tasks(&fewer, Ejects::Outliers, route.now);
     assert_eq!(route.ejected(), [0]);
 
-    route.outliers.set_tasks(&tasks(1), true, route.now);
+    route.outliers.set_tasks(&tasks(1), Ejects::Outliers, route.now);
     assert_eq!(route.outliers(), [0; 0]);
 }
 
@@ -141,7 +162,7 @@ fn ejection_ends_when_the_others_fail_too() {
     let mut route = Route::new(3);
     route.run(1, |task| task == 1);
     route.run(1, |_| true);
-    assert_eq!((route.outliers(), route.reported(|_| true)), (vec![], vec![0, 1, 2]));
+    assert_eq!(route.outliers(), [0; 0]);
 
     route.run(5, |task| task == 1);
     assert_eq!(route.ejected(), [1]);
@@ -165,11 +186,11 @@ fn new_task_does_not_inherit_the_ejection_of_its_address() {
     route.run(1, |task| task == 1);
 
     let mut next = tasks(3);
-    route.outliers.set_tasks(&next, true, route.now);
+    route.outliers.set_tasks(&next, Ejects::Outliers, route.now);
     assert_eq!(route.ejected(), [1]);
 
     next[1].id = [9; 16];
-    route.outliers.set_tasks(&next, true, route.now);
+    route.outliers.set_tasks(&next, Ejects::Outliers, route.now);
     assert!(!route.outliers.has_ejected());
 }
 
@@ -177,7 +198,7 @@ fn new_task_does_not_inherit_the_ejection_of_its_address() {
 fn open_requests_do_not_lengthen_the_delay_and_one_trial_runs_at_a_time() {
     let Route { mut outliers, start, .. } = Route::new(3);
     for _ in 0..20 {
-        outliers.record_failure(address(1), Failure::Hang, start, start + SECOND);
+        outliers.record_failure(address(1), Some(page()), Failure::Hang, start, start + SECOND);
     }
 
     let due = start + 6 * SECOND;
@@ -191,7 +212,7 @@ fn refused_connections_count_once_a_second_after_the_start() {
     let mut route = Route::new(3);
     let mut refuse_for = |seconds: u32| {
         for _ in 0..seconds * 50 {
-            route.outliers.record_failure(address(1), Failure::Connection, route.now, route.now);
+            route.outliers.record_failure(address(1), None, Failure::Connection, route.now, route.now);
             route.now += STEP;
         }
         route.ejected()
@@ -202,29 +223,67 @@ fn refused_connections_count_once_a_second_after_the_start() {
 }
 
 #[test]
-fn only_a_silent_task_hangs() {
-    let Route { mut outliers, start, .. } = Route::new(2);
-    let end = start + 5 * SECOND;
-    assert!(outliers.hangs(address(0), "/poll", start, end));
-    assert!(!outliers.hangs(address(0), "/poll", start, start + STEP), "the client left at once");
-
-    outliers.record_success(address(1), "/", Duration::ZERO, start + SECOND);
-    assert!(!outliers.hangs(address(1), "/poll", start, end));
-
-    outliers.record_success(address(1), "/poll", 30 * SECOND, start + SECOND);
-    assert!(!outliers.hangs(address(0), "/poll", start, end));
-    assert!(outliers.hangs(address(0), "/", start, end));
+fn report_ends_without_further_requests() {
+    let mut route = Route::new(3);
+    route.run(1, |task| task == 1);
+    route.now += 120 * SECOND;
+    assert_eq!(route.outliers(), [0; 0]);
 }
 
 #[test]
-fn long_poll_is_recognised_even_if_it_never_gets_an_answer() {
-    for (next_path, is_long_poll) in [("/page", true), ("/poll", false)] {
-        let Route { mut outliers, start, .. } = Route::new(2);
-        let end = start + 5 * SECOND;
-        assert!(outliers.hangs(address(0), "/poll", start, end));
-        outliers.record_failure(address(0), Failure::Hang, start, end);
+fn one_client_or_one_path_does_not_eject_a_task_that_serves_others() {
+    let mut route = Route::new(2);
+    route.run(1, |_| false);
+    route.fail(Failure::Status, (1..30).map(|client| source(client, "/broken")));
+    assert_eq!(route.outliers(), [0; 0]);
 
-        outliers.record_success(address(0), next_path, Duration::ZERO, end);
-        assert_eq!(outliers.hangs(address(1), "/poll", end, end + 5 * SECOND), !is_long_poll);
-    }
+    route.run(5, |_| false);
+    route.fail(Failure::Status, (1..30).map(|item| source(1, &format!("/{item}"))));
+    assert_eq!(route.outliers(), [0; 0]);
+
+    route.fail(Failure::Status, (2..8).map(|client| source(client, &format!("/{client}"))));
+    assert_eq!(route.ejected(), [0]);
+}
+
+#[test]
+fn path_that_works_nowhere_does_not_eject_a_new_task() {
+    let mut route = Route::new(2);
+    route.outliers.record_success(address(1), page(), route.now);
+    route.fail(Failure::Status, [source(1, "/broken"); 99].into_iter());
+    assert_eq!(route.outliers(), [0; 0]);
+}
+
+#[test]
+fn sticky_task_is_ejected_only_if_it_does_not_answer() {
+    let mut route = Route::new(2);
+    route.outliers.set_tasks(&tasks(2), Ejects::SilentTasks, route.now);
+    route.fail(Failure::Status, [page(); 9].into_iter());
+    assert_eq!((route.ejected(), route.outliers()), (vec![], vec![0]));
+
+    route.fail(Failure::Hang, [page(); 5].into_iter());
+    assert_eq!(route.ejected(), [0]);
+}
+
+#[test]
+fn one_request_of_a_silent_task_is_watched() {
+    let mut route = Route::new(2);
+    assert_eq!(route.leave("/", STEP), Departure::Harmless);
+    route.outliers.record_success(address(0), page(), route.now + STEP);
+    assert_eq!(route.leave("/", SECOND), Departure::Harmless);
+
+    assert_eq!([(); 2].map(|()| route.leave("/", SECOND)), [Departure::Watch, Departure::Pending]);
+    let watched = route.outliers.end_watch(address(0));
+    route.fail(Failure::Hang, watched.into_iter());
+    assert_eq!(route.leave("/", SECOND), Departure::Hang);
+
+    route.outliers.record_success(address(0), page(), route.now);
+    assert_eq!(route.leave("/", SECOND), Departure::Watch);
+}
+
+#[test]
+fn long_poll_is_harmless_even_if_it_never_gets_an_answer() {
+    let mut route = Route::new(2);
+    route.run(1, |_| false);
+    assert_eq!([(); 9].map(|()| route.leave("/poll", 30 * SECOND)), [Departure::Harmless; 9]);
+    assert_eq!(route.leave("/other", SECOND), Departure::Watch);
 }

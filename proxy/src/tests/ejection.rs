@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicBool;
 
 use super::*;
 use crate::Failure;
-use crate::slow_paths::USUAL_WAIT;
+use crate::outliers::USUAL_WAIT;
 
 const FAILED: &str = "HTTP/1.1 500 No\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
 const CLOSING: &str = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
@@ -19,7 +19,7 @@ fn working() -> Server {
 
 /// Starts a proxy that tries an ejected task again only after the test.
 fn start_with(table: Table) -> Running {
-    let running = start(&[], Limits { ejection: 100 * PATIENCE, ..Limits::default() });
+    let running = start(&[], Limits { ejection: 100 * PATIENCE, hang: 5 * SHORT, ..Limits::default() });
     running.proxy.set_table(table);
     running
 }
@@ -104,7 +104,7 @@ fn hanging_task_is_logged_counted_and_ejected() {
         let running = start_with(table);
 
         give_up(&running, &hanging, &request);
-        wait_until(|| logged(&running, Kind::Errors).len() == 5);
+        wait_until(|| !logged(&running, Kind::Errors).is_empty());
         assert_has(&logged(&running, Kind::Errors)[0], r#""task_name":"app.0@node","error":"the task did not respond"#);
 
         let counts = counts(&running, Some(0));
@@ -136,7 +136,8 @@ fn stalled_body_is_a_failure_unless_it_is_a_stream() {
     let short = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf";
 
     for (response, errors) in [(stream, 0), (short, 1)] {
-        let manual = Manual::start(Options::default());
+        let mut manual = Manual::start(Options::default());
+        manual.running = start_with(manual.table.clone());
         let mut client = send(manual.running.http, &get("/", ""));
         let _held = manual.respond(response);
         client.read_exact(&mut [0]).unwrap();
@@ -145,6 +146,50 @@ fn stalled_body_is_a_failure_unless_it_is_a_stream() {
         drop(client);
         wait_until(|| manual.running.proxy.connections() == 0 && counts(&manual.running, Some(0)).requests == 1);
         assert_eq!(counts(&manual.running, Some(0)).errors, errors);
+    }
+}
+
+#[test]
+fn visitors_who_leave_a_slow_page_are_no_failure() {
+    let slow = server(|stream| {
+        thread::sleep(6 * USUAL_WAIT);
+        let _ = stream.write_all(CLOSING.as_bytes());
+    });
+    let running = start(&[slow.address], Limits::default());
+    give_up(&running, &slow, &get("/report", ""));
+
+    wait_until(|| counts(&running, Some(0)).unanswered == 4);
+    assert_eq!((counts(&running, Some(0)).requests, counts(&running, Some(0)).errors), (1, 0));
+    assert_eq!(logged(&running, Kind::Errors), [""; 0]);
+}
+
+#[test]
+fn idle_streams_are_no_load() {
+    let mut manual = Manual::start(Options::default());
+    let mut client = send(manual.running.http, &get("/events", ""));
+    let _held = manual.respond("HTTP/1.1 200 OK\r\n\r\n");
+    client.read_exact(&mut [0]).unwrap();
+
+    let added = working();
+    manual.change(|table| table.routes[0].tasks.push(task(added.address, 1)));
+    for _ in 0..2 {
+        let _client = send(manual.running.http, &get("/", ""));
+        thread::sleep(SHORT);
+    }
+    assert_eq!(added.requests.load(SeqCst), 1);
+}
+
+#[test]
+fn grpc_status_of_a_server_failure_is_an_error() {
+    let head = "HTTP/1.1 200 OK\r\nContent-Type: application/grpc\r\n";
+    for (code, errors) in [(0, 0), (5, 0), (13, 2)] {
+        let manual = Manual::start(Options::default());
+        manual.exchange(&get("/", ""), &format!("{head}Grpc-Status: {code}\r\nContent-Length: 0\r\n\r\n"));
+        let trailers = format!("Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\nGrpc-Status: {code}\r\n\r\n");
+        manual.exchange(&get("/", ""), &format!("{head}{trailers}"));
+
+        wait_until(|| counts(&manual.running, Some(0)).requests == 2);
+        assert_eq!(counts(&manual.running, Some(0)).errors, errors, "status {code}");
     }
 }
 

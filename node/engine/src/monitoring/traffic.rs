@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures::StreamExt;
 use shoal_cluster::{NodeId, Views};
 pub use shoal_proxy::control::Status;
-pub use shoal_proxy::{CanaryPeriod, Counts, FailingTask, Failure, LATENCY_BOUNDS_MS, Series, SeriesKey};
+pub use shoal_proxy::{CanaryPeriod, Counts, FailingTask, Failure, LATENCY_BOUNDS_MS, Series, SeriesKey, Tally};
 
 use super::queries::{Queries, Query};
 use crate::https::Https;

@@ -4,8 +4,9 @@ use shoal_api::problems::{Problem, ProblemKind};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::reports::symptoms::Symptom;
 use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::view::TaskView;
-use shoal_cluster::{NodeId, TaskId, Views};
+use shoal_cluster::{NodeId, Views};
 
 use super::slots::task_on_node;
 use super::{Fix, problem, reporters};
@@ -27,48 +28,64 @@ pub(super) fn of(views: &Views, service: &Service) -> Option<Problem> {
 
 fn failing_requests(views: &Views, service: &Service) -> Option<Problem> {
     let name = service.spec.name.as_str();
-    let failing = failing_tasks(views, service, Symptom::RequestsFail, |node, _| views.terminates_tls(node));
+    let failing = failing_tasks(views, service, fails_requests);
     let route = reporters(views, Symptom::RouteErrors(service.id)).find(|(node, _)| views.terminates_tls(node));
 
-    let mut causes = Vec::new();
-    let summary = if let Some((node, routes)) = route {
-        let node = node_name(views, node);
-        causes.push(format!("Many of the last requests for {routes} on {node} got status 5xx or no response."));
-        format!("Many HTTPS requests to service {name} fail")
-    } else {
-        summary(views, service, &failing, "HTTPS requests")?
+    let mut causes = Vec::from_iter(route.map(|(node, text)| describe_routes(views, node, text)));
+    causes.extend(sentences(views, service, &failing));
+    let summary = match summary(views, service, &failing, "HTTPS requests") {
+        None if route.is_some() => format!("Many HTTPS requests to service {name} fail"),
+        of_tasks => of_tasks?,
     };
 
-    causes.extend(sentences(views, service, &failing));
-    causes.push(format!("`shoal requests --errors {name}` shows the failed requests."));
-    Some(problem(ProblemKind::RouteFailing, name, &summary, &causes.join(" "), fix(service, &failing)))
+    let advice = format!("`shoal requests --errors {name}` lists the failed requests. Read the logs:");
+    let fix = Fix { advice, ..fix(service, &failing) };
+    Some(problem(ProblemKind::RouteFailing, name, &summary, &causes.join(" "), fix))
+}
+
+/// A node of an earlier release judges only its own requests, and reports only the names of the routes.
+fn describe_routes(views: &Views, node: &NodeId, text: &str) -> String {
+    if views.member(node).is_some_and(|member| member.meta.rules() < Rules::V18) {
+        return format!("Many of the last requests for {text} on {} failed.", node_name(views, node));
+    }
+    text.to_owned()
 }
 
 fn failing_connections(views: &Views, service: &Service) -> Option<Problem> {
-    let failing = failing_tasks(views, service, Symptom::ConnectionsFail, |node, task| *node == task.node);
+    let failing = failing_tasks(views, service, fails_connections);
     let summary = summary(views, service, &failing, "clients")?;
     let cause = sentences(views, service, &failing).join(" ");
     Some(problem(ProblemKind::PortNotListening, service.spec.name.as_str(), &summary, &cause, fix(service, &failing)))
 }
 
-/// Returns the running tasks with a symptom. A node is believed only if it `can_observe` that symptom of the task.
+/// Describes how a running task fails its clients, in a sentence without its subject.
+pub fn failure_of_task<'a>(views: &'a Views, task: &TaskView) -> Option<&'a String> {
+    if !is_running(task) {
+        return None;
+    }
+    fails_requests(views, task).or_else(|| fails_connections(views, task))
+}
+
+fn is_running(task: &TaskView) -> bool {
+    task.reachable && task.report.state == TaskState::Running
+}
+
+fn fails_requests<'a>(views: &'a Views, task: &TaskView) -> Option<&'a String> {
+    let mut reports = reporters(views, Symptom::RequestsFail(task.report.id));
+    reports.find(|(node, _)| views.terminates_tls(node)).map(|(_, description)| description)
+}
+
+fn fails_connections<'a>(views: &'a Views, task: &TaskView) -> Option<&'a String> {
+    views.symptoms.get(&task.node)?.get(&Symptom::ConnectionsFail(task.report.id))
+}
+
 fn failing_tasks<'a>(
     views: &'a Views,
     service: &Service,
-    symptom: fn(TaskId) -> Symptom,
-    can_observe: impl Fn(&NodeId, &TaskView) -> bool,
+    failure: fn(&'a Views, &TaskView) -> Option<&'a String>,
 ) -> Vec<Failing<'a>> {
-    let mut failing = Vec::new();
-    for task in views.tasks_of(&service.id) {
-        if task.reachable
-            && task.report.state == TaskState::Running
-            && let Some((_, description)) =
-                reporters(views, symptom(task.report.id)).find(|(node, _)| can_observe(node, task))
-        {
-            failing.push(Failing { task, description });
-        }
-    }
-    failing
+    let running = views.tasks_of(&service.id).iter().filter(|task| is_running(task));
+    running.filter_map(|task| Some(Failing { task, description: failure(views, task)? })).collect()
 }
 
 fn summary(views: &Views, service: &Service, failing: &[Failing<'_>], victims: &str) -> Option<String> {
@@ -101,6 +118,7 @@ fn fix(service: &Service, failing: &[Failing<'_>]) -> Fix {
 
 #[cfg(test)]
 mod tests {
+    use shoal_cluster::TaskId;
     use shoal_engine::testing::cluster::node;
 
     use super::*;

@@ -1,103 +1,116 @@
-//! Finds the HTTPS routes whose requests often fail on this node's proxy, and the tasks that fail them.
+//! Finds the HTTPS routes whose requests often fail on all nodes, and the tasks that fail on this node's proxy.
+//!
+//! This module keeps no state. The counts are in the proxies, so any manager can continue.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use shoal_cluster::reports::symptoms::{Symptom, Symptoms};
+use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{ServiceId, TaskId, Views};
-use shoal_engine::https::Https;
-use shoal_engine::monitoring::traffic::{Counts, FailingTask, Failure, Meter, SeriesKey, Status};
+use shoal_engine::monitoring::traffic::{self, FailingTask, Failure, Series, Tally};
+use tokio::sync::watch;
 
-/// A busy route is judged by the requests of this period.
-const WINDOW_MS: u64 = 30_000;
-/// For a quiet route, the period grows until it has this number of requests, up to [`WINDOW_MS_MAX`].
-const REQUESTS_WANTED: u64 = 10;
-const WINDOW_MS_MAX: u64 = 3_600_000;
-const ERRORS_MIN: u64 = 5;
+use crate::canary::is_judge;
+use crate::monitoring::MonitoringAccess;
 
+const INTERVAL: Duration = Duration::from_secs(5);
+/// A route fails if this many requests have failed, and more than [`PERCENT_MAX`] of all.
+const ERRORS_MIN: u64 = 10;
+const PERCENT_MAX: u64 = 5;
+/// This many failed requests are enough if they are the majority.
+const ERRORS_MIN_IF_QUIET: u64 = 5;
+/// A route works again after this many successes, if its latest period has no error.
+const SUCCESSES_MIN: u64 = 20;
+
+/// The requests of one route on all nodes.
 #[derive(Default)]
-pub(super) struct RouteErrors {
-    meter: Meter,
-    /// The recent requests, by service, version of the service, and route.
-    windows: BTreeMap<(ServiceId, u64, String), Window>,
-    /// The proxy's last verdicts. They remain while it does not respond.
-    tasks: Vec<FailingTask>,
+struct Requests {
+    five_minutes: Tally,
+    latest_errors: u64,
+    /// The successes that have followed the errors.
+    successes: u64,
 }
 
-#[derive(Default)]
-struct Window(VecDeque<Sample>);
-
-struct Sample {
-    at_ms: u64,
-    requests: u64,
-    errors: u64,
-}
-
-impl RouteErrors {
-    /// Reads what has happened in the proxy since the last call.
-    pub(super) async fn read(&mut self, https: &Https, views: &Views, now_ms: u64) {
-        let status = if views.https.is_empty() { Some(Status::default()) } else { https.metrics().await };
-        let Some(status) = status else { return };
-
-        for (key, counts) in self.meter.advance(&status.traffic) {
-            self.count(views, &key, &counts, now_ms);
-        }
-        self.tasks = status.failing_tasks;
-    }
-
-    fn count(&mut self, views: &Views, key: &SeriesKey, counts: &Counts, now_ms: u64) {
-        let Some(service) = views.services.named(&key.service) else {
-            return;
-        };
-
-        // Requests that found no task have another cause, and must not count once the service is back.
-        if counts.requests > 0 && key.revision.is_some() {
-            let window =
-                self.windows.entry((service.id, service.version, format!("{}{}", key.host, key.path))).or_default();
-            window.0.push_back(Sample { at_ms: now_ms, requests: counts.requests, errors: counts.errors });
-        }
-    }
-
-    /// Returns the failing routes and tasks, and forgets the requests from before the last update of each service.
-    pub(super) fn symptoms(&mut self, views: &Views, now_ms: u64) -> Symptoms {
-        self.windows.retain(|(id, version, _), window| {
-            window.trim(now_ms);
-            !window.0.is_empty() && views.service(id).is_some_and(|service| service.version == *version)
-        });
-
-        let mut failing: BTreeMap<ServiceId, Vec<&str>> = BTreeMap::new();
-        for ((id, _, route), window) in &self.windows {
-            let has_outlier = self.tasks.iter().any(|task| task.is_outlier && task.route == *route);
-            if window.is_failing(has_outlier) {
-                failing.entry(*id).or_default().push(route);
-            }
-        }
-
+/// Keeps `failing` up to date while this node is the judge. It runs by itself, because a node may be slow to respond.
+pub(super) async fn judge(node: &MonitoringAccess, failing: watch::Sender<Symptoms>) {
+    let Some(member) = &node.monitoring.member else { return };
+    loop {
+        tokio::time::sleep(INTERVAL).await;
         let mut symptoms = Symptoms::new();
-        for task in &self.tasks {
-            // If all tasks fail alike, the share of the route's errors decides. A request that no task has accepted is
-            // not among those errors.
-            let is_route_failing = failing.values().flatten().any(|route| *route == task.route);
-            if task.is_outlier || task.failure == Failure::Connection || is_route_failing {
-                // The routes come in no fixed order, and a changing description would be sent to all nodes.
-                let description = describe(task);
-                let known = symptoms.entry(Symptom::RequestsFail(TaskId(task.id))).or_default();
-                if description > *known {
-                    *known = description;
-                }
-            }
+        if is_judge(&node.cluster.views(), node.cluster.about.id) {
+            let counts = traffic::collect(&member.queries, None).await;
+            symptoms = of_routes(&node.cluster.views(), counts.series());
         }
-        symptoms.extend(failing.into_iter().map(|(id, routes)| (Symptom::RouteErrors(id), routes.join(", "))));
-        symptoms
+        failing.send_replace(symptoms);
     }
+}
+
+fn of_routes<'a>(views: &Views, all: impl Iterator<Item = &'a Series>) -> Symptoms {
+    let mut routes: BTreeMap<(ServiceId, String), Requests> = BTreeMap::new();
+    for series in all {
+        let key = &series.key;
+        let Some(service) = views.services.named(&key.service) else { continue };
+
+        // Requests that found no task have another cause, and the errors of a replaced revision have ended.
+        let mut running = views.tasks_of(&service.id).iter().filter(|task| task.report.state == TaskState::Running);
+        if running.any(|task| Some(task.report.revision) == key.revision) {
+            routes.entry((service.id, format!("{}{}", key.host, key.path))).or_default().add(series);
+        }
+    }
+
+    let mut symptoms = Symptoms::new();
+    for ((service, route), requests) in routes.into_iter().filter(|(_, requests)| requests.are_failing()) {
+        let Tally { requests, errors } = requests.five_minutes;
+        let sentence = format!("{errors} of {requests} requests for {route} failed in the last 5 minutes.");
+        let text = symptoms.entry(Symptom::RouteErrors(service)).or_default();
+        *text = if text.is_empty() { sentence } else { format!("{text} {sentence}") };
+    }
+    symptoms
+}
+
+impl Requests {
+    fn add(&mut self, series: &Series) {
+        self.five_minutes += series.five_minutes;
+        self.latest_errors = self.latest_errors.saturating_add(series.latest.errors);
+
+        // On a node without errors, only the latest successes are known to follow the errors of the other nodes.
+        let has_errors = series.five_minutes.errors > 0;
+        let successes = if has_errors { series.successes_since_error } else { series.latest.requests };
+        self.successes = self.successes.saturating_add(successes);
+    }
+
+    fn are_failing(&self) -> bool {
+        let Tally { requests, errors } = self.five_minutes;
+        let has_many_errors = errors >= ERRORS_MIN && errors.saturating_mul(100) > requests.saturating_mul(PERCENT_MAX);
+        let mostly_fails = errors >= ERRORS_MIN_IF_QUIET && errors > requests / 2;
+        let has_recovered = self.latest_errors == 0 && self.successes >= SUCCESSES_MIN;
+        (has_many_errors || mostly_fails) && !has_recovered
+    }
+}
+
+/// Converts the verdicts of this node's proxy.
+pub(super) fn of_tasks(failing: &[FailingTask]) -> Symptoms {
+    let mut symptoms = Symptoms::new();
+    for task in failing {
+        // The routes come in no fixed order, and a changing description would be sent to all nodes.
+        let description = describe(task);
+        let known = symptoms.entry(Symptom::RequestsFail(TaskId(task.id))).or_default();
+        if description > *known {
+            *known = description;
+        }
+    }
+    symptoms
 }
 
 /// Completes a sentence that starts with the name of the task.
 fn describe(task: &FailingTask) -> String {
-    let route = &task.route;
+    let FailingTask { route, failures, requests, .. } = task;
+    let share = format!("{failures} of its last {requests} requests for {route}");
     let mut text = match task.failure {
-        Failure::Status => format!("answers requests for {route} with status 5xx"),
-        Failure::Broken => format!("sends no valid response to requests for {route}"),
-        Failure::Hang => format!("leaves requests for {route} unanswered until the clients give up"),
+        Failure::Status => format!("has answered {share} with a server error"),
+        Failure::Broken => format!("has sent no valid response to {share}"),
+        Failure::Hang => format!("has left {share} unanswered"),
         Failure::Connection => format!("accepts no connections for {route}"),
     };
     if task.is_ejected {
@@ -106,71 +119,62 @@ fn describe(task: &FailingTask) -> String {
     text
 }
 
-impl Window {
-    fn requests(&self) -> u64 {
-        self.0.iter().map(|sample| sample.requests).sum()
+#[cfg(test)]
+mod tests {
+    use shoal_engine::monitoring::traffic::SeriesKey;
+
+    use super::*;
+
+    fn series(errors: u64, requests: u64) -> Series {
+        let key = SeriesKey { host: "a.test".into(), service: "web".into(), revision: Some(2), ..SeriesKey::default() };
+        Series { key, five_minutes: Tally { requests, errors }, ..Series::default() }
     }
 
-    fn trim(&mut self, now_ms: u64) {
-        while let Some(oldest) = self.0.front() {
-            let is_needed = self.requests() - oldest.requests < REQUESTS_WANTED;
-            if now_ms.abs_diff(oldest.at_ms) <= if is_needed { WINDOW_MS_MAX } else { WINDOW_MS } {
-                break;
-            }
-            self.0.pop_front();
+    fn reported(nodes: &[Series]) -> Option<String> {
+        of_routes(&shoal_engine::testing::views(), nodes.iter()).into_values().next()
+    }
+
+    #[test]
+    fn requests_of_all_nodes_are_added_up() {
+        assert_eq!(reported(&[series(5, 5), series(0, 700)]), None);
+        assert_eq!(
+            reported(&[series(30, 100), series(8, 20)]).unwrap(),
+            "38 of 120 requests for a.test failed in the last 5 minutes."
+        );
+    }
+
+    #[test]
+    fn failing_writes_and_failing_quiet_sites_are_reported() {
+        for (errors, requests, fails) in
+            [(10, 100, true), (9, 100, false), (50, 1_000, false), (5, 6, true), (4, 4, false)]
+        {
+            assert_eq!(reported(&[series(errors, requests)]).is_some(), fails, "{errors} of {requests}");
         }
     }
 
-    /// An outlier is reported by itself, and explains up to half of the errors.
-    fn is_failing(&self, has_outlier: bool) -> bool {
-        let tolerated = self.requests() / if has_outlier { 2 } else { 4 };
-        let errors: u64 = self.0.iter().map(|sample| sample.errors).sum();
-        errors >= ERRORS_MIN && errors > tolerated
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Each sample is a time in seconds, a number of requests and a number of errors.
-    fn is_failing(samples: &[(u64, u64, u64)], now_seconds: u64) -> bool {
-        let samples = samples.iter().map(|&(at, requests, errors)| Sample { at_ms: at * 1_000, requests, errors });
-        let mut window = Window(samples.collect());
-        window.trim(now_seconds * 1_000);
-        window.is_failing(false)
-    }
-
     #[test]
-    fn recent_requests_decide() {
-        assert!(is_failing(&[(0, 9_000, 0), (40, 20, 11)], 40));
-        assert!(!is_failing(&[(0, 9_000, 9_000), (40, 20, 0)], 40));
-        assert!(!is_failing(&[(0, 100, 25)], 0));
-        assert!(is_failing(&[(0, 100, 33)], 0));
-    }
-
-    #[test]
-    fn task_that_fails_like_the_others_is_reported_only_with_its_route() {
-        let views = shoal_engine::testing::views();
-        let key = SeriesKey { host: "a.test".into(), service: "web".into(), revision: Some(2), ..SeriesKey::default() };
-        let reported = |failure, is_outlier, errors| {
-            let task = FailingTask { id: [1; 16], route: key.host.clone(), failure, is_outlier, is_ejected: false };
-            let mut routes = RouteErrors { tasks: vec![task], ..RouteErrors::default() };
-            routes.count(&views, &key, &Counts { requests: 100, errors, ..Counts::default() }, 0);
-            routes.symptoms(&views, 0).contains_key(&Symptom::RequestsFail(TaskId([1; 16])))
+    fn problem_ends_when_requests_succeed_again() {
+        let after = |successes_since_error, errors| {
+            reported(&[Series {
+                successes_since_error,
+                latest: Tally { requests: errors, errors },
+                ..series(500, 900)
+            }])
         };
+        assert!(after(20, 0).is_none(), "the route may be idle since");
+        assert!(after(3, 0).is_some() && after(20, 1).is_some());
 
-        assert!(!reported(Failure::Status, false, 20));
-        assert!(reported(Failure::Status, false, 60));
-        assert!(reported(Failure::Status, true, 0));
-        assert!(reported(Failure::Connection, false, 0));
+        let idle = Series { successes_since_error: 100, ..series(0, 100) };
+        let busy = Series { latest: Tally { requests: 20, errors: 0 }, ..idle.clone() };
+        assert!(reported(&[series(50, 50), idle]).is_some() && reported(&[series(50, 50), busy]).is_none());
     }
 
     #[test]
-    fn quiet_route_is_judged_over_a_longer_period() {
-        let probes = [0, 300, 600, 900, 1_200].map(|at| (at, 1, 1));
-        assert!(!is_failing(&probes[..4], 1_200));
-        assert!(is_failing(&probes, 1_400));
-        assert!(!is_failing(&probes, 9_000));
+    fn only_running_revisions_count() {
+        for revision in [None, Some(99)] {
+            let mut failing = series(50, 50);
+            failing.key.revision = revision;
+            assert_eq!(reported(&[failing]), None);
+        }
     }
 }
