@@ -151,6 +151,8 @@ pub struct Views {
     pub usage: Arc<BTreeMap<TaskId, Usage>>,
     /// The conditions of the nodes that are up. Nodes without conditions are omitted.
     pub conditions: BTreeMap<NodeId, Vec<NodeCondition>>,
+    /// The errors of failed starts. A condition with such a text may quote the settings of a service.
+    pub start_errors: BTreeSet<String>,
     /// The symptoms of the nodes that are up. Nodes without symptoms are omitted.
     pub symptoms: BTreeMap<NodeId, Symptoms>,
     /// The reasons that the assigned nodes report for slots in which they start no task.

@@ -1,6 +1,7 @@
 //! Computes the views from the replicated state and the plan.
 
 use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::IpAddr;
@@ -79,6 +80,7 @@ pub(crate) fn views(ctx: &Context, reported: &Reported, conflicts: Vec<Conflict>
         certificates: cluster.intent.certificates().clone(),
         usage: Arc::clone(&reported.usage),
         conditions: conditions(cluster),
+        start_errors: start_errors(cluster),
         symptoms: symptoms(cluster),
         waits: waits(cluster),
         listening: Arc::clone(&reported.listening),
@@ -172,6 +174,11 @@ fn updated_since(cluster: StateRef<'_>, service: &Service, verdict: Stamp) -> bo
 fn conditions(cluster: StateRef<'_>) -> BTreeMap<NodeId, Vec<NodeCondition>> {
     let all = cluster.reports.iter().map(|(node, report)| (*node, report.all_conditions()));
     all.filter(|(node, conditions)| !conditions.is_empty() && cluster.membership.is_up(node)).collect()
+}
+
+fn start_errors(cluster: StateRef<'_>) -> BTreeSet<String> {
+    let failures = cluster.reports.iter().flat_map(|(_, report)| report.start_failures.iter());
+    failures.map(|(_, failure)| failure.error.clone()).collect()
 }
 
 fn symptoms(cluster: StateRef<'_>) -> BTreeMap<NodeId, Symptoms> {

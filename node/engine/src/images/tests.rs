@@ -179,6 +179,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         backed_up_volumes: Default::default(),
         created_volumes: Default::default(),
         conditions: BTreeMap::new(),
+        start_errors: Default::default(),
         shares: BTreeMap::new(),
         usage: Arc::default(),
         names: Arc::default(),

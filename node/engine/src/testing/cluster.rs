@@ -191,6 +191,7 @@ pub fn views() -> Views {
         backed_up_volumes: Default::default(),
         created_volumes: Default::default(),
         conditions: BTreeMap::new(),
+        start_errors: BTreeSet::new(),
         shares: BTreeMap::new(),
         usage: Arc::default(),
         names: Arc::default(),

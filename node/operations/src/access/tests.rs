@@ -348,8 +348,8 @@ fn program_names_are_shown_only_to_the_managers_of_a_stack() {
 }
 
 #[test]
-fn failed_mount_of_a_share_is_hidden_from_the_read_role() {
-    let mut views = cluster(&[]);
+fn every_failed_start_is_hidden_from_the_read_role() {
+    let views = cluster(&[]);
     let mut task = views.tasks[0].clone();
     task.report.service = views.services[0].id;
     task.report.revision = views.services[0].spec_revision();
@@ -357,12 +357,24 @@ fn failed_mount_of_a_share_is_hidden_from_the_read_role() {
     task.report.error = "cannot mount the volume //nas/private".to_owned();
     task.report.exit_code = Some(125);
     let is_quoted = |views: &Views| crate::describe::tasks::error_of(views, &task).unwrap().contains("private");
-    assert!(is_quoted(&views), "alerts keep the cause for a service that has nothing to hide");
 
-    views.services[0].spec.task.container.volume_options.entry(VolumeName::new("data").unwrap()).or_default();
     assert!(Permissions::Admin.enforce_now(|| is_quoted(&views)));
     assert!(!Permissions::Read.enforce_now(|| is_quoted(&views)));
     assert!(!is_quoted(&views));
+}
+
+#[test]
+fn failed_start_is_also_hidden_in_the_condition_of_its_node() {
+    let mut views = cluster(&[]);
+    let node = views.tasks[0].node;
+    let text = "cannot mount the volume //nas/private".to_owned();
+    views.start_errors.insert(text.clone());
+    let condition = shoal_cluster::reports::condition::NodeCondition { text, blocks: [views.services[0].id].into() };
+    views.conditions.insert(node, vec![condition]);
+
+    let is_quoted = || crate::describe::conditions::of(&views, &node).any(|text| text.contains("private"));
+    assert!(Permissions::Admin.enforce_now(is_quoted));
+    assert!(!Permissions::Read.enforce_now(is_quoted));
 }
 
 #[test]

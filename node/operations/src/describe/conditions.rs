@@ -1,10 +1,11 @@
-//! Formats node conditions as messages. Every node produces the same text.
+//! Formats node conditions as messages. Every node produces the same text for the same role.
 
 use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_engine::diagnostics::conditions::kind::Condition;
 
 use super::names::{node_name, service_name};
+use crate::access::may_quote;
 
 /// Maximum number of services or nodes that a message names.
 const NAMED_MAX: usize = 5;
@@ -21,9 +22,9 @@ pub(crate) fn describe(views: &Views, condition: &NodeCondition) -> String {
         names.push("others".to_owned());
     }
     if names.is_empty() {
-        text(condition)
+        text(views, condition)
     } else {
-        format!("{}, so {} cannot start", text(condition), names.join(", "))
+        format!("{}, so {} cannot start", text(views, condition), names.join(", "))
     }
 }
 
@@ -34,10 +35,15 @@ pub fn blocking(views: &Views, service: ServiceId) -> impl Iterator<Item = Strin
         .iter()
         .flat_map(|(node, conditions)| conditions.iter().map(move |condition| (node, condition)));
     let blocking = all.filter(move |(_, condition)| condition.blocks.contains(&service)).take(NAMED_MAX);
-    blocking.map(|(node, condition)| format!("node {} cannot start it: {}", node_name(views, node), text(condition)))
+    blocking
+        .map(|(node, condition)| format!("node {} cannot start it: {}", node_name(views, node), text(views, condition)))
 }
 
-/// Replaces control characters, because the text comes from another node and is printed to a terminal.
-fn text(condition: &NodeCondition) -> String {
+fn text(views: &Views, condition: &NodeCondition) -> String {
+    if views.start_errors.contains(&condition.text) && !condition.blocks.iter().all(|id| may_quote(views, id)) {
+        return "tasks fail before their command runs".to_owned();
+    }
+
+    // The text comes from another node, and is printed to a terminal.
     Condition::decode(condition).text.replace(char::is_control, " ")
 }

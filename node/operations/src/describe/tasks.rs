@@ -59,29 +59,17 @@ pub fn error_of(views: &Views, task: &TaskView) -> Option<String> {
 
 /// Returns the error that a task's node has reported, unless it may quote a value that the caller must not see.
 pub(super) fn reported_error<'a>(views: &Views, report: &'a TaskReport) -> &'a str {
-    let has_run = matches!(report.end(), Some(End::Exited | End::Unhealthy));
+    let has_run = report.end().is_some_and(|end| end != End::NeverStarted);
     if has_run || report.error.is_empty() || may_quote(views, &report.service) {
         return &report.error;
     }
 
     // The runtimes, templates and plugins quote values in different ways, so the whole text is replaced.
-    let spec = views.service(&report.service).and_then(|service| spec_of(service, report.revision));
     match report.exit_code {
         Some(126) => "cannot run the command, or cannot enter its working directory",
         Some(127) => "the command or its interpreter is not in the image",
-        _ if report.end() == Some(End::NeverStarted) && spec.is_none_or(has_quoted_settings) => {
-            "cannot start the task: `shoal service ps --no-trunc` shows the reason to those who manage the service"
-        }
-        _ => &report.error,
+        _ => "cannot start the task: `shoal service ps --no-trunc` shows the reason to those who manage the service",
     }
-}
-
-/// Returns `true` if a task has templates in files, or volume options. Their errors quote confidential values.
-fn has_quoted_settings(spec: &TaskSpec) -> bool {
-    let container = &spec.container;
-    !(container.templated_files.is_empty()
-        && container.volume_options.is_empty()
-        && container.volume_drivers.is_empty())
 }
 
 /// Returns the spec that a task runs, which can be older than the service's spec. `None` if it left the history.
