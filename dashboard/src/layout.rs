@@ -8,28 +8,43 @@ use crate::address::Address;
 use crate::assets;
 use crate::pages::{Content, Context};
 
-/// The name, the path and the keyboard shortcut of each section. The shortcut follows the key `g`.
-const SECTIONS: [(&str, &str, char); 20] = [
-    ("Overview", "/", 'o'),
-    ("Search", "/search", 'f'),
-    ("Nodes", "/nodes", 'n'),
-    ("Services", "/services", 's'),
-    ("What if", "/what-if", 'w'),
-    ("Logs", "/logs", 'l'),
-    ("Requests", "/requests", 'r'),
-    ("Jobs", "/jobs", 'j'),
-    ("Containers", "/containers", 'd'),
-    ("Images", "/images", 'i'),
-    ("Volumes", "/volumes", 'v'),
-    ("Networks", "/networks", 't'),
-    ("Secrets & configs", "/secrets", 'k'),
-    ("Certificates", "/certificates", 'h'),
-    ("Access", "/access", 'u'),
-    ("Alerts", "/alerts", 'b'),
-    ("History", "/history", 'p'),
-    ("Events", "/events", 'e'),
-    ("Conflicts", "/conflicts", 'c'),
-    ("Audit", "/audit", 'a'),
+/// The name, the path and the keyboard shortcut of a section. The shortcut follows the key `g`.
+type Entry = (&'static str, &'static str, char);
+
+/// The groups of the menu, each with its title.
+const GROUPS: [(&str, &[Entry]); 5] = [
+    ("", &[("Overview", "/", 'o'), ("Search", "/search", 'f')]),
+    ("Workloads", &[("Services", "/services", 's'), ("Jobs", "/jobs", 'j'), ("Containers", "/containers", 'd')]),
+    (
+        "Monitoring",
+        &[
+            ("Logs", "/logs", 'l'),
+            ("Requests", "/requests", 'r'),
+            ("Alerts", "/alerts", 'b'),
+            ("History", "/history", 'p'),
+            ("Events", "/events", 'e'),
+        ],
+    ),
+    (
+        "Cluster",
+        &[
+            ("Nodes", "/nodes", 'n'),
+            ("What if", "/what-if", 'w'),
+            ("Conflicts", "/conflicts", 'c'),
+            ("Access", "/access", 'u'),
+            ("Audit", "/audit", 'a'),
+        ],
+    ),
+    (
+        "Resources",
+        &[
+            ("Images", "/images", 'i'),
+            ("Volumes", "/volumes", 'v'),
+            ("Networks", "/networks", 't'),
+            ("Secrets & configs", "/secrets", 'k'),
+            ("Certificates", "/certificates", 'h'),
+        ],
+    ),
 ];
 
 #[derive(Template)]
@@ -47,7 +62,7 @@ struct Document<'a> {
 #[derive(Template)]
 #[template(path = "frame.html")]
 struct Frame<'a> {
-    sections: Vec<Section>,
+    groups: [(&'static str, Vec<Section>); GROUPS.len()],
     served_by: &'a str,
     user: &'a str,
     is_read_only: bool,
@@ -63,16 +78,20 @@ struct Section {
     count: usize,
 }
 
+fn entries() -> impl Iterator<Item = &'static Entry> {
+    GROUPS.into_iter().flat_map(|(_, entries)| entries)
+}
+
 /// Returns `true` for the page of a section, and for the pages below it.
 pub(crate) fn is_in_section(address: &Address) -> bool {
     let first = address.segments().first().copied().unwrap_or_default();
-    SECTIONS.iter().any(|(_, path, _)| path.strip_prefix('/') == Some(first))
+    entries().any(|(_, path, _)| path.strip_prefix('/') == Some(first))
 }
 
 /// Renders the navigation and the content.
 pub(crate) fn frame(context: &Context<'_>, content: &Content) -> String {
     let snapshot = context.snapshot;
-    let section = |(name, path, key)| {
+    let section = |&(name, path, key): &Entry| {
         let count = match name {
             "Overview" => snapshot.problems.len(),
             "Conflicts" => snapshot.conflicts,
@@ -82,7 +101,7 @@ pub(crate) fn frame(context: &Context<'_>, content: &Content) -> String {
     };
 
     let frame = Frame {
-        sections: SECTIONS.map(section).into(),
+        groups: GROUPS.map(|(title, entries)| (title, entries.iter().map(section).collect())),
         served_by: &snapshot.served_by,
         user: &context.login.user,
         is_read_only: context.login.is_read_only,
@@ -155,9 +174,9 @@ mod tests {
     fn every_section_has_its_own_icon() {
         let page = Document { title: "", version: "", is_live: false, retries: false, body: "" }.to_string();
 
-        for (name, _, key) in SECTIONS {
+        for (name, _, key) in entries() {
             assert!(page.contains(&format!(r#"<symbol id="icon-{key}""#)), "{name} has no icon");
-            assert_eq!(SECTIONS.iter().filter(|section| section.2 == key).count(), 1, "{name} shares its key");
+            assert_eq!(entries().filter(|section| section.2 == *key).count(), 1, "{name} shares its key");
         }
     }
 }

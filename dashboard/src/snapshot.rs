@@ -121,8 +121,10 @@ pub struct Task {
     pub state: State,
     /// Whether the task runs another version than the service should.
     pub is_outdated: bool,
+    /// Whether the task runs, but fails its clients.
+    pub is_failing: bool,
     pub since_ms: Option<u64>,
-    /// The task's error, or the reason why the slot waits.
+    /// The task's error, the way in which it fails its clients, or the reason why the slot waits.
     pub detail: String,
 }
 
@@ -226,6 +228,7 @@ impl Snapshot {
             },
             address: None,
             is_outdated: false,
+            is_failing: false,
             since_ms: status.timestamp.as_deref().and_then(parse_rfc3339),
             detail: status.err.clone().unwrap_or_default(),
         };

@@ -42,6 +42,7 @@ pub(crate) fn service(name: &str, states: &[State]) -> Service {
         address: None,
         state: *state,
         is_outdated: false,
+        is_failing: false,
         since_ms: None,
         detail: String::new(),
     };

@@ -7,6 +7,7 @@ mod containers;
 mod meter;
 mod pager;
 mod past;
+mod problems;
 mod squares;
 mod status;
 mod tables;
@@ -15,8 +16,6 @@ use std::time::Duration;
 
 use askama::Template;
 use askama::filters::HtmlSafe;
-use shoal_api::escape::short_line;
-use shoal_api::problems::Problem;
 use shoal_api::timestamp::{now_ms, parse_rfc3339, rfc3339};
 use shoal_api::units::duration;
 
@@ -26,6 +25,7 @@ pub(crate) use self::containers::{ContainerTable, containers};
 pub(crate) use self::meter::Meter;
 pub(crate) use self::pager::Pager;
 pub(crate) use self::past::{PastRow, PastTable};
+pub(crate) use self::problems::Problems;
 pub(crate) use self::squares::{Square, Squares};
 pub(crate) use self::status::{Badge, page_of, tone_of};
 pub(crate) use self::tables::{ServiceTable, TaskTable};
@@ -114,58 +114,18 @@ pub(crate) struct Search<'a> {
     pub(crate) term: &'a str,
 }
 
-/// Problems, each with its cause and its command.
+/// A message of the command line, whose backticks mark code.
 #[derive(Template)]
-#[template(path = "widgets/problems.html")]
-pub(crate) struct Problems {
-    items: Vec<ShownProblem>,
-    more: usize,
-}
-
-struct ShownProblem {
-    tone: &'static str,
-    code: &'static str,
-    summary: String,
-    /// The page of the affected object.
-    link: String,
-    cause: String,
-    /// One line for each of the first effects.
-    effects: Vec<String>,
-    advice: String,
-    command: Command,
-}
-
-impl Problems {
-    pub(crate) fn new<'a>(problems: impl Iterator<Item = &'a Problem>) -> Self {
-        const SHOWN_MAX: usize = 20;
-
-        let mut problems = problems.fuse();
-        let items = problems.by_ref().take(SHOWN_MAX).map(|problem| ShownProblem {
-            tone: tone_of(problem.kind),
-            code: problem.kind.word(),
-            summary: problem.summary.clone(),
-            link: page_of(problem).unwrap_or_default(),
-            cause: short_line(&problem.cause, DETAIL_BYTES_MAX),
-            effects: problem.effects.iter().take(SHOWN_MAX).map(describe_effect).collect(),
-            advice: problem.advice.clone(),
-            command: Command(problem.command.clone()),
-        });
-        Self { items: items.collect(), more: problems.count() }
-    }
-
-    /// Returns the problems of the object that has this page.
-    pub(crate) fn of_page(problems: &[Problem], page: &str) -> Self {
-        Self::new(problems.iter().filter(|problem| page_of(problem).as_deref() == Some(page)))
-    }
-}
-
-fn describe_effect(effect: &Problem) -> String {
-    short_line(&format!("{}: {}", effect.summary, effect.cause), DETAIL_BYTES_MAX)
-}
+#[template(
+    source = "{% for part in self.0.split('`') %}{% if loop.index0 % 2 == 1 %}<code>{{ part }}</code>{% else %}{{ part }}\
+              {% endif %}{% endfor %}",
+    ext = "html"
+)]
+pub(crate) struct Prose(pub(crate) String);
 
 impl HtmlSafe for Chips<'_> {}
 impl HtmlSafe for Command {}
 impl HtmlSafe for Empty {}
-impl HtmlSafe for Problems {}
+impl HtmlSafe for Prose {}
 impl HtmlSafe for Search<'_> {}
 impl HtmlSafe for Time {}

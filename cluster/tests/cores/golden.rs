@@ -560,6 +560,7 @@ fn monitoring_vectors() -> Vec<(&'static str, Vec<u8>)> {
         is_resolved: true,
         since_ms: 3,
         sent_ms: 4,
+        effects: Default::default(),
     };
     let with_users = Service { users: [(2, "ada".into())].into(), ..service() };
 
@@ -567,6 +568,7 @@ fn monitoring_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value receiver", extension::encode(&receiver)),
         ("value delivery", extension::encode(&delivery)),
         ("value sent alert", extension::encode(&alert)),
+        ("value alert effects", extension::encode(&SentAlert { effects: [7].into(), ..alert })),
         ("value login", extension::encode(&login)),
         ("value login of a grant", extension::encode(&Login { grant: Some(id), ..login })),
         ("value access grant", extension::encode(&grant)),

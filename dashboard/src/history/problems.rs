@@ -104,6 +104,16 @@ impl ProblemLog {
         self.stored.entries.iter().rev()
     }
 
+    /// Returns the time at which a current problem began, once it has an entry.
+    pub(crate) fn began_ms(&self, problem: &Problem) -> Option<u64> {
+        self.newest_first().filter(|entry| entry.is_open()).find_map(|entry| match entry {
+            Entry::Problem(past) if past.code == problem.kind.word() && past.subject == problem.subject => {
+                Some(past.since_ms)
+            }
+            _ => None,
+        })
+    }
+
     pub(super) fn observe(&mut self, observed: &Observation<'_>) {
         if self.stored.cluster != observed.cluster {
             *self = Self::resume(Stored { cluster: observed.cluster.to_owned(), ..Stored::default() }, None);
@@ -312,6 +322,7 @@ pub(super) mod tests {
                 is_resolved: sent_ms % 2 == 1,
                 since_ms: 0,
                 sent_ms,
+                effects: BTreeSet::new(),
             };
             records.alerts = [alert].into_iter().collect();
             for _ in 0..2 {

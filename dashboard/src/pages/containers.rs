@@ -26,7 +26,10 @@ pub(super) fn render(context: &Context<'_>) -> Content {
     let problems = context.snapshot.problems.iter();
     let page = Containers {
         search: context.search("Search containers"),
-        problems: Problems::new(problems.filter(|problem| problem.kind.subject_kind() == SubjectKind::Container)),
+        problems: Problems::new(
+            context,
+            problems.filter(|problem| problem.kind.subject_kind() == SubjectKind::Container),
+        ),
         is_loading: context.measurements.containers.is_none(),
         table: ContainerTable::new(context),
         empty,

@@ -26,6 +26,8 @@ struct Logs<'a> {
     chosen: &'a str,
     term: &'a str,
     is_regex: bool,
+    /// Whether one of the filters is set that a phone folds away.
+    has_filters: bool,
     task: Menu<'a>,
     range: Menu<'a>,
     surroundings: Menu<'a>,
@@ -104,6 +106,9 @@ pub(super) fn render(context: &Context<'_>) -> Content {
 
     let page = Logs {
         is_regex: address.given("regex").is_some(),
+        has_filters: ["regex", "task", "last", "context", "since", "until"]
+            .iter()
+            .any(|name| address.given(name).is_some()),
         task: Menu::new(context, "task", "Task", &task_options(context, &services)),
         range: Menu::new(context, "last", "Time range", &RANGES),
         surroundings: Menu::new(context, "context", "Lines around each match", &CONTEXTS),

@@ -82,7 +82,7 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Content {
         badge: Badge::of_node(node),
         may_change: context.may_change(None),
         is_active: node.availability == Availability::Active,
-        problems: Problems::of_page(&snapshot.problems, &format!("/nodes/{}", node.name)),
+        problems: Problems::of_page(context, &format!("/nodes/{}", node.name)),
         meters: Meter::of_nodes(&[node], context.measurements),
         labels: node.labels.iter().map(|label| short_line(label, DETAIL_BYTES_MAX)).collect(),
         volumes: snapshot.volumes.iter().filter(|volume| volume.node == Some(position)).collect(),

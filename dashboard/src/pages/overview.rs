@@ -67,7 +67,7 @@ pub(super) async fn render(context: &Context<'_>) -> Content {
         service_count,
         meters: Meter::of_nodes(&up, context.measurements),
         charts,
-        problems: Problems::new(snapshot.problems.iter()),
+        problems: Problems::new(context, snapshot.problems.iter()),
         past: recently_ended(context),
         nodes: nodes.collect(),
         services: if services.is_empty() {

@@ -129,6 +129,7 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Content, C
         badge: Badge::of_service(service),
         actions: if context.may_change(service.stack.as_deref()) { actions::offered(service) } else { Vec::new() },
         problems: Problems::new(
+            context,
             snapshot
                 .problems
                 .iter()

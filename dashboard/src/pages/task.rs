@@ -10,7 +10,7 @@ use super::{Content, Context};
 use crate::format::{bytes, percent};
 use crate::snapshot::{Service, State};
 use crate::specs::{Fields, Group};
-use crate::widgets::{Badge, Command, DETAIL_BYTES_MAX, TaskTable, Time};
+use crate::widgets::{Badge, Command, DETAIL_BYTES_MAX, Prose, TaskTable, Time};
 
 #[derive(Template)]
 #[template(path = "task.html")]
@@ -21,7 +21,7 @@ struct Detail<'a> {
     node: Option<&'a str>,
     badge: Badge,
     is_outdated: bool,
-    error: String,
+    error: Prose,
     probe: Option<&'a FailedProbe>,
     since: Option<Time>,
     facts: Vec<(&'static str, String)>,
@@ -66,7 +66,7 @@ pub(super) fn show(context: &Context<'_>, id: &str) -> Content {
         node: task.node.map(|node| snapshot.nodes[node].name.as_str()),
         badge: Badge::of_task(service, &task),
         is_outdated: task.is_outdated,
-        error: short_line(&task.detail, DETAIL_BYTES_MAX),
+        error: Prose(short_line(&task.detail, DETAIL_BYTES_MAX)),
         probe: measurements.probe.as_ref(),
         since: task.since_ms.map(Time::at),
         facts,

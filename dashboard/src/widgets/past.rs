@@ -4,7 +4,7 @@ use askama::Template;
 use shoal_api::timestamp::rfc3339;
 use shoal_api::units::duration;
 
-use super::{Badge, Time};
+use super::{Badge, Prose, Time};
 use crate::address::matches;
 use crate::history::problems::{Entry, PastProblem};
 
@@ -19,7 +19,7 @@ impl askama::filters::HtmlSafe for PastTable {}
 pub(crate) struct PastRow {
     badge: Badge,
     title: String,
-    detail: String,
+    detail: Prose,
     /// The code, the start and the duration.
     facts: String,
     time: Time,
@@ -32,14 +32,16 @@ impl PastRow {
             Entry::Alert { at_ms, receiver, summary, is_resolved } => Self {
                 badge: Badge::new("idle", "Alert"),
                 title: if *is_resolved { format!("Resolved: {summary}") } else { summary.clone() },
-                detail: String::new(),
+                detail: Prose(String::new()),
                 facts: format!("sent to {receiver} at {}", minute(*at_ms)),
                 time: Time::at(*at_ms),
             },
             Entry::Gap { since_ms, until_ms } => Self {
                 badge: Badge::new("idle", "No data"),
                 title: "This manager recorded nothing".to_owned(),
-                detail: "Its machine was off, its daemon was stopped or locked, or its clock was changed.".to_owned(),
+                detail: Prose(
+                    "Its machine was off, its daemon was stopped or locked, or its clock was changed.".into(),
+                ),
                 facts: span(*since_ms, *until_ms),
                 time: Time::at(*since_ms),
             },
@@ -60,11 +62,11 @@ impl PastRow {
             facts.push_str(&format!(" · began {} times", problem.occurrences));
         }
         let time = Time::at(problem.since_ms);
-        Self { badge, title: problem.summary.clone(), detail: problem.cause.clone(), facts, time }
+        Self { badge, title: problem.summary.clone(), detail: Prose(problem.cause.clone()), facts, time }
     }
 
     pub(crate) fn matches(&self, term: &str) -> bool {
-        matches(term, [self.badge.text, &self.title, &self.detail, &self.facts])
+        matches(term, [self.badge.text, &self.title, &self.detail.0, &self.facts])
     }
 }
 

@@ -44,6 +44,7 @@ impl Squares {
             let Badge { tone, text } = Badge::of_task(service, task);
             let name = snapshot.task_name(service, task);
             match task.state {
+                State::Running if task.is_failing => Square { class: tone, title: format!("{name}: {text}") },
                 State::Running if task.is_outdated => {
                     Square { class: "old", title: format!("{name}: Earlier version") }
                 }

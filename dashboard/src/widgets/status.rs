@@ -119,6 +119,7 @@ impl Badge {
             State::Preparing => Self::new("info", "Preparing"),
             State::Starting => Self::new("info", "Starting"),
             State::Stopping => Self::new("idle", "Stopping"),
+            State::Running if task.is_failing => Self::new("bad", "Failing"),
             // A task with a health check only counts as running once the check has passed.
             State::Running if service.has_health_check && !task.is_outdated => Self::new("ok", "Healthy"),
             State::Running => Self::new("ok", "Running"),

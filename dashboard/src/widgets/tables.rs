@@ -4,7 +4,7 @@ use askama::Template;
 use askama::filters::HtmlSafe;
 use shoal_api::escape::short_line;
 
-use super::{Badge, DETAIL_BYTES_MAX, Pager, Squares, Time};
+use super::{Badge, DETAIL_BYTES_MAX, Pager, Prose, Squares, Time};
 use crate::format::{bytes, percent};
 use crate::pages::Context;
 use crate::snapshot::{Service, Snapshot, Task};
@@ -59,7 +59,7 @@ struct TaskRow<'a> {
     badge: Badge,
     is_history: bool,
     is_outdated: bool,
-    detail: String,
+    detail: Prose,
     cpu: String,
     memory: String,
     since: Option<Time>,
@@ -70,7 +70,7 @@ impl<'a> TaskTable<'a> {
     pub(crate) fn new(context: &Context<'a>, mut tasks: Vec<(&'a Service, &'a Task)>) -> Self {
         tasks.sort_by_key(|(_, task)| {
             let newest_first = std::cmp::Reverse(task.since_ms.filter(|_| task.state.is_history()));
-            (task.state.is_history(), newest_first, task.id.is_some())
+            (task.state.is_history(), newest_first, task.id.is_some() && !task.is_failing)
         });
         let pager = Pager::cut(&mut tasks, context.address);
 
@@ -85,7 +85,7 @@ impl<'a> TaskTable<'a> {
                 badge: Badge::of_task(service, task),
                 is_history,
                 is_outdated: task.is_outdated && !is_history,
-                detail: short_line(&task.detail, DETAIL_BYTES_MAX),
+                detail: Prose(short_line(&task.detail, DETAIL_BYTES_MAX)),
                 cpu: usage.map(|usage| percent(usage.cpus)).unwrap_or_default(),
                 memory: usage.map(|usage| bytes(usage.memory_bytes)).unwrap_or_default(),
                 since: task.since_ms.map(Time::at),

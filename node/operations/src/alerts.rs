@@ -45,6 +45,7 @@ pub async fn send(cluster: ClusterAccess) {
         let is_active = views.settled && managers.contains(&cluster.about.id) && !views.monitoring.receivers.is_empty();
         let problems = if is_active { problems::current(&cluster, &views) } else { Vec::new() };
         let observed = Observation {
+            records_effects: views.upgrade.rules() >= Rules::V18,
             now: Instant::now(),
             now_ms: now_ms(),
             managers,
@@ -55,9 +56,11 @@ pub async fn send(cluster: ClusterAccess) {
         schedule.observe(&observed);
 
         for receiver in views.monitoring.receivers.iter() {
-            if !requests.contains_key(&receiver.id)
-                && let Some(due) = schedule.due(&observed, receiver)
-            {
+            if requests.contains_key(&receiver.id) {
+                continue;
+            }
+
+            if let Some(due) = schedule.due(&observed, receiver) {
                 let message = Message::new(&cluster, &due.alert, due.problem);
                 let webhook = Webhook::of(&cluster, &views, receiver);
                 let span = tracing::debug_span!(
@@ -68,6 +71,9 @@ pub async fn send(cluster: ClusterAccess) {
                 );
                 let request = deliver(cluster.clone(), receiver.name.to_string(), webhook, message, due.alert);
                 requests.insert(receiver.id, tokio::spawn(request.instrument(span)));
+            } else if let Some(alert) = schedule.without_ended_effects(&observed, receiver) {
+                requests
+                    .insert(receiver.id, tokio::spawn(record(cluster.clone(), MonitoringCommand::RecordAlert(alert))));
             }
         }
     }
@@ -107,9 +113,12 @@ async fn deliver(
             }
         }
     };
+    record(cluster, command).await;
+}
 
+async fn record(cluster: ClusterAccess, command: MonitoringCommand) {
     // This fails if the receiver was removed or this node was demoted in the meantime.
     if let Err(error) = cluster.apply(Command::Monitoring(command)).await {
-        tracing::debug!(receiver = name, %error, "cannot record an alert");
+        tracing::debug!(%error, "cannot record an alert");
     }
 }

@@ -148,6 +148,12 @@ pub(crate) fn phone_shows_problems_first(fixture: &mut Fixture) -> Result<()> {
     browser.click("[data-menu]")?;
     browser.click(".sidebar a[href='/events']")?;
     browser.shows("h1", "Events")?;
+
+    browser.open("/logs?of=web")?;
+    let is_visible = "document.querySelector('[name=last]').checkVisibility()";
+    ensure!(browser.evaluate(is_visible)? == false, "the filters are not folded");
+    browser.click(".toolbar [data-menu]")?;
+    ensure!(browser.evaluate(is_visible)? == true, "the filters stay folded");
     browser.resize(DESKTOP)
 }
 

@@ -2,6 +2,7 @@
 //!
 //! See `docs/internals/operations.md#dashboard` and `docs/internals/operations.md#alerts`.
 
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 
@@ -75,6 +76,9 @@ pub struct SentAlert {
     pub since_ms: u64,
     /// The time at which the message was sent, in milliseconds since the Unix epoch.
     pub sent_ms: u64,
+    /// The hashes of the effects that the message has reported, and that still last.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub effects: BTreeSet<u64>,
 }
 
 /// A browser that may use the dashboard of any manager.
@@ -96,7 +100,9 @@ impl Extensible for Receiver {}
 impl Extensible for Delivery {
     const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 16, retry_after_ms)];
 }
-impl Extensible for SentAlert {}
+impl Extensible for SentAlert {
+    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 18, effects)];
+}
 impl Extensible for Login {
     const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 16, grant)];
 }

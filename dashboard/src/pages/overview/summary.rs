@@ -129,6 +129,14 @@ mod tests {
     }
 
     #[test]
+    fn task_that_fails_its_clients_is_red() {
+        let mut snapshot = snapshot(&[State::Running; 2], vec![problem(ProblemKind::RouteFailing, "web")]);
+        let web = &mut snapshot.services[0];
+        web.tasks[1].is_failing = true;
+        assert_eq!([0, 1].map(|slot| Badge::of_task(web, &web.tasks[slot]).tone), ["ok", "bad"]);
+    }
+
+    #[test]
     fn problem_gives_its_colour_to_the_banner_the_tile_and_the_badge() {
         for (kind, subject, state, expected, text) in [
             (ProblemKind::ServiceDegraded, "web", State::Restarting, ["bad", "ok", "bad", "bad"], "Down"),

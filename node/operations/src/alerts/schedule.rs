@@ -23,6 +23,11 @@ const RETRY_FIRST: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 /// The maximum number of unresolved alerts for each receiver. Further problems wait until others are resolved.
 const FIRING_MAX: usize = 500;
+/// The maximum number of effects in the record of one alert.
+const EFFECTS_MAX: usize = 2_000;
+/// While its cause lasts, an effect must be gone for this long before its own alert is resolved. An effect that comes
+/// and goes therefore sends one alert.
+const EFFECT_GONE: Duration = Duration::from_secs(600);
 
 /// The kind and the subject of a problem.
 type ProblemKey = (String, String);
@@ -35,6 +40,8 @@ pub(super) struct Observation<'a> {
     pub(super) managers: BTreeSet<NodeId>,
     pub(super) problems: &'a [Problem],
     pub(super) records: &'a Monitoring,
+    /// Whether the cluster's format lets a record list the effects that its alert has reported.
+    pub(super) records_effects: bool,
     /// Returns `true` if nothing is known about the problem of an alert at the moment.
     pub(super) is_hidden: &'a (dyn Fn(&SentAlert) -> bool + Sync),
 }
@@ -57,6 +64,10 @@ pub(super) struct Schedule {
     present_since: BTreeMap<ProblemKey, Instant>,
     /// Only has the problems with an unresolved alert.
     absent_since: BTreeMap<ProblemKey, Instant>,
+    /// Whether each effect that is present or in a record is present, and since when that has been so.
+    effects: BTreeMap<u64, (bool, Instant)>,
+    /// The problems that have been the effect of a problem which still lasts, each with that cause.
+    causes: BTreeMap<ProblemKey, ProblemKey>,
     /// The number of failures of each receiver, and the time at which this node learned of the last failure.
     failures: BTreeMap<ObjectId, (u64, Instant)>,
 }
@@ -70,6 +81,8 @@ impl Schedule {
             paused_until: now,
             present_since: BTreeMap::new(),
             absent_since: BTreeMap::new(),
+            effects: BTreeMap::new(),
+            causes: BTreeMap::new(),
             failures: BTreeMap::new(),
         }
     }
@@ -106,16 +119,41 @@ impl Schedule {
             (*receiver, known.copied().unwrap_or((*failures, now)))
         });
         self.failures = failures.collect();
+        self.observe_effects(observed);
+    }
+
+    fn observe_effects(&mut self, observed: &Observation<'_>) {
+        self.causes.retain(|key, cause| self.absent_since.contains_key(key) && self.present_since.contains_key(cause));
+
+        let mut states = BTreeMap::new();
+        for problem in observed.problems {
+            for effect in separate_effects(observed, problem) {
+                self.causes.insert(key_of(effect), key_of(problem));
+                states.insert(hash_of(effect), true);
+            }
+        }
+        // While a problem is hidden, nothing is known about its effects.
+        for alert in observed.records.alerts.iter().filter(|alert| self.is_present(alert)) {
+            for effect in &alert.effects {
+                states.entry(*effect).or_insert(false);
+            }
+        }
+
+        let timed = states.into_iter().map(|(effect, is_present)| {
+            let unchanged = self.effects.get(&effect).filter(|(was_present, _)| *was_present == is_present);
+            (effect, unchanged.copied().unwrap_or((is_present, observed.now)))
+        });
+        self.effects = timed.collect();
+    }
+
+    fn is_present(&self, alert: &SentAlert) -> bool {
+        !alert.is_resolved && self.present_since.contains_key(&(alert.kind.clone(), alert.subject.clone()))
     }
 
     /// Returns the message that this node must send to a receiver now. Call [`Self::observe`] first.
     pub(super) fn due<'a>(&self, observed: &Observation<'a>, receiver: &Receiver) -> Option<Due<'a>> {
         let delivery = observed.records.deliveries.get(&receiver.id.to_string());
-        let may_send = observed.now >= self.paused_until
-            && self.sender(receiver, delivery) == Some(self.own)
-            && !self.is_backing_off(observed.now, delivery);
-
-        if !may_send {
+        if !self.may_send(observed.now, receiver, delivery) {
             return None;
         }
 
@@ -124,6 +162,27 @@ impl Schedule {
         due.extend(self.firing(observed, receiver));
         let position = delivery.map_or(0, |delivery| delivery.in_a_row as usize).checked_rem(due.len())?;
         Some(due.swap_remove(position))
+    }
+
+    /// Returns a record that lists an effect which has ended, without that effect. Its return is then a new alert.
+    pub(super) fn without_ended_effects(&self, observed: &Observation<'_>, receiver: &Receiver) -> Option<SentAlert> {
+        let delivery = observed.records.deliveries.get(&receiver.id.to_string());
+        // Writing the record would also mark a failing receiver as working.
+        if !self.may_send(observed.now, receiver, delivery) || delivery.is_some_and(|last| last.in_a_row > 0) {
+            return None;
+        }
+
+        let has_ended = |effect: &u64| matches!(self.effects.get(effect), Some((false, since)) if has_lasted(observed, *since, receiver));
+        let mut own = observed.records.alerts.iter().filter(|alert| alert.receiver == receiver.id);
+        let mut alert = own.find(|alert| alert.effects.iter().any(has_ended) && self.is_present(alert))?.clone();
+        alert.effects.retain(|effect| !has_ended(effect));
+        Some(alert)
+    }
+
+    fn may_send(&self, now: Instant, receiver: &Receiver, delivery: Option<&Delivery>) -> bool {
+        now >= self.paused_until
+            && self.sender(receiver, delivery) == Some(self.own)
+            && !self.is_backing_off(now, delivery)
     }
 
     /// Chooses the sender. After a failure another manager tries, because the cause may be one manager's network.
@@ -142,9 +201,10 @@ impl Schedule {
     }
 
     fn resolved<'a>(&self, observed: &Observation<'a>, receiver: &Receiver) -> Vec<Due<'a>> {
-        let alerts = self.absent_since.iter().filter_map(|((kind, subject), since)| {
-            let alert = observed.records.alerts.get(&SentAlert::name_of(&receiver.id, kind, subject))?;
-            (!alert.is_resolved && has_lasted(observed, *since, receiver)).then_some(alert)
+        let alerts = self.absent_since.iter().filter_map(|(key, since)| {
+            let alert = last_alert(observed, receiver, key)?;
+            let may_return = self.causes.contains_key(key) && observed.now.duration_since(*since) < EFFECT_GONE;
+            (!alert.is_resolved && !may_return && has_lasted(observed, *since, receiver)).then_some(alert)
         });
         let resolved = alerts.map(|alert| SentAlert { is_resolved: true, sent_ms: observed.now_ms, ..alert.clone() });
         resolved.map(|alert| Due { alert, problem: None }).collect()
@@ -156,33 +216,69 @@ impl Schedule {
             return Vec::new();
         }
 
-        let due = observed.problems.iter().filter_map(|problem| {
+        let mut due = Vec::new();
+        for problem in observed.problems {
             // This message could only arrive once it is no longer true.
             if problem.kind == ProblemKind::AlertsFailing && problem.subject == receiver.name.as_str() {
-                return None;
+                continue;
             }
 
-            let (kind, subject) = key_of(problem);
-            let since = *self.present_since.get(&(kind.clone(), subject.clone()))?;
-            let last = sent.get(&SentAlert::name_of(&receiver.id, &kind, &subject));
-            if !has_lasted(observed, since, receiver) || last.is_some_and(|last| !last.is_resolved) {
-                return None;
-            }
-
-            let alert = SentAlert {
-                receiver: receiver.id,
-                kind,
-                subject,
-                summary: problem.summary.clone(),
-                occurrence: last.map_or(0, |last| last.occurrence).saturating_add(1),
-                is_resolved: false,
-                since_ms: observed.now_ms.saturating_sub(observed.now.duration_since(since).as_millis() as u64),
-                sent_ms: observed.now_ms,
+            let key = key_of(problem);
+            let Some(sent) = last_alert(observed, receiver, &key).filter(|last| !last.is_resolved) else {
+                due.extend(self.present_since.get(&key).and_then(|since| fire(observed, receiver, problem, *since)));
+                continue;
             };
-            Some(Due { alert, problem: Some(problem) })
-        });
-        due.collect()
+            // An effect that began after the alert of its cause is a new outage.
+            for effect in separate_effects(observed, problem) {
+                let hash = hash_of(effect);
+                if !sent.effects.contains(&hash) {
+                    due.extend(self.effects.get(&hash).and_then(|(_, since)| fire(observed, receiver, effect, *since)));
+                }
+            }
+        }
+        due
     }
+}
+
+/// Returns the alert for a problem that has been present `since` then, unless it is too early or was already sent.
+fn fire<'a>(observed: &Observation<'a>, receiver: &Receiver, problem: &'a Problem, since: Instant) -> Option<Due<'a>> {
+    let key = key_of(problem);
+    let last = last_alert(observed, receiver, &key);
+    if !has_lasted(observed, since, receiver) || last.is_some_and(|last| !last.is_resolved) {
+        return None;
+    }
+
+    let (kind, subject) = key;
+    let alert = SentAlert {
+        receiver: receiver.id,
+        kind,
+        subject,
+        summary: problem.summary.clone(),
+        occurrence: last.map_or(0, |last| last.occurrence).saturating_add(1),
+        is_resolved: false,
+        since_ms: observed.now_ms.saturating_sub(observed.now.duration_since(since).as_millis() as u64),
+        sent_ms: observed.now_ms,
+        effects: separate_effects(observed, problem).take(EFFECTS_MAX).map(hash_of).collect(),
+    };
+    Some(Due { alert, problem: Some(problem) })
+}
+
+fn last_alert<'a>(
+    observed: &Observation<'a>,
+    receiver: &Receiver,
+    (kind, subject): &ProblemKey,
+) -> Option<&'a SentAlert> {
+    observed.records.alerts.get(&SentAlert::name_of(&receiver.id, kind, subject))
+}
+
+/// Returns the effects that can be news, because they concern another object than their cause.
+fn separate_effects<'a>(observed: &Observation<'_>, cause: &'a Problem) -> impl Iterator<Item = &'a Problem> + use<'a> {
+    let effects = if observed.records_effects { cause.effects.as_slice() } else { &[] };
+    effects.iter().filter(|effect| effect.subject != cause.subject)
+}
+
+fn hash_of(effect: &Problem) -> u64 {
+    hash::rank64("alert-effect", &[effect.kind.word().as_bytes(), effect.subject.as_bytes()])
 }
 
 fn has_lasted(observed: &Observation<'_>, since: Instant, receiver: &Receiver) -> bool {

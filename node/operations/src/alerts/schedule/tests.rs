@@ -15,6 +15,8 @@ struct Managers {
     receiver: Receiver,
     records: Monitoring,
     problems: Vec<Problem>,
+    /// The subjects of the problem's effects.
+    effects: Vec<&'static str>,
     /// The managers whose requests fail.
     blocked: BTreeSet<NodeId>,
     attempts: usize,
@@ -39,6 +41,7 @@ impl Managers {
             receiver,
             records: Monitoring::default(),
             problems: Vec::new(),
+            effects: Vec::new(),
             blocked: BTreeSet::new(),
             attempts: 0,
             received: Vec::new(),
@@ -48,7 +51,7 @@ impl Managers {
     fn run(&mut self, has_problem: bool, seconds: u64) {
         let text = || "db".to_owned();
         let kind = ProblemKind::ServiceDegraded;
-        let problem = Problem {
+        let mut problem = Problem {
             kind,
             subject: text(),
             summary: text(),
@@ -57,6 +60,8 @@ impl Managers {
             command: text(),
             effects: Vec::new(),
         };
+        problem.effects =
+            self.effects.iter().map(|name| Problem { subject: name.to_string(), ..problem.clone() }).collect();
         self.problems = has_problem.then_some(problem).into_iter().collect();
 
         for _ in 0..seconds {
@@ -67,6 +72,20 @@ impl Managers {
         }
     }
 
+    fn run_with_effects(&mut self, effects: &[&'static str], seconds: u64) {
+        self.effects = effects.to_vec();
+        self.run(true, seconds);
+    }
+
+    fn firing(&self) -> Vec<&str> {
+        let firing = self.records.alerts.iter().filter(|alert| !alert.is_resolved);
+        firing.map(|alert| alert.subject.as_str()).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    fn record(&mut self, alert: SentAlert) {
+        self.records.alerts = self.records.alerts.iter().cloned().chain([alert]).collect();
+    }
+
     /// Lets all managers decide at the same time, so that none of them sees what another has just sent.
     fn due(&mut self) -> Vec<(NodeId, SentAlert)> {
         let observed = Observation {
@@ -75,13 +94,20 @@ impl Managers {
             managers: self.schedules.keys().copied().collect(),
             problems: &self.problems,
             records: &self.records,
-            is_hidden: &|_| false,
+            records_effects: true,
+            is_hidden: &|alert| self.effects.contains(&alert.subject.as_str()),
         };
         let due = self.schedules.iter_mut().filter_map(|(id, schedule)| {
             schedule.observe(&observed);
             Some((*id, schedule.due(&observed, &self.receiver)?.alert))
         });
-        due.collect()
+        let due = due.collect();
+
+        let mut schedules = self.schedules.values();
+        if let Some(alert) = schedules.find_map(|schedule| schedule.without_ended_effects(&observed, &self.receiver)) {
+            self.record(alert);
+        }
+        due
     }
 
     fn deliver(&mut self, sender: NodeId, alert: SentAlert) {
@@ -102,7 +128,7 @@ impl Managers {
         } else {
             self.received.push((alert.occurrence, alert.is_resolved));
             self.records.deliveries = last.map(|last| Delivery { in_a_row: 0, ..last }).into_iter().collect();
-            self.records.alerts = [alert].into_iter().collect();
+            self.record(alert);
         }
     }
 
@@ -135,6 +161,36 @@ fn flapping_sends_nothing() {
     managers.run(true, 2 * DELAY_SECONDS);
     flap(&mut managers);
     assert_eq!(managers.received, [(1, false)]);
+}
+
+#[test]
+fn new_effect_of_an_old_problem_is_sent_also_after_a_restart() {
+    let mut managers = Managers::new();
+    managers.run_with_effects(&["web"], 300);
+    assert_eq!(managers.firing(), ["db"]);
+
+    managers.schedules = [(node(1), Schedule::new(node(1), managers.now))].into();
+    managers.run_with_effects(&["web", "jobs"], 300);
+    assert_eq!(managers.firing(), ["db", "jobs"]);
+
+    managers.effects.clear();
+    managers.run(false, 2 * DELAY_SECONDS);
+    assert_eq!(managers.firing(), [""; 0]);
+}
+
+#[test]
+fn effect_that_comes_and_goes_is_sent_once() {
+    let mut managers = Managers::new();
+    for _ in 0..10 {
+        managers.run_with_effects(&["web"], 120);
+        managers.run_with_effects(&[], 120);
+    }
+    assert_eq!((managers.firing(), managers.received.len()), (vec!["db", "web"], 2));
+
+    managers.run_with_effects(&[], EFFECT_GONE.as_secs());
+    assert_eq!(managers.firing(), ["db"]);
+    managers.run_with_effects(&["web"], 120);
+    assert_eq!(managers.firing(), ["db", "web"]);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_api::backups::ShownSchedule;
+use shoal_api::escape;
 use shoal_api::services::STACK_LABEL;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::node::Availability;
@@ -188,6 +189,7 @@ fn show_task(views: &Views, index: &NodeIndex, task: &TaskView, revision: u64) -
         TaskState::Stopping => State::Stopping,
     };
 
+    let failure = problems::failure_of_task(views, task).map(|text| format!("It {}.", escape::line(text)));
     shown::Task {
         id: Some(report.id),
         slot: report.slot,
@@ -195,8 +197,9 @@ fn show_task(views: &Views, index: &NodeIndex, task: &TaskView, revision: u64) -
         node: index.get(&task.node).copied(),
         state,
         is_outdated: report.revision != revision,
+        is_failing: failure.is_some(),
         since_ms: Some(report.since_ms),
-        detail: tasks::error_of(views, task).unwrap_or_default(),
+        detail: tasks::error_of(views, task).or(failure).unwrap_or_default(),
     }
 }
 
@@ -223,6 +226,7 @@ fn waiting_task(
         node: node.and_then(|id| index.get(id)).copied(),
         state,
         is_outdated: false,
+        is_failing: false,
         since_ms: None,
         detail: reasons.of(service, slot).unwrap_or_default(),
     })
