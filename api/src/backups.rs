@@ -44,6 +44,7 @@ pub struct AddSchedule {
 /// Selects schedules or stored backups. It travels in the query, where the audit log reads it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selection {
+    /// A restore accepts several volumes, separated by commas. Earlier releases reject that as an invalid name.
     pub volume: Option<String>,
     pub target: Option<String>,
 }
@@ -51,7 +52,7 @@ pub struct Selection {
 /// The response to a change of targets or schedules.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Changed {
-    /// The schedules for which a backup was requested.
+    /// The schedules that the request has selected.
     pub schedules: Vec<ShownSchedule>,
     pub warnings: Vec<String>,
     pub stored: Stored,
@@ -148,6 +149,7 @@ impl BackupState {
 #[serde(default)]
 pub struct ShownSnapshot {
     pub id: String,
+    pub target: String,
     /// In milliseconds since the Unix epoch.
     pub time_ms: u64,
     pub bytes: u64,
@@ -163,6 +165,8 @@ pub struct ShownSnapshot {
     pub would_expire: bool,
     /// The number of files in the repository that could not be read, so that the list may lack backups.
     pub unreadable_files: usize,
+    /// In the first backup of each target: the IDs of some snapshots that lack their archive or their manifest.
+    pub unpaired: Vec<String>,
 }
 
 /// One element of the response to `POST /shoal/backups/verify`.

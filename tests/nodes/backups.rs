@@ -6,6 +6,7 @@
 mod branches;
 mod recovery;
 mod site;
+mod targets;
 
 use anyhow::{Context, Result, ensure};
 use shoal_api::backups::BackupList;
@@ -32,6 +33,7 @@ pub(crate) fn tests() -> Vec<harness::Trial> {
         harness::trial("backups_survive_faults_and_restore_a_cluster", || run_steps(STEPS)),
         harness::trial("backups_keep_every_branch", || run_steps(branches::STEPS)),
         harness::trial("restores_plan_first_and_spare_production", || run_steps(recovery::STEPS)),
+        harness::trial("volumes_have_one_history_in_all_targets", || run_steps(targets::STEPS)),
     ]
 }
 
@@ -98,6 +100,8 @@ fn interrupted_restore_changes_nothing(site: &mut Site) -> Result<()> {
     site.run("(shoal backup restore --force data || echo failed > outcome) > /dev/null 2>&1 &")?;
     site.wait_for_stall(MANAGER)?;
     until("the worker is unpacking", || site.on(WORKER, "ls data/volumes/.incoming/*/bulk"))?;
+    // The task runs during the download.
+    site.shows("shoal exec db cat /data/version", "third")?;
     site.disk.power_cycle(&mut site.hosts.hosts[WORKER], &[])?;
     site.set_fault(MANAGER, "")?;
 
@@ -148,7 +152,7 @@ fn new_cluster_needs_only_the_password(site: &mut Site) -> Result<()> {
     site.on(SPARE, &format!("echo right | {ADD_TARGET}"))?;
     site.on(SPARE, "mv $STORAGE/volume-data $STORAGE/away")?;
     let printed = site.on(SPARE, "! shoal backup restore --cluster --drill")?;
-    for part in ["cannot restore volume data: restic failed", "logins former (read)", "created later are left out"] {
+    for part in ["cannot restore volume data: cannot list", "logins former (read)", "created later are left out"] {
         ensure!(printed.contains(part), "expected {part:?} in: {printed}");
     }
     site.on(SPARE, "mv $STORAGE/away $STORAGE/volume-data")?;

@@ -24,11 +24,11 @@ pub enum BackupCommand {
     /// Manage the locations that store backups.
     #[command(subcommand)]
     Target(target::TargetCommand),
-    /// Back up volumes or the cluster state regularly, starting now.
+    /// Back up volumes or the cluster state regularly.
     ///
-    /// The node that has a volume runs its backups. For an existing schedule, this command changes only the options
-    /// that you give. A new schedule without --keep options keeps the last 3, 24 hourly, 7 daily, 4 weekly and 6
-    /// monthly backups.
+    /// The node that has a volume runs its backups. A new schedule makes its first backup now. For an existing
+    /// schedule, this command changes only the options that you give. A new schedule without --keep options keeps the
+    /// last 3, 24 hourly, 7 daily, 4 weekly and 6 monthly backups.
     #[command(after_help = examples::BACKUP_SCHEDULE)]
     Schedule(schedule::ScheduleArgs),
     /// Remove schedules. Their backups stay in the repository.
@@ -70,10 +70,11 @@ pub enum BackupCommand {
         #[command(flatten)]
         source: Source,
     },
-    /// Restore a volume, or the cluster state with its images and volumes.
+    /// Restore volumes, or the cluster state with its images and volumes.
     ///
-    /// The tasks of a volume stop during its restore. An interrupted restore leaves the volume unchanged. With
-    /// --cluster, this command creates the objects that are missing, and keeps all existing objects.
+    /// The newest backup in any target is restored. The tasks of a volume stop only after the download, and an
+    /// interrupted download leaves the volume unchanged. Name all volumes of a task to restore them from one instant.
+    /// With --cluster, this command creates the objects that are missing, and keeps all existing objects.
     #[command(after_help = examples::BACKUP_RESTORE)]
     Restore(restore::RestoreArgs),
 }

@@ -135,6 +135,9 @@ Examples:
   # Replace a volume whose node is lost
   shoal backup restore --force --node node2 shop_data
 
+  # Restore the two volumes of a database from one instant
+  shoal backup restore --force shop_data shop_wal
+
   # Look at an earlier backup without changing the volume
   shoal backup restore --snapshot 730a1d2a --name shop_data_old shop_data
 

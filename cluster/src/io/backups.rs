@@ -22,7 +22,7 @@ pub enum BackupCommand {
     },
     /// Remove a target and its schedules.
     RemoveTarget(ObjectName),
-    /// Add or replace a schedule, and request a backup.
+    /// Add or replace a schedule. A new schedule requests its first backup.
     WriteSchedule {
         spec: BackupSpec,
         credentials: Plain,

@@ -104,7 +104,11 @@ impl<'a> Status<'a> {
         let (since_ms, delay_ms) = match self.findings() {
             Findings { checked_ms: None, .. } => (self.schedule.since_ms, interval_ms.min(HOUR_MS)),
             Findings { checked_ms: Some(checked_ms), error: Some(_), .. } => (checked_ms, interval_ms.min(DAY_MS)),
-            Findings { checked_ms: Some(checked_ms), error: None, .. } => (checked_ms, interval_ms),
+            // The last attempt did not reach the storage.
+            Findings { checked_ms: Some(checked_ms), verified_ms, .. } if verified_ms != Some(checked_ms) => {
+                (checked_ms, interval_ms.min(HOUR_MS))
+            }
+            Findings { checked_ms: Some(checked_ms), .. } => (checked_ms, interval_ms),
         };
         Some(self.plausible(since_ms).saturating_add(delay_ms))
     }

@@ -71,6 +71,15 @@ fn readers(world: &mut World, id: ObjectId) -> [bool; 3] {
 }
 
 #[test]
+fn only_a_new_schedule_requests_a_backup() {
+    let (mut world, _) = scheduled();
+    let spec = world.views(0).backups.schedules.iter().next().unwrap().spec.clone();
+    let spec = BackupSpec { verify_ms: Some(0), ..spec };
+    apply(&mut world, 0, Command::Backup(BackupCommand::WriteSchedule { spec, credentials: Plain(vec![3]) }));
+    assert!(world.views(0).backups.schedules.iter().map(|schedule| schedule.requests).eq([1]));
+}
+
+#[test]
 fn credentials_follow_the_volume() {
     let (mut world, id) = scheduled();
     assert_eq!(readers(&mut world, id), [true, true, false]);

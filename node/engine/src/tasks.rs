@@ -40,6 +40,7 @@ pub use access::check as check_access;
 pub use local::{Examine, LocalTasks, attach_streams, exec_session, host_sample};
 pub use remote::{clock_of, querier, router};
 pub use serve::serve;
+pub use transfers::capture::Capture;
 
 /// The maximum number of tasks in one log request.
 pub const LOG_TASKS_MAX: usize = 1_000;
@@ -196,9 +197,15 @@ pub enum VolumeRequest {
         /// Allows the node to pause the tasks that write to the volume for this many milliseconds.
         pause_ms: Option<u64>,
     },
-    /// Like `Snapshot`, but for the whole node. It is never sent to another node, and must stay the last variant.
+    /// Like `Snapshot`, but for the whole node. It is never sent to another node, so it follows all that are.
     #[serde(skip)]
     Backup(NodeBackup),
+    /// Keeps a snapshot of several volumes for as long as the session lasts. Only [`Capture::take`] sends this.
+    #[serde(skip)]
+    Capture {
+        names: BTreeSet<VolumeName>,
+        pause: Option<Duration>,
+    },
 }
 
 /// A request for an archive of this node's identity, state and volumes.
@@ -223,6 +230,11 @@ pub enum StorageRequest {
     Label { name: VolumeName, labels: BTreeMap<String, String> },
     /// Replaces the marks of a volume's backups. Since format 17.
     Mark { name: VolumeName, marks: crate::volumes::Marks },
+    /// Like `Hold`, for volumes that stay on the node, so stopped containers may refer to them. Since format 18.
+    HoldInPlace(BTreeSet<VolumeName>),
+    /// Keeps the node from completing or removing backups of these volumes, for as long as the session lasts. The node
+    /// sends one piece of output when that is so. Since format 18.
+    SuspendBackups(BTreeSet<VolumeName>),
 }
 
 /// The input of a [`StorageRequest::Hold`] session.

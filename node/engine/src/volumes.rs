@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
+use rustix::fs::{AtFlags, CWD, RenameFlags, StatxFlags, renameat_with, statx, syncfs};
 use serde::{Deserialize, Serialize};
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::TaskId;
@@ -66,6 +66,8 @@ pub struct Volumes {
     /// Notified when the directory of a cluster's volume is created or found to be missing.
     review_due: tokio::sync::Notify,
     pub gates: gates::Gates,
+    /// A restore closes these gates, and a backup enters them to complete itself and to remove older backups.
+    pub backup_gates: gates::Gates,
     pub plugins: Arc<Plugins>,
     pub references: references::References,
     /// The runtime of the standalone containers, which a snapshot pauses together with the tasks.
@@ -177,6 +179,7 @@ impl Volumes {
             changes: Mutex::default(),
             review_due: tokio::sync::Notify::new(),
             gates: gates::Gates::default(),
+            backup_gates: gates::Gates::default(),
             references: references::References::default(),
             standalone_runtime: OnceLock::new(),
         };
@@ -289,6 +292,16 @@ impl Volumes {
             Ok(mut entries) => entries.next().is_some(),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         }
+    }
+
+    /// Returns `true` if a volume is on a mount of its own, so that [`Self::exchange`] cannot replace its contents.
+    pub fn has_own_mount(&self, name: &VolumeName) -> bool {
+        let mount_of = |path: &Path| {
+            let status = statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::MNT_ID).ok()?;
+            Some(status.stx_mnt_id)
+        };
+        let mounts = mount_of(&self.path(name.as_str())).zip(mount_of(&self.directory.join(".")));
+        mounts.is_some_and(|(data, directory)| data != directory)
     }
 
     /// Creates an empty directory for [`Self::exchange`].

@@ -1,10 +1,14 @@
 //! Scheduled backups to restic repositories, and restores. See `docs/internals/storage.md#scheduled-backups`.
 
 mod cache;
+mod capture;
 mod catalog;
 mod choice;
 pub mod choose;
+mod destination;
 mod findings;
+mod groups;
+mod history;
 mod images;
 pub mod inspect;
 mod lineage;

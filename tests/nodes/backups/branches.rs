@@ -32,8 +32,8 @@ fn assert_not_diverged(site: &Site) -> Result<()> {
 fn quotes_are_no_part_of_the_password(site: &mut Site) -> Result<()> {
     let printed = site.run(
         r#"echo "export RESTIC_PASSWORD='right' # the password" > restic.env
+        RESTIC_PASSWORD=right restic --no-cache -r $STORAGE/cluster init
         shoal backup target add --env-file restic.env offsite $STORAGE
-        RESTIC_PASSWORD=right restic --no-cache -r $STORAGE/cluster cat config
         RESTIC_PASSWORD='"right"' restic --no-cache -r $STORAGE/old/cluster init
         echo right | shoal backup target add --password-file - old $STORAGE/old
         shoal backup target rm old"#,
@@ -154,7 +154,8 @@ fn damaged_pack_fails_the_verification(site: &mut Site) -> Result<()> {
     site.fails(MANAGER, "shoal backup verify data", "cannot read snapshot")?;
 
     let before = site.snapshots()?.len();
-    ensure!(site.run("shoal backup schedule --keep-last 1 --verify-every 0 data")?.contains("verification has failed"));
+    site.run("shoal backup schedule --keep-last 1 --verify-every 0 data")?;
+    ensure!(site.run(RUN)?.contains("verification has failed"));
     ensure!(site.snapshots()?.len() == before + 1, "a backup was removed although the newer ones are damaged");
     Ok(())
 }

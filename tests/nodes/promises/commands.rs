@@ -7,6 +7,7 @@ use anyhow::Result;
 use super::application::{PASSWORD, REPLICAS, SPARE_SECRET, VOLUME};
 use super::history::{Request, Role};
 use super::operator::PATIENT_SECONDS;
+use super::storage::TARGETS;
 use super::tasks::Behaviour;
 use super::world::{FIRST, Step, World};
 
@@ -110,7 +111,10 @@ fn remove_spare_secret(world: &mut World) -> Result<()> {
 }
 
 pub(super) fn keep_all_backups(world: &mut World) -> Result<()> {
-    world.require(&format!("shoal backup schedule --detach --keep-all {VOLUME}"), Request::KeepAllBackups)?;
+    for target in TARGETS {
+        let line = format!("shoal backup schedule --detach --keep-all --target {target} {VOLUME}");
+        world.require(&line, Request::KeepAllBackups)?;
+    }
     if world.storage.is_readable() { world.record_backups() } else { Ok(()) }
 }
 

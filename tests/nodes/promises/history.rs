@@ -212,8 +212,8 @@ pub(super) enum Event {
     /// Something did not happen within the time that the manual allows.
     Outage(String),
     Observed(Observation),
-    /// The rows in each backup that `shoal backup snapshots` lists.
-    Backups(BTreeMap<String, Rows>),
+    /// The rows in each backup that `shoal backup snapshots` lists for a target.
+    Backups(&'static str, BTreeMap<String, Rows>),
     /// The releases whose images some node could start.
     Images(BTreeSet<Number>),
 }

@@ -117,7 +117,7 @@ fn restore_into_new_cluster(world: &mut World) -> Result<()> {
     ensure!(world.wait(|world| world.tasks.serving().is_empty()), "tasks have outlived their machines");
 
     world.operator = world.machines.add("node1", &world.program, &[])?;
-    world.add_backup_target()?;
+    world.add_backup_targets()?;
     // The checker decides whether a refusal is justified.
     let terminal = world.terminal()?;
     if terminal

@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 
 use super::application::{BACKUPS_KEPT, SPARE_SECRET, VOLUME};
 use super::history::{Request, Role};
+use super::storage::TARGETS;
 use super::tasks::Behaviour;
 use super::world::{FIRST, Step, World};
 use super::{checker, receiver};
@@ -64,7 +65,7 @@ pub(super) fn install_application(world: &mut World, prepare_fault: Step) -> Res
 
     world.require(&receiver::add_line(), Request::Other)?;
     world.write_row()?;
-    world.add_backup_target()?;
+    world.add_backup_targets()?;
     schedule_backups(world)?;
     world.wait_for_agreement(FIRST);
 
@@ -98,6 +99,11 @@ fn deploy_writers(world: &mut World) -> Result<()> {
 fn schedule_backups(world: &mut World) -> Result<()> {
     let hours = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / 3600;
     let cron = format!("'0 {} * * *'", (hours + 12) % 24);
-    let line = format!("shoal backup schedule --cron {cron} --keep-last {BACKUPS_KEPT} --pause --cluster {VOLUME}");
-    world.require(&line, Request::BackUpRows).map(drop)
+    for (index, target) in TARGETS.into_iter().enumerate() {
+        let options = format!("--target {target} --cron {cron} --keep-last {BACKUPS_KEPT} --pause");
+        // The rows count as backed up once all targets have them.
+        let request = if index + 1 == TARGETS.len() { Request::BackUpRows } else { Request::Other };
+        world.require(&format!("shoal backup schedule {options} --cluster {VOLUME}"), request)?;
+    }
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! The backup storage: a directory with restic repositories, which all machines reach.
+//! The backup storage: two targets with restic repositories, which all machines reach.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,9 +11,11 @@ use crate::support::{skip, text};
 
 pub(super) const PASSWORD_FILE: &str = "backup-password";
 const PASSWORD: &str = "password";
+/// A fault of the storage strikes the first target.
+pub(super) const TARGETS: [&str; 2] = ["near", "far"];
 
 pub(super) struct Storage {
-    pub(super) location: PathBuf,
+    directory: PathBuf,
     /// The file that cannot be read, with its real contents.
     unreadable: Option<(PathBuf, Vec<u8>)>,
 }
@@ -25,19 +27,25 @@ impl Storage {
             return skip("restic is not installed");
         }
 
-        let storage = Self { location: directory.join("storage"), unreadable: None };
-        fs::create_dir(&storage.location)?;
+        let storage = Self { directory: directory.join("storage"), unreadable: None };
         fs::write(directory.join(PASSWORD_FILE), PASSWORD)?;
 
-        let empty = empty_repository()?;
-        for repository in [storage.volume_repository(), storage.location.join("cluster")] {
-            run(Command::new("cp").arg("--recursive").arg(&empty).arg(repository))?;
+        for target in TARGETS {
+            let empty = empty_repository(target)?;
+            fs::create_dir_all(storage.location(target))?;
+            for repository in [storage.volume_repository(target), storage.location(target).join("cluster")] {
+                run(Command::new("cp").arg("--recursive").arg(&empty).arg(repository))?;
+            }
         }
         Ok(storage)
     }
 
-    pub(super) fn volume_repository(&self) -> PathBuf {
-        self.location.join(format!("volume-{VOLUME}"))
+    pub(super) fn location(&self, target: &str) -> PathBuf {
+        self.directory.join(target)
+    }
+
+    pub(super) fn volume_repository(&self, target: &str) -> PathBuf {
+        self.location(target).join(format!("volume-{VOLUME}"))
     }
 
     pub(super) fn is_readable(&self) -> bool {
@@ -47,7 +55,7 @@ impl Storage {
     /// Returns nothing for the newest snapshot file of the volume, as a network file system can.
     pub(super) fn fail_read(&mut self) -> Result<()> {
         let mut files = Vec::new();
-        for entry in fs::read_dir(self.volume_repository().join("snapshots"))? {
+        for entry in fs::read_dir(self.volume_repository(TARGETS[0]).join("snapshots"))? {
             let entry = entry?;
             files.push((entry.metadata()?.modified()?, entry.path()));
         }
@@ -75,9 +83,10 @@ pub(super) fn install_restic(directory: &Path) -> Result<()> {
 }
 
 /// Returns a repository that all cases copy, because `restic init` needs more than a second of processor time.
-fn empty_repository() -> Result<PathBuf> {
+/// Each target has its own, because the ID of a repository identifies its storage.
+fn empty_repository(target: &str) -> Result<PathBuf> {
     let cache = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let repository = cache.join("empty-restic-repository");
+    let repository = cache.join(format!("empty-restic-repository-{target}"));
     if repository.exists() {
         return Ok(repository);
     }

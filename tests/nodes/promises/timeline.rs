@@ -55,7 +55,7 @@ fn describe(event: &Event) -> Option<String> {
             let problems = seen.problems.iter().map(|problem| format!("{} {}", problem.code, problem.subject));
             Some(format!("{:?}: status lists {:?}", seen.moment, Vec::from_iter(problems)))
         }
-        Event::Backups(backups) => Some(format!("the backups hold the rows {backups:?}")),
+        Event::Backups(target, backups) => Some(format!("the backups in {target} hold the rows {backups:?}")),
         Event::Images(images) => Some(format!("the images {images:?} can be started")),
     }
 }

@@ -12,7 +12,7 @@ use super::application::{Application, REPLICAS, Release, VOLUME};
 use super::history::{Event, History, Number, Request, Role};
 use super::machines::{Link, Machines, Power};
 use super::operator::{IMPATIENT_SECONDS, PATIENT_SECONDS, Running, Terminal};
-use super::storage::{PASSWORD_FILE, Storage};
+use super::storage::{PASSWORD_FILE, Storage, TARGETS};
 use super::tasks::{Behaviour, Tasks, parse_rows};
 use crate::support::registry::Registry;
 
@@ -202,10 +202,14 @@ impl World {
         self.tasks.write(row)
     }
 
-    pub(super) fn add_backup_target(&mut self) -> Result<()> {
-        let location = self.storage.location.display();
-        let line = format!("shoal backup target add --password-file {PASSWORD_FILE} storage {location}");
-        self.require(&line, Request::Other).map(drop)
+    pub(super) fn add_backup_targets(&mut self) -> Result<()> {
+        for target in TARGETS {
+            let location = self.storage.location(target);
+            let line =
+                format!("shoal backup target add --password-file {PASSWORD_FILE} {target} {}", location.display());
+            self.require(&line, Request::Other)?;
+        }
+        Ok(())
     }
 
     pub(super) fn back_up_rows(&mut self) -> Result<()> {
@@ -219,19 +223,20 @@ impl World {
     /// Records the rows in each listed backup. It reads them with restic, as the guide describes.
     pub(super) fn record_backups(&mut self) -> Result<()> {
         let terminal = self.terminal()?;
-        let mut backups = BTreeMap::new();
-        let repository = self.storage.volume_repository();
-        let restic = format!("restic --no-cache --no-lock -p {PASSWORD_FILE} -r {}", repository.display());
+        for target in TARGETS {
+            let mut backups = BTreeMap::new();
+            let repository = self.storage.volume_repository(target);
+            let restic = format!("restic --no-cache --no-lock -p {PASSWORD_FILE} -r {}", repository.display());
 
-        for id in terminal.ask(&format!("shoal backup snapshots --quiet {VOLUME}"))?.lines() {
-            // A backup that is still running may remove a listed backup.
-            let Ok(archive) = terminal.ask(&format!("{restic} dump {id} /archive.tar")) else { continue };
-            // In a tar archive, the contents of a file are surrounded by zeros.
-            let contents = archive.split('\0').filter(|part| part.ends_with('\n') && !part.contains('='));
-            backups.insert(id.to_owned(), contents.flat_map(parse_rows).collect());
+            for id in terminal.ask(&format!("shoal backup snapshots --quiet --target {target} {VOLUME}"))?.lines() {
+                // A backup that is still running may remove a listed backup.
+                let Ok(archive) = terminal.ask(&format!("{restic} dump {id} /archive.tar")) else { continue };
+                // In a tar archive, the contents of a file are surrounded by zeros.
+                let contents = archive.split('\0').filter(|part| part.ends_with('\n') && !part.contains('='));
+                backups.insert(id.to_owned(), contents.flat_map(parse_rows).collect());
+            }
+            self.history.record(Event::Backups(target, backups));
         }
-
-        self.history.record(Event::Backups(backups));
         Ok(())
     }
 

@@ -47,11 +47,19 @@ pub(super) async fn snapshots(
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
     let snapshots = client.backup_snapshots(selection, None).await?;
-    if let Some(first) = snapshots.first().filter(|first| first.unreadable_files > 0) {
-        output.warning(format!(
-            "{} file(s) in the repository cannot be read, so backups may be missing",
-            first.unreadable_files
-        ));
+    for ShownSnapshot { target, unreadable_files, unpaired, .. } in &snapshots {
+        if *unreadable_files > 0 {
+            output.warning_once(&format!(
+                "{unreadable_files} file(s) in the repository cannot be read, so backups may be missing"
+            ));
+        }
+        if !unpaired.is_empty() {
+            output.warning(format!(
+                "target {target} has snapshots that are no complete backups, such as {}: shoal keeps them until you \
+                 remove them with `restic forget`",
+                unpaired.join(", ")
+            ));
+        }
     }
 
     let snapshots = snapshots.into_iter();
@@ -65,6 +73,7 @@ pub(super) async fn snapshots(
             ("NODE", "Node"),
             ("CLUSTER", "Cluster"),
             ("BRANCH", "Branch"),
+            ("TARGET", "Target"),
         ];
         format.table(columns, &snapshots.map(snapshot_row).collect::<Vec<_>>(), output)?;
     }
@@ -111,8 +120,8 @@ fn schedule_row(schedule: &ShownSchedule, shortens: bool) -> [String; 11] {
     ]
 }
 
-fn snapshot_row(snapshot: ShownSnapshot) -> [String; 6] {
+fn snapshot_row(snapshot: ShownSnapshot) -> [String; 7] {
     let cluster = if snapshot.is_own_cluster { "this cluster".to_owned() } else { snapshot.cluster };
     let branch = if snapshot.is_newest { format!("{} (newest)", snapshot.branch) } else { snapshot.branch };
-    [snapshot.id, rfc3339(snapshot.time_ms), size(snapshot.bytes), snapshot.node, cluster, branch]
+    [snapshot.id, rfc3339(snapshot.time_ms), size(snapshot.bytes), snapshot.node, cluster, branch, snapshot.target]
 }

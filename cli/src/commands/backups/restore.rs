@@ -6,10 +6,9 @@ use std::time::Instant;
 use anyhow::{Context, bail};
 use clap::Args;
 use futures::TryStreamExt;
-use shoal_api::backups::{Restore, RestoreEvent};
+use shoal_api::backups::{Restore, RestoreEvent, Selection};
 use shoal_client::Client;
 
-use super::Source;
 use crate::commands::output::Output;
 use crate::commands::service::{INTERRUPTED, WaitArgs, converge};
 
@@ -42,20 +41,26 @@ pub struct RestoreArgs {
     /// With --cluster, restore only this stack and the objects that it needs (repeatable).
     #[arg(long = "stack", value_name = "NAME", conflicts_with = "volume")]
     stacks: Vec<String>,
-    /// Show what would be restored, and change nothing.
+    /// Check the restore and show its plan, but change nothing.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     wait: WaitArgs,
-    #[command(flatten)]
-    source: Source,
+    /// Name of the target [default: the target with the newest backup].
+    #[arg(long, visible_alias = "from", value_name = "NAME")]
+    target: Option<String>,
+    /// Select the cluster state instead of a volume.
+    #[arg(long)]
+    cluster: bool,
+    /// Names of the volumes.
+    #[arg(required_unless_present = "cluster", conflicts_with = "cluster")]
+    volume: Vec<String>,
 }
 
 pub(super) async fn run(args: RestoreArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let RestoreArgs { snapshot, node, name, force, empty_volumes, drill, services, stacks, dry_run, wait, source } =
-        args;
+    let RestoreArgs { snapshot, node, name, force, empty_volumes, drill, services, stacks, dry_run, wait, .. } = args;
     let request = Restore {
-        selection: source.selection(),
+        selection: Selection { volume: (!args.cluster).then(|| args.volume.join(",")), target: args.target },
         snapshot,
         node,
         name,

@@ -151,7 +151,11 @@ pub(super) async fn run(args: &ScheduleArgs, client: &Client, output: &mut Outpu
             let subject = subject(schedule.volume.as_deref());
             let keep = list::retention(schedule.keep);
             output.line(&format!("Scheduled {subject}: {}; keep {keep}", list::times(&schedule)))?;
-            requested.push(schedule);
+
+            // A change of settings requests no backup.
+            if !existing.iter().any(|old| old.id == schedule.id && old.finished_requests >= schedule.requests) {
+                requested.push(schedule);
+            }
         }
     }
 

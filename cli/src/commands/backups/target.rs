@@ -46,7 +46,7 @@ pub struct AddArgs {
     /// Read variables for restic from a file, such as the credentials of the storage. Quotes work as in a shell.
     #[arg(long, value_name = "FILE")]
     env_file: Option<PathBuf>,
-    /// Replace the location and the credentials of an existing target, and run its backups.
+    /// Replace the location and the credentials of an existing target.
     #[arg(short, long)]
     force: bool,
     /// Name of the target.

@@ -12,7 +12,7 @@ use crate::commands::report;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// Prints the warnings of a change, and returns the schedules for which it has requested a backup.
+/// Prints the warnings of a change, and returns the schedules that it has selected.
 pub(super) fn requested(changed: Changed, output: &mut Output) -> Vec<ShownSchedule> {
     output.stored(&changed.stored);
     for warning in &changed.warnings {

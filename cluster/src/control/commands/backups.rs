@@ -109,7 +109,7 @@ fn write_schedule(ctx: &mut Context, spec: BackupSpec, credentials: &Plain) -> R
         Some(current) => {
             let has_same_ticks = current.spec.cron == spec.cron && current.spec.timezone == spec.timezone;
             let since_ms = if has_same_ticks { current.since_ms } else { ctx.now.wall_ms };
-            BackupSchedule { spec, since_ms, requests: next_request(ctx, current), ..*current }
+            BackupSchedule { spec, since_ms, ..*current }
         }
         None if schedules.len() >= BACKUP_SCHEDULES_MAX => {
             return Err(CommandError::TooManyObjects { what: SCHEDULE, max: BACKUP_SCHEDULES_MAX });
@@ -121,7 +121,7 @@ fn write_schedule(ctx: &mut Context, spec: BackupSpec, credentials: &Plain) -> R
     };
 
     let stored = ctx.intent.encrypted().open(&schedule.id, &ctx.own, &*ctx.config.signer);
-    // No node may start the requested backup with the previous credentials.
+    // No node may see the schedule before its credentials.
     ctx.in_order(|ctx| {
         if stored.as_ref() != Some(credentials) {
             let revision = super::contents::next_revision(ctx, &schedule.id);

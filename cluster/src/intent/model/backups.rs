@@ -117,7 +117,7 @@ pub struct BackupMark {
     pub branch: String,
     /// Increases along the branch.
     pub number: u64,
-    /// Tells apart two backups with the same number.
+    /// Names the capture. It is the same in all targets and volumes that were captured together.
     pub token: String,
 }
 
@@ -132,7 +132,7 @@ pub struct Findings {
     pub checked_ms: Option<u64>,
     /// The time of the last attempt that has succeeded.
     pub verified_ms: Option<u64>,
-    /// The reason why the last attempt has failed.
+    /// The damage that the last attempt has found, if it has reached the storage.
     pub error: Option<String>,
 }
 

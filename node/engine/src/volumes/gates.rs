@@ -1,4 +1,4 @@
-//! Keeps tasks from starting on a volume while a snapshot of the volume is taken.
+//! Keeps tasks from starting on a volume during a snapshot, and backups from completing during a restore.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -35,6 +35,10 @@ impl Gates {
             guards.insert(name.clone(), self.lock(name).write_owned().await);
         }
         guards
+    }
+
+    pub fn is_closed(&self, name: &VolumeName) -> bool {
+        self.lock(name).try_read().is_err()
     }
 
     /// Waits until no other snapshot is being taken. Two snapshots would count on the same free disk space.

@@ -60,6 +60,10 @@ pub struct StoredCopy {
     pub is_local: bool,
     /// The number of standalone containers that refer to the volume.
     pub containers: usize,
+    /// Whether one of these containers is running.
+    pub is_in_use: bool,
+    /// See [`Volumes::has_own_mount`].
+    pub has_own_mount: bool,
     /// See [`About::backups`](super::About::backups).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backups: Option<Marks>,
@@ -110,6 +114,8 @@ impl Volumes {
                 backups: volume.about.backups,
                 is_local: volume.about.is_local,
                 containers: self.references.count(&volume.name),
+                is_in_use: self.references.while_unmounted(&volume.name, || ()).is_err(),
+                has_own_mount: self.has_own_mount(&volume.name),
             };
             volumes.insert(volume.name, copy);
         }

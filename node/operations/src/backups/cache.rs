@@ -5,14 +5,18 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use shoal_cluster::hash;
+use shoal_sys::file;
 use shoal_sys::host::DiskSpace;
 
 use super::BackupAccess;
+use super::catalog::Snapshot;
 use super::restic::Restic;
 use crate::describe::names::hex;
 
 /// The folder in the data directory.
 const FOLDER: &str = "backup-cache";
+/// The file in a cache that lists the snapshots which restic has read. A snapshot never changes.
+const SNAPSHOTS: &str = "snapshots.json";
 /// restic fails if it cannot write to its cache, and a node with a full disk needs its backups most.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 const UNUSED_MAX: Duration = Duration::from_secs(40 * 24 * 3_600);
@@ -24,8 +28,7 @@ impl BackupAccess {
         let folder = volumes.with_file_name(FOLDER);
         let directory = folder.join(hex(&hash::digest("backup-cache", &[restic.location.as_bytes()])[..16]));
 
-        let has_room =
-            DiskSpace::of(shoal_sys::file::parent(volumes)).is_some_and(|space| space.free_bytes >= FREE_BYTES_MIN);
+        let has_room = DiskSpace::of(file::parent(volumes)).is_some_and(|space| space.free_bytes >= FREE_BYTES_MIN);
         let is_usable = has_room && touch(&directory).is_ok();
         remove_unused(&folder, if has_room { UNUSED_MAX } else { Duration::ZERO });
         Restic { cache: is_usable.then_some(directory), ..restic }
@@ -33,6 +36,20 @@ impl BackupAccess {
 }
 
 impl Restic {
+    /// Returns the snapshots that were read before. Some may have been removed since.
+    pub(super) fn cached_snapshots(&self) -> Vec<Snapshot> {
+        let read = || serde_json::from_slice(&fs::read(self.cache.as_ref()?.join(SNAPSHOTS)).ok()?).ok();
+        tokio::task::block_in_place(read).unwrap_or_default()
+    }
+
+    pub(super) fn cache_snapshots(&self, snapshots: &[Snapshot]) {
+        let Some(directory) = &self.cache else { return };
+        let write = || file::replace(&directory.join(SNAPSHOTS), &serde_json::to_vec(snapshots)?, file::SECRET_MODE);
+        if let Err(error) = tokio::task::block_in_place(write) {
+            tracing::debug!(%error, "cannot cache the list of snapshots");
+        }
+    }
+
     /// Empties the cache after a failure, because restic can keep a damaged read in it.
     pub(super) fn discard_cache(&self) {
         if let Some(directory) = &self.cache {

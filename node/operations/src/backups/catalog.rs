@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, bail, ensure};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use shoal_api::timestamp::{parse_rfc3339, rfc3339};
 use shoal_cluster::hash;
 use shoal_cluster::intent::model::backups::BackupMark;
@@ -23,10 +23,12 @@ const SHORT_ID_CHARS: usize = 8;
 const DESCRIBED_MAX: usize = 5;
 
 /// An entry in the output of `restic snapshots --json`.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Snapshot {
     pub(super) id: String,
+    /// The previous ID of a snapshot that restic has copied, tagged or repaired.
+    pub(super) original: Option<String>,
     pub(super) time: String,
     pub(super) hostname: String,
     pub(super) paths: Vec<String>,
@@ -56,6 +58,8 @@ pub(super) struct Position {
 pub(super) struct Backup {
     pub(super) archive: String,
     pub(super) manifest: String,
+    /// The short ID that the archive had when it was saved. The results of schedules record this ID.
+    pub(super) first_id: String,
     pub(super) time_ms: u64,
     pub(super) bytes: u64,
     pub(super) origin: Origin,
@@ -92,12 +96,12 @@ pub(super) fn derived_branch(cluster: &str, number: u64) -> String {
 }
 
 impl Position {
-    fn of(archive: &Snapshot, origin: &Origin) -> Self {
+    fn of(archive: &Snapshot, origin: &Origin, first_id: &str) -> Self {
         let (Some(branch), Some(number), Some(token)) =
             (archive.tag("branch"), archive.number("number"), archive.tag("token"))
         else {
             let branch = derived_branch(&origin.cluster, origin.volume.since_ms);
-            return Self { mark: BackupMark { branch, number: 0, token: short(&archive.id) }, ..Self::default() };
+            return Self { mark: BackupMark { branch, number: 0, token: first_id.to_owned() }, ..Self::default() };
         };
 
         let adopted = archive.values("adopts").filter_map(|text| {
@@ -110,9 +114,8 @@ impl Position {
 }
 
 impl Backup {
-    fn of(manifest: &Snapshot, archives: &BTreeMap<&str, &Snapshot>) -> Option<Self> {
-        let id = manifest.tag("completes").filter(|id| id.len() >= SHORT_ID_CHARS)?;
-        let (_, archive) = archives.range(id..).next().filter(|(found, _)| found.starts_with(id))?;
+    fn of(manifest: &Snapshot, archive: &Snapshot) -> Option<Self> {
+        let first_id = short(manifest.tag("completes")?);
         let volume = Identity { since_ms: archive.number("created")?, moves: archive.number("moves")? };
         let origin = Origin { cluster: archive.hostname.clone(), node: archive.tag("node")?.to_owned(), volume };
 
@@ -121,7 +124,8 @@ impl Backup {
             manifest: manifest.id.clone(),
             time_ms: parse_rfc3339(&archive.time)?,
             bytes: manifest.number("bytes")?,
-            position: Position::of(archive, &origin),
+            position: Position::of(archive, &origin, &first_id),
+            first_id,
             origin,
             has_twin: false,
         })
@@ -140,8 +144,8 @@ impl Backup {
         tags.join(",")
     }
 
-    pub(super) fn manifest_tags(archive: &str, bytes: u64) -> String {
-        format!("completes={archive},bytes={bytes}")
+    pub(super) fn manifest_tags(archive: &str, bytes: u64, token: &str) -> String {
+        format!("completes={archive},bytes={bytes},token={token}")
     }
 
     pub(super) fn short_id(&self) -> String {
@@ -173,9 +177,7 @@ pub(super) fn short(id: &str) -> String {
 
 impl Catalog {
     pub(super) fn new(snapshots: Vec<Snapshot>, unreadable: Vec<String>) -> Self {
-        let archives = snapshots.iter().filter(|snapshot| snapshot.paths == [ARCHIVE]);
-        let archives = archives.map(|snapshot| (snapshot.id.as_str(), snapshot)).collect();
-        let mut backups: Vec<Backup> = snapshots.iter().filter_map(|one| Backup::of(one, &archives)).collect();
+        let mut backups = pair(&snapshots);
         backups.sort_by_key(|backup| (backup.mark().number, backup.unmarked_order()));
 
         separate_twins(&mut backups);
@@ -186,6 +188,10 @@ impl Catalog {
             branches.entry(backup.mark().branch.clone()).or_default().push(backup);
         }
         Self { snapshots, branches, unreadable }
+    }
+
+    pub(super) fn into_snapshots(self) -> Vec<Snapshot> {
+        self.snapshots
     }
 
     pub(super) fn backups(&self) -> impl Iterator<Item = &Backup> {
@@ -222,6 +228,11 @@ impl Catalog {
 
         // There may be no choice, or the chosen branch may have been removed by hand.
         if open.is_empty() { self.tips().collect() } else { open }
+    }
+
+    /// Returns `true` if a restore has replaced the data of this backup with a backup from another target.
+    pub(super) fn is_replaced(&self, backup: &Backup) -> bool {
+        Choice::current(self).iter().any(|choice| choice.replaces(backup))
     }
 
     /// Fails unless every snapshot was read. Any other snapshot could be the newest, or complete an archive.
@@ -270,8 +281,16 @@ impl Catalog {
         Ok(newest)
     }
 
+    pub(super) fn with_id<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a Backup> {
+        self.backups().filter(move |backup| backup.archive.starts_with(prefix) || backup.first_id.starts_with(prefix))
+    }
+
+    pub(super) fn with_token(&self, token: &str) -> Option<&Backup> {
+        self.backups().find(|backup| backup.mark().token == token)
+    }
+
     pub(super) fn find(&self, prefix: &str) -> anyhow::Result<&Backup> {
-        let mut matches = self.backups().filter(|backup| backup.archive.starts_with(prefix));
+        let mut matches = self.with_id(prefix);
         let Some(found) = matches.next() else {
             let missing = format!("there is no complete backup with the ID {prefix:?}");
             self.check_complete().context(missing.clone())?;
@@ -290,12 +309,45 @@ impl Catalog {
         })
     }
 
-    /// Returns this cluster's archives that have no manifest, and its manifests whose archive was removed.
-    pub(super) fn leftovers(&self, cluster: &str) -> Vec<&str> {
+    /// Returns the archives that have no manifest, and the manifests that have no archive.
+    pub(super) fn unpaired(&self) -> impl Iterator<Item = &Snapshot> {
         let used: BTreeSet<&String> = self.backups().flat_map(|one| [&one.archive, &one.manifest]).collect();
-        let own = self.snapshots.iter().filter(|snapshot| snapshot.hostname == cluster);
-        own.filter(|snapshot| !used.contains(&snapshot.id)).map(|snapshot| snapshot.id.as_str()).collect()
+        let ours = self.snapshots.iter().filter(|snapshot| snapshot.paths == [ARCHIVE] || snapshot.paths == [MANIFEST]);
+        ours.filter(move |snapshot| !used.contains(&snapshot.id))
     }
+
+    /// Returns the archive that a failed run with this mark has left. It has no manifest, and nobody has touched it.
+    pub(super) fn interrupted(&self, mark: &BackupMark) -> Option<&Snapshot> {
+        self.unpaired().find(|snapshot| {
+            snapshot.paths == [ARCHIVE] && snapshot.original.is_none() && snapshot.tag("token") == Some(&mark.token)
+        })
+    }
+}
+
+/// Finds the archive of each manifest. restic changes the ID of a snapshot when it copies, tags or repairs it. The
+/// token survives that, but the manifests of earlier releases lack it.
+fn pair(snapshots: &[Snapshot]) -> Vec<Backup> {
+    let archives = snapshots.iter().filter(|snapshot| snapshot.paths == [ARCHIVE]);
+    let mut by_id = BTreeMap::new();
+    let mut by_original = BTreeMap::new();
+    let mut by_token = BTreeMap::new();
+    for archive in archives {
+        by_id.insert(archive.id.as_str(), archive);
+        by_original.extend(archive.original.as_deref().map(|id| (id, archive)));
+        by_token.extend(archive.tag("token").map(|token| (token, archive)));
+    }
+
+    let mut backups = BTreeMap::new();
+    for manifest in snapshots {
+        let Some(id) = manifest.tag("completes").filter(|id| id.len() >= SHORT_ID_CHARS) else { continue };
+        let named = [&by_id, &by_original].into_iter().find_map(|archives| {
+            archives.range(id..).next().filter(|(found, _)| found.starts_with(id)).map(|(_, archive)| archive)
+        });
+        if let Some(archive) = named.or_else(|| by_token.get(manifest.tag("token")?)) {
+            backups.extend(Backup::of(manifest, archive).map(|backup| (&archive.id, backup)));
+        }
+    }
+    backups.into_values().collect()
 }
 
 /// Gives a backup its own branch if an earlier one in the list has its place. Its author could not see the other one.

@@ -29,9 +29,18 @@ struct Successor {
     tip: String,
 }
 
+/// The new branch in which restored data continues.
+#[derive(Clone, Copy)]
+pub(super) struct Fork<'a> {
+    pub(super) branch: &'a str,
+    /// It can be in another target.
+    pub(super) restored: &'a Backup,
+}
+
 impl Choice {
-    /// Chooses the branch of a backup. The data continues in the branch `successor`, if there is one.
-    pub(super) fn new(catalog: &Catalog, backup: &Backup, successor: Option<&str>) -> Self {
+    /// Chooses the branch of a backup. With `fork`, the data leaves that branch.
+    pub(super) fn new(catalog: &Catalog, backup: &Backup, fork: Option<Fork<'_>>) -> Self {
+        let successor = fork.map(|fork| fork.branch);
         let chosen = catalog.tip_of(backup).mark();
         let others = catalog.tips().map(Backup::mark);
         let others = others.filter(|other| *other != chosen && Some(other.branch.as_str()) != successor);
@@ -39,9 +48,9 @@ impl Choice {
         Self {
             number: catalog.choices().map(|choice| choice.number).max().unwrap_or(0).saturating_add(1),
             rejected: others.map(|other| other.token.clone()).collect(),
-            successor: successor.map(|branch| Successor {
+            successor: fork.map(|Fork { branch, restored }| Successor {
                 branch: branch.to_owned(),
-                restored: backup.mark().token.clone(),
+                restored: restored.mark().token.clone(),
                 tip: chosen.token.clone(),
             }),
         }
@@ -77,11 +86,16 @@ impl Choice {
         let open = catalog.tips().filter(|tip| !self.rejected.contains(&tip.mark().token));
         open.filter_map(|tip| match &self.successor {
             Some(successor) if successor.tip == tip.mark().token => {
-                let restored = catalog.backups().find(|backup| backup.mark().token == successor.restored);
+                let restored = catalog.with_token(&successor.restored);
                 catalog.branch(&successor.branch).is_empty().then(|| restored.unwrap_or(tip))
             }
             Some(_) | None => Some(tip),
         })
+    }
+
+    pub(super) fn replaces(&self, backup: &Backup) -> bool {
+        let token = &backup.mark().token;
+        self.successor.as_ref().is_some_and(|successor| successor.tip == *token && successor.restored != *token)
     }
 
     /// Returns the choice that applies, or several that were made at the same time.

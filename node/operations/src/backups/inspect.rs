@@ -1,62 +1,53 @@
-//! Opens the repository that an operator has selected, and lists its backups.
+//! Lists the backups of a volume or of the cluster's state.
 
 use std::collections::BTreeSet;
 
-use anyhow::Context;
-use shoal_api::backups::{Retention, Selection, ShownSnapshot, subject};
+use shoal_api::backups::{Retention, Selection, ShownSnapshot};
 use shoal_api::timestamp::now_ms;
-use shoal_cluster::ObjectId;
 
 use super::BackupAccess;
-use super::catalog::{Backup, Catalog};
-use super::restic::Restic;
+use super::catalog::{Backup, short};
+use super::history::{History, Opened};
 use super::retention::{self, Policy};
 use super::setup::{check_ready, volume_of};
 use super::target::Target;
+
+/// The maximum number of unpaired snapshots that a list names for each target.
+const UNPAIRED_MAX: usize = 5;
 
 /// The context of an error whose cause is known to be a missing repository.
 #[derive(Debug, thiserror::Error)]
 #[error("the repository does not exist")]
 pub struct NoRepository;
 
-/// A repository with its catalog.
-pub(super) struct Opened {
-    pub(super) target: Target,
-    pub(super) restic: Restic,
-    pub(super) catalog: Catalog,
-    /// The schedule with which this cluster writes to the repository.
-    pub(super) schedule: Option<ObjectId>,
-}
-
-impl Opened {
-    pub(super) async fn of(node: &BackupAccess, selection: &Selection) -> anyhow::Result<Self> {
-        let cluster = node.cluster();
-        check_ready(cluster)?;
-
-        let views = cluster.views();
-        let volume = volume_of(selection)?;
-        let target = Target::select(cluster, &views, selection.target.as_deref(), volume.as_ref())?;
-        let restic = node.cached(target.repository(volume.as_ref()));
-        let catalog = match restic.catalog().await {
-            Err(error) if target.lacks(&restic, &error).await => Err(error.context(NoRepository)),
-            other => other,
-        };
-        let catalog =
-            catalog.with_context(|| format!("cannot list the backups of {}", subject(selection.volume.as_deref())))?;
-
-        let mut schedules = views.backups.schedules.iter();
-        let schedule = schedules.find(|one| one.spec.volume == volume && one.spec.target == target.name);
-        Ok(Self { target, restic, catalog, schedule: schedule.map(|schedule| schedule.id) })
-    }
-}
-
-/// Lists the complete backups, each branch from its oldest backup on, and says which of them `keep` would remove.
+/// Lists the complete backups in the selected target or in all targets, each branch from its oldest backup on. It says
+/// which of them `keep` would remove.
 pub async fn snapshots(
     node: &BackupAccess,
     selection: &Selection,
     keep: Retention,
 ) -> anyhow::Result<Vec<ShownSnapshot>> {
-    let Opened { catalog, schedule, .. } = Opened::of(node, selection).await?;
+    let cluster = node.cluster();
+    check_ready(cluster)?;
+
+    let volume = volume_of(selection)?;
+    let targets = match &selection.target {
+        Some(name) => vec![Target::select(cluster, &cluster.views(), Some(name), None)?],
+        None => History::targets(node, volume.as_ref(), None)?,
+    };
+    let history = History::read(node, targets, volume).await;
+
+    let mut lists = Vec::new();
+    for opened in history.into_complete()? {
+        lists.push(list(node, &opened, keep)?);
+    }
+    // Scripts take the last line for the newest backup.
+    lists.sort_by_key(|list| list.last().map(|last| last.time_ms));
+    Ok(lists.concat())
+}
+
+fn list(node: &BackupAccess, opened: &Opened, keep: Retention) -> anyhow::Result<Vec<ShownSnapshot>> {
+    let Opened { target, catalog, schedule, .. } = opened;
     if catalog.backups().next().is_none() {
         catalog.check_complete()?;
     }
@@ -68,16 +59,17 @@ pub async fn snapshots(
     let continued = last.map_or_else(|| open.clone(), |last| vec![last]);
 
     let policy = Policy { keep, now_ms: now_ms(), has_next: true };
-    let expired = continued.iter().flat_map(|tip| retention::expired(&catalog, &tip.mark().branch, &cluster, policy));
+    let expired = continued.iter().flat_map(|tip| retention::expired(catalog, &tip.mark().branch, &cluster, policy));
     let expired: BTreeSet<&String> = expired.map(|backup| &backup.archive).collect();
 
-    // Scripts take the last line for the newest backup.
+    let mut unpaired: Vec<String> = catalog.unpaired().take(UNPAIRED_MAX).map(|one| short(&one.id)).collect();
     let mut tips: Vec<&Backup> = catalog.tips().collect();
     tips.sort_by_key(|tip| (open.contains(tip), tip.time_ms));
     let backups = tips.into_iter().flat_map(|tip| catalog.branch(&tip.mark().branch));
 
     let shown = backups.map(|backup| ShownSnapshot {
         id: backup.short_id(),
+        target: target.name.to_string(),
         time_ms: backup.time_ms,
         bytes: backup.bytes,
         node: backup.origin.node.clone(),
@@ -87,6 +79,7 @@ pub async fn snapshots(
         is_newest: open.contains(&backup),
         would_expire: expired.contains(&backup.archive),
         unreadable_files: catalog.unreadable.len(),
+        unpaired: std::mem::take(&mut unpaired),
     });
     Ok(shown.collect())
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use shoal_cluster::NodeId;
 use shoal_cluster::intent::model::backups::BackupMark;
 use shoal_cluster::plan::backups::Status;
+use shoal_engine::volumes::{Marks, UNMARKED};
 use shoal_sys::random::random;
 
 use super::catalog::{Backup, Catalog, Origin, Position, derived_branch};
@@ -21,6 +22,22 @@ pub(super) struct Memory {
 }
 
 impl Memory {
+    /// Returns what data with these marks remembers about its backups in one target.
+    pub(super) fn of_marks(mut marks: Marks, target: &str) -> Self {
+        let first = marks.remove(UNMARKED);
+        let without_marks = first.map(|first| WithoutMarks::SinceMove(first.number)).unwrap_or_default();
+        let own = marks.remove(target);
+
+        // Each target counts for itself, even if a branch has the same name in two of them.
+        let mut others: Vec<BackupMark> = marks.into_values().collect();
+        for other in &mut others {
+            if own.as_ref().is_some_and(|own| own.branch == other.branch) {
+                other.number = 0;
+            }
+        }
+        Self { own, others, without_marks }
+    }
+
     /// Returns what the cluster's state remembers about its backups. The results are a part of that state.
     pub(super) fn of_state(status: &Status<'_>, own: NodeId) -> Self {
         let others: Vec<_> = status.results().iter().filter_map(|result| result.mark.clone()).collect();
@@ -61,6 +78,33 @@ pub(super) fn covers(mark: &BackupMark, tip: &Backup) -> bool {
     mark.token == newest.token || (mark.branch == newest.branch && mark.number > newest.number)
 }
 
+/// The evidence that one backup includes the data of another, starting with the weakest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Descent {
+    /// One of them has no mark, so only the volume's moves and the clocks are known.
+    Unmarked,
+    Numbered,
+    Named,
+    SameCapture,
+}
+
+/// Says whether `later`, whose manifest has `marks`, includes the backup `earlier` in `target`.
+pub(super) fn descent(later: &Backup, marks: &Marks, earlier: &Backup, target: &str) -> Option<Descent> {
+    let memory = Memory::of_marks(marks.clone(), target);
+    let token = &earlier.mark().token;
+    if later.mark().token == *token {
+        Some(Descent::SameCapture)
+    } else if memory.marks().any(|mark| mark.token == *token) {
+        Some(Descent::Named)
+    } else if memory.marks().any(|mark| covers(mark, earlier)) {
+        Some(Descent::Numbered)
+    } else if later.is_marked() && earlier.is_marked() {
+        None
+    } else {
+        (later.unmarked_order() > earlier.unmarked_order()).then_some(Descent::Unmarked)
+    }
+}
+
 impl Memory {
     fn marks(&self) -> impl Iterator<Item = &BackupMark> {
         self.own.iter().chain(&self.others)
@@ -80,13 +124,15 @@ impl Memory {
             }
     }
 
-    /// Returns the newest backup of the data's own branch, if the backup at `next` leaves that branch.
-    pub(super) fn left_behind<'a>(&self, catalog: &'a Catalog, next: &Position) -> Option<&'a Backup> {
+    /// Returns the newest backup that this cluster has made in the data's own branch, if the data lacks it and the
+    /// backup at `next` leaves that branch. Another cluster's backups do not show that the data has gone back.
+    pub(super) fn left_behind<'a>(&self, catalog: &'a Catalog, cluster: &str, next: &Position) -> Option<&'a Backup> {
         let own = self.own.as_ref().filter(|own| own.branch != next.mark.branch)?;
-        catalog.branch(&own.branch).last().filter(|tip| !covers(own, tip))
+        let newest = catalog.branch(&own.branch).iter().rfind(|backup| backup.origin.cluster == cluster)?;
+        (!covers(own, newest)).then_some(newest)
     }
 
-    /// Returns the position of the next backup. It gets the branch `fresh` if it continues no other.
+    /// Returns the position of the next backup, without its token. It gets the branch `fresh` if it continues no other.
     pub(super) fn next(&self, catalog: &Catalog, origin: &Origin, fresh: String) -> Position {
         let open = catalog.open_tips();
         let ancestors = catalog.tips().filter(|tip| self.descends_from(tip, origin));
@@ -109,7 +155,7 @@ impl Memory {
             position.mark.number = own.map(|mark| mark.number).fold(position.mark.number, u64::max);
         }
         position.mark.number = position.mark.number.saturating_add(1);
-        position.mark.token = random_name();
+        position.mark.token.clear();
         position
     }
 }

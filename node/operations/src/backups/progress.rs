@@ -13,10 +13,6 @@ use super::summary::ago;
 pub(super) struct Progress(pub(super) mpsc::UnboundedSender<RestoreEvent>);
 
 impl Progress {
-    pub(super) fn begin(&self, object: &str, backup: &Backup) {
-        self.step(format!("Restoring {object} from {}", describe(backup)));
-    }
-
     pub(super) fn step(&self, text: String) {
         self.send(RestoreEvent::Progress(text));
     }

@@ -1,20 +1,23 @@
 //! Lists, saves, reads and removes the backups in one repository.
 
 use std::collections::BTreeSet;
+use std::io;
 
-use anyhow::{Context, ensure};
-use futures::TryStreamExt;
+use anyhow::Context;
+use futures::{StreamExt, TryStreamExt};
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
-use super::catalog::{ARCHIVE, Backup, Catalog, MANIFEST, Origin, Position, Snapshot};
+use super::catalog::{ARCHIVE, Backup, Catalog, MANIFEST, Origin, Position, Snapshot, short};
 use super::choice::{self, CHOICE, Choice};
-use super::restic::{Archive, QUICK, Restic, STALL_MAX};
+use super::restic::{Archive, Restic};
 
 /// The maximum number of snapshots on one command line.
 const FORGOTTEN_MAX: usize = 1_000;
 /// Each snapshot is a small file, so listing them is limited by latency. restic's default is 2 or 5 connections.
-const LISTING_CONNECTIONS: usize = 20;
+const LISTING_CONNECTIONS: usize = 32;
+/// If the cache lacks more snapshots than this, all are read. restic reads named snapshots one after the other.
+const NAMED_MAX: usize = 8;
 const BACKENDS: [&str; 9] = ["local", "sftp", "rest", "s3", "b2", "azure", "gs", "swift", "rclone"];
 
 /// The data of a backup that is about to be saved.
@@ -25,10 +28,10 @@ pub(super) struct Contents {
     pub(super) omissions: Vec<String>,
 }
 
-/// A backup that was just saved.
+/// An archive that was just saved.
 pub(super) struct Saved {
-    /// Prefixes of the IDs of the archive and the manifest.
-    pub(super) ids: [String; 2],
+    /// A prefix of its ID.
+    pub(super) id: String,
     pub(super) bytes: u64,
 }
 
@@ -40,36 +43,64 @@ struct Summary {
 
 impl Restic {
     pub(super) async fn catalog(&self) -> anyhow::Result<Catalog> {
-        self.catalog_of(self.ids().await?).await
+        self.catalog_of(self.ids().await?, self.cached_snapshots()).await
     }
 
     /// Like [`Self::catalog`], but takes a lock. That fails if the storage is read-only, full or locked.
     pub(super) async fn writable_catalog(&self) -> anyhow::Result<Catalog> {
-        self.catalog_of(self.list(&["list", "snapshots"]).await?).await
+        let ids = self.list(&["list", "snapshots"]).await?;
+        let known = self.cached_snapshots();
+        let is_cold = self.cache.is_some() && ids.len() > known.len() + NAMED_MAX;
+        let catalog = self.catalog_of(ids, known).await?;
+
+        // An upload reads the index with few connections. Reading a manifest puts it into the cache with many.
+        if is_cold && let Some(tip) = catalog.tips().next() {
+            let _ = self.manifest::<IgnoredAny>(tip).await;
+        }
+        Ok(catalog)
+    }
+
+    /// Adds new snapshots to a catalog, if the storage has them.
+    pub(super) async fn extended(&self, catalog: Catalog, ids: &[String]) -> anyhow::Result<Catalog> {
+        // restic looks for a short ID in the storage, but can take a full ID from its cache.
+        let new = self.read_snapshots(ids.iter().map(|id| short(id)).collect()).await?;
+        let unreadable = catalog.unreadable.clone();
+        let mut snapshots = catalog.into_snapshots();
+        snapshots.extend(new);
+
+        self.cache_snapshots(&snapshots);
+        Ok(Catalog::new(snapshots, unreadable))
     }
 
     /// restic skips a snapshot that it cannot read, and exits with 0, so its output is compared with the file names.
-    async fn catalog_of(&self, ids: BTreeSet<String>) -> anyhow::Result<Catalog> {
-        let catalog = self.read_snapshots(ids).await?;
+    async fn catalog_of(&self, ids: BTreeSet<String>, known: Vec<Snapshot>) -> anyhow::Result<Catalog> {
+        let catalog = self.read_missing(ids, known).await?;
         if catalog.unreadable.is_empty() {
             return Ok(catalog);
         }
 
         // The cache may hold a failed read, or another node may have removed a snapshot in the meantime.
         self.discard_cache();
-        self.read_snapshots(self.ids().await?).await
+        self.read_missing(self.ids().await?, Vec::new()).await
     }
 
-    async fn read_snapshots(&self, mut ids: BTreeSet<String>) -> anyhow::Result<Catalog> {
-        let options = BACKENDS.map(|backend| format!("--option={backend}.connections={LISTING_CONNECTIONS}"));
-        let arguments: Vec<&str> = options.iter().map(String::as_str).chain(["snapshots"]).collect();
-        let snapshots: Option<Vec<Snapshot>> = self.query(&arguments).await?;
-
-        let snapshots = snapshots.unwrap_or_default();
-        for snapshot in &snapshots {
-            ids.remove(&snapshot.id);
+    async fn read_missing(&self, mut ids: BTreeSet<String>, mut snapshots: Vec<Snapshot>) -> anyhow::Result<Catalog> {
+        snapshots.retain(|snapshot| ids.remove(&snapshot.id));
+        if !ids.is_empty() {
+            let named = if ids.len() > NAMED_MAX { Vec::new() } else { ids.iter().cloned().collect() };
+            let read = self.read_snapshots(named).await?;
+            snapshots.extend(read.into_iter().filter(|snapshot| ids.remove(&snapshot.id)));
+            self.cache_snapshots(&snapshots);
         }
         Ok(Catalog::new(snapshots, ids.into_iter().collect()))
+    }
+
+    /// Reads the snapshots with these IDs, or else all snapshots.
+    async fn read_snapshots(&self, ids: Vec<String>) -> anyhow::Result<Vec<Snapshot>> {
+        let options = listing_options();
+        let arguments = options.iter().map(String::as_str).chain(["snapshots"]).chain(ids.iter().map(String::as_str));
+        let snapshots: Option<Vec<Snapshot>> = self.query(&arguments.collect::<Vec<_>>()).await?;
+        Ok(snapshots.unwrap_or_default())
     }
 
     /// Returns the IDs of all snapshots, without reading them.
@@ -78,89 +109,98 @@ impl Restic {
     }
 
     async fn list(&self, arguments: &[&str]) -> anyhow::Result<BTreeSet<String>> {
-        let output = self.run(arguments, &[], QUICK).await?;
+        let output = self.run(arguments, &[]).await?;
         let lines = String::from_utf8_lossy(&output);
         let ids = lines.lines().filter(|line| line.len() == 64 && line.bytes().all(|byte| byte.is_ascii_hexdigit()));
         Ok(ids.map(str::to_owned).collect())
     }
 
-    /// Saves an archive and then its manifest. The backup stays incomplete if `confirm` fails between the two.
-    pub(super) async fn save(
+    /// Saves an archive, which is no backup until it is [completed](Self::complete).
+    pub(super) async fn save(&self, origin: &Origin, position: &Position, archive: Archive) -> anyhow::Result<Saved> {
+        let tags = Backup::archive_tags(origin, position);
+        let (output, bytes) = self.upload(&backup_arguments(&origin.cluster, ARCHIVE, &tags), archive).await?;
+        Ok(Saved { id: snapshot_id(&output)?, bytes })
+    }
+
+    /// Saves the manifest of an archive, and returns a prefix of its ID.
+    pub(super) async fn complete(
         &self,
         origin: &Origin,
         position: &Position,
-        archive: Archive,
+        archive: &Saved,
         manifest: &[u8],
-        confirm: impl FnOnce() -> anyhow::Result<()>,
-    ) -> anyhow::Result<Saved> {
-        let tags = Backup::archive_tags(origin, position);
-        let (output, bytes) = self.upload(&backup_arguments(&origin.cluster, ARCHIVE, &tags), archive).await?;
-        let archive = snapshot_id(&output)?;
-        confirm()?;
-
-        let tags = Backup::manifest_tags(&archive, bytes);
-        let output = self.run(&backup_arguments(&origin.cluster, MANIFEST, &tags), manifest, STALL_MAX).await?;
-        Ok(Saved { ids: [archive, snapshot_id(&output)?], bytes })
+    ) -> anyhow::Result<String> {
+        let tags = Backup::manifest_tags(&archive.id, archive.bytes, &position.mark.token);
+        snapshot_id(&self.run(&backup_arguments(&origin.cluster, MANIFEST, &tags), manifest).await?)
     }
 
     pub(super) async fn save_choice(&self, choice: &Choice) -> anyhow::Result<()> {
         let tags = choice.tags();
-        self.run(&backup_arguments(choice::HOST, CHOICE, &tags), tags.as_bytes(), QUICK).await.map(drop)
-    }
-
-    /// Asks the storage whether it still has a backup.
-    pub(super) async fn has(&self, saved: &Saved) -> anyhow::Result<bool> {
-        let ids = self.ids().await?;
-        Ok(saved.ids.iter().all(|prefix| ids.iter().any(|id| id.starts_with(prefix))))
+        self.run(&backup_arguments(choice::HOST, CHOICE, &tags), tags.as_bytes()).await.map(drop)
     }
 
     /// Reading takes no lock, so it also works if the repository is full, read-only, or locked by a lost machine.
+    ///
+    /// The stream fails if the size is wrong, because `restic repair snapshots` cuts lost pieces out of an archive.
     pub(super) fn archive(&self, backup: &Backup) -> anyhow::Result<Archive> {
-        self.download(&["--no-lock", "dump", &backup.archive, ARCHIVE])
+        let expected = backup.bytes;
+        let pieces = self.download(&["--no-lock", "dump", &backup.archive, ARCHIVE])?;
+        let checked = futures::stream::try_unfold((pieces, 0), move |(mut pieces, bytes)| async move {
+            match pieces.try_next().await? {
+                Some(piece) => {
+                    let bytes = bytes + piece.len() as u64;
+                    Ok(Some((piece, (pieces, bytes))))
+                }
+                None if bytes == expected => Ok(None),
+                None => Err(io::Error::other(format!("the archive has {bytes} bytes instead of {expected}"))),
+            }
+        });
+        Ok(checked.boxed())
     }
 
     pub(super) async fn manifest<T: DeserializeOwned>(&self, backup: &Backup) -> anyhow::Result<T> {
-        let bytes = self.run(&["--no-lock", "dump", &backup.manifest, MANIFEST], &[], STALL_MAX).await?;
+        let options = listing_options();
+        let arguments = options.iter().map(String::as_str).chain(["--no-lock", "dump", &backup.manifest, MANIFEST]);
+        let bytes = self.run(&arguments.collect::<Vec<_>>(), &[]).await.inspect_err(|_| self.discard_cache())?;
         serde_json::from_slice(&bytes).context("cannot read the manifest of the backup")
     }
 
     /// Reads all of a backup. restic compares each piece with its hash.
     pub(super) async fn read_back(&self, backup: &Backup) -> anyhow::Result<()> {
-        self.manifest::<serde::de::IgnoredAny>(backup).await?;
-
-        let bytes = self.archive(backup)?.try_fold(0, async |sum, piece| Ok(sum + piece.len() as u64)).await?;
-        ensure!(bytes == backup.bytes, "its archive has {bytes} bytes instead of {}", backup.bytes);
-        Ok(())
+        self.manifest::<IgnoredAny>(backup).await?;
+        Ok(self.archive(backup)?.try_for_each(async |_| Ok(())).await?)
     }
 
     /// Removes the locks of processes that have ended.
     pub(super) async fn unlock(&self) -> anyhow::Result<()> {
-        self.run(&["unlock"], &[], QUICK).await.map(drop)
+        self.run(&["unlock"], &[]).await.map(drop)
     }
 
-    /// Removes the expired backups and this cluster's incomplete backups. Returns `true` if there were any.
-    pub(super) async fn forget(&self, catalog: &Catalog, cluster: &str, expired: &[&Backup]) -> anyhow::Result<bool> {
-        catalog.check_complete()?;
-
-        let mut ids = catalog.leftovers(cluster);
-        ids.extend(expired.iter().flat_map(|backup| [backup.manifest.as_str(), backup.archive.as_str()]));
-        if ids.is_empty() {
-            return Ok(false);
-        }
-
-        self.unlock().await?;
+    /// Removes snapshots, and frees their space.
+    pub(super) async fn forget(&self, ids: &[&str]) -> anyhow::Result<()> {
         let mut chunks = ids.chunks(FORGOTTEN_MAX).peekable();
         while let Some(ids) = chunks.next() {
             let command: &[&str] = if chunks.peek().is_some() { &["forget"] } else { &["forget", "--prune"] };
-            self.run(&[command, ids].concat(), &[], STALL_MAX).await?;
+            if self.run(&[command, ids].concat(), &[]).await.is_err() {
+                // The usual cause is the lock of a process that has ended. If the snapshots are gone already, `forget`
+                // would not prune.
+                self.discard_cache();
+                self.unlock().await?;
+                self.run(&[&["forget"], ids].concat(), &[]).await?;
+                self.prune().await?;
+            }
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Frees the space that an interrupted upload has taken.
     pub(super) async fn prune(&self) -> anyhow::Result<()> {
-        self.run(&["prune", "--max-unused=unlimited"], &[], STALL_MAX).await.map(drop)
+        self.run(&["prune", "--max-unused=unlimited"], &[]).await.map(drop)
     }
+}
+
+fn listing_options() -> [String; BACKENDS.len()] {
+    BACKENDS.map(|backend| format!("--option={backend}.connections={LISTING_CONNECTIONS}"))
 }
 
 fn backup_arguments<'a>(host: &'a str, path: &'a str, tags: &'a str) -> Vec<&'a str> {

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Seek, Write};
 use std::path::PathBuf;
-use std::process::{ExitStatus, Stdio};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -21,10 +23,10 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-/// A command that reads or writes small files fails if it makes no progress for this long.
-pub(super) const QUICK: Duration = Duration::from_secs(2 * 60);
-/// A transfer fails if it makes no progress for this long.
-pub(super) const STALL_MAX: Duration = Duration::from_secs(20 * 60);
+/// A command fails if it makes no progress for this long.
+const STALL_MAX: Duration = Duration::from_secs(3 * 60);
+/// How often the progress is checked within that time.
+const PROGRESS_CHECKS: u32 = 18;
 /// A command makes progress if it reads or writes this much. Retries of a failing request stay below it.
 const PROGRESS_BYTES_MIN: u64 = 64 << 10;
 /// The oldest version of restic that has all the options which shoal uses.
@@ -69,6 +71,9 @@ pub(super) struct Restic {
     pub(super) key: Option<String>,
     #[serde(skip)]
     pub(super) cache: Option<PathBuf>,
+    /// Set while a command makes no progress. Clones share it.
+    #[serde(skip)]
+    pub(super) is_stalled: Arc<AtomicBool>,
 }
 
 /// restic has failed or stalled.
@@ -94,26 +99,35 @@ struct Process {
 
 impl Restic {
     /// Runs a command, and returns its output. The input is complete before restic starts.
-    pub(super) async fn run(&self, arguments: &[&str], input: &[u8], limit: Duration) -> anyhow::Result<Vec<u8>> {
-        let mut file = File::from(memfd_create("restic-input", MemfdFlags::CLOEXEC)?);
-        file.write_all(input)?;
-        file.rewind()?;
-
-        let mut process = self.spawn(arguments, file.into())?;
+    pub(super) async fn run(&self, arguments: &[&str], input: &[u8]) -> anyhow::Result<Vec<u8>> {
+        let mut process = self.spawn(arguments, memory_file(input)?.into())?;
         let output = read(process.child.stdout.take(), OUTPUT_BYTES_MAX);
-        process.finish(limit).await?;
+        process.finish(STALL_MAX).await?;
         Ok(output.await?)
+    }
+
+    /// Returns `true` if restic finds a repository at the location, whatever its password is.
+    ///
+    /// Before version 0.17, restic has one exit code for all errors. But every version asks for a password only after
+    /// it has found a repository, so this checks whether restic reads its input.
+    pub(super) async fn is_found(&self) -> anyhow::Result<bool> {
+        let mut input = memory_file(b"\n")?;
+        let without_password = Self { password: String::new(), ..self.clone() };
+        let process = without_password.spawn(&["--no-lock", "cat", "config"], input.try_clone()?.into())?;
+        // restic rejects the empty password.
+        let _ = process.finish(STALL_MAX).await;
+        Ok(input.stream_position()? > 0)
     }
 
     /// Runs a command that only reads, and parses its output.
     pub(super) async fn query<T: DeserializeOwned>(&self, arguments: &[&str]) -> anyhow::Result<T> {
-        let output = self.run(&[&["--no-lock", "--json"], arguments].concat(), &[], QUICK).await?;
+        let output = self.run(&[&["--no-lock", "--json"], arguments].concat(), &[]).await?;
         serde_json::from_slice(&output).context("cannot parse the output of restic")
     }
 
     /// Fails if this node's restic is too old.
     pub(super) async fn check_version() -> anyhow::Result<()> {
-        let output = Self::default().run(&["version"], &[], QUICK).await?;
+        let output = Self::default().run(&["version"], &[]).await?;
         check_version(&String::from_utf8_lossy(&output))
     }
 
@@ -125,10 +139,15 @@ impl Restic {
         // The pipe stays in the child's handle, so that an error kills restic before it sees the end of its input.
         let mut bytes = 0;
         while let Some(piece) = archive.try_next().await? {
+            let pid = process.child.id();
             let input = process.child.stdin.as_mut().context("the stdin of restic is not piped")?;
-            if !matches!(timeout(STALL_MAX, input.write_all(&piece)).await, Ok(Ok(()))) {
-                process.finish(QUICK).await?;
-                anyhow::bail!("restic has stopped reading the archive");
+            match self.unless_stalled(pid, STALL_MAX, input.write_all(&piece)).await {
+                Some(Ok(())) => {}
+                Some(Err(_)) => {
+                    process.finish(STALL_MAX).await?;
+                    anyhow::bail!("restic has stopped reading the archive");
+                }
+                None => return Err(process.end_stall(STALL_MAX).await),
             }
             bytes += piece.len() as u64;
         }
@@ -175,6 +194,34 @@ impl Restic {
         Ok(Process { child, stderr, restic: self.clone() })
     }
 
+    /// Waits for `work` as long as a process makes progress. Returns `None` if it makes none for `stall_max`.
+    async fn unless_stalled<T>(
+        &self,
+        pid: Option<u32>,
+        stall_max: Duration,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut work = std::pin::pin!(work);
+        let mut before = 0;
+        let mut idle_checks = 0;
+        while idle_checks < PROGRESS_CHECKS {
+            if let Ok(result) = timeout(stall_max / PROGRESS_CHECKS, &mut work).await {
+                self.is_stalled.store(false, Ordering::Relaxed);
+                return Some(result);
+            }
+
+            let transferred = pid.map_or(0, transferred_bytes);
+            if transferred >= before + PROGRESS_BYTES_MIN {
+                before = transferred;
+                idle_checks = 0;
+            } else {
+                idle_checks += 1;
+            }
+            self.is_stalled.store(idle_checks > 0, Ordering::Relaxed);
+        }
+        None
+    }
+
     /// Shortens error output to one line without credentials, because every node and every reader can see it.
     fn message(&self, stderr: &[u8]) -> String {
         let mut text = String::from_utf8_lossy(stderr).into_owned();
@@ -198,57 +245,53 @@ impl Restic {
 impl Process {
     /// Closes the input, and waits for a successful exit for as long as restic makes progress within `stall_max`.
     async fn finish(mut self, stall_max: Duration) -> anyhow::Result<()> {
-        let status = self.wait(stall_max).await?;
-        let outcome = match status {
-            Some(status) if status.success() => return Ok(()),
-            Some(status) => format!("failed ({status})"),
-            None => {
-                self.child.kill().await?;
-                format!("made no progress for {} s", stall_max.as_secs())
-            }
-        };
+        let pid = self.child.id();
+        match self.restic.unless_stalled(pid, stall_max, self.child.wait()).await.transpose()? {
+            Some(status) if status.success() => Ok(()),
+            Some(status) => Err(self.failure(format!("failed ({status})"), status.code()).await),
+            None => Err(self.end_stall(stall_max).await),
+        }
+    }
 
+    async fn end_stall(mut self, stall_max: Duration) -> anyhow::Error {
+        // A process that hangs on a lost mount may never exit, so nothing waits for it.
+        let _ = self.child.start_kill();
+        self.failure(format!("made no progress for {} s", stall_max.as_secs()), None).await
+    }
+
+    async fn failure(self, outcome: String, exit_code: Option<i32>) -> anyhow::Error {
         // A helper such as ssh can keep the pipe open.
         let message = match timeout(Duration::from_secs(5), self.stderr).await {
             Ok(Ok(stderr)) if !stderr.is_empty() => format!("restic {outcome}: {}", self.restic.message(&stderr)),
             _ => format!("restic {outcome}"),
         };
-        Err(Failure { exit_code: status.and_then(|status| status.code()), message }.into())
-    }
-
-    /// Returns `None` if restic stalls.
-    async fn wait(&mut self, stall_max: Duration) -> io::Result<Option<ExitStatus>> {
-        loop {
-            let before = self.transferred_bytes();
-            if let Ok(status) = timeout(stall_max, self.child.wait()).await {
-                return status.map(Some);
-            }
-            if self.transferred_bytes() < before + PROGRESS_BYTES_MIN {
-                return Ok(None);
-            }
-        }
-    }
-
-    /// Returns how much restic has read and written, including sockets. Most of its commands print no progress.
-    fn transferred_bytes(&self) -> u64 {
-        let counters = self.child.id().and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/io")).ok());
-        let counters = counters.unwrap_or_default();
-        let values = counters.lines().filter_map(|line| line.strip_prefix("rchar: ").or(line.strip_prefix("wchar: ")));
-        values.filter_map(|value| value.parse::<u64>().ok()).sum()
+        Failure { exit_code, message }.into()
     }
 
     async fn next_piece(mut self) -> anyhow::Result<Option<(Bytes, Self)>> {
+        let pid = self.child.id();
         let output = self.child.stdout.as_mut().context("the stdout of restic is not piped")?;
         let mut piece = BytesMut::with_capacity(PIECE_BYTES);
-        let read = timeout(STALL_MAX, output.read_buf(&mut piece)).await;
-        if !piece.is_empty() {
-            return Ok(Some((piece.freeze(), self)));
+        match self.restic.unless_stalled(pid, STALL_MAX, output.read_buf(&mut piece)).await.transpose()? {
+            Some(0) => self.finish(STALL_MAX).await.map(|()| None),
+            Some(_) => Ok(Some((piece.freeze(), self))),
+            None => Err(self.end_stall(STALL_MAX).await),
         }
-
-        self.finish(QUICK).await?;
-        ensure!(matches!(read, Ok(Ok(_))), "restic has stopped sending the archive");
-        Ok(None)
     }
+}
+
+/// Returns how much a process has read and written, including sockets. Most commands of restic print no progress.
+fn transferred_bytes(pid: u32) -> u64 {
+    let counters = std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
+    let values = counters.lines().filter_map(|line| line.strip_prefix("rchar: ").or(line.strip_prefix("wchar: ")));
+    values.filter_map(|value| value.parse::<u64>().ok()).sum()
+}
+
+fn memory_file(contents: &[u8]) -> io::Result<File> {
+    let mut file = File::from(memfd_create("restic-input", MemfdFlags::CLOEXEC)?);
+    file.write_all(contents)?;
+    file.rewind()?;
+    Ok(file)
 }
 
 /// Reads a pipe to its end in the background, and returns its first bytes.
@@ -322,7 +365,7 @@ mod tests {
         for (script, is_missing) in [("exit 10", true), ("exit 1", false), ("exit 12", false)] {
             let child = Command::new("sh").args(["-c", script]).spawn().unwrap();
             let process = Process { child, stderr: read(None::<tokio::io::Empty>, 0), restic: Restic::default() };
-            let error = process.finish(QUICK).await.unwrap_err();
+            let error = process.finish(STALL_MAX).await.unwrap_err();
             assert_eq!(error.downcast_ref::<Failure>().unwrap().is_missing_repository(), is_missing, "{script}");
         }
     }

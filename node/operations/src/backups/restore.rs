@@ -1,39 +1,42 @@
-//! Restores a volume or the cluster's state on an operator's request. Nothing else starts a restore.
+//! Restores volumes or the cluster's state on an operator's request. Nothing else starts a restore.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, anyhow, ensure};
-use shoal_api::backups::{Restore, RestoreEvent, Selection, subject};
+use shoal_api::backups::{Restore, RestoreEvent, subject};
 use shoal_api::plan_table;
-use shoal_cluster::intent::model::backups::BackupMark;
-use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::intent::model::service::{Service, ServiceSpec};
+use shoal_cluster::plan::placement::NodeInput;
 use shoal_cluster::{NodeId, Views};
-use shoal_engine::volumes::{Marks, users};
+use shoal_engine::volumes::users;
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
-use super::catalog::Backup;
-use super::inspect::Opened;
-use super::progress::{Progress, describe};
-use super::setup::{check_ready, check_supported, volume_of};
+use super::BackupAccess;
+use super::destination::{self, Destination, Replacement};
+use super::groups::Groups;
+use super::history::{self, Chosen, History};
+use super::progress::Progress;
+use super::setup::{check_ready, check_supported};
 use super::state::recovery;
-use super::volume::Destination;
-use super::{BackupAccess, choose, lineage};
 use crate::cluster::{as_user, current_user};
 use crate::describe::names::node_name;
+use crate::volumes::hold::Hold;
 use crate::volumes::inventories::is_up;
 
 const CHOOSE: &str = "List the backups with `shoal backup snapshots`, and name one with --snapshot.";
-
-const DAMAGED: &str = "If the backup is damaged, choose an earlier one with --snapshot.";
+/// The maximum number of volumes in one restore.
+const VOLUMES_MAX: usize = 32;
 
 /// A restore that has passed its checks.
-struct Checked {
-    node: BackupAccess,
-    request: Restore,
-    source: Opened,
-    backup: Backup,
-    /// `None` for the cluster's state.
-    destination: Option<Destination>,
+enum Checked {
+    State(Box<Chosen>),
+    /// The holds suspend the backups of the volumes.
+    Volumes {
+        volumes: Vec<Replacement>,
+        _suspended: Vec<Hold>,
+    },
 }
 
 /// Checks a request, and runs it in the background. Dropping the receiver cancels the restore.
@@ -42,13 +45,21 @@ pub async fn start(
     request: Restore,
     at: Option<NodeId>,
 ) -> anyhow::Result<mpsc::UnboundedReceiver<RestoreEvent>> {
-    let checked = Checked::new(node, request, at).await?;
+    check_ready(node.cluster())?;
     let (events, receiver) = mpsc::unbounded_channel();
+    let progress = Progress(events);
+
+    let checked = match &request.selection.volume {
+        Some(names) => Box::pin(check_volumes(&node, &request, names, at, &progress)).await?,
+        None => {
+            ensure!(at.is_none() && request.name.is_none(), "a node and a name can be given only for a volume");
+            Checked::State(Box::new(choose(&node, &request, None, None, &progress).await?))
+        }
+    };
 
     let restore = async move {
-        let progress = Progress(events);
         tokio::select! {
-            result = checked.run(&progress) => {
+            result = run(&node, &request, checked, &progress) => {
                 progress.send(match result {
                     Ok(services) => RestoreEvent::Done(services),
                     Err(error) => RestoreEvent::Failed(format!("{error:#}")),
@@ -61,138 +72,174 @@ pub async fn start(
     Ok(receiver)
 }
 
-impl Checked {
-    async fn new(node: BackupAccess, request: Restore, at: Option<NodeId>) -> anyhow::Result<Self> {
-        let cluster = node.cluster();
-        check_ready(cluster)?;
+async fn check_volumes(
+    node: &BackupAccess,
+    request: &Restore,
+    names: &str,
+    at: Option<NodeId>,
+    progress: &Progress,
+) -> anyhow::Result<Checked> {
+    let is_whole = request.services.is_empty() && request.stacks.is_empty();
+    ensure!(is_whole, "services and stacks can be selected only in a backup of the cluster state");
+    let sources = names.split(',').map(VolumeName::new).collect::<Result<Vec<_>, _>>()?;
+    let distinct: BTreeSet<&VolumeName> = sources.iter().collect();
+    ensure!(distinct.len() == sources.len(), "a volume is named twice");
+    ensure!(sources.len() <= VOLUMES_MAX, "one command can restore at most {VOLUMES_MAX} volumes");
+    ensure!(request.name.is_none() || sources.len() == 1, "--name can be given only for a single volume");
 
-        let views = cluster.views();
-        let mut destination = None;
-        if let Some(source) = volume_of(&request.selection)? {
-            let is_whole = request.services.is_empty() && request.stacks.is_empty();
-            ensure!(is_whole, "services and stacks can be selected only in a backup of the cluster state");
-
-            let name = VolumeName::new(request.name.as_deref().unwrap_or(source.as_str()))?;
-            check_supported(&views, &name)?;
-            let at = at.unwrap_or_else(|| choose_node(&views, &name, cluster.about.id));
-            destination = Some(Destination::check(&node, &name, at, request.force).await?);
-        } else {
-            ensure!(at.is_none() && request.name.is_none(), "a node and a name can be given only for a volume");
+    let views = node.cluster().views();
+    let mut destinations = Vec::new();
+    for source in &sources {
+        let name = VolumeName::new(request.name.as_deref().unwrap_or(source.as_str()))?;
+        check_supported(&views, &name)?;
+        let at = at.unwrap_or_else(|| choose_node(&views, &name, node.cluster().about.id));
+        let destination = Destination::check(node, &name, at, request.force).await?;
+        if !request.is_dry_run {
+            destination.check_allowed()?;
         }
-
-        let source = Opened::of(&node, &request.selection).await?;
-        let subject = subject(request.selection.volume.as_deref());
-        let backup = match &request.snapshot {
-            Some(prefix) => source.catalog.find(prefix)?,
-            None => source
-                .catalog
-                .newest_for(&node.cluster_id())
-                .map_err(|error| anyhow!("cannot tell which backup of {subject} is the newest: {error}\n{CHOOSE}"))?
-                .with_context(|| format!("{} has no complete backup of {subject}", source.target.location()))?,
-        };
-        Ok(Self { backup: backup.clone(), destination, node, request, source })
+        destinations.push(destination);
     }
 
-    /// Returns the services that should start.
-    async fn run(&self, progress: &Progress) -> anyhow::Result<Vec<String>> {
-        let Some(destination) = &self.destination else {
-            return recovery::run(&self.node, &self.source, &self.backup, &self.request, progress).await;
-        };
-
-        let Destination { name, at, .. } = destination;
-        let node = node_name(&self.node.cluster().views(), at);
-        if self.request.is_dry_run {
-            self.show_plan(destination, &node, progress);
-            return Ok(Vec::new());
+    // This comes before the listing, so that the list stays true until the restore has ended.
+    let mut suspended = Vec::new();
+    if !request.is_dry_run {
+        for source in distinct {
+            suspended.extend(destination::suspend_backups(node, source).await?);
         }
-
-        progress.begin(&format!("volume {name} on node {node}"), &self.backup);
-        let restored = self.restore_volume(destination, progress).await;
-        restored
-            .inspect_err(|_| self.source.restic.discard_cache())
-            .map_err(|error| anyhow!("{error:#}\n{DAMAGED}"))?;
-        progress.step(format!("Restored volume {name}"));
-
-        let views = self.node.cluster().views();
-        let mut starting = Vec::new();
-        for service in users::services(&views, name) {
-            let user = &service.spec.name;
-            if let Some((other, _)) = companions(&views, service, name).iter().find(|(_, holder)| holder != at) {
-                progress.warn(format!("service {user} also needs volume {other}: restore it on node {node} too"));
-            } else if !is_suitable(&views, service, at) {
-                progress.warn(format!("service {user} cannot run on node {node}: check its constraints"));
-            } else if !service.spec.mode.is_job() {
-                starting.push(user.to_string());
-            }
-        }
-        Ok(starting)
     }
 
-    fn show_plan(&self, destination: &Destination, node: &str, progress: &Progress) {
-        let action = if destination.replaces_data() { "update" } else { "create" };
-        let note = format!("on node {node}, from {}", describe(&self.backup));
-        progress.step(plan_table::line(action, "volume", destination.name.as_str(), &note));
+    let mut backups: Vec<(VolumeName, Chosen)> = Vec::new();
+    for source in sources {
+        // The ID of a snapshot names a backup of the first volume, and the other volumes get the same instant.
+        let first = backups.first().filter(|_| request.snapshot.is_some()).map(|(_, first)| first.found.token());
+        let chosen = choose(node, request, Some(&source), first, progress).await?;
+        backups.push((source, chosen));
+    }
+    history::align(&mut backups, &Groups::of(&views), progress);
 
-        for service in users::services(&self.node.cluster().views(), &destination.name) {
-            progress.step(plan_table::line(
-                "update",
-                "service",
-                service.spec.name.as_str(),
-                "stops during the restore",
+    let mut volumes = Vec::new();
+    let mut planned = BTreeMap::new();
+    for (destination, (_, chosen)) in destinations.into_iter().zip(backups) {
+        destination.check_space(&views, &chosen.found.backup, &mut planned)?;
+        volumes.push(Replacement { destination, chosen, gets_schedules: false });
+    }
+    Ok(Checked::Volumes { volumes, _suspended: suspended })
+}
+
+/// Reads all targets, and finds the backup of the capture `token`, or else the backup that the operator has asked for.
+async fn choose(
+    node: &BackupAccess,
+    request: &Restore,
+    volume: Option<&VolumeName>,
+    token: Option<&str>,
+    progress: &Progress,
+) -> anyhow::Result<Chosen> {
+    let named = request.selection.target.as_deref();
+    let mut history = History::read(node, History::targets(node, volume, named)?, volume.cloned()).await;
+    history.check_read(named)?;
+
+    let views = node.cluster().views();
+    history.warn_about_unread(progress, |target| {
+        views.backups.schedules.iter().any(|one| one.spec.volume.as_ref() == volume && one.spec.target == target.name)
+    });
+
+    let subject = subject(volume.map(VolumeName::as_str));
+    if let Some(token) = token {
+        let found = history.find_capture(token, named);
+        let found = found.with_context(|| format!("{subject} has no backup of that instant: restore it separately"))?;
+        return Ok(Chosen { history, found });
+    }
+    if let Some(prefix) = &request.snapshot {
+        return Ok(Chosen { found: history.find(prefix, named)?, history });
+    }
+
+    let own = node.cluster_id();
+    let found = history.newest(named, &own, &own).await;
+    let found =
+        found.map_err(|error| anyhow!("cannot tell which backup of {subject} is the newest: {error:#}\n{CHOOSE}"))?;
+    let found = found.with_context(|| format!("{subject} has no complete backup: run `shoal backup target ls`"))?;
+
+    if named.is_some()
+        && let Ok(Some(newest)) = history.newest(None, &own, &own).await
+        && newest.token() != found.token()
+    {
+        progress.warn(format!("{subject} has the newer {}: leave out --from to restore it", history.describe(&newest)));
+    }
+    Ok(Chosen { history, found })
+}
+
+/// Returns the services that should start.
+async fn run(
+    node: &BackupAccess,
+    request: &Restore,
+    checked: Checked,
+    progress: &Progress,
+) -> anyhow::Result<Vec<String>> {
+    let volumes = match &checked {
+        Checked::State(chosen) => return recovery::run(node, chosen, request, progress).await,
+        Checked::Volumes { volumes, .. } => volumes,
+    };
+
+    let views = node.cluster().views();
+    let starting = check_services(&views, volumes, progress);
+    if request.is_dry_run {
+        show_plan(&views, volumes, progress);
+        return Ok(Vec::new());
+    }
+
+    destination::replace(node, volumes, progress).await?;
+    for volume in volumes {
+        progress.step(format!("Restored volume {}", volume.destination.name));
+    }
+    Ok(starting)
+}
+
+/// Warns about the services that would not start or would get mixed data. Returns the services that should start.
+fn check_services(views: &Views, volumes: &[Replacement], progress: &Progress) -> Vec<String> {
+    let groups = Groups::of(views);
+    let place_of = |name: &VolumeName| {
+        volumes.iter().find(|volume| volume.destination.name == *name).map(|volume| volume.destination.at)
+    };
+
+    let mut starting = BTreeSet::new();
+    for Destination { name, at, .. } in volumes.iter().map(|volume| &volume.destination) {
+        for other in groups.partners(name).into_iter().filter(|other| place_of(other).is_none()) {
+            progress.warn(format!(
+                "volume {other} keeps its data, although it is backed up together with {name}: if they must agree, as \
+                 in a database, name both in one command"
             ));
         }
+
+        let node = node_name(views, at);
+        for service in users::services(views, name) {
+            let user = &service.spec.name;
+            let mut others = companions(views, service, name).into_iter();
+            if let Some((other, _)) = others.find(|(other, holder)| place_of(other).unwrap_or(*holder) != *at) {
+                progress.warn(format!("service {user} also needs volume {other}: restore it on node {node} too"));
+            } else if !is_suitable(views, service, at) {
+                progress.warn(format!("service {user} cannot run on node {node}: check its constraints"));
+            } else if !service.spec.mode.is_job() {
+                starting.insert(user.to_string());
+            }
+        }
+    }
+    starting.into_iter().collect()
+}
+
+fn show_plan(views: &Views, volumes: &[Replacement], progress: &Progress) {
+    let mut services = BTreeSet::new();
+    for Replacement { destination, chosen, .. } in volumes {
+        let action = if destination.replaces_data() { "update" } else { "create" };
+        let note = format!("on node {}, from {}", node_name(views, &destination.at), chosen.describe());
+        progress.step(plan_table::line(action, "volume", destination.name.as_str(), &note));
+        if let Some(risk) = &destination.risk {
+            progress.warn(format!("{risk}, so the restore needs --force"));
+        }
+        services.extend(users::services(views, &destination.name).into_iter().map(|service| &service.spec.name));
     }
 
-    /// Restores a volume. The operator has thereby chosen between the branches of its backups.
-    async fn restore_volume(&self, destination: &Destination, progress: &Progress) -> anyhow::Result<()> {
-        let Opened { target, restic, catalog, schedule } = &self.source;
-        let backup = &self.backup;
-        if self.request.selection.volume.as_deref() != Some(destination.name.as_str()) {
-            return destination.restore(&self.node, restic, backup, None).await;
-        }
-
-        // Older data continues in a new branch in every target, so that the retention keeps the newer backups.
-        let successor = (catalog.tip_of(backup) != backup).then(lineage::random_name);
-        let mut marks = Marks::from([(target.name.to_string(), backup.mark().clone())]);
-        let mut others = Vec::new();
-        if let Some(branch) = &successor {
-            let views = self.node.cluster().views();
-            let schedules = views.backups.schedules.iter().map(|schedule| &schedule.spec);
-            let specs = schedules.filter(|spec| spec.volume.as_ref() == Some(&destination.name));
-            others.extend(specs.map(|spec| spec.target.to_string()).filter(|name| name != target.name.as_str()));
-
-            let names = others.iter().cloned().chain([target.name.to_string()]);
-            marks.extend(names.map(|name| (name, BackupMark { branch: branch.clone(), ..BackupMark::default() })));
-        }
-        destination.restore(&self.node, restic, backup, Some(marks)).await?;
-
-        // A cluster without a schedule may be a drill, which must not write to the repository.
-        let mut results = Vec::new();
-        if schedule.is_some() {
-            results.push(choose::record(&self.node, restic, catalog, backup, successor.as_deref(), *schedule).await);
-        }
-        for name in &others {
-            results.push(self.follow_in(name, successor.as_deref()).await);
-        }
-
-        let name = &destination.name;
-        for error in results.into_iter().filter_map(Result::err) {
-            progress.warn(format!("run `shoal backup choose {name}` after the next backup: {error:#}"));
-        }
-        if !others.is_empty() {
-            let others = others.join(", ");
-            progress
-                .warn(format!("the newest backup in {others} has the replaced data: run `shoal backup run {name}`"));
-        }
-        Ok(())
-    }
-
-    /// Records in another target that the volume continues in a new branch.
-    async fn follow_in(&self, target: &str, successor: Option<&str>) -> anyhow::Result<()> {
-        let selection = Selection { target: Some(target.to_owned()), ..self.request.selection.clone() };
-        let Opened { restic, catalog, schedule, .. } = Opened::of(&self.node, &selection).await?;
-        let Some(newest) = catalog.newest(None)? else { return Ok(()) };
-        choose::record(&self.node, &restic, &catalog, newest, successor, schedule).await
+    for service in services {
+        progress.step(plan_table::line("update", "service", service.as_str(), "restarts after the download"));
     }
 }
 
@@ -223,7 +270,9 @@ fn companions(views: &Views, service: &Service, name: &VolumeName) -> Vec<(Volum
 
 fn is_suitable(views: &Views, service: &Service, node: &NodeId) -> bool {
     let spec = service.in_force(views.verdict(&service.id).is_back());
-    views.inputs.nodes.iter().find(|input| input.id == *node && input.active).is_some_and(|input| {
-        input.runs(&spec.placement.platforms) && spec.placement.constraints.iter().all(|one| input.meets(one))
-    })
+    views.inputs.nodes.iter().any(|input| input.id == *node && can_run(input, &spec))
+}
+
+pub(super) fn can_run(node: &NodeInput, spec: &ServiceSpec) -> bool {
+    node.active && node.runs(&spec.placement.platforms) && spec.placement.constraints.iter().all(|one| node.meets(one))
 }

@@ -9,14 +9,16 @@ use shoal_cluster::intent::model::volume::Identity;
 use shoal_cluster::io::BackupCommand;
 use shoal_cluster::knowledge::{Doubt, Step};
 use shoal_cluster::{Command, ObjectId, Views};
+use tokio::sync::OwnedRwLockReadGuard;
 
-use super::catalog::{Backup, Catalog, Origin, Position, short};
+use super::capture::{Captured, Ticket};
+use super::catalog::{Catalog, Origin, Position, short};
 use super::lineage::{self, Memory};
-use super::repository::{Contents, Saved};
+use super::repository::Contents;
 use super::restic::Restic;
 use super::retention::{self, Policy};
 use super::volume::Source;
-use super::{BackupAccess, findings, state};
+use super::{BackupAccess, findings};
 
 /// A run is not retried after it has paused tasks for longer than this.
 const HARMLESS_PAUSE_MS: u64 = 1_000;
@@ -29,11 +31,8 @@ pub(super) struct Run {
     /// The request that this run answers. It is recorded at the end, which is what clients wait for.
     requests: u64,
     result: BackupResult,
-    paused_ms: u64,
     /// What the cluster's state remembered before this run began to change its result.
     memory_of_state: Memory,
-    /// The volume, once it has been captured.
-    source: Option<Source>,
 }
 
 impl Run {
@@ -67,19 +66,17 @@ impl Run {
             restic,
             origin: Origin { cluster: node.cluster_id(), node: about.name.to_string(), volume },
             result,
-            paused_ms: 0,
             memory_of_state: Memory::of_state(&status, about.id),
-            source: None,
         })
     }
 
-    pub(super) async fn run_and_record(mut self) {
+    pub(super) async fn run_and_record(mut self, ticket: Ticket) {
         if !record(&self.node, &self.result).await {
             return;
         }
 
         self.restic = self.node.cached(self.restic);
-        match self.back_up().await {
+        match self.back_up(ticket).await {
             Ok(success) => {
                 tracing::info!(snapshot = success.snapshot, bytes = success.bytes, "saved a backup");
                 self.result.success = Some(success);
@@ -94,7 +91,7 @@ impl Run {
         record(&self.node, &self.result).await;
     }
 
-    async fn back_up(&mut self) -> anyhow::Result<BackupSuccess> {
+    async fn back_up(&mut self, ticket: Ticket) -> anyhow::Result<BackupSuccess> {
         // The last run may have failed because the repository is full, so this comes before anything is written.
         if self.result.failure.is_some()
             && let Err(error) = self.make_room().await
@@ -108,52 +105,74 @@ impl Run {
             bail!("this copy is outdated, because node {} has taken over the volume", newer.origin.node);
         }
 
-        let (position, Contents { archive, manifest, omissions }) = self.capture(&catalog).await?;
-        let saved = self.restic.save(&self.origin, &position, archive, &manifest, || self.check_current()).await;
+        let (position, Captured { contents, paused_ms, source, .. }) = self.capture(&catalog, ticket).await?;
+        let Contents { archive, manifest, omissions } = contents;
+        let saved = self.restic.save(&self.origin, &position, archive).await;
         let saved = saved.inspect_err(|_| self.restic.discard_cache())?;
-        let snapshot = short(&saved.ids[0]);
+        let snapshot = short(&saved.id);
+
+        // A restore that is running decides whether this data is still current, and may be reading an old backup.
+        let _no_restore = self.exclude_restores().await;
+        source.as_ref().map_or(Ok(()), Source::check_current)?;
+        let manifest = self.restic.complete(&self.origin, &position, &saved, &manifest).await?;
 
         // This comes before the retention, because an incomplete backup must not displace a complete backup.
         ensure!(omissions.is_empty(), "snapshot {snapshot} lacks {}", omissions.join(", "));
 
-        let cleaned = self.clean_up(catalog, &position, &saved).await;
+        // The upload may have taken hours. The earlier list is enough if this backup has continued the only branch,
+        // and nothing will be removed.
+        let keep = retention(&self.node.cluster().views(), self.result.schedule);
+        let removes = keep.is_ok_and(|keep| keep != Retention::default());
+        let is_plain = catalog.tips().all(|tip| tip.mark().branch == position.mark.branch);
+        let catalog = if is_plain && !removes {
+            self.restic.extended(catalog, &[saved.id.clone(), manifest]).await?
+        } else {
+            self.restic.catalog().await?
+        };
+        let backup = catalog.find(&saved.id).context("the repository has lost the new backup")?;
+        findings::record_branches(&self.node, self.result.schedule, &catalog).await;
+
+        let cleaned = self.clean_up(&catalog, &backup.mark().branch, keep, source.as_ref()).await;
         let previous = self.result.cleanup_failure.take();
         if let Err(error) = cleaned {
             self.result.cleanup_failure = Some(failure(&self.node, previous.as_ref(), &error));
         }
-
-        // This comes last, so that the run also fails if the cleanup has removed the new backup.
-        ensure!(self.restic.has(&saved).await?, "the repository has lost the new snapshot {snapshot}");
-        Ok(BackupSuccess {
-            snapshot,
-            started_ms: self.result.started_ms,
-            bytes: saved.bytes,
-            paused_ms: self.paused_ms,
-        })
+        Ok(BackupSuccess { snapshot, started_ms: self.result.started_ms, bytes: saved.bytes, paused_ms })
     }
 
     /// Captures the data, and stores the mark of its backup. The mark comes before the upload, because after a crash,
     /// a backup that the data does not remember would look like the backup of newer data.
-    async fn capture(&mut self, catalog: &Catalog) -> anyhow::Result<(Position, Contents)> {
-        let Some(name) = self.spec.volume.clone() else {
-            let fresh = lineage::first_branch(&self.origin.cluster);
-            let position = self.position(&self.memory_of_state.clone(), catalog, fresh)?;
-            let contents = state::capture(&self.node).await?;
-            self.result.mark = Some(position.mark.clone());
-            record(&self.node, &self.result).await;
-            return Ok((position, contents));
+    async fn capture(&mut self, catalog: &Catalog, ticket: Ticket) -> anyhow::Result<(Position, Captured)> {
+        let source = self.source()?;
+        let mut position = match &source {
+            Some(source) => self.position(&source.memory(), catalog, lineage::random_name())?,
+            None => {
+                let fresh = lineage::first_branch(&self.origin.cluster);
+                self.position(&self.memory_of_state.clone(), catalog, fresh)?
+            }
         };
 
-        let mut source = Source::find(&self.node, &name, self.origin.volume, &self.spec.target)?;
-        let position = self.position(&source.memory(), catalog, lineage::random_name())?;
-
         // A copy that has failed has usually used up its pause, and would do so again.
-        self.result.skips_retry = self.spec.pause_ms.is_some();
-        let (contents, paused_ms) = source.capture(self.spec.pause_ms, &position.mark).await?;
-        self.result.skips_retry = paused_ms > HARMLESS_PAUSE_MS;
-        self.paused_ms = paused_ms;
-        self.source = Some(source);
-        Ok((position, contents))
+        self.result.skips_retry = source.is_some() && self.spec.pause_ms.is_some();
+        let captured = ticket.redeem(self.spec.clone(), source, position.mark.clone()).await?;
+        self.result.skips_retry = captured.paused_ms > HARMLESS_PAUSE_MS;
+        position.mark.token.clone_from(&captured.token);
+
+        if captured.source.is_none() {
+            self.result.mark = Some(position.mark.clone());
+            record(&self.node, &self.result).await;
+        }
+        Ok((position, captured))
+    }
+
+    fn source(&self) -> anyhow::Result<Option<Source>> {
+        let name = self.spec.volume.as_ref();
+        name.map(|name| Source::find(&self.node, name, self.origin.volume, &self.spec.target)).transpose()
+    }
+
+    /// Waits until the volume is not being restored. No restore begins until the result is dropped.
+    async fn exclude_restores(&self) -> Vec<OwnedRwLockReadGuard<()>> {
+        self.node.volumes.volumes.backup_gates.enter(&self.spec.volume.iter().cloned().collect()).await
     }
 
     /// Returns the position of the new backup.
@@ -164,7 +183,7 @@ impl Run {
         let position = memory.next(catalog, &self.origin, fresh);
         let is_requested = self.requests > self.result.requests;
 
-        if let Some(newer) = memory.left_behind(catalog, &position)
+        if let Some(newer) = memory.left_behind(catalog, &self.origin.cluster, &position)
             && !is_requested
             && self.result.failure.is_none()
         {
@@ -177,55 +196,61 @@ impl Run {
         Ok(position)
     }
 
-    fn check_current(&self) -> anyhow::Result<()> {
-        self.source.as_ref().map_or(Ok(()), Source::check_current)
-    }
-
-    /// Records the branches, and applies the retention or says why that has to wait for a later run.
-    async fn clean_up(&self, before: Catalog, position: &Position, saved: &Saved) -> anyhow::Result<()> {
-        let keep = retention(&self.node.cluster().views(), self.result.schedule);
-        let removes = keep.as_ref().is_ok_and(|keep| *keep != Retention::default());
-
-        // The upload may have taken hours. The earlier list is enough if this backup has continued the only branch.
-        let is_plain = before.tips().all(|tip| tip.mark().branch == position.mark.branch);
-        let catalog = if removes || !is_plain { self.restic.catalog().await? } else { before };
-        findings::record_branches(&self.node, self.result.schedule, &catalog).await;
-
+    /// Applies the retention, or says why that has to wait for a later run.
+    async fn clean_up(
+        &self,
+        catalog: &Catalog,
+        branch: &str,
+        keep: Result<Retention, Obstacle>,
+        source: Option<&Source>,
+    ) -> anyhow::Result<()> {
         let keep = keep.context("they are kept until a later backup")?;
-        if removes {
-            catalog.check_complete()?;
-            self.check_current()?;
-            let branch = &catalog.find(&saved.ids[0])?.mark().branch;
-            let policy = Policy { keep, now_ms: now_ms(), has_next: false };
-            let expired: Vec<&Backup> = retention::expired(&catalog, branch, &self.origin.cluster, policy).collect();
-            let forgotten = self.restic.forget(&catalog, &self.origin.cluster, &expired).await;
-            forgotten.inspect_err(|_| self.restic.discard_cache())?;
+        if keep == Retention::default() {
+            return Ok(());
         }
-        Ok(())
+
+        catalog.check_complete()?;
+        source.map_or(Ok(()), Source::check_current)?;
+        self.restic.forget(&self.expired(catalog, branch, keep)).await
     }
 
-    /// Removes what a failed run has left, and applies a retention that an operator has lowered to make room.
+    /// Returns the IDs of the snapshots that a retention removes from a branch.
+    fn expired<'a>(&self, catalog: &'a Catalog, branch: &str, keep: Retention) -> Vec<&'a str> {
+        let policy = Policy { keep, now_ms: now_ms(), has_next: false };
+        let expired = retention::expired(catalog, branch, &self.origin.cluster, policy);
+        expired.flat_map(|backup| [backup.manifest.as_str(), backup.archive.as_str()]).collect()
+    }
+
+    /// Removes what the failed run has left, and applies a retention that an operator has lowered to make room.
     async fn make_room(&self) -> anyhow::Result<()> {
         self.restic.unlock().await?;
+        let _no_restore = self.exclude_restores().await;
         let keep = retention(&self.node.cluster().views(), self.result.schedule)?;
         if keep == Retention::default() {
             return Ok(());
         }
 
-        // A failed run can have saved the cluster's state without an image. That must not displace complete backups.
         let catalog = self.restic.catalog().await?;
-        let mut expired = Vec::new();
-        if let Some(name) = &self.spec.volume {
-            let memory = Source::find(&self.node, name, self.origin.volume, &self.spec.target)?.memory();
+        catalog.check_complete()?;
+
+        // A failed run can have saved the cluster's state without an image. That must not displace complete backups.
+        let mut ids = Vec::new();
+        let mut last_mark = self.memory_of_state.own.clone();
+        if let Some(source) = self.source()? {
+            let memory = source.memory();
             let branch = memory.next(&catalog, &self.origin, lineage::random_name()).mark.branch;
-            let policy = Policy { keep, now_ms: now_ms(), has_next: false };
-            expired.extend(retention::expired(&catalog, &branch, &self.origin.cluster, policy));
+            ids = self.expired(&catalog, &branch, keep);
+            last_mark = memory.own;
         }
 
-        if !self.restic.forget(&catalog, &self.origin.cluster, &expired).await? {
-            self.restic.prune().await?;
+        // If the run has failed before its capture, the mark still names the last success.
+        if let Some(archive) = last_mark.and_then(|mark| catalog.interrupted(&mark))
+            && self.result.success.as_ref().is_none_or(|success| success.snapshot != short(&archive.id))
+        {
+            ids.push(&archive.id);
         }
-        Ok(())
+
+        if ids.is_empty() { self.restic.prune().await } else { self.restic.forget(&ids).await }
     }
 }
 

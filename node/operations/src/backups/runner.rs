@@ -1,6 +1,8 @@
 //! Starts the backups and the verifications that are due on this node.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use shoal_api::timestamp::now_ms;
@@ -13,17 +15,24 @@ use shoal_engine::clock::CheckedClock;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument;
 
+use super::capture::Ticket;
+use super::groups::{Groups, run_together};
 use super::restic::Restic;
 use super::run::{self, Run};
 use super::{BackupAccess, slots, verify};
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// One command can request several backups, one after the other. They share a capture if they arrive within this time.
+const REQUESTS_APART_MAX: Duration = Duration::from_millis(250);
 
-/// Work in the background. Each target has at most one job, so a slow target does not delay the others.
+/// The work of one schedule in the background.
 struct Job {
-    schedule: ObjectId,
+    target: ObjectName,
+    is_stalled: Arc<AtomicBool>,
     task: AbortOnDropHandle<()>,
 }
+
+type Jobs = BTreeMap<ObjectId, Job>;
 
 /// Runs backups for as long as the daemon runs.
 pub async fn run(node: BackupAccess) {
@@ -32,15 +41,19 @@ pub async fn run(node: BackupAccess) {
 
 async fn run_schedules(node: &BackupAccess) {
     let own = node.cluster().about.id;
-    let mut jobs: BTreeMap<ObjectName, Job> = BTreeMap::new();
+    let mut jobs = Jobs::new();
     let mut clock = CheckedClock::default();
 
     loop {
         tokio::time::sleep(INTERVAL).await;
+        if !due(node, &node.cluster().views(), &mut clock).is_empty() {
+            tokio::time::sleep(REQUESTS_APART_MAX).await;
+        }
+
         // A job ends after its result is in the views, so read the views afterwards.
         jobs.retain(|_, job| !job.task.is_finished());
         let views = node.cluster().views();
-        jobs.retain(|_, job| views.backups.schedules.iter().any(|schedule| schedule.id == job.schedule));
+        jobs.retain(|id, _| views.backups.schedules.iter().any(|schedule| schedule.id == *id));
         if !views.settled || views.removed.contains_key(&own) {
             continue;
         }
@@ -50,22 +63,71 @@ async fn run_schedules(node: &BackupAccess) {
             continue;
         }
 
-        for (work, schedule) in due(node, &views, &mut clock) {
-            if !jobs.contains_key(&schedule.spec.target)
-                && let Some(task) = start(node, &views, schedule, work)
-            {
-                jobs.insert(schedule.spec.target.clone(), Job { schedule: schedule.id, task });
+        let due = due(node, &views, &mut clock);
+        for &(work, schedule) in &due {
+            if !may_start(node, &jobs, schedule) {
+                continue;
+            }
+
+            let mut batch = vec![schedule];
+            if work == Work::Backup {
+                batch.extend(sharers(&views, &due, schedule).into_iter().filter(|one| may_start(node, &jobs, one)));
+            }
+            let ticket = Ticket::new(node.clone());
+            for schedule in batch {
+                jobs.extend(start(node, &views, schedule, work, ticket.clone()).map(|job| (schedule.id, job)));
             }
         }
     }
 }
 
+/// A target gets one capture at a time, which limits the temporary copies. A stalled job holds up only itself.
+fn may_start(node: &BackupAccess, jobs: &Jobs, schedule: &BackupSchedule) -> bool {
+    let spec = &schedule.spec;
+    let is_restored = spec.volume.as_ref().is_some_and(|name| node.volumes.volumes.backup_gates.is_closed(name));
+    let is_busy = jobs.values().any(|job| job.target == spec.target && !job.is_stalled.load(Ordering::Relaxed));
+    !is_restored && !is_busy && !jobs.contains_key(&schedule.id)
+}
+
+/// Returns the other schedules that share the capture of `first`.
+///
+/// Schedules with the same times are due together. A requested backup also takes along the schedules of its partners,
+/// but a retry does not, because repeated backups would displace their history.
+fn sharers<'a>(views: &'a Views, due: &[(Work, &BackupSchedule)], first: &BackupSchedule) -> Vec<&'a BackupSchedule> {
+    let partners = first.spec.volume.as_ref().map(|name| Groups::of(views).partners(name));
+    let holder = |schedule: &BackupSchedule| views.volumes.get(schedule.spec.volume.as_ref()?);
+    let can_share = |other: &BackupSchedule| match (&partners, &other.spec.volume) {
+        (Some(partners), Some(name)) => {
+            partners.contains(name)
+                && holder(other) == holder(first)
+                && other.spec.pause_ms.is_some() == first.spec.pause_ms.is_some()
+        }
+        (None, None) => true,
+        (Some(_), None) | (None, Some(_)) => false,
+    };
+
+    let backups = due.iter().filter(|(work, schedule)| *work == Work::Backup && can_share(schedule));
+    let backups: Vec<&BackupSchedule> = backups.map(|(_, schedule)| *schedule).collect();
+    let is_wanted = |other: &BackupSchedule| {
+        backups.iter().any(|due| {
+            due.id == other.id
+                || (run_together(&due.spec, &other.spec) && views.backup_status(due, now_ms()).is_due_at_any_time())
+        })
+    };
+    views
+        .backups
+        .schedules
+        .iter()
+        .filter(|other| other.id != first.id && can_share(other) && is_wanted(other))
+        .collect()
+}
+
 /// Returns the record of a run that a previous daemon has started.
-fn interrupted(node: &BackupAccess, views: &Views, jobs: &BTreeMap<ObjectName, Job>) -> Option<BackupResult> {
+fn interrupted(node: &BackupAccess, views: &Views, jobs: &Jobs) -> Option<BackupResult> {
     for result in views.backups.results.iter() {
         if result.node == node.cluster().about.id
             && result.ended_ms.is_none()
-            && jobs.values().all(|job| job.schedule != result.schedule)
+            && !jobs.contains_key(&result.schedule)
             && let Some(schedule) = views.backups.schedules.iter().find(|schedule| schedule.id == result.schedule)
         {
             return Some(BackupResult { requests: schedule.requests, ..result.clone() });
@@ -99,15 +161,16 @@ fn due<'a>(node: &BackupAccess, views: &'a Views, clock: &mut CheckedClock) -> V
 }
 
 /// Returns `None` until this node has received the credentials.
-fn start(node: &BackupAccess, views: &Views, schedule: &BackupSchedule, work: Work) -> Option<AbortOnDropHandle<()>> {
+fn start(node: &BackupAccess, views: &Views, schedule: &BackupSchedule, work: Work, ticket: Ticket) -> Option<Job> {
     let about = &node.cluster().about;
     let credentials = views.encrypted.open(&schedule.id, &about.id, &*about.vault)?;
     let restic: Restic = serde_json::from_slice(&credentials.0).ok()?;
+    let is_stalled = Arc::clone(&restic.is_stalled);
 
     let span = tracing::info_span!("backup", schedule = schedule.spec.name());
     let task = match work {
-        Work::Backup => tokio::spawn(Run::new(node, views, schedule, restic)?.run_and_record().instrument(span)),
+        Work::Backup => tokio::spawn(Run::new(node, views, schedule, restic)?.run_and_record(ticket).instrument(span)),
         Work::Verification => tokio::spawn(verify::scheduled(node.clone(), schedule.id, restic).instrument(span)),
     };
-    Some(AbortOnDropHandle::new(task))
+    Some(Job { target: schedule.spec.target.clone(), is_stalled, task: AbortOnDropHandle::new(task) })
 }

@@ -14,8 +14,10 @@ use shoal_engine::driver::commands::{Applied, ApplyError};
 use shoal_engine::volumes::inventory::{InventoryRequest, find_restic};
 use shoal_engine::volumes::users;
 
+use super::destination::{OWN_MOUNT, copy_on};
+use super::groups::Groups;
 use super::restic::{INSTALL, Restic};
-use super::target::Target;
+use super::target::{Connection, Prepared, Target};
 use super::{BackupAccess, slots, summary};
 use crate::cluster::ClusterAccess;
 use crate::describe::names::node_name;
@@ -25,6 +27,7 @@ const QUOTED_PASSWORD: &str = "the password of these backups starts and ends wit
                                took from --env-file: shoal adds the quotes, but restic itself needs them too";
 const VERBATIM_VALUES: &str = "these backups open only with the values of --env-file exactly as they are written, with \
                                any quotes, $ and #, which is how releases before 0.4.0 read the file";
+const KEEP_PASSWORD: &str = "keep the password outside the cluster, or you cannot restore";
 /// The shortest time between two verifications.
 const VERIFY_MS_MIN: u64 = 1_000;
 
@@ -45,8 +48,10 @@ pub async fn add_target(node: &BackupAccess, request: AddTarget) -> anyhow::Resu
 
     Restic::check_version().await?;
     let mut warnings = Vec::new();
-    if target.connect(verbatim_env).await? {
-        warnings.push("created a new repository: keep its password outside the cluster, or you cannot restore".into());
+    let connection = target.connect(verbatim_env).await?;
+    let is_empty = !matches!(connection, Connection::Opened);
+    if is_empty {
+        warnings.push(accept_empty(cluster, &mut target, connection).await?);
     }
     if target.has_quoted_password() {
         warnings.push(QUOTED_PASSWORD.to_owned());
@@ -59,22 +64,59 @@ pub async fn add_target(node: &BackupAccess, request: AddTarget) -> anyhow::Resu
 
     // Nothing is stored unless all repositories accept the credentials.
     let mut updates = Vec::new();
+    let mut requested = Vec::new();
     let schedules: Vec<BackupSchedule> = cluster.views().backups.schedules.iter().cloned().collect();
-    for BackupSchedule { spec, .. } in schedules {
+    for BackupSchedule { id, spec, .. } in schedules {
         if spec.target == name {
-            let credentials = target.prepare(spec.volume.as_ref()).await?;
-            updates.push(Command::Backup(BackupCommand::WriteSchedule { spec, credentials }));
+            let Prepared { credentials, is_new } = target.prepare(cluster, spec.volume.as_ref()).await?;
+            // New credentials need no backup, but new storage does.
+            if is_new || is_empty {
+                requested.push((id, spec.name()));
+            }
+            updates.push(BackupCommand::WriteSchedule { spec, credentials });
         }
     }
 
     let mut applied = cluster.apply(target.write()?).await?;
-    for update in updates {
-        applied = cluster.apply(update).await?;
+    for command in updates.into_iter().chain(requested.iter().map(|(id, _)| BackupCommand::Run(*id))) {
+        applied = cluster.apply(Command::Backup(command)).await?;
     }
-    Ok(changed(cluster, applied, warnings, |spec| spec.target == name))
+    Ok(changed(cluster, applied, warnings, |spec| requested.iter().any(|(_, name)| *name == spec.name())))
 }
 
-/// Adds or replaces a schedule, and requests a backup.
+/// Handles a location without a repository, and returns a warning.
+///
+/// The location may be mistyped, so the first schedule creates the repository. It is created now only if a schedule
+/// needs it, or if nothing else can show that the credentials work and this is not the empty cluster of a recovery.
+async fn accept_empty(cluster: &ClusterAccess, target: &mut Target, connection: Connection) -> anyhow::Result<String> {
+    let views = cluster.views();
+    let location = target.location();
+    if views.backups.targets.get(target.name.as_str()).is_some_and(|known| known.location == location) {
+        ensure!(
+            !Target::select(cluster, &views, Some(target.name.as_str()), None)?.is_created(),
+            "cannot find the backups in {location}: check the storage and the credentials, or start again with `shoal \
+             backup target rm --force {}`",
+            target.name
+        );
+    }
+
+    let has_schedules = views.backups.schedules.iter().any(|schedule| schedule.spec.target == target.name);
+    let is_in_use = !views.services.is_empty() || !views.volumes.is_empty();
+    let is_doubtful = matches!(connection, Connection::Unknown(_));
+    // A manager with an earlier release expects the repository.
+    if has_schedules || (is_doubtful && is_in_use) || views.upgrade.rules() < Rules::V18 {
+        target.create().await?;
+        return Ok(format!("created a new repository: {KEEP_PASSWORD}"));
+    }
+
+    let found = match connection {
+        Connection::Unknown(error) => format!("{error:#}"),
+        Connection::Opened | Connection::Empty => format!("{location} has no backups"),
+    };
+    Ok(format!("{found}. The first schedule creates a repository there: {KEEP_PASSWORD}"))
+}
+
+/// Adds or replaces a schedule. It requests a backup only if the repository has none from this schedule.
 pub async fn add_schedule(node: &BackupAccess, request: AddSchedule) -> anyhow::Result<Changed> {
     let cluster = node.cluster();
     check_ready(cluster)?;
@@ -94,7 +136,7 @@ pub async fn add_schedule(node: &BackupAccess, request: AddSchedule) -> anyhow::
     let views = cluster.views();
     let volume = volume_of(&selection)?;
     let holder = volume.as_ref().map(|name| holder_of(&views, name)).transpose()?;
-    let target = Target::select(cluster, &views, selection.target.as_deref(), volume.as_ref())?;
+    let mut target = Target::select(cluster, &views, selection.target.as_deref(), volume.as_ref())?;
     let mut warnings = check_installed(node, holder).await?;
     warnings.extend(shoal_api::cron::surprise(&cron, timezone.as_deref(), now_ms()));
 
@@ -102,14 +144,25 @@ pub async fn add_schedule(node: &BackupAccess, request: AddSchedule) -> anyhow::
         warnings.push(QUOTED_PASSWORD.to_owned());
     }
 
-    let credentials = target.prepare(volume.as_ref()).await?;
-    let mut spec = BackupSpec { target: target.name, volume, cron, timezone, keep, pause_ms, verify_ms };
+    let mut spec = BackupSpec { target: target.name.clone(), volume, cron, timezone, keep, pause_ms, verify_ms };
     let name = spec.name();
+    slots::wait_for_turn(node, &name).await;
+    let Prepared { credentials, is_new } = target.prepare(cluster, spec.volume.as_ref()).await?;
+
+    let views = cluster.views();
     let current = views.backups.schedules.get(&name);
     spec.verify_ms = verify_ms.or(current.and_then(|current| current.spec.verify_ms));
+    if let (Some(volume), Some(holder)) = (&spec.volume, holder) {
+        warnings.extend(warn_about_volume(node, &spec, volume, holder).await);
+    }
 
     let adds_volume = spec.volume.is_some() && current.is_none();
-    let applied = cluster.apply(Command::Backup(BackupCommand::WriteSchedule { spec, credentials })).await?;
+    let mut applied = cluster.apply(Command::Backup(BackupCommand::WriteSchedule { spec, credentials })).await?;
+    if let Some(current) = current
+        && (is_new || views.backup_status(current, now_ms()).last_success().is_none())
+    {
+        applied = cluster.apply(Command::Backup(BackupCommand::Run(current.id))).await?;
+    }
     if adds_volume {
         warnings.extend(request_state_backups(cluster).await);
         // A slot that is added right after this command must count as new.
@@ -118,6 +171,28 @@ pub async fn add_schedule(node: &BackupAccess, request: AddSchedule) -> anyhow::
         }
     }
     Ok(changed(cluster, applied, warnings, |spec| spec.name() == name))
+}
+
+/// Says what would keep the backups of a volume from being restored.
+async fn warn_about_volume(node: &BackupAccess, spec: &BackupSpec, name: &VolumeName, holder: NodeId) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if copy_on(node, name, holder).await.is_ok_and(|copy| copy.has_own_mount) {
+        warnings.push(format!("volume {name} {OWN_MOUNT}"));
+    }
+
+    let views = node.cluster().views();
+    let mut groups = Groups::of(&views);
+    groups.schedules.retain(|other| other.name() != spec.name());
+    groups.schedules.push(spec);
+    for other in &groups.companions(name) - &groups.partners(name) {
+        if groups.schedules_of(&other).next().is_some() {
+            warnings.push(format!(
+                "one task mounts the volumes {name} and {other}: their backups show the same instant only while their \
+                 schedules have the same target, times and --pause"
+            ));
+        }
+    }
+    warnings
 }
 
 /// Requests backups of the cluster's state, because a restore finds only the volumes that it lists. Returns a warning

@@ -10,7 +10,7 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::io::BackupCommand;
 use shoal_cluster::knowledge::Step;
 use shoal_cluster::rules::Rules;
-use shoal_cluster::{Command, ObjectId, Views};
+use shoal_cluster::{Command, NodeId, ObjectId, Views};
 
 use super::BackupAccess;
 use super::setup::request_state_backups;
@@ -42,14 +42,30 @@ pub(super) async fn run(node: &BackupAccess) {
             continue;
         }
 
-        let members = views.members.iter().map(|member| member.id);
-        let earlier = members.filter(|id| *id < own && views.is_manager(id) && is_up(&views, id)).count();
-        if due_since.get_or_insert_with(Instant::now).elapsed() >= TURN * earlier as u32
+        if due_since.get_or_insert_with(Instant::now).elapsed() >= TURN * earlier_managers(&views, own)
             && let Err(error) = extend(node).await
         {
             tracing::warn!(error = format!("{error:#}"), "cannot schedule the backups of a new slot");
             tokio::time::sleep(TURN).await;
         }
+    }
+}
+
+fn earlier_managers(views: &Views, own: NodeId) -> u32 {
+    let members = views.members.iter().map(|member| member.id);
+    members.filter(|id| *id < own && views.is_manager(id) && is_up(views, id)).count() as u32
+}
+
+/// Waits while another manager has its turn to add this schedule, because only one may create its repository.
+pub(super) async fn wait_for_turn(node: &BackupAccess, schedule: &str) {
+    let since = Instant::now();
+    loop {
+        let views = node.cluster().views();
+        let is_pending = extensions(&views).iter().flat_map(|one| &one.added).any(|spec| spec.name() == schedule);
+        if !is_pending || since.elapsed() >= TURN * earlier_managers(&views, node.cluster().about.id) {
+            return;
+        }
+        tokio::time::sleep(INTERVAL).await;
     }
 }
 
@@ -60,8 +76,12 @@ pub(super) async fn extend(node: &BackupAccess) -> anyhow::Result<()> {
     for Extension { added, known_slots, outdated } in extensions(&views) {
         let adds_volume = !added.is_empty();
         for spec in added {
-            let target = Target::select(cluster, &views, Some(spec.target.as_str()), None)?;
-            let credentials = target.prepare(spec.volume.as_ref()).await?;
+            let mut target = Target::select(cluster, &views, Some(spec.target.as_str()), None)?;
+            let credentials = target.prepare(cluster, spec.volume.as_ref()).await?.credentials;
+            // An operator may have added the schedule meanwhile, with other options.
+            if cluster.views().backups.schedules.get(&spec.name()).is_some() {
+                continue;
+            }
             tracing::info!(schedule = spec.name(), "scheduling the backups of a new slot");
             cluster.apply(Command::Backup(BackupCommand::WriteSchedule { spec, credentials })).await?;
         }

@@ -23,6 +23,7 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
 use shoal_cluster::intent::model::service::{Mode, RestartCondition, Service, ServiceSpec};
 use shoal_cluster::reports::task::TaskState;
+use shoal_engine::volumes::Marks;
 
 use self::encoding::{Encoded, Secret};
 use self::nodes::SavedNode;
@@ -51,6 +52,8 @@ struct State {
     settings: Settings,
     targets: Vec<Target>,
     schedules: Vec<Encoded<BackupSchedule>>,
+    /// The backups in all targets that this state includes, as in the manifest of a volume.
+    marks: Marks,
 }
 
 /// A secret or a config.
@@ -79,12 +82,12 @@ struct SavedVolume {
 }
 
 /// Captures the state as the manifest, and the images of its services as the archive.
-pub(super) async fn capture(node: &BackupAccess) -> anyhow::Result<Contents> {
-    let views = node.cluster().views();
-    let mut state = tokio::task::block_in_place(|| State::of(node.cluster(), &views))?;
+pub(super) async fn capture(node: &BackupAccess, views: &Views, marks: Marks) -> anyhow::Result<Contents> {
+    let mut state = tokio::task::block_in_place(|| State::of(node.cluster(), views))?;
+    state.marks = marks;
 
     let used = state.services.iter().map(|service| service.spec.0.task.image.clone()).collect();
-    let collected = images::collect(node, &views, used).await;
+    let collected = images::collect(node, views, used).await;
     state.images = collected.images;
     state.omissions = collected.omissions;
 
@@ -121,9 +124,7 @@ impl State {
             let has_backup = last_of_volume(views, name, now_ms()).is_some();
             state.volumes.insert(name.clone(), SavedVolume { node: node_name(views, holder), has_backup });
         }
-        for target in views.backups.targets.iter() {
-            state.targets.push(Target::select(cluster, views, Some(target.name.as_str()), None)?);
-        }
+        state.targets = Target::all(cluster, views)?;
         Ok(state)
     }
 

@@ -16,6 +16,7 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::plan::backups::Status;
 
 use super::ERROR_BYTES_MAX;
+use super::groups::Groups;
 use crate::describe::names::node_name;
 use crate::volumes::inventories::is_up;
 
@@ -117,8 +118,9 @@ pub fn age_of_volume(views: &Views, volume: &VolumeName, now_ms: u64) -> String 
 
 /// Returns the command that restores a lost volume, if the volume has a backup.
 pub fn restore_command(views: &Views, volume: &VolumeName, now_ms: u64) -> Option<String> {
-    let (_, schedule) = last_of_volume(views, volume, now_ms)?;
-    Some(format!("shoal backup restore --force --from {} {volume}", schedule.spec.target))
+    last_of_volume(views, volume, now_ms)?;
+    let lost = Groups::of(views).partners(volume);
+    Some(format!("shoal backup restore --force {}", lost.iter().map(VolumeName::as_str).collect::<Vec<_>>().join(" ")))
 }
 
 pub fn ago(time_ms: u64, now_ms: u64) -> String {

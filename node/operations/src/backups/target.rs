@@ -14,17 +14,23 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::io::BackupCommand;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Command, Views, hash};
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::restic::{Failure, QUICK, Restic, password_in};
+use super::restic::{Failure, Restic, password_in};
 use crate::cluster::ClusterAccess;
 use crate::describe::names::hex;
 
 /// The variables that would override the location or the password.
 const RESERVED_PREFIXES: [&str; 3] = ["RESTIC_REPOSITORY", "RESTIC_PASSWORD", "RESTIC_KEY_HINT"];
 
+pub(super) const NO_TARGET: &str = "there is no backup target: add one with `shoal backup target add NAME REPOSITORY`";
+
 /// The time limit for opening a repository that may not be there.
 const PROBE_MAX: Duration = Duration::from_secs(30);
+
+/// Two calls of `restic init` at the same time both succeed, and leave a key that does not open the repository.
+static CREATION: Mutex<()> = Mutex::const_new(());
 
 /// A decrypted target. It is stored as JSON.
 #[derive(Clone, Serialize, Deserialize)]
@@ -32,12 +38,29 @@ pub(super) struct Target {
     pub(super) name: ObjectName,
     root: Restic,
     /// The ID of the cluster's repository. Workers do not know it, so they cannot guess the password quickly.
+    /// It is empty until that repository exists.
     salt: String,
+}
+
+/// The result of looking for the repository of the cluster's state.
+pub(super) enum Connection {
+    Opened,
+    /// The location is known to have no repository.
+    Empty,
+    /// The location has no repository, or cannot be reached. restic does not always tell which.
+    Unknown(anyhow::Error),
+}
+
+/// A repository that is ready for a schedule.
+pub(super) struct Prepared {
+    /// The credentials for the node that runs the backups.
+    pub(super) credentials: Plain,
+    pub(super) is_new: bool,
 }
 
 /// The output of `restic cat config`.
 #[derive(Deserialize)]
-struct Config {
+pub(super) struct Config {
     id: String,
 }
 
@@ -80,26 +103,56 @@ impl Target {
         })
     }
 
-    /// Opens or creates the repository of the cluster's state. Returns `true` if it is new.
+    /// Opens the repository of the cluster's state, and creates nothing. Fails if the password is wrong.
     ///
     /// Releases before 0.4.0 kept the quotes in a file of variables, so a repository may need them in its password.
-    pub(super) async fn connect(&mut self, verbatim_env: BTreeMap<String, String>) -> anyhow::Result<bool> {
-        let error = match open_or_create(&self.repository(None)).await {
-            Ok((config, is_new)) => {
-                self.salt = config.id;
-                return Ok(is_new);
+    pub(super) async fn connect(&mut self, verbatim_env: BTreeMap<String, String>) -> anyhow::Result<Connection> {
+        let repository = self.repository(None);
+        let error = match open(&repository).await {
+            Ok(Config { id }) => {
+                self.salt = id;
+                return Ok(Connection::Opened);
             }
             Err(error) => error.context(format!("cannot open {}", self.location())),
         };
 
+        let failure = error.downcast_ref::<Failure>();
+        let exists = failure.is_some() && is_found(&repository).await?;
         for root in self.earlier_readings(verbatim_env) {
             let earlier = Self { root, ..self.clone() };
-            if let Ok(Config { id }) = open(&earlier.repository(None)).await {
+            if (exists || earlier.root.env != self.root.env)
+                && let Ok(Config { id }) = open(&earlier.repository(None)).await
+            {
                 *self = Self { salt: id, ..earlier };
-                return Ok(false);
+                return Ok(Connection::Opened);
             }
         }
-        Err(error)
+
+        if exists {
+            Err(error)
+        } else if failure.is_some_and(|failure| self.is_path() || failure.is_missing_repository()) {
+            Ok(Connection::Empty)
+        } else {
+            Ok(Connection::Unknown(error))
+        }
+    }
+
+    /// Opens or creates the repository of the cluster's state.
+    pub(super) async fn create(&mut self) -> anyhow::Result<()> {
+        let _turn = CREATION.lock().await;
+        let repository = self.repository(None);
+        self.salt = match open(&repository).await {
+            Ok(config) => config.id,
+            Err(error) => {
+                init(&repository, &error).await.with_context(|| format!("cannot open {}", self.location()))?.id
+            }
+        };
+        Ok(())
+    }
+
+    /// Returns `true` if the repository of the cluster's state has ever been opened.
+    pub(super) fn is_created(&self) -> bool {
+        !self.salt.is_empty()
     }
 
     fn earlier_readings(&self, mut verbatim_env: BTreeMap<String, String>) -> Vec<Restic> {
@@ -137,17 +190,23 @@ impl Target {
         open(&self.repository(None)).await.map(drop)
     }
 
-    /// Returns `true` if opening a repository has failed with `error` because the repository does not exist.
-    pub(super) async fn lacks(&self, repository: &Restic, error: &anyhow::Error) -> bool {
-        // Older versions of restic have no exit code for this, but a path can be checked directly.
-        let is_missing = if self.is_path() {
-            matches!(tokio::fs::try_exists(repository.location.trim_start_matches("local:")).await, Ok(false))
-        } else {
-            error.downcast_ref::<Failure>().is_some_and(Failure::is_missing_repository)
-        };
+    /// Returns `true` if a repository does not exist.
+    pub(super) async fn lacks(&self, repository: &Restic) -> bool {
+        // Storage that is away looks the same, but also lacks the cluster's repository.
+        matches!(is_found(repository).await, Ok(false)) && (!self.is_created() || self.probe().await.is_ok())
+    }
 
-        // Storage that is not mounted looks the same, but also lacks the cluster's repository.
-        is_missing && self.probe().await.is_ok()
+    /// Returns the names of the targets in which `volume` has a schedule, or else of all targets.
+    pub(super) fn names<'a>(views: &'a Views, volume: Option<&VolumeName>) -> Vec<&'a str> {
+        let scheduled = views.backups.schedules.iter().filter(|schedule| schedule.spec.volume.as_ref() == volume);
+        let names: Vec<&str> = scheduled.map(|schedule| schedule.spec.target.as_str()).collect();
+        if names.is_empty() { views.backups.targets.iter().map(|target| target.name.as_str()).collect() } else { names }
+    }
+
+    /// Decrypts all targets.
+    pub(super) fn all(cluster: &ClusterAccess, views: &Views) -> anyhow::Result<Vec<Self>> {
+        let targets = views.backups.targets.iter();
+        targets.map(|target| Self::select(cluster, views, Some(target.name.as_str()), None)).collect()
     }
 
     /// Decrypts a target. Without a name, it selects the only target that can have backups of `volume`.
@@ -157,15 +216,10 @@ impl Target {
         name: Option<&str>,
         volume: Option<&VolumeName>,
     ) -> anyhow::Result<Self> {
-        let scheduled = views.backups.schedules.iter().filter(|schedule| schedule.spec.volume.as_ref() == volume);
-        let mut names: Vec<&str> = scheduled.map(|schedule| schedule.spec.target.as_str()).collect();
-        if names.is_empty() {
-            names = views.backups.targets.iter().map(|target| target.name.as_str()).collect();
-        }
-
+        let names = Self::names(views, volume);
         let name = match (name, names.as_slice()) {
             (Some(name), _) | (None, &[name]) => name,
-            (None, []) => bail!("there is no backup target: add one with `shoal backup target add NAME REPOSITORY`"),
+            (None, []) => bail!(NO_TARGET),
             (None, _) => bail!("there are several backup targets ({}): choose one with --target", names.join(", ")),
         };
         let stored = views.backups.targets.get(name);
@@ -184,7 +238,7 @@ impl Target {
 
     /// Returns `true` if both targets lead to the same repositories, perhaps through different addresses.
     pub(super) fn is_same_storage(&self, other: &Self) -> bool {
-        self.salt == other.salt
+        if self.is_created() { self.salt == other.salt } else { self.location() == other.location() }
     }
 
     /// Returns the location without its credentials.
@@ -212,45 +266,64 @@ impl Target {
         Restic { location: format!("{root}{separator}{folder}"), ..self.root.clone() }
     }
 
-    /// Prepares a repository for scheduled backups, and returns the credentials for the node that runs them.
-    pub(super) async fn prepare(&self, volume: Option<&VolumeName>) -> anyhow::Result<Plain> {
+    /// Prepares a repository for scheduled backups. The first schedule of a target also creates the target's storage.
+    pub(super) async fn prepare(
+        &mut self,
+        cluster: &ClusterAccess,
+        volume: Option<&VolumeName>,
+    ) -> anyhow::Result<Prepared> {
+        if !self.is_created() {
+            self.create().await?;
+            cluster.apply(self.write()?).await?;
+        }
+
         let shared = self.repository(volume);
-        let Some(name) = volume else { return Ok(Plain(serde_json::to_vec(&shared)?)) };
-        let opened = open_or_create(&shared).await;
-        let (_, is_new) = opened.with_context(|| format!("cannot open the repository of volume {name}"))?;
+        let Some(name) = volume else {
+            return Ok(Prepared { credentials: Plain(serde_json::to_vec(&shared)?), is_new: false });
+        };
+
+        let _turn = CREATION.lock().await;
+        let not_opened = open(&shared).await.err();
+        if let Some(error) = &not_opened {
+            // An empty mount point must not get a repository.
+            self.probe().await.with_context(|| format!("cannot open {}: is its storage there?", self.location()))?;
+            init(&shared, error).await.with_context(|| format!("cannot open the repository of volume {name}"))?;
+        }
 
         // The password is derived, because a random one would add a key each time, and restic tries at most 20 keys.
         let inputs = [self.salt.as_bytes(), shared.password.as_bytes(), name.as_str().as_bytes()];
         let mut own = Restic { password: hex(&hash::digest("backup-password", &inputs)), ..shared.clone() };
-        if !is_new {
-            own.key = current_key(&own).await.ok();
+        let is_new = not_opened.is_some();
+        if is_new || open(&own).await.is_err() {
+            shared.run(&["key", "add", "--new-password-file", "/dev/stdin"], own.password.as_bytes()).await?;
         }
-        if own.key.is_none() {
-            shared.run(&["key", "add", "--new-password-file", "/dev/stdin"], own.password.as_bytes(), QUICK).await?;
-            own.key = Some(current_key(&own).await?);
-        }
-        Ok(Plain(serde_json::to_vec(&own)?))
+
+        // The ID of the key only saves time, and older versions of restic cannot list keys in a locked repository.
+        own.key = current_key(&own).await.ok();
+        Ok(Prepared { credentials: Plain(serde_json::to_vec(&own)?), is_new })
     }
+}
+
+pub(super) async fn open(restic: &Restic) -> anyhow::Result<Config> {
+    soon(restic.query(&["cat", "config"])).await
+}
+
+async fn is_found(restic: &Restic) -> anyhow::Result<bool> {
+    soon(restic.is_found()).await
 }
 
 /// Newer versions of restic keep trying for many minutes if the storage or its bucket is missing.
-async fn open(restic: &Restic) -> anyhow::Result<Config> {
-    let answer = timeout(PROBE_MAX, restic.query(&["cat", "config"])).await;
+async fn soon<T>(question: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let answer = timeout(PROBE_MAX, question).await;
     answer.with_context(|| format!("the storage has not answered within {} s", PROBE_MAX.as_secs()))?
 }
 
-/// Also returns `true` if the repository is new. restic never initialises an existing repository again.
-async fn open_or_create(restic: &Restic) -> anyhow::Result<(Config, bool)> {
-    let not_opened = match open(restic).await {
-        Ok(config) => return Ok((config, false)),
-        Err(error) => error,
-    };
-
-    // Before version 0.17, restic has the same exit code for a missing repository and for a wrong password.
-    if let Err(not_created) = restic.run(&["init"], &[], QUICK).await {
+/// Creates a repository that could not be opened. restic never initialises an existing repository again.
+async fn init(restic: &Restic, not_opened: &anyhow::Error) -> anyhow::Result<Config> {
+    if let Err(not_created) = restic.run(&["init"], &[]).await {
         bail!("{not_opened}\nA new repository cannot be created there either: {not_created}");
     }
-    Ok((restic.query(&["cat", "config"]).await?, true))
+    open(restic).await
 }
 
 async fn current_key(restic: &Restic) -> anyhow::Result<String> {

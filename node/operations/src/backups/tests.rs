@@ -4,10 +4,11 @@ use shoal_api::backups::Retention;
 use shoal_api::timestamp::rfc3339;
 use shoal_cluster::intent::model::backups::BackupMark;
 use shoal_cluster::intent::model::volume::Identity;
+use shoal_engine::volumes::Marks;
 
 use super::catalog::{ARCHIVE, Backup, Catalog, MANIFEST, Origin, Snapshot};
-use super::choice::{CHOICE, Choice, HOST};
-use super::lineage::{Memory, WithoutMarks, random_name};
+use super::choice::{CHOICE, Choice, Fork, HOST};
+use super::lineage::{Descent, Memory, WithoutMarks, descent, random_name};
 use super::retention::{self, Policy};
 
 const DAY_MS: u64 = 86_400_000;
@@ -42,13 +43,18 @@ impl Repository {
     fn store(&mut self, id: String, host: &str, path: &str, tags: &str) {
         let tags = Some(tags.split(',').map(str::to_owned).collect());
         let time = rfc3339(self.day * DAY_MS);
-        self.snapshots.push(Snapshot { id, time, hostname: host.to_owned(), paths: vec![path.to_owned()], tags });
+        let paths = vec![path.to_owned()];
+        self.snapshots.push(Snapshot { id, original: None, time, hostname: host.to_owned(), paths, tags });
     }
 
     fn store_backup(&mut self, name: &str, cluster: &str, tags: &str) {
         self.day += 1;
         self.store(id(name), cluster, ARCHIVE, tags);
-        self.store(format!("manifest of {name}"), cluster, MANIFEST, &Backup::manifest_tags(&id(name), 1));
+        let tags = match self.snapshots.last().unwrap().tag("token") {
+            Some(token) => Backup::manifest_tags(&id(name), 1, token),
+            None => format!("completes={},bytes=1", id(name)),
+        };
+        self.store(format!("manifest of {name}"), cluster, MANIFEST, &tags);
     }
 
     /// Makes a backup as release 0.3.0 did.
@@ -59,7 +65,8 @@ impl Repository {
     /// Makes a backup that keeps only the last one, and returns what the data remembers afterwards.
     fn back_up(&mut self, name: &str, memory: &Memory) -> Memory {
         let origin = origin("own", 0);
-        let position = memory.next(&self.catalog(), &origin, random_name());
+        let mut position = memory.next(&self.catalog(), &origin, random_name());
+        position.mark.token = format!("capture-{name}");
         self.store_backup(name, "own", &Backup::archive_tags(&origin, &position));
 
         let catalog = self.catalog();
@@ -74,7 +81,8 @@ impl Repository {
 
     fn choose(&mut self, name: &str, successor: Option<&str>) {
         let catalog = self.catalog();
-        let choice = Choice::new(&catalog, catalog.find(&id(name)).unwrap(), successor);
+        let restored = catalog.find(&id(name)).unwrap();
+        let choice = Choice::new(&catalog, restored, successor.map(|branch| Fork { branch, restored }));
         self.store(random_name(), HOST, CHOICE, &choice.tags());
     }
 
@@ -102,7 +110,65 @@ fn archive_without_a_manifest_is_no_backup() {
     repository.snapshots.retain(|snapshot| snapshot.id != id("a") && snapshot.id != "manifest of c");
 
     repository.assert_has("b", Some("b"));
-    assert_eq!(repository.catalog().leftovers("own"), ["manifest of a".to_owned(), id("c")]);
+    assert_eq!(repository.catalog().unpaired().count(), 3);
+}
+
+#[test]
+fn backups_survive_new_ids() {
+    let mut repository = Repository::default();
+    repository.back_up_unmarked("a", 0);
+    repository.back_up("b", &Memory::default());
+
+    // restic records the previous ID when it copies or tags a snapshot. A later repair overwrites that record.
+    for (prefix, expected) in [("x", "xa xb"), ("y", "yxb")] {
+        for snapshot in &mut repository.snapshots {
+            snapshot.original = Some(snapshot.id.clone());
+            snapshot.id.insert_str(0, prefix);
+        }
+        assert_eq!(repository.state().0, expected);
+        assert!(repository.catalog().find(&id("b")).is_ok());
+    }
+}
+
+#[test]
+fn only_the_untouched_archive_of_the_failed_run_is_interrupted() {
+    let mut repository = Repository::default();
+    let lost = repository.back_up("a", &Memory::default()).own.unwrap();
+    let failed = repository.back_up("b", &Memory::default()).own.unwrap();
+    assert!(repository.catalog().interrupted(&failed).is_none());
+
+    repository.snapshots.retain(|snapshot| snapshot.paths == [ARCHIVE]);
+    repository.snapshots[0].original = Some(id("earlier"));
+    assert_eq!(repository.catalog().interrupted(&failed).unwrap().id, id("b"));
+    assert!(repository.catalog().interrupted(&lost).is_none());
+}
+
+#[test]
+fn numbers_of_two_targets_are_not_compared() {
+    let start =
+        Memory { own: Some(BackupMark { branch: "same".to_owned(), ..Default::default() }), ..Memory::default() };
+    let [mut near, mut far] = [Repository::default(), Repository::default()];
+    let sunday = near.back_up("sunday", &start);
+    let monday = near.back_up("monday", &sunday).own.unwrap();
+    let friday = far.back_up("friday", &start).own.unwrap();
+
+    let [near, far] = [near, far].map(|repository| repository.catalog().tips().next().unwrap().clone());
+    let of_monday = Marks::from([("near".to_owned(), monday.clone()), ("far".to_owned(), start.own.unwrap())]);
+    let of_friday = Marks::from([("near".to_owned(), monday), ("far".to_owned(), friday)]);
+    assert_eq!(descent(&near, &of_monday, &far, "far"), None);
+    assert_eq!(descent(&far, &of_friday, &near, "near"), Some(Descent::Named));
+}
+
+#[test]
+fn restore_from_another_target_replaces_the_newest_backup() {
+    let [mut near, mut far] = [Repository::default(), Repository::default()];
+    near.back_up("good", &Memory::default());
+    far.back_up("bad", &Memory::default());
+    let [restored, tip] = [&near, &far].map(|repository| repository.catalog().tips().next().unwrap().clone());
+
+    let choice = Choice::new(&far.catalog(), &tip, Some(Fork { branch: "next", restored: &restored }));
+    far.store(random_name(), HOST, CHOICE, &choice.tags());
+    assert!(far.catalog().is_replaced(&tip));
 }
 
 #[test]
@@ -122,7 +188,8 @@ fn older_or_empty_copy_starts_a_branch() {
 
     let catalog = repository.catalog();
     let next = old.next(&catalog, &origin("own", 0), random_name());
-    assert_eq!(old.left_behind(&catalog, &next).map(name).as_deref(), Some("b"));
+    assert_eq!(old.left_behind(&catalog, "own", &next).map(name).as_deref(), Some("b"));
+    assert_eq!(old.left_behind(&catalog, "original of a copy", &next), None);
 
     let old = repository.back_up("c", &old);
     repository.back_up("d", &old);

@@ -8,8 +8,13 @@ use shoal_cluster::ObjectId;
 use super::catalog::Backup;
 use super::restic::Restic;
 use super::setup::{check_ready, selects, volume_of};
-use super::target::Target;
+use super::target::{self, Target};
 use super::{BackupAccess, findings};
+
+/// The context of a failed verification that says nothing about the backups.
+#[derive(Debug, thiserror::Error)]
+#[error("the storage cannot be reached")]
+struct Unreachable;
 
 /// Verifies the backups in the target of each selected schedule, or in the selected target if it has no schedule.
 pub async fn selected(node: &BackupAccess, selection: &Selection) -> anyhow::Result<Vec<Verified>> {
@@ -50,27 +55,37 @@ pub(super) async fn scheduled(node: BackupAccess, schedule: ObjectId, restic: Re
 async fn verify(node: &BackupAccess, schedule: Option<ObjectId>, restic: &Restic) -> anyhow::Result<Vec<Backup>> {
     debug_assert!(restic.cache.is_none(), "a cache would hide damage in the storage");
 
-    let runs_before = node.cluster().views().backups.results.clone();
-    let mut result = read_newest(node, schedule, restic).await;
-
-    // Reading takes no lock, so the cleanup of a backup on another node can move the data away.
-    let runs = node.cluster().views().backups.results.clone();
-    if result.is_err() && (runs != runs_before || runs.iter().any(|run| run.ended_ms.is_none())) {
-        result = read_newest(node, schedule, restic).await;
+    // Reading takes no lock, so the cleanup of a backup on another node can move the data away. The storage can also
+    // have been away for a moment. Only a repeated failure in a repository that opens is damage.
+    let mut result = attempt(node, schedule, restic).await;
+    if result.as_ref().is_err_and(|error| !error.is::<Unreachable>()) {
+        result = attempt(node, schedule, restic).await;
     }
 
     if let Some(schedule) = schedule {
-        let error = result.as_ref().err().map(|error| node.describe_error(error));
         findings::record(node, schedule, |findings| {
             findings.checked_ms = Some(now_ms());
-            if error.is_none() {
-                findings.verified_ms = findings.checked_ms;
+            match &result {
+                Ok(_) => {
+                    findings.verified_ms = findings.checked_ms;
+                    findings.error = None;
+                }
+                Err(error) if error.is::<Unreachable>() => {
+                    tracing::warn!(error = format!("{error:#}"), "cannot verify a backup");
+                }
+                Err(error) => findings.error = Some(node.describe_error(error)),
             }
-            findings.error = error;
         })
         .await;
     }
     result
+}
+
+async fn attempt(node: &BackupAccess, schedule: Option<ObjectId>, restic: &Restic) -> anyhow::Result<Vec<Backup>> {
+    match read_newest(node, schedule, restic).await {
+        Err(error) if target::open(restic).await.is_err() => Err(error.context(Unreachable)),
+        result => result,
+    }
 }
 
 async fn read_newest(node: &BackupAccess, schedule: Option<ObjectId>, restic: &Restic) -> anyhow::Result<Vec<Backup>> {

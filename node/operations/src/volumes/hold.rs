@@ -1,10 +1,8 @@
 //! The manager's side of a hold, which keeps the tasks of another node away from volumes during a move or restore.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_cluster::NodeId;
-use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_engine::tasks::{HoldMessage, Session, SessionInput, SessionOutput, StorageRequest, TaskError};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
@@ -42,13 +40,9 @@ pub(crate) struct Hold {
 }
 
 impl Hold {
-    /// Asks a node to stop its tasks that mount these volumes.
-    pub(crate) async fn begin(
-        cluster: &ClusterAccess,
-        at: NodeId,
-        names: BTreeSet<VolumeName>,
-    ) -> Result<Self, HoldError> {
-        let session = (cluster.task_router)(at).storage(StorageRequest::Hold(names)).await?;
+    /// Sends a request that lasts as long as its session, such as [`StorageRequest::Hold`].
+    pub(crate) async fn begin(cluster: &ClusterAccess, at: NodeId, request: StorageRequest) -> Result<Self, HoldError> {
+        let session = (cluster.task_router)(at).storage(request).await?;
         let input = session.input.clone();
         let renewing = tokio::spawn(async move {
             while input.send(SessionInput::Data(HoldMessage::Renew.bytes())).await.is_ok() {
@@ -58,7 +52,7 @@ impl Hold {
         Ok(Self { session, renewing: AbortOnDropHandle::new(renewing) })
     }
 
-    /// Waits until the tasks have exited.
+    /// Waits until the tasks have exited, or until the backups are suspended.
     pub(crate) async fn stopped(&mut self) -> Result<(), HoldError> {
         timeout(STOP_MAX, self.acknowledged()).await.map_err(|_| HoldError::StillRunning)?
     }

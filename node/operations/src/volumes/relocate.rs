@@ -142,7 +142,7 @@ impl Move {
         self.progress("stopping the tasks that mount the volumes".to_owned());
         for (from, names) in plan.sources() {
             if is_supported(&views, &from) {
-                self.holds.push(Hold::begin(&self.node.cluster, from, names).await?);
+                self.holds.push(Hold::begin(&self.node.cluster, from, StorageRequest::Hold(names)).await?);
             }
         }
         for hold in &mut self.holds {

@@ -65,6 +65,22 @@ pub async fn send(
     archive: impl Stream<Item = io::Result<Bytes>>,
     confirm: impl FnOnce() -> Result<(), TransferError>,
 ) -> Result<(), TransferError> {
+    let staged = stage(session, archive).await?;
+    confirm()?;
+    staged.commit().await
+}
+
+/// An import that lacks only its last bytes. The node discards it if this value is dropped.
+pub(crate) struct Staged {
+    session: Session,
+    held: Bytes,
+}
+
+/// Sends almost all of an archive to an import session, and leaves the volume unchanged.
+pub(crate) async fn stage(
+    session: Session,
+    archive: impl Stream<Item = io::Result<Bytes>>,
+) -> Result<Staged, TransferError> {
     let mut archive = std::pin::pin!(archive);
 
     // Hold back the last bytes, so that an archive whose source fails at the very end is not accepted as complete.
@@ -76,20 +92,26 @@ pub async fn send(
         held = [held, piece].concat().into();
         while held.len() >= 2 * PIECE_BYTES_MAX {
             if session.input.send(SessionInput::Data(held.split_to(length))).await.is_err() {
-                return finish(session).await;
+                finish(session).await?;
+                return Err(io::Error::other("the node has ended the import before the end of the archive").into());
             }
             length = PIECE_BYTES_MAX;
         }
     }
+    Ok(Staged { session, held })
+}
 
-    confirm()?;
-    let last = held.chunks(PIECE_BYTES_MAX).map(|piece| SessionInput::Data(held.slice_ref(piece)));
-    for input in last.chain([SessionInput::End]) {
-        // If sending fails, the session's output contains the reason.
-        let _ = session.input.send(input).await;
+impl Staged {
+    /// Replaces the contents of the volume.
+    pub(crate) async fn commit(self) -> Result<(), TransferError> {
+        let Self { session, held } = self;
+        let last = held.chunks(PIECE_BYTES_MAX).map(|piece| SessionInput::Data(held.slice_ref(piece)));
+        for input in last.chain([SessionInput::End]) {
+            // If sending fails, the session's output contains the reason.
+            let _ = session.input.send(input).await;
+        }
+        finish(session).await
     }
-
-    finish(session).await
 }
 
 /// Returns an error if the volume is a share, or if a task uses it or is about to.

@@ -92,7 +92,7 @@ pub(super) fn have_backups_diverged(events: &[Event]) -> bool {
 
 pub(super) fn backups_keep_their_rows(before: &[Event], event: &Event) -> Vec<String> {
     match event {
-        Event::Backups(backups) => retention_keeps_enough(before, backups),
+        Event::Backups(target, backups) => retention_keeps_enough(before, target, backups),
         // A worker cannot have changed the cluster's state, so its absence is no reason for doubt.
         Event::Command(command) if command.request == Request::BackUpWithoutWorkers && !command.has_succeeded => {
             vec!["the cluster is not backed up, although only a worker is missing".to_owned()]
@@ -102,7 +102,7 @@ pub(super) fn backups_keep_their_rows(before: &[Event], event: &Event) -> Vec<St
     }
 }
 
-fn retention_keeps_enough(before: &[Event], backups: &BTreeMap<String, Rows>) -> Vec<String> {
+fn retention_keeps_enough(before: &[Event], target: &str, backups: &BTreeMap<String, Rows>) -> Vec<String> {
     let mut messages = Vec::new();
     let held: Rows = backups.values().flatten().copied().collect();
     let lost = &all_backed_up_rows(before) - &held;
@@ -124,7 +124,10 @@ fn retention_keeps_enough(before: &[Event], backups: &BTreeMap<String, Rows>) ->
 
     let since = last_success(before, Request::KeepAllBackups).unwrap_or(before.len());
     for event in &before[since..] {
-        let Event::Backups(earlier) = event else { continue };
+        let Event::Backups(listed, earlier) = event else { continue };
+        if *listed != target {
+            continue;
+        }
         let removed = earlier.keys().filter(|id| !backups.contains_key(*id));
         messages.extend(removed.map(|id| format!("backup {id} was removed despite `--keep-all`")));
     }

@@ -54,7 +54,9 @@ const BROKEN: &[(Rule, Change)] = &[
     (Rule::Data, |example| example.start(Role::Share, 1, 1)),
     (Rule::Data, |example| example.start(Role::Job, 1, 1)),
     (Rule::Data, |example| example.tasks[0].rows.clear()),
-    (Rule::Backup, |example| example.events.push(Event::Backups(BTreeMap::from([("a".to_owned(), Rows::new())])))),
+    (Rule::Backup, |example| {
+        example.events.push(Event::Backups("near", BTreeMap::from([("a".to_owned(), Rows::new())])))
+    }),
     (Rule::Backup, |example| {
         example.command(Request::RestoreRows, true);
         example.tasks[0].rows.clear();

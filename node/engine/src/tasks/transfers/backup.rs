@@ -22,7 +22,7 @@ use crate::tasks::{NodeBackup, PIECE_BYTES_MAX, SessionOutput};
 use crate::volumes::Volumes;
 
 /// An export that keeps tasks from starting fails if its client reads nothing for this long.
-const STALL_MAX: Duration = Duration::from_secs(120);
+pub(super) const STALL_MAX: Duration = Duration::from_secs(120);
 
 pub(super) async fn volume(
     runtime: &Runtime,

@@ -29,7 +29,9 @@ pub(in crate::tasks) fn open(volumes: Arc<Volumes>, holds: Option<Holds>, reques
     tokio::spawn(async move {
         let done = match request {
             StorageRequest::Inventory(request) => inventory(volumes, request, &sender).await,
-            StorageRequest::Hold(names) => hold(&volumes, holds, &names, received, &sender).await,
+            StorageRequest::Hold(names) => hold_for_move(&volumes, holds, &names, received, &sender).await,
+            StorageRequest::HoldInPlace(names) => hold(holds, &names, received, &sender).await,
+            StorageRequest::SuspendBackups(names) => suspend_backups(&volumes, &names, received, &sender).await,
             StorageRequest::Label { name, labels } => {
                 tokio::task::block_in_place(|| volumes.set_labels(&name, labels)).map_err(Into::into)
             }
@@ -38,12 +40,7 @@ pub(in crate::tasks) fn open(volumes: Arc<Volumes>, holds: Option<Holds>, reques
                     .map_err(Into::into)
             }
         };
-
-        // The requester may have disconnected.
-        if let Err(error) = &done {
-            let _ = sender.send(SessionOutput::Stderr(format!("{error:#}").into())).await;
-        }
-        let _ = sender.send(SessionOutput::Exit(done.is_err().into())).await;
+        super::end_session(done, &sender).await;
     });
     Session { pid: 0, input, output }
 }
@@ -60,17 +57,39 @@ async fn inventory(
     Ok(())
 }
 
-async fn hold(
+async fn suspend_backups(
+    volumes: &Volumes,
+    names: &BTreeSet<VolumeName>,
+    mut received: mpsc::Receiver<SessionInput>,
+    sender: &mpsc::Sender<SessionOutput>,
+) -> anyhow::Result<()> {
+    let _closed = volumes.backup_gates.close(names).await;
+    sender.send(SessionOutput::Stdout(Bytes::from_static(b"ok"))).await?;
+
+    let renewal = SessionInput::Data(HoldMessage::Renew.bytes());
+    while timeout(SILENCE_MAX, received.recv()).await?.is_some_and(|message| message == renewal) {}
+    Ok(())
+}
+
+async fn hold_for_move(
     volumes: &Volumes,
     holds: Option<Holds>,
     names: &BTreeSet<VolumeName>,
     received: mpsc::Receiver<SessionInput>,
     sender: &mpsc::Sender<SessionOutput>,
 ) -> anyhow::Result<()> {
-    let holds = holds.context("the node is not in a cluster")?;
     // A standalone container cannot follow its volume to another node.
     let _reserved = names.iter().map(|name| volumes.references.reserve(name)).collect::<Result<Vec<_>, _>>()?;
+    hold(holds, names, received, sender).await
+}
 
+async fn hold(
+    holds: Option<Holds>,
+    names: &BTreeSet<VolumeName>,
+    received: mpsc::Receiver<SessionInput>,
+    sender: &mpsc::Sender<SessionOutput>,
+) -> anyhow::Result<()> {
+    let holds = holds.context("the node is not in a cluster")?;
     holds.begin_move(names).await?;
     let ended = keep_holding(&holds, names, received, sender).await;
     holds.end_move(names).await;

@@ -21,7 +21,7 @@ use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::mpsc;
 use tokio_util::io::SyncIoBridge;
 
-use super::backup;
+use super::{backup, capture};
 use crate::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, TaskError, VolumeRequest, WAITING_MAX};
 use crate::volumes::{Volumes, archive_end};
 
@@ -55,29 +55,31 @@ pub(in crate::tasks) fn open(
             VolumeRequest::Backup(request) => {
                 while_connected(received, backup::node(&runtime, &volumes, request, &sender)).await
             }
+            VolumeRequest::Capture { names, pause } => {
+                while_connected(received, capture::keep(&runtime, &volumes, &names, pause, &sender)).await
+            }
             VolumeRequest::Import { name, replace } => import(volumes, name, replace, received).await,
             VolumeRequest::Remove(name) => remove(volumes, name).await,
         };
 
-        // The requester may have disconnected.
-        if let Err(error) = &done {
-            let _ = sender.send(SessionOutput::Stderr(format!("{error:#}").into())).await;
-        }
-        let _ = sender.send(SessionOutput::Exit(done.is_err().into())).await;
+        super::end_session(done, &sender).await;
     });
     Ok(Session { pid: 0, input, output })
 }
 
 fn check(volumes: &Volumes, request: &VolumeRequest) -> anyhow::Result<()> {
     match request {
-        VolumeRequest::Export(name) | VolumeRequest::Snapshot { name, .. } => {
-            let volume = volumes.find(name).with_context(|| format!("the node has no volume {name}"))?;
-            ensure!(volume.about.options.is_none(), "volume {name} has mount options: its data is not on the node");
-            Ok(())
-        }
+        VolumeRequest::Export(name) | VolumeRequest::Snapshot { name, .. } => check_export(volumes, name),
+        VolumeRequest::Capture { names, .. } => names.iter().try_for_each(|name| check_export(volumes, name)),
         VolumeRequest::Import { name, replace } => check_import(volumes, name, *replace),
         VolumeRequest::Backup(_) | VolumeRequest::Remove(_) => Ok(()),
     }
+}
+
+fn check_export(volumes: &Volumes, name: &VolumeName) -> anyhow::Result<()> {
+    let volume = volumes.find(name).with_context(|| format!("the node has no volume {name}"))?;
+    ensure!(volume.about.options.is_none(), "volume {name} has mount options: its data is not on the node");
+    Ok(())
 }
 
 fn check_import(volumes: &Volumes, name: &VolumeName, replace: bool) -> anyhow::Result<()> {

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use shoal_api::backups::Restore;
 use shoal_api::plan_table;
 use shoal_cluster::intent::model::backups::BackupSpec;
@@ -14,17 +14,21 @@ use shoal_cluster::intent::model::schedule::Schedule;
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::io::BackupCommand;
+use shoal_cluster::plan::placement::NodeInput;
 use shoal_cluster::{Command, NewObject, NodeId, ObjectId, Views};
 use shoal_sys::random::random;
 
 use super::encoding::Encoded;
 use super::nodes::{self, SavedNode};
 use super::scope::{self, Scope};
-use super::sources::{Found, Sources};
-use super::{SavedData, SavedService, SavedVolume, State};
+use super::sources::Sources;
+use super::{SavedData, SavedService, State};
 use crate::backups::BackupAccess;
-use crate::backups::progress::{Progress, describe};
-use crate::backups::volume::{Destination, copy_on};
+use crate::backups::destination::{Destination, Replacement, copy_on};
+use crate::backups::groups::Groups;
+use crate::backups::history::{self, Chosen};
+use crate::backups::progress::Progress;
+use crate::backups::restore::can_run;
 use crate::describe::names::node_name;
 use crate::describe::waits;
 use crate::volumes::inventories::is_up;
@@ -36,13 +40,19 @@ pub(super) struct Step<'a> {
     pub(super) action: Action<'a>,
     /// An explanation for the operator, or an empty string.
     pub(super) note: String,
+    /// The volume or share that this step provides. If the step fails, no service that mounts it is created.
+    pub(super) provides: Option<VolumeName>,
 }
 
 pub(super) enum Action<'a> {
     Create(Box<Command>),
     Update(Box<Command>),
-    Volume(Destination, Box<Found>),
-    Service(&'a SavedService),
+    Volume(Box<Replacement>),
+    /// `can_start` is `false` if no node meets the constraints of the service.
+    Service {
+        saved: &'a SavedService,
+        can_start: bool,
+    },
     Schedule(&'a BackupSpec),
     /// The cluster has an object with this name. A note says why it may not be the right one.
     Leave,
@@ -54,7 +64,7 @@ pub(super) enum Action<'a> {
 
 impl<'a> Step<'a> {
     fn new(kind: &'static str, name: impl Display, action: Action<'a>) -> Self {
-        Self { kind, name: name.to_string(), action, note: String::new() }
+        Self { kind, name: name.to_string(), action, note: String::new(), provides: None }
     }
 
     pub(super) fn create(kind: &'static str, name: impl Display, command: Command) -> Self {
@@ -73,9 +83,13 @@ impl<'a> Step<'a> {
         Self { note: note.to_string(), ..self }
     }
 
+    fn providing(self, name: &VolumeName) -> Self {
+        Self { provides: Some(name.clone()), ..self }
+    }
+
     fn word(&self) -> &'static str {
         match self.action {
-            Action::Create(_) | Action::Volume(..) | Action::Service(_) | Action::Schedule(_) => "create",
+            Action::Create(_) | Action::Volume(..) | Action::Service { .. } | Action::Schedule(_) => "create",
             Action::Update(_) => "update",
             Action::Leave => "leave",
             Action::Skip => "skip",
@@ -101,47 +115,47 @@ pub(super) struct Planner<'a> {
     pub(super) views: &'a Views,
     pub(super) scope: Scope<'a>,
     pub(super) sources: Sources<'a>,
+    /// The cluster that has made the backup.
+    pub(super) origin: &'a str,
     /// In the cluster that has made the backup, a missing setting, key or schedule was removed on purpose.
     pub(super) is_new_cluster: bool,
 }
 
 impl<'a> Planner<'a> {
     /// Returns the steps in their order. A service comes after everything that it needs.
-    pub(super) async fn plan(mut self) -> Vec<Step<'a>> {
+    pub(super) async fn plan(self) -> Vec<Step<'a>> {
         let Self { state, views, request, .. } = self;
-        let has_settings = self.is_new_cluster && self.scope.is_everything();
+        let has_settings = self.has_settings();
 
         let usable = views.listed().filter(|member| waits::state_of(views, &member.id).is_none());
         let present = usable.map(|member| (member.id, SavedNode::of(views, member))).collect();
         let nodes = nodes::replacements(&state.nodes, &present);
 
         let mut steps = self.objects();
+        let mut inputs: Vec<NodeInput> = views.inputs.nodes.iter().map(|node| NodeInput::clone(node)).collect();
         if has_settings {
-            steps.extend(self.nodes(&nodes));
+            steps.extend(self.nodes(&nodes, &mut inputs));
             steps.extend(state.settings.general(views, request.drill));
         }
         steps.extend(self.external_volumes());
 
-        let mut missing = BTreeSet::new();
-        for (name, volume) in &state.volumes {
-            if self.scope.has_volume(name) {
-                let step = self.volume(name, volume, nodes.get(&volume.node).copied()).await;
-                steps.push(step.unwrap_or_else(|error| {
-                    missing.insert(name);
-                    Step::new("volume", name, Action::Fail).with_note(format!("{error:#}"))
-                }));
-            }
-        }
-
+        let volumes = self.volumes(&nodes).await;
+        let mut services = Vec::new();
         for service in state.services.iter().filter(|service| self.scope.has_service(&service.spec.0)) {
-            steps.push(self.service(service, &missing).await);
+            services.push(self.service(service, &volumes, &inputs).await);
         }
+        steps.extend(volumes);
+        steps.extend(services);
 
         if has_settings && !request.drill {
             steps.extend(state.settings.alerts(views));
-            steps.extend(self.schedules().await);
+            steps.extend(self.schedules());
         }
         steps
+    }
+
+    fn has_settings(&self) -> bool {
+        self.is_new_cluster && self.scope.is_everything()
     }
 
     fn objects(&self) -> Vec<Step<'a>> {
@@ -180,8 +194,9 @@ impl<'a> Planner<'a> {
         steps
     }
 
-    /// A node that was drained is not drained again, because it may be the only node of the new cluster.
-    fn nodes(&self, replacements: &BTreeMap<String, NodeId>) -> Vec<Step<'a>> {
+    /// A node that was drained is not drained again, because it may be the only node of the new cluster. `inputs` get
+    /// the new labels.
+    fn nodes(&self, replacements: &BTreeMap<String, NodeId>, inputs: &mut [NodeInput]) -> Vec<Step<'a>> {
         let mut steps = Vec::new();
         for &node in replacements.values().collect::<BTreeSet<_>>() {
             let name = node_name(self.views, &node);
@@ -193,7 +208,13 @@ impl<'a> Planner<'a> {
                 if name != old.name {
                     self.progress.step(format!("Node {name} takes the place of node {}", old.name));
                 }
-                spec.labels = old.labels.clone().into_iter().chain(spec.labels).collect();
+                for (key, value) in &old.labels {
+                    let kept = spec.labels.entry(key.clone()).or_insert_with(|| value.clone());
+                    if kept != value {
+                        let reason = format!("node {name} has {key}={kept}");
+                        steps.push(Step::skip("label", format!("{key}={value} of node {}", old.name), reason));
+                    }
+                }
 
                 if old.availability != Availability::Active && old.availability != spec.availability {
                     let word = if old.availability == Availability::Drain { "drain" } else { "pause" };
@@ -202,6 +223,9 @@ impl<'a> Planner<'a> {
                 }
             }
 
+            if let Some(input) = inputs.iter_mut().find(|input| input.id == node) {
+                input.labels.clone_from(&spec.labels);
+            }
             if spec != before {
                 let command = Command::UpdateNode { node, version: current.map_or(0, |current| current.index), spec };
                 steps.push(Step::update("node", name, command).with_note("labels"));
@@ -215,50 +239,97 @@ impl<'a> Planner<'a> {
         for (name, step) in self.state.settings.storage(self.views) {
             if self.scope.has_volume(&name) {
                 let reason = "a drill must not use the original cluster's storage";
-                steps.push(if self.request.drill { Step::skip(step.kind, name, reason) } else { step });
+                steps.push(if self.request.drill {
+                    Step::skip(step.kind, name, reason)
+                } else {
+                    step.providing(&name)
+                });
             }
         }
         steps
     }
 
-    async fn volume(
-        &mut self,
-        name: &'a VolumeName,
-        saved: &SavedVolume,
-        at: Option<NodeId>,
-    ) -> anyhow::Result<Step<'a>> {
-        let views = self.views;
-        if let Some(holder) = views.volumes.get(name) {
-            ensure!(
-                is_up(views, holder),
-                "its node {} is not up: start it, or run `shoal backup restore --force {name}`",
-                node_name(views, holder)
-            );
-
-            let mut step = Step::new("volume", name, Action::Leave);
-            if self.is_new_cluster && self.state.targets_of(name).next().is_some() {
-                step.note = format!(
-                    "if it lacks your data, find the ID in `shoal backup snapshots {name}`, and run `shoal backup \
-                     restore --force --snapshot ID {name}`"
-                );
+    /// `nodes` has the replacement of each node in the backup.
+    async fn volumes(&self, nodes: &BTreeMap<String, NodeId>) -> Vec<Step<'a>> {
+        let mut steps = BTreeMap::new();
+        let mut backups = Vec::new();
+        for name in self.state.volumes.keys().filter(|name| self.scope.has_volume(name)) {
+            if let Some(holder) = self.views.volumes.get(name) {
+                steps.insert(name.clone(), self.existing_volume(name, holder));
+                continue;
             }
-            return Ok(step);
+            match self.sources.find(self.state, self.origin, name, self.request.empty_volumes).await {
+                Ok(Some(chosen)) => backups.push((name.clone(), chosen)),
+                Ok(None) => drop(steps.insert(name.clone(), self.volume_without_backup(name))),
+                Err(error) => drop(steps.insert(name.clone(), Err(error))),
+            }
         }
 
-        let Some(found) = self.sources.find(name, self.request.empty_volumes, self.progress).await? else {
-            let lack = if saved.has_backup { "its backups are in a target that is lost" } else { "it has no backup" };
-            let is_used = self.state.specs().any(|spec| spec.mounts_volume(name));
-            ensure!(self.request.empty_volumes || !is_used, "{lack}: use --empty-volumes to start without it");
-            return Ok(Step::skip("volume", name, lack));
-        };
+        let schedules = self.state.schedules.iter().map(|schedule| &schedule.0.spec).collect();
+        history::align(&mut backups, &Groups { services: self.state.specs().collect(), schedules }, self.progress);
 
-        let at = at.unwrap_or(self.node.cluster().about.id);
-        let destination = Destination::check(self.node, name, at, self.request.force).await?;
-        let note = format!("on node {}, from {}", node_name(views, &at), describe(&found.backup));
-        Ok(Step::new("volume", name, Action::Volume(destination, Box::new(found))).with_note(note))
+        let mut planned = BTreeMap::new();
+        for (name, chosen) in backups {
+            let at = nodes.get(&self.state.volumes[&name].node).copied().unwrap_or(self.node.cluster().about.id);
+            let step = self.restored_volume(&name, chosen, at, &mut planned).await;
+            steps.insert(name, step);
+        }
+
+        let steps = steps.into_iter().map(|(name, step)| {
+            step.unwrap_or_else(|error| Step::new("volume", &name, Action::Fail).with_note(format!("{error:#}")))
+                .providing(&name)
+        });
+        steps.collect()
     }
 
-    async fn service(&self, service: &'a SavedService, missing: &BTreeSet<&VolumeName>) -> Step<'a> {
+    fn existing_volume(&self, name: &VolumeName, holder: &NodeId) -> anyhow::Result<Step<'a>> {
+        ensure!(
+            is_up(self.views, holder),
+            "its node {} is not up: start it, or run `shoal backup restore --force {name}`",
+            node_name(self.views, holder)
+        );
+
+        // It may have been created again, empty, since the backup.
+        let mut step = Step::new("volume", name, Action::Leave);
+        if self.state.targets_of(name).next().is_some() {
+            step.note = format!(
+                "if it lacks your data, find the ID in `shoal backup snapshots {name}`, and run `shoal backup restore \
+                 --force --snapshot ID {name}`"
+            );
+        }
+        Ok(step)
+    }
+
+    fn volume_without_backup(&self, name: &VolumeName) -> anyhow::Result<Step<'a>> {
+        let had_backup = self.state.volumes[name].has_backup;
+        let lack = if had_backup { "its backups are in a target that is lost" } else { "it has no backup" };
+        let is_used = self.state.specs().any(|spec| spec.mounts_volume(name));
+        ensure!(self.request.empty_volumes || !is_used, "{lack}: use --empty-volumes to start without it");
+        Ok(Step::skip("volume", name, lack))
+    }
+
+    async fn restored_volume(
+        &self,
+        name: &VolumeName,
+        chosen: Chosen,
+        at: NodeId,
+        planned: &mut BTreeMap<NodeId, u64>,
+    ) -> anyhow::Result<Step<'a>> {
+        let destination = Destination::check(self.node, name, at, self.request.force).await?;
+        let mut note = format!("on node {}, from {}", node_name(self.views, &at), chosen.describe());
+        match &destination.risk {
+            Some(risk) if self.request.is_dry_run => note = format!("{note}; needs --force, because {risk}"),
+            Some(_) | None => destination.check_allowed()?,
+        }
+        destination.check_space(self.views, &chosen.found.backup, planned)?;
+
+        let gets_schedules = self.has_settings() && !self.request.drill && self.state.targets_of(name).next().is_some();
+        let replacement = Replacement { destination, chosen, gets_schedules };
+        Ok(Step::new("volume", name, Action::Volume(Box::new(replacement))).with_note(note))
+    }
+
+    /// `volumes` are the steps for the volumes, and `nodes` have the labels that the restore gives them.
+    async fn service(&self, service: &'a SavedService, volumes: &[Step<'a>], nodes: &[NodeInput]) -> Step<'a> {
         let spec = &service.spec.0;
         let step = |action| Step::new("service", &spec.name, action);
         if self.views.services.iter().any(|existing| existing.spec.name.folded() == spec.name.folded()) {
@@ -271,51 +342,76 @@ impl<'a> Planner<'a> {
             let reason = format!("it had completed: to run it again, deploy it or use --service {}", spec.name);
             return step(Action::Skip).with_note(reason);
         }
-        if let Some(reason) = self.reason_to_skip(spec).await {
-            return step(if is_named { Action::Fail } else { Action::Skip }).with_note(reason);
+        match self.reason_to_skip(spec).await {
+            Ok(Some(reason)) => return step(if is_named { Action::Fail } else { Action::Skip }).with_note(reason),
+            Ok(None) => {}
+            Err(error) => return step(Action::Fail).with_note(format!("{error:#}")),
         }
-        if let Some(volume) = missing.iter().find(|volume| spec.mounts_volume(volume)) {
-            return step(Action::Fail).with_note(format!("it needs volume {volume}"));
+
+        let mut places = Vec::new();
+        for volume in volumes {
+            let Some(name) = volume.provides.as_ref().filter(|name| spec.mounts_volume(name)) else { continue };
+            match &volume.action {
+                Action::Fail => return step(Action::Fail).with_note(format!("it needs volume {name}")),
+                Action::Volume(replacement) => places.push((name, replacement.destination.at)),
+                _ => places.extend(self.views.volumes.get(name).map(|holder| (name, *holder))),
+            }
+        }
+        if let Some(obstacle) = self.obstacle(spec, &places, nodes) {
+            return step(Action::Service { saved: service, can_start: false }).with_note(obstacle);
         }
 
         let has_own_volumes = spec.mode.is_global() && spec.task.container.volumes().next().is_some();
         let note = if has_own_volumes { "the volumes that it has on each node are not restored" } else { "" };
-        step(Action::Service(service)).with_note(note)
+        step(Action::Service { saved: service, can_start: true }).with_note(note)
     }
 
-    async fn reason_to_skip(&self, spec: &ServiceSpec) -> Option<String> {
+    /// Says why a task of a service could not be placed. `places` has the node of each of its volumes.
+    fn obstacle(&self, spec: &ServiceSpec, places: &[(&VolumeName, NodeId)], nodes: &[NodeInput]) -> Option<String> {
+        let suitable: Vec<NodeId> = nodes.iter().filter(|node| can_run(node, spec)).map(|node| node.id).collect();
+        if suitable.is_empty() {
+            return Some("it cannot start, because no node meets its constraints".to_owned());
+        }
+
+        let (name, node) = places.iter().find(|(_, node)| !suitable.contains(node))?;
+        let node = node_name(self.views, node);
+        Some(format!("it cannot start, because volume {name} is on node {node}, which does not meet its constraints"))
+    }
+
+    async fn reason_to_skip(&self, spec: &ServiceSpec) -> anyhow::Result<Option<String>> {
         if spec.mode.is_job() && !matches!(Schedule::of(spec), Ok(Some(_))) {
-            return Some("the job would run again".to_owned());
+            return Ok(Some("the job would run again".to_owned()));
         }
 
         let external = self.state.settings.external_volumes().find(|name| scope::mounts(spec, name));
         if self.request.drill
             && let Some(name) = spec.task.external_volume().or(external)
         {
-            return Some(format!(
+            return Ok(Some(format!(
                 "it mounts {name}, and a drill must not use the original cluster's shares or plugins"
-            ));
+            )));
         }
         match second_writer(self.state, self.views, spec) {
             None if !self.request.force => self.container_on_volume(spec).await,
-            reason => reason,
+            reason => Ok(reason),
         }
     }
 
     /// Backups do not record standalone containers, so such a container may have replaced the service or not.
-    async fn container_on_volume(&self, spec: &ServiceSpec) -> Option<String> {
+    async fn container_on_volume(&self, spec: &ServiceSpec) -> anyhow::Result<Option<String>> {
         for (name, holder) in self.views.volumes.iter().filter(|(name, _)| spec.mounts_volume(name)) {
-            if copy_on(self.node, name, *holder).await.is_ok_and(|copy| copy.containers > 0) {
-                return Some(format!(
+            let copy = copy_on(self.node, name, *holder).await;
+            if copy.with_context(|| format!("cannot tell whether a container uses volume {name}"))?.containers > 0 {
+                return Ok(Some(format!(
                     "a standalone container mounts volume {name}: use --force if two writers are safe"
-                ));
+                )));
             }
         }
-        None
+        Ok(None)
     }
 
     /// The state comes last, so that its first backup has the schedules of the volumes.
-    async fn schedules(&mut self) -> Vec<Step<'a>> {
+    fn schedules(&self) -> Vec<Step<'a>> {
         let mut specs: Vec<&BackupSpec> = self.state.schedules.iter().map(|schedule| &schedule.0.spec).collect();
         specs.sort_by_key(|spec| spec.volume.is_none());
 
@@ -325,8 +421,8 @@ impl<'a> Planner<'a> {
             let mut is_reachable = false;
             if let Some(target) = self.state.target(&spec.target) {
                 // The operator may have added a replacement under the same name.
-                is_reachable = self.views.backups.targets.get(spec.target.as_str()).is_some()
-                    || self.sources.is_reachable(target, self.progress).await;
+                is_reachable =
+                    self.views.backups.targets.get(spec.target.as_str()).is_some() || self.sources.is_reachable(target);
             }
 
             steps.push(if is_reachable {

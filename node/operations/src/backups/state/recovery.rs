@@ -14,20 +14,18 @@ use shoal_cluster::{Command, Views};
 
 use super::plan::{self, Action, Planner, Step};
 use super::scope::{self, Scope};
-use super::sources::{Found, Sources};
+use super::sources::Sources;
 use super::{SavedService, State};
-use crate::backups::catalog::Backup;
-use crate::backups::inspect::Opened;
-use crate::backups::progress::{Progress, describe};
+use crate::backups::choice::Fork;
+use crate::backups::history::{Chosen, Opened};
+use crate::backups::progress::Progress;
 use crate::backups::summary::ago;
 use crate::backups::target::Target;
-use crate::backups::{BackupAccess, choose, images, lineage};
-use crate::describe::names::node_name;
+use crate::backups::{BackupAccess, choose, destination, images, lineage};
 
 struct Recovery<'a> {
     node: &'a BackupAccess,
-    source: &'a Opened,
-    backup: &'a Backup,
+    chosen: &'a Chosen,
     progress: &'a Progress,
     state: &'a State,
     /// The volumes whose services must not be created.
@@ -40,26 +38,39 @@ struct Recovery<'a> {
 /// Restores a backup of the cluster's state. Returns the services that should start.
 pub(in crate::backups) async fn run(
     node: &BackupAccess,
-    source: &Opened,
-    backup: &Backup,
+    first: &Chosen,
     request: &Restore,
     progress: &Progress,
 ) -> anyhow::Result<Vec<String>> {
     if !request.force
         && let Some(warning) = node.cluster().staleness()
     {
-        bail!("{warning}, and the backup could replace newer objects: use --force to restore it anyway");
+        let risk = format!("{warning}, and the backup could replace newer objects");
+        ensure!(request.is_dry_run, "{risk}: use --force to restore it anyway");
+        progress.warn(format!("{risk}, so the restore needs --force"));
     }
 
-    let state: State = source.restic.manifest(backup).await.inspect_err(|_| source.restic.discard_cache())?;
+    // A new cluster learns from the first backup which other targets there are.
+    let mut state: State = first.source().restic.manifest(&first.found.backup).await?;
+    let sources = Sources::probe(node, &state, progress).await?;
+    let is_named = request.snapshot.is_some() || request.selection.target.is_some();
+    let newer = if is_named { None } else { sources.newer_state(first).await };
+    if let Some(newer) = &newer {
+        state = newer.source().restic.manifest(&newer.found.backup).await?;
+    }
+
+    let chosen = newer.as_ref().unwrap_or(first);
+    let source = chosen.source();
+    let backup = &chosen.found.backup;
     let views = node.cluster().views();
     let scope = Scope::new(&state, request)?;
     let is_everything = scope.is_everything();
     let is_new_cluster = backup.origin.cluster != node.cluster_id();
 
-    progress.step(format!("Plan for {} from {}:", subject(None), describe(backup)));
-    let sources = Sources::new(node, &source.target, &state, &backup.origin.cluster);
-    let planner = Planner { node, request, progress, state: &state, views: &views, scope, sources, is_new_cluster };
+    progress.step(format!("Plan for {} from {}:", subject(None), chosen.describe()));
+    let origin = &backup.origin.cluster;
+    let planner =
+        Planner { node, request, progress, state: &state, views: &views, scope, sources, origin, is_new_cluster };
     let steps = planner.plan().await;
     for line in plan::table(&steps) {
         progress.step(line);
@@ -90,7 +101,7 @@ pub(in crate::backups) async fn run(
     progress.step(format!("Restored {} image(s)", state.images.len()));
 
     let (missing, services) = Default::default();
-    let mut recovery = Recovery { node, source, backup, progress, state: &state, missing, services, failures: 0 };
+    let mut recovery = Recovery { node, chosen, progress, state: &state, missing, services, failures: 0 };
     for step in steps {
         recovery.execute(step).await;
     }
@@ -101,9 +112,8 @@ pub(in crate::backups) async fn run(
 }
 
 impl Recovery<'_> {
-    async fn execute(&mut self, Step { kind, name, action, note }: Step<'_>) {
+    async fn execute(&mut self, Step { kind, name, action, note, provides }: Step<'_>) {
         let object = format!("{kind} {name}");
-        let is_volume = matches!(kind, "volume" | "share");
         let result = match action {
             Action::Leave if note.is_empty() => return,
             Action::Leave => return self.progress.warn(format!("kept the existing {object}: {note}")),
@@ -114,20 +124,12 @@ impl Recovery<'_> {
             }
             Action::Fail => Err(anyhow::anyhow!(note)),
             Action::Create(command) | Action::Update(command) => self.apply(*command).await,
-            Action::Volume(destination, found) => {
-                let Found { target, restic, backup } = *found;
-                let node = node_name(&self.node.cluster().views(), &destination.at);
-                self.progress.begin(&format!("{object} on node {node}"), &backup);
-
-                let marks = [(target.to_string(), backup.mark().clone())].into();
-                let restored = destination.restore(self.node, &restic, &backup, Some(marks));
-                restored.await.inspect_err(|_| restic.discard_cache())
-            }
-            Action::Service(service) => {
+            Action::Volume(replacement) => destination::replace(self.node, &[*replacement], self.progress).await,
+            Action::Service { saved, can_start } => {
                 if !note.is_empty() {
                     self.progress.warn(format!("{object}: {note}"));
                 }
-                self.restore_service(service).await
+                self.restore_service(saved, can_start).await
             }
             Action::Schedule(spec) => self.restore_schedule(spec.clone()).await,
         };
@@ -137,9 +139,7 @@ impl Recovery<'_> {
             Err(error) => {
                 self.failures += 1;
                 self.progress.warn(format!("cannot restore {object}: {error:#}"));
-                if is_volume {
-                    self.missing.extend(VolumeName::new(&name));
-                }
+                self.missing.extend(provides);
             }
         }
     }
@@ -149,7 +149,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    async fn restore_service(&mut self, service: &SavedService) -> anyhow::Result<()> {
+    async fn restore_service(&mut self, service: &SavedService, can_start: bool) -> anyhow::Result<()> {
         let mut spec = Box::new(service.spec.0.clone());
         if let Some(volume) = self.missing.iter().find(|volume| scope::mounts(&spec, volume)) {
             bail!("it needs volume {volume}");
@@ -167,7 +167,7 @@ impl Recovery<'_> {
             contents.extend(self.find_version(file, *version));
         }
 
-        let starting = (!spec.mode.is_job()).then(|| spec.name.to_string());
+        let starting = (can_start && !spec.mode.is_job()).then(|| spec.name.to_string());
         self.apply(Command::Backup(BackupCommand::RestoreService { spec, contents })).await?;
         self.services.extend(starting);
         Ok(())
@@ -193,13 +193,10 @@ impl Recovery<'_> {
         let saved = self.state.target(&spec.target).context("its target had been removed")?;
 
         // The operator may have added the target under another name, or with new credentials.
-        let mut known = Vec::new();
-        for target in views.backups.targets.iter() {
-            known.push(Target::select(cluster, &views, Some(target.name.as_str()), None)?);
-        }
-        let same = known.iter().find(|target| target.is_same_storage(saved));
-        let existing = same.or_else(|| known.iter().find(|target| target.name == saved.name));
-        let target = existing.unwrap_or(saved);
+        let known = Target::all(cluster, &views)?;
+        let existing = known.iter().filter(|target| target.is_same_storage(saved) || target.name == saved.name);
+        let existing = existing.max_by_key(|target| (target.is_same_storage(saved), target.name == saved.name));
+        let mut target = existing.unwrap_or(saved).clone();
         if existing.is_none() {
             cluster.apply(saved.write()?).await?;
         }
@@ -209,31 +206,34 @@ impl Recovery<'_> {
             return Ok(());
         }
         if spec.volume.is_none()
-            && let Err(error) = self.succeed_origin(target).await
+            && target.is_created()
+            && let Err(error) = self.succeed_origin(&target).await
         {
             self.progress.warn(format!("run `shoal backup choose --cluster` after the next backup: {error:#}"));
         }
 
-        let credentials = target.prepare(spec.volume.as_ref()).await?;
+        let credentials = target.prepare(cluster, spec.volume.as_ref()).await?.credentials;
         self.apply(Command::Backup(BackupCommand::WriteSchedule { spec, credentials })).await
     }
 
     /// Records in a target that this cluster's backups take the place of the backups of the restored cluster.
     async fn succeed_origin(&self, target: &Target) -> anyhow::Result<()> {
-        let successor = lineage::first_branch(&self.node.cluster_id());
-        let Opened { target: given, restic, catalog, .. } = self.source;
-        if target.is_same_storage(given) {
-            return choose::record(self.node, restic, catalog, self.backup, Some(&successor), None).await;
+        let restored = &self.chosen.found.backup;
+        let branch = lineage::first_branch(&self.node.cluster_id());
+        let fork = Some(Fork { branch: &branch, restored });
+        if target.is_same_storage(&self.chosen.source().target) && target.name == self.chosen.source().target.name {
+            return choose::record(self.node, self.chosen.source(), restored, fork).await;
         }
 
-        // The operator has not chosen between the branches in this target.
-        let restic = self.node.cached(target.repository(None));
-        let catalog = restic.catalog().await?;
-        match catalog.newest(None)? {
-            Some(backup) if backup.origin.cluster == self.backup.origin.cluster => {
-                choose::record(self.node, &restic, &catalog, backup, Some(&successor), None).await
-            }
-            Some(_) | None => Ok(()),
+        // The operator has not chosen between the branches in this target, unless it has the same capture.
+        let opened = Opened::of(self.node, target.clone(), None).await?;
+        let backup = match opened.catalog.with_token(self.chosen.found.token()) {
+            Some(same) => Some(same),
+            None => opened.catalog.newest(None)?.filter(|newest| newest.origin.cluster == restored.origin.cluster),
+        };
+        match backup {
+            Some(backup) => choose::record(self.node, &opened, backup, fork).await,
+            None => Ok(()),
         }
     }
 }

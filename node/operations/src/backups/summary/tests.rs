@@ -99,10 +99,12 @@ fn backup_is_verified_after_an_hour_and_then_weekly() {
         views.upgrade.in_force = 17;
         views.backup_status(views.backups.schedules.iter().next().unwrap(), now_ms).due_on(node(1))
     };
-    let passed = Findings { checked_ms: Some(HOUR_MS), ..Findings::default() };
+    let unreachable = Findings { checked_ms: Some(HOUR_MS), ..Findings::default() };
+    let passed = Findings { verified_ms: Some(HOUR_MS), ..unreachable.clone() };
     let failed = Findings { error: Some(String::new()), ..passed.clone() };
 
-    for (findings, due_ms) in [(Findings::default(), 0), (passed, 7 * DAY_MS), (failed, DAY_MS)] {
+    for (findings, due_ms) in [(Findings::default(), 0), (passed, 7 * DAY_MS), (failed, DAY_MS), (unreachable, HOUR_MS)]
+    {
         assert_eq!(due(findings.clone(), due_ms + HOUR_MS - 1), None);
         assert_eq!(due(findings, due_ms + HOUR_MS), Some(Work::Verification));
     }

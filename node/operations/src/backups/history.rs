@@ -1,0 +1,271 @@
+//! Reads the backups of one volume, or of the cluster's state, in all targets, and finds the newest.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, bail, ensure};
+use futures::future::join_all;
+use shoal_api::backups::subject;
+use shoal_cluster::ObjectId;
+use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_engine::volumes::Marks;
+
+use super::BackupAccess;
+use super::catalog::{Backup, Catalog};
+use super::groups::Groups;
+use super::inspect::NoRepository;
+use super::lineage::{Descent, descent};
+use super::progress::{Progress, describe};
+use super::restic::Restic;
+use super::target::{NO_TARGET, Target};
+use super::volume::Manifest;
+
+/// A repository with its catalog.
+pub(super) struct Opened {
+    pub(super) target: Target,
+    pub(super) restic: Restic,
+    pub(super) catalog: Catalog,
+    /// The schedule with which this cluster writes to the repository.
+    pub(super) schedule: Option<ObjectId>,
+}
+
+pub(super) struct History {
+    pub(super) volume: Option<VolumeName>,
+    pub(super) opened: Vec<Opened>,
+    /// The targets whose repository is missing or cannot be read.
+    pub(super) unread: Vec<(Target, anyhow::Error)>,
+}
+
+/// A backup in one of the targets of a history.
+#[derive(Clone)]
+pub(super) struct Found {
+    /// The position of the target in [`History::opened`].
+    index: usize,
+    pub(super) backup: Backup,
+}
+
+/// The backup that a restore takes.
+pub(super) struct Chosen {
+    pub(super) history: History,
+    pub(super) found: Found,
+}
+
+impl Opened {
+    pub(super) async fn of(node: &BackupAccess, target: Target, volume: Option<&VolumeName>) -> anyhow::Result<Self> {
+        let restic = node.cached(target.repository(volume));
+        let catalog = match restic.catalog().await {
+            Err(error) if target.lacks(&restic).await => Err(error.context(NoRepository)),
+            other => other,
+        };
+        let subject = subject(volume.map(VolumeName::as_str));
+        let catalog = catalog.with_context(|| format!("cannot list the backups of {subject} in {}", target.name))?;
+
+        let views = node.cluster().views();
+        let mut schedules = views.backups.schedules.iter();
+        let schedule = schedules.find(|one| one.spec.volume.as_ref() == volume && one.spec.target == target.name);
+        Ok(Self { target, restic, catalog, schedule: schedule.map(|schedule| schedule.id) })
+    }
+}
+
+impl History {
+    /// Returns the target that an operator has named, and the other targets that can have backups of `volume`.
+    pub(super) fn targets(
+        node: &BackupAccess,
+        volume: Option<&VolumeName>,
+        named: Option<&str>,
+    ) -> anyhow::Result<Vec<Target>> {
+        let views = node.cluster().views();
+        let names: BTreeSet<&str> = Target::names(&views, volume).into_iter().chain(named).collect();
+        ensure!(!names.is_empty(), NO_TARGET);
+        names.into_iter().map(|name| Target::select(node.cluster(), &views, Some(name), None)).collect()
+    }
+
+    pub(super) async fn read(node: &BackupAccess, targets: Vec<Target>, volume: Option<VolumeName>) -> Self {
+        let has_several = targets.len() > 1;
+        let results = join_all(targets.iter().map(|target| async {
+            // A lost target would hold up the others for minutes.
+            if has_several && target.is_created() && !target.is_path() {
+                target.probe().await.with_context(|| format!("cannot reach target {}", target.name))?;
+            }
+            Opened::of(node, target.clone(), volume.as_ref()).await
+        }))
+        .await;
+
+        let mut history = Self { volume, opened: Vec::new(), unread: Vec::new() };
+        for (target, result) in targets.into_iter().zip(results) {
+            match result {
+                Ok(opened) => history.opened.push(opened),
+                Err(error) => history.unread.push((target, error)),
+            }
+        }
+        history
+    }
+
+    /// Returns the repositories that exist. Fails if one cannot be read, or if there is none.
+    pub(super) fn into_complete(mut self) -> anyhow::Result<Vec<Opened>> {
+        self.unread.sort_by_key(|(_, error)| error.is::<NoRepository>());
+        match self.unread.into_iter().next() {
+            Some((_, error)) if self.opened.is_empty() || !error.is::<NoRepository>() => Err(error),
+            Some(_) | None => Ok(self.opened),
+        }
+    }
+
+    /// Fails if no target could be read, or if the target that an operator has named could not.
+    pub(super) fn check_read(&mut self, named: Option<&str>) -> anyhow::Result<()> {
+        self.unread.sort_by_key(|(_, error)| error.is::<NoRepository>());
+        let is_needed = |target: &Target| named.map_or(self.opened.is_empty(), |name| target.name.as_str() == name);
+        match self.unread.iter().position(|(target, _)| is_needed(target)) {
+            Some(index) => Err(self.unread.remove(index).1),
+            None => Ok(()),
+        }
+    }
+
+    /// Names the targets that may have newer backups. Only a target that `is_expected` must have a repository.
+    pub(super) fn warn_about_unread(&self, progress: &Progress, is_expected: impl Fn(&Target) -> bool) {
+        for (target, error) in &self.unread {
+            if is_expected(target) || !error.is::<NoRepository>() {
+                progress.warn(format!("skipped target {}, which may have newer backups: {error:#}", target.name));
+            }
+        }
+    }
+
+    fn targets_named<'a>(&'a self, name: Option<&'a str>) -> impl Iterator<Item = (usize, &'a Opened)> {
+        let all = self.opened.iter().enumerate();
+        all.filter(move |(_, opened)| name.is_none_or(|name| opened.target.name.as_str() == name))
+    }
+
+    pub(super) fn target_of(&self, found: &Found) -> &Opened {
+        &self.opened[found.index]
+    }
+
+    /// Finds a backup by a prefix of its ID, in one target or in all.
+    pub(super) fn find(&self, prefix: &str, target: Option<&str>) -> anyhow::Result<Found> {
+        let mut matches: Vec<Found> = Vec::new();
+        for (index, opened) in self.targets_named(target) {
+            matches.extend(opened.catalog.with_id(prefix).map(|backup| Found { index, backup: backup.clone() }));
+        }
+
+        let Some(first) = matches.first() else {
+            let missing = format!("there is no complete backup with the ID {prefix:?}");
+            for (_, opened) in self.targets_named(target) {
+                opened.catalog.check_complete().context(missing.clone())?;
+            }
+            bail!("{missing}: run `shoal backup snapshots` to list them");
+        };
+        ensure!(
+            matches.iter().all(|other| other.token() == first.token()),
+            "the IDs of several backups start with {prefix:?}: use more characters"
+        );
+        Ok(first.clone())
+    }
+
+    /// Finds the backup of a capture, in one target or in all.
+    pub(super) fn find_capture(&self, token: &str, target: Option<&str>) -> Option<Found> {
+        self.targets_named(target)
+            .find_map(|(index, opened)| Some(Found { index, backup: opened.catalog.with_token(token)?.clone() }))
+    }
+
+    /// Returns the newest backup in one target or in all, for a restore in the cluster `own`. `origin` is the cluster
+    /// whose state is being restored.
+    ///
+    /// # Errors
+    /// Fails if an operator has to choose.
+    pub(super) async fn newest(&self, target: Option<&str>, own: &str, origin: &str) -> anyhow::Result<Option<Found>> {
+        let mut candidates = Vec::new();
+        for (index, Opened { catalog, target, .. }) in self.targets_named(target) {
+            let newest = if origin == own { catalog.newest_for(own) } else { catalog.newest(Some(origin)) };
+            let newest = newest.with_context(|| format!("in target {}", target.name))?;
+            candidates.extend(newest.map(|backup| Found { index, backup: backup.clone() }));
+        }
+
+        let is_current = |found: &Found| !self.target_of(found).catalog.is_replaced(&found.backup);
+        if candidates.iter().any(is_current) {
+            candidates.retain(is_current);
+        }
+        if candidates.iter().all(|found| found.token() == candidates[0].token()) {
+            return Ok(candidates.into_iter().next());
+        }
+
+        // Each manifest says which backups in all targets its data includes.
+        let mut marks = Vec::new();
+        for found in &candidates {
+            marks.push(self.target_of(found).restic.manifest::<Manifest>(&found.backup).await?.marks);
+        }
+        let marked: Vec<(&Found, &Marks)> = candidates.iter().zip(&marks).collect();
+        let newest = marked.iter().find(|one| marked.iter().all(|other| self.includes(**one, *other)));
+
+        let described = candidates.iter().map(|one| format!("{} in {}", one.backup.describe(), self.name_of(one)));
+        let described = described.collect::<Vec<_>>().join(" and ");
+        let (newest, _) = newest.with_context(|| format!("the order of the backups {described} is unknown"))?;
+        Ok(Some((*newest).clone()))
+    }
+
+    fn includes(&self, (one, marks): (&Found, &Marks), (other, other_marks): (&Found, &Marks)) -> bool {
+        let forward = descent(&one.backup, marks, &other.backup, self.name_of(other));
+        let backward = descent(&other.backup, other_marks, &one.backup, self.name_of(one));
+        forward == Some(Descent::SameCapture) || forward > backward
+    }
+
+    fn name_of(&self, found: &Found) -> &str {
+        self.target_of(found).target.name.as_str()
+    }
+
+    /// Describes a backup with its target.
+    pub(super) fn describe(&self, found: &Found) -> String {
+        format!("{} in {}", describe(&found.backup), self.name_of(found))
+    }
+}
+
+impl Found {
+    pub(super) fn token(&self) -> &str {
+        &self.backup.mark().token
+    }
+}
+
+impl Chosen {
+    pub(super) fn source(&self) -> &Opened {
+        self.history.target_of(&self.found)
+    }
+
+    pub(super) fn describe(&self) -> String {
+        self.history.describe(&self.found)
+    }
+
+    /// Returns the tokens of this backup and of the earlier backups in its branch, starting with the newest.
+    fn ancestors(&self) -> impl Iterator<Item = &str> {
+        let branch = self.source().catalog.branch(&self.found.backup.mark().branch).iter().rev();
+        branch.map(|backup| backup.mark().token.as_str()).skip_while(|token| *token != self.found.token())
+    }
+}
+
+/// Makes the volumes that are captured together go back to the newest capture which all of them have, and warns about
+/// the volumes of one task that still show different instants.
+pub(super) fn align(volumes: &mut [(VolumeName, Chosen)], groups: &Groups<'_>, progress: &Progress) {
+    for first in 0..volumes.len() {
+        let partners = groups.partners(&volumes[first].0);
+        let group = volumes.iter().filter(|(name, _)| partners.contains(name));
+        let histories: Vec<BTreeSet<&str>> = group.map(|(_, chosen)| chosen.ancestors().collect()).collect();
+        let common = volumes[first].1.ancestors().find(|token| histories.iter().all(|all| all.contains(token)));
+        let Some(common) = common.map(str::to_owned) else { continue };
+
+        for (name, chosen) in volumes.iter_mut().filter(|(name, _)| partners.contains(name)) {
+            if chosen.found.token() != common
+                && let Some(found) = chosen.history.find_capture(&common, Some(chosen.history.name_of(&chosen.found)))
+            {
+                progress.warn(format!(
+                    "volume {name} has the newer {}, but the other volumes of its task have no backup of that instant",
+                    chosen.describe()
+                ));
+                chosen.found = found;
+            }
+        }
+    }
+
+    for (index, (name, chosen)) in volumes.iter().enumerate() {
+        let companions = groups.companions(name);
+        for (other, later) in &volumes[index + 1..] {
+            if companions.contains(other) && later.found.token() != chosen.found.token() {
+                progress.warn(format!("the backups of the volumes {name} and {other} show different instants"));
+            }
+        }
+    }
+}
