@@ -309,3 +309,19 @@ fn failed_rollback_pauses_or_shows_conditions() {
         }
     }
 }
+
+#[test]
+fn host_is_not_blamed_unless_the_task_starts_elsewhere() {
+    for nodes in [1, 3] {
+        let mut world = cluster(nodes);
+        for node in &mut world.nodes {
+            node.refuses = |_| true;
+        }
+
+        create(&mut world, spec("web", 1));
+        for _ in 0..240 {
+            world.run(Duration::from_millis(500));
+            assert_eq!(nodes_with_conditions(&mut world), [0; 0], "{nodes} nodes");
+        }
+    }
+}

@@ -44,8 +44,6 @@ pub(super) struct Failing {
     /// Whether a slot has failed to return to the previous revision since the last failure.
     pub(super) cannot_restore: bool,
     error: String,
-    /// Whether the last task lacked its image or its command, which is rarely the host's fault.
-    suggests_revision: bool,
     /// The start of the wait for the next retry.
     since: Instant,
     /// The number of times that the wait has run out.
@@ -75,7 +73,6 @@ impl Failing {
         self.since = now;
         self.host_may_work = false;
         self.lacks_image = lacks_image;
-        self.suggests_revision = lacks_image || matches!(report.exit_code, Some(126 | 127));
         // Without the id, tasks that fail for the same reason have the same error.
         self.error = report.error.replace(&report.id.to_string(), "TASK");
 
@@ -117,13 +114,14 @@ impl Failing {
             // The failed slots must stay here, so that they count against the rollout.
             Cause::Revision => !evidence.is_rolling_out && !is_paused,
         };
-        let is_suspect = avoid && !evidence.fails_elsewhere && !self.suggests_revision;
+        // Only a start on another node proves that this host differs. A share may have failed since a start here.
+        let is_proven = evidence.starts_elsewhere || before.as_ref().is_some_and(|before| before.is_condition);
 
         self.reported = Some(StartFailure {
             cause,
             avoid,
             restoring: cause == Cause::Unknown && !avoid && before.as_ref().is_none_or(|before| before.restoring),
-            is_condition: cause == Cause::Host || is_suspect,
+            is_condition: cause == Cause::Host && is_proven,
             // Keeping the first error saves a change of the report for each failure.
             error: before.map_or_else(|| self.error.clone(), |before| before.error),
         });

@@ -58,8 +58,8 @@ impl Obstacles {
         let failed: HashMap<ServiceId, &TaskReport> =
             failing.filter_map(|(slot, _)| Some((slot.0, last_failure(views, self.own, *slot)?))).collect();
         let closed = self.ports.closed();
-        let conditions = views.conditions.get(&self.own).into_iter().flatten();
-        let reported: BTreeSet<&ServiceId> = conditions.flat_map(|condition| &condition.blocks).collect();
+        let avoiding = views.inputs.services.iter().filter(|service| service.avoided.contains(&self.own));
+        let reported = avoiding.map(|service| &service.id);
 
         let mut suspects: BTreeSet<&ServiceId> = failed.keys().chain(&self.blocked).chain(reported).collect();
         if !closed.is_empty() {
