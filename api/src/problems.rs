@@ -37,6 +37,8 @@ pub enum ProblemKind {
     NodeDown,
     /// The reporting node cannot reach a majority of the cluster.
     NoMajority,
+    /// A node's disk hangs, its tasks fail for lack of memory or processor time, or it keeps going down and returning.
+    NodeStruggling,
     ServiceDegraded,
     OutOfMemory,
     /// A task cannot start further processes or threads.
@@ -135,12 +137,13 @@ impl Problem {
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 48] = [
+    pub const ALL: [Self; 49] = [
         Self::NodeRemoved,
         Self::StateDamaged,
         Self::NoManager,
         Self::NodeDown,
         Self::NoMajority,
+        Self::NodeStruggling,
         Self::ServiceDegraded,
         Self::OutOfMemory,
         Self::ProcessLimit,
@@ -194,6 +197,7 @@ impl ProblemKind {
             Self::NoManager => "no-manager",
             Self::NodeDown => "node-down",
             Self::NoMajority => "no-majority",
+            Self::NodeStruggling => "node-struggling",
             Self::ServiceDegraded => "service-degraded",
             Self::OutOfMemory => "out-of-memory",
             Self::ProcessLimit => "process-limit",
@@ -264,6 +268,7 @@ impl ProblemKind {
             Self::NodeRemoved
             | Self::StateDamaged
             | Self::NodeDown
+            | Self::NodeStruggling
             | Self::PortClosed
             | Self::DiskFull
             | Self::NodeCondition

@@ -19,6 +19,8 @@ pub fn run_helper() -> Option<ExitCode> {
         return Some(shoal_node::finisher_main());
     }
     if std::env::args_os().nth(1).is_some_and(|word| word == shoal_node::https_proxy::ARGUMENT) {
+        // Without CAP_IPC_LOCK, only the memory reserve protects the proxy.
+        let _ = shoal_node::lock_program_in_memory();
         return Some(shoal_node::https_proxy::main());
     }
     if let Some(arguments) = whoami::arguments(std::env::args_os()) {

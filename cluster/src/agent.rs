@@ -104,6 +104,8 @@ pub enum AgentAction {
     ReportStartFailure(StartFailureKey, Option<StartFailure>),
     /// Report why slots that are assigned to this node start no task.
     ReportWaits(Waits),
+    /// Report the members that keep going down and returning.
+    ReportFlapping(BTreeSet<NodeId>),
     /// Claim the IPv4 block with this number for this node.
     ClaimBlock(u16),
     /// Ask a node to confirm that its report is current, because a start or stop on this node depends on it.

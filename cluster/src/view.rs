@@ -78,7 +78,7 @@ pub struct Views {
     pub standing: Standing,
     /// Whether this node may take a step that cannot be undone.
     pub knowledge: Knowledge,
-    /// The nodes that are up and lack a majority or have slots that wait for a failover.
+    /// The nodes that are up and lack a majority, have slots that wait for a failover, or see members flap.
     pub failovers: BTreeMap<NodeId, Failover>,
     /// All known members including this node, in order of id and with their current roles.
     pub members: Vec<Member>,

@@ -16,6 +16,7 @@ mod generic_resources;
 mod heap;
 mod ingress_cache;
 mod members;
+mod memory;
 mod monitoring;
 mod node;
 mod node_info;
@@ -60,6 +61,8 @@ pub fn prepare(args: &UpArgs) -> anyhow::Result<()> {
     host::keep_out_of_core_files()?;
     // Raising the soft limit to the hard limit is always permitted.
     let _ = host::allow_open_files();
+    // Without CAP_IPC_LOCK, only the memory reserve protects the daemon.
+    let _ = host::lock_program_in_memory();
     Ok(())
 }
 
@@ -84,12 +87,7 @@ async fn run_daemon(mut args: UpArgs) -> anyhow::Result<()> {
         "`shoal up` must run as root, because it creates network interfaces and containers: try `sudo shoal up`"
     );
     variables::log_unknown();
-    if !host::can_lower_oom_score() {
-        tracing::warn!(
-            "cannot protect the daemon and the shims from the OOM killer: give the daemon CAP_SYS_RESOURCE, or set \
-             memory limits for all containers"
-        );
-    }
+    memory::protect(args.memory_reserve)?;
     systemd::start().context("cannot use NOTIFY_SOCKET")?;
     #[cfg(target_env = "gnu")]
     supervisor::spawn_permanent("heap", heap::trim_regularly());

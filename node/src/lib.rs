@@ -12,4 +12,4 @@ pub use shoal_engine::diagnostics::host::limitations;
 pub use shoal_engine::network::ports::{FINISHER, finisher_main};
 pub use shoal_proxy::process as https_proxy;
 pub use shoal_server::{accept_outline, validate_offline};
-pub use shoal_sys::host::{apparmor_advice, selinux_advice};
+pub use shoal_sys::host::{apparmor_advice, lock_program_in_memory, selinux_advice};

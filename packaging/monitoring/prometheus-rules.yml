@@ -13,6 +13,14 @@ groups:
           severity: critical
         annotations:
           summary: "Node {{ $labels.node }} is down"
+      - alert: ShoalNodeStruggling
+        expr: >-
+          max by (subject) (shoal_problem{kind="node-struggling"})
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Node {{ $labels.subject }} is struggling: run `shoal status`"
       - alert: ShoalServiceDegraded
         expr: >-
           max by (subject) (shoal_problem{kind="service-degraded"})

@@ -55,6 +55,31 @@ fn kibibytes_in(path: &str, field: &str) -> Option<u64> {
     kibibytes.checked_mul(1024)
 }
 
+/// Returns the share of the last minute in percent for which processes have waited for a resource, such as `memory`.
+pub fn pressure_percent(resource: &str) -> Option<f64> {
+    let text = std::fs::read_to_string(format!("/proc/pressure/{resource}")).ok()?;
+    text.split_whitespace().find_map(|field| field.strip_prefix("avg60=")?.parse().ok())
+}
+
+/// Returns the load average of the last minute, divided by the number of CPUs.
+pub fn load_per_cpu() -> f64 {
+    nix::sys::sysinfo::sysinfo().map_or(0.0, |info| info.load_average().0) / f64::from(CpuTimes::read().cpus)
+}
+
+/// Returns `true` if a process waits for a disk at this moment, or if that is unknown.
+pub fn is_waiting_for_disks() -> bool {
+    !std::fs::read_to_string("/proc/stat").is_ok_and(|stat| stat.lines().any(|line| line == "procs_blocked 0"))
+}
+
+/// Keeps the pages of the program that this process uses in memory. When memory is full, the kernel otherwise drops
+/// them and reads them again and again, long before it kills anything. Later allocations are not locked.
+#[expect(unsafe_code, reason = "nix lacks MCL_ONFAULT")]
+pub fn lock_program_in_memory() -> io::Result<()> {
+    // SAFETY: The call takes only flags, and changes no contents of memory.
+    let result = unsafe { nix::libc::mlockall(nix::libc::MCL_CURRENT | nix::libc::MCL_ONFAULT) };
+    Ok(nix::errno::Errno::result(result).map(drop)?)
+}
+
 /// The time that all CPUs of the host have spent since boot.
 #[derive(Clone, Copy, Debug)]
 pub struct CpuTimes {
@@ -217,16 +242,6 @@ pub fn keep_out_of_core_files() -> std::io::Result<()> {
         // instead. Child processes inherit it, which means that core dumps of tasks contain no memory either.
         std::fs::write("/proc/self/coredump_filter", "0")
     }
-}
-
-/// Returns whether this process and its children may lower their OOM scores as far as a shim does.
-///
-/// Only an attempt can tell, because `CAP_SYS_RESOURCE` has no effect in a user namespace.
-pub fn can_lower_oom_score() -> bool {
-    const PATH: &str = "/proc/self/oom_score_adj";
-
-    let Ok(current) = std::fs::read(PATH) else { return false };
-    std::fs::write(PATH, "-998").and_then(|()| std::fs::write(PATH, current)).is_ok()
 }
 
 /// Returns advice for the operator if SELinux confines this process, which would deny tasks access to their files.

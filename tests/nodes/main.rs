@@ -17,6 +17,7 @@ mod engine;
 mod host;
 mod https;
 mod logs;
+mod memory;
 mod monitoring;
 mod nat;
 mod network;
@@ -93,6 +94,7 @@ fn main() -> Result<ExitCode> {
         Suite::new("monitoring", monitoring::tests()),
         Suite::new("https/canaries", https::tests_of_canaries()),
         Suite::new("disks", disks::tests()),
+        Suite::new("memory", memory::tests()),
         Suite::new("logs", logs::tests()),
         Suite::new("remote", remote::tests()),
         Suite::new("admission", admission::tests()),

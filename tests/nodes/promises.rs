@@ -113,6 +113,7 @@ impl Attempt {
         let old_binary = if case.state.has_old_node { Some(previous_release()?) } else { None };
         let program = other_binary.unwrap_or(Path::new(PROGRAM)).to_owned();
         let mut world = World::new(program, History::new(), case.fault.sets_clocks)?;
+        world.machines.are_small = case.fault.fills_memory;
 
         let mut set_up_events = 0;
         let outcome = set_up(&mut world, case, old_binary.as_deref()).and_then(|()| {

@@ -91,6 +91,7 @@ impl Agent {
         }
         self.watch_down_members(now, cluster);
         self.confirm_stand_ins(cluster);
+        self.report_flapping(cluster);
 
         let others_up_count = cluster.membership.others_up().len();
         if core::mem::replace(&mut self.takeover.others_up_count, others_up_count) < others_up_count {
@@ -253,8 +254,10 @@ impl Agent {
             return;
         }
 
+        let flapping = self.absences.flapping();
         for (node, since) in recent {
             let absence = now.mono.since(*since);
+            let delay = if flapping.contains(node) { delay.max(FAILOVER_DELAY_MIN) } else { delay };
             let Some(report) = cluster.reports.of(node) else {
                 if absence < delay && !configured.is_zero() {
                     self.takeover.delayed.extend(self.unaccounted_slots(cluster));
@@ -275,6 +278,17 @@ impl Agent {
                     self.takeover.expected.insert(slot, *since + STAND_IN_TIME);
                 }
             }
+        }
+    }
+
+    fn report_flapping(&mut self, cluster: StateRef<'_>) {
+        if let Some(deadline) = self.absences.deadline() {
+            wake(&mut self.wake_at, deadline);
+        }
+
+        let flapping = self.absences.flapping();
+        if !cluster.reports.flapping(&self.own).eq(&flapping) {
+            self.actions.push_back(AgentAction::ReportFlapping(flapping));
         }
     }
 

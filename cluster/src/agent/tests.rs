@@ -155,6 +155,7 @@ impl World {
             AgentAction::ReportAttempts(key, attempts) => self.reports.report_attempts(key, attempts.as_ref()),
             AgentAction::ReportStartFailure(key, failure) => self.reports.report_start_failure(key, failure),
             AgentAction::ReportWaits(waits) => self.reports.report_waits(&waits),
+            AgentAction::ReportFlapping(members) => self.reports.report_flapping(members),
             AgentAction::ClaimBlock(number) => {
                 self.intent.claim_block(1, number);
             }

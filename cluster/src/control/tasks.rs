@@ -152,6 +152,7 @@ fn run_action(ctx: &mut Context, action: AgentAction) {
         }
         AgentAction::ReportStartFailure(key, failure) => ctx.reports.report_start_failure(key, failure),
         AgentAction::ReportWaits(waits) => ctx.reports.report_waits(&waits),
+        AgentAction::ReportFlapping(members) => ctx.reports.report_flapping(members),
         AgentAction::ClaimBlock(number) => {
             let entry = ctx.intent.claim_block(ctx.now.wall_ms, number);
             ctx.publish(entry);

@@ -16,6 +16,10 @@ use crate::membership::MembershipMessage;
 use crate::reports::{Head, ReportRange};
 use crate::wire::{self, WireError};
 
+/// The kind of the empty message with which a daemon says that its disk hangs. It bypasses the core, which may be
+/// waiting for that disk.
+pub const DISK_STALLED: u16 = 14;
+
 #[derive(Clone, Debug)]
 pub enum Message {
     /// Kind 1. A message of the membership protocol.

@@ -47,10 +47,14 @@ pub struct Failover {
     /// Whether the node's clock disagrees with the other nodes. Another manager then does the work that depends on it.
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub has_wrong_clock: bool,
+    /// The members that this node keeps seeing go down and return. It waits longer before it replaces their tasks.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub flapping: BTreeSet<NodeId>,
 }
 
 impl Extensible for Failover {
-    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 17, has_wrong_clock)];
+    const EXTENSIONS: &'static [Field<Self>] =
+        &[extension_field!(1, since 17, has_wrong_clock), extension_field!(2, since 18, flapping)];
 }
 
 impl Reports {
@@ -68,6 +72,15 @@ impl Reports {
             let reported = self.own().failover.clone().unwrap_or_default();
             self.report_failover(&Failover { has_wrong_clock, ..reported });
         }
+    }
+
+    pub(crate) fn flapping(&self, observer: &NodeId) -> impl Iterator<Item = &NodeId> {
+        self.of(observer).and_then(|report| report.failover.as_ref()).into_iter().flat_map(|it| &it.flapping)
+    }
+
+    pub(crate) fn report_flapping(&mut self, flapping: BTreeSet<NodeId>) {
+        let reported = self.own().failover.clone().unwrap_or_default();
+        self.report_failover(&Failover { flapping, ..reported });
     }
 
     pub(crate) fn report_standing(&mut self, standing: Standing) {

@@ -61,6 +61,12 @@ pub enum Symptom {
     RequestsFail(TaskId),
     /// The sockets of this local task show that it refuses its clients, or leaves them waiting.
     ConnectionsFail(TaskId),
+    /// The cause of the service's [`Self::OomKills`] is a full node, and not the service's own limit.
+    NodeFull(ServiceId),
+    /// The node's processes wait for memory. This is no failure, but it can explain failures.
+    MemoryPressure,
+    /// The same for processor time.
+    CpuPressure,
 }
 
 impl Reports {

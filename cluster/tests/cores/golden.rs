@@ -819,10 +819,18 @@ fn end_vectors() -> Vec<(&'static str, Vec<u8>)> {
 
     let task = TaskReport { reported_end: Some(Unhealthy), is_stand_in: true, ..task() };
     let waits = Waits::from([((task.service, 1), Wait::NoMajority), ((task.service, 2), Wait::Room)]);
+    let flapping =
+        shoal_cluster::reports::standing::Failover { flapping: [NodeId([0x11; 32])].into(), ..Default::default() };
+    let shortages = {
+        use shoal_cluster::reports::symptoms::Symptom;
+        [Symptom::NodeFull(task.service), Symptom::MemoryPressure, Symptom::CpuPressure]
+    };
     vec![
         ("value task end", extension::encode(&task).split_off(wire::encode(&task).len())),
         ("value ends", wire::encode(&[NeverStarted, Exited, ServerStopped, Unhealthy, Interrupted])),
         ("value waits", wire::encode(&waits)),
+        ("value flapping", extension::encode(&flapping)),
+        ("value shortages", wire::encode(&shortages)),
     ]
 }
 
@@ -933,7 +941,7 @@ fn format_16_vectors() -> Vec<(&'static str, Vec<u8>)> {
         retry_after_ms: 3,
     };
     let symptoms = [Symptom::PortsClosed, Symptom::OomKills(updated.id), Symptom::ContainerUnhealthy("a".into())];
-    let failover = Failover { standing: Standing::LinkDown, waiting: [updated.id].into(), has_wrong_clock: false };
+    let failover = Failover { standing: Standing::LinkDown, waiting: [updated.id].into(), ..Failover::default() };
     let network = object("back", NetworkSpec { attachable: true, ..NetworkSpec::default() });
     let basis = Basis { authority: Authority::Operator, version: 7 };
     let rotated = Service { kept_secrets: [ObjectId([0x56; 16])].into(), ..service() };

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_cluster::intent::model::service::container::{Mount, MountSource};
-use shoal_cluster::intent::model::service::{REBALANCE_LABEL, ServiceSpec};
+use shoal_cluster::intent::model::service::{PARTITION_LABEL, REBALANCE_LABEL, ServiceSpec};
 use shoal_cluster::reports::waits::Wait;
 use shoal_cluster::{Command, Input, TaskId};
 
-use crate::support::{World, spec};
+use crate::support::{World, node_id, spec};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -42,7 +42,7 @@ fn stateless_tasks_are_replaced_at_once_but_stay_after_a_short_partition() {
         let mut world = deployed(nodes, stateless());
         let before = tasks(&world);
 
-        for seconds in [14, 10, 14] {
+        for seconds in [14, 10] {
             world.side = BTreeSet::from([1]);
             world.run(SECOND * seconds);
             assert!(tasks(&world).len() > before.len(), "no task was replaced within {seconds} s");
@@ -124,5 +124,56 @@ fn task_that_would_leave_data_behind_is_replaced_after_15_seconds() {
         world.run(SECOND * 8);
         assert_eq!(tasks(&world).len(), 2);
         assert!(world.views((node + 1) % 3).waits.is_empty());
+    }
+}
+
+#[test]
+fn tasks_of_a_node_that_keeps_returning_are_replaced_after_15_seconds() {
+    let mut world = deployed(3, stateless());
+    let before = tasks(&world);
+    let is_replaced_within = |world: &mut World, seconds| {
+        world.side = BTreeSet::from([1]);
+        world.run(SECOND * seconds);
+        let is_replaced = tasks(world) != before;
+        world.heal();
+        world.run(SECOND * 40);
+        is_replaced
+    };
+    let witnesses = |world: &mut World| {
+        world.views(0).failovers.values().filter(|failover| failover.flapping.contains(&node_id(1))).count()
+    };
+
+    for number in 1..=5 {
+        assert_eq!(is_replaced_within(&mut world, 14), number < 3, "failure {number}");
+        assert_eq!(witnesses(&mut world), if number < 3 { 0 } else { 2 });
+    }
+
+    world.run(SECOND * 300);
+    assert_eq!(witnesses(&mut world), 0);
+    for _ in 0..2 {
+        assert!(is_replaced_within(&mut world, 14), "the series has ended");
+    }
+    assert!(is_replaced_within(&mut world, 30), "the delay must end");
+}
+
+#[test]
+fn lossy_link_of_one_node_stops_no_fenced_task_on_the_others() {
+    for nodes in [3, 4, 5] {
+        let mut fenced = spec("fenced", nodes as u32);
+        fenced.labels.insert(PARTITION_LABEL.to_owned(), "fenced".to_owned());
+        fenced.placement.replicas_per_node_max = 1;
+        let mut world = deployed(nodes, [fenced]);
+        let on_others = |world: &World| -> Vec<TaskId> {
+            world.nodes[1..].iter().flat_map(|node| node.containers.keys().copied()).collect()
+        };
+        let before = on_others(&world);
+        assert_eq!(before.len(), nodes - 1);
+
+        world.lossy_node = Some(0);
+        for loss_permille in [350, 500, 700] {
+            world.loss_permille = loss_permille;
+            world.run(SECOND * 1_200);
+            assert_eq!(on_others(&world), before, "{nodes} nodes, {loss_permille} permille");
+        }
     }
 }

@@ -11,6 +11,7 @@ mod erasure;
 mod idle;
 pub mod lease;
 mod roll_call;
+pub mod stalls;
 pub(crate) mod suspects;
 pub mod view_throttle;
 
@@ -42,6 +43,7 @@ use crate::driver::batching::Batch;
 use crate::driver::commands::{Applied, ApplyError, CommandRequest};
 use crate::driver::idle::{IdleDetector, StateVersion};
 use crate::driver::lease::Lease;
+use crate::driver::stalls::StalledDisks;
 use crate::driver::view_throttle::{ViewRefresh, ViewThrottle};
 use crate::store::{Store, StoreError};
 
@@ -142,6 +144,7 @@ pub struct Driver {
     batch: Option<Batch>,
     waiting: Vec<UnconfirmedCommand>,
     lease: Lease,
+    stalled_disks: StalledDisks,
     erasure: Erasure,
     unowned: UnownedParts,
     /// When to rewrite the log again, if a failed rewrite has left destroyed contents in it.
@@ -179,6 +182,7 @@ impl Driver {
             batch: None,
             waiting,
             lease,
+            stalled_disks: StalledDisks::default(),
             erasure,
             unowned,
             erase_at: None,
@@ -189,6 +193,10 @@ impl Driver {
     /// Returns a handle that lets readers request up-to-date views.
     pub fn view_refresh(&self) -> ViewRefresh {
         self.throttle.view_refresh()
+    }
+
+    pub fn stalled_disks(&self) -> StalledDisks {
+        self.stalled_disks.clone()
     }
 
     /// Runs until the command channel or the transport closes. Returns an error if the store fails, because the node
@@ -342,7 +350,10 @@ impl Driver {
             TransportEvent::Lost(peer) | TransportEvent::DialFailed { to: peer, refused: true } => {
                 Input::PeerLost(peer)
             }
-            TransportEvent::Message { from, bytes } => Input::Received { from, message: bytes },
+            TransportEvent::Message { from, bytes } => {
+                self.stalled_disks.receive(from, &bytes);
+                Input::Received { from, message: bytes }
+            }
             TransportEvent::Closed(_) | TransportEvent::DialFailed { refused: false, .. } => return,
             TransportEvent::SeedFailed { address, reason } => {
                 tracing::warn!(%address, %reason, "cannot reach a seed");

@@ -1,12 +1,15 @@
 //! Sets up logging, and logs the core's events.
 
 mod filter;
+mod output;
 
 use std::io::IsTerminal;
+use std::sync::Arc;
 
 use clap::ValueEnum;
 use shoal_cluster::{Cluster, CommandError, Event, NodeId, ServiceId, TaskId};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::writer::MakeWriterExt;
 
 /// Default levels for libraries that would otherwise log every query or packet.
 const QUIET: &str = "hickory_server=warn,hickory_proto=error,libp2p_swarm=warn,libp2p_core=warn,libp2p_tcp=warn,netlink_proto=warn,netlink_packet_route=error,yamux=warn,multistream_select=warn";
@@ -22,9 +25,11 @@ pub enum LogFormat {
 /// Starts logging to standard error. `level` is a filter such as `info` or `info,shoal_mesh::transport=debug`.
 pub fn start(format: LogFormat, level: &str) -> anyhow::Result<()> {
     let filter = EnvFilter::try_new(format!("{QUIET},{}", filter::translate(level)))?;
+    // An error can be the daemon's last line, so it must not wait in a queue.
+    let queue = Arc::new(output::Output::start(std::io::stderr())?);
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(std::io::stderr.with_max_level(tracing::Level::ERROR).or_else(queue))
         .with_ansi(std::io::stderr().is_terminal());
 
     let started = match format {

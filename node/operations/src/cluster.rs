@@ -63,6 +63,7 @@ pub struct NodeInfo {
     pub tokens: Tokens,
     /// Decrypts configs and the keys that managers share.
     pub vault: Arc<dyn Signer>,
+    pub stalled_disks: shoal_engine::driver::stalls::StalledDisks,
     /// Returns the members that were rate limited recently.
     pub throttled: Box<dyn Fn() -> Vec<NodeId> + Send + Sync>,
     /// Returns the node's traffic counters.

@@ -19,6 +19,7 @@ mod rollouts;
 mod services;
 mod slots;
 mod standing;
+mod struggling;
 #[cfg(test)]
 mod tests;
 
@@ -64,6 +65,10 @@ impl Fix {
         Self::new("Read the output of the tasks:", format!("shoal service logs --tail 50 {}", service.spec.name))
     }
 
+    fn free_memory() -> Self {
+        Self::new("Add memory or limit the largest tasks. Show their usage:", "shoal stats --all")
+    }
+
     fn roll_back(service: &Service) -> Self {
         let advice = match in_stack(&service.spec) {
             Some(_) => "Correct the stack file and deploy it, or return to the previous version until then:",
@@ -77,6 +82,7 @@ impl Fix {
 pub fn current(cluster: &ClusterAccess, views: &Views) -> Vec<Problem> {
     let mut problems = of_cluster(views, now_ms());
     problems.extend(standing::of_own_node(views, &cluster.about, now_ms()));
+    problems.extend(struggling::nodes(views, &cluster.about.stalled_disks.nodes()));
     effects::group(views, in_order(problems), now_ms())
 }
 

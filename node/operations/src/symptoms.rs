@@ -4,6 +4,7 @@
 
 mod connections;
 mod containers;
+mod pressure;
 mod processes;
 mod recurrence;
 mod routes;
@@ -15,6 +16,7 @@ use std::time::Duration;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::reports::symptoms::{Symptom, Symptoms};
 use shoal_containers::Runtime;
+use shoal_engine::container::oom;
 use shoal_engine::executor::health::HealthStates;
 use shoal_engine::executor::symptoms::TaskSymptoms;
 use shoal_engine::standalone::Standalone;
@@ -67,7 +69,10 @@ async fn report(
         tokio::select! {
             Ok(event) = events.recv() => {
                 match event.action.as_str() {
-                    "oom" => tasks.count_oom_kill(&node.cluster.views(), &event.id, now_ms()),
+                    "oom" => {
+                        let was_node_full = oom::was_node_full(&runtime, &event.id).await;
+                        tasks.count_oom_kill(&node.cluster.views(), &event.id, was_node_full, now_ms());
+                    }
                     // With a short history, the task may be forgotten before the next tick.
                     "die" => {
                         tasks.count_crashes(&node.cluster.views());
@@ -117,6 +122,7 @@ fn of_daemon(node: &MonitoringAccess) -> Symptoms {
     if !closed.is_empty() {
         symptoms.insert(Symptom::PortsClosed, closed.join("; "));
     }
+    symptoms.extend(pressure::symptom().map(|symptom| (symptom, String::new())));
     if node.monitoring.audit.failures() > 0 {
         symptoms.insert(Symptom::AuditLogIncomplete, String::new());
     }

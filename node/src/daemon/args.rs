@@ -133,6 +133,10 @@ pub struct UpArgs {
     /// Ignore resource limits that this host's cgroups do not support [default: tasks with such limits fail].
     #[arg(long, env = "SHOAL_LIMITS_WHERE_POSSIBLE")]
     pub limits_where_possible: bool,
+    /// Memory that containers must leave free for the daemon, the proxy and the host. Use 0 to let them fill the host
+    /// [default: 64m plus 2% of the memory, at most 1g].
+    #[arg(long, env = "SHOAL_MEMORY_RESERVE", value_name = "BYTES", value_parser = memory_reserve)]
+    pub memory_reserve: Option<u64>,
     /// Directory with the CDI spec files that describe GPUs and other devices (repeatable).
     #[arg(long, env = "SHOAL_CDI_SPEC_DIR", value_name = "DIRECTORY", value_delimiter = ',',
           default_values = shoal_engine::container::cdi::DIRECTORIES)]
@@ -208,6 +212,13 @@ fn label(text: &str) -> Result<(String, String), String> {
         return Err(format!("expected KEY=VALUE of at most {LABEL_BYTES_MAX} bytes, such as disk=ssd"));
     }
     Ok((key.to_owned(), value.to_owned()))
+}
+
+fn memory_reserve(text: &str) -> anyhow::Result<u64> {
+    match parse_memory(text) {
+        Ok(bytes) if bytes == 0 || bytes >= 1 << 20 => Ok(bytes.unsigned_abs()),
+        Ok(_) | Err(_) => anyhow::bail!("expected 0 or a size of at least 1m, such as 200m"),
+    }
 }
 
 fn log_size(text: &str) -> anyhow::Result<u64> {

@@ -231,6 +231,7 @@ pub(super) fn handle(args: &UpArgs, stores: &Stores, membership: MembershipState
         started_ms: now_ms(),
         tokens: Default::default(),
         vault: HashSigner::manager(),
+        stalled_disks: Default::default(),
         throttled: Box::new(Vec::new),
         traffic: Box::new(Default::default),
         tunnels: Box::new(Default::default),

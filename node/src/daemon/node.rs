@@ -57,6 +57,7 @@ use super::dns_cache::LastNames;
 use super::duplicate::RunsElsewhere;
 use super::engine_labels::EngineLabels;
 use super::members::ViewsDirectory;
+use super::runtime::for_membership;
 use super::seeds::Seeds;
 use super::{UpArgs, address, components, monitoring, node_info, restart, stop, systemd};
 
@@ -230,7 +231,10 @@ impl Node {
             commands: command_requests,
         };
         let view_refresh = driver.view_refresh();
-        let driver = supervisor::spawn("driver", driver.run(inputs));
+        let stalled_disks = driver.stalled_disks();
+        let disk_probe = stalled_disks.clone().watch(own, data.to_owned(), transport.clone(), views.clone());
+        for_membership(|| supervisor::spawn("disk-probe", disk_probe));
+        let driver = for_membership(|| supervisor::spawn("driver", driver.run(inputs)));
 
         // Build the handle through which the API uses the node.
         let about = node_info::about(args, &identity, advertised, dns_addresses, &transport, &shared.overlay, vault)?;
@@ -241,7 +245,7 @@ impl Node {
             view_refresh,
             commands,
             membership: MembershipState::Member(leave_sender),
-            about,
+            about: NodeInfo { stalled_disks, ..about },
             images,
             health,
             volumes: stores.volumes,
@@ -298,7 +302,8 @@ impl PeerListeners {
         let duplicates = Arc::new(DuplicateNodes::default());
         let (joiner_sender, joiners) = admission::channel();
 
-        let (transport, events) = Transport::start(identity, addresses.listen, joiner_sender, Arc::clone(&duplicates))?;
+        let (transport, events) =
+            for_membership(|| Transport::start(identity, addresses.listen, joiner_sender, Arc::clone(&duplicates)))?;
         if let Some(address) = args.endpoints.listen
             && identity.has_manager_certificate()
         {

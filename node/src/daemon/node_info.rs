@@ -45,6 +45,7 @@ pub(super) fn about(
         started_ms: now_ms(),
         tokens: Tokens { manager: token(authority::Role::Manager), worker: token(authority::Role::Worker) },
         vault,
+        stalled_disks: Default::default(),
         throttled: Box::new(move || throttle_source.throttled()),
         traffic: Box::new(move || traffic(&traffic_source)),
         tunnels: Box::new(move || overlay.upgrade().map(|overlay| tunnels(&overlay)).unwrap_or_default()),

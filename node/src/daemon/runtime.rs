@@ -1,17 +1,21 @@
-//! Creates the daemon's async runtimes: one for read requests, and one for everything else.
+//! Creates the daemon's async runtimes: one for membership, one for read requests, and one for everything else.
 //!
-//! The main runtime must keep answering probes while one of its tasks is blocked in the kernel.
+//! The membership runtime runs only the transport and the driver, which never touch a file on its threads. A hung disk
+//! can therefore block all other threads without making the node look dead.
+//!
+//! A runtime must also keep working while one of its tasks is blocked in the kernel.
 //! Only one idle worker waits for sockets and timers. If that worker wakes up and runs a task that blocks, the other
 //! workers keep sleeping, and no socket or timer is served. On a busy host, almost any system call can block for
 //! seconds, which is long enough for the other nodes to declare this node down.
 
 use std::io;
 use std::num::NonZero;
+use std::sync::OnceLock;
 use std::thread;
 use std::time::Duration;
 
 use shoal_sys::readers;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::mpsc;
 
 /// A host with one core also needs a worker that can take over.
@@ -19,8 +23,11 @@ const WORKERS_MIN: usize = 2;
 /// The longest time for which a blocked task delays the other tasks. It is well below the suspicion timeout.
 const WAKE_INTERVAL: Duration = Duration::from_secs(1);
 
+static MEMBERSHIP: OnceLock<Handle> = OnceLock::new();
+
 pub(super) struct Runtimes {
     main: Runtime,
+    membership: Runtime,
     readers: Runtime,
 }
 
@@ -33,25 +40,30 @@ impl Runtimes {
         // Read requests use sockets of the main runtime, so they end first.
         self.readers.shutdown_background();
         self.main.shutdown_background();
+        self.membership.shutdown_background();
     }
 }
 
 pub(super) fn build() -> io::Result<Runtimes> {
-    let main = build_main()?;
+    let main = with_watchdog(thread::available_parallelism().map_or(1, NonZero::get), "shoal-main")?;
+    let membership = with_watchdog(readers::threads(), "shoal-member")?;
+    MEMBERSHIP.get_or_init(|| membership.handle().clone());
 
     let mut builder = Builder::new_multi_thread();
     let runtime = builder.worker_threads(readers::threads()).thread_name("shoal-reader").enable_all().build()?;
     readers::use_runtime(runtime.handle().clone());
-    Ok(Runtimes { main, readers: runtime })
+    Ok(Runtimes { main, membership, readers: runtime })
 }
 
-fn build_main() -> io::Result<Runtime> {
-    let mut builder = Builder::new_multi_thread();
-    if thread::available_parallelism().map_or(1, NonZero::get) < WORKERS_MIN {
-        builder.worker_threads(WORKERS_MIN);
-    }
+/// Calls a function whose tasks, sockets and timers belong to the membership runtime.
+pub(super) fn for_membership<T>(start: impl FnOnce() -> T) -> T {
+    let _entered = MEMBERSHIP.get().map(Handle::enter);
+    start()
+}
 
-    let runtime = builder.enable_all().build()?;
+fn with_watchdog(workers: usize, name: &str) -> io::Result<Runtime> {
+    let mut builder = Builder::new_multi_thread();
+    let runtime = builder.worker_threads(workers.max(WORKERS_MIN)).thread_name(name).enable_all().build()?;
     start_watchdog(&runtime)?;
     Ok(runtime)
 }
@@ -77,7 +89,7 @@ mod tests {
 
     #[test]
     fn blocked_task_does_not_stop_timers() {
-        let runtime = build_main().unwrap();
+        let runtime = with_watchdog(1, "test").unwrap();
         let (sender, receiver) = std::sync::mpsc::channel();
 
         let blocked = runtime.spawn(async move {

@@ -17,6 +17,7 @@ use nix::sys::statfs::{CGROUP_SUPER_MAGIC, CGROUP2_SUPER_MAGIC, TMPFS_MAGIC, sta
 use nix::unistd::Pid;
 
 use super::ContainerSpec;
+use super::stats::{field, number, text};
 
 mod resources;
 
@@ -170,16 +171,21 @@ impl Cgroup {
 
     /// Returns the number of processes in the cgroup that the OOM killer has killed.
     pub(super) fn oom_kills(&self) -> u64 {
-        let read = |file: PathBuf| {
-            let text = fs::read_to_string(file).unwrap_or_default();
-            let value = text.lines().find_map(|line| line.strip_prefix("oom_kill "));
-            value.and_then(|value| value.trim().parse::<u64>().ok()).unwrap_or(0)
-        };
+        let Some(group) = self.group_with("memory") else { return 0 };
+        let file = if self.has_v1() { "memory.oom_control" } else { "memory.events" };
+        field(&text(&group, file), "oom_kill")
+    }
 
-        let counts = self
-            .groups()
-            .map(|(_, group)| read(group.join("memory.oom_control")).max(read(group.join("memory.events"))));
-        counts.max().unwrap_or(0)
+    /// Returns `true` if the cgroup's own limit can explain its OOM kills.
+    pub(super) fn has_reached_memory_limit(&self) -> bool {
+        let Some(group) = self.group_with("memory") else { return false };
+        if !self.has_v1() {
+            return field(&text(&group, "memory.events"), "oom") > 0;
+        }
+
+        // Version 1 does not count the shortages. Its peak can be a few pages below a limit that was reached.
+        let [peak, limit] = ["memory.max_usage_in_bytes", "memory.limit_in_bytes"].map(|file| number(&group, file));
+        peak.zip(limit).is_none_or(|(peak, limit)| peak >= limit - limit / 50)
     }
 
     /// Sends SIGKILL to every process in the cgroup, without waiting or retrying.

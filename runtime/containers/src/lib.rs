@@ -30,6 +30,7 @@ mod protocol;
 mod reaper;
 mod rebind;
 mod report;
+pub mod reserve;
 mod rootfs;
 mod runtime;
 mod seccomp;
@@ -69,6 +70,9 @@ pub struct Exit {
     pub signal: Option<i32>,
     /// Whether the OOM killer killed a process in this container.
     pub oom: bool,
+    /// Whether the cause of that kill was a full host, and not the container's limit. It is not sent to other nodes.
+    #[serde(with = "spec::named", default)]
+    pub was_host_full: bool,
     /// The reason why the command never ran, or why its exit status is unknown.
     pub error: Option<String>,
     /// Milliseconds since the Unix epoch, by the host's clock.

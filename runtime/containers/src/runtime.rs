@@ -234,6 +234,9 @@ impl Runtime {
             return Err(StartError::NotCreated(id.to_owned()));
         }
 
+        // The first container has just created the cgroup that needs the limit. The daemon logs lasting failures.
+        let _ = tokio::task::spawn_blocking(super::reserve::enforce).await;
+
         let reply = timeout(REPLY_TIMEOUT, handle.request(&Request::Start)).await;
         match reply {
             Ok(Ok(Reply::Started { started_at_ms })) => {

@@ -143,6 +143,7 @@ fn report_failure(daemon: &UnixStream, failure: Failure) -> io::Result<()> {
         code: failure.kind.exit_code(),
         signal: None,
         oom: false,
+        was_host_full: false,
         error: Some(failure.message.clone()),
         finished_at_ms: now_ms(),
         started_at_ms: 0,

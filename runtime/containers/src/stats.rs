@@ -61,6 +61,9 @@ pub struct Stats {
     /// and the shims of releases up to 0.3.0 do not report it.
     #[serde(with = "crate::spec::named")]
     pub pids_refused: Option<u64>,
+    /// Like [`Exit::was_host_full`](super::Exit::was_host_full).
+    #[serde(with = "crate::spec::named")]
+    pub was_host_full: bool,
 }
 
 /// I/O counters for one block device. Writes are counted when they leave the page cache.
@@ -105,6 +108,7 @@ pub struct ContainerProcess {
 /// Reads a container's statistics. `pid` is its first process.
 pub(super) fn read(cgroup: &Cgroup, pid: i32, read_at_ms: u64) -> Stats {
     let mut stats = Stats { read_at_ms, oom_kills: cgroup.oom_kills(), ..Stats::default() };
+    stats.was_host_full = stats.oom_kills > 0 && !cgroup.has_reached_memory_limit();
     let group = |controller: &str| cgroup.group_with(controller).unwrap_or_else(|| PathBuf::from("/nonexistent"));
     if cgroup.has_v1() {
         read_v1(&mut stats, &group("cpu"), &group("cpuacct"), &group("memory"));
@@ -212,12 +216,12 @@ fn in_order(blocks: BTreeMap<(u64, u64), BlockStats>) -> Vec<BlockStats> {
     used.take(BLOCKS_MAX).map(|(device, block)| BlockStats { device, ..block }).collect()
 }
 
-fn text(group: &Path, file: &str) -> String {
+pub(super) fn text(group: &Path, file: &str) -> String {
     fs::read_to_string(group.join(file)).unwrap_or_default()
 }
 
 /// Reads a file with a single number. Returns `None` for `max`.
-fn number(group: &Path, file: &str) -> Option<u64> {
+pub(super) fn number(group: &Path, file: &str) -> Option<u64> {
     text(group, file).trim().parse().ok()
 }
 
@@ -227,7 +231,7 @@ fn counters(text: &str) -> BTreeMap<String, u64> {
     pairs.filter_map(|(name, number)| Some((name.to_owned(), number.parse().ok()?))).collect()
 }
 
-fn field(text: &str, name: &str) -> u64 {
+pub(super) fn field(text: &str, name: &str) -> u64 {
     let mut values = text.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok());
     values.next().unwrap_or(0)
 }

@@ -9,13 +9,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-use super::{load_image, shows};
+use super::{IDLE, load_image, shows};
 use crate::support::hosts::{Host, Hosts};
 use crate::support::power::Disk;
 use crate::support::{PROGRAM, until};
 
 /// Longer than the lease and the stop grace period, and shorter than the wait of the node that takes over.
 const STALL: Duration = Duration::from_secs(27);
+
+const ROUTES: &str = include_str!("../../../node/server/src/access/routes.rs");
 
 /// The writer also prints, so that its shim waits for the node's disk.
 const WRITER: &str = "while :; do echo line >>/data/journal; echo wrote; sleep 0.2; done";
@@ -42,20 +44,28 @@ fn is_written_to(share: &Path) -> Result<bool> {
     Ok(written(share)? > before)
 }
 
-/// Sends more commands than the daemon has worker threads, and does not wait for the responses.
-fn send_commands(host: &Host) -> Result<Vec<UnixStream>> {
+/// Calls every route of the API twice, and does not wait for the responses.
+fn call_every_route(host: &Host) -> Result<Vec<UnixStream>> {
+    let routes = ROUTES.lines().filter_map(|line| line.trim().strip_prefix('"')?.strip_suffix("\",")?.split_once(' '));
+    let body = r#"{"Image": "box:1", "Name": "created"}"#;
+
     let mut connections = Vec::new();
-    for _ in 0..thread::available_parallelism()?.get() + 2 {
+    for (method, path) in routes.clone().chain(routes) {
+        let method = method.replace("ANY", "DELETE");
+        let path = path.replace("{}", "idle").replace("{*}", "other:1");
         let mut connection = UnixStream::connect(host.node.socket())?;
-        connection.write_all(b"POST /networks/prune HTTP/1.1\r\nHost: shoal\r\nContent-Length: 0\r\n\r\n")?;
+        let headers = format!("Host: shoal\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
+        connection.write_all(format!("{method} {path} HTTP/1.1\r\n{headers}\r\n\r\n{body}").as_bytes())?;
         connections.push(connection);
     }
+    ensure!(connections.len() > 300, "the lists of routes have moved");
     Ok(connections)
 }
 
 pub(super) fn writer_stops_only_if_it_can_be_replaced(_: &mut ()) -> Result<()> {
     let mut hosts = Hosts::create(Path::new(PROGRAM))?;
     let disks = [Disk::of(&hosts.hosts[1], 200)?, Disk::of(&hosts.hosts[2], 200)?];
+    std::os::unix::fs::symlink("data/daemon.log", hosts.hosts[1].node.directory.join("log"))?;
     hosts.create_cluster()?;
     let manager = &hosts.hosts[0];
     load_image(manager)?;
@@ -64,6 +74,7 @@ pub(super) fn writer_stops_only_if_it_can_be_replaced(_: &mut ()) -> Result<()> 
     let cut_off = hosts.path("cut-off");
     start_writer(manager, "node2", &connected)?;
     start_writer(manager, "node3", &cut_off)?;
+    hosts.hosts[1].ok(&format!("run --detach --name idle --network none {IDLE}"))?;
     hosts.agree()?;
 
     // Both nodes must wait for their disks before the link fails, so that only the lease can stop a writer.
@@ -71,14 +82,14 @@ pub(super) fn writer_stops_only_if_it_can_be_replaced(_: &mut ()) -> Result<()> 
     let frozen_at = Instant::now();
     manager.ok("network create other")?;
     hosts.set_link(2, "down")?;
-    let _commands = send_commands(&hosts.hosts[1])?;
+    let _commands = call_every_route(&hosts.hosts[1])?;
     thread::sleep(STALL.saturating_sub(frozen_at.elapsed()));
 
     ensure!(!is_written_to(&cut_off)?, "the task still writes on the node that is cut off");
     let states = manager.ok("node ls --format {{.Hostname}}={{.Status}}")?;
     ensure!(states.contains("node2=Ready"), "the connected node looked dead: {states}");
     ensure!(is_written_to(&connected)?, "the task was stopped, although no node replaces it");
-    Ok(())
+    shows(manager, "status", "The disk of node node2 does not respond")
 }
 
 pub(super) fn task_that_cannot_be_killed_has_not_ended(_: &mut ()) -> Result<()> {

@@ -1,4 +1,4 @@
-// The application of the promise test: `app ROLE`, or `app version`.
+// The application of the promise test: `app ROLE`, `app version` or `app leak`.
 //
 // A task connects to the test, reports what it was given, and stays connected for as long as it runs. The test answers
 // with one request per line: `serve`, `write ROW`, `read`, `complete` or `crash`.
@@ -91,9 +91,18 @@ static void read_request(int test, char *request, size_t size) {
     request[length] = '\0';
 }
 
+static void leak(void) {
+    for (;;) {
+        char *block = malloc(1 << 20);
+        if (!block) fail("malloc");
+        memset(block, 1, 1 << 20);
+    }
+}
+
 int main(int count, char **arguments) {
     if (count != 2) return 2;
     if (strcmp(arguments[1], "version") == 0) return printf("%d\n", number_in("/image")) < 0;
+    if (strcmp(arguments[1], "leak") == 0) leak();
 
     signal(SIGTERM, stop);
     signal(SIGPIPE, SIG_IGN);

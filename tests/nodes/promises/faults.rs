@@ -2,10 +2,12 @@
 //!
 //! To add one, write its steps and append it to [`FAULTS`]. Most faults strike [`World::target`].
 
+use std::time::Duration;
+
 use anyhow::Result;
 
 use super::application::VOLUME;
-use super::history::{Event, Request};
+use super::history::{Event, Request, Role};
 use super::machines::{Link, Power};
 use super::operator::PATIENT_SECONDS;
 use super::states;
@@ -19,6 +21,7 @@ const YEAR: i64 = 365 * 24 * HOUR;
 pub(super) struct Fault {
     pub(super) name: &'static str,
     pub(super) sets_clocks: bool,
+    pub(super) fills_memory: bool,
     /// Whether the end must follow the command immediately, which leaves no time for probes during the fault.
     pub(super) ends_at_once: bool,
     /// Runs before the last deployment and the last backup of the set-up.
@@ -30,6 +33,7 @@ pub(super) struct Fault {
 const NONE: Fault = Fault {
     name: "none",
     sets_clocks: false,
+    fills_memory: false,
     ends_at_once: false,
     prepare: |_| Ok(()),
     begin: |_| Ok(()),
@@ -37,7 +41,7 @@ const NONE: Fault = Fault {
 };
 
 /// New faults go to the end, which keeps the existing cases of the grid.
-pub(super) const FAULTS: [Fault; 12] = [
+pub(super) const FAULTS: [Fault; 15] = [
     NONE,
     Fault { name: "partition", begin: partition, end: end_partition, ..NONE },
     Fault { name: "bad-cable", begin: unplug, end: plug_in_badly, ..NONE },
@@ -50,6 +54,9 @@ pub(super) const FAULTS: [Fault; 12] = [
     Fault { name: "failed-read", begin: fail_read, end: back_up_and_repair_storage, ..NONE },
     Fault { name: "registry-outage", prepare: start_registry, begin: stop_registry, ..NONE },
     Fault { name: "join", begin: join, ..NONE },
+    Fault { name: "pause", begin: |world| without_loss(world, pause), ..NONE },
+    Fault { name: "full-memory", fills_memory: true, begin: |world| without_loss(world, fill_memory), ..NONE },
+    Fault { name: "stalled-disk", begin: |world| without_loss(world, stall_disk), ..NONE },
 ];
 
 /// Returns the machine that a fault strikes: the last that runs, but the operator's only if no other runs.
@@ -201,4 +208,69 @@ fn stop_registry(world: &mut World) -> Result<()> {
 
 fn join(world: &mut World) -> Result<()> {
     world.join("manager", world.program.clone()).map(drop)
+}
+
+/// Runs a fault that passes by itself, and that must not cost a healthy cluster any task.
+fn without_loss(world: &mut World, fault: Step) -> Result<()> {
+    let is_promised = world.is_well() && is_upgraded(world);
+    let mut before = world.tasks.serving();
+    before.retain(|task| task.role != Role::Job && !(task.role == Role::Web && world.has_unfinished_update));
+
+    fault(world)?;
+    if is_promised {
+        world.wait_for_agreement(FIRST);
+        let after = world.tasks.serving();
+        for task in before.iter().filter(|task| after.iter().all(|other| other.id != task.id)) {
+            world.history.record(Event::Outage(format!("{} has lost a task on {}", task.role.service(), task.node)));
+        }
+    }
+    Ok(())
+}
+
+fn is_upgraded(world: &World) -> bool {
+    world
+        .machines
+        .with_power(Power::On)
+        .into_iter()
+        .all(|machine| world.machines.host(machine).program == world.program)
+}
+
+fn pause(world: &mut World) -> Result<()> {
+    world.machines.pause(world.target, Duration::from_secs(6))
+}
+
+/// A container without a limit grows until the kernel kills it.
+fn fill_memory(world: &mut World) -> Result<()> {
+    let number = world.next_number();
+    let image = world.application.image(number)?;
+    let terminal = world.terminal_of(world.target);
+    terminal.ask(&format!("shoal image load {}", image.archive.display()))?;
+
+    world.history.note(format!("a container fills the memory of {}", terminal.node.name));
+    let id = terminal.ask(&format!("shoal run --detach --network none {} leak", image.id))?;
+    if terminal.ask(&format!("shoal wait {}", id.trim())).ok().as_deref() != Some("137\n") {
+        world.history.record(Event::Outage(format!("{} has not survived its full memory", terminal.node.name)));
+    }
+    Ok(())
+}
+
+/// The disk hangs until the node itself says so, which the previous release never does.
+fn stall_disk(world: &mut World) -> Result<()> {
+    let name = world.machines.name(world.target);
+    world.history.note(format!("the disk of {name} hangs"));
+    let _frozen = world.machines.disk(world.target).freeze()?;
+    if world.machines.host(world.target).program != world.program {
+        std::thread::sleep(Duration::from_secs(10));
+        return Ok(());
+    }
+
+    let summary = format!("The disk of node {name} does not respond");
+    for machine in world.machines.reachable_from(world.target) {
+        if world.machines.host(machine).program == world.program {
+            world.expect(&format!("{} names the disk", world.machines.name(machine)), |world| {
+                world.status_of(machine).is_ok_and(|status| status["problems"].to_string().contains(&summary))
+            });
+        }
+    }
+    Ok(())
 }

@@ -23,6 +23,9 @@ const SAMPLE: &[&str] = &[
     "three.canary.deploy.failed-read",
     "cable.updating.restore.registry-outage",
     "one.lost.rotate.join",
+    "worker.settled.secret-rm.pause",
+    "three.settled.rotate.full-memory",
+    "cable.settled.deploy.stalled-disk",
 ];
 
 #[derive(Clone, Copy)]

@@ -12,10 +12,12 @@ use nix::sys::signal::Signal;
 use super::history::{Event, History};
 use super::{receiver, storage};
 use crate::support::hosts::{Host, Hosts};
+use crate::support::memory::Memory;
 use crate::support::power::{self, Disk};
-use crate::support::{IMAGE_HIGH_WATER, find_libfaketime, until};
+use crate::support::{IMAGE_HIGH_WATER, find_libfaketime, signal, text, until};
 
 const DISK_MEGABYTES: usize = 128;
+const SMALL_MEMORY_MEBIBYTES: u64 = 512;
 /// libfaketime reads the offset of a clock again after this many seconds.
 const CLOCK_CACHE_SECONDS: u64 = 1;
 
@@ -46,6 +48,7 @@ struct Machine {
     snapshot_at: usize,
     clock_offset: i64,
     disk: Disk,
+    memory: Option<Memory>,
     /// The mount namespace of the current boot.
     mounts: Option<File>,
 }
@@ -58,13 +61,16 @@ pub(super) struct Machines {
     clock_library: Option<PathBuf>,
     /// Whether the first two machines share a cable, so that each loses its carrier when the other is off.
     has_direct_cable: bool,
+    /// Whether the machines that are added have little memory.
+    pub(super) are_small: bool,
 }
 
 impl Machines {
     pub(super) fn new(history: History, has_adjustable_clocks: bool) -> Result<Self> {
         let hosts = Hosts::with_count(0, Path::new(""))?;
         let clock_library = if has_adjustable_clocks { Some(find_libfaketime()?) } else { None };
-        let machines = Self { machines: Vec::new(), hosts, history, clock_library, has_direct_cable: false };
+        let machines =
+            Self { machines: Vec::new(), hosts, history, clock_library, has_direct_cable: false, are_small: false };
         fs::create_dir(machines.host_directory())?;
         Ok(machines)
     }
@@ -145,6 +151,7 @@ impl Machines {
         receiver::listen(&host.node.namespace, self.history.clone())?;
 
         let disk = Disk::of(host, DISK_MEGABYTES)?;
+        let memory = if self.are_small { Some(Memory::of(host, SMALL_MEMORY_MEBIBYTES)?) } else { None };
         self.machines.push(Machine {
             power: Power::Off,
             link: Link::Connected,
@@ -152,6 +159,7 @@ impl Machines {
             snapshot_at: 0,
             clock_offset: 0,
             disk,
+            memory,
             mounts: None,
         });
         self.boot_with(index, arguments)?;
@@ -194,6 +202,10 @@ impl Machines {
     }
 
     fn start_daemon(&mut self, index: usize, mut wrapper: Command, arguments: &[&str]) -> Result<()> {
+        if let Some(memory) = &self.machines[index].memory {
+            memory.enter(&mut wrapper);
+        }
+
         let host = &mut self.hosts.hosts[index];
         let directory = host.node.directory.display();
         wrapper.arg("env").arg(format!("PATH={directory}/bin:{}", env::var("PATH")?));
@@ -239,6 +251,29 @@ impl Machines {
         self.machines[index].power = Power::On;
         self.record_connected();
         self.host(index).signal(Signal::SIGCONT)
+    }
+
+    /// Stops a machine with its link and all its processes for some time, as a hypervisor does.
+    pub(super) fn pause(&mut self, index: usize, time: Duration) -> Result<()> {
+        self.history.note(format!("{} is paused for {} s", self.name(index), time.as_secs()));
+        self.hosts.set_link(index, "nomaster")?;
+        let listed = Command::new("ip").args(["netns", "pids", &self.host(index).node.namespace]).output()?;
+        let mut processes: Vec<i32> = text(&listed).lines().filter_map(|pid| pid.parse().ok()).collect();
+        for shim in processes.clone() {
+            let children = fs::read_to_string(format!("/proc/{shim}/task/{shim}/children")).unwrap_or_default();
+            processes.extend(children.split_whitespace().filter_map(|pid| pid.parse::<i32>().ok()));
+        }
+        processes.retain(|pid| pid.unsigned_abs() != process::id());
+
+        // Some of the processes may have exited.
+        for pid in &processes {
+            let _ = signal(*pid, Signal::SIGSTOP);
+        }
+        thread::sleep(time);
+        for pid in &processes {
+            let _ = signal(*pid, Signal::SIGCONT);
+        }
+        self.update_links()
     }
 
     /// Cuts the power of these machines at the same time. Their disks lose everything that was not synced.

@@ -38,6 +38,8 @@ pub struct World {
     random: Stream,
     /// The message loss rate, in thousandths.
     pub loss_permille: u64,
+    /// Restricts that loss to the messages from and to this node.
+    pub lossy_node: Option<usize>,
     /// Messages of these kinds are lost.
     pub lost_kinds: BTreeSet<u16>,
     /// These nodes are partitioned from all other nodes.
@@ -125,6 +127,7 @@ impl World {
             queued: 0,
             random: Stream::new(&[7; 32], "world"),
             loss_permille: 0,
+            lossy_node: None,
             lost_kinds: BTreeSet::new(),
             side: BTreeSet::new(),
             clock_error_ms: 0,
@@ -274,7 +277,8 @@ impl World {
         self.routes.push((self.nodes[number].id, to));
 
         let kind = wire::open_envelope(&message, MESSAGE_BYTES_MAX).unwrap().kind;
-        let lost = self.random.below(1_000) < self.loss_permille || self.lost_kinds.contains(&kind);
+        let is_lossy = self.lossy_node.is_none_or(|lossy| lossy == number || self.nodes[lossy].id == to);
+        let lost = (self.random.below(1_000) < self.loss_permille && is_lossy) || self.lost_kinds.contains(&kind);
         let target = self.nodes.iter().position(|node| node.id == to && node.core.is_some());
         let apart = |target: &usize| self.side.contains(target) != self.side.contains(&number);
         if let Some(target) = target.filter(|target| !lost && !apart(target)) {

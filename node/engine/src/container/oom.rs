@@ -87,6 +87,14 @@ impl OomKills {
     }
 }
 
+/// Returns `true` if a full node has caused the OOM kills in a container. The shims of release 0.4.0 cannot tell.
+pub async fn was_node_full(runtime: &Runtime, id: &str) -> bool {
+    if let Ok(Ok(stats)) = timeout(SHIM_TIMEOUT, runtime.stats(id)).await {
+        return stats.was_host_full;
+    }
+    matches!(timeout(SHIM_TIMEOUT, runtime.wait(id)).await, Ok(Ok(exit)) if exit.was_host_full)
+}
+
 /// Returns a container with its number of OOM kills, or `None` if its shim has exited or does not respond.
 async fn count(runtime: Runtime, id: String, pid: i32) -> Option<(String, Count)> {
     let stats = timeout(SHIM_TIMEOUT, runtime.stats(&id)).await.ok()?.ok()?;

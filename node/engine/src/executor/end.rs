@@ -158,6 +158,9 @@ pub(super) fn describe_exit(exit: &Exit) -> String {
         (Some(error), ..) => error.clone(),
         // If the command succeeded despite an OOM kill, the kernel killed only a child process.
         (None, _, 0, _) => String::new(),
+        (None, true, code, _) if exit.was_host_full => {
+            format!("task: non-zero exit ({code}): OOM killed, because the node's memory was full")
+        }
         (None, true, code, _) => format!("task: non-zero exit ({code}): OOM killed"),
         (None, false, code, Some(signal)) => format!("task: non-zero exit ({code}): killed by {signal}"),
         (None, false, code, None) => format!("task: non-zero exit ({code})"),
@@ -171,7 +174,15 @@ mod tests {
     #[test]
     fn exit_messages_match_docker() {
         let exit = |code, signal, oom| {
-            describe_exit(&Exit { code, signal, oom, error: None, finished_at_ms: 2, started_at_ms: 1 })
+            describe_exit(&Exit {
+                code,
+                signal,
+                oom,
+                was_host_full: false,
+                error: None,
+                finished_at_ms: 2,
+                started_at_ms: 1,
+            })
         };
 
         assert_eq!(exit(0, None, false), "");
@@ -183,7 +194,15 @@ mod tests {
 
         let error = Some("no such user".to_owned());
         assert_eq!(
-            describe_exit(&Exit { code: 125, signal: None, oom: false, error, finished_at_ms: 2, started_at_ms: 0 }),
+            describe_exit(&Exit {
+                code: 125,
+                signal: None,
+                oom: false,
+                was_host_full: false,
+                error,
+                finished_at_ms: 2,
+                started_at_ms: 0
+            }),
             "no such user"
         );
     }

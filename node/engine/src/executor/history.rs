@@ -100,7 +100,15 @@ mod tests {
             origin: None,
             spec: web.spec.task.clone(),
         };
-        let exit = |code| Exit { code, signal: None, oom: false, error: None, finished_at_ms: 2, started_at_ms: 1 };
+        let exit = |code| Exit {
+            code,
+            signal: None,
+            oom: false,
+            was_host_full: false,
+            error: None,
+            finished_at_ms: 2,
+            started_at_ms: 1,
+        };
         let earlier = web.revision - 1;
         assert_eq!(past_completion(&views, &order(1, earlier), &exit(0)), None, "the service is not a job");
 
@@ -117,7 +125,15 @@ mod tests {
 
     #[test]
     fn outcome_is_inferred_from_the_exit() {
-        let exit = |code| Exit { code, signal: None, oom: false, error: None, finished_at_ms: 2, started_at_ms: 1 };
+        let exit = |code| Exit {
+            code,
+            signal: None,
+            oom: false,
+            was_host_full: false,
+            error: None,
+            finished_at_ms: 2,
+            started_at_ms: 1,
+        };
         let lost = Exit { signal: Some(9), error: Some("no status".to_owned()), started_at_ms: 0, ..exit(137) };
 
         for (exit, is_acknowledged, state, error) in [

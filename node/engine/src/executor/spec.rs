@@ -124,6 +124,8 @@ pub(super) fn container(
 
     let mut spec = settings.spec(&order.id.to_string(), &defaults).map_err(|error| error.to_string())?;
     spec.layers = layers;
+    let reserved = executor.views.borrow().service(&order.service).map(|service| service.spec.reserved.memory_bytes);
+    spec.oom_score_adj = runtime::reserve::oom_score(spec.oom_score_adj, reserved.unwrap_or(0));
     if logs::has_default_limits(order) {
         spec.log = executor.log_archive.task_limits();
     }

@@ -280,7 +280,15 @@ impl Standalone {
 /// Returns the exit of a run of which the runtime has no trace, as after a power loss.
 fn unknown_exit() -> Exit {
     let error = Some("the exit status is unknown, probably because the host was restarted".to_owned());
-    Exit { code: 255, signal: None, oom: false, error, finished_at_ms: now_ms(), started_at_ms: 0 }
+    Exit {
+        code: 255,
+        signal: None,
+        oom: false,
+        was_host_full: false,
+        error,
+        finished_at_ms: now_ms(),
+        started_at_ms: 0,
+    }
 }
 
 fn console_size(record: &Record) -> Option<WindowSize> {

@@ -139,7 +139,15 @@ impl Tasks for Scripted {
 
     fn request(&self, task: TaskId, request: TaskRequest) -> BoxFuture<'static, Result<TaskResponse, TaskError>> {
         let known = self.logs.contains_key(&task);
-        let exit = Exit { code: 7, signal: None, oom: true, error: None, finished_at_ms: 2_000, started_at_ms: 1_000 };
+        let exit = Exit {
+            code: 7,
+            signal: None,
+            oom: true,
+            was_host_full: false,
+            error: None,
+            finished_at_ms: 2_000,
+            started_at_ms: 1_000,
+        };
         let directory = format!("/volumes/{VOLUME}/_data").into();
         let source = MountSource::Volume { directory, copy: true, from: None };
 

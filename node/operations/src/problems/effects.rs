@@ -12,7 +12,7 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{NodeId, Views};
 
 use super::host_data::is_ruled_out;
-use super::{CAUSE_BYTES_MAX, backups, causes};
+use super::{CAUSE_BYTES_MAX, backups, causes, struggling};
 use crate::describe::tasks;
 
 /// Identifies a problem by its kind and subject.
@@ -31,6 +31,9 @@ pub(super) fn group(views: &Views, mut problems: Vec<Problem>, now_ms: u64) -> V
     problems = nest(problems, &by_obstacle);
     let by_service = causes::within_services(views, &problems);
     problems = nest(problems, &by_service);
+    // This comes last, because a cause within a service rules out its node.
+    let by_shortage = struggling::explain(views, &mut problems);
+    problems = nest(problems, &by_shortage);
 
     for problem in &mut problems {
         mention_effects(problem);

@@ -107,14 +107,14 @@ fn is_replacing_tasks(views: &Views, service: &Service) -> bool {
 fn out_of_memory(views: &Views, service: &Service) -> Option<Problem> {
     let (task, _) = affected_task(views, service, Symptom::OomKills(service.id))?;
     let name = service.spec.name.as_str();
-    let limit = match service.effective(views.verdict(&service.id)).1.limits.memory_bytes {
+    let limit = match slots::reached_limit(views, service, &task.node) {
         Some(bytes) => format!("The limit is {} MiB.", bytes.div_ceil(1 << 20)),
-        None => "The service has no limit, so the node itself is short of memory.".to_owned(),
+        None => "The service has not reached a limit of its own, but the node's memory is full.".to_owned(),
     };
 
     let summary = format!("Service {name} keeps running out of memory");
     let cause = format!("Its processes on {} were OOM killed repeatedly. {limit}", node_name(views, &task.node));
-    Some(problem(ProblemKind::OutOfMemory, name, &summary, &cause, slots::more_memory(views, service)))
+    Some(problem(ProblemKind::OutOfMemory, name, &summary, &cause, slots::more_memory(views, service, &task.node)))
 }
 
 pub(super) fn process_limit(views: &Views, service: &Service) -> Option<Problem> {

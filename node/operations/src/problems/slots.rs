@@ -1,13 +1,13 @@
 //! Explains why a slot has no running task, and chooses the command that helps.
 
 use shoal_api::escape;
-use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::reports::attempts::Next;
 use shoal_cluster::reports::symptoms::Symptom;
 use shoal_cluster::reports::task::{End, TaskState};
 use shoal_cluster::view::TaskView;
+use shoal_cluster::{NodeId, Views};
 
 use super::{Fix, placement, reporters};
 use crate::describe::advice::{Change, Edit};
@@ -76,7 +76,7 @@ pub(super) fn after_exit(views: &Views, service: &Service, task: &TaskView) -> F
     } else if can_roll_back(views, service) && report.revision == service.revision {
         Fix::roll_back(service)
     } else if reporters(views, Symptom::OomKills(service.id)).any(|(node, _)| *node == task.node) {
-        more_memory(views, service)
+        more_memory(views, service, &task.node)
     } else if report.is_stopped_server() && attempts::end_of(views, report).is_some() {
         restart_always(service)
     } else if report.end() == Some(End::Unhealthy) {
@@ -106,10 +106,17 @@ pub(super) fn can_roll_back(views: &Views, service: &Service) -> bool {
     is_update && matches!(views.verdict(&service.id), Verdict::Paused | Verdict::Progressing)
 }
 
-pub(super) fn more_memory(views: &Views, service: &Service) -> Fix {
-    let (_, task) = service.effective(views.verdict(&service.id));
-    let Some(limit) = task.limits.memory_bytes else {
-        return Fix::new("Add memory or limit the largest tasks. Show their usage:", "shoal stats --all");
+/// Returns the limit that has caused a service's OOM kills on a node, or `None` if that node was full.
+pub(super) fn reached_limit(views: &Views, service: &Service, node: &NodeId) -> Option<u64> {
+    if reporters(views, Symptom::NodeFull(service.id)).any(|(reporter, _)| reporter == node) {
+        return None;
+    }
+    service.effective(views.verdict(&service.id)).1.limits.memory_bytes
+}
+
+pub(super) fn more_memory(views: &Views, service: &Service, node: &NodeId) -> Fix {
+    let Some(limit) = reached_limit(views, service, node) else {
+        return Fix::free_memory();
     };
 
     let doubled = format!("{}m", limit.div_ceil(1 << 20) * 2);

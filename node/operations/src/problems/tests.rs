@@ -542,10 +542,57 @@ fn lack_of_memory_explains_the_missing_task_and_the_paused_update() {
     views.rollouts = with_verdict(Verdict::Paused).rollouts;
     let symptom = Symptom::OomKills(views.services[1].id);
     report(&mut views, 1, symptom, "");
+    views.services[1].spec.task.limits.memory_bytes = Some(64 << 20);
     assert_eq!(grouped(&views), ["out-of-memory web web"]);
 
     views.services[1].spec.replicas = 4;
     assert_eq!(grouped(&views), ["service-degraded", "out-of-memory web"], "no node takes the fourth slot");
+}
+
+#[test]
+fn full_node_is_not_blamed_on_the_limit() {
+    let mut views = only_web(&[TaskState::Running]);
+    let web = views.services[1].id;
+    views.services[1].spec.task.limits.memory_bytes = Some(64 << 20);
+    report(&mut views, 1, Symptom::OomKills(web), "");
+    report(&mut views, 1, Symptom::NodeFull(web), "");
+
+    assert_eq!(grouped(&views), ["node-struggling web"]);
+    assert_eq!(of_cluster(&views, NOW_MS)[0].command, "shoal stats --all");
+}
+
+#[test]
+fn busy_node_is_a_problem_only_if_it_explains_a_failure() {
+    for pressure in [Symptom::MemoryPressure, Symptom::CpuPressure] {
+        let mut views = only_web(&[TaskState::Running]);
+        report(&mut views, 1, pressure.clone(), "");
+        assert_eq!(grouped(&views), [""; 0]);
+
+        report(&mut views, 1, Symptom::ConnectionsFail(TaskId([1; 16])), "hangs");
+        assert_eq!(grouped(&views), ["node-struggling web"]);
+
+        let mut crashed = only_web(&[TaskState::Failed]);
+        record_exits(&mut crashed, 1);
+        for number in [1, 2] {
+            report(&mut crashed, number, pressure.clone(), "");
+        }
+        assert_eq!(grouped(&crashed), ["service-degraded"], "the task has exited by itself");
+    }
+}
+
+#[test]
+fn node_flaps_only_if_most_other_nodes_say_so() {
+    let mut views = views();
+    let accuse = |number| Failover { flapping: [node(number)].into(), ..Failover::default() };
+    views.failovers = [(node(1), accuse(3))].into();
+    assert_eq!(struggling::nodes(&views, &BTreeSet::new()), []);
+
+    views.failovers.insert(node(2), accuse(3));
+    let summaries = struggling::nodes(&views, &[node(1)].into()).into_iter().map(|problem| problem.summary);
+    assert_eq!(
+        Vec::from_iter(summaries),
+        ["The disk of node node-a does not respond", "Node node-c keeps going down and returning"]
+    );
 }
 
 #[test]

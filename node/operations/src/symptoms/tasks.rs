@@ -23,6 +23,7 @@ struct SlotFailures {
     last_error: String,
     oom_kills: OomKills,
     last_oom_kill_ms: u64,
+    was_node_full: bool,
 }
 
 /// One shortage of memory can kill several processes. Kills within this time count once.
@@ -50,12 +51,13 @@ impl TaskFailures {
         }
     }
 
-    pub(super) fn count_oom_kill(&mut self, views: &Views, container: &str, now_ms: u64) {
+    pub(super) fn count_oom_kill(&mut self, views: &Views, container: &str, was_node_full: bool, now_ms: u64) {
         let own = self.own;
         let mut local = views.tasks.iter().filter(|task| task.node == own);
         let Some(task) = local.find(|task| task.report.id.to_string() == container) else { return };
 
         let slot = self.of(&task.report);
+        slot.was_node_full = was_node_full;
         if now_ms.abs_diff(slot.last_oom_kill_ms) >= SAME_SHORTAGE_MS {
             slot.last_oom_kill_ms = now_ms;
             slot.oom_kills.add(now_ms);
@@ -74,6 +76,9 @@ impl TaskFailures {
         for ((id, slot, _), failures) in &self.slots {
             if failures.oom_kills.is_ongoing(now_ms) {
                 symptoms.insert(Symptom::OomKills(*id), String::new());
+                if failures.was_node_full {
+                    symptoms.insert(Symptom::NodeFull(*id), String::new());
+                }
             } else if failures.crashes.is_ongoing(now_ms) && !attempts::exits_quickly(views, (*id, *slot)) {
                 symptoms.insert(Symptom::Crashes(*id), failures.last_error.clone());
             }

@@ -225,6 +225,7 @@ fn about() -> NodeInfo {
         started_ms: NOW_MS,
         tokens: Tokens { manager: Some("SHOAL-1-secret".to_owned()), worker: None },
         vault: HashSigner::manager(),
+        stalled_disks: Default::default(),
         throttled: Box::new(Vec::new),
         traffic: Box::new(|| TrafficTotals { sent_bytes: 1, received_bytes: 2 }),
         tunnels: Box::new(Default::default),

@@ -214,6 +214,7 @@ pub(super) async fn collect_exit(shim: &ShimCommand, bundle: &Path) -> Option<Ex
         code: 128 + libc::SIGKILL,
         signal: Some(libc::SIGKILL),
         oom: false,
+        was_host_full: false,
         error: Some("the container stopped because its shim was killed or the host restarted".to_owned()),
         finished_at_ms: now_ms(),
         started_at_ms: 0,

@@ -143,7 +143,7 @@ pub(super) fn serve(
 
     let unsent = shim.drain_outputs();
     shim.log.cancel_compression();
-    Ok(Served { exit: shim.exit(status, cgroup.oom_kills() > 0), _clients: shim.clients, unsent })
+    Ok(Served { exit: shim.exit(status, cgroup), _clients: shim.clients, unsent })
 }
 
 struct Ready {
@@ -209,14 +209,16 @@ impl Shim<'_> {
         }
     }
 
-    fn exit(&self, status: WaitStatus, oom: bool) -> Exit {
+    fn exit(&self, status: WaitStatus, cgroup: &Cgroup) -> Exit {
         let (code, signal) = match status {
             WaitStatus::Exited(_, code) => (code, None),
             WaitStatus::Signaled(_, signal, _) => (128 + signal as i32, Some(signal as i32)),
             other => unreachable!("`reap` returns only exit statuses, not {other:?}"),
         };
 
-        let exit = Exit { code, signal, oom, error: None, finished_at_ms: now_ms(), started_at_ms: 0 };
+        let oom = cgroup.oom_kills() > 0;
+        let was_host_full = oom && !cgroup.has_reached_memory_limit();
+        let exit = Exit { code, signal, oom, was_host_full, error: None, finished_at_ms: now_ms(), started_at_ms: 0 };
         match &self.state {
             State::Created => exit,
             State::Running { started_at_ms } => Exit { started_at_ms: *started_at_ms, ..exit },

@@ -1,0 +1,105 @@
+//! Notices that the disk of the data directory hangs, and tells the other members.
+//!
+//! The message bypasses the core, which sends nothing while it waits for that disk. See
+//! `docs/internals/operations.md#struggling-nodes`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use shoal_cluster::gossip::message::DISK_STALLED;
+use shoal_cluster::{NodeId, Views, wire};
+use shoal_mesh::transport::Transport;
+use shoal_sys::host;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+/// The time between two probes, and between two messages.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// A disk that is merely busy, for example with a backup, completes a write sooner than this.
+const STALLED_AFTER: Duration = Duration::from_secs(20);
+/// A stall has ended when no message has arrived for this long.
+const MESSAGE_LIFETIME: Duration = Duration::from_secs(12);
+
+static MESSAGE: LazyLock<Vec<u8>> = LazyLock::new(|| wire::encode_envelope(DISK_STALLED, &()));
+
+/// The nodes whose disks hang, including this node. Clones share their state.
+#[derive(Clone, Debug, Default)]
+pub struct StalledDisks(Arc<Mutex<BTreeMap<NodeId, Instant>>>);
+
+impl StalledDisks {
+    pub fn nodes(&self) -> BTreeSet<NodeId> {
+        let mut reports = self.0.lock();
+        reports.retain(|_, received| received.elapsed() < MESSAGE_LIFETIME);
+        reports.keys().copied().collect()
+    }
+
+    /// Records a message if it says that its sender's disk hangs.
+    pub(super) fn receive(&self, from: NodeId, message: &[u8]) {
+        if message == *MESSAGE {
+            self.0.lock().insert(from, Instant::now());
+        }
+    }
+
+    /// Probes the disk for as long as the daemon runs.
+    pub async fn watch(self, own: NodeId, data: PathBuf, transport: Transport, views: watch::Receiver<Arc<Views>>) {
+        loop {
+            sleep(INTERVAL).await;
+
+            // A disk that returns an error does respond. The store and the node conditions report such errors.
+            let file = data.join("disk-probe");
+            let mut probing = tokio::task::spawn_blocking(move || probe(&file));
+            if timeout(STALLED_AFTER - INTERVAL, &mut probing).await.is_ok() {
+                continue;
+            }
+
+            // The second wait keeps a machine that was paused during a probe from blaming its disk.
+            while timeout(INTERVAL, &mut probing).await.is_err() {
+                self.receive(own, &MESSAGE);
+                let views = Arc::clone(&views.borrow());
+                for member in views.listed().filter(|member| member.id != own && member.state.is_up()) {
+                    transport.send(member.id, MESSAGE.clone());
+                }
+            }
+        }
+    }
+}
+
+/// Blocks for as long as a file system is frozen, or its device does not respond.
+fn probe(path: &Path) -> io::Result<()> {
+    let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+    // A device that hangs keeps a process waiting. Without this check, an idle node would wear out its memory card.
+    if host::is_waiting_for_disks() {
+        file.write_all(b"\n")?;
+        file.sync_data()?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_cluster::gossip::message::Message;
+
+    use super::*;
+    use crate::testing::cluster::node;
+
+    #[test]
+    fn stall_ends_with_its_messages() {
+        let disks = StalledDisks::default();
+        disks.receive(node(1), &MESSAGE);
+        disks.receive(node(2), &wire::encode_envelope(DISK_STALLED + 1, &()));
+        assert_eq!(disks.nodes(), [node(1)].into());
+
+        disks.0.lock().insert(node(1), Instant::now() - MESSAGE_LIFETIME);
+        assert_eq!(disks.nodes(), [].into());
+    }
+
+    #[test]
+    fn core_ignores_the_message() {
+        assert!(matches!(Message::decode(&MESSAGE), Ok(None)));
+    }
+}

@@ -1,0 +1,155 @@
+//! Finds the nodes that are up but do not work properly, and the problems that they explain.
+//!
+//! A hung disk and repeated returns are always reported. A shortage of memory or processor time is reported only
+//! together with its effects, because a busy node that serves its clients needs no attention.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_api::problems::{Problem, ProblemKind};
+use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::reports::symptoms::Symptom;
+use shoal_cluster::reports::task::{End, TaskState};
+use shoal_cluster::view::TaskView;
+use shoal_cluster::{NodeId, Views};
+
+use super::effects::{ProblemKey, key};
+use super::{Fix, problem, reporters, slots};
+use crate::describe::names::node_name;
+use crate::describe::tasks;
+
+#[derive(Clone, Copy)]
+enum Resource {
+    Disk,
+    Connection,
+    Memory,
+    Cpu,
+}
+
+/// Returns the problems of the nodes whose disks hang, or that keep going down and returning.
+pub(super) fn nodes(views: &Views, stalled_disks: &BTreeSet<NodeId>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for member in views.listed().filter(|member| !views.removed.contains_key(&member.id)) {
+        if stalled_disks.contains(&member.id) {
+            problems.push(describe(member.meta.name.as_str(), Resource::Disk));
+        } else if is_flapping(views, &member.id) {
+            problems.push(describe(member.meta.name.as_str(), Resource::Connection));
+        }
+    }
+    problems
+}
+
+/// A node with a bad link sees all other nodes flap, so most of the other nodes must agree.
+fn is_flapping(views: &Views, node: &NodeId) -> bool {
+    let witnesses = views.failovers.iter().filter(|(_, failover)| failover.flapping.contains(node)).count();
+    witnesses > 0 && 2 * witnesses > views.listed().filter(|member| member.id != *node && member.state.is_up()).count()
+}
+
+fn describe(node: &str, resource: Resource) -> Problem {
+    let (summary, cause, fix) = match resource {
+        Resource::Disk => (
+            format!("The disk of node {node} does not respond"),
+            "A write to the data directory has not finished for more than 20 seconds.",
+            Fix::new(format!("Check the disk or its storage server. Read the kernel's messages on {node}:"), "dmesg"),
+        ),
+        Resource::Connection => (
+            format!("Node {node} keeps going down and returning"),
+            "It has gone down at least three times within minutes, so its tasks are replaced only after 15 seconds.",
+            Fix::new(
+                "Check its network and its power. Until then, move its tasks:",
+                format!("shoal node drain {node}"),
+            ),
+        ),
+        Resource::Memory => (
+            format!("Node {node} is short of memory"),
+            "Its tasks wait for memory or are OOM killed, because together they need more than the node has.",
+            Fix::free_memory(),
+        ),
+        Resource::Cpu => (
+            format!("Node {node} is short of processor time"),
+            "Ten or more processes wait for each CPU.",
+            Fix::new("Add CPUs or limit the busiest tasks. Show their usage:", "shoal stats --all"),
+        ),
+    };
+    problem(ProblemKind::NodeStruggling, node, &summary, cause, fix)
+}
+
+/// Returns a map from effects to their causes, and adds the shortages that have effects to the problems.
+pub(super) fn explain(views: &Views, problems: &mut Vec<Problem>) -> BTreeMap<ProblemKey, ProblemKey> {
+    let mut causes = BTreeMap::new();
+    let mut shortages = Vec::new();
+    let known = problems.iter().filter(|problem| problem.kind == ProblemKind::NodeStruggling);
+    let mut struggling: BTreeSet<String> = known.map(|problem| problem.subject.clone()).collect();
+
+    for effect in problems.iter() {
+        let Some(service) = views.services.named(&effect.subject) else { continue };
+        let Some(node) = only_troubled_node(views, service, effect.kind) else { continue };
+        let name = node_name(views, &node);
+
+        if !struggling.contains(&name) {
+            let Some(resource) = shortage(views, &node, effect.kind) else { continue };
+            shortages.push(describe(&name, resource));
+            struggling.insert(name.clone());
+        }
+        causes.insert(key(effect), (ProblemKind::NodeStruggling, name));
+    }
+
+    problems.append(&mut shortages);
+    causes
+}
+
+fn shortage(views: &Views, node: &NodeId, effect: ProblemKind) -> Option<Resource> {
+    let has = |symptom| views.symptoms.get(node).is_some_and(|symptoms| symptoms.contains_key(&symptom));
+    if effect == ProblemKind::OutOfMemory || has(Symptom::MemoryPressure) {
+        Some(Resource::Memory)
+    } else if has(Symptom::CpuPressure) {
+        Some(Resource::Cpu)
+    } else {
+        None
+    }
+}
+
+/// Returns the node of a problem, if the problem affects no other node and a slow or full node can cause it.
+fn only_troubled_node(views: &Views, service: &Service, kind: ProblemKind) -> Option<NodeId> {
+    let running = views.tasks_of(&service.id).iter().filter(|it| it.reachable && it.report.state == TaskState::Running);
+    // A task that exits by itself or cannot be created has a reason of its own.
+    let is_slow =
+        |slot| slots::last_exit(views, service, slot).is_none_or(|it| it.report.end() == Some(End::Unhealthy));
+
+    let mut nodes = BTreeSet::new();
+    match kind {
+        ProblemKind::OutOfMemory => {
+            for (node, _) in reporters(views, Symptom::OomKills(service.id)) {
+                if slots::reached_limit(views, service, node).is_some() {
+                    return None;
+                }
+                nodes.insert(*node);
+            }
+        }
+        ProblemKind::CrashLoop if tasks::numbers(views, service).into_iter().all(is_slow) => {
+            nodes.extend(reporters(views, Symptom::Crashes(service.id)).map(|(node, _)| *node));
+        }
+        ProblemKind::ServiceDegraded => {
+            let served: BTreeSet<u32> = running.map(|task| task.report.slot).collect();
+            for slot in tasks::numbers(views, service).into_iter().filter(|slot| !served.contains(slot)) {
+                if !is_slow(slot) {
+                    return None;
+                }
+                nodes.insert(*views.assignments.get(&(service.id, slot))?);
+            }
+        }
+        ProblemKind::RouteFailing | ProblemKind::PortNotListening | ProblemKind::JobSlow => {
+            nodes.extend(running.clone().filter(|task| fails_clients(views, task)).map(|task| task.node));
+            if nodes.is_empty() && kind != ProblemKind::PortNotListening {
+                nodes.extend(running.map(|task| task.node));
+            }
+        }
+        _ => {}
+    }
+
+    if nodes.len() == 1 { nodes.pop_first() } else { None }
+}
+
+fn fails_clients(views: &Views, task: &TaskView) -> bool {
+    let symptoms = [Symptom::RequestsFail(task.report.id), Symptom::ConnectionsFail(task.report.id)];
+    symptoms.into_iter().any(|symptom| reporters(views, symptom).next().is_some())
+}

@@ -1,0 +1,191 @@
+//! Keeps some memory free for the daemon, the proxy and the host, with one limit for all containers together.
+//!
+//! See `docs/internals/engine.md#memory-reserve`.
+
+use std::path::{Path, PathBuf};
+use std::sync::{LazyLock, OnceLock};
+use std::{fs, io};
+
+use super::stats::{field, number, text};
+
+/// The cgroup that contains the cgroups of all tasks and standalone containers.
+const CGROUP: &str = "shoal";
+/// The default reserve is this much, plus 2% of the host's memory.
+const BASE_BYTES: u64 = 64 << 20;
+const DEFAULT_BYTES_MAX: u64 = 1 << 30;
+/// A reservation never lowers an OOM score to that of the shims.
+const SCORE_MIN: i64 = -990;
+
+/// The reserve that the operator has chosen, if any. Programs other than the daemon never set this.
+static CHOSEN: OnceLock<Option<u64>> = OnceLock::new();
+
+/// Makes [`enforce`] keep this many bytes free, or the default amount.
+pub fn enable(bytes: Option<u64>) {
+    CHOSEN.get_or_init(|| bytes);
+}
+
+/// Returns the host's memory, which is less than the machine's if the host is itself a container with a limit.
+pub fn host_bytes() -> u64 {
+    Hierarchy::mounted().host_bytes()
+}
+
+fn default_bytes(host_bytes: u64) -> u64 {
+    (BASE_BYTES + host_bytes / 50).min(DEFAULT_BYTES_MAX)
+}
+
+/// Sets the limit, if the containers' cgroup exists. This can block while the kernel shrinks their page cache.
+pub fn enforce() -> io::Result<()> {
+    let Some(chosen) = CHOSEN.get() else { return Ok(()) };
+    let hierarchy = Hierarchy::mounted();
+    let host_bytes = hierarchy.host_bytes();
+
+    match hierarchy.limit(host_bytes, chosen.unwrap_or_else(|| default_bytes(host_bytes))) {
+        // The cgroup is removed together with its last container.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+/// Returns `true` if the containers have almost used up the memory that they share.
+pub fn is_nearly_reached() -> bool {
+    let hierarchy = Hierarchy::mounted();
+    let limit = number(&hierarchy.root.join(CGROUP), hierarchy.limit_file);
+    limit.is_some_and(|limit| !fits(hierarchy.used_bytes(), limit))
+}
+
+/// Returns `true` if a usage leaves a twentieth of a limit free.
+fn fits(used_bytes: u64, limit: u64) -> bool {
+    used_bytes <= limit - limit / 20
+}
+
+/// Lowers an OOM score, so that the kernel ranks a container by the memory that it uses beyond its reservation.
+pub fn oom_score(requested: i64, reserved_bytes: u64) -> i64 {
+    if reserved_bytes == 0 {
+        return requested;
+    }
+
+    // The kernel adds the score to the thousandths of the available memory that a process uses.
+    let hierarchy = Hierarchy::mounted();
+    let host_bytes = hierarchy.host_bytes();
+    let reserve = CHOSEN.get().copied().flatten().unwrap_or_else(|| default_bytes(host_bytes));
+    let thousandths = reserved_bytes.saturating_mul(1000) / host_bytes.saturating_sub(reserve).max(1);
+
+    let lowest = if can_lower_oom_score() { SCORE_MIN } else { 0 };
+    requested.saturating_sub_unsigned(thousandths).max(lowest.min(requested))
+}
+
+/// Returns whether this process and its children may lower their OOM scores as far as a shim does.
+///
+/// Only an attempt can tell, because `CAP_SYS_RESOURCE` has no effect in a user namespace.
+pub fn can_lower_oom_score() -> bool {
+    const PATH: &str = "/proc/self/oom_score_adj";
+    static IS_ALLOWED: LazyLock<bool> = LazyLock::new(|| {
+        let Ok(current) = fs::read(PATH) else { return false };
+        fs::write(PATH, "-998").and_then(|()| fs::write(PATH, current)).is_ok()
+    });
+    *IS_ALLOWED
+}
+
+/// The hierarchy of the memory controller, and the names that its version uses.
+struct Hierarchy {
+    root: PathBuf,
+    limit_file: &'static str,
+    no_limit: &'static str,
+    usage_file: &'static str,
+    page_cache_fields: [&'static str; 2],
+}
+
+impl Hierarchy {
+    fn mounted() -> Self {
+        let v1 = Path::new("/sys/fs/cgroup/memory");
+        if v1.join("memory.limit_in_bytes").exists() {
+            return Self {
+                root: v1.to_owned(),
+                limit_file: "memory.limit_in_bytes",
+                no_limit: "-1",
+                usage_file: "memory.usage_in_bytes",
+                page_cache_fields: ["total_active_file", "total_inactive_file"],
+            };
+        }
+        Self::v2(Path::new("/sys/fs/cgroup"))
+    }
+
+    fn v2(root: &Path) -> Self {
+        Self {
+            root: root.to_owned(),
+            limit_file: "memory.max",
+            no_limit: "max",
+            usage_file: "memory.current",
+            page_cache_fields: ["active_file", "inactive_file"],
+        }
+    }
+
+    fn host_bytes(&self) -> u64 {
+        let machine = nix::sys::sysinfo::sysinfo().map_or(u64::MAX, |info| info.ram_total());
+        number(&self.root, self.limit_file).map_or(machine, |limit| limit.min(machine))
+    }
+
+    /// Returns the memory of all containers, without the page cache that the kernel can drop.
+    fn used_bytes(&self) -> u64 {
+        let group = self.root.join(CGROUP);
+        let counters = text(&group, "memory.stat");
+        let page_cache: u64 = self.page_cache_fields.iter().map(|name| field(&counters, name)).sum();
+        number(&group, self.usage_file).unwrap_or(0).saturating_sub(page_cache)
+    }
+
+    fn limit(&self, host_bytes: u64, reserve: u64) -> io::Result<()> {
+        let file = self.root.join(CGROUP).join(self.limit_file);
+        let current = fs::read_to_string(&file)?.trim().parse().unwrap_or(u64::MAX);
+        if reserve == 0 {
+            return if current > host_bytes { Ok(()) } else { fs::write(file, self.no_limit) };
+        }
+
+        // The kernel rounds down to whole pages. A lower limit must not kill containers that have fitted until now.
+        let wanted = host_bytes.saturating_sub(reserve) >> 20 << 20;
+        if wanted > current || (wanted < current && fits(self.used_bytes(), wanted)) {
+            fs::write(file, wanted.to_string())?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn default_reserve_is_small() {
+        let in_mebibytes = |host: u64| default_bytes(host * MIB) / MIB;
+        assert_eq!([512, 4_096, 262_144].map(in_mebibytes), [74, 145, 1_024]);
+    }
+
+    #[test]
+    fn limit_waits_until_the_containers_fit() {
+        let root = tempfile::tempdir().unwrap();
+        let group = root.path().join(CGROUP);
+        fs::create_dir(&group).unwrap();
+        fs::write(group.join("memory.max"), "max\n").unwrap();
+        fs::write(group.join("memory.current"), (480 * MIB).to_string()).unwrap();
+
+        let limit_with = |page_cache: u64, reserve: u64| {
+            fs::write(group.join("memory.stat"), format!("inactive_file {}\n", page_cache * MIB)).unwrap();
+            Hierarchy::v2(root.path()).limit(500 * MIB, reserve * MIB).unwrap();
+            number(&group, "memory.max").map(|bytes| bytes / MIB)
+        };
+        assert_eq!(limit_with(90, 100), None);
+        assert_eq!(limit_with(110, 100), Some(400));
+        assert_eq!(limit_with(0, 100), Some(400));
+        assert_eq!(limit_with(0, 50), Some(450));
+        assert_eq!(limit_with(0, 0), None);
+    }
+
+    #[test]
+    fn reservation_lowers_the_score_by_its_share() {
+        let host = host_bytes();
+        let quarter = (host - default_bytes(host)).div_ceil(4);
+        assert_eq!([oom_score(300, 0), oom_score(300, quarter), oom_score(-1000, quarter)], [300, 50, -1000]);
+        assert_eq!(oom_score(0, u64::MAX), if can_lower_oom_score() { SCORE_MIN } else { 0 });
+    }
+}

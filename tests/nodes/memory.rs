@@ -1,0 +1,56 @@
+//! Tests a node whose memory is full.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use crate::support::harness::{self, named_by_function};
+use crate::support::hosts::{Host, Hosts};
+use crate::support::memory::Memory;
+use crate::support::{PROGRAM, power, tools, until};
+
+/// Keeps as many megabytes as its argument says.
+const HOLD: &str = r#"$| = 1; push @kept, "x" x 100_000 for 1 .. 10 * shift; print "ready\n"; sleep"#;
+
+const TESTS: &[(&str, harness::Test<()>)] = named_by_function![full_node_kills_tasks_beyond_their_reservations];
+
+pub(crate) fn tests() -> Vec<harness::Trial> {
+    harness::sharing(TESTS, || Ok(()))
+}
+
+/// Creates a service that holds some memory. Its score is positive, in case the daemon may not lower scores.
+fn hold(host: &Host, name: &str, megabytes: u32, flags: &str) -> Result<()> {
+    let line = format!("--oom-score-adj 500 --stop-signal KILL --restart-delay 3s {flags} box:1 perl /app.pl {megabytes}");
+    host.ok(&format!("service create --detach --name {name} {line}")).map(drop)
+}
+
+fn full_node_kills_tasks_beyond_their_reservations(_: &mut ()) -> Result<()> {
+    let mut hosts = Hosts::with_count(1, Path::new(PROGRAM))?;
+    let memory = Memory::of(&hosts.hosts[0], 400)?;
+    let mut wrapper = power::new_boot(&hosts.hosts[0])?;
+    memory.enter(&mut wrapper);
+    hosts.hosts[0].up_through(wrapper, &["--memory-reserve", "200m"])?;
+    hosts.ready()?;
+
+    let host = &hosts.hosts[0];
+    let archive = tools::perl_archive(&host.node.directory, "box:1", HOLD)?;
+    host.ok(&format!("image load {}", archive.display()))?;
+
+    hold(host, "db", 120, "--reserve-memory 150m --limit-memory 150m")?;
+    until("the database has its memory", || host.ok("service logs db")?.find("ready").context("no output"))?;
+    let database = hosts.settle("db", 1)?;
+
+    // This task is smaller than the database, and both together are smaller than the host.
+    hold(host, "api", 100, "--limit-memory 150m")?;
+    let problem = until("the status names the node", || {
+        let problems: Vec<Value> = serde_json::from_value(host.get("/shoal/status")?["problems"].clone())?;
+        let found = problems.iter().find(|problem| problem["kind"] == "node-struggling");
+        found.cloned().with_context(|| format!("{problems:?}"))
+    })?;
+    ensure!(problem["effects"][0]["kind"] == "out-of-memory" && problem["effects"][0]["subject"] == "api", "{problem}");
+    ensure!(!problem.to_string().contains("--limit-memory"), "the limit is blamed: {problem}");
+    ensure!(host.ok("service ps --no-trunc api")?.contains("the node's memory was full"));
+    ensure!(hosts.settle("db", 1)? == database && hosts.task_count("db")? == 1, "the database was killed");
+    Ok(())
+}
