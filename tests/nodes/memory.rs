@@ -21,7 +21,8 @@ pub(crate) fn tests() -> Vec<harness::Trial> {
 
 /// Creates a service that holds some memory. Its score is positive, in case the daemon may not lower scores.
 fn hold(host: &Host, name: &str, megabytes: u32, flags: &str) -> Result<()> {
-    let line = format!("--oom-score-adj 500 --stop-signal KILL --restart-delay 3s {flags} box:1 perl /app.pl {megabytes}");
+    let line =
+        format!("--oom-score-adj 500 --stop-signal KILL --restart-delay 3s {flags} box:1 perl /app.pl {megabytes}");
     host.ok(&format!("service create --detach --name {name} {line}")).map(drop)
 }
 

@@ -7,6 +7,7 @@ use bollard::models::{
     TaskSpecContainerSpecConfigs, TaskSpecContainerSpecFile, TaskSpecContainerSpecFile1, TaskSpecContainerSpecSecrets,
 };
 
+use serde_json::Value;
 use shoal_cluster::intent::model::object::DataKind;
 
 use super::ReadContext;
@@ -201,6 +202,12 @@ impl DataSection {
             .map(|(_, blob)| blob)
             .collect()
     }
+}
+
+/// Returns the names that services and their builds list under the key `secrets` or `configs`.
+pub(super) fn names_in<'a>(services: impl Iterator<Item = &'a Value>, key: &str) -> BTreeSet<&'a str> {
+    let lists = services.flat_map(|service| [&service[key], &service["build"][key]]).filter_map(Value::as_array);
+    lists.flatten().filter_map(|item| item.get("source").unwrap_or(item).as_str()).collect()
 }
 
 fn blob(

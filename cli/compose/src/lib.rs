@@ -28,6 +28,7 @@ pub mod ports;
 mod readings;
 pub mod security;
 mod service;
+mod tags;
 mod tree;
 mod words;
 
@@ -151,11 +152,30 @@ pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, Compos
     });
 
     let mut section = |name: &str| sections.remove(name).unwrap_or_default();
+    let mut entries = Vec::new();
+    let mut skipped = Vec::new();
+    for (name, at) in section("services") {
+        if context.selects(&at)? {
+            entries.push((name, at));
+        } else {
+            skipped.push(context.scoped(name));
+        }
+    }
+
+    // The file of an object that only skipped services use may be missing.
+    let mut objects = |kind: &str| {
+        let mut declared = section(kind);
+        let all = file["services"].as_object().into_iter().flat_map(|services| services.values());
+        let by_any = files::names_in(all, kind);
+        let by_selected = files::names_in(entries.iter().map(|(_, at)| at.value()), kind);
+        declared.retain(|(name, _)| by_selected.contains(name) || !by_any.contains(name));
+        declared
+    };
+    let mut secrets = files::DataSection::read(DataKind::Secret, objects("secrets"), context, &mut errors);
+    let mut configs = files::DataSection::read(DataKind::Config, objects("configs"), context, &mut errors);
     let mut networks =
         networks::Networks::read(section("networks"), context, &mut warnings, &mut harmless, &mut errors);
     let volumes = mounts::Volumes::read(section("volumes"), context, &mut errors);
-    let mut secrets = files::DataSection::read(DataKind::Secret, section("secrets"), context, &mut errors);
-    let mut configs = files::DataSection::read(DataKind::Config, section("configs"), context, &mut errors);
 
     let mut builds = BTreeMap::new();
     let mut scope = service::ServiceContext {
@@ -169,15 +189,6 @@ pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, Compos
         warnings: &mut warnings,
         harmless: &mut harmless,
     };
-    let mut entries = Vec::new();
-    let mut skipped = Vec::new();
-    for (name, at) in section("services") {
-        if context.selects(&at)? {
-            entries.push((name, at));
-        } else {
-            skipped.push(context.scoped(name));
-        }
-    }
     let services = entries.iter().map(|(name, at)| service::read(name, at, &mut scope));
     let services = tree::collect_all(errors.into_iter().map(Err).chain(services))?;
     if services.is_empty() && !skipped.is_empty() {

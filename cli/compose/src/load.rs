@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use super::merge::merge;
 use super::tree::{self, ComposeError, Located, invalid};
-use super::{DockerReadings, FILE_BYTES_MAX, ReadContext, dotenv, interpolate, paths};
+use super::{DockerReadings, FILE_BYTES_MAX, ReadContext, dotenv, interpolate, paths, tags};
 
 /// Maximum length of a chain of `include` and `extends`. This also ends every cycle.
 const DEPTH_MAX: usize = 16;
@@ -57,6 +57,7 @@ impl<'a, 'b> Loader<'a, 'b> {
             let file = self.parse(text, scope)?;
             merge(&mut merged, self.resolve(file, scope)?, "");
         }
+        tags::remove_marks(&mut merged);
         Ok(merged)
     }
 
@@ -69,6 +70,7 @@ impl<'a, 'b> Loader<'a, 'b> {
         interpolate::values(&mut file, "", &mut variables)?;
         self.warnings.extend(variables.warnings());
 
+        tags::mark(text, &mut file);
         if scope.depth > 0 {
             paths::rebase(&mut file, scope.folder);
         }

@@ -9,7 +9,7 @@ use bollard::models::EndpointPortConfig;
 use serde_json::Value;
 
 use super::tree::Located;
-use super::{devices, mounts, ports};
+use super::{devices, mounts, ports, tags};
 
 /// The keys whose maps can also be written as lists of `NAME=value` or of names.
 const MAPS: [&str; 7] = ["environment", "labels", "sysctls", "networks", "driver_opts", "depends_on", "args"];
@@ -23,6 +23,9 @@ pub(super) fn merge(under: &mut Value, over: Value, key: &str) {
     *under = match (long_form(under.take(), key), long_form(over, key)) {
         (lower, Value::Null) => lower,
         (Value::Object(mut lower), Value::Object(over)) => {
+            for replaced in over.get(tags::REPLACED).and_then(Value::as_array).into_iter().flatten() {
+                lower.retain(|key, _| replaced != key);
+            }
             for (key, value) in over {
                 match lower.get_mut(&key) {
                     Some(present) => merge(present, value, &key),

@@ -48,6 +48,14 @@ pub(super) fn finish_included(file: &mut Value, folder: &Path, variables: &dyn F
         }
     };
 
+    for section in ["secrets", "configs"] {
+        for object in objects(file, section).filter_map(Value::as_object_mut) {
+            if let Some(content) = object.get("environment").and_then(Value::as_str).and_then(variables) {
+                object.remove("environment");
+                object.insert("content".to_owned(), json!(content));
+            }
+        }
+    }
     for service in objects(file, "services") {
         fill(service, "environment");
         for build in items(service, "build") {

@@ -118,11 +118,6 @@ pub(super) fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Value, Com
     });
     let documents = documents.map_err(|error| ComposeError::Yaml(shoal_api::text::with_cause(text, &error)))?;
 
-    // The parser drops tags.
-    if text.contains(": !reset") || text.contains(": !override") {
-        warnings.push("the tags !reset and !override are ignored, so their values are merged as usual".to_owned());
-    }
-
     let mut documents = documents.into_iter().filter(|document| !document.is_null());
     let first = documents.next().unwrap_or_else(|| Value::Object(Map::new()));
     if documents.next().is_some() {

@@ -131,3 +131,38 @@ fn cycles_and_large_expansions_fail() {
         assert!(error.to_string().contains(part), "{error}");
     }
 }
+
+#[test]
+fn tags_replace_earlier_values() {
+    let base = "services: { db: { image: i, ports: ['5432:5432'], environment: { A: a, B: b } } }";
+    for (keys, ports, variables) in [
+        ("ports:  !override ['127.0.0.1:15432:5432']", vec![15432], json!(["A=a", "B=b"])),
+        ("ports: !reset []\n    environment:\n      !override\n      C: c", vec![], json!(["C=c"])),
+        ("command: [a]\n    environment: { C: c, A: !reset null }", vec![5432], json!(["B=b", "C=c"])),
+    ] {
+        let merged = [base.to_owned(), format!("services:\n  db:\n    {keys}")];
+        let extended =
+            [format!("services:\n  base: {}\n  db:\n    extends: base\n    {keys}", &base[16..base.len() - 2])];
+
+        for texts in [&merged[..], &extended] {
+            let service = json!(read(texts, &context(&files)).unwrap().services.last());
+            let published = service["EndpointSpec"]["Ports"].as_array().into_iter().flatten();
+            assert_eq!(Vec::from_iter(published.map(|port| port["PublishedPort"].as_i64().unwrap())), ports, "{keys}");
+            assert_eq!(service["TaskTemplate"]["ContainerSpec"]["Env"], variables, "{keys}");
+        }
+    }
+}
+
+#[test]
+fn skipped_service_needs_no_secret() {
+    let text = "{ services: { a: { image: i }, b: { image: i, profiles: [x], secrets: [key] } }, \
+                secrets: { key: { file: ./missing } } }";
+    assert_eq!(project(&[("compose.yaml", text)]).unwrap().secrets, []);
+}
+
+#[test]
+fn included_secret_reads_the_variables_of_its_directory() {
+    let included = "{ services: { a: { image: i } }, secrets: { key: { environment: KEY } } }";
+    let stack = project(&[("compose.yaml", "include: [db/db.yaml]"), ("db/db.yaml", included), ("db/.env", "KEY=k")]);
+    assert_eq!(stack.unwrap().secrets[0].data, Some(b"k".to_vec()));
+}

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::Args;
 
-use super::variables::DEFAULT_FILE;
+use super::variables::{DEFAULT_FILE, Variables};
 use crate::commands::output::Output;
 
 /// The names that Docker Compose looks for, in its order.
@@ -45,6 +45,11 @@ impl SourceArgs {
         sources.files.extend(first_in(folder, &OVERRIDE_FILES));
         if sources.env_file.is_empty() {
             sources.env_file.extend(first_in(folder, &[DEFAULT_FILE]));
+        }
+
+        // The default files would be another application, whose deployment could remove services or publish ports.
+        if let Some(files) = Variables::load(&sources.env_file)?.get("COMPOSE_FILE").filter(|files| !files.is_empty()) {
+            anyhow::bail!("COMPOSE_FILE is set to {files:?}, but is not supported: name each of its files with -c");
         }
 
         let paths = sources.files.iter().chain(&sources.env_file);

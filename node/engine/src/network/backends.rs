@@ -237,7 +237,8 @@ impl Port<'_> {
                 open,
                 prefers_local: labels::prefers_local(labels),
                 has_sessions: labels::has_sessions(labels),
-                allowed: labels::allowed(labels),
+                // The clients of a loopback port are on this machine, and the list is meant for other machines.
+                allowed: if self.claim.loopback.is_some() { None } else { labels::allowed(labels) },
                 // The release that began to report host addresses also began to accept fragments.
                 drops_fragments: backends.iter().any(|backend| {
                     !views.host_addresses.contains_key(&backend.node) && views.routes.peers.contains_key(&backend.node)

@@ -1,11 +1,13 @@
 //! Warns when a rollback opens a service to more clients.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use ipnet::IpNet;
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
 use shoal_cluster::intent::model::service::https::options::BASIC_AUTH_LABEL;
+use shoal_cluster::intent::model::service::network::{Port, Protocol};
 use shoal_engine::network::labels::{ALLOW, allowed};
 
 type Labels = BTreeMap<String, String>;
@@ -15,6 +17,17 @@ pub(super) fn rollback_warning(current: &ServiceSpec, restored: &ServiceSpec) ->
     let mut flags = Vec::new();
     for label in weakened(&current.labels, &restored.labels, !restored.endpoint.ports.is_empty()) {
         flags.push(format!("--label-add '{label}={}'", current.labels.get(label)?));
+    }
+    for port in &current.endpoint.ports {
+        let is_public = |other: &Port| other.outside() == port.outside() && other.loopback().is_none();
+        if let Some(address) = port.loopback()
+            && restored.endpoint.ports.iter().any(is_public)
+        {
+            let Port { published, target, protocol, .. } = port;
+            let outside = SocketAddr::new(address, *published);
+            let protocol = if *protocol == Protocol::Udp { "udp" } else { "tcp" };
+            flags.push(format!("--publish-rm {target}/{protocol} --publish-add '{outside}:{target}/{protocol}'"));
+        }
     }
     if flags.is_empty() {
         return None;
@@ -56,6 +69,21 @@ mod tests {
         let mut labels = Labels::from([(HTTPS_LABEL.to_owned(), "app.test".to_owned())]);
         labels.extend(value.map(|value| (label.to_owned(), value.to_owned())));
         labels
+    }
+
+    #[test]
+    fn port_that_becomes_public_is_reported() {
+        use shoal_cluster::intent::model::service::network::PublishMode;
+
+        let with_port = |name: &str| {
+            let mut spec = shoal_engine::testing::views().services[0].spec.clone();
+            let (protocol, mode) = (Protocol::Tcp, PublishMode::Ingress);
+            spec.endpoint.ports = vec![Port { name: name.to_owned(), protocol, target: 80, published: 8080, mode }];
+            spec
+        };
+        let warning = rollback_warning(&with_port("@127.0.0.1"), &with_port("")).unwrap();
+        assert!(warning.contains("--publish-rm 80/tcp --publish-add '127.0.0.1:8080:80/tcp' db"), "{warning}");
+        assert_eq!(rollback_warning(&with_port(""), &with_port("@127.0.0.1")), None);
     }
 
     #[test]

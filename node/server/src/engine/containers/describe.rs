@@ -1,11 +1,13 @@
 //! Describes the container of a task, from the details that its node sends and from the views.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use bollard::models::MountPoint;
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::object::BUILT_IN;
 use shoal_cluster::intent::model::service::container::ContainerOptions;
+use shoal_cluster::intent::model::service::network::split_port_name;
 use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::view::TaskView;
 use shoal_containers::{ContainerSpec, Mount, MountSource, Runtime};
@@ -115,7 +117,8 @@ fn network(views: &Views, task: &TaskView, settings: &Settings, pid: Option<i32>
         let key = format!("{number}/{protocol}");
         network.ports.entry(key.clone()).or_default();
         if let Some(published) = port.published_port {
-            network.publish(key, "0.0.0.0".to_owned(), published.to_string());
+            let (_, loopback) = split_port_name(port.name.as_deref().unwrap_or_default());
+            network.publish(key, loopback.unwrap_or(Ipv4Addr::UNSPECIFIED.into()).to_string(), published.to_string());
         }
     }
     network
