@@ -41,7 +41,7 @@ pub async fn send(cluster: ClusterAccess) {
         requests.retain(|_, request| !request.is_finished());
         let views = cluster.views();
 
-        let managers = managers(&views);
+        let managers = managers(&views, &cluster.about.stalled_disks.nodes());
         let is_active = views.settled && managers.contains(&cluster.about.id) && !views.monitoring.receivers.is_empty();
         let problems = if is_active { problems::current(&cluster, &views) } else { Vec::new() };
         let observed = Observation {
@@ -79,11 +79,14 @@ pub async fn send(cluster: ClusterAccess) {
     }
 }
 
-fn managers(views: &Views) -> BTreeSet<NodeId> {
+fn managers(views: &Views, stalled_disks: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let able = views.members.iter().filter(|member| member.state.is_up() && member.meta.rules() >= Rules::V15);
     let managers = able.filter(|member| member.meta.role == Role::Manager && !views.removed.contains_key(&member.id));
+    // A manager whose disk hangs has outdated views, and cannot record what it has sent.
+    let (stalled, working): (Vec<_>, Vec<_>) =
+        managers.map(|member| member.id).partition(|id| stalled_disks.contains(id));
     // By a wrong clock, certificates have expired and backups are overdue.
-    prefer_right_clocks(views, managers.map(|member| member.id))
+    prefer_right_clocks(views, if working.is_empty() { stalled } else { working }.into_iter())
 }
 
 async fn deliver(
@@ -120,5 +123,25 @@ async fn record(cluster: ClusterAccess, command: MonitoringCommand) {
     // This fails if the receiver was removed or this node was demoted in the meantime.
     if let Err(error) = cluster.apply(Command::Monitoring(command)).await {
         tracing::debug!(%error, "cannot record an alert");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use shoal_engine::testing::cluster::node;
+
+    use super::*;
+
+    #[test]
+    fn manager_with_a_hung_disk_sends_only_if_no_other_can() {
+        let mut views = shoal_engine::testing::views();
+        for member in &mut views.members {
+            let meta = Arc::make_mut(&mut member.meta);
+            meta.wire_version = shoal_cluster::wire::extension::FORMAT;
+        }
+        assert_eq!(managers(&views, &[node(1)].into()), [node(2)].into());
+        assert_eq!(managers(&views, &[node(1), node(2)].into()), [node(1), node(2)].into());
     }
 }

@@ -9,9 +9,9 @@ use shoal_api::problems::{Problem, ProblemKind};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::reports::symptoms::Symptom;
 use shoal_cluster::reports::task::{End, TaskState};
-use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, Views};
 
+use super::clients::failure_of_task;
 use super::effects::{ProblemKey, key};
 use super::{Fix, problem, reporters, slots};
 use crate::describe::names::node_name;
@@ -138,7 +138,7 @@ fn only_troubled_node(views: &Views, service: &Service, kind: ProblemKind) -> Op
             }
         }
         ProblemKind::RouteFailing | ProblemKind::PortNotListening | ProblemKind::JobSlow => {
-            nodes.extend(running.clone().filter(|task| fails_clients(views, task)).map(|task| task.node));
+            nodes.extend(running.clone().filter(|task| failure_of_task(views, task).is_some()).map(|task| task.node));
             if nodes.is_empty() && kind != ProblemKind::PortNotListening {
                 nodes.extend(running.map(|task| task.node));
             }
@@ -147,9 +147,4 @@ fn only_troubled_node(views: &Views, service: &Service, kind: ProblemKind) -> Op
     }
 
     if nodes.len() == 1 { nodes.pop_first() } else { None }
-}
-
-fn fails_clients(views: &Views, task: &TaskView) -> bool {
-    let symptoms = [Symptom::RequestsFail(task.report.id), Symptom::ConnectionsFail(task.report.id)];
-    symptoms.into_iter().any(|symptom| reporters(views, symptom).next().is_some())
 }
