@@ -133,8 +133,8 @@ pub struct UpArgs {
     /// Ignore resource limits that this host's cgroups do not support [default: tasks with such limits fail].
     #[arg(long, env = "SHOAL_LIMITS_WHERE_POSSIBLE")]
     pub limits_where_possible: bool,
-    /// Memory that containers must leave free for the daemon, the proxy and the host. Use 0 to let them fill the host
-    /// [default: 64m plus 2% of the memory, at most 1g].
+    /// Memory that containers must leave available, beyond what the daemon and the host's other programs use. Use 0 to
+    /// let them fill the host [default: 32m plus 1% of the memory, at most 512m].
     #[arg(long, env = "SHOAL_MEMORY_RESERVE", value_name = "BYTES", value_parser = memory_reserve)]
     pub memory_reserve: Option<u64>,
     /// Directory with the CDI spec files that describe GPUs and other devices (repeatable).

@@ -18,6 +18,7 @@ use shoal_engine::diagnostics::doctor::Doctor;
 use shoal_engine::diagnostics::{self, conditions};
 use shoal_engine::driver::commands::CommandRequest;
 use shoal_engine::driver::lease::{self, Lease};
+use shoal_engine::driver::stalls::StalledDisks;
 use shoal_engine::driver::view_throttle::ViewRefresh;
 use shoal_engine::driver::{Clock, Driver, Inputs, UnownedParts};
 use shoal_engine::executor::health::HealthStates;
@@ -208,8 +209,7 @@ impl Node {
         stores.standalone.join_cluster(own, views.clone(), &executor);
         let confirm = queries.into_confirm_fn();
         supervisor::spawn_permanent("executor", executor::run(Arc::clone(&executor), task_commands, confirm));
-        start_network(&shared, data, &transport, &ports, last_names);
-        supervisor::spawn("seeds", Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
+        start_network(args, &shared, data, &transport, &ports, last_names);
 
         // Start the driver.
         let (symptom_sender, symptoms) = watch::channel(Symptoms::new());
@@ -231,9 +231,7 @@ impl Node {
             commands: command_requests,
         };
         let view_refresh = driver.view_refresh();
-        let stalled_disks = driver.stalled_disks();
-        let disk_probe = stalled_disks.clone().watch(own, data.to_owned(), transport.clone(), views.clone());
-        for_membership(|| supervisor::spawn("disk-probe", disk_probe));
+        let stalled_disks = watch_disk(&driver, &shared, data, &transport);
         let driver = for_membership(|| supervisor::spawn("driver", driver.run(inputs)));
 
         // Build the handle through which the API uses the node.
@@ -325,8 +323,22 @@ impl PeerListeners {
     }
 }
 
-/// Starts applying the views to the overlay, the DNS server and the published ports.
-fn start_network(shared: &Shared, data: &Path, transport: &Transport, ports: &Arc<Ports>, last_names: LastNames) {
+/// Starts to probe the disk of the data directory.
+fn watch_disk(driver: &Driver, shared: &Shared, data: &Path, transport: &Transport) -> StalledDisks {
+    let probing = driver.stalled_disks().watch(shared.own, data.to_owned(), transport.clone(), shared.views.clone());
+    for_membership(|| supervisor::spawn("disk-probe", probing));
+    driver.stalled_disks()
+}
+
+/// Starts applying the views to the overlay, the DNS server and the published ports, and dials the seeds.
+fn start_network(
+    args: &UpArgs,
+    shared: &Shared,
+    data: &Path,
+    transport: &Transport,
+    ports: &Arc<Ports>,
+    last_names: LastNames,
+) {
     NatTraversal::start(shared.own, data, transport.clone(), Arc::clone(&shared.overlay), shared.views.clone());
 
     let targets = Targets {
@@ -342,6 +354,7 @@ fn start_network(shared: &Shared, data: &Path, transport: &Transport, ports: &Ar
         "network",
         reconcile::run(targets, last_names.fill(shared.views.clone()), executor::template::hostname),
     );
+    supervisor::spawn("seeds", Seeds::of(data, &args.seed).dial(shared.own, transport.clone(), shared.views.clone()));
 }
 
 /// Starts managing certificates and the HTTPS proxy.

@@ -10,9 +10,10 @@ use super::stats::{field, number, text};
 
 /// The cgroup that contains the cgroups of all tasks and standalone containers.
 const CGROUP: &str = "shoal";
-/// The default reserve is this much, plus 2% of the host's memory.
-const BASE_BYTES: u64 = 64 << 20;
-const DEFAULT_BYTES_MAX: u64 = 1 << 30;
+/// The default reserve is this much, plus 1% of the host's memory.
+const BASE_BYTES: u64 = 32 << 20;
+const DEFAULT_BYTES_MAX: u64 = 512 << 20;
+const ZFS_STATISTICS: &str = "/proc/spl/kstat/zfs";
 /// A reservation never lowers an OOM score to that of the shims.
 const SCORE_MIN: i64 = -990;
 
@@ -30,7 +31,7 @@ pub fn host_bytes() -> u64 {
 }
 
 fn default_bytes(host_bytes: u64) -> u64 {
-    (BASE_BYTES + host_bytes / 50).min(DEFAULT_BYTES_MAX)
+    (BASE_BYTES + host_bytes / 100).min(DEFAULT_BYTES_MAX)
 }
 
 /// Sets the limit, if the containers' cgroup exists. This can block while the kernel shrinks their page cache.
@@ -39,7 +40,8 @@ pub fn enforce() -> io::Result<()> {
     let hierarchy = Hierarchy::mounted();
     let host_bytes = hierarchy.host_bytes();
 
-    match hierarchy.limit(host_bytes, chosen.unwrap_or_else(|| default_bytes(host_bytes))) {
+    let reserve = chosen.unwrap_or_else(|| default_bytes(host_bytes));
+    match hierarchy.limit(host_bytes, hierarchy.available_bytes(), reserve) {
         // The cgroup is removed together with its last container.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
@@ -49,13 +51,12 @@ pub fn enforce() -> io::Result<()> {
 /// Returns `true` if the containers have almost used up the memory that they share.
 pub fn is_nearly_reached() -> bool {
     let hierarchy = Hierarchy::mounted();
-    let limit = number(&hierarchy.root.join(CGROUP), hierarchy.limit_file);
-    limit.is_some_and(|limit| !fits(hierarchy.used_bytes(), limit))
+    let group = hierarchy.root.join(CGROUP);
+    number(&group, hierarchy.limit_file).is_some_and(|limit| with_headroom(hierarchy.used_bytes(&group)) >= limit)
 }
 
-/// Returns `true` if a usage leaves a twentieth of a limit free.
-fn fits(used_bytes: u64, limit: u64) -> bool {
-    used_bytes <= limit - limit / 20
+fn with_headroom(used_bytes: u64) -> u64 {
+    used_bytes + used_bytes / 20
 }
 
 /// Lowers an OOM score, so that the kernel ranks a container by the memory that it uses beyond its reservation.
@@ -67,8 +68,8 @@ pub fn oom_score(requested: i64, reserved_bytes: u64) -> i64 {
     // The kernel adds the score to the thousandths of the available memory that a process uses.
     let hierarchy = Hierarchy::mounted();
     let host_bytes = hierarchy.host_bytes();
-    let reserve = CHOSEN.get().copied().flatten().unwrap_or_else(|| default_bytes(host_bytes));
-    let thousandths = reserved_bytes.saturating_mul(1000) / host_bytes.saturating_sub(reserve).max(1);
+    let limit = number(&hierarchy.root.join(CGROUP), hierarchy.limit_file).unwrap_or(host_bytes).min(host_bytes);
+    let thousandths = reserved_bytes.saturating_mul(1000) / limit.max(1);
 
     let lowest = if can_lower_oom_score() { SCORE_MIN } else { 0 };
     requested.saturating_sub_unsigned(thousandths).max(lowest.min(requested))
@@ -125,28 +126,49 @@ impl Hierarchy {
         number(&self.root, self.limit_file).map_or(machine, |limit| limit.min(machine))
     }
 
-    /// Returns the memory of all containers, without the page cache that the kernel can drop.
-    fn used_bytes(&self) -> u64 {
-        let group = self.root.join(CGROUP);
-        let counters = text(&group, "memory.stat");
-        let page_cache: u64 = self.page_cache_fields.iter().map(|name| field(&counters, name)).sum();
-        number(&group, self.usage_file).unwrap_or(0).saturating_sub(page_cache)
+    /// Returns the memory that the host can still hand out, including the caches that the kernel can drop.
+    fn available_bytes(&self) -> u64 {
+        let machine = available_in(&text(Path::new("/proc"), "meminfo"), &text(Path::new(ZFS_STATISTICS), "arcstats"));
+        let in_cgroup =
+            number(&self.root, self.limit_file).map(|limit| limit.saturating_sub(self.used_bytes(&self.root)));
+        machine.into_iter().chain(in_cgroup).min().unwrap_or(u64::MAX)
     }
 
-    fn limit(&self, host_bytes: u64, reserve: u64) -> io::Result<()> {
-        let file = self.root.join(CGROUP).join(self.limit_file);
+    /// Returns the memory of a cgroup, without the page cache that the kernel can drop.
+    fn used_bytes(&self, group: &Path) -> u64 {
+        let counters = text(group, "memory.stat");
+        let page_cache: u64 = self.page_cache_fields.iter().map(|name| field(&counters, name)).sum();
+        number(group, self.usage_file).unwrap_or(0).saturating_sub(page_cache)
+    }
+
+    fn limit(&self, host_bytes: u64, available_bytes: u64, reserve: u64) -> io::Result<()> {
+        let group = self.root.join(CGROUP);
+        let file = group.join(self.limit_file);
         let current = fs::read_to_string(&file)?.trim().parse().unwrap_or(u64::MAX);
         if reserve == 0 {
             return if current > host_bytes { Ok(()) } else { fs::write(file, self.no_limit) };
         }
 
-        // The kernel rounds down to whole pages. A lower limit must not kill containers that have fitted until now.
-        let wanted = host_bytes.saturating_sub(reserve) >> 20 << 20;
-        if wanted > current || (wanted < current && fits(self.used_bytes(), wanted)) {
+        // A program that leaks on the host must not squeeze the containers out, so they can always use half.
+        let used = self.used_bytes(&group);
+        let room = used.saturating_add(available_bytes).min(host_bytes).saturating_sub(reserve);
+        // A lower limit must not kill containers that have fitted until now, nor may it rise with a leak.
+        let wanted = room.max(host_bytes / 2).max(with_headroom(used).min(current)).next_multiple_of(1 << 20);
+        if wanted != current {
             fs::write(file, wanted.to_string())?;
         }
         Ok(())
     }
+}
+
+/// Returns the available memory from `/proc/meminfo`, plus the cache of ZFS, which that file counts as used.
+fn available_in(meminfo: &str, arcstats: &str) -> Option<u64> {
+    let value = |text: &str, name: &str, column: usize| -> Option<u64> {
+        let line = text.lines().find(|line| line.split_whitespace().next() == Some(name))?;
+        line.split_whitespace().nth(column)?.parse().ok()
+    };
+    let [cache, cache_min] = ["size", "c_min"].map(|name| value(arcstats, name, 2).unwrap_or(0));
+    Some(value(meminfo, "MemAvailable:", 1)? * 1024 + cache.saturating_sub(cache_min))
 }
 
 #[cfg(test)]
@@ -158,34 +180,41 @@ mod tests {
     #[test]
     fn default_reserve_is_small() {
         let in_mebibytes = |host: u64| default_bytes(host * MIB) / MIB;
-        assert_eq!([512, 4_096, 262_144].map(in_mebibytes), [74, 145, 1_024]);
+        assert_eq!([512, 4_096, 262_144].map(in_mebibytes), [37, 72, 512]);
     }
 
     #[test]
-    fn limit_waits_until_the_containers_fit() {
+    fn limit_follows_the_available_memory_but_kills_nothing() {
         let root = tempfile::tempdir().unwrap();
         let group = root.path().join(CGROUP);
         fs::create_dir(&group).unwrap();
         fs::write(group.join("memory.max"), "max\n").unwrap();
-        fs::write(group.join("memory.current"), (480 * MIB).to_string()).unwrap();
+        fs::write(group.join("memory.stat"), format!("inactive_file {}\n", 10 * MIB)).unwrap();
 
-        let limit_with = |page_cache: u64, reserve: u64| {
-            fs::write(group.join("memory.stat"), format!("inactive_file {}\n", page_cache * MIB)).unwrap();
-            Hierarchy::v2(root.path()).limit(500 * MIB, reserve * MIB).unwrap();
+        let limit_with = |used: u64, available: u64, reserve: u64| {
+            fs::write(group.join("memory.current"), ((used + 10) * MIB).to_string()).unwrap();
+            Hierarchy::v2(root.path()).limit(1_000 * MIB, available * MIB, reserve * MIB).unwrap();
             number(&group, "memory.max").map(|bytes| bytes / MIB)
         };
-        assert_eq!(limit_with(90, 100), None);
-        assert_eq!(limit_with(110, 100), Some(400));
-        assert_eq!(limit_with(0, 100), Some(400));
-        assert_eq!(limit_with(0, 50), Some(450));
-        assert_eq!(limit_with(0, 0), None);
+        assert_eq!(limit_with(800, 20, 50), Some(840), "an upgrade on a full node");
+        assert_eq!(limit_with(820, 0, 50), Some(840), "the limit must not rise with a leak");
+        assert_eq!(limit_with(100, 720, 50), Some(770));
+        assert_eq!(limit_with(100, 800, 50), Some(850), "another program has exited");
+        assert_eq!(limit_with(100, 0, 50), Some(500), "another program leaks");
+        assert_eq!(limit_with(100, 0, 0), None);
     }
 
     #[test]
-    fn reservation_lowers_the_score_by_its_share() {
-        let host = host_bytes();
-        let quarter = (host - default_bytes(host)).div_ceil(4);
-        assert_eq!([oom_score(300, 0), oom_score(300, quarter), oom_score(-1000, quarter)], [300, 50, -1000]);
+    fn cache_of_zfs_is_available() {
+        let meminfo = "MemFree:  1 kB\nMemAvailable:    2 kB\n";
+        assert_eq!(available_in(meminfo, ""), Some(2_048));
+        assert_eq!(available_in(meminfo, "name type data\nc_min  4  100\nsize  4  1100\n"), Some(3_048));
+    }
+
+    #[test]
+    fn reservation_lowers_the_score_but_not_below_that_of_the_shims() {
+        assert_eq!([oom_score(300, 0), oom_score(-1000, u64::MAX)], [300, -1000]);
+        assert!(oom_score(900, host_bytes() / 4) <= 651);
         assert_eq!(oom_score(0, u64::MAX), if can_lower_oom_score() { SCORE_MIN } else { 0 });
     }
 }

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_api::problems::{Problem, ProblemKind};
-use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::reports::symptoms::Symptom;
 use shoal_cluster::reports::task::{End, TaskState};
 use shoal_cluster::{NodeId, Views};
@@ -48,14 +47,15 @@ fn describe(node: &str, resource: Resource) -> Problem {
     let (summary, cause, fix) = match resource {
         Resource::Disk => (
             format!("The disk of node {node} does not respond"),
-            "A write to the data directory has not finished for more than 20 seconds.",
+            "A write to the data directory has not finished for more than 20 seconds. Until it does, the \
+             DNS names and published ports of that node can point to old tasks.",
             Fix::new(format!("Check the disk or its storage server. Read the kernel's messages on {node}:"), "dmesg"),
         ),
         Resource::Connection => (
             format!("Node {node} keeps going down and returning"),
             "It has gone down at least three times within minutes, so its tasks are replaced only after 15 seconds.",
             Fix::new(
-                "Check its network and its power. Until then, move its tasks:",
+                "Unless you have restarted it, check its network and its power, and move its tasks until then:",
                 format!("shoal node drain {node}"),
             ),
         ),
@@ -81,9 +81,12 @@ pub(super) fn explain(views: &Views, problems: &mut Vec<Problem>) -> BTreeMap<Pr
     let mut struggling: BTreeSet<String> = known.map(|problem| problem.subject.clone()).collect();
 
     for effect in problems.iter() {
-        let Some(service) = views.services.named(&effect.subject) else { continue };
-        let Some(node) = only_troubled_node(views, service, effect.kind) else { continue };
+        let Some(node) = troubled_node(views, effect) else { continue };
         let name = node_name(views, &node);
+        // A bad link fails no health check, and a node that has flapped may now be down for good.
+        if is_flapping(views, &node) && effect.kind != ProblemKind::RouteFailing {
+            continue;
+        }
 
         if !struggling.contains(&name) {
             let Some(resource) = shortage(views, &node, effect.kind) else { continue };
@@ -109,7 +112,14 @@ fn shortage(views: &Views, node: &NodeId, effect: ProblemKind) -> Option<Resourc
 }
 
 /// Returns the node of a problem, if the problem affects no other node and a slow or full node can cause it.
-fn only_troubled_node(views: &Views, service: &Service, kind: ProblemKind) -> Option<NodeId> {
+fn troubled_node(views: &Views, problem: &Problem) -> Option<NodeId> {
+    let kind = problem.kind;
+    if kind == ProblemKind::NodeDown {
+        let mut down = views.listed().filter(|member| !member.state.is_up());
+        return down.find(|member| member.meta.name.as_str() == problem.subject).map(|member| member.id);
+    }
+
+    let service = views.services.named(&problem.subject)?;
     let running = views.tasks_of(&service.id).iter().filter(|it| it.reachable && it.report.state == TaskState::Running);
     // A task that exits by itself or cannot be created has a reason of its own.
     let is_slow =

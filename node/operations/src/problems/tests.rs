@@ -581,6 +581,20 @@ fn busy_node_is_a_problem_only_if_it_explains_a_failure() {
 }
 
 #[test]
+fn hung_disk_explains_that_its_node_is_down_but_earlier_returns_do_not() {
+    let roots = |views: &Views, stalled: BTreeSet<NodeId>| {
+        let problems = [of_cluster(views, NOW_MS), struggling::nodes(views, &stalled)].concat();
+        Vec::from_iter(effects::group(views, problems, NOW_MS).iter().map(|problem| problem.kind.word()))
+    };
+    let mut views = views();
+    assert_eq!(roots(&views, [node(3)].into()), ["node-struggling", "service-degraded"]);
+
+    let witness = Failover { flapping: [node(3)].into(), ..Failover::default() };
+    views.failovers = [(node(1), witness.clone()), (node(2), witness)].into();
+    assert_eq!(roots(&views, [].into()), ["node-down", "node-struggling", "service-degraded"]);
+}
+
+#[test]
 fn node_flaps_only_if_most_other_nodes_say_so() {
     let mut views = views();
     let accuse = |number| Failover { flapping: [node(number)].into(), ..Failover::default() };
