@@ -32,6 +32,8 @@ pub(crate) struct Counters {
     retries: AtomicU64,
     /// The number of responses below 500 at the time of the last error.
     successes_at_error: AtomicU64,
+    /// The number of errors in a row up to the last error.
+    error_streak: AtomicU64,
 }
 
 impl Counters {
@@ -39,7 +41,11 @@ impl Counters {
         let class = usize::from(status.as_u16() / 100).clamp(1, 5);
         self.responses[class - 1].fetch_add(1, Relaxed);
         if class == 5 {
-            self.successes_at_error.store(self.successes(), Relaxed);
+            let successes = self.successes();
+            if self.successes_at_error.swap(successes, Relaxed) != successes {
+                self.error_streak.store(0, Relaxed);
+            }
+            self.error_streak.fetch_add(1, Relaxed);
         }
 
         let micros = latency.as_micros() as u64;
@@ -50,6 +56,10 @@ impl Counters {
 
     pub(crate) fn successes_since_error(&self) -> u64 {
         self.successes().saturating_sub(self.successes_at_error.load(Relaxed))
+    }
+
+    pub(crate) fn errors_since_success(&self) -> u64 {
+        if self.successes_since_error() == 0 { self.error_streak.load(Relaxed) } else { 0 }
     }
 
     fn successes(&self) -> u64 {

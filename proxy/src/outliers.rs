@@ -237,14 +237,14 @@ impl Outliers {
         task.sources_of(true).any(|suspect| {
             let has_bad_client = !task.is_failing_without(|source| source.client == suspect.client)
                 && task.sources_of(false).any(|source| source.client != suspect.client);
-            // A new task may have served nothing yet. The other tasks then show whether the path works at all.
-            let has_bad_path = !task.is_failing_without(|source| source.path == suspect.path)
-                && (task.sources_of(false).any(|source| source.path != suspect.path)
-                    || self.serves_only_other_paths(suspect));
+            // If another task serves the path, the request is fine and this task is not.
+            let has_bad_path =
+                !task.is_failing_without(|source| source.path == suspect.path) && self.serves_only_other_paths(suspect);
             has_bad_client || has_bad_path
         })
     }
 
+    /// Returns `true` if requests succeed, but none for this path.
     fn serves_only_other_paths(&self, source: Source) -> bool {
         let mut served = self.tasks.values().flat_map(|task| task.sources_of(false)).peekable();
         served.peek().is_some() && served.all(|other| other.path != source.path)

@@ -129,6 +129,7 @@ pub struct Series {
     /// The requests of the last 10 to 20 seconds.
     pub latest: Tally,
     pub successes_since_error: u64,
+    pub errors_since_success: u64,
 }
 
 /// The first two numbers of [`Counts`].
@@ -210,6 +211,7 @@ impl Traffic {
                     five_minutes: last(TICKS_MAX).into(),
                     latest: last(1).into(),
                     successes_since_error: entry.counters.successes_since_error(),
+                    errors_since_success: entry.counters.errors_since_success(),
                 });
             }
         }
@@ -244,7 +246,12 @@ mod tests {
         for status in [StatusCode::OK, StatusCode::BAD_GATEWAY, StatusCode::OK, StatusCode::NOT_FOUND] {
             counters.count_response(status, Duration::ZERO);
         }
-        assert_eq!(counters.successes_since_error(), 2);
+        assert_eq!((counters.successes_since_error(), counters.errors_since_success()), (2, 0));
+
+        for _ in 0..3 {
+            counters.count_response(StatusCode::BAD_GATEWAY, Duration::ZERO);
+        }
+        assert_eq!((counters.successes_since_error(), counters.errors_since_success()), (0, 3));
     }
 
     #[test]

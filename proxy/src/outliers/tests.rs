@@ -246,6 +246,15 @@ fn one_client_or_one_path_does_not_eject_a_task_that_serves_others() {
 }
 
 #[test]
+fn task_is_ejected_if_several_clients_fail_on_a_path_that_other_tasks_serve() {
+    let mut route = Route::new(2);
+    route.run(1, |_| false);
+    route.outliers.record_success(address(1), source(0, "/api"), route.now);
+    route.fail(Failure::Status, (1..7).map(|client| source(client, "/api")));
+    assert_eq!(route.ejected(), [0]);
+}
+
+#[test]
 fn path_that_works_nowhere_does_not_eject_a_new_task() {
     let mut route = Route::new(2);
     route.outliers.record_success(address(1), page(), route.now);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use shoal_cluster::reports::symptoms::{Symptom, Symptoms};
 use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::rules::Rules;
 use shoal_cluster::{ServiceId, TaskId, Views};
 use shoal_engine::monitoring::traffic::{self, FailingTask, Failure, Series, Tally};
 use tokio::sync::watch;
@@ -27,9 +28,11 @@ const SUCCESSES_MIN: u64 = 20;
 #[derive(Default)]
 struct Requests {
     five_minutes: Tally,
-    latest_errors: u64,
-    /// The successes that have followed the errors.
-    successes: u64,
+    latest: Tally,
+    /// The errors since each node's last success, however old they are.
+    errors_in_a_row: u64,
+    /// The fewest successes that have followed the last error of a node.
+    successes_after_errors: Option<u64>,
 }
 
 /// Keeps `failing` up to date while this node is the judge. It runs by itself, because a node may be slow to respond.
@@ -38,7 +41,7 @@ pub(super) async fn judge(node: &MonitoringAccess, failing: watch::Sender<Sympto
     loop {
         tokio::time::sleep(INTERVAL).await;
         let mut symptoms = Symptoms::new();
-        if is_judge(&node.cluster.views(), node.cluster.about.id) {
+        if is_judge(&node.cluster.views(), node.cluster.about.id, Rules::V18) {
             let counts = traffic::collect(&member.queries, None).await;
             symptoms = of_routes(&node.cluster.views(), counts.series());
         }
@@ -72,19 +75,21 @@ fn of_routes<'a>(views: &Views, all: impl Iterator<Item = &'a Series>) -> Sympto
 impl Requests {
     fn add(&mut self, series: &Series) {
         self.five_minutes += series.five_minutes;
-        self.latest_errors = self.latest_errors.saturating_add(series.latest.errors);
+        self.latest += series.latest;
 
-        // On a node without errors, only the latest successes are known to follow the errors of the other nodes.
-        let has_errors = series.five_minutes.errors > 0;
-        let successes = if has_errors { series.successes_since_error } else { series.latest.requests };
-        self.successes = self.successes.saturating_add(successes);
+        if series.five_minutes.errors > 0 {
+            self.errors_in_a_row = self.errors_in_a_row.saturating_add(series.errors_since_success);
+            let fewest = self.successes_after_errors.unwrap_or(u64::MAX);
+            self.successes_after_errors = Some(fewest.min(series.successes_since_error));
+        }
     }
 
     fn are_failing(&self) -> bool {
         let Tally { requests, errors } = self.five_minutes;
         let has_many_errors = errors >= ERRORS_MIN && errors.saturating_mul(100) > requests.saturating_mul(PERCENT_MAX);
-        let mostly_fails = errors >= ERRORS_MIN_IF_QUIET && errors > requests / 2;
-        let has_recovered = self.latest_errors == 0 && self.successes >= SUCCESSES_MIN;
+        let mostly_fails = errors.max(self.errors_in_a_row) >= ERRORS_MIN_IF_QUIET && errors > requests / 2;
+        let successes = self.latest.requests.max(self.successes_after_errors.unwrap_or(0));
+        let has_recovered = self.latest.errors == 0 && successes >= SUCCESSES_MIN;
         (has_many_errors || mostly_fails) && !has_recovered
     }
 }
@@ -167,6 +172,28 @@ mod tests {
         let idle = Series { successes_since_error: 100, ..series(0, 100) };
         let busy = Series { latest: Tally { requests: 20, errors: 0 }, ..idle.clone() };
         assert!(reported(&[series(50, 50), idle]).is_some() && reported(&[series(50, 50), busy]).is_none());
+    }
+
+    #[test]
+    fn rare_requests_that_all_fail_are_reported() {
+        let probed = |errors_since_success| Series { errors_since_success, ..series(2, 2) };
+        assert!(reported(&[probed(5)]).is_some());
+        assert_eq!([reported(&[probed(4)]), reported(&[probed(5), series(0, 9)])], [None, None]);
+    }
+
+    #[test]
+    fn earlier_successes_on_another_node_hide_no_outage() {
+        let earlier = Series { successes_since_error: 25, ..series(1, 26) };
+        assert!(reported(&[earlier, series(50, 50)]).is_some());
+    }
+
+    #[test]
+    fn manager_with_an_earlier_release_is_not_the_judge() {
+        let mut views = shoal_engine::testing::views();
+        for (member, format) in views.members.iter_mut().zip([17, 18]) {
+            std::sync::Arc::make_mut(&mut member.meta).wire_version = format;
+        }
+        assert!(is_judge(&views, views.members[1].id, Rules::V18));
     }
 
     #[test]
