@@ -13,6 +13,8 @@ pub(super) const STEPS: &[(&str, harness::Test<Site>)] = named_by_function![
     restore_that_cannot_fit_is_refused,
     restore_takes_the_newest_target_and_suspends_backups,
     volumes_of_a_task_return_to_one_instant,
+    common_instant_can_be_in_another_target,
+    absent_and_unscheduled_targets_count,
 ];
 
 const SCHEDULE: &str = "shoal backup schedule --cron @never --pause --keep-all";
@@ -93,4 +95,31 @@ fn volumes_of_a_task_return_to_one_instant(site: &mut Site) -> Result<()> {
     site.has(MANAGER, "copy", "first")?;
     ensure!(!site.run("shoal backup run data")?.contains("branches"));
     Ok(())
+}
+
+fn common_instant_can_be_in_another_target(site: &mut Site) -> Result<()> {
+    site.run(&format!("{SCHEDULE} --target far wal; shoal backup run data wal"))?;
+    site.write(WORKER, "tuesday")?;
+    site.run("shoal backup run --target far data wal")?;
+    site.write(WORKER, "wednesday")?;
+    site.run("mv $STORAGE/near/volume-wal $STORAGE/lost; ! shoal backup run --target near data wal")?;
+
+    site.run("shoal backup restore --force --detach data wal")?;
+    site.has(WORKER, "data", "tuesday")
+}
+
+fn absent_and_unscheduled_targets_count(site: &mut Site) -> Result<()> {
+    site.run("shoal backup unschedule --target near wal; shoal backup run data")?;
+    let good = site.run("shoal backup snapshots --quiet --target near data | tail -1")?;
+    site.write(WORKER, "corrupt")?;
+    site.run("shoal backup run data; mv $STORAGE/far $STORAGE/away")?;
+    site.fails(MANAGER, "shoal backup snapshots data", "--target near")?;
+    site.run(&format!("shoal backup restore --force --detach --snapshot {} data", good.trim()))?;
+
+    // The target that was away must not bring back the rejected data.
+    site.run("mv $STORAGE/away $STORAGE/far; shoal backup restore --name rolled-back --node node1 data")?;
+    site.has(MANAGER, "rolled-back", "tuesday")?;
+
+    site.run("shoal backup unschedule --target near data; shoal backup restore --name kept --node node1 data")?;
+    site.has(MANAGER, "kept", "tuesday")
 }

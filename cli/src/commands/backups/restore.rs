@@ -12,7 +12,8 @@ use shoal_client::Client;
 use crate::commands::output::Output;
 use crate::commands::service::{INTERRUPTED, WaitArgs, converge};
 
-const DISCONNECTED: &str = "lost the connection to the node before the restore had ended: run the command again";
+const DISCONNECTED: &str = "lost the connection to the node before the restore had ended, so only some \
+                            volumes may have been replaced: run the command again";
 
 #[derive(Debug, Args)]
 pub struct RestoreArgs {

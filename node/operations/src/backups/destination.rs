@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use futures::future::join_all;
 use shoal_api::units::size;
 use shoal_cluster::intent::model::backups::BackupMark;
 use shoal_cluster::intent::model::service::container::VolumeName;
@@ -208,11 +209,16 @@ pub(super) async fn replace(node: &BackupAccess, volumes: &[Replacement], progre
         destination.check_idle(node).await?;
     }
 
-    let mut choices = Vec::new();
-    for (volume, (staged, manifest)) in volumes.iter().zip(downloads) {
-        let Destination { name, at, .. } = &volume.destination;
-        staged.commit().await?;
+    // A task must not start with only some of its volumes replaced, so the client can no longer cancel.
+    let _uninterrupted = progress.uninterrupted.lock().await;
+    let (staged, manifests): (Vec<Staged>, Vec<Manifest>) = downloads.into_iter().unzip();
+    for result in join_all(staged.into_iter().map(Staged::commit)).await {
+        result?;
+    }
 
+    let mut choices = Vec::new();
+    for (volume, manifest) in volumes.iter().zip(manifests) {
+        let Destination { name, at, .. } = &volume.destination;
         let request = StorageRequest::Label { name: name.clone(), labels: manifest.labels };
         transfer::finish((cluster.task_router)(*at).storage(request).await?).await?;
         // A copy under another name has no history.

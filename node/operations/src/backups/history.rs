@@ -16,7 +16,7 @@ use super::inspect::NoRepository;
 use super::lineage::{Descent, descent};
 use super::progress::{Progress, describe};
 use super::restic::Restic;
-use super::target::{NO_TARGET, Target};
+use super::target::Target;
 use super::volume::Manifest;
 
 /// A repository with its catalog.
@@ -67,18 +67,6 @@ impl Opened {
 }
 
 impl History {
-    /// Returns the target that an operator has named, and the other targets that can have backups of `volume`.
-    pub(super) fn targets(
-        node: &BackupAccess,
-        volume: Option<&VolumeName>,
-        named: Option<&str>,
-    ) -> anyhow::Result<Vec<Target>> {
-        let views = node.cluster().views();
-        let names: BTreeSet<&str> = Target::names(&views, volume).into_iter().chain(named).collect();
-        ensure!(!names.is_empty(), NO_TARGET);
-        names.into_iter().map(|name| Target::select(node.cluster(), &views, Some(name), None)).collect()
-    }
-
     pub(super) async fn read(node: &BackupAccess, targets: Vec<Target>, volume: Option<VolumeName>) -> Self {
         let has_several = targets.len() > 1;
         let results = join_all(targets.iter().map(|target| async {
@@ -104,7 +92,10 @@ impl History {
     pub(super) fn into_complete(mut self) -> anyhow::Result<Vec<Opened>> {
         self.unread.sort_by_key(|(_, error)| error.is::<NoRepository>());
         match self.unread.into_iter().next() {
-            Some((_, error)) if self.opened.is_empty() || !error.is::<NoRepository>() => Err(error),
+            Some((_, error)) if self.opened.is_empty() => Err(error),
+            Some((_, error)) if !error.is::<NoRepository>() => {
+                bail!("{error:#}\nTo list only another target, use --target {}.", self.opened[0].target.name)
+            }
             Some(_) | None => Ok(self.opened),
         }
     }
@@ -171,13 +162,21 @@ impl History {
     /// Fails if an operator has to choose.
     pub(super) async fn newest(&self, target: Option<&str>, own: &str, origin: &str) -> anyhow::Result<Option<Found>> {
         let mut candidates = Vec::new();
-        for (index, Opened { catalog, target, .. }) in self.targets_named(target) {
+        let has_schedule = self.targets_named(target).any(|(_, opened)| opened.schedule.is_some());
+        for (index, Opened { catalog, target, schedule, .. }) in self.targets_named(target) {
+            // A target to which this cluster no longer writes may hold another cluster's volume of the same name.
+            let is_foreign = || catalog.backups().all(|backup| backup.origin.cluster != own);
+            if origin == own && has_schedule && schedule.is_none() && is_foreign() {
+                continue;
+            }
+
             let newest = if origin == own { catalog.newest_for(own) } else { catalog.newest(Some(origin)) };
             let newest = newest.with_context(|| format!("in target {}", target.name))?;
             candidates.extend(newest.map(|backup| Found { index, backup: backup.clone() }));
         }
 
-        let is_current = |found: &Found| !self.target_of(found).catalog.is_replaced(&found.backup);
+        // A target that was away during a restore lacks the record of it.
+        let is_current = |found: &Found| self.opened.iter().all(|opened| !opened.catalog.is_replaced(&found.backup));
         if candidates.iter().any(is_current) {
             candidates.retain(is_current);
         }
@@ -239,17 +238,20 @@ impl Chosen {
 
 /// Makes the volumes that are captured together go back to the newest capture which all of them have, and warns about
 /// the volumes of one task that still show different instants.
-pub(super) fn align(volumes: &mut [(VolumeName, Chosen)], groups: &Groups<'_>, progress: &Progress) {
+pub(super) fn align(
+    volumes: &mut [(VolumeName, Chosen)],
+    target: Option<&str>,
+    groups: &Groups<'_>,
+    progress: &Progress,
+) {
     for first in 0..volumes.len() {
         let partners = groups.partners(&volumes[first].0);
-        let group = volumes.iter().filter(|(name, _)| partners.contains(name));
-        let histories: Vec<BTreeSet<&str>> = group.map(|(_, chosen)| chosen.ancestors().collect()).collect();
-        let common = volumes[first].1.ancestors().find(|token| histories.iter().all(|all| all.contains(token)));
-        let Some(common) = common.map(str::to_owned) else { continue };
+        let group = volumes.iter().filter(|(name, _)| partners.contains(name)).map(|(_, chosen)| chosen);
+        let Some(common) = newest_common_capture(&Vec::from_iter(group), target) else { continue };
 
         for (name, chosen) in volumes.iter_mut().filter(|(name, _)| partners.contains(name)) {
             if chosen.found.token() != common
-                && let Some(found) = chosen.history.find_capture(&common, Some(chosen.history.name_of(&chosen.found)))
+                && let Some(found) = chosen.history.find_capture(&common, target)
             {
                 progress.warn(format!(
                     "volume {name} has the newer {}, but the other volumes of its task have no backup of that instant",
@@ -268,4 +270,24 @@ pub(super) fn align(volumes: &mut [(VolumeName, Chosen)], groups: &Groups<'_>, p
             }
         }
     }
+}
+
+/// Returns the newest capture that all volumes have, in one target or in any, and that a chosen backup descends from.
+fn newest_common_capture(group: &[&Chosen], target: Option<&str>) -> Option<String> {
+    let mut captures: Vec<BTreeSet<&str>> = Vec::new();
+    for chosen in group {
+        let backups = chosen.history.targets_named(target).flat_map(|(_, opened)| opened.catalog.backups());
+        captures.push(backups.map(|backup| backup.mark().token.as_str()).collect());
+    }
+
+    // The chosen backups can be in different targets, each of which lacks some captures.
+    let mut newest: Option<&str> = None;
+    for chosen in group {
+        let mut common = chosen.ancestors().filter(|token| captures.iter().all(|tokens| tokens.contains(token)));
+        let Some(candidate) = common.next() else { continue };
+        if newest.is_none_or(|known| common.any(|earlier| earlier == known)) {
+            newest = Some(candidate);
+        }
+    }
+    newest.map(str::to_owned)
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::ensure;
 use shoal_api::backups::{Retention, Selection, ShownSnapshot};
 use shoal_api::timestamp::now_ms;
 
@@ -10,7 +11,7 @@ use super::catalog::{Backup, short};
 use super::history::{History, Opened};
 use super::retention::{self, Policy};
 use super::setup::{check_ready, volume_of};
-use super::target::Target;
+use super::target::{NO_TARGET, Target};
 
 /// The maximum number of unpaired snapshots that a list names for each target.
 const UNPAIRED_MAX: usize = 5;
@@ -31,10 +32,11 @@ pub async fn snapshots(
     check_ready(cluster)?;
 
     let volume = volume_of(selection)?;
-    let targets = match &selection.target {
-        Some(name) => vec![Target::select(cluster, &cluster.views(), Some(name), None)?],
-        None => History::targets(node, volume.as_ref(), None)?,
-    };
+    let views = cluster.views();
+    let names = selection.target.as_deref().map_or_else(|| Target::names(&views, volume.as_ref()), |name| vec![name]);
+    ensure!(!names.is_empty(), NO_TARGET);
+    let targets = names.into_iter().map(|name| Target::select(cluster, &views, Some(name), None));
+    let targets = targets.collect::<anyhow::Result<_>>()?;
     let history = History::read(node, targets, volume).await;
 
     let mut lists = Vec::new();

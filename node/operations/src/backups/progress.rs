@@ -4,15 +4,29 @@ use shoal_api::backups::RestoreEvent;
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_api::units::size;
 use shoal_cluster::limits::SKEW_MAX_MS;
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 
 use super::catalog::Backup;
 use super::summary::ago;
 
 /// A restore sends at most a few events for each object, and must not wait for a slow client while tasks are stopped.
-pub(super) struct Progress(pub(super) mpsc::UnboundedSender<RestoreEvent>);
+pub(super) struct Progress {
+    events: mpsc::UnboundedSender<RestoreEvent>,
+    /// Held during the steps that must not be cancelled.
+    pub(super) uninterrupted: Mutex<()>,
+}
 
 impl Progress {
+    pub(super) fn new(events: mpsc::UnboundedSender<RestoreEvent>) -> Self {
+        Self { events, uninterrupted: Mutex::new(()) }
+    }
+
+    /// Completes when the client has disconnected, and the restore can be cancelled.
+    pub(super) async fn cancelled(&self) {
+        self.events.closed().await;
+        drop(self.uninterrupted.lock().await);
+    }
+
     pub(super) fn step(&self, text: String) {
         self.send(RestoreEvent::Progress(text));
     }
@@ -24,7 +38,7 @@ impl Progress {
     pub(super) fn send(&self, event: RestoreEvent) {
         tracing::info!(?event, "restoring a backup");
         // This fails if the client has disconnected.
-        let _ = self.0.send(event);
+        let _ = self.events.send(event);
     }
 }
 

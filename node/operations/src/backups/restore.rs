@@ -20,6 +20,7 @@ use super::history::{self, Chosen, History};
 use super::progress::Progress;
 use super::setup::{check_ready, check_supported};
 use super::state::recovery;
+use super::target::{NO_TARGET, Target};
 use crate::cluster::{as_user, current_user};
 use crate::describe::names::node_name;
 use crate::volumes::hold::Hold;
@@ -47,7 +48,7 @@ pub async fn start(
 ) -> anyhow::Result<mpsc::UnboundedReceiver<RestoreEvent>> {
     check_ready(node.cluster())?;
     let (events, receiver) = mpsc::unbounded_channel();
-    let progress = Progress(events);
+    let progress = Progress::new(events);
 
     let checked = match &request.selection.volume {
         Some(names) => Box::pin(check_volumes(&node, &request, names, at, &progress)).await?,
@@ -65,7 +66,7 @@ pub async fn start(
                     Err(error) => RestoreEvent::Failed(format!("{error:#}")),
                 });
             }
-            () = progress.0.closed() => tracing::info!("cancelled a restore, because its client has disconnected"),
+            () = progress.cancelled() => tracing::info!("cancelled a restore, because its client has disconnected"),
         }
     };
     tokio::spawn(as_user(current_user().unwrap_or_default(), Box::pin(restore)).in_current_span());
@@ -115,7 +116,7 @@ async fn check_volumes(
         let chosen = choose(node, request, Some(&source), first, progress).await?;
         backups.push((source, chosen));
     }
-    history::align(&mut backups, &Groups::of(&views), progress);
+    history::align(&mut backups, request.selection.target.as_deref(), &Groups::of(&views), progress);
 
     let mut volumes = Vec::new();
     let mut planned = BTreeMap::new();
@@ -135,10 +136,14 @@ async fn choose(
     progress: &Progress,
 ) -> anyhow::Result<Chosen> {
     let named = request.selection.target.as_deref();
-    let mut history = History::read(node, History::targets(node, volume, named)?, volume.cloned()).await;
-    history.check_read(named)?;
-
     let views = node.cluster().views();
+    ensure!(!views.backups.targets.is_empty(), NO_TARGET);
+    if named.is_some() {
+        Target::select(node.cluster(), &views, named, None)?;
+    }
+
+    let mut history = History::read(node, Target::all(node.cluster(), &views)?, volume.cloned()).await;
+    history.check_read(named)?;
     history.warn_about_unread(progress, |target| {
         views.backups.schedules.iter().any(|one| one.spec.volume.as_ref() == volume && one.spec.target == target.name)
     });

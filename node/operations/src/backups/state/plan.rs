@@ -266,7 +266,12 @@ impl<'a> Planner<'a> {
         }
 
         let schedules = self.state.schedules.iter().map(|schedule| &schedule.0.spec).collect();
-        history::align(&mut backups, &Groups { services: self.state.specs().collect(), schedules }, self.progress);
+        history::align(
+            &mut backups,
+            None,
+            &Groups { services: self.state.specs().collect(), schedules },
+            self.progress,
+        );
 
         let mut planned = BTreeMap::new();
         for (name, chosen) in backups {
