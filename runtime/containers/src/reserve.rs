@@ -30,18 +30,19 @@ pub fn host_bytes() -> u64 {
     Hierarchy::mounted().host_bytes()
 }
 
-fn default_bytes(host_bytes: u64) -> u64 {
-    (BASE_BYTES + host_bytes / 100).min(DEFAULT_BYTES_MAX)
+fn reserve_bytes(host_bytes: u64) -> u64 {
+    CHOSEN.get().copied().flatten().unwrap_or((BASE_BYTES + host_bytes / 100).min(DEFAULT_BYTES_MAX))
 }
 
 /// Sets the limit, if the containers' cgroup exists. This can block while the kernel shrinks their page cache.
 pub fn enforce() -> io::Result<()> {
-    let Some(chosen) = CHOSEN.get() else { return Ok(()) };
+    if CHOSEN.get().is_none() {
+        return Ok(());
+    }
     let hierarchy = Hierarchy::mounted();
     let host_bytes = hierarchy.host_bytes();
 
-    let reserve = chosen.unwrap_or_else(|| default_bytes(host_bytes));
-    match hierarchy.limit(host_bytes, hierarchy.available_bytes(), reserve) {
+    match hierarchy.limit(host_bytes, hierarchy.available_bytes(), reserve_bytes(host_bytes)) {
         // The cgroup is removed together with its last container.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
@@ -68,7 +69,8 @@ pub fn oom_score(requested: i64, reserved_bytes: u64) -> i64 {
     // The kernel adds the score to the thousandths of the available memory that a process uses.
     let hierarchy = Hierarchy::mounted();
     let host_bytes = hierarchy.host_bytes();
-    let limit = number(&hierarchy.root.join(CGROUP), hierarchy.limit_file).unwrap_or(host_bytes).min(host_bytes);
+    // The first container has no cgroup yet, so the limit cannot be read.
+    let limit = hierarchy.room(host_bytes, hierarchy.available_bytes(), reserve_bytes(host_bytes));
     let thousandths = reserved_bytes.saturating_mul(1000) / limit.max(1);
 
     let lowest = if can_lower_oom_score() { SCORE_MIN } else { 0 };
@@ -141,6 +143,12 @@ impl Hierarchy {
         number(group, self.usage_file).unwrap_or(0).saturating_sub(page_cache)
     }
 
+    /// Returns the memory for all containers. It is at least half, in case another program on the host leaks.
+    fn room(&self, host_bytes: u64, available_bytes: u64, reserve: u64) -> u64 {
+        let used = self.used_bytes(&self.root.join(CGROUP));
+        used.saturating_add(available_bytes).min(host_bytes).saturating_sub(reserve).max(host_bytes / 2)
+    }
+
     fn limit(&self, host_bytes: u64, available_bytes: u64, reserve: u64) -> io::Result<()> {
         let group = self.root.join(CGROUP);
         let file = group.join(self.limit_file);
@@ -149,11 +157,9 @@ impl Hierarchy {
             return if current > host_bytes { Ok(()) } else { fs::write(file, self.no_limit) };
         }
 
-        // A program that leaks on the host must not squeeze the containers out, so they can always use half.
-        let used = self.used_bytes(&group);
-        let room = used.saturating_add(available_bytes).min(host_bytes).saturating_sub(reserve);
         // A lower limit must not kill containers that have fitted until now, nor may it rise with a leak.
-        let wanted = room.max(host_bytes / 2).max(with_headroom(used).min(current)).next_multiple_of(1 << 20);
+        let fitting = with_headroom(self.used_bytes(&group)).min(current);
+        let wanted = self.room(host_bytes, available_bytes, reserve).max(fitting).next_multiple_of(1 << 20);
         if wanted != current {
             fs::write(file, wanted.to_string())?;
         }
@@ -179,7 +185,7 @@ mod tests {
 
     #[test]
     fn default_reserve_is_small() {
-        let in_mebibytes = |host: u64| default_bytes(host * MIB) / MIB;
+        let in_mebibytes = |host: u64| reserve_bytes(host * MIB) / MIB;
         assert_eq!([512, 4_096, 262_144].map(in_mebibytes), [37, 72, 512]);
     }
 

@@ -256,7 +256,8 @@ impl Replacement {
 
     /// Returns the marks of the restored volume, given those in the manifest.
     ///
-    /// In a target that has newer or other data, the volume starts a branch, so that the retention keeps those backups.
+    /// In a target that has newer or other data, the volume starts a branch, so that the retention keeps those
+    /// backups.
     fn continuations(&self, saved: Marks) -> (Marks, Vec<Continuation<'_>>) {
         let Chosen { history, found } = &self.chosen;
         let restored = &found.backup;

@@ -132,7 +132,8 @@ impl Memory {
         (!covers(own, newest)).then_some(newest)
     }
 
-    /// Returns the position of the next backup, without its token. It gets the branch `fresh` if it continues no other.
+    /// Returns the position of the next backup, without its token. It gets the branch `fresh` if it continues no
+    /// other.
     pub(super) fn next(&self, catalog: &Catalog, origin: &Origin, fresh: String) -> Position {
         let open = catalog.open_tips();
         let ancestors = catalog.tips().filter(|tip| self.descends_from(tip, origin));
