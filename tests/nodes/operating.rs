@@ -420,7 +420,7 @@ fn stack_deploy_follows_moved_tag(hosts: &mut Hosts) -> Result<()> {
 fn stack_errors_are_reported_together(hosts: &mut Hosts) -> Result<()> {
     let first = &hosts.hosts[0];
     let file = "services:
-      a: { image: box:1, priviledged: true, mem_limit: 1g, configs: [page] }
+      a: { image: box:1, priviledged: true, mem_limit: lots, configs: [page] }
       b: { image: box:1, logging: { driver: gelf } }
       c: { image: box:1, cap_add: [FLY] }\n\
       configs: { page: { content: x, template_driver: jinja } }";

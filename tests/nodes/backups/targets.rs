@@ -30,6 +30,12 @@ fn adding_a_target_creates_nothing(site: &mut Site) -> Result<()> {
     )?;
     site.fails(MANAGER, "shoal backup restore --cluster", "does not exist")?;
     ensure!(site.run("ls $STORAGE")?.is_empty());
+
+    // An empty directory is no typing error.
+    site.run(
+        "mkdir $STORAGE/ready; echo right | shoal backup target add --password-file - ready $STORAGE/ready
+        test -e $STORAGE/ready/cluster/config && shoal backup target rm --force ready && rm -r $STORAGE/ready",
+    )?;
     Ok(())
 }
 

@@ -87,7 +87,8 @@ pub async fn add_target(node: &BackupAccess, request: AddTarget) -> anyhow::Resu
 /// Handles a location without a repository, and returns a warning.
 ///
 /// The location may be mistyped, so the first schedule creates the repository. It is created now only if a schedule
-/// needs it, or if nothing else can show that the credentials work and this is not the empty cluster of a recovery.
+/// needs it, if the operator has prepared an empty directory for it, or if nothing else can show that the credentials
+/// work and this is not the empty cluster of a recovery.
 async fn accept_empty(cluster: &ClusterAccess, target: &mut Target, connection: Connection) -> anyhow::Result<String> {
     let views = cluster.views();
     let location = target.location();
@@ -103,8 +104,9 @@ async fn accept_empty(cluster: &ClusterAccess, target: &mut Target, connection: 
     let has_schedules = views.backups.schedules.iter().any(|schedule| schedule.spec.target == target.name);
     let is_in_use = !views.services.is_empty() || !views.volumes.is_empty();
     let is_doubtful = matches!(connection, Connection::Unknown(_));
+    let is_prepared = target.is_path() && is_empty_directory(location.trim_start_matches("local:")).await;
     // A manager with an earlier release expects the repository.
-    if has_schedules || (is_doubtful && is_in_use) || views.upgrade.rules() < Rules::V18 {
+    if has_schedules || is_prepared || (is_doubtful && is_in_use) || views.upgrade.rules() < Rules::V18 {
         target.create().await?;
         return Ok(format!("created a new repository: {KEEP_PASSWORD}"));
     }
@@ -114,6 +116,11 @@ async fn accept_empty(cluster: &ClusterAccess, target: &mut Target, connection: 
         Connection::Opened | Connection::Empty => format!("{location} has no backups"),
     };
     Ok(format!("{found}. The first schedule creates a repository there: {KEEP_PASSWORD}"))
+}
+
+async fn is_empty_directory(path: &str) -> bool {
+    let Ok(mut entries) = tokio::fs::read_dir(path).await else { return false };
+    matches!(entries.next_entry().await, Ok(None))
 }
 
 /// Adds or replaces a schedule. It requests a backup only if the repository has none from this schedule.
