@@ -72,12 +72,14 @@ impl StalledDisks {
 /// Blocks for as long as a file system is frozen, or its device does not respond.
 fn probe(path: &Path) -> io::Result<()> {
     let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+
     // A device that hangs keeps a process waiting. Without this check, an idle node would wear out its memory card.
     if host::is_waiting_for_disks() {
         file.write_all(b"\n")?;
-        file.sync_data()?;
+        return file.sync_data();
     }
-    Ok(())
+    // An empty write reaches no device, but does wait for a frozen file system. Opening the file does not.
+    file.write(&[]).map(drop)
 }
 
 #[cfg(test)]
