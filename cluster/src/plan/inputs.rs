@@ -186,7 +186,7 @@ pub(super) fn service_input(
     if let Some(vendor) = spec.task.gpu_vendor()
         && intent.rules() >= Rules::V18
     {
-        // A reserved GPU counts twice: among all GPUs of its node, and among those of its vendor.
+        // A reserved GPU counts twice: among all GPUs of its node, and among its vendor's GPUs.
         let kind = vendor_kind(vendor);
         if let Some(&count) = exclusive.resources.get(GPU) {
             exclusive.resources.insert(kind.clone(), count);

@@ -14,7 +14,7 @@ const CGROUP: &str = "shoal";
 const BASE_BYTES: u64 = 32 << 20;
 const DEFAULT_BYTES_MAX: u64 = 512 << 20;
 const ZFS_STATISTICS: &str = "/proc/spl/kstat/zfs";
-/// A reservation never lowers an OOM score to that of the shims.
+/// A reservation never lowers an OOM score as far as the shims' score.
 const SCORE_MIN: i64 = -990;
 
 /// The reserve that the operator has chosen, if any. Programs other than the daemon never set this.

@@ -1,4 +1,4 @@
-//! Decides which volumes are captured at one instant: those of one task, if their schedules have the same times.
+//! Groups the volumes of one task, so that they are captured at one instant if their schedules have the same times.
 
 use std::collections::BTreeSet;
 

@@ -77,7 +77,8 @@ mod tests {
 
         let with_port = |name: &str| {
             let mut spec = shoal_engine::testing::views().services[0].spec.clone();
-            let (protocol, mode) = (Protocol::Tcp, PublishMode::Ingress);
+            let protocol = Protocol::Tcp;
+            let mode = PublishMode::Ingress;
             spec.endpoint.ports = vec![Port { name: name.to_owned(), protocol, target: 80, published: 8080, mode }];
             spec
         };
