@@ -1,4 +1,4 @@
-//! The limits and timeouts of the proxy. `docs/guides/https.md` lists them for users.
+//! The limits and timeouts of the proxy. `docs/reference/https.md#limits` lists them for users.
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //!
 //! A namespace maps the IDs 0 to 65,535 to a range of host IDs and owns the container's network namespace. ID-mapped
 //! mounts (mount_setattr(2)) make files appear with their usual owners inside the namespace. Commands enter the
-//! namespace as their last step, in [`super::identity`]. See `docs/guides/containers.md`.
+//! namespace as their last step, in [`super::identity`]. See `docs/reference/containers.md#user-namespaces`.
 
 use std::fs::{self, File};
 use std::io;

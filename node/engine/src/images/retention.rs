@@ -1,4 +1,4 @@
-//! Decides which images a node keeps. See `docs/guides/images.md#disk-space`.
+//! Decides which images a node keeps. See `docs/reference/images.md#image-retention`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
