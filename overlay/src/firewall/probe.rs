@@ -132,7 +132,7 @@ async fn send_all(tun: Arc<Tun>, own: Block, mtu: TaskMtu, containers: Vec<i32>)
     let remote = own.host(REMOTE_HOST);
     let index = veth::attach(&netlink, KEY, &task, local, mtu).await?;
     // Reading an interface makes the kernel apply its pending change of carrier.
-    netlink.index(&veth::host_name(KEY)).await?;
+    netlink.find(&veth::host_name(KEY)).await?;
 
     send_from(&task, remote.iter().chain(OUTSIDE).collect()).await?;
     send_from_tunnel(&tun, remote, local);

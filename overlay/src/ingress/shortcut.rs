@@ -11,7 +11,7 @@ use shoal_cluster::address::{Addresses, Block};
 
 use crate::firewall::rules::SHORTCUT_GROUP;
 use crate::ingress::routes;
-use crate::link::netlink::{LinkError, Netlink, netlink_error};
+use crate::link::netlink::{LinkError, Netlink, index_of, netlink_error};
 use crate::link::sysctl;
 
 pub(crate) const SENDER: &str = "shoal-out";
@@ -75,7 +75,7 @@ async fn bring_up(netlink: &Netlink, name: &str) -> Result<u32, LinkError> {
         return Ok(link.header.index);
     }
 
-    let index = netlink.index(name).await?;
+    let index = index_of(name)?;
     // An interface has no IPv6 settings while its MTU is too small for IPv6.
     netlink.change(name, LinkUnspec::new_with_index(index).mtu(MTU).build()).await?;
     sysctl::prepare_tun(name)?;

@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::path::PathBuf;
 
 use futures::TryStreamExt;
+use nix::net::if_::if_nametoindex;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use rtnetlink::packet_route::route::RouteMessage;
@@ -107,11 +108,6 @@ impl Netlink {
         }
     }
 
-    /// Returns the index of an interface that must exist.
-    pub(crate) async fn index(&self, name: &str) -> Result<u32, LinkError> {
-        Ok(self.find(name).await?.ok_or_else(|| interface_missing(name))?.header.index)
-    }
-
     pub(crate) async fn links(&self) -> Result<Vec<LinkMessage>, LinkError> {
         let links = self.handle.link().get().execute().try_collect().await;
         links.map_err(|error| netlink_error("list the network interfaces".to_owned(), error))
@@ -204,7 +200,7 @@ impl Netlink {
         sysctl::enable_forwarding()?;
         sysctl::prepare_tun(interface)?;
 
-        let index = self.index(interface).await?;
+        let index = index_of(interface)?;
         let message = LinkUnspec::new_with_index(index)
             .mtu(u32::from(mtu))
             .append_extra_attribute(LinkAttribute::TxQueueLen(TUN_QUEUE_PACKETS))
@@ -248,6 +244,13 @@ const TUN_QUEUE_PACKETS: u32 = 1000;
 /// Returns the first address of the cluster's IPv6 pool.
 pub(crate) fn pool_v6(own: &Block) -> Ipv6Addr {
     Ipv6Addr::from(u128::from(own.v6) & !(u128::MAX >> POOL_PREFIX_V6))
+}
+
+/// Returns the index of an interface that must exist in the calling thread's network namespace.
+///
+/// This is much faster than [`Netlink::find`], whose parser formats an error message for each attribute that it reads.
+pub(crate) fn index_of(name: &str) -> Result<u32, LinkError> {
+    if_nametoindex(name).map_err(|errno| interface_error(name, errno.into()))
 }
 
 pub(crate) fn name_of(link: &LinkMessage) -> &str {
@@ -304,6 +307,9 @@ pub(crate) fn netlink_error(doing: String, error: rtnetlink::Error) -> LinkError
 }
 
 fn interface_missing(interface: &str) -> LinkError {
-    let source = io::Error::from_raw_os_error(libc::ENODEV);
+    interface_error(interface, io::Error::from_raw_os_error(libc::ENODEV))
+}
+
+fn interface_error(interface: &str, source: io::Error) -> LinkError {
     LinkError::Netlink { doing: format!("find the network interface {interface}"), source }
 }

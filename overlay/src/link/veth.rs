@@ -15,7 +15,7 @@ use shoal_cluster::address::Addresses;
 
 use crate::firewall::rules::TASK_GROUP;
 use crate::link::mtu::TaskMtu;
-use crate::link::netlink::{LinkError, Netlink, errno, name_of, netlink_error};
+use crate::link::netlink::{LinkError, Netlink, errno, index_of, name_of, netlink_error};
 use crate::link::netns::Namespace;
 use crate::link::sysctl;
 
@@ -199,13 +199,10 @@ pub(crate) async fn remove(netlink: &Netlink, name: &str, index: u32) -> Result<
 /// Sets up the task's side, on a thread inside its network namespace.
 async fn set_inside(addresses: Addresses, gateway_mac: Mac, mtu: TaskMtu) -> Result<(), LinkError> {
     let netlink = Netlink::open()?;
-    if let Some(loopback) = netlink.find("lo").await? {
-        let message = LinkUnspec::new_with_index(loopback.header.index).up().build();
-        netlink.change("lo", message).await?;
-    }
+    netlink.change("lo", LinkUnspec::new_with_name("lo").up().build()).await?;
 
     sysctl::prepare_inside(INSIDE)?;
-    let index = netlink.index(INSIDE).await?;
+    let index = index_of(INSIDE)?;
     // The previous daemon may have had another MTU.
     netlink.change(INSIDE, LinkUnspec::new_with_index(index).mtu(mtu.bytes.into()).up().build()).await?;
     netlink.set_addresses(index, addresses.iter()).await?;

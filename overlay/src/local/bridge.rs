@@ -10,7 +10,7 @@ use rtnetlink::packet_route::route::{RouteProtocol, RouteScope};
 use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 
 use crate::firewall::local::BRIDGE_GROUP;
-use crate::link::netlink::{LinkError, Netlink, errno, netlink_error};
+use crate::link::netlink::{LinkError, Netlink, errno, index_of, netlink_error};
 use crate::link::netns::Namespace;
 use crate::link::{sysctl, veth};
 
@@ -71,7 +71,7 @@ impl Bridge {
         sysctl::enable_forwarding()?;
         sysctl::prepare_bridge(&self.name, self.gateways.iter().any(|gateway| gateway.addr().is_ipv6()))?;
 
-        let index = netlink.index(&self.name).await?;
+        let index = index_of(&self.name)?;
         netlink.change(&self.name, LinkUnspec::new_with_index(index).up().build()).await?;
         for gateway in &self.gateways {
             netlink.add_address(index, gateway.addr(), gateway.prefix_len()).await?;

@@ -14,7 +14,7 @@ use shoal_cluster::address::Addresses;
 
 use crate::firewall::local::PORT_GROUP;
 use crate::firewall::rules::TASK_GROUP;
-use crate::link::netlink::{LinkError, Netlink, netlink_error};
+use crate::link::netlink::{LinkError, Netlink, index_of, netlink_error};
 use crate::link::netns::Namespace;
 use crate::link::notifications::Changed;
 use crate::link::sysctl;
@@ -199,7 +199,7 @@ impl Link {
             Uplink::Overlay(addresses) => {
                 return veth::repair_outside(netlink, &self.id, *addresses, self.mac, self.mtu).await;
             }
-            Uplink::Bridge { name, .. } => LinkAttribute::Controller(netlink.index(name).await?),
+            Uplink::Bridge { name, .. } => LinkAttribute::Controller(index_of(name)?),
         };
 
         if let Some(link) = netlink.find(&name).await?
@@ -215,7 +215,7 @@ impl Link {
 
     async fn set_outside(&self, netlink: &Netlink) -> Result<(), LinkError> {
         let name = veth::host_name(&self.id);
-        let index = netlink.index(&name).await?;
+        let index = index_of(&name)?;
         let up = LinkUnspec::new_with_index(index).up().build();
 
         match &self.uplink {
@@ -226,7 +226,7 @@ impl Link {
             }
             Uplink::Bridge { name: bridge, is_isolated } => {
                 sysctl::set_ipv6(&name, false)?;
-                let port = LinkUnspec::new_with_index(index).controller(netlink.index(bridge).await?);
+                let port = LinkUnspec::new_with_index(index).controller(index_of(bridge)?);
                 netlink.change(&name, port.build()).await?;
                 if *is_isolated {
                     netlink.change(&name, LinkBridgePort::new(index).isolated(true).build()).await?;
@@ -234,15 +234,15 @@ impl Link {
                 netlink.change(&name, up).await?;
 
                 // Reading an interface makes the kernel apply its pending change of carrier.
-                netlink.index(&name).await?;
-                netlink.index(bridge).await.map(drop)
+                netlink.find(&name).await?;
+                netlink.find(bridge).await.map(drop)
             }
         }
     }
 
     /// Sets up the container's end.
     async fn configure(&self, netlink: &Netlink) -> Result<(), LinkError> {
-        let index = netlink.index(&self.interface).await?;
+        let index = index_of(&self.interface)?;
         let has_ipv6 = self.ips().chain(self.link_local.iter().copied()).any(|ip| ip.is_ipv6());
         sysctl::prepare_container(&self.interface, has_ipv6)?;
         netlink.change(&self.interface, LinkUnspec::new_with_index(index).up().build()).await?;
@@ -274,7 +274,7 @@ impl Link {
     }
 
     async fn add_route(&self, netlink: &Netlink, destination: IpNet) -> Result<(), LinkError> {
-        let index = netlink.index(&self.interface).await?;
+        let index = index_of(&self.interface)?;
         let Some(route) = self.route(index, destination) else { return Ok(()) };
         netlink.set_route(&format!("{destination} inside a container"), route).await
     }
