@@ -26,7 +26,12 @@ use crate::rules::Rules;
 pub(super) fn services(intent: &Intent, plugins: Plugins<'_>) -> Arc<Vec<ServiceInput>> {
     let affinities = Affinities::with_plugins(intent, plugins);
     let mut shared_ports = super::ports::shared(intent);
-    let inputs = intent.services().map(|service| {
+
+    // Placement needs this order, and references are much cheaper to sort than the inputs.
+    let mut services: Vec<&Service> = intent.services().collect();
+    services.sort_by_cached_key(|service| service.id);
+
+    let inputs = services.into_iter().map(|service| {
         let exclusive = shared_ports.remove(&service.id).unwrap_or_default();
         service_input(service, &intent.in_force(service), intent, &affinities, exclusive)
     });
