@@ -57,6 +57,7 @@ pub(in crate::commands) async fn converge(
     let started = Instant::now();
     let mut stability = Stability::default();
     let mut canary = CanaryWatch::default();
+    let mut reported = failure::Reported::default();
     loop {
         let mut service = client.service(id).await?;
         canary.observe(&service, client, output).await?;
@@ -73,10 +74,17 @@ pub(in crate::commands) async fn converge(
         }
         if progress.paused.is_some() || progress.has_given_up {
             if let Some(task) = failure::newest(&tasks) {
-                failure::report(name, task, client, output).await;
+                reported.add(name, task, client, output).await;
             }
             output.note(&failure_message(name, &progress));
             return Ok(ExitCode::FAILURE);
+        }
+
+        let cause = tasks.iter().find(|task| task.id.is_some() && task.id == progress.failed_task);
+        if let Some(task) = cause
+            && !progress.is_done()
+        {
+            reported.add(name, task, client, output).await;
         }
 
         if stability.observe(&progress, &service, &tasks) {

@@ -1,5 +1,6 @@
 //! Reports a failed task, with the output of its health check and the end of its log.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bollard::models::{Task, TaskState};
@@ -18,6 +19,8 @@ use crate::commands::words::short_id;
 /// Maximum number of lines that are quoted from a log or a health check.
 const LINES_MAX: usize = 10;
 const LINE_CHARS_MAX: usize = 300;
+/// Maximum number of different task errors that are reported for one service.
+const REPORTS_MAX: usize = 3;
 /// How long to wait for the task's node, which may be down.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -81,8 +84,23 @@ pub(in crate::commands) fn error_of(task: &Task) -> &str {
     task.status.as_ref().and_then(|status| status.err.as_deref()).unwrap_or_default()
 }
 
+/// The task errors of one service that a command has reported.
+#[derive(Debug, Default)]
+pub(in crate::commands) struct Reported(BTreeSet<String>);
+
+impl Reported {
+    /// Reports a failed task, unless another task with the same error has been reported.
+    pub(in crate::commands) async fn add(&mut self, service: &str, task: &Task, client: &Client, output: &mut Output) {
+        // The node appends to the error when it gives up.
+        let error = error_of(task).split(';').next().unwrap_or_default();
+        if self.0.len() < REPORTS_MAX && self.0.insert(error.to_owned()) {
+            report(service, task, client, output).await;
+        }
+    }
+}
+
 /// Prints why a task failed. Details that cannot be fetched are omitted, because the task may have no container.
-pub(in crate::commands) async fn report(service: &str, task: &Task, client: &Client, output: &mut Output) {
+async fn report(service: &str, task: &Task, client: &Client, output: &mut Output) {
     let id = task.id.as_deref().unwrap_or_default();
     let (container, log) = tokio::join!(
         timeout(FETCH_TIMEOUT, client.container(id)),

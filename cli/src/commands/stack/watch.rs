@@ -15,8 +15,6 @@ use crate::commands::output::Output;
 use crate::commands::service::canary::CanaryWatch;
 use crate::commands::service::{Progress, Stability, failure};
 
-/// Maximum number of different task errors that are reported for one service.
-const REPORTS_MAX: usize = 3;
 /// Maximum number of starting tasks that are inspected in one poll.
 const INSPECTED_MAX: usize = 3;
 /// How long to wait for a task's node, which may be down.
@@ -38,8 +36,7 @@ pub(super) struct Watch<'a> {
     stability: Stability,
     pub(super) canary: CanaryWatch,
     pub(super) outcome: Option<Result<(), Failure>>,
-    /// The task errors that have been reported.
-    reported: BTreeSet<String>,
+    reported: failure::Reported,
 }
 
 impl Watch<'_> {
@@ -54,7 +51,7 @@ impl Watch<'_> {
             stability: Stability::default(),
             canary: CanaryWatch::default(),
             outcome: None,
-            reported: BTreeSet::new(),
+            reported: failure::Reported::default(),
         }
     }
 
@@ -114,12 +111,8 @@ impl Watch<'_> {
         let progress = self.progress.as_ref().filter(|progress| !progress.is_done());
         let cause = progress.and_then(|progress| progress.failed_task.as_ref());
         let is_relevant = |task: &&Task| task.id.as_ref().is_some_and(|id| !earlier.contains(id) || Some(id) == cause);
-        let Some(task) = failure::newest(tasks.iter().filter(is_relevant)) else { return };
-
-        // The node appends to the error when it gives up.
-        let error = failure::error_of(task).split(';').next().unwrap_or_default();
-        if self.reported.len() < REPORTS_MAX && self.reported.insert(error.to_owned()) {
-            failure::report(&self.name, task, client, output).await;
+        if let Some(task) = failure::newest(tasks.iter().filter(is_relevant)) {
+            self.reported.add(&self.name, task, client, output).await;
         }
     }
 
