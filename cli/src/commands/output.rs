@@ -17,6 +17,21 @@ use shoal_client::ClientError;
 /// Minimum time between progress lines without a terminal. It is five times longer if only numbers have changed.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The words that a command uses in its results.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wording {
+    /// Plain words, for a person at a terminal.
+    Plain,
+    /// The words of earlier releases, on which scripts may depend.
+    Stable,
+}
+
+impl Wording {
+    pub(super) fn of_stdout() -> Self {
+        if io::stdout().is_terminal() { Self::Plain } else { Self::Stable }
+    }
+}
+
 /// The output of one command.
 #[derive(Debug)]
 pub(super) struct Output {

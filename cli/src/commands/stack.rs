@@ -39,7 +39,7 @@ use super::examples;
 use super::format::FormatArgs;
 use super::logs::{self, TaskLogsArgs};
 use super::objects::{Failures, ListArgs, ObjectKind};
-use super::output::Output;
+use super::output::{Output, Wording};
 use super::service::{self, TaskListArgs, WaitArgs};
 use crate::remote::target::TargetArgs;
 use name::StackName;
@@ -235,10 +235,11 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
             output.warning(format!("cannot resolve the image {image}: {why}"));
         }
     }
+    let wording = Wording::of_stdout();
     for step in &steps {
-        output.line(&step.to_string())?;
+        output.line(&step.line(wording))?;
     }
-    output.line(&step::summary(&steps))?;
+    output.line(&step::summary(&steps, wording))?;
     for step in steps.iter().filter(|step| step.kind == ObjectKind::Network) {
         if matches!(step.change, step::Change::Unchanged { .. }) && !step.note.is_empty() {
             output.warning(format!("the network {} {}", step.name, step.note));

@@ -9,7 +9,7 @@ use shoal_api::timestamp::now_ms;
 use shoal_api::units::{duration, size};
 use shoal_client::Client;
 
-use super::output::Output;
+use super::output::{Output, Wording};
 use super::table::table;
 use super::{problems, upgrade};
 use crate::commands::words::capitalised;
@@ -60,12 +60,12 @@ pub(super) async fn run(args: StatusArgs, client: &Client, output: &mut Output) 
         output.json(&Status { problems: Some(problems), ..status })?;
     } else {
         output.lines(&problems::lines(&problems))?;
-        output.lines(&lines(&status, now_ms()))?;
+        output.lines(&lines(&status, Wording::of_stdout(), now_ms()))?;
     }
     Ok(code)
 }
 
-fn lines(status: &Status, now_ms: u64) -> Vec<String> {
+fn lines(status: &Status, wording: Wording, now_ms: u64) -> Vec<String> {
     let node = &status.node;
     let up = status.members.iter().filter(|member| is_up(member)).count();
     let agreed = match (status.agreed, node.settled) {
@@ -78,9 +78,16 @@ fn lines(status: &Status, now_ms: u64) -> Vec<String> {
     let sent = size(node.traffic.sent_bytes);
     let received = size(node.traffic.received_bytes);
 
+    let (cluster, headings) = match wording {
+        Wording::Plain => {
+            ("Cluster:", ["NODE", "STATE", "ADDRESS", "SUBNET", "CONFIG", "PLACEMENT", "BEHIND", "HEARD"])
+        }
+        Wording::Stable => ("Shoal:", ["MEMBER", "STATE", "ADDRESS", "BLOCK", "INTENT", "PLAN", "BEHIND", "HEARD"]),
+    };
+
     let mut lines = vec![
         format!("Agreed:    {agreed}"),
-        format!("Shoal:     {}", status.shoal),
+        format!("{cluster:<11}{}", status.shoal),
         format!("Node:      {} {} ({}, shoal {})", node.id, node.name, node.role, node.version),
         format!("Running:   {running_for}, memory {memory}, sent {sent}, received {received}"),
         format!("DNS:       {}", node.dns.join(", ")),
@@ -101,7 +108,7 @@ fn lines(status: &Status, now_ms: u64) -> Vec<String> {
 
     lines.push(String::new());
     let rows: Vec<_> = status.members.iter().map(|member| row(status, member)).collect();
-    lines.extend(table(["MEMBER", "STATE", "ADDRESS", "BLOCK", "INTENT", "PLAN", "BEHIND", "HEARD"], &rows));
+    lines.extend(table(headings, &rows));
     lines.extend(path_lines(&status.paths));
     lines
 }
@@ -269,7 +276,11 @@ mod tests {
             relay: RelayStatus::default(),
         };
 
-        let lines = lines(&status, 90_000);
+        let plain = lines(&status, Wording::Plain, 90_000);
+        assert!(plain[1].starts_with("Cluster:   ccc") && plain[8].contains("SUBNET"), "{plain:?}");
+
+        let lines = lines(&status, Wording::Stable, 90_000);
+        assert!(lines[1].starts_with("Shoal:     ccc") && lines[8].contains("INTENT"), "{lines:?}");
         assert_eq!(lines[3], "Running:   about a minute, memory 32MB, sent 1kB, received 2kB");
         assert_eq!(lines[5], "Members:   2 up of 3");
         let cells = |line: usize| {

@@ -1,12 +1,31 @@
 //! The steps of a deployment plan and their printed form.
 
-use std::fmt;
-
 use bollard::models::ServiceSpec;
 use shoal_api::plan_table;
 use shoal_compose::{Network, SecretOrConfig};
 
 use crate::commands::objects::ObjectKind;
+use crate::commands::output::Wording;
+
+/// The Compose key for each path in the API's service spec. The first match applies.
+const COMPOSE_KEYS: &[(&str, &str)] = &[
+    ("TaskTemplate.ContainerSpec.Args", "command"),
+    ("TaskTemplate.ContainerSpec.Command", "entrypoint"),
+    ("TaskTemplate.ContainerSpec.Dir", "working_dir"),
+    ("TaskTemplate.ContainerSpec.Env", "environment"),
+    ("TaskTemplate.ContainerSpec.Mounts", "volumes"),
+    ("TaskTemplate.ContainerSpec.", ""),
+    ("TaskTemplate.LogDriver", "logging"),
+    ("TaskTemplate.Networks", "networks"),
+    ("TaskTemplate.RestartPolicy", "deploy.restart_policy"),
+    ("TaskTemplate.", "deploy."),
+    ("EndpointSpec.Mode", "deploy.endpoint_mode"),
+    ("EndpointSpec.Ports", "ports"),
+    ("Labels", "deploy.labels"),
+    ("Mode.Replicated.Replicas", "deploy.replicas"),
+    ("RollbackConfig", "deploy.rollback_config"),
+    ("UpdateConfig", "deploy.update_config"),
+];
 
 /// The planned change to one object.
 #[derive(Clone, Debug, PartialEq)]
@@ -66,9 +85,9 @@ pub(super) enum Change {
 
 impl Change {
     /// Returns the verb that the printed plan uses for this change.
-    pub(super) fn word(&self) -> &'static str {
+    pub(super) fn word(&self, wording: Wording) -> &'static str {
         match self {
-            Self::Unchanged { .. } | Self::NotPruned | Self::CompareData { .. } => "leave",
+            Self::Unchanged { .. } | Self::NotPruned | Self::CompareData { .. } => unchanged_word(wording),
             Self::CreateNetwork(_) | Self::CreateData(_) | Self::CreateService(_) => "create",
             Self::LabelData { .. } | Self::ReplaceData { .. } | Self::Restart { .. } | Self::UpdateService { .. } => {
                 "update"
@@ -78,14 +97,49 @@ impl Change {
     }
 }
 
-impl fmt::Display for Step {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&plan_table::line(self.change.word(), self.kind.word(), &self.name, &self.note))
+impl Step {
+    pub(super) fn line(&self, wording: Wording) -> String {
+        let note = match (&self.change, wording) {
+            (Change::UpdateService { .. }, Wording::Plain) => self.note.split_inclusive(' ').map(compose_key).collect(),
+            _ => self.note.clone(),
+        };
+        plan_table::line(self.change.word(wording), self.kind.word(), &self.name, &note)
     }
 }
 
+fn unchanged_word(wording: Wording) -> &'static str {
+    match wording {
+        Wording::Plain => "keep",
+        Wording::Stable => "leave",
+    }
+}
+
+/// Names a field of the service spec as a Compose file does. Other words are returned unchanged.
+fn compose_key(word: &str) -> String {
+    let key = |(path, key): &(&str, &str)| Some(format!("{key}{}", word.strip_prefix(path)?.to_lowercase()));
+    COMPOSE_KEYS.iter().find_map(key).unwrap_or_else(|| word.to_owned())
+}
+
 /// Returns a line with the number of steps of each kind.
-pub(super) fn summary(steps: &[Step]) -> String {
-    let actions: Vec<&str> = steps.iter().map(|step| step.change.word()).collect();
-    plan_table::summary(&["create", "update", "leave", "remove"], &actions)
+pub(super) fn summary(steps: &[Step], wording: Wording) -> String {
+    let actions: Vec<&str> = steps.iter().map(|step| step.change.word(wording)).collect();
+    plan_table::summary(&["create", "update", unchanged_word(wording), "remove"], &actions)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_terminal_gets_compose_keys() {
+        let note = "Labels, TaskTemplate.ContainerSpec.Env, TaskTemplate.ContainerSpec.Image; after Shop_db";
+        let change = Change::UpdateService { id: String::new(), version: 0, spec: Box::default() };
+        let step = Step { kind: ObjectKind::Service, name: "web".to_owned(), change, note: note.to_owned() };
+
+        assert_eq!(step.line(Wording::Stable), format!("update  service  web  ({note})"));
+        assert_eq!(
+            step.line(Wording::Plain),
+            "update  service  web  (deploy.labels, environment, image; after Shop_db)"
+        );
+    }
 }

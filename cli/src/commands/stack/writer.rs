@@ -19,7 +19,7 @@ use super::plan::{RERUN_LABEL, changed_contents_error, fill_ids, mounts_file, ru
 use super::ports::{self, PortHolders};
 use super::step::{Change, Step};
 use crate::commands::objects::{Failures, ObjectKind};
-use crate::commands::output::Output;
+use crate::commands::output::{Output, Wording};
 use crate::commands::service::canary::check_support;
 use crate::commands::service::{self, INTERVAL, image_of, is_job};
 use crate::commands::{data, network};
@@ -302,7 +302,7 @@ impl<'a> Writer<'a> {
 }
 
 fn failure_context(step: &Step) -> String {
-    format!("cannot {} the {} {}", step.change.word(), step.kind.word(), step.name)
+    format!("cannot {} the {} {}", step.change.word(Wording::Plain), step.kind.word(), step.name)
 }
 
 /// Returns `true` if a new service writes to the same data as an old service. A job only works next to a service.

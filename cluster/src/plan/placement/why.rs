@@ -289,7 +289,7 @@ impl fmt::Display for Obstacles {
 impl fmt::Display for Why {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Home => f.write_str("this node is its first choice"),
+            Self::Home => f.write_str("it is here to spread the service's tasks evenly"),
             Self::Displaced { refused } => {
                 write!(f, "{} preferred node(s) are full or have reached their quota", refused.len())
             }

@@ -7,6 +7,7 @@ use shoal_compose::{NAMESPACE_LABEL, ReadContext, read};
 
 use super::*;
 use crate::commands::data;
+use crate::commands::output::Wording;
 
 const SHOP: &str = r#"
 services:
@@ -43,7 +44,7 @@ fn plan(text: &str, existing: &Existing) -> anyhow::Result<Vec<Step>> {
 
 /// Returns the printed form of the steps, with runs of spaces collapsed.
 fn lines(steps: &[Step]) -> Vec<String> {
-    let words = |step: &Step| step.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
+    let words = |step: &Step| step.line(Wording::Stable).split_whitespace().collect::<Vec<_>>().join(" ");
     steps.iter().map(words).collect()
 }
 
@@ -116,7 +117,7 @@ fn deployed(text: &str) -> Existing {
 }
 
 fn container(step: &Step) -> TaskSpecContainerSpec {
-    let (Change::CreateService(spec) | Change::UpdateService { spec, .. }) = &step.change else { panic!("{step}") };
+    let (Change::CreateService(spec) | Change::UpdateService { spec, .. }) = &step.change else { panic!("{step:?}") };
     spec.task_template.clone().unwrap().container_spec.unwrap()
 }
 
@@ -137,7 +138,10 @@ fn objects_are_created_in_dependency_order() {
 
     let given: Vec<TaskSpecContainerSpecSecrets> = container(&steps[5]).secrets.unwrap();
     assert_eq!((given[0].secret_id.as_deref(), given[0].secret_name.as_deref()), (None, Some("shop_key")));
-    assert_eq!(super::super::step::summary(&steps), "6 to create, 0 to update, 0 to leave, 0 to remove");
+    assert_eq!(
+        super::super::step::summary(&steps, Wording::Stable),
+        "6 to create, 0 to update, 0 to leave, 0 to remove"
+    );
     assert!(!format!("{steps:?}").contains("hunter2"), "the debug output contains a secret");
 }
 
@@ -150,7 +154,7 @@ fn unused_config_is_created_like_in_docker() {
 #[test]
 fn deployed_stack_is_left_unchanged() {
     let steps = plan(SHOP, &deployed(SHOP)).unwrap();
-    assert!(steps.iter().all(|step| step.change.word() == "leave"), "{:?}", lines(&steps));
+    assert!(steps.iter().all(|step| step.change.word(Wording::Stable) == "leave"), "{:?}", lines(&steps));
     assert_eq!(steps.len(), 6);
     // Only the node can compare the contents of a secret.
     assert!(matches!(&steps[2].change, Change::CompareData { version: 4, .. }));
@@ -199,7 +203,7 @@ fn ordered_services_get_the_same_image() {
             existing.images.insert(name.to_owned(), Ok("sha256:88".to_owned()));
             let steps = plan(&file, &existing).unwrap();
             for step in &steps[1..=2] {
-                assert_eq!(container(step).image.as_deref(), Some(pinned), "{step}");
+                assert_eq!(container(step).image.as_deref(), Some(pinned), "{step:?}");
             }
         }
     }
@@ -261,7 +265,7 @@ fn labels_of_a_secret_are_updated() {
     let labelled = SHOP.replace("{ content: hunter2 }", "{ content: other, labels: { a: b } }");
     let steps = plan(&labelled, &deployed(SHOP)).unwrap();
     assert_eq!(lines(&steps)[2], "update secret shop_key (labels)");
-    let Change::LabelData { version: 4, blob, .. } = &steps[2].change else { panic!("{}", steps[2]) };
+    let Change::LabelData { version: 4, blob, .. } = &steps[2].change else { panic!("{:?}", steps[2]) };
     assert_eq!((blob.labels["a"].as_str(), blob.labels[NAMESPACE_LABEL].as_str()), ("b", "shop"));
 }
 
