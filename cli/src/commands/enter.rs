@@ -1,6 +1,7 @@
 //! Handles `shoal up` on a machine whose node is already running but is not in a cluster. Instead of starting a second
 //! node, the command makes the running node create or join a cluster.
 
+use std::ffi::OsString;
 use std::time::Duration;
 
 use bollard::models::{SwarmSpec, SwarmSpecCaConfig};
@@ -9,6 +10,10 @@ use shoal_client::models::MembershipRequest;
 use shoal_node::{UpArgs, token_to_join};
 
 use super::output::Output;
+
+/// The flags that select the waiting node, or that are passed on to it.
+const APPLIED_FLAGS: &str = "--socket --data-dir --seed --token --token-file --name --listen --advertise-addr \
+                             --address-pool --ca-cert --ca-key --cert-expiry --autolock";
 
 /// Makes the waiting node create or join a cluster. Returns `false` if no node is waiting.
 pub fn run(args: &UpArgs) -> anyhow::Result<bool> {
@@ -52,9 +57,32 @@ async fn create_or_join(args: &UpArgs) -> anyhow::Result<bool> {
         client.init_cluster(&request).await?;
         "created a new cluster"
     };
-    Output::new().text(&format!(
+
+    let mut output = Output::new();
+    for flag in ignored_flags(std::env::args_os()) {
+        output
+            .warning(format!("{flag} has no effect: set its variable in /etc/default/shoal, and restart the service"));
+    }
+    output.text(&format!(
         "The node that was waiting on this machine has {outcome}. It keeps the flags that it was started with.\n\
          To add more machines, run `shoal join-token` on a manager."
     ))?;
     Ok(true)
+}
+
+/// Returns the flags on a command line that cannot change a running node.
+fn ignored_flags(words: impl Iterator<Item = OsString>) -> Vec<String> {
+    let names = words.filter_map(|word| Some(word.to_str()?.split('=').next()?.to_owned()));
+    names.filter(|name| name.starts_with("--") && !APPLIED_FLAGS.split(' ').any(|applied| applied == name)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_of_the_daemon_are_reported() {
+        let words = "shoal up --name db1 --label disk=ssd --address-pool=10.0.0.0/16 --mtu=6000".split(' ');
+        assert_eq!(ignored_flags(words.map(OsString::from)), ["--label", "--mtu"]);
+    }
 }

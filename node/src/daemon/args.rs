@@ -24,8 +24,8 @@ Examples:
   # Join a cluster through a manager (`shoal join-token` on the manager prints the token)
   sudo shoal up --seed 192.0.2.1:7946 --token-file /root/shoal.token
 
-  # Choose the node's name, its address and a label for placement constraints
-  sudo shoal up --name db1 --advertise-addr 192.0.2.5 --label disk=ssd
+  # Choose the node's name and its address
+  sudo shoal up --name db1 --advertise-addr 192.0.2.5
 
   # Wait for `docker swarm init` or `docker swarm join`
   sudo shoal up --engine";
