@@ -137,7 +137,7 @@ fn reboot_asks_and_waits(machines: &Machines) -> Result<()> {
 fn check_binary(machines: &Machines, server: usize, build: &str) -> Result<()> {
     let script = format!(
         "flock /usr/local true; binary=$(command -v shoal); cmp {build} $binary
-        test $binary -ef /proc/$(cat /run/service.pid)/exe; test ! -e $(dirname $binary)/.shoal-upgrade"
+        cmp $binary /proc/$(cat /run/service.pid)/exe; test ! -e $(dirname $binary)/.shoal-upgrade"
     );
     machines.on(server, &script).map(drop)
 }

@@ -19,8 +19,9 @@ main_pid() {
     systemctl show --property MainPID --value shoal.service </dev/null
 }
 
+# This compares the contents, because dpkg replaces the file after the daemon has started.
 runs_installed_binary() {
-    [ "$(stat -L -c %d:%i "/proc/$1/exe" 2>/dev/null)" = "$(stat -c %d:%i "$binary")" ]
+    [ "$(sum 2>/dev/null <"/proc/$1/exe")" = "$(sum <"$binary")" ]
 }
 
 # Like `tell`, but the client may be gone.
@@ -188,6 +189,8 @@ start_node restart
 # apt has no way back to the old package, so it gets the new package only after the binary and the unit have worked.
 if $is_packaged; then
     report step Installing the package
+    # The package of an earlier release restarts the daemon in any case.
+    export SHOAL_IS_UPGRADED=true
     install_package
     start_node start
 fi
