@@ -129,8 +129,9 @@ impl Networks {
         let _operation = self.begin(id).await?;
         let config = self.entry(id)?.config.clone();
 
-        if !config.is_guest && !config.uses_host() {
-            let links = self.current_run(id)?.links().cloned().collect();
+        // Without a link there is nothing to do, because the shim has brought up the loopback interface.
+        let links: Vec<Link> = self.current_run(id)?.links().cloned().collect();
+        if !config.is_guest && !config.uses_host() && !links.is_empty() {
             update_links(pid, Vec::new(), links).await.map_err(|error| Error::failed(&error))?;
         }
 
