@@ -8,7 +8,7 @@ use shoal_api::versions::{RollbackAction, RollbackStep};
 use shoal_client::Client;
 
 use super::name::StackName;
-use crate::commands::output::Output;
+use crate::commands::output::{Output, Wording};
 use crate::commands::service::{INTERRUPTED, WaitArgs, converge, overwritten};
 use crate::commands::upgrade::needs_newer_node;
 use crate::commands::words::ago;
@@ -74,7 +74,7 @@ fn line(step: &RollbackStep) -> String {
         RollbackAction::Create => "create",
         RollbackAction::Update => "update",
         RollbackAction::Remove => "remove",
-        RollbackAction::Leave => "leave",
+        RollbackAction::Leave => super::step::unchanged_word(Wording::of_stdout()),
     };
     let line = format!("{action:<6}  {:<7}  {}", step.kind, step.name);
     if step.notes.is_empty() { line } else { format!("{line}  ({})", step.notes.join(", ")) }

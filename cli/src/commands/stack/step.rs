@@ -107,7 +107,7 @@ impl Step {
     }
 }
 
-fn unchanged_word(wording: Wording) -> &'static str {
+pub(super) fn unchanged_word(wording: Wording) -> &'static str {
     match wording {
         Wording::Plain => "keep",
         Wording::Stable => "leave",
