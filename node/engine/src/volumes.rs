@@ -16,6 +16,7 @@ pub mod local;
 mod missing;
 pub mod plugins;
 pub mod references;
+pub(crate) mod snapshot;
 pub mod staging;
 pub mod users;
 

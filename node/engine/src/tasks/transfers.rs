@@ -2,7 +2,6 @@
 
 mod backup;
 pub(super) mod capture;
-mod snapshot;
 pub(super) mod storage;
 pub(super) mod volume;
 

@@ -37,8 +37,10 @@ const SPLIT: &[(&str, &str)] = &[
 ];
 
 /// The modules that have moved since then and write to the log, as `(old path, new path)`.
-const AFTER_SPLIT: &[(&str, &str)] =
-    &[("shoal_engine::tasks::local::snapshot", "shoal_engine::tasks::transfers::snapshot")];
+const AFTER_SPLIT: &[(&str, &str)] = &[
+    ("shoal_engine::tasks::local::snapshot", "shoal_engine::volumes::snapshot"),
+    ("shoal_engine::tasks::transfers::snapshot", "shoal_engine::volumes::snapshot"),
+];
 
 /// Modules with a new name, as `(old path, new path)`.
 const RENAMED: &[(&str, &str)] = &[
@@ -162,10 +164,10 @@ mod tests {
             ("shoal::up::enter", "shoal_node::daemon::bootstrap"),
             ("shoal::api::services", "shoal_server::swarm::services"),
             ("shoal::api::images::save", "shoal_server::images::save"),
-            ("shoal_node::tasks::local", "shoal_engine::tasks::transfers::snapshot"),
+            ("shoal_node::tasks::local", "shoal_engine::volumes::snapshot"),
             ("shoal_engine::tasks::local", "shoal_engine::tasks::local::logs"),
-            ("shoal_engine::tasks::local", "shoal_engine::tasks::transfers::snapshot"),
-            ("shoal_engine::tasks::local::snapshot", "shoal_engine::tasks::transfers::snapshot"),
+            ("shoal_engine::tasks::local", "shoal_engine::volumes::snapshot"),
+            ("shoal_engine::tasks::local::snapshot", "shoal_engine::volumes::snapshot"),
             ("shoal_overlay::peers", "shoal_overlay::tunnel::peers::dial"),
         ] {
             let filter: Targets = translate(&format!("info,{old}=debug")).parse().unwrap();

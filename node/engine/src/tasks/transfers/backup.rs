@@ -15,11 +15,11 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_containers::Runtime;
 use tokio::sync::mpsc::Sender;
 
-use super::snapshot::{self, PauseNeeded, Snapshot};
 use super::volume::{send_archive, send_directory};
 use crate::store::backup;
 use crate::tasks::{NodeBackup, PIECE_BYTES_MAX, SessionOutput};
 use crate::volumes::Volumes;
+use crate::volumes::snapshot::{self, PauseNeeded, Snapshot};
 
 /// An export that keeps tasks from starting fails if its client reads nothing for this long.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(120);

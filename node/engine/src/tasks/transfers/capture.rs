@@ -12,10 +12,10 @@ use shoal_containers::Runtime;
 use tokio::sync::mpsc;
 
 use super::backup::STALL_MAX;
-use super::snapshot::{self, PauseNeeded};
 use super::volume::send_directory;
 use crate::tasks::{Session, SessionOutput, Tasks, VolumeRequest, WAITING_MAX};
 use crate::volumes::Volumes;
+use crate::volumes::snapshot::{self, PauseNeeded};
 
 /// A snapshot of volumes of this node. It is removed when this value and all its archives are gone.
 #[derive(Debug)]

@@ -14,9 +14,9 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_containers::{ContainerState, Runtime, RuntimeError};
 use tokio::time::timeout;
 
-use crate::volumes::Volumes;
-use crate::volumes::gates::Closed;
-use crate::volumes::staging::Staging;
+use super::Volumes;
+use super::gates::Closed;
+use super::staging::Staging;
 
 /// The longest pause for cloning files if the client has not asked for a pause.
 const UNASKED_PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -31,15 +31,15 @@ const RESUME_MARGIN: Duration = Duration::from_secs(5);
     "containers or tasks can write to volume {0}, and the file system cannot clone it in a short pause: add --pause \
      to pause them while the volume is copied"
 )]
-pub(super) struct PauseNeeded(VolumeName);
+pub(crate) struct PauseNeeded(VolumeName);
 
 /// Volumes whose contents do not change for as long as this value exists.
 #[derive(Debug)]
-pub(super) struct Snapshot {
-    pub(super) staging: Staging,
+pub(crate) struct Snapshot {
+    pub(crate) staging: Staging,
     /// Idle volumes that could not be copied, usually for lack of space. Their tasks wait until this is dropped.
-    pub(super) in_place: BTreeMap<VolumeName, Closed>,
-    pub(super) report: SnapshotReport,
+    pub(crate) in_place: BTreeMap<VolumeName, Closed>,
+    pub(crate) report: SnapshotReport,
 }
 
 /// The containers that can write to some volumes.
@@ -57,7 +57,7 @@ impl Writers {
 }
 
 /// Takes a snapshot. `pause` is the longest pause that the client allows. Dropping the future resumes all tasks.
-pub(super) async fn take(
+pub(crate) async fn take(
     runtime: &Runtime,
     volumes: &Volumes,
     names: &BTreeSet<VolumeName>,
