@@ -3,6 +3,7 @@
 mod backups;
 mod changes;
 pub(crate) mod compute;
+mod host_data;
 mod majority;
 mod reported;
 mod running;

@@ -22,7 +22,7 @@ use shoal_engine::images::copies;
 use shoal_engine::images::retention::Need;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::names::node_name;
-use shoal_operations::describe::{conditions, host_data, managers, plugins};
+use shoal_operations::describe::{conditions, managers, plugins};
 use shoal_operations::drain;
 
 use super::trust;
@@ -204,7 +204,7 @@ fn host_data_lost(views: &Views, node: &NodeId) -> Option<String> {
     let mut described = Vec::new();
     for service in views.services.iter() {
         let tasks = views.tasks_of(&service.id).iter().filter(|task| task.node == *node);
-        let written = tasks.flat_map(|task| host_data::written_on(views, service, task.report.slot, node));
+        let written = tasks.flat_map(|task| views.host_paths_written(service, task.report.slot, node));
         for path in written.collect::<BTreeSet<_>>() {
             described.push(format!("{path} ({})", service.spec.name));
         }
