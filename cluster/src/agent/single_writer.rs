@@ -18,7 +18,7 @@ use super::task::Task;
 use super::{Agent, Slot};
 use crate::clock::{Instant, Now};
 use crate::id::{NodeId, ServiceId};
-use crate::intent::model::service::container::{Mount, MountSource};
+use crate::intent::model::service::container::Mount;
 use crate::intent::model::service::writers::Needs;
 use crate::intent::model::service::{Service, TaskSpec};
 use crate::io::DRAIN;
@@ -132,11 +132,7 @@ fn startable_specs<'a>(goal: &Goal<'a>) -> impl Iterator<Item = &'a TaskSpec> + 
 /// Returns `true` if a task can write data to the mount that a task on another node might also see. A local volume
 /// exists on one node only, so tasks on two nodes never share it.
 fn holds_data(task: &TaskSpec, mount: &Mount) -> bool {
-    match &mount.source {
-        MountSource::Bind(path) | MountSource::BindSlave(path) => !mount.read_only && !path.ends_with(".sock"),
-        MountSource::Volume { .. } => task.is_writable_share(mount),
-        MountSource::Tmpfs { .. } => false,
-    }
+    mount.written_path().is_some() || task.is_writable_share(mount)
 }
 
 /// Returns the longest stop grace period that a task of the service may have.

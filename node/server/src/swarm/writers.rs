@@ -4,11 +4,11 @@ use std::path::Path;
 
 use shoal_cluster::intent::model::constraint::Attribute;
 use shoal_cluster::intent::model::service::container::{Mount, MountSource};
+use shoal_cluster::intent::model::service::writers::VOLATILE;
 use shoal_cluster::intent::model::service::{Mode, PARTITION_LABEL, ServiceSpec};
 
-/// Host directories that belong to one machine and are not used for application data.
-const SYSTEM_DIRECTORIES: [&str; 9] =
-    ["/dev", "/etc", "/proc", "/run", "/sys", "/tmp", "/var/lib/docker", "/var/log", "/var/run"];
+/// Host directories whose data lasts, but belongs to the machine and not to an application.
+const SYSTEM_DIRECTORIES: [&str; 4] = ["/etc", "/tmp", "/var/lib/docker", "/var/log"];
 
 /// A situation in which two tasks write to the same data, with the volume or the host path.
 #[derive(Debug, PartialEq, Eq)]
@@ -85,9 +85,9 @@ fn is_per_slot(volume: &str) -> bool {
 
 /// Returns the source of a bind mount that may hold application data.
 fn data_path(mount: &Mount) -> Option<String> {
-    let (MountSource::Bind(path) | MountSource::BindSlave(path)) = &mount.source else { return None };
-    let is_system = SYSTEM_DIRECTORIES.iter().any(|directory| Path::new(path).starts_with(directory));
-    (!is_system && path != "/" && !path.ends_with(".sock")).then(|| path.clone())
+    let path = mount.written_path()?;
+    let is_system = VOLATILE.iter().chain(&SYSTEM_DIRECTORIES).any(|directory| Path::new(path).starts_with(directory));
+    (!is_system && path != "/").then(|| path.to_owned())
 }
 
 fn is_tied_to_one_node(spec: &ServiceSpec) -> bool {

@@ -29,22 +29,28 @@ pub enum Needs {
 }
 
 /// The directories of a host that hold no lasting data.
-const VOLATILE: [&str; 5] = ["/dev", "/proc", "/run", "/sys", "/var/run"];
+pub const VOLATILE: [&str; 5] = ["/dev", "/proc", "/run", "/sys", "/var/run"];
+
+impl Mount {
+    /// Returns the source of a bind mount to which a task can write data.
+    pub fn written_path(&self) -> Option<&str> {
+        let (MountSource::Bind(path) | MountSource::BindSlave(path)) = &self.source else { return None };
+        (!self.read_only && !path.ends_with(".sock")).then_some(path.as_str())
+    }
+}
 
 impl TaskSpec {
     /// Returns the storage that the task can write to.
     pub(crate) fn written_storage(&self) -> Vec<Storage> {
         let mut written = Vec::new();
         for mount in self.container.mounts.iter().filter(|mount| !mount.read_only) {
-            match &mount.source {
-                MountSource::Bind(path) | MountSource::BindSlave(path) if !path.ends_with(".sock") => {
-                    written.push(Storage::Path(path.trim_end_matches('/').into()));
-                }
-                MountSource::Volume { name: Some(name), .. } => match self.container.volume_options.get(name) {
-                    Some(share) => written.push(Storage::Path(share.device.trim_end_matches('/').into())),
-                    None => written.push(Storage::Volume(name.clone())),
-                },
-                _ => {}
+            if let Some(path) = mount.written_path() {
+                written.push(Storage::Path(path.trim_end_matches('/').into()));
+            } else if let MountSource::Volume { name: Some(name), .. } = &mount.source {
+                written.push(match self.container.volume_options.get(name) {
+                    Some(share) => Storage::Path(share.device.trim_end_matches('/').into()),
+                    None => Storage::Volume(name.clone()),
+                });
             }
         }
         written
