@@ -166,7 +166,7 @@ impl Agent {
 
     /// Returns `true` if the slot needs a volume on this node, which the others give up only with `--force`.
     pub(super) fn has_own_volume(&self, cluster: StateRef<'_>, service: &Service, slot: u32) -> bool {
-        let (_, task) = service.effective(cluster.intent.verdict(service));
+        let (_, task) = cluster.intent.effective(service);
         task.container.volumes_of_slot(slot).any(|name| cluster.intent.volumes().get(&name) == Some(&self.own))
     }
 

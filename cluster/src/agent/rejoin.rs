@@ -34,7 +34,7 @@ impl Agent {
             }
 
             // A job, or a task that must not be restarted, may not be safe to run again.
-            let (_, task) = service.effective(cluster.intent.verdict(service));
+            let (_, task) = cluster.intent.effective(service);
             if service.spec.mode.is_job() || task.restart.condition == RestartCondition::None {
                 restart.skip_delay();
             } else {

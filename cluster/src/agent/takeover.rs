@@ -329,7 +329,7 @@ fn may_return(cluster: StateRef<'_>, node: &NodeId) -> bool {
 /// Returns `true` if a replacement on another node would start without the data of a service's task on this node.
 fn leaves_data(cluster: StateRef<'_>, node: &NodeReport, id: &ServiceId) -> bool {
     let Some(service) = cluster.intent.service(id).filter(|service| !service.spec.allows_moves()) else { return false };
-    let mut specs = service.in_use(cluster.intent.verdict(service));
+    let mut specs = cluster.intent.in_use(service);
     node.anonymous_data.contains(id) || specs.any(|spec| spec.task.keeps_data_on_host())
 }
 

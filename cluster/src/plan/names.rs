@@ -193,7 +193,7 @@ fn networks(intent: &Intent) -> BTreeMap<String, BTreeMap<String, BTreeSet<Strin
         let in_force = intent.in_force(service);
         let spec = if in_force.task.container.host_network {
             // While a service moves to the host network, its remaining old tasks stay on their networks.
-            service.in_use(intent.verdict(service)).find(|spec| !spec.task.container.host_network)
+            intent.in_use(service).find(|spec| !spec.task.container.host_network)
         } else {
             Some(&*in_force)
         };

@@ -87,7 +87,7 @@ impl Affinities {
 
         // First handle the services that an existing volume ties to a node. They create new volumes first.
         for service in intent.services_with(Feature::Mounts).filter(is_affected) {
-            let container = tied(&service.effective(intent.verdict(service)).1.container);
+            let container = tied(&intent.effective(service).1.container);
             if container.volumes().next().is_some() {
                 let Some(affinity) = existing_affinity(intent, service, &container, &mut makers) else {
                     without_node.push((service, container));
@@ -207,7 +207,7 @@ pub(super) fn pinned_by_volumes(
     let mut pinned = BTreeMap::new();
     for service in intent.services().filter(is_free) {
         let Some(base) = service.base() else { continue };
-        if !mounts_volumes(service) || service.in_use(intent.verdict(service)).count() <= 1 {
+        if !mounts_volumes(service) || intent.in_use(service).count() <= 1 {
             continue;
         }
 

@@ -12,7 +12,7 @@ impl Views {
     ///
     /// The result is empty for jobs and global services, whose tasks do not continue the work of an earlier task.
     pub fn host_paths_written(&self, service: &Service, slot: u32, node: &NodeId) -> BTreeSet<String> {
-        let (_, wanted) = service.effective(self.verdict(&service.id));
+        let (_, wanted) = self.effective(service);
         let mounted = wanted.written_host_paths();
         if service.spec.mode != Mode::Replicated || mounted.is_empty() {
             return BTreeSet::new();

@@ -49,7 +49,7 @@ impl Views {
         let locations: Assignments = staying.chain(assignments.iter()).collect();
 
         for service in self.services.iter() {
-            let (_, task) = service.effective(self.verdict(&service.id));
+            let (_, task) = self.effective(service);
             let Some(needs) = service.spec.needs(task) else { continue };
 
             for (slot, node) in locations.slots(&service.id) {

@@ -79,7 +79,7 @@ fn blocked(views: &Views, forecast: &Forecast, id: NodeId, affected: &BTreeSet<S
 
     let mut blocked = Vec::new();
     for service in replicated(views) {
-        let (_, task) = service.effective(views.verdict(&service.id));
+        let (_, task) = views.effective(service);
         let volumes_here = |slot: u32| {
             let here = task.container.volumes_of_slot(slot).filter(|name| views.volumes.get(name) == Some(&id));
             here.map(|name| name.to_string())

@@ -438,7 +438,7 @@ fn has_containers(node: &NetworkAccess, views: &Views, network: &Network) -> boo
 /// Returns the names of the cluster networks that services use.
 fn used_by_services(views: &Views) -> BTreeSet<&str> {
     let mut names = BTreeSet::new();
-    for spec in views.services.iter().flat_map(|service| service.in_use(views.verdict(&service.id))) {
+    for spec in views.specs_in_use() {
         names.extend(spec.networks.iter().map(|attachment| attachment.network.as_str()));
         if spec.networks.is_empty() && !spec.task.container.host_network {
             names.insert(BUILT_IN);

@@ -137,8 +137,7 @@ impl Prediction {
 }
 
 fn updating(core: &Cluster) -> BTreeSet<ServiceId> {
-    let services =
-        core.intent().services().filter(|service| service.in_use(core.intent().verdict(service)).count() > 1);
+    let services = core.intent().services().filter(|service| core.intent().in_use(service).count() > 1);
     services.map(|service| service.id).collect()
 }
 

@@ -30,9 +30,10 @@ pub(crate) fn note(core: &Cluster) -> Avoided {
 /// Returns `true` if the slots of a service may move because its tasks fail to start.
 pub(crate) fn is_affected(core: &Cluster, id: &ServiceId) -> bool {
     let is_reported = core.reports().iter().any(|(_, report)| report.start_failures.keys().any(|key| key.0 == *id));
-    let is_flawed = core.intent().service(id).is_some_and(|service| {
-        service.in_use(core.intent().verdict(service)).any(|spec| workload::is_flawed(core, &spec.task))
-    });
+    let is_flawed = core
+        .intent()
+        .service(id)
+        .is_some_and(|service| core.intent().in_use(service).any(|spec| workload::is_flawed(core, &spec.task)));
     Exception::StartFailures.when(is_reported || is_flawed)
 }
 

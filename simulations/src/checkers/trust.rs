@@ -96,7 +96,7 @@ fn keys(world: &World, core: &Cluster, has_manager: bool) -> Result<(), String> 
     let inputs = Inputs::clone(core.plan().inputs());
     let encrypted = intent.encrypted();
     let files = |(service, node): (ServiceId, NodeId)| {
-        let specs = intent.service(&service).into_iter().flat_map(|service| service.in_use(intent.verdict(service)));
+        let specs = intent.service(&service).into_iter().flat_map(|service| intent.in_use(service));
         let mounted = specs.flat_map(move |spec| encrypted.all_mounted(&spec.task));
         mounted.filter_map(move |content| Some((encrypted.stored(&content.id, &content.parts)?, node)))
     };

@@ -159,7 +159,7 @@ fn home(core: &Cluster, service: &Service) -> Option<NodeId> {
 
 fn is_outdated(core: &Cluster, order: &TaskOrder) -> bool {
     let service = core.intent().service(&order.service);
-    service.is_some_and(|service| service.effective(core.intent().verdict(service)).0 != order.revision)
+    service.is_some_and(|service| core.intent().effective(service).0 != order.revision)
 }
 
 pub(super) fn is_global(core: &Cluster, order: &TaskOrder) -> bool {

@@ -183,7 +183,7 @@ pub(super) fn mount_current(ctx: &mut Context, service: &Service, id: &ObjectId)
 /// Starts a rolling update that replaces a service's tasks. Before format 16, new tasks mount the newest contents.
 fn replace_tasks(ctx: &mut Context, service: &Service) -> Result<Receipt, CommandError> {
     // Start from the effective task spec, so that a revision that was rolled back is not retried.
-    let (_, effective) = service.effective(ctx.intent.verdict(service));
+    let (_, effective) = ctx.intent.effective(service);
     let mut task = effective.clone();
     task.force_update = task.force_update.max(service.spec.task.force_update).saturating_add(1);
 

@@ -111,7 +111,7 @@ pub(super) fn renew_contents(ctx: &Context, current: &Service, spec: &mut Servic
 
 /// Returns the versions of the secrets and configs that the tasks of a service should have.
 pub(super) fn contents_in_force(ctx: &Context, service: &Service) -> Vec<ContentRef> {
-    let (_, task) = service.effective(ctx.intent.verdict(service));
+    let (_, task) = ctx.intent.effective(service);
     ctx.intent.encrypted().all_mounted(task).collect()
 }
 
@@ -438,7 +438,7 @@ fn record_user(ctx: &Context, service: &mut Service) {
 
 /// Returns the services whose current spec, or the spec that a rollback would restore, matches `uses`.
 pub(super) fn using(ctx: &Context, uses: impl Fn(&ServiceSpec) -> bool) -> impl Iterator<Item = &Service> {
-    ctx.intent.services().filter(move |service| service.in_use(ctx.intent.verdict(service)).any(&uses))
+    ctx.intent.services().filter(move |service| ctx.intent.in_use(service).any(&uses))
 }
 
 fn delete_verdict(ctx: &mut Context, key: Option<Key>) {

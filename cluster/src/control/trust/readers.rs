@@ -217,7 +217,7 @@ fn files_by_service(ctx: &Context, rings: &BTreeSet<ObjectId>) -> BTreeMap<Servi
 
     let mut by_service = BTreeMap::new();
     for service in ctx.intent.services_with(Feature::Files) {
-        let mounted = service.in_use(ctx.intent.verdict(service)).flat_map(|spec| encrypted.all_mounted(&spec.task));
+        let mounted = ctx.intent.in_use(service).flat_map(|spec| encrypted.all_mounted(&spec.task));
         let stored = mounted.filter_map(|content| encrypted.stored(&content.id, &content.parts));
         let files: BTreeSet<ContentRef> = stored.filter(|content| rings.contains(&content.ring)).collect();
         if !files.is_empty() {

@@ -2,7 +2,7 @@
 
 use alloc::borrow::Cow;
 
-use super::service::{Service, ServiceSpec};
+use super::service::{Service, ServiceSpec, TaskSpec};
 use super::update::{Ruling, Verdict};
 use crate::clock::Stamp;
 use crate::id::RolloutDirection;
@@ -42,6 +42,16 @@ impl Intent {
     pub(crate) fn awaiting_verdict(&self) -> impl Iterator<Item = &Service> {
         let ended = self.served.current_rulings(|ruling| ruling.awaited_proof().is_some());
         self.rolling().chain(ended.map(|(service, _)| service))
+    }
+
+    /// Returns the revision and the task spec that the slots of a service should run.
+    pub fn effective<'a>(&self, service: &'a Service) -> (u64, &'a TaskSpec) {
+        service.effective(self.verdict(service))
+    }
+
+    /// Returns the specs from which a service may still start tasks. See [`Service::in_use`].
+    pub fn in_use<'a>(&self, service: &'a Service) -> impl Iterator<Item = &'a ServiceSpec> + use<'a> {
+        service.in_use(self.verdict(service))
     }
 
     /// Returns the spec that applies to a service under its current verdict. See [`Service::in_force`].

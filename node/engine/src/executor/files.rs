@@ -97,7 +97,7 @@ fn pinning_spec<'a>(views: &'a Views, order: &'a TaskOrder) -> &'a TaskSpec {
     }
     let Some(service) = views.service(&order.service) else { return &order.spec };
 
-    let effective = std::iter::once(service.effective(views.verdict(&service.id)));
+    let effective = std::iter::once(views.effective(service));
     let mut specs = effective.chain(service.history.iter().map(|kept| (kept.revision, &kept.spec.task)));
     specs.find(|(revision, _)| *revision == order.revision).map_or(&order.spec, |(_, task)| task)
 }

@@ -22,7 +22,7 @@ pub fn order(executor: &Executor, service: &Service, id: TaskId) -> Result<TaskO
         fenced: false,
         resources: Default::default(),
         origin: None,
-        spec: service.in_force(views.verdict(&service.id).is_back()).task.clone(),
+        spec: views.in_force(service).task.clone(),
     };
 
     // With this label, the files would stay mounted on the host.

@@ -65,7 +65,7 @@ impl PortTracker {
         for (outside, claims) in &views.ports {
             let Some(claim) = local_holder(own, views, claims) else { continue };
             let Some(service) = services.get(&claim.service) else { continue };
-            if service.effective(views.verdict(&service.id)).1.container.host_network {
+            if views.effective(service).1.container.host_network {
                 continue;
             }
 

@@ -13,7 +13,7 @@ use shoal_sys::random::random;
 
 use super::copies::CopyState;
 use super::driver::Driver;
-use super::{About, VolumeError, Volumes, users};
+use super::{About, VolumeError, Volumes};
 
 /// The label with which Docker marks a volume that was created without a name.
 pub const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
@@ -52,8 +52,7 @@ impl Placement {
     /// Returns the driver of a share or a plugin's volume that was created on a manager, or that a service mounts.
     fn driver(&self, name: &VolumeName) -> Option<Driver> {
         let views = &self.views;
-        let specs = || views.services.iter().flat_map(|service| users::specs(views, service));
-        let containers = || specs().map(|spec| &spec.task.container);
+        let containers = || views.specs_in_use().map(|spec| &spec.task.container);
 
         let share = views.shares.get(name).or_else(|| containers().find_map(|it| it.volume_options.get(name)));
         let plugin = views.plugin_volumes.get(name).or_else(|| containers().find_map(|it| it.driver_of(name)));

@@ -1,18 +1,13 @@
 //! Finds the services and tasks that mount a volume.
 
 use shoal_cluster::Views;
+use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::container::VolumeName;
-use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::view::TaskView;
-
-/// Returns the specs from which a service may still start tasks.
-pub fn specs<'a>(views: &Views, service: &'a Service) -> Vec<&'a ServiceSpec> {
-    service.in_use(views.verdict(&service.id)).collect()
-}
 
 /// Returns the services that mount a volume, including services without replicas.
 pub fn services<'a>(views: &'a Views, name: &VolumeName) -> Vec<&'a Service> {
-    let mounts = |service: &&Service| specs(views, service).iter().any(|spec| spec.mounts_volume(name));
+    let mounts = |service: &&Service| views.in_use(service).any(|spec| spec.mounts_volume(name));
     views.services.iter().filter(mounts).collect()
 }
 

@@ -135,7 +135,7 @@ fn check_name_creatable(
 
 /// Docker's `stack deploy --prune` removes first. Without this check, a renamed service would stay down.
 fn check_removal(ownership: &Ownership<'_>, service: &Service) -> Checked {
-    let spec = service.in_force(ownership.views.verdict(&service.id).is_back());
+    let spec = ownership.views.in_force(service);
     check_name_creatable(ownership, "service", spec.name.as_str(), &spec.labels)?;
 
     match privileges::of(ownership, &canonical(&spec)).first() {
@@ -300,7 +300,7 @@ fn check_stack_rollback(ownership: &Ownership<'_>, deployment: &Deployment) -> C
             own_service(&restored, &service.id)?;
         }
 
-        let in_force = current.map(|service| service.in_force(views.verdict(&service.id).is_back()));
+        let in_force = current.map(|service| views.in_force(service));
         match undo.reversal(in_force.as_deref(), false) {
             Reversal::Create(spec) | Reversal::Update(spec) => check_spec(&restored, current, &spec)?,
             Reversal::Remove => current.map_or(Ok(()), |service| check_removal(&restored, service))?,

@@ -37,7 +37,7 @@ impl<'a> Ownership<'a> {
 
         let mut ownership = Self { views, scope, stacks, outside: Vec::new(), locked: Vec::new() };
         for service in views.services.iter() {
-            let specs = service.in_use(views.verdict(&service.id));
+            let specs = views.in_use(service);
             if ownership.has_object(&service.spec.labels) {
                 ownership.locked.extend(specs.filter(|spec| privileges::is_locked(spec)));
             } else {

@@ -274,7 +274,7 @@ fn companions(views: &Views, service: &Service, name: &VolumeName) -> Vec<(Volum
 }
 
 fn is_suitable(views: &Views, service: &Service, node: &NodeId) -> bool {
-    let spec = service.in_force(views.verdict(&service.id).is_back());
+    let spec = views.in_force(service);
     views.inputs.nodes.iter().any(|input| input.id == *node && can_run(input, &spec))
 }
 

@@ -102,7 +102,7 @@ pub fn last_of_volume<'a>(views: &'a Views, volume: &VolumeName, now_ms: u64) ->
 
 /// Returns the volumes of a slot whose node is not up.
 pub fn lost_volumes(views: &Views, service: &Service, slot: u32) -> Vec<VolumeName> {
-    let (_, task) = service.effective(views.verdict(&service.id));
+    let (_, task) = views.effective(service);
     let volumes = task.container.volumes_of_slot(slot);
     volumes.filter(|name| views.volumes.get(name).is_some_and(|node| !is_up(views, node))).collect()
 }

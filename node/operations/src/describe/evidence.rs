@@ -16,7 +16,7 @@ pub fn is_unchecked(views: &Views, service: &Service) -> bool {
 
 /// Returns `true` if a service has a health check of its own, or if one of its tasks runs the check of its image.
 pub fn has_health_check(views: &Views, service: &Service) -> bool {
-    if names_check(service.effective(views.verdict(&service.id)).1) {
+    if names_check(views.effective(service).1) {
         return true;
     }
 
@@ -31,7 +31,7 @@ pub(crate) fn names_check(task: &TaskSpec) -> bool {
 
 /// Returns `true` if a service has a published port or an HTTPS route.
 pub(crate) fn has_clients(views: &Views, service: &Service) -> bool {
-    let spec = service.in_force(views.verdict(&service.id).is_back());
+    let spec = views.in_force(service);
     service.https_claims().next().is_some() || spec.endpoint.ports.iter().any(|port| port.outside().is_some())
 }
 

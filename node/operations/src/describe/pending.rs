@@ -110,7 +110,7 @@ fn describe_reservations(task: Reserved, node: Reserved) -> Vec<String> {
 
 /// Returns `true` if a user has written this constraint.
 pub(crate) fn is_written(views: &Views, service: &Service, constraint: &str) -> bool {
-    let spec = service.in_force(views.verdict(&service.id).is_back());
+    let spec = views.in_force(service);
     spec.placement.constraints.iter().any(|written| written.to_string() == constraint)
 }
 

@@ -85,7 +85,7 @@ fn waits_for_own(views: &Views, service: &Service, slot: u32, volume: &VolumeNam
     let state = state_of(views, node).or(obstacle.of_node())?;
 
     let advice = if obstacle == VolumeObstacle::NodeDown {
-        let container = &service.effective(views.verdict(&service.id)).1.container;
+        let container = &views.effective(service).1.container;
         let lost = container.volumes_of_slot(slot).filter(|name| views.volumes.contains_key(name));
         let lost: Vec<String> = lost.map(String::from).collect();
         format!("if the data is lost, `shoal volume rm --force {}` lets the slot start empty elsewhere", lost.join(" "))

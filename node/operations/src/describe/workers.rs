@@ -23,7 +23,7 @@ pub fn exits_on_purpose(views: &Views, service: &Service, slot: u32) -> bool {
 
     let symptoms = views.symptoms.get(&last.node);
     let is_at_once = symptoms.is_some_and(|symptoms| symptoms.contains_key(&Symptom::ExitsAtOnce(service.id)));
-    !is_at_once || service.effective(views.verdict(&service.id)).1.restart.delay_ms >= SCHEDULE_DELAY_MS
+    !is_at_once || views.effective(service).1.restart.delay_ms >= SCHEDULE_DELAY_MS
 }
 
 /// Returns the task whose exit has caused the last restart of a slot.

@@ -160,7 +160,7 @@ impl Causes<'_> {
             }
         }
 
-        let (_, spec) = service.effective(views.verdict(&service.id));
+        let (_, spec) = views.effective(service);
         let tied_to = self.only_eligible(service);
         let mut found = None;
         for slot in tasks::numbers(views, service).into_iter().filter(|slot| !running.contains(slot)) {

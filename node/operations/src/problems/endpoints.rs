@@ -51,7 +51,7 @@ fn entrances(views: &Views, service: &Service) -> Vec<Entrance> {
     let mut entrances: Vec<_> =
         service.https_claims().map(|(route, target, _)| Entrance::Route(route, target)).collect();
 
-    let spec = service.in_force(views.verdict(&service.id).is_back());
+    let spec = views.in_force(service);
     entrances.extend(spec.endpoint.steady_ports().into_iter().cloned().map(Entrance::Published));
     entrances
 }
@@ -63,7 +63,7 @@ fn not_listening(views: &Views, service: &Service, now_ms: u64) -> Option<Proble
         return Some(found);
     }
 
-    let (revision, _) = service.effective(views.verdict(&service.id));
+    let (revision, _) = views.effective(service);
     let running =
         views.tasks_of(&service.id).iter().filter(|task| task.reachable && task.report.state == TaskState::Running);
     let running: Vec<_> = running.filter_map(|task| Some((task, views.listening.get(&task.report.id)?))).collect();

@@ -61,7 +61,7 @@ pub(super) fn is_ruled_out(views: &Views, service: &Service, id: &NodeId) -> boo
         active: true,
     };
 
-    let spec = service.in_force(views.verdict(&service.id).is_back());
+    let spec = views.in_force(service);
     !spec.placement.constraints.iter().all(|constraint| node.meets(constraint))
 }
 

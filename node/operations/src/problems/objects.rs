@@ -31,7 +31,7 @@ fn failed_reload(views: &Views, service: &Service) -> Option<Problem> {
 }
 
 fn missing_file(views: &Views, service: &Service) -> Option<Problem> {
-    let (_, task) = service.effective(views.verdict(&service.id));
+    let (_, task) = views.effective(service);
     // The contents of an object that is listed are still on their way.
     let file = task.container.files.iter().find(|file| {
         !views.encrypted.has_mounted(task, &file.id) && !views.data(file.kind).values().any(|data| data.id == file.id)
@@ -58,7 +58,7 @@ fn missing_file(views: &Views, service: &Service) -> Option<Problem> {
 }
 
 fn missing_network(views: &Views, service: &Service) -> Option<Problem> {
-    let spec = service.in_force(views.verdict(&service.id).is_back());
+    let spec = views.in_force(service);
     let mut networks = spec.networks.iter().map(|attachment| &attachment.network);
     let network = networks.find(|network| network.as_str() != BUILT_IN && !views.networks.contains_key(network))?;
 
@@ -74,7 +74,7 @@ fn missing_network(views: &Views, service: &Service) -> Option<Problem> {
 fn outdated_secrets(views: &Views, service: &Service) -> Option<Problem> {
     let name = service.spec.name.as_str();
     let verdict = views.verdict(&service.id);
-    let (revision, wanted) = service.effective(verdict);
+    let (revision, wanted) = views.effective(service);
 
     // No update that is under way helps if new tasks would get the replaced contents too.
     let unwanted = replaced_secrets(views, wanted);

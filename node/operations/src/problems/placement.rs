@@ -76,7 +76,7 @@ pub(super) fn fix(views: &Views, service: &Service, slot: u32) -> Option<Fix> {
 }
 
 fn for_volume(views: &Views, service: &Service, slot: u32) -> Option<Fix> {
-    let (_, task) = service.effective(views.verdict(&service.id));
+    let (_, task) = views.effective(service);
     for volume in backups::lost_volumes(views, service, slot) {
         if let Some(command) = backups::restore_command(views, &volume, now_ms()) {
             return Some(Fix::new(

@@ -36,7 +36,7 @@ pub(super) fn cause(views: &Views, reasons: &mut PendingReasons<'_>, service: &S
 
 /// Returns the slot's last task of the current revision that has exited by itself.
 pub(super) fn last_exit<'a>(views: &'a Views, service: &Service, slot: u32) -> Option<&'a TaskView> {
-    let (revision, _) = service.effective(views.verdict(&service.id));
+    let (revision, _) = views.effective(service);
     views.tasks_of(&service.id).iter().find(|task| {
         let report = &task.report;
         report.slot == slot
@@ -111,7 +111,7 @@ pub(super) fn reached_limit(views: &Views, service: &Service, node: &NodeId) -> 
     if reporters(views, Symptom::NodeFull(service.id)).any(|(reporter, _)| reporter == node) {
         return None;
     }
-    service.effective(views.verdict(&service.id)).1.limits.memory_bytes
+    views.effective(service).1.limits.memory_bytes
 }
 
 pub(super) fn more_memory(views: &Views, service: &Service, node: &NodeId) -> Fix {

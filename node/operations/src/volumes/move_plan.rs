@@ -36,7 +36,7 @@ impl MovePlan {
 
         let mut slots = BTreeSet::new();
         for service in views.services.iter().filter(|service| service.spec.mode == Mode::Replicated) {
-            let (_, task) = service.effective(views.verdict(&service.id));
+            let (_, task) = views.effective(service);
             let moves = |slot: &u32| task.container.volumes_of_slot(*slot).any(|name| volumes.contains_key(&name));
             slots.extend((1..=service.spec.replicas).filter(moves).map(|slot| (service.id, slot)));
         }
@@ -61,7 +61,7 @@ impl MovePlan {
 
     /// Returns the bind mount sources and devices that the services need on the destination.
     pub(super) fn host_paths(&self, views: &Views) -> BTreeSet<String> {
-        let tasks = self.services(views).map(|service| service.effective(views.verdict(&service.id)).1);
+        let tasks = self.services(views).map(|service| views.effective(service).1);
         tasks.flat_map(executor::host_paths).map(|path| path.display().to_string()).collect()
     }
 
@@ -112,7 +112,7 @@ impl MovePlan {
             return Some(format!("job {name} is running: wait until it has finished"));
         }
 
-        let spec = service.in_force(views.verdict(&service.id).is_back());
+        let spec = views.in_force(service);
         if let Some(constraint) = spec.placement.constraints.iter().find(|constraint| !node.meets(constraint)) {
             return Some(format!(
                 "{to} does not meet the constraint {constraint} of service {name}: choose another node, or {}",
@@ -224,7 +224,7 @@ fn together_with(views: &Views, name: &VolumeName) -> BTreeSet<VolumeName> {
     let mut group = BTreeSet::from([name.clone()]);
     let mut pending = vec![name.clone()];
     while let Some(next) = pending.pop() {
-        let specs = views.services.iter().flat_map(|service| users::specs(views, service));
+        let specs = views.specs_in_use();
         for spec in specs.filter(|spec| !spec.mode.is_global() && spec.mounts_volume(&next)) {
             pending.extend(spec.volumes_with(&next).into_iter().filter(|other| group.insert(other.clone())));
         }

@@ -137,6 +137,6 @@ fn in_use(node: &ImageAccess) -> BTreeSet<Digest> {
         let is_live_here = |task: &TaskView| task.node == node.cluster.about.id && !task.report.state.is_final();
         views.tasks_of(&service.id).iter().any(is_live_here)
     };
-    let specs = views.services.iter().filter(here).flat_map(|service| service.in_use(views.verdict(&service.id)));
+    let specs = views.services.iter().filter(here).flat_map(|service| views.in_use(service));
     specs.filter_map(|spec| spec.task.image.digest.as_ref()?.parse().ok()).collect()
 }

@@ -63,7 +63,7 @@ struct Driver {
 
 /// Returns the names of a service's networks.
 pub(crate) fn names(views: &Views, service: &Service) -> Vec<String> {
-    match service.in_force(views.verdict(&service.id).is_back()).networks.as_slice() {
+    match views.in_force(service).networks.as_slice() {
         [] => vec![BUILT_IN.to_owned()],
         networks => networks.iter().map(|attachment| attachment.network.to_string()).collect(),
     }

@@ -22,7 +22,7 @@ pub(crate) fn id() -> String {
 
 /// Returns `true` if new tasks of a service use the host network.
 pub(crate) fn is_used_by(views: &Views, service: &Service) -> bool {
-    service.effective(views.verdict(&service.id)).1.container.host_network
+    views.effective(service).1.container.host_network
 }
 
 /// Returns the network in Docker's format.

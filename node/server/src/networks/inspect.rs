@@ -71,7 +71,7 @@ fn services_on<'a>(views: &'a Views, network: &'a Network) -> impl Iterator<Item
 }
 
 fn ingress_ports(views: &Views, service: &Service) -> Vec<Port> {
-    let spec = service.in_force(views.verdict(&service.id).is_back());
+    let spec = views.in_force(service);
     spec.endpoint.ports.iter().filter(|port| port.mode == PublishMode::Ingress).cloned().collect()
 }
 

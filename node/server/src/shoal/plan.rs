@@ -145,7 +145,7 @@ fn recovery_note(views: &Views, service: &Service, slot: u32) -> String {
 /// the volume's directory is missing.
 fn missing_data_note(views: &Views, service: &Service, slot: u32) -> String {
     let mut notes = vec![String::new()];
-    for volume in service.effective(views.verdict(&service.id)).1.container.volumes_of_slot(slot) {
+    for volume in views.effective(service).1.container.volumes_of_slot(slot) {
         let conditions = views.volumes.get(&volume).and_then(|holder| views.conditions.get(holder));
         if conditions.into_iter().flatten().any(|condition| condition.blocks.contains(&service.id)) {
             notes.push(backups::age_of_volume(views, &volume, now_ms()));
@@ -164,7 +164,7 @@ fn loss_note(views: &Views, moved: &Move, changes: &[Change]) -> String {
     if moved.to.is_some() {
         notes.extend(moved.from.and_then(|from| host_data::left_behind(views, service, slot, &from)));
     } else {
-        for volume in service.effective(views.verdict(&id)).1.container.volumes_of_slot(slot) {
+        for volume in views.effective(service).1.container.volumes_of_slot(slot) {
             let holder = views.volumes.get(&volume);
             if changes.iter().any(|change| matches!(change, Change::Fail(node) if Some(node) == holder)) {
                 notes.push(backups::age_of_volume(views, &volume, now_ms()));

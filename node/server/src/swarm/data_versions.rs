@@ -144,7 +144,7 @@ fn show(views: &Views, version: &ContentVersion) -> DataVersion {
 fn user(views: &Views, service: &Service, content: &ContentRef) -> Option<DataUser> {
     let mounting = service.versions().filter(|(_, spec)| views.encrypted.mounts(&spec.task, content));
     let versions: Vec<u64> = mounting.map(|(version, _)| version).collect();
-    let in_use = service.in_use(views.verdict(&service.id)).any(|spec| views.encrypted.mounts(&spec.task, content));
+    let in_use = views.in_use(service).any(|spec| views.encrypted.mounts(&spec.task, content));
     (!versions.is_empty()).then(|| DataUser { name: service.spec.name.to_string(), versions, in_use })
 }
 
@@ -166,7 +166,7 @@ pub(super) fn outdated_warning(views: &Views, id: &ServiceId) -> Option<String> 
 pub(super) fn kept_secrets_warning(views: &Views, id: &ServiceId, to: Option<u64>) -> Option<String> {
     let service = views.service(id)?;
     let Kept { version, spec, .. } = views.rollback_target(service, to)?;
-    let kept = views.encrypted.secrets_to_keep(service.effective(views.verdict(id)).1, &spec.task);
+    let kept = views.encrypted.secrets_to_keep(views.effective(service).1, &spec.task);
 
     let files = spec.task.container.files.iter().filter(|file| kept.contains(&file.id));
     let names = Vec::from_iter(files.map(|file| file.name.as_str())).join(", ");

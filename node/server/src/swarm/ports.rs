@@ -24,14 +24,14 @@ pub(crate) async fn conditions(State(node): State<MonitoringAccess>) -> Json<Vec
 
 /// Returns the published ports that a service holds, in Docker's format.
 pub(crate) fn held(views: &Views, service: &Service) -> Vec<EndpointPortConfig> {
-    let spec = service.in_force(views.verdict(&service.id).is_back());
+    let spec = views.in_force(service);
     let has = |port: &&Port| port.outside().is_some_and(|outside| is_held(views, outside, service));
     spec.endpoint.ports.iter().filter(has).map(show_port).collect()
 }
 
 /// Returns a service's host-mode ports, which Docker shows in the status of each task.
 pub(crate) fn of_task(views: &Views, service: &Service) -> Option<PortStatus> {
-    if !service.in_force(views.verdict(&service.id).is_back()).endpoint.is_on_hosts() {
+    if !views.in_force(service).endpoint.is_on_hosts() {
         return None;
     }
 

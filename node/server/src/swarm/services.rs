@@ -303,7 +303,7 @@ pub(crate) async fn update(
 
 fn spec_in_force(views: &Views, id: &ServiceId) -> Option<ServiceSpec> {
     let service = views.service(id)?;
-    Some(service.in_force(views.verdict(id).is_back()).into_owned())
+    Some(views.in_force(service).into_owned())
 }
 
 /// Parses the `rollback` parameter. Docker defines `previous`, and shoal also accepts a version number.
@@ -329,9 +329,8 @@ pub(crate) async fn remove(
 
 fn shown(views: &Views, addresses: &VirtualAddresses, service: &Service, with_defaults: bool) -> DockerService {
     // After a rollback, show the earlier spec that the tasks actually run.
-    let verdict = views.verdict(&service.id);
-    let (_, task) = service.effective(verdict);
-    let endpoint = service.in_force(verdict.is_back()).into_owned().endpoint;
+    let (_, task) = views.effective(service);
+    let endpoint = views.in_force(service).into_owned().endpoint;
     let mut spec = show(&ServiceSpec { endpoint, ..service.spec.clone() });
     let mut template = show_template_of(views, service, task);
     with_network_ids(views, &mut template);

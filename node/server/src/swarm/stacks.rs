@@ -57,7 +57,7 @@ pub(crate) async fn outdated(
 
     let mut files = Vec::new();
     for service in views.services.iter().filter(|service| service.spec.is_in_stack(&stack)) {
-        let (_, task) = service.effective(views.verdict(&service.id));
+        let (_, task) = views.effective(service);
         for file in views.encrypted.outdated(task) {
             let name = file.name.to_string();
             files.push(OutdatedFile { service_id: service.id.to_string(), kind: file.kind, name });
@@ -162,7 +162,7 @@ fn step(views: &Views, undo: &Undo, warnings: &mut Vec<String>) -> Result<Rollba
 
 fn service_step(views: &Views, undo: &Undo, name: &Name, warnings: &mut Vec<String>) -> Result<RollbackStep, ApiError> {
     let service = views.services.named(name.as_str());
-    let current = service.map(|service| service.in_force(views.verdict(&service.id).is_back()));
+    let current = service.map(|service| views.in_force(service));
     let tasks = service.map(|service| views.tasks_of(&service.id)).unwrap_or_default();
     let states: Vec<TaskState> = tasks.iter().map(|task| task.report.outcome()).collect();
     let reversal = undo.reversal(current.as_deref(), TaskState::have_completed(&states));

@@ -271,10 +271,8 @@ impl TaskFilter {
 
     fn revision(&self, views: &Views, revision: u64, service: Option<&Service>) -> bool {
         // While a rollout is paused, every running revision counts as up to date.
-        let is_current = |service: &Service| {
-            let verdict = views.verdict(&service.id);
-            verdict.is_paused() || service.effective(verdict).0 == revision
-        };
+        let is_current =
+            |service: &Service| views.verdict(&service.id).is_paused() || views.effective(service).0 == revision;
         self.up_to_date.is_none_or(|filter| filter == service.is_some_and(is_current))
     }
 
@@ -475,7 +473,7 @@ fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
         }
     }
 
-    let revision = |service: &Service| service.effective(views.verdict(&service.id)).0;
+    let revision = |service: &Service| views.effective(service).0;
     let services = filter.existing_services(views).into_iter();
     let services = services.filter(|service| filter.revision(views, revision(service), Some(service)));
 
@@ -533,7 +531,7 @@ fn pending_status(since_ms: u64, state: Option<DockerState>, error: Option<Strin
 }
 
 fn pending_task(views: &Views, service: &Service, slot: u32, id: TaskId, since_ms: u64) -> Task {
-    let (revision, task) = service.effective(views.verdict(&service.id));
+    let (revision, task) = views.effective(service);
     let since = rfc3339(since_ms);
     let job = service.spec.mode.is_job();
 

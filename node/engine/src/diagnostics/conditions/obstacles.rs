@@ -83,7 +83,7 @@ impl Obstacles {
     }
 
     fn probe(&self, views: &Views, service: &Service) -> Option<String> {
-        let (_, task) = service.effective(views.verdict(&service.id));
+        let (_, task) = views.effective(service);
         let missing = executor::host_paths(task).find_map(|path| match shoal_sys::host_path::exists_blocking(&path) {
             Ok(true) => None,
             Ok(false) => Some(format!("{} is missing", path.display())),
@@ -101,7 +101,7 @@ impl Obstacles {
             return None;
         }
 
-        let (revision, _) = service.effective(views.verdict(&service.id));
+        let (revision, _) = views.effective(service);
         let runs_elsewhere = || {
             let mut others = views.tasks.iter().filter(|task| task.node != self.own && task.reachable);
             others.any(|TaskView { report, .. }| {

@@ -446,7 +446,7 @@ impl<'a> Planner<'a> {
 pub(super) fn second_writer(state: &State, views: &Views, spec: &ServiceSpec) -> Option<String> {
     views.services.iter().find_map(|service| {
         let other = &service.spec.name;
-        let mut specs = service.in_use(views.verdict(&service.id)).chain([&service.spec]);
+        let mut specs = views.in_use(service).chain([&service.spec]);
         let storage = specs.find_map(|running| running.storage_shared_with(spec))?;
 
         let was_shared = state.specs().any(|saved| saved.name == *other && saved.storage_shared_with(spec).is_some());

@@ -9,7 +9,6 @@ use shoal_api::volumes::ShownVolume;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{NodeId, Views};
 use shoal_engine::volumes::inventory::{InventoryRequest, StoredCopy};
-use shoal_engine::volumes::users;
 use shoal_operations::volumes::VolumeAccess;
 use shoal_operations::volumes::inventories::{self, Inventories, is_up};
 
@@ -143,7 +142,7 @@ fn merge(views: &Views, own: NodeId, inventories: &Inventories, local: &[ShownVo
 /// Returns the names of the services that mount each volume.
 pub(crate) fn services_by_volume(views: &Views) -> BTreeMap<String, BTreeSet<String>> {
     let mut services: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for spec in views.services.iter().flat_map(|service| users::specs(views, service)) {
+    for spec in views.specs_in_use() {
         for name in spec.volumes().iter().chain(spec.task.container.volume_options.keys()) {
             services.entry(name.to_string()).or_default().insert(spec.name.to_string());
         }

@@ -114,7 +114,7 @@ pub(super) async fn remove(
         return Err(elsewhere(&views, name, holder));
     }
 
-    let mut specs = views.services.iter().flat_map(|service| service.in_use(views.verdict(&service.id)));
+    let mut specs = views.specs_in_use();
     let is_used = specs.any(|spec| spec.mounts_volume(name)) || node.volumes.plugins.is_in_use(name);
     if is_used && other.is_none() {
         return Err(ApiError::Conflict(format!("remove {name}: volume is in use by a service or a running container")));

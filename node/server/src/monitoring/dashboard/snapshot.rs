@@ -119,7 +119,7 @@ fn show_service(
 ) -> shown::Service {
     let spec = &service.spec;
     let verdict = views.verdict(&service.id);
-    let (revision, task_spec) = service.effective(verdict);
+    let (revision, task_spec) = views.effective(service);
     let slots = tasks::numbers(views, service);
 
     let reported = views.tasks_of(&service.id);
@@ -153,14 +153,7 @@ fn show_service(
         running: services::running(views, service.id),
         completed,
         reserved: spec.reserved,
-        ports: service
-            .in_force(verdict.is_back())
-            .endpoint
-            .ports
-            .iter()
-            .take(PORTS_MAX)
-            .filter_map(show_port)
-            .collect(),
+        ports: views.in_force(service).endpoint.ports.iter().take(PORTS_MAX).filter_map(show_port).collect(),
         routes: routes(views, service),
         deployments: deployments(views, service),
         problem: None,

@@ -33,7 +33,7 @@ pub(crate) fn show(spec: &ServiceSpec) -> DockerSpec {
 
 /// Returns the task template for `task`, which is one of the service's revisions.
 pub(crate) fn show_template_of(views: &Views, service: &Service, task: &TaskSpec) -> DockerTaskSpec {
-    let spec = service.in_force(views.verdict(&service.id).is_back());
+    let spec = views.in_force(service);
     verbatim::restore(template(&spec, task), "/TaskTemplate", &spec.verbatim)
 }
 
