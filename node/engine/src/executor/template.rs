@@ -41,6 +41,21 @@ pub enum Piece<'a> {
     Field(TemplateField<'a>),
 }
 
+/// Why a text is not made of simple placeholders. The full template engine may still accept it.
+#[derive(Debug, thiserror::Error)]
+pub enum PlaceholderError {
+    #[error("{0:?} has a {{{{ without a closing }}}}")]
+    Unclosed(String),
+    #[error(
+        "unknown template {{{{{0:.100}}}}}: the supported fields are .Service.ID, .Service.Name, .Service.Labels.NAME, \
+         .Node.ID, .Node.Hostname, .Node.Platform.Architecture, .Node.Platform.OS, .Task.ID, .Task.Name, .Task.Slot \
+         and index .Service.Labels \"NAME\""
+    )]
+    Unknown(String),
+    #[error("the result is longer than {} bytes", render::TEXT_BYTES_MAX)]
+    TooLong,
+}
+
 /// The template values that are not part of the task order.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Context<'a> {
@@ -201,7 +216,7 @@ fn sample_within(text: &str, budget: &Budget) -> Result<String, String> {
     if budget.is_exceeded() {
         return expanded;
     }
-    expanded.map_err(|reason| format!("{unknown} ({})", reason.chars().take(200).collect::<String>()))
+    expanded.map_err(|reason| format!("{unknown} ({reason:.200})"))
 }
 
 /// Returns `true` if a task has a template with more than simple placeholders.
@@ -285,7 +300,7 @@ fn lenient_templates(task: &mut TaskSpec) -> Vec<&mut String> {
 }
 
 /// Replaces each `{{…}}` with the value of its field.
-fn replace(text: &str, value: impl Fn(TemplateField<'_>) -> String) -> Result<String, String> {
+fn replace(text: &str, value: impl Fn(TemplateField<'_>) -> String) -> Result<String, PlaceholderError> {
     let mut done = String::new();
     for piece in parse(text)? {
         match piece {
@@ -293,21 +308,20 @@ fn replace(text: &str, value: impl Fn(TemplateField<'_>) -> String) -> Result<St
             Piece::Field(field) => done.push_str(&value(field)),
         }
         if done.len() > render::TEXT_BYTES_MAX.max(text.len()) {
-            return Err(format!("the result is longer than {} bytes", render::TEXT_BYTES_MAX));
+            return Err(PlaceholderError::TooLong);
         }
     }
     Ok(done)
 }
 
 /// Splits a text into its templates and the non-empty texts around them.
-pub fn parse(text: &str) -> Result<Vec<Piece<'_>>, String> {
+pub fn parse(text: &str) -> Result<Vec<Piece<'_>>, PlaceholderError> {
     let mut pieces = Vec::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("{{") {
-        let (inside, after) =
-            after.split_once("}}").ok_or_else(|| format!("{text:?} has a {{{{ without a closing }}}}"))?;
+        let (inside, after) = after.split_once("}}").ok_or_else(|| PlaceholderError::Unclosed(text.to_owned()))?;
         pieces.push(Piece::Text(before));
-        pieces.push(Piece::Field(field(inside).ok_or_else(|| unknown(inside))?));
+        pieces.push(Piece::Field(field(inside).ok_or_else(|| PlaceholderError::Unknown(inside.to_owned()))?));
         rest = after;
     }
 
@@ -339,15 +353,6 @@ fn field(inside: &str) -> Option<TemplateField<'_>> {
             return plain.then_some(TemplateField::ServiceLabel(label));
         }
     })
-}
-
-fn unknown(inside: &str) -> String {
-    let inside: String = inside.chars().take(100).collect();
-    format!(
-        "unknown template {{{{{inside}}}}}: the supported fields are .Service.ID, .Service.Name, .Service.Labels.NAME, \
-         .Node.ID, .Node.Hostname, .Node.Platform.Architecture, .Node.Platform.OS, .Task.ID, .Task.Name, .Task.Slot \
-         and index .Service.Labels \"NAME\""
-    )
 }
 
 #[cfg(test)]
@@ -392,7 +397,7 @@ mod tests {
         assert!(many.unwrap_err().contains("in total"));
 
         let repeated = replace(&"{{.Service.Labels.a}}".repeat(20), |_| "x".repeat(10_000));
-        assert!(repeated.unwrap_err().contains("longer than"));
+        assert!(matches!(repeated, Err(PlaceholderError::TooLong)));
     }
 
     #[test]

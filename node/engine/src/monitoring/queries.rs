@@ -86,29 +86,44 @@ pub struct Queries {
     pub views: watch::Receiver<Arc<Views>>,
 }
 
+/// Why a node has not answered a query. The message is a phrase about that node.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum QueryError {
+    #[error("it is down")]
+    Down,
+    #[error("it runs an earlier release")]
+    EarlierRelease,
+    #[error("it did not respond in time")]
+    Timeout,
+    #[error("it sent an invalid response")]
+    InvalidResponse,
+    #[error("{0}")]
+    Failed(String),
+}
+
 impl Queries {
-    /// Asks one node. The error is a phrase about that node, such as "it is down".
-    pub async fn ask<T: DeserializeOwned>(&self, node: NodeId, query: &Query) -> Result<T, String> {
+    /// Asks one node.
+    pub async fn ask<T: DeserializeOwned>(&self, node: NodeId, query: &Query) -> Result<T, QueryError> {
         if node != self.own {
             check_reachable(&self.views.borrow(), &node)?;
         }
 
         let limit = if matches!(query, Query::FixFirewall) { FIREWALL_TIMEOUT } else { TIMEOUT };
-        let query = serde_json::to_vec(query).map_err(|error| error.to_string())?;
+        let query = serde_json::to_vec(query).map_err(|error| QueryError::Failed(error.to_string()))?;
         let response = match timeout(limit, (self.send)(node, query)).await {
             Ok(Ok(response)) => response,
-            Ok(Err(TaskError::Unreachable(reason))) => return Err(reason),
-            Ok(Err(error)) => return Err(error.to_string()),
-            Err(_) => return Err("it did not respond in time".to_owned()),
+            Ok(Err(TaskError::Unreachable(reason))) => return Err(QueryError::Failed(reason)),
+            Ok(Err(error)) => return Err(QueryError::Failed(error.to_string())),
+            Err(_) => return Err(QueryError::Timeout),
         };
-        serde_json::from_slice(&response).map_err(|_| "it sent an invalid response".to_owned())
+        serde_json::from_slice(&response).map_err(|_| QueryError::InvalidResponse)
     }
 
     /// Asks several nodes, and yields their responses in order of arrival.
     pub fn ask_each<T: DeserializeOwned>(
         &self,
         queries: BTreeMap<NodeId, Query>,
-    ) -> impl Stream<Item = (NodeId, Result<T, String>)> {
+    ) -> impl Stream<Item = (NodeId, Result<T, QueryError>)> {
         let ask = move |(node, query): (NodeId, Query)| async move { (node, self.ask(node, &query).await) };
         futures::stream::iter(queries).map(ask).buffer_unordered(ASKED_MAX)
     }
@@ -143,10 +158,10 @@ impl Queries {
 }
 
 /// Returns an error unless a node is up and its release supports queries.
-pub fn check_reachable(views: &Views, node: &NodeId) -> Result<(), &'static str> {
+pub fn check_reachable(views: &Views, node: &NodeId) -> Result<(), QueryError> {
     match views.member(node).filter(|member| member.state.is_up() && !views.removed.contains_key(node)) {
-        None => Err("it is down"),
-        Some(member) if member.meta.rules() < Rules::V15 => Err("it runs an earlier release"),
+        None => Err(QueryError::Down),
+        Some(member) if member.meta.rules() < Rules::V15 => Err(QueryError::EarlierRelease),
         Some(_) => Ok(()),
     }
 }

@@ -40,7 +40,7 @@ pub async fn collect(queries: &Queries, service: Option<&str>) -> ClusterTraffic
     for (node, response) in responses {
         match response {
             Ok(series) => drop(traffic.nodes.insert(node, series)),
-            Err(reason) => drop(traffic.unanswered.insert(node, reason)),
+            Err(reason) => drop(traffic.unanswered.insert(node, reason.to_string())),
         }
     }
     traffic

@@ -183,7 +183,7 @@ async fn of_cluster(node: &MonitoringAccess, filter: &Filter) -> Result<AuditEnt
                     newest.add(AuditEntry { node: name.clone(), ..entry });
                 }
             }
-            Err(reason) => drop(found.unanswered.insert(name, reason)),
+            Err(reason) => drop(found.unanswered.insert(name, reason.to_string())),
         }
     }
 

@@ -7,7 +7,7 @@ use axum::extract::State;
 use futures::StreamExt;
 use shoal_api::firewall::FirewallFix;
 use shoal_cluster::rules::Rules;
-use shoal_engine::monitoring::queries::Query;
+use shoal_engine::monitoring::queries::{Query, QueryError};
 use shoal_operations::monitoring::MonitoringAccess;
 
 use crate::http::error::ApiError;
@@ -37,7 +37,7 @@ pub(crate) async fn fix(
             continue;
         }
         if member.id != own && !respects_restrictions(member.meta.rules()) {
-            responses.push((member.id, Err(EARLIER_RELEASE.to_owned())));
+            responses.push((member.id, Err(QueryError::Failed(EARLIER_RELEASE.to_owned()))));
         } else {
             queries.insert(member.id, Query::FixFirewall);
         }
@@ -46,7 +46,8 @@ pub(crate) async fn fix(
 
     let mut fixes = BTreeMap::new();
     for (id, response) in responses.into_iter().chain(answered) {
-        let fix = response.unwrap_or_else(|reason| FirewallFix { error: Some(reason), ..FirewallFix::default() });
+        let fix =
+            response.unwrap_or_else(|reason| FirewallFix { error: Some(reason.to_string()), ..FirewallFix::default() });
         fixes.insert(lookup::node_name(&views, &id), fix);
     }
     Ok(Json(fixes))

@@ -72,7 +72,7 @@ pub(crate) async fn list(
                 cursor.positions.insert(short_id(&id), found.end);
                 merge(&mut all, found, &name, filter.limit);
             }
-            Err(reason) => drop(all.unanswered.insert(name, reason)),
+            Err(reason) => drop(all.unanswered.insert(name, reason.to_string())),
         }
     }
 

@@ -10,7 +10,7 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, TaskId};
 use shoal_engine::monitoring::containers::LISTED_MAX;
-use shoal_engine::monitoring::queries::Query;
+use shoal_engine::monitoring::queries::{Query, QueryError};
 use shoal_operations::access::Permissions;
 use shoal_operations::monitoring::MonitoringAccess;
 
@@ -51,7 +51,7 @@ pub(crate) async fn list(
     for (id, response) in responses {
         match response {
             Ok(usage) => drop(resources.nodes.insert(id.to_string(), usage)),
-            Err(reason) => drop(resources.unanswered.insert(lookup::node_name(&views, &id), reason)),
+            Err(reason) => drop(resources.unanswered.insert(lookup::node_name(&views, &id), reason.to_string())),
         }
     }
     Ok(Json(resources))
@@ -69,7 +69,7 @@ pub(crate) async fn containers(
     let mut queries = BTreeMap::new();
     for member in views.listed().filter(|member| only.is_none_or(|only| only.id == member.id)) {
         if member.meta.rules() < Rules::V16 {
-            found.unanswered.insert(member.meta.name.to_string(), "it runs an earlier release".to_owned());
+            found.unanswered.insert(member.meta.name.to_string(), QueryError::EarlierRelease.to_string());
         } else if !views.removed.contains_key(&member.id) {
             queries.insert(member.id, Query::Containers);
         }
@@ -88,7 +88,7 @@ pub(crate) async fn containers(
                 }
                 found.nodes.insert(id.to_string(), listed);
             }
-            Err(reason) => drop(found.unanswered.insert(lookup::node_name(&views, &id), reason)),
+            Err(reason) => drop(found.unanswered.insert(lookup::node_name(&views, &id), reason.to_string())),
         }
     }
     Ok(Json(found))

@@ -49,7 +49,7 @@ pub async fn run(log: Arc<AuditLog>, queries: Queries) {
         for (manager, result) in results {
             match result {
                 Ok(stored) => drop(copied.insert(manager, stored)),
-                Err(reason) => tracing::debug!(%manager, reason, "cannot copy the audit log"),
+                Err(reason) => tracing::debug!(%manager, %reason, "cannot copy the audit log"),
             }
         }
     }
@@ -73,7 +73,7 @@ async fn push(
     manager: NodeId,
     known: Option<u64>,
     last: u64,
-) -> Result<u64, String> {
+) -> anyhow::Result<u64> {
     let mut stored = match known {
         Some(stored) => stored,
         None if last == 0 => 0,
@@ -84,8 +84,8 @@ async fn push(
     }
 
     let log = Arc::clone(log);
-    let read = spawn_blocking(move || log.lines_after(stored)).await.map_err(|error| error.to_string())?;
-    for batch in read.map_err(|error| error.to_string())?.chunks(BATCH_LINES_MAX) {
+    let read = spawn_blocking(move || log.lines_after(stored)).await??;
+    for batch in read.chunks(BATCH_LINES_MAX) {
         let after = stored;
         stored = queries.ask(manager, &Query::CopyAudit { after, lines: batch.to_vec() }).await?;
         if stored < after {

@@ -81,7 +81,7 @@ fn parse(
     is_global: bool,
 ) -> Result<VolumeTemplate, String> {
     let mut parts: Vec<Part> = Vec::new();
-    for piece in template::parse(text)? {
+    for piece in template::parse(text).map_err(|error| error.to_string())? {
         let part = match piece {
             Piece::Text(text) => Part::Text(text.to_owned()),
             Piece::Field(TemplateField::ServiceName) => Part::Text(service.to_string()),
