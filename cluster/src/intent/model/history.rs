@@ -48,7 +48,7 @@ impl Service {
     }
 
     /// Returns the last spec that was written with a revision, if the service still has it.
-    pub(crate) fn spec_of(&self, revision: u64) -> Option<&ServiceSpec> {
+    pub fn spec_of(&self, revision: u64) -> Option<&ServiceSpec> {
         if self.revision == revision {
             return Some(&self.spec);
         }

@@ -84,6 +84,10 @@ mod tests {
     use super::*;
     use crate::testing::cluster::views;
 
+    fn exit(code: i32) -> Exit {
+        Exit { code, signal: None, oom: false, was_host_full: false, error: None, finished_at_ms: 2, started_at_ms: 1 }
+    }
+
     #[test]
     fn only_a_success_that_its_job_no_longer_needs_is_history() {
         let mut views = views();
@@ -99,15 +103,6 @@ mod tests {
             resources: Default::default(),
             origin: None,
             spec: web.spec.task.clone(),
-        };
-        let exit = |code| Exit {
-            code,
-            signal: None,
-            oom: false,
-            was_host_full: false,
-            error: None,
-            finished_at_ms: 2,
-            started_at_ms: 1,
         };
         let earlier = web.revision - 1;
         assert_eq!(past_completion(&views, &order(1, earlier), &exit(0)), None, "the service is not a job");
@@ -125,15 +120,6 @@ mod tests {
 
     #[test]
     fn outcome_is_inferred_from_the_exit() {
-        let exit = |code| Exit {
-            code,
-            signal: None,
-            oom: false,
-            was_host_full: false,
-            error: None,
-            finished_at_ms: 2,
-            started_at_ms: 1,
-        };
         let lost = Exit { signal: Some(9), error: Some("no status".to_owned()), started_at_ms: 0, ..exit(137) };
 
         for (exit, is_acknowledged, state, error) in [

@@ -281,23 +281,12 @@ impl Catalog {
         Ok(newest)
     }
 
-    pub(super) fn with_id<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a Backup> {
-        self.backups().filter(move |backup| backup.archive.starts_with(prefix) || backup.first_id.starts_with(prefix))
-    }
-
     pub(super) fn with_token(&self, token: &str) -> Option<&Backup> {
         self.backups().find(|backup| backup.mark().token == token)
     }
 
     pub(super) fn find(&self, prefix: &str) -> anyhow::Result<&Backup> {
-        let mut matches = self.with_id(prefix);
-        let Some(found) = matches.next() else {
-            let missing = format!("there is no complete backup with the ID {prefix:?}");
-            self.check_complete().context(missing.clone())?;
-            bail!("{missing}: run `shoal backup snapshots` to list them");
-        };
-        ensure!(matches.next().is_none(), "the IDs of several backups start with {prefix:?}: use more characters");
-        Ok(found)
+        find_among(&[(0, self)], prefix).map(|(_, backup)| backup)
     }
 
     /// Returns a backup which shows that the volume has moved on, although its previous node may not know that.
@@ -322,6 +311,23 @@ impl Catalog {
             snapshot.paths == [ARCHIVE] && snapshot.original.is_none() && snapshot.tag("token") == Some(&mark.token)
         })
     }
+}
+
+/// Finds a backup by a prefix of its ID, and returns it with the number of its catalog. Several catalogs can have
+/// backups of one capture.
+pub(super) fn find_among<'a>(catalogs: &[(usize, &'a Catalog)], prefix: &str) -> anyhow::Result<(usize, &'a Backup)> {
+    let all = catalogs.iter().flat_map(|&(index, catalog)| catalog.backups().map(move |backup| (index, backup)));
+    let mut matches =
+        all.filter(|(_, backup)| backup.archive.starts_with(prefix) || backup.first_id.starts_with(prefix));
+
+    let Some((index, first)) = matches.next() else {
+        let missing = format!("there is no complete backup with the ID {prefix:?}");
+        catalogs.iter().try_for_each(|(_, catalog)| catalog.check_complete()).context(missing.clone())?;
+        bail!("{missing}: run `shoal backup snapshots` to list them");
+    };
+    let is_unique = matches.all(|(_, other)| other.mark().token == first.mark().token);
+    ensure!(is_unique, "the IDs of several backups start with {prefix:?}: use more characters");
+    Ok((index, first))
 }
 
 /// Finds the archive of each manifest. restic changes the ID of a snapshot when it copies, tags or repairs it. The

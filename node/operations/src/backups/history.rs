@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use futures::future::join_all;
 use shoal_api::backups::subject;
 use shoal_cluster::ObjectId;
@@ -10,7 +10,7 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_engine::volumes::Marks;
 
 use super::BackupAccess;
-use super::catalog::{Backup, Catalog};
+use super::catalog::{Backup, Catalog, find_among};
 use super::groups::Groups;
 use super::inspect::NoRepository;
 use super::lineage::{Descent, descent};
@@ -130,23 +130,8 @@ impl History {
 
     /// Finds a backup by a prefix of its ID, in one target or in all.
     pub(super) fn find(&self, prefix: &str, target: Option<&str>) -> anyhow::Result<Found> {
-        let mut matches: Vec<Found> = Vec::new();
-        for (index, opened) in self.targets_named(target) {
-            matches.extend(opened.catalog.with_id(prefix).map(|backup| Found { index, backup: backup.clone() }));
-        }
-
-        let Some(first) = matches.first() else {
-            let missing = format!("there is no complete backup with the ID {prefix:?}");
-            for (_, opened) in self.targets_named(target) {
-                opened.catalog.check_complete().context(missing.clone())?;
-            }
-            bail!("{missing}: run `shoal backup snapshots` to list them");
-        };
-        ensure!(
-            matches.iter().all(|other| other.token() == first.token()),
-            "the IDs of several backups start with {prefix:?}: use more characters"
-        );
-        Ok(first.clone())
+        let catalogs = Vec::from_iter(self.targets_named(target).map(|(index, opened)| (index, &opened.catalog)));
+        find_among(&catalogs, prefix).map(|(index, backup)| Found { index, backup: backup.clone() })
     }
 
     /// Finds the backup of a capture, in one target or in all.

@@ -90,7 +90,8 @@ fn outdated_secrets(views: &Views, service: &Service) -> Option<Problem> {
         }
 
         // Tasks that reload their files have one revision for all contents, and follow the wanted spec.
-        let spec = if task.report.revision == revision { Some(wanted) } else { spec_of(service, task.report.revision) };
+        let own = service.spec_of(task.report.revision).map(|spec| &spec.task);
+        let spec = if task.report.revision == revision { Some(wanted) } else { own };
         let replaced = spec.map(|spec| replaced_secrets(views, spec)).unwrap_or_default();
         count += usize::from(!replaced.is_empty());
         secrets.extend(replaced);
@@ -125,13 +126,6 @@ fn is_progressing(views: &Views, service: &Service) -> bool {
         Phase::Starting | Phase::Promoted | Phase::Rejected(_) => false,
     });
     views.verdict(&service.id).is_open() && !needs_operator
-}
-
-fn spec_of(service: &Service, revision: u64) -> Option<&TaskSpec> {
-    if service.revision == revision {
-        return Some(&service.spec.task);
-    }
-    service.history.iter().find(|kept| kept.revision == revision).map(|kept| &kept.spec.task)
 }
 
 fn replaced_secrets<'a>(views: &Views, task: &'a TaskSpec) -> BTreeSet<&'a ObjectName> {
