@@ -60,8 +60,7 @@ impl RemovedWriters {
             return self.began.is_some_and(|began| now.mono.since(began) < UNKNOWN);
         };
 
-        let earlier = removed.history.iter().find(|kept| kept.revision == task.revision);
-        let written = earlier.map_or(&removed.spec, |kept| &kept.spec).task.written_storage();
+        let written = removed.spec_of(task.revision).unwrap_or(&removed.spec).task.written_storage();
         spec.written_storage().iter().any(|storage| written.contains(storage))
     }
 }

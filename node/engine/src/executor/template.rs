@@ -165,10 +165,7 @@ pub(super) fn task_name(order: &TaskOrder, context: Context<'_>) -> String {
 
 /// Returns the host name of a task on any node, or `None` if the task has the default host name.
 pub fn hostname(views: &Views, service: &Service, task: &TaskView) -> Option<String> {
-    let earlier = service.history.iter().map(|kept| (kept.revision, &kept.spec));
-    let mut revisions = [(service.revision, &service.spec)].into_iter().chain(earlier);
-    let spec =
-        revisions.find(|(revision, _)| *revision == task.report.revision).map_or(&service.spec, |(_, spec)| spec);
+    let spec = service.spec_of(task.report.revision).unwrap_or(&service.spec);
     let template = spec.task.hostname.as_ref()?;
 
     let values = Values::on_any_node(views, service, task)?;

@@ -23,8 +23,7 @@ pub fn live_tasks<'a>(views: &'a Views, name: &VolumeName) -> Vec<&'a TaskView> 
     let may_mount = |task: &&TaskView| {
         let report = &task.report;
         let Some(service) = views.service(&report.service) else { return true };
-        let earlier = service.history.iter().find(|kept| kept.revision == report.revision);
-        let spec = earlier.map_or(&service.spec, |kept| &kept.spec);
+        let spec = service.spec_of(report.revision).unwrap_or(&service.spec);
         spec.task.container.volumes_of_slot(report.slot).any(|mounted| mounted == *name)
     };
     views.tasks.iter().filter(|task| task.reachable && !task.report.state.is_final()).filter(may_mount).collect()

@@ -20,8 +20,7 @@ pub fn id() -> ObjectId {
 impl Service {
     /// Returns `true` if the tasks of a revision use the host network. An unknown revision counts as the newest.
     pub fn is_on_host_network(&self, revision: u64) -> bool {
-        let earlier = self.history.iter().find(|kept| kept.revision == revision);
-        earlier.map_or(&self.spec, |kept| &kept.spec).task.container.host_network
+        self.spec_of(revision).unwrap_or(&self.spec).task.container.host_network
     }
 }
 
