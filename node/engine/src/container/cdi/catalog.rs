@@ -6,6 +6,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::{Context, anyhow, ensure};
 use serde::Deserialize;
 use shoal_api::devices::{DeviceRequest, Selection};
 use shoal_cluster::intent::model::service::devices::{ALL, DeviceName, GPU, is_gpu, vendor_of};
@@ -193,30 +194,26 @@ fn spec_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-fn read_file(path: &Path) -> Result<Vec<(DeviceName, Entry)>, String> {
+fn read_file(path: &Path) -> anyhow::Result<Vec<(DeviceName, Entry)>> {
     let mut text = String::new();
-    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text));
-    if read.map_err(|error| error.to_string())? as u64 > FILE_BYTES_MAX {
-        return Err(format!("it is larger than {} KiB", FILE_BYTES_MAX >> 10));
-    }
+    let bytes = File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?;
+    ensure!(bytes as u64 <= FILE_BYTES_MAX, "it is larger than {} KiB", FILE_BYTES_MAX >> 10);
 
-    let parsed: Result<SpecFile, String> = if path.extension().is_some_and(|extension| extension == "json") {
+    let parsed = if path.extension().is_some_and(|extension| extension == "json") {
         serde_json::from_str(&text).map_err(|error| error.to_string())
     } else {
         serde_saphyr::from_str(&text).map_err(|error| error.to_string())
     };
     // The further lines of a YAML error quote the file.
-    let file = parsed.map_err(|error| format!("{:.300}", error.lines().next().unwrap_or_default()))?;
-    if file.devices.len() > DEVICES_MAX {
-        return Err(format!("it has more than {DEVICES_MAX} devices"));
-    }
+    let file: SpecFile = parsed.map_err(|error| anyhow!("{:.300}", error.lines().next().unwrap_or_default()))?;
+    ensure!(file.devices.len() <= DEVICES_MAX, "it has more than {DEVICES_MAX} devices");
 
     let common = Arc::new(file.container_edits);
     let mut devices = Vec::new();
     for device in file.devices {
         let text = format!("{}={}", file.kind, device.name);
         let name = DeviceName::parse(&text).filter(|name| name.kind != GPU);
-        let name = name.ok_or_else(|| format!("{text:.200} is not a valid VENDOR/CLASS=NAME"))?;
+        let name = name.with_context(|| format!("{text:.200} is not a valid VENDOR/CLASS=NAME"))?;
         devices.push((name, Entry { own: device.container_edits, common: Arc::clone(&common) }));
     }
     Ok(devices)
