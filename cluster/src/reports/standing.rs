@@ -69,8 +69,7 @@ impl Reports {
 
     pub(crate) fn report_clock(&mut self, has_wrong_clock: bool) {
         if has_wrong_clock != self.has_wrong_clock(&self.own) {
-            let reported = self.own().failover.clone().unwrap_or_default();
-            self.report_failover(&Failover { has_wrong_clock, ..reported });
+            self.report_failover(|reported| Failover { has_wrong_clock, ..reported });
         }
     }
 
@@ -79,29 +78,27 @@ impl Reports {
     }
 
     pub(crate) fn report_flapping(&mut self, flapping: BTreeSet<NodeId>) {
-        let reported = self.own().failover.clone().unwrap_or_default();
-        self.report_failover(&Failover { flapping, ..reported });
+        self.report_failover(|reported| Failover { flapping, ..reported });
     }
 
     pub(crate) fn report_standing(&mut self, standing: Standing) {
-        let reported = self.own().failover.clone().unwrap_or_default();
-        self.report_failover(&Failover { standing, ..reported });
+        self.report_failover(|reported| Failover { standing, ..reported });
     }
 
     pub(super) fn report_waiting(&mut self, services: &BTreeSet<ServiceId>) {
         let waiting = services.iter().take(WAITING_MAX).copied().collect();
-        let reported = self.own().failover.clone().unwrap_or_default();
-        self.report_failover(&Failover { waiting, ..reported });
+        self.report_failover(|reported| Failover { waiting, ..reported });
     }
 
-    fn report_failover(&mut self, failover: &Failover) {
+    fn report_failover(&mut self, change: impl FnOnce(Failover) -> Failover) {
         let own = self.own();
-        let effect = if *failover == Failover::default() {
+        let failover = change(own.failover.clone().unwrap_or_default());
+        let effect = if failover == Failover::default() {
             own.withdraw(&ItemKey::Failover)
-        } else if own.failover.as_ref() == Some(failover) {
+        } else if own.failover.as_ref() == Some(&failover) {
             None
         } else {
-            Some(own.put(&Item::make(0, &ItemKey::Failover, Some(extension::encode(failover)))))
+            Some(own.put(&Item::make(0, &ItemKey::Failover, Some(extension::encode(&failover)))))
         };
 
         if let Some(effect) = effect {

@@ -224,8 +224,7 @@ fn together_with(views: &Views, name: &VolumeName) -> BTreeSet<VolumeName> {
     let mut group = BTreeSet::from([name.clone()]);
     let mut pending = vec![name.clone()];
     while let Some(next) = pending.pop() {
-        let specs = views.specs_in_use();
-        for spec in specs.filter(|spec| !spec.mode.is_global() && spec.mounts_volume(&next)) {
+        for spec in views.specs_in_use().filter(|spec| !spec.mode.is_global() && spec.mounts_volume(&next)) {
             pending.extend(spec.volumes_with(&next).into_iter().filter(|other| group.insert(other.clone())));
         }
     }

@@ -160,8 +160,7 @@ fn parse(name: &str) -> Result<VolumeName, ApiError> {
 /// node's live tasks, which may run an older spec.
 async fn used(node: &VolumeAccess) -> Result<BTreeSet<VolumeName>, ApiError> {
     let views = node.cluster.views();
-    let specs = views.specs_in_use();
-    let mut used: BTreeSet<VolumeName> = specs.flat_map(|spec| spec.volumes()).collect();
+    let mut used: BTreeSet<VolumeName> = views.specs_in_use().flat_map(|spec| spec.volumes()).collect();
     used.retain(|name| !is_namesake(node, name));
     used.extend(node.volumes.references.volumes());
 

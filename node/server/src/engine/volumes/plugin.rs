@@ -114,8 +114,7 @@ pub(super) async fn remove(
         return Err(elsewhere(&views, name, holder));
     }
 
-    let mut specs = views.specs_in_use();
-    let is_used = specs.any(|spec| spec.mounts_volume(name)) || node.volumes.plugins.is_in_use(name);
+    let is_used = views.specs_in_use().any(|spec| spec.mounts_volume(name)) || node.volumes.plugins.is_in_use(name);
     if is_used && other.is_none() {
         return Err(ApiError::Conflict(format!("remove {name}: volume is in use by a service or a running container")));
     }

@@ -242,8 +242,7 @@ fn may_prune(views: &Views, own: NodeId, volume: &Volume) -> bool {
         Some(holder) => *holder != own && !volume.about.is_local,
         None => volume.about.labels.contains_key(COPY_OF_LABEL),
     };
-    let mut specs = views.specs_in_use();
-    !is_copy && !has_options && !specs.any(|spec| spec.may_mount_volume(name))
+    !is_copy && !has_options && !views.specs_in_use().any(|spec| spec.may_mount_volume(name))
 }
 
 #[cfg(test)]
