@@ -55,7 +55,7 @@ impl<'a, 'b> Loader<'a, 'b> {
         let mut merged = Value::Object(Map::new());
         for text in texts {
             let file = self.parse(text, scope)?;
-            merge(&mut merged, self.resolve(file, scope)?, "");
+            merge(&mut merged, self.resolve(file, scope)?, "", &mut self.warnings);
         }
         tags::remove_marks(&mut merged);
         Ok(merged)
@@ -71,6 +71,7 @@ impl<'a, 'b> Loader<'a, 'b> {
         self.warnings.extend(variables.warnings());
 
         tags::mark(text, &mut file);
+        paths::fill_variables(&mut file, scope.variables);
         if scope.depth > 0 {
             paths::rebase(&mut file, scope.folder);
         }
@@ -83,13 +84,13 @@ impl<'a, 'b> Loader<'a, 'b> {
         if let Some(include) = Located::root(&file).get("include") {
             // As in Compose, the first of two included files wins.
             for at in include.items()?.iter().rev() {
-                merge(&mut merged, self.include(at, scope)?, "");
+                merge(&mut merged, self.include(at, scope)?, "", &mut self.warnings);
             }
         }
         if let Some(sections) = file.as_object_mut() {
             sections.remove("include");
         }
-        merge(&mut merged, file, "");
+        merge(&mut merged, file, "", &mut self.warnings);
 
         let mut extended = Vec::new();
         if let Some(services) = Located::root(&merged).get("services") {
@@ -133,7 +134,7 @@ impl<'a, 'b> Loader<'a, 'b> {
         let mut merged = Value::Object(Map::new());
         for path in &files {
             let file = self.read_file(path, at, scope)?;
-            merge(&mut merged, self.resolve(file, scope).map_err(|error| error.in_file(path))?, "");
+            merge(&mut merged, self.resolve(file, scope).map_err(|error| error.in_file(path))?, "", &mut self.warnings);
         }
         paths::finish_included(&mut merged, &folder, &variables);
         Ok(merged)
@@ -171,7 +172,7 @@ impl<'a, 'b> Loader<'a, 'b> {
             let base = services.get(&name).ok_or_else(missing)?;
             self.extend(services, &base, scope.enter(scope.folder, &extends)?)?
         };
-        merge(&mut service, own, "");
+        merge(&mut service, own, "", &mut self.warnings);
         Ok(service)
     }
 

@@ -18,20 +18,24 @@ const LISTS: [&str; 4] = ["env_file", "dns", "dns_search", "tmpfs"];
 /// The keys whose lists form one command, and are therefore replaced instead of concatenated.
 const COMMANDS: [&str; 3] = ["command", "entrypoint", "test"];
 
-/// Merges `over` into `under`. Both are values of `key`. A key without a value leaves `under` unchanged.
-pub(super) fn merge(under: &mut Value, over: Value, key: &str) {
+/// Merges `over` into `under`. Both are values of `key`. A key without a value removes only a command.
+pub(super) fn merge(under: &mut Value, over: Value, key: &str, warnings: &mut Vec<String>) {
     *under = match (long_form(under.take(), key), long_form(over, key)) {
+        (Value::String(_) | Value::Array(_), Value::Null) if matches!(key, "command" | "entrypoint") => Value::Null,
         (lower, Value::Null) => lower,
         (Value::Object(mut lower), Value::Object(over)) => {
             for replaced in over.get(tags::REPLACED).and_then(Value::as_array).into_iter().flatten() {
                 lower.retain(|key, _| replaced != key);
             }
-            for (key, value) in over {
-                match lower.get_mut(&key) {
-                    Some(present) => merge(present, value, &key),
-                    None => {
-                        lower.insert(key, value);
-                    }
+            for (name, value) in over {
+                let present = lower.entry(name.as_str()).or_insert(Value::Null);
+                if present.is_null() {
+                    *present = value;
+                } else if value.is_null() && matches!(key, "environment" | "args") {
+                    // Compose would unset the variable, but `docker stack` keeps it.
+                    warnings.push(format!("the variable {name} is not set, so `{key}` keeps its earlier value"));
+                } else {
+                    merge(present, value, &name, warnings);
                 }
             }
             Value::Object(lower)

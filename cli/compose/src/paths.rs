@@ -1,4 +1,4 @@
-//! Adapts a file from another directory, so that it means the same when it is read as a part of the first file.
+//! Resolves the paths and variables of a file, so that it means the same after it has been merged with other files.
 
 use std::path::Path;
 
@@ -38,8 +38,8 @@ pub(super) fn rebase(file: &mut Value, folder: &Path) {
     }
 }
 
-/// Fills in the defaults that depend on the directory and the variables of an included file.
-pub(super) fn finish_included(file: &mut Value, folder: &Path, variables: &dyn Fn(&str) -> Option<String>) {
+/// Looks up the names without a value in `environment` and `args`, so that their values override earlier files.
+pub(super) fn fill_variables(file: &mut Value, variables: &dyn Fn(&str) -> Option<String>) {
     let fill = |owner: &mut Value, key: &str| {
         let Some(pairs) = owner.get_mut(key) else { return };
         *pairs = long_form(pairs.take(), key);
@@ -48,6 +48,16 @@ pub(super) fn finish_included(file: &mut Value, folder: &Path, variables: &dyn F
         }
     };
 
+    for service in objects(file, "services") {
+        fill(service, "environment");
+        for build in items(service, "build") {
+            fill(build, "args");
+        }
+    }
+}
+
+/// Fills in the defaults that depend on the directory and the variables of an included file.
+pub(super) fn finish_included(file: &mut Value, folder: &Path, variables: &dyn Fn(&str) -> Option<String>) {
     for section in ["secrets", "configs"] {
         for object in objects(file, section).filter_map(Value::as_object_mut) {
             if let Some(content) = object.get("environment").and_then(Value::as_str).and_then(variables) {
@@ -57,9 +67,7 @@ pub(super) fn finish_included(file: &mut Value, folder: &Path, variables: &dyn F
         }
     }
     for service in objects(file, "services") {
-        fill(service, "environment");
         for build in items(service, "build") {
-            fill(build, "args");
             if let Some(keys) = build.as_object_mut() {
                 keys.entry("context").or_insert_with(|| json!(folder.display().to_string()));
             }

@@ -166,3 +166,29 @@ fn included_secret_reads_the_variables_of_its_directory() {
     let stack = project(&[("compose.yaml", "include: [db/db.yaml]"), ("db/db.yaml", included), ("db/.env", "KEY=k")]);
     assert_eq!(stack.unwrap().secrets[0].data, Some(b"k".to_vec()));
 }
+
+/// Merges two definitions of the service `web`.
+fn overridden(base: &str, over: &str) -> Stack {
+    let objects = "{ dev: { external: true }, prod: { external: true } }";
+    let base = format!("services: {{ web: {{ image: a, {base} }} }}\nconfigs: {objects}\nsecrets: {objects}");
+    let over = format!("services: {{ web: {{ {over} }} }}");
+    read(&[base, over], &ReadContext { build: true, ..context(&files) }).unwrap()
+}
+
+#[test]
+fn name_without_a_value_overrides_if_it_is_set() {
+    let stack = overridden(
+        "environment: [TAG=dev, UNSET=dev], build: { context: app, args: [TAG=dev] }",
+        "environment: [TAG, UNSET], build: { args: { TAG: null } }",
+    );
+    assert_eq!(container(&stack.services[0]).env.unwrap(), ["TAG=v2", "UNSET=dev"]);
+    assert_eq!(stack.builds["a"].args["TAG"], "v2");
+    assert_eq!(stack.warnings, ["the variable UNSET is not set, so `environment` keeps its earlier value"]);
+}
+
+#[test]
+fn null_removes_a_command() {
+    let stack = overridden("command: [a], entrypoint: b", "command: null, entrypoint: null");
+    let container = container(&stack.services[0]);
+    assert_eq!((container.args, container.command), (None, None));
+}
