@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use serde_json::{Map, Value};
 
@@ -82,9 +82,10 @@ impl<'a, 'b> Loader<'a, 'b> {
     fn resolve(&mut self, mut file: Value, scope: Scope<'_>) -> Result<Value, ComposeError> {
         let mut merged = Value::Object(Map::new());
         if let Some(include) = Located::root(&file).get("include") {
-            // As in Compose, the first of two included files wins.
-            for at in include.items()?.iter().rev() {
-                merge(&mut merged, self.include(at, scope)?, "", &mut self.warnings);
+            for at in include.items()? {
+                let included = self.include(&at, scope)?;
+                check_conflicts(&merged, &included, &at)?;
+                merge(&mut merged, included, "", &mut self.warnings);
             }
         }
         if let Some(sections) = file.as_object_mut() {
@@ -221,6 +222,31 @@ impl<'a, 'b> Loader<'a, 'b> {
     }
 }
 
+/// Fails if two included files define an object differently. Merging them would join two unrelated objects.
+fn check_conflicts(earlier: &Value, included: &Value, at: &Located<'_>) -> Result<(), ComposeError> {
+    for section in ["services", "networks", "volumes", "secrets", "configs"] {
+        for (name, own) in included[section].as_object().into_iter().flatten() {
+            let other = &earlier[section][name];
+            if own.is_object() && other.is_object() && own != other {
+                return Err(invalid(
+                    at,
+                    format!("an earlier include defines {section}.{name} differently: rename one"),
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the directory of a file with `..` resolved, so that a file that is included twice has the same paths.
 fn parent(file: &Path) -> PathBuf {
-    file.parent().unwrap_or(file).to_owned()
+    let mut folder = PathBuf::new();
+    for part in file.parent().unwrap_or(file).components() {
+        if part == Component::ParentDir && folder.file_name().is_some() {
+            folder.pop();
+        } else {
+            folder.push(part);
+        }
+    }
+    folder
 }

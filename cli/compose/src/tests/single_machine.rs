@@ -192,3 +192,19 @@ fn null_removes_a_command() {
     let container = container(&stack.services[0]);
     assert_eq!((container.args, container.command), (None, None));
 }
+
+#[test]
+fn included_files_must_agree() {
+    let with = |second: &str| {
+        project(&[
+            ("compose.yaml", "include: [a/a.yml, b/b.yml]"),
+            ("a/a.yml", "include: [../db/db.yml]"),
+            ("b/b.yml", second),
+            ("db/db.yml", "services: { db: { image: i, volumes: ['./x:/x'] } }"),
+        ])
+    };
+    assert_eq!(with("include: [../db/db.yml]").unwrap().services.len(), 1);
+
+    let error = with("services: { db: { image: other } }").unwrap_err().to_string();
+    assert!(error.starts_with("include[1]: an earlier include defines services.db differently"), "{error}");
+}
