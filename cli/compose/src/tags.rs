@@ -2,70 +2,97 @@
 //!
 //! The tree has no place for tags, so a map lists its tagged keys under [`REPLACED`] until all files are merged.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value, json};
 use serde_saphyr::granit_parser::{Event, Parser};
 
 pub(super) const REPLACED: &str = "x-shoal-replaced";
 
-/// A map or a list that the parser has entered.
-enum Parent {
-    /// A map, with the key whose value is being read.
-    Map(Option<String>),
-    List,
+/// The tags of a YAML node, with aliases and merge keys resolved.
+#[derive(Clone, Default)]
+struct Node {
+    tag: String,
+    /// The text of a scalar.
+    text: String,
+    /// The entries of a map. A list has the entries of its items, which `<<: [*a, *b]` needs.
+    entries: BTreeMap<String, Node>,
 }
 
-/// Lists the tagged keys of `text` in its tree, and removes those with `!reset`.
+impl Node {
+    fn inherit(&mut self, other: Self) {
+        for (key, value) in other.entries {
+            self.entries.entry(key).or_insert(value);
+        }
+    }
+}
+
+/// Lists the tagged keys of `text` in its tree, and removes those with `!reset`. Parsing the tree has already limited
+/// the depth of the text and the size of its aliases.
 pub(super) fn mark(text: &str, file: &mut Value) {
-    let mut parents = Vec::new();
-    for (event, _) in Parser::new_from_str(text).map_while(Result::ok) {
-        if let Event::Scalar(.., Some(tag)) | Event::SequenceStart(.., Some(tag)) | Event::MappingStart(.., Some(tag)) =
-            &event
-            && matches!(tag.suffix(), "reset" | "override")
-        {
-            mark_key(file, &parents, tag.suffix() == "reset");
-        }
-
-        let scalar = match event {
-            Event::MappingStart(..) => {
-                parents.push(Parent::Map(None));
-                continue;
-            }
-            Event::SequenceStart(..) => {
-                parents.push(Parent::List);
-                continue;
-            }
-            Event::MappingEnd | Event::SequenceEnd => {
-                parents.pop();
-                String::new()
-            }
-            Event::Scalar(text, ..) => text.into_owned(),
-            Event::Alias(_) => String::new(),
-            Event::DocumentEnd => return,
-            _ => continue,
-        };
-
-        // A node has ended. In a map, keys and values alternate.
-        if let Some(Parent::Map(key)) = parents.last_mut() {
-            *key = if key.is_none() { Some(scalar) } else { None };
-        }
+    let mut events = Parser::new_from_str(text).map_while(Result::ok).map(|(event, _)| event);
+    if let Some(root) = read(&mut events, &mut BTreeMap::new()) {
+        mark_keys(&root, file);
     }
 }
 
-/// Returns `None` if the tag is not on the value of a key that can be merged.
-fn mark_key(file: &mut Value, parents: &[Parent], is_reset: bool) -> Option<()> {
-    let (Parent::Map(Some(key)), outer) = parents.split_last()? else { return None };
-    let mut owner = file;
-    for parent in outer {
-        let Parent::Map(Some(name)) = parent else { return None };
-        owner = owner.get_mut(name)?;
+/// Reads the next node. Returns `None` at the end of a map or a list.
+fn read<'a>(events: &mut impl Iterator<Item = Event<'a>>, anchors: &mut BTreeMap<usize, Node>) -> Option<Node> {
+    let mut node = Node::default();
+    let (anchor, tag) = loop {
+        match events.next()? {
+            Event::Alias(anchor) => return Some(anchors.get(&anchor).cloned().unwrap_or_default()),
+            Event::Scalar(text, _, anchor, tag) => {
+                node.text = text.into_owned();
+                break (anchor, tag);
+            }
+            Event::SequenceStart(_, anchor, tag) => {
+                while let Some(item) = read(events, anchors) {
+                    node.inherit(item);
+                }
+                break (anchor, tag);
+            }
+            Event::MappingStart(_, anchor, tag) => {
+                while let Some(key) = read(events, anchors) {
+                    let value = read(events, anchors)?;
+                    if key.text == "<<" {
+                        node.inherit(value);
+                    } else {
+                        node.entries.insert(key.text, value);
+                    }
+                }
+                break (anchor, tag);
+            }
+            Event::SequenceEnd | Event::MappingEnd => return None,
+            _ => {}
+        }
+    };
+
+    node.tag = tag.map(|tag| tag.suffix().to_owned()).unwrap_or_default();
+    // The parser numbers the anchors from 1.
+    if anchor != 0 {
+        anchors.insert(anchor, node.clone());
+    }
+    Some(node)
+}
+
+fn mark_keys(node: &Node, tree: &mut Value) {
+    let Some(map) = tree.as_object_mut() else { return };
+    let mut replaced = Vec::new();
+    for (key, child) in &node.entries {
+        if matches!(child.tag.as_str(), "reset" | "override") {
+            replaced.push(key);
+        }
+        if child.tag == "reset" {
+            map.remove(key);
+        } else if let Some(value) = map.get_mut(key) {
+            mark_keys(child, value);
+        }
     }
 
-    let owner = owner.as_object_mut()?;
-    if is_reset {
-        owner.remove(key);
+    if !replaced.is_empty() {
+        map.insert(REPLACED.to_owned(), json!(replaced));
     }
-    owner.entry(REPLACED).or_insert(json!([])).as_array_mut()?.push(json!(key));
-    Some(())
 }
 
 pub(super) fn remove_marks(tree: &mut Value) {

@@ -208,3 +208,17 @@ fn included_files_must_agree() {
     let error = with("services: { db: { image: other } }").unwrap_err().to_string();
     assert!(error.starts_with("include[1]: an earlier include defines services.db differently"), "{error}");
 }
+
+#[test]
+fn tags_apply_through_aliases_and_merge_keys() {
+    let base = "services: { db: { image: i, ports: ['1:1'] } }";
+    let anchors = "x-a: &closed !override []\nx-b: &reset\n  ports: !reset []\nx-c: &other\n  user: u";
+    for (keys, count) in
+        [("ports: *closed", 0), ("<<: *reset", 0), ("<<: [*other, *reset]", 0), ("<<: *reset\n    ports: ['2:2']", 2)]
+    {
+        let over = format!("{anchors}\nservices:\n  db:\n    {keys}");
+        let service = read(&[base.to_owned(), over], &context(&files)).unwrap().services.remove(0);
+        let ports = service.endpoint_spec.and_then(|endpoint| endpoint.ports).unwrap_or_default();
+        assert_eq!(ports.len(), count, "{keys}");
+    }
+}
