@@ -23,7 +23,7 @@ pub(super) fn key(what: &str, key: &str, at: &Located<'_>, warnings: &mut Vec<St
 /// Returns `true` if a service behaves the same without a key. A link with an alias adds a name, so it matters.
 pub(super) fn is_harmless(key: &str, at: &Located<'_>) -> bool {
     match key {
-        "container_name" | "expose" | "pull_policy" | "develop" | "attach" | "annotations" => true,
+        "expose" | "pull_policy" | "develop" | "attach" | "annotations" => true,
         "links" | "external_links" => at.texts().is_ok_and(|links| links.iter().all(|link| !link.contains(':'))),
         _ => false,
     }
@@ -34,6 +34,9 @@ fn ignored(key: &str) -> Option<&'static str> {
     Some(match key {
         "build" => "pass --build to build the image",
         "links" | "external_links" => "services resolve by their names: add other names to `aliases` under `networks`",
+        "container_name" => {
+            "that name does not resolve: if other services use it, add it to `aliases` under `networks`"
+        }
         "platform" => "each node pulls missing images for its own platform",
         "network_mode" => "to use the host's network, attach the service to an external network named `host`",
         "privileged" => "tasks cannot run privileged: list the capabilities that the service needs in `cap_add`",

@@ -341,6 +341,7 @@ services:
     privileged: true
     network_mode: host
     container_name: web1
+    expose: [80]
     security_opt: [apparmor:unconfined]
     shm_size: 256m
     volumes: [{ type: bind, source: /srv, target: /srv, bind: { create_host_path: true } }]
@@ -353,6 +354,7 @@ networks:
     for (what, key) in [
         ("service web", "`privileged`"),
         ("service web", "`network_mode`"),
+        ("service web", "`container_name`"),
         ("service web", "`security_opt: apparmor:unconfined`"),
         ("service web on network front", "`ipv4_address`"),
         ("bind mount /srv", "`create_host_path`"),
@@ -364,8 +366,8 @@ networks:
     }
 
     assert!(stack.warnings[0].starts_with("the variable TYPO is not set"), "{:#?}", stack.warnings);
-    assert_eq!(stack.warnings.len(), 8, "{:#?}", stack.warnings);
-    assert!(stack.warnings[7].ends_with("ignored: `container_name`, `driver: bridge`"), "{:#?}", stack.warnings);
+    assert_eq!(stack.warnings.len(), 9, "{:#?}", stack.warnings);
+    assert!(stack.warnings[8].ends_with("ignored: `driver: bridge`, `expose`"), "{:#?}", stack.warnings);
     let mounts = container(&service(&stack, "shop_web")).mounts.unwrap();
     assert_eq!(mounts[0].tmpfs_options.clone().unwrap().size_bytes, Some(256 << 20));
 }
