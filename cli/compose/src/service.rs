@@ -65,6 +65,8 @@ pub(super) fn read(
     tree::each(at, &mut errors, |key, at| {
         match key {
             "build" if scope.context.build => build = (!at.is_null()).then_some(at),
+            "command" => draft.container.args = words(name, key, &at, scope.warnings)?,
+            "entrypoint" => draft.container.command = words(name, key, &at, scope.warnings)?,
             "deploy" => draft.deploy = deploy::read(&at)?,
             "gpus" => device_requests = devices::gpus(&at)?,
             "runtime" if at.text().is_ok_and(|runtime| runtime == NVIDIA) => has_nvidia_runtime = true,
@@ -174,8 +176,6 @@ impl Draft {
     fn process_key(&mut self, key: &str, at: &Located<'_>) -> Result<bool, ComposeError> {
         let container = &mut self.container;
         match key {
-            "command" => container.args = words(at)?,
-            "entrypoint" => container.command = words(at)?,
             "environment" => self.env = at.pairs()?,
             "user" => container.user = Some(at.text()?),
             "working_dir" => container.dir = Some(at.text()?),
@@ -238,15 +238,25 @@ fn label(container: &mut TaskSpecContainerSpec, name: &str, value: String) {
 }
 
 /// Reads a command. A list is used as it is, and a string is split into words.
-fn words(at: &Located<'_>) -> Result<Option<Vec<String>>, ComposeError> {
+fn words(
+    name: &str,
+    key: &str,
+    at: &Located<'_>,
+    warnings: &mut Vec<String>,
+) -> Result<Option<Vec<String>>, ComposeError> {
     if at.is_null() {
         return Ok(None);
     }
     if at.is_list() {
         return Ok(Some(at.texts()?));
     }
-    let text = at.text()?;
-    super::words::split(&text).map(Some).ok_or_else(|| invalid(at, "has no closing quote"))
+
+    let (words, has_comment) = super::words::split(&at.text()?).ok_or_else(|| invalid(at, "has no closing quote"))?;
+    if has_comment {
+        // Compose keeps these words, but `docker stack` drops them. They may be a password, so do not show them.
+        warnings.push(format!("service {name}: `{key}` is cut off at a word that starts with #: quote it to keep it"));
+    }
+    Ok(Some(words))
 }
 
 fn hosts(at: &Located<'_>) -> Result<Vec<String>, ComposeError> {

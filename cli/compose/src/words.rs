@@ -2,9 +2,10 @@
 //!
 //! The rules differ from a shell in one way: inside double quotes, a backslash escapes any character.
 
-/// Returns the words, or `None` if a quote is not closed or the text ends with a backslash.
-pub(super) fn split(text: &str) -> Option<Vec<String>> {
+/// Returns the words and whether a comment was skipped, or `None` if a quote or an escape is not finished.
+pub(super) fn split(text: &str) -> Option<(Vec<String>, bool)> {
     let mut words = Vec::new();
+    let mut has_comment = false;
     let mut word: Option<String> = None;
     let mut quote = None;
 
@@ -13,7 +14,7 @@ pub(super) fn split(text: &str) -> Option<Vec<String>> {
         match (quote, letter) {
             (None, ' ' | '\t' | '\r' | '\n') => words.extend(word.take()),
             (None, '#') if word.is_none() => {
-                // Skip the comment, which extends to the end of the line.
+                has_comment = true;
                 letters.find(|letter| *letter == '\n');
             }
             (None, '"' | '\'') => {
@@ -27,7 +28,7 @@ pub(super) fn split(text: &str) -> Option<Vec<String>> {
     }
 
     words.extend(word);
-    quote.is_none().then_some(words)
+    quote.is_none().then_some((words, has_comment))
 }
 
 #[cfg(test)]
@@ -37,7 +38,7 @@ mod tests {
     /// The expected words are the output of `docker stack config`.
     #[test]
     fn backslash_escapes_inside_double_quotes() {
-        let words = split(r#"a "b\ c \" \n" 'd\e' f\ g '' x#y #h i"#).unwrap();
+        let (words, _) = split(r#"a "b\ c \" \n" 'd\e' f\ g '' x#y #h i"#).unwrap();
         assert_eq!(words, ["a", "b c \" n", "d\\e", "f g", "", "x#y"]);
         assert_eq!(["\"a", "'a", "a\\"].map(split), [None, None, None]);
     }

@@ -222,3 +222,10 @@ fn tags_apply_through_aliases_and_merge_keys() {
         assert_eq!(ports.len(), count, "{keys}");
     }
 }
+
+#[test]
+fn comment_in_a_command_warns() {
+    let warnings = overridden("command: 'serve --password #k9x --safe'", "").warnings;
+    assert!(warnings.len() == 1 && warnings[0].contains("`command` is cut off"), "{warnings:?}");
+    assert!(overridden(r##"command: 'serve a#b "#k9x"'"##, "").warnings.is_empty());
+}
