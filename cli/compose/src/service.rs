@@ -96,6 +96,7 @@ pub(super) fn read(
         Ok(())
     });
 
+    clear_entrypoint(name, &mut draft.container, scope.warnings);
     for (key, at) in resources {
         errors.extend(draft.deploy.add_resource(key, &at).err());
     }
@@ -257,6 +258,17 @@ fn words(
         warnings.push(format!("service {name}: `{key}` is cut off at a word that starts with #: quote it to keep it"));
     }
     Ok(Some(words))
+}
+
+/// Applies an empty `entrypoint`. In a spec, an empty list selects the image's entrypoint, and `[""]` removes it.
+fn clear_entrypoint(name: &str, container: &mut TaskSpecContainerSpec, warnings: &mut Vec<String>) {
+    let Some(entrypoint) = container.command.as_mut().filter(|words| words.is_empty()) else { return };
+    if container.args.as_ref().is_none_or(Vec::is_empty) {
+        // `[""]` also discards the image's command, so nothing would be left to run.
+        warnings.push(format!("service {name}: the empty `entrypoint` is ignored: set `command` too"));
+    } else {
+        entrypoint.push(String::new());
+    }
 }
 
 fn hosts(at: &Located<'_>) -> Result<Vec<String>, ComposeError> {

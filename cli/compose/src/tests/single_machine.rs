@@ -229,3 +229,14 @@ fn comment_in_a_command_warns() {
     assert!(warnings.len() == 1 && warnings[0].contains("`command` is cut off"), "{warnings:?}");
     assert!(overridden(r##"command: 'serve a#b "#k9x"'"##, "").warnings.is_empty());
 }
+
+#[test]
+fn empty_entrypoint_removes_the_entrypoint_of_the_image() {
+    for keys in ["entrypoint: [], command: [a]", "entrypoint: '', command: a"] {
+        assert_eq!(with_keys(keys)["TaskTemplate"]["ContainerSpec"]["Command"], json!([""]), "{keys}");
+    }
+
+    let stack = overridden("entrypoint: []", "");
+    assert!(container(&stack.services[0]).command.unwrap().is_empty());
+    assert!(stack.warnings[0].contains("set `command` too"), "{:?}", stack.warnings);
+}
