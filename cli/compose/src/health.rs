@@ -2,7 +2,7 @@
 
 use bollard::models::HealthConfig;
 
-use super::tree::{ComposeError, Located, invalid};
+use super::tree::{ComposeError, Located};
 
 pub(super) fn read(at: &Located<'_>) -> Result<HealthConfig, ComposeError> {
     let mut health = HealthConfig::default();
@@ -28,9 +28,8 @@ pub(super) fn read(at: &Located<'_>) -> Result<HealthConfig, ComposeError> {
         health.test.get_or_insert_default().push("/".to_owned());
     }
 
-    match (disabled, &health.test) {
-        (false, _) => Ok(health),
-        (true, None) => Ok(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..HealthConfig::default() }),
-        (true, Some(_)) => Err(invalid(at, "cannot have both `test` and `disable: true`")),
+    if disabled {
+        return Ok(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..HealthConfig::default() });
     }
+    Ok(health)
 }

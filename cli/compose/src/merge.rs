@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use bollard::models::EndpointPortConfig;
 use serde_json::Value;
+use shoal_api::paths::clean;
 
 use super::tree::Located;
 use super::{devices, mounts, ports, tags};
@@ -26,6 +27,10 @@ pub(super) fn merge(under: &mut Value, over: Value, key: &str, warnings: &mut Ve
         (Value::Object(mut lower), Value::Object(over)) => {
             for replaced in over.get(tags::REPLACED).and_then(Value::as_array).into_iter().flatten() {
                 lower.retain(|key, _| replaced != key);
+            }
+            // The options of one log driver are invalid for another.
+            if key == "logging" && lower.get("driver").zip(over.get("driver")).is_some_and(|(old, new)| old != new) {
+                lower.remove("options");
             }
             for (name, value) in over {
                 let present = lower.entry(name.as_str()).or_insert(Value::Null);
@@ -78,12 +83,18 @@ fn identities(key: &str, item: &Value) -> Vec<String> {
     };
     let identities = match key {
         "ports" => ports::read(&at, &mut Vec::new()).ok().map(|ports| ports.iter().map(place).collect()),
-        "volumes" => mounts::target(&at).map(|target| vec![target]),
+        "volumes" => mounts::target(&at).map(|target| vec![clean(&target)]),
+        "tmpfs" => item.as_str().and_then(|text| text.split(':').next()).map(|target| vec![clean(target)]),
         "devices" => devices::mapping(&at).ok().map(|text| {
             let target = text.split(':').take(2).filter(|part| part.starts_with('/')).last();
             vec![target.unwrap_or(&text).to_owned()]
         }),
-        "secrets" | "configs" => item.get("source").unwrap_or(item).as_str().map(|source| vec![source.to_owned()]),
+        // `docker stack` identifies these items by their source, and Compose by their target.
+        "secrets" | "configs" => item.get("source").unwrap_or(item).as_str().map(|source| {
+            let target = item["target"].as_str().unwrap_or(source);
+            let folder = if key == "secrets" && !target.starts_with('/') { "/run/secrets" } else { "" };
+            vec![source.to_owned(), clean(&format!("{folder}/{target}"))]
+        }),
         _ => None,
     };
     identities.unwrap_or_else(|| vec![item.to_string()])

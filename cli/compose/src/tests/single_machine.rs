@@ -240,3 +240,17 @@ fn empty_entrypoint_removes_the_entrypoint_of_the_image() {
     assert!(container(&stack.services[0]).command.unwrap().is_empty());
     assert!(stack.warnings[0].contains("set `command` too"), "{:?}", stack.warnings);
 }
+
+#[test]
+fn overrides_replace_conflicting_settings() {
+    for (base, over) in [
+        ("healthcheck: { test: x }", "healthcheck: { disable: true }"),
+        ("logging: { driver: json-file, options: { max-size: 10m } }", "logging: { driver: journald }"),
+        ("configs: [{ source: dev, target: /c }]", "configs: [{ source: prod, target: /c }]"),
+        ("secrets: [dev]", "secrets: [{ source: prod, target: /run/secrets/dev }]"),
+        ("tmpfs: ['/tmp:size=1m']", "tmpfs: '/tmp:size=2m'"),
+        ("volumes: ['./a:/data/']", "volumes: ['./b:/data']"),
+    ] {
+        assert_eq!(overridden(base, over), overridden(over, ""), "{over}");
+    }
+}
