@@ -10,7 +10,7 @@ use serde_json::Value;
 use shoal_api::paths::clean;
 
 use super::tree::Located;
-use super::{devices, mounts, ports, tags};
+use super::{devices, mounts, ports, service, tags};
 
 /// The keys whose maps can also be written as lists of `NAME=value` or of names.
 const MAPS: [&str; 7] = ["environment", "labels", "sysctls", "networks", "driver_opts", "depends_on", "args"];
@@ -60,8 +60,17 @@ pub(super) fn merge(under: &mut Value, over: Value, key: &str, warnings: &mut Ve
             lower.insert("context".to_owned(), context);
             Value::Object(lower)
         }
+        (lower, over) if key == "extra_hosts" => merge_hosts(&lower, &over).unwrap_or(over),
         (_, over) => over,
     };
+}
+
+/// Merges a list and a map of hosts. The result is a list, because a name can have several addresses.
+fn merge_hosts(lower: &Value, over: &Value) -> Option<Value> {
+    let mut hosts = service::hosts(&Located::root(lower)).ok()?;
+    let over = service::hosts(&Located::root(over)).ok()?;
+    hosts.retain(|(name, _)| over.iter().all(|(other, _)| other != name));
+    Some(hosts.iter().chain(&over).map(|(name, address)| format!("{name}={address}")).collect())
 }
 
 /// Converts a value from its short syntax to the equivalent map or list.

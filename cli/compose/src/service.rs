@@ -159,7 +159,9 @@ impl Draft {
             }
             "shm_size" => container.mounts.get_or_insert_default().push(mounts::shared_memory(at.bytes()?)),
             "healthcheck" => container.health_check = Some(health::read(at)?),
-            "extra_hosts" => container.hosts = Some(hosts(at)?),
+            "extra_hosts" => {
+                container.hosts = Some(hosts(at)?.iter().map(|(name, address)| format!("{address} {name}")).collect());
+            }
             "dns" => container.dns_config.get_or_insert_default().nameservers = Some(at.texts()?),
             "dns_search" => container.dns_config.get_or_insert_default().search = Some(at.texts()?),
             "dns_opt" => container.dns_config.get_or_insert_default().options = Some(at.texts()?),
@@ -271,9 +273,12 @@ fn clear_entrypoint(name: &str, container: &mut TaskSpecContainerSpec, warnings:
     }
 }
 
-fn hosts(at: &Located<'_>) -> Result<Vec<String>, ComposeError> {
+/// Reads `extra_hosts` as pairs of a name and an address.
+pub(super) fn hosts(at: &Located<'_>) -> Result<Vec<(String, String)>, ComposeError> {
     let line = |at: &Located<'_>, name: &str, address: &str| {
-        parse_address(address).map(|address| format!("{address} {name}")).map_err(|reason| invalid(at, reason))
+        parse_address(address)
+            .map(|address| (name.to_owned(), address.to_string()))
+            .map_err(|reason| invalid(at, reason))
     };
     if !at.is_list() {
         let host = |(name, address): (String, Option<String>)| line(at, &name, &address.unwrap_or_default());

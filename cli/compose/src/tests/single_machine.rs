@@ -254,3 +254,10 @@ fn overrides_replace_conflicting_settings() {
         assert_eq!(overridden(base, over), overridden(over, ""), "{over}");
     }
 }
+
+#[test]
+fn list_and_map_of_hosts_are_merged() {
+    let base = "extra_hosts: ['a:192.0.2.1', 'a:::1', 'b=192.0.2.1']";
+    let stack = overridden(base, "extra_hosts: { b: '192.0.2.2' }");
+    assert_eq!(container(&stack.services[0]).hosts.unwrap(), ["192.0.2.1 a", "::1 a", "192.0.2.2 b"]);
+}
