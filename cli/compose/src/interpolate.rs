@@ -23,13 +23,11 @@ const VALUE_BYTES_MAX: usize = 1 << 20;
 pub(super) struct Variables<'a> {
     given: &'a dyn Fn(&str) -> Option<String>,
     unset: BTreeSet<String>,
-    /// Whether a `$` before anything but a name is a literal dollar sign instead of an error.
-    is_lenient: bool,
 }
 
 impl<'a> Variables<'a> {
     pub(super) fn new(given: &'a dyn Fn(&str) -> Option<String>) -> Self {
-        Self { given, unset: BTreeSet::new(), is_lenient: false }
+        Self { given, unset: BTreeSet::new() }
     }
 
     /// Returns a warning for each unset variable that was replaced with an empty string.
@@ -72,7 +70,7 @@ pub(super) fn values(value: &mut Value, path: &str, variables: &mut Variables<'_
 
 /// Substitutes the variables in a value of an `env_file`. Returns `None` if one is invalid or has no value.
 pub(super) fn if_all_set(text: &str, given: &dyn Fn(&str) -> Option<String>) -> Option<String> {
-    let mut variables = Variables { is_lenient: true, ..Variables::new(given) };
+    let mut variables = Variables::new(given);
     let replaced = replace(text, &mut variables, 0).ok()?;
     variables.unset.is_empty().then_some(replaced)
 }
@@ -97,12 +95,9 @@ fn replace(text: &str, variables: &mut Variables<'_>, depth: usize) -> Result<St
             rest = &tail[end + 1..];
         } else {
             let end = name_end(rest);
-            if end == 0 && variables.is_lenient {
+            if end == 0 {
                 replaced.push('$');
                 continue;
-            }
-            if end == 0 {
-                return Err(format!("unexpected $ before {rest:?}: write $$ for a dollar sign"));
             }
             replaced.push_str(&variables.plain(&rest[..end]));
             rest = &rest[end..];
@@ -213,6 +208,7 @@ mod tests {
             ("${NONE:-${TAG:-3}-x}", "2-x"),
             ("${TAG:?needed}", "2"),
             ("$$TAG costs $$5", "$TAG costs $5"),
+            ("$ 5 $(date) $1 ^a$", "$ 5 $(date) $1 ^a$"),
             ("${NONE:-{}}", "{}"),
         ] {
             assert_eq!(replaced(text).as_deref(), Ok(expected), "{text}");
@@ -226,7 +222,6 @@ mod tests {
             ("${EMPTY:?}", "the variable EMPTY is required: it has no value"),
             ("${TAG", "has no closing brace"),
             ("${}", "has no variable name"),
-            ("cost $ 5", "write $$ for a dollar"),
             ("${TAG/x}", "has invalid syntax"),
         ] {
             let error = replaced(text).unwrap_err();
