@@ -108,6 +108,22 @@ pub(super) fn target(at: &Located<'_>) -> Option<String> {
     read(at, &mut Vec::new()).ok()?.target
 }
 
+/// Keeps only the last of several mounts at one target, as Compose does.
+pub(super) fn last_per_target(mut mounts: Vec<Mount>, warnings: &mut Vec<String>) -> Vec<Mount> {
+    let mut targets = BTreeSet::new();
+    mounts.reverse();
+    mounts.retain(|mount| {
+        let target = shoal_api::paths::clean(mount.target.as_deref().unwrap_or_default());
+        let is_last = targets.insert(target.clone());
+        if !is_last {
+            warnings.push(format!("mount {target}: the target is listed twice, so only its last mount is used"));
+        }
+        is_last
+    });
+    mounts.reverse();
+    mounts
+}
+
 /// Returns the `/dev/shm` mount for `shm_size`.
 pub(super) fn shared_memory(bytes: i64) -> Mount {
     Mount {

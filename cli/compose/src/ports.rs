@@ -1,5 +1,6 @@
 //! Parses published ports in the short and long syntax. `--publish` uses the same parser.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use bollard::models::{
@@ -8,7 +9,7 @@ use bollard::models::{
 use shoal_cluster::intent::model::service::network::split_port_name;
 use shoal_cluster::limits::PORTS_MAX;
 
-use super::tree::{ComposeError, Located, invalid};
+use super::tree::{ComposeError, Located, collect_all, invalid};
 
 /// A parsed value in the short syntax.
 #[derive(Debug)]
@@ -17,6 +18,15 @@ pub struct Short {
     pub ports: Vec<EndpointPortConfig>,
     /// The host address, if the value has one that the ports cannot be limited to.
     pub address: Option<String>,
+}
+
+/// Reads a service's `ports`.
+pub(super) fn read_all(at: &Located<'_>, warnings: &mut Vec<String>) -> Result<Vec<EndpointPortConfig>, ComposeError> {
+    let mut ports = collect_all(at.items()?.iter().map(|at| read(at, warnings)))?.concat();
+    // A port on both `0.0.0.0` and `[::]` is one port, because it is open on all addresses.
+    let mut seen = BTreeSet::new();
+    ports.retain(|port| port.published_port.is_none() || seen.insert(format!("{port:?}")));
+    Ok(ports)
 }
 
 /// Reads one item of a service's `ports`.

@@ -79,13 +79,12 @@ pub(super) fn read(
             "volumes" => {
                 let mount = |at: &Located<'_>| scope.volumes.mount(at, scope.context, scope.warnings, scope.harmless);
                 let mounts = tree::collect_all(at.items()?.iter().map(mount))?;
-                draft.container.mounts.get_or_insert_default().extend(mounts);
+                draft.container.mounts.get_or_insert_default().extend(mounts::last_per_target(mounts, scope.warnings));
             }
             "security_opt" => security(name, &at, &mut draft.container, scope)?,
             "env_file" => draft.env_files = env_files(name, &at, scope)?,
             "ports" => {
-                let ports = tree::collect_all(at.items()?.iter().map(|at| ports::read(at, scope.warnings)))?;
-                draft.endpoint.ports = Some(ports.concat()).filter(|ports| !ports.is_empty());
+                draft.endpoint.ports = Some(ports::read_all(&at, scope.warnings)?).filter(|ports| !ports.is_empty());
             }
             _ if draft.container_key(key, &at)? || draft.process_key(key, &at)? => {}
             _ if ignored::is_harmless(key, &at) => {

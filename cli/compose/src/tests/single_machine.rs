@@ -261,3 +261,9 @@ fn list_and_map_of_hosts_are_merged() {
     let stack = overridden(base, "extra_hosts: { b: '192.0.2.2' }");
     assert_eq!(container(&stack.services[0]).hosts.unwrap(), ["192.0.2.1 a", "::1 a", "192.0.2.2 b"]);
 }
+
+#[test]
+fn repeated_ports_and_mounts_count_once() {
+    assert_eq!(with_keys("ports: ['0.0.0.0:80:80', '[::]:80:80']"), with_keys("ports: ['80:80']"));
+    assert_eq!(with_keys("volumes: ['/a:/x/', '/b:/y', '/c:/x']"), with_keys("volumes: ['/b:/y', '/c:/x']"));
+}
