@@ -316,7 +316,7 @@ fn volume(name: &str, at: &Located<'_>, context: &ReadContext<'_>) -> Result<Vol
     let mut naming = Naming::default();
     let mut labels = HashMap::new();
     let mut plugin = None;
-    let mut driver_options = HashMap::new();
+    let mut driver_options: HashMap<String, String> = HashMap::new();
     for (key, at) in at.entries()? {
         match key {
             "driver" => plugin = Some(at.text()?).filter(|name| !["local", ""].contains(&name.as_str())),
@@ -325,6 +325,10 @@ fn volume(name: &str, at: &Located<'_>, context: &ReadContext<'_>) -> Result<Vol
             _ if naming.read_key(key, &at)? => {}
             _ => return Err(at.unknown()),
         }
+    }
+
+    if let Some(device) = driver_options.get_mut("device").filter(|path| plugin.is_none() && path.starts_with('.')) {
+        *device = on_node(device, context);
     }
 
     let driver_options = Some(driver_options).filter(|options| !options.is_empty());

@@ -23,6 +23,10 @@ pub(super) fn rebase(file: &mut Value, folder: &Path) {
             rebase(object.get_mut("file"));
         }
     }
+    for volume in objects(file, "volumes") {
+        let device = volume.pointer_mut("/driver_opts/device");
+        rebase(device.filter(|device| device.as_str().is_some_and(|path| path.starts_with('.'))));
+    }
     for service in objects(file, "services") {
         for build in items(service, "build") {
             rebase_key(build, "context");

@@ -267,3 +267,14 @@ fn repeated_ports_and_mounts_count_once() {
     assert_eq!(with_keys("ports: ['0.0.0.0:80:80', '[::]:80:80']"), with_keys("ports: ['80:80']"));
     assert_eq!(with_keys("volumes: ['/a:/x/', '/b:/y', '/c:/x']"), with_keys("volumes: ['/b:/y', '/c:/x']"));
 }
+
+#[test]
+fn relative_device_starts_at_its_file() {
+    let text = "services: { db: { image: i, volumes: ['data:/data'] } }\n\
+                volumes: { data: { driver_opts: { type: none, o: bind, device: ./data } } }";
+    for (own, expected) in [(text, "/srv/shop/data"), ("include: [db/db.yml]", "/srv/shop/db/data")] {
+        let stack = project(&[("compose.yaml", own), ("db/db.yml", text)]).unwrap();
+        let mounts = json!(container(&stack.services[0]).mounts);
+        assert_eq!(mounts[0]["VolumeOptions"]["DriverConfig"]["Options"]["device"], expected);
+    }
+}
