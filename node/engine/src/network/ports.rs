@@ -16,10 +16,12 @@ mod tests;
 mod udp;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::{pending, poll_fn};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use shoal_cluster::NodeId;
@@ -52,6 +54,8 @@ const UNUSED_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 53, 53, 53);
 
 /// A port, and the loopback address to which it is limited.
 type Binding = (Outside, Option<IpAddr>);
+/// The loop that owns the socket of a TCP port.
+type AcceptLoop = Mutex<Pin<Box<dyn Future<Output = ()> + Send>>>;
 
 /// The published ports of this node.
 #[derive(Debug, Default)]
@@ -71,6 +75,16 @@ struct Open {
     address: SocketAddr,
     backends: watch::Sender<Arc<Backends>>,
     listener: AbortOnDropHandle<()>,
+    accept_loop: Weak<AcceptLoop>,
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        // An aborted task closes its socket only later, but the port may be bound again at once, on another address.
+        if let Some(accept_loop) = self.accept_loop.upgrade() {
+            *accept_loop.lock() = Box::pin(pending::<()>());
+        }
+    }
 }
 
 impl Ports {
@@ -173,16 +187,20 @@ impl Ports {
 
         let (sender, receiver) = watch::channel(Arc::new(backends));
         let permits = self.permits.of_port();
+        let mut accept_loop = Weak::new();
         let listener = match outside.0 {
             Protocol::Udp => {
                 supervisor::spawn("udp-port", udp::serve(Datagrams::new(socket.into())?, receiver, permits))
             }
-            _ => supervisor::spawn(
-                "tcp-port",
-                tcp::serve(TcpListener::from_std(socket.into())?, receiver, permits, self.connections.clone()),
-            ),
+            _ => {
+                let listener = TcpListener::from_std(socket.into())?;
+                let serve = tcp::serve(listener, receiver, permits, self.connections.clone());
+                let serve = Arc::new(AcceptLoop::new(Box::pin(serve)));
+                accept_loop = Arc::downgrade(&serve);
+                supervisor::spawn("tcp-port", poll_fn(move |context| serve.lock().as_mut().poll(context)))
+            }
         };
-        Ok(Open { address, backends: sender, listener: AbortOnDropHandle::new(listener) })
+        Ok(Open { address, backends: sender, listener: AbortOnDropHandle::new(listener), accept_loop })
     }
 
     /// Returns the ports that should be open on this node but are not.

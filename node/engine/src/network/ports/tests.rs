@@ -145,3 +145,14 @@ async fn new_port_can_be_checked_without_opening_it() {
     }
     assert!(ports.closed().is_empty());
 }
+
+#[tokio::test]
+async fn port_changes_its_address_at_once() {
+    let ports = Ports::default();
+    let outside = (Protocol::Tcp, open(&ports, Protocol::Tcp, &[]).1.port());
+    for address in [None, Some(LOCALHOST), None] {
+        let wanted = [(outside, ServedPort { loopback: address, ..ServedPort::default() })].into();
+        assert_eq!(ports.follow(&NodeId([1; 32]), &wanted, true), [outside].into());
+        assert_eq!(loopback(ports.listening()[0]), address);
+    }
+}
