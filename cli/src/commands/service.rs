@@ -295,9 +295,9 @@ pub(super) async fn converge_all(
         match converge(wait, id, client, output).await? {
             ExitCode::SUCCESS => {
                 let service = client.service(id).await?;
-                if was_rolled_back(&service) {
+                if let Some(failure) = update_failure(&service, wait) {
                     let name = service.spec.and_then(|spec| spec.name).unwrap_or_default();
-                    output.note(&format!("service {name}: the update failed and was rolled back"));
+                    output.note(&format!("service {name}: {failure}"));
                     overall = ExitCode::FAILURE;
                 }
             }
@@ -308,10 +308,14 @@ pub(super) async fn converge_all(
     Ok(overall)
 }
 
-/// Returns `true` if the last update was rolled back. Earlier updates are not reported.
-fn was_rolled_back(service: &Service) -> bool {
-    let state = service.update_status.as_ref().and_then(|status| status.state);
-    state == Some(UpdateState::ROLLBACK_COMPLETED)
+/// Says why a service that has converged does not run the requested spec.
+fn update_failure(service: &Service, wait: WaitArgs) -> Option<&'static str> {
+    match service.update_status.as_ref()?.state {
+        Some(UpdateState::ROLLBACK_COMPLETED) => Some("the update failed and was rolled back"),
+        // A status without a state belongs to a pause that the last write has not ended.
+        None if !wait.is_scaling => Some("the change is stored, but an earlier update is still paused"),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -349,6 +353,11 @@ mod tests {
     async fn rolled_back_update_is_a_failure() {
         assert_eq!(converged(r#"{ "UpdateStatus": { "State": "completed" } }"#).await, ExitCode::SUCCESS);
         assert_eq!(converged(r#"{ "UpdateStatus": { "State": "rollback_completed" } }"#).await, ExitCode::FAILURE);
+    }
+
+    #[tokio::test]
+    async fn update_that_stays_paused_is_a_failure() {
+        assert_eq!(converged(r#"{ "UpdateStatus": { "Message": "update paused" } }"#).await, ExitCode::FAILURE);
     }
 
     #[tokio::test]

@@ -139,6 +139,18 @@ fn automatic_rollback_keeps_labels_that_the_update_did_not_set() {
 }
 
 #[test]
+fn deployment_resumes_a_paused_update_whatever_else_it_changes() {
+    let mut world = running(&[]);
+    deploy(&mut world, 1, web(2, FailureAction::Pause, &[("run", "1")]));
+    fail_release(&mut world, 2);
+    scale(&mut world, 4);
+    assert_eq!(world.verdict(0), Verdict::Paused);
+
+    deploy(&mut world, 2, web(2, FailureAction::Pause, &[("run", "2")]));
+    assert_eq!(world.verdict(0), Verdict::Progressing);
+}
+
+#[test]
 fn stack_rollback_skips_an_unfinished_release_in_a_record_of_format_16() {
     for (second_completes, expected) in [(false, "1"), (true, "2")] {
         let mut world = running(&[("release", "1")]);

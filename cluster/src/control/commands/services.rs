@@ -217,12 +217,11 @@ pub(super) fn next_version(ctx: &Context, current: &Service, mut spec: ServiceSp
         spec.task.force_update = current.next_force_update(spec.task.force_update);
     }
 
-    let verdict = ctx.intent.verdict(current);
     let task_revision = spec.task.revision();
     let scheduled = scheduled(ctx, Some(current), &spec);
     let loses_schedule = current.scheduled.is_some() && scheduled.is_none();
     let changes_tasks = task_revision != current.spec.task.revision();
-    let starts_rollout = changes_tasks || retries_rollout(current, verdict, &spec) || loses_schedule;
+    let starts_rollout = changes_tasks || retries_rollout(ctx, current, &spec) || loses_schedule;
     // A rollback that only retries a failed update does not return to an earlier release.
     let backward = backward && (changes_tasks || current.rollout.is_none_or(|rollout| rollout.backward));
 
@@ -365,16 +364,14 @@ fn scheduled(ctx: &Context, current: Option<&Service>, spec: &ServiceSpec) -> Op
 }
 
 /// Returns `true` if an update that keeps the task spec should retry a rollout that was paused or rolled back.
-fn retries_rollout(current: &Service, verdict: Verdict, spec: &ServiceSpec) -> bool {
-    let was_interrupted = match verdict {
-        Verdict::Progressing | Verdict::Completed => false,
-        Verdict::Paused | Verdict::RolledBack | Verdict::RollbackCompleted | Verdict::RollbackPaused => true,
-    };
+fn retries_rollout(ctx: &Context, current: &Service, spec: &ServiceSpec) -> bool {
+    let verdict = ctx.intent.verdict(current);
+    let is_deployed = ctx.deployment.as_ref().is_some_and(|deployment| spec.is_in_stack(&deployment.stack));
     let policy_changed = spec.update != current.spec.update || spec.rollback != current.spec.rollback;
 
     // After a rollback the tasks run another revision. Submitting the failed revision again is therefore a retry, no
     // matter what else changes.
-    was_interrupted && (spec.has_settings_of(&current.spec) || policy_changed || verdict.is_back())
+    verdict.is_back() || (verdict.is_paused() && (is_deployed || spec.has_settings_of(&current.spec) || policy_changed))
 }
 
 /// Writes a service, and deletes the verdict on its previous rollout if a new rollout starts.
