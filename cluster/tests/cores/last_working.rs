@@ -485,6 +485,19 @@ fn stack_rollback_leaves_a_service_outside_the_stack() {
 }
 
 #[test]
+fn stack_rollback_restores_the_secret_in_other_stacks() {
+    let mut world = running(&[]);
+    let blog = Deployment { stack: ObjectName::new("blog").unwrap(), id: 1 };
+    world.apply(0, Command::InDeployment { deployment: blog.clone(), command: Box::new(replacement(7)) }).unwrap();
+    world.run(MINUTE);
+    assert_eq!(tasks(&world), [(1, 7); 3]);
+
+    world.apply(0, Command::RollbackStack(blog)).unwrap();
+    world.run(MINUTE);
+    assert_eq!(tasks(&world), [(1, 0); 3]);
+}
+
+#[test]
 fn stack_rollback_mounts_the_replacement_of_a_dropped_secret() {
     let mut world = running(&[]);
     let mut without = web(2, FailureAction::Rollback, &[]);

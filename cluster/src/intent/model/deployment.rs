@@ -192,8 +192,14 @@ impl Undo {
     ///
     /// `has_completed` describes its tasks. A service that has completed and is not restarted counts as a job.
     pub fn reversal(&self, current: Option<&ServiceSpec>, has_completed: bool) -> Reversal {
+        // A deployment also updates the services outside its stack that use its secrets and configs.
+        let is_stranger = |current: &ServiceSpec| match self.change.spec() {
+            Some(before) if before.labels.get(STACK_LABEL) == current.labels.get(STACK_LABEL) => false,
+            _ => !current.is_in_stack(&self.stack),
+        };
+
         match (&self.change, current) {
-            (_, Some(current)) if !current.is_in_stack(&self.stack) => Reversal::Obsolete,
+            (_, Some(current)) if is_stranger(current) => Reversal::Obsolete,
             (Deployed::CreatedService(_), Some(_)) => Reversal::Remove,
             (Deployed::RemovedService(before), None) if runs_when_written(&before.spec) => Reversal::SkipJob,
             (Deployed::RemovedService(before), None) => Reversal::Create(before.spec.clone()),
