@@ -9,12 +9,14 @@ use super::placement::Assignments;
 use crate::address::{Addresses, Block};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
+use crate::intent::model::object::BUILT_IN;
 use crate::intent::model::service::dotted::DottedName;
 use crate::intent::model::service::network::Attachment;
 use crate::intent::model::service::{Service, ServiceSpec};
 use crate::membership::Membership;
 use crate::mutation::{self, Mutation};
 use crate::reports::{Reports, Running};
+use crate::rules::Rules;
 
 /// The DNS zone of service names, without the final dot.
 pub const ZONE: &str = "shoal.internal";
@@ -25,7 +27,7 @@ pub struct Names {
     /// Maps each lower-case service name to the addresses of its running tasks, sorted by slot.
     pub services: BTreeMap<String, Vec<Addresses>>,
     /// Maps a service name to its networks, and each network to the service's lower-case aliases there. Services that
-    /// are not listed are on the [default network](crate::intent::model::object::BUILT_IN).
+    /// are not listed are on the [default network](BUILT_IN).
     pub networks: BTreeMap<String, BTreeMap<String, BTreeSet<String>>>,
 }
 
@@ -185,24 +187,28 @@ fn networks(intent: &Intent) -> BTreeMap<String, BTreeMap<String, BTreeSet<Strin
         let plain = attachment.aliases.iter().map(|alias| alias.folded().to_string());
         plain.chain(attachment.dotted_aliases.iter().map(DottedName::folded)).collect()
     };
-    let networks_of = |spec: &ServiceSpec| {
-        spec.networks.iter().map(|attachment| (attachment.network.to_string(), aliases(attachment))).collect()
-    };
+    // The tasks that an update has not reached yet need the networks of the base. Before format 18, they keep them only
+    // while their service moves to the host network.
+    let specs_max = if intent.rules() >= Rules::V18 { usize::MAX } else { 1 };
 
     let attached = intent.services().filter_map(|service| {
         let in_force = intent.in_force(service);
-        let spec = if in_force.task.container.host_network {
-            // While a service moves to the host network, its remaining old tasks stay on their networks.
-            intent.in_use(service).find(|spec| !spec.task.container.host_network)
-        } else {
-            Some(&*in_force)
-        };
+        let specs = core::iter::once(&*in_force).chain(intent.in_use(service).skip(1));
+        let specs: Vec<&ServiceSpec> = specs.filter(|spec| !spec.task.container.host_network).take(specs_max).collect();
+        if !specs.is_empty() && specs.iter().all(|spec| spec.networks.is_empty()) {
+            return None;
+        }
 
-        let networks = match spec {
-            Some(spec) if spec.networks.is_empty() => return None,
-            Some(spec) => networks_of(spec),
-            None => BTreeMap::new(),
-        };
+        // The spec in force comes last, so that its aliases apply.
+        let mut networks: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for spec in specs.iter().rev() {
+            if spec.networks.is_empty() {
+                networks.insert(BUILT_IN.to_string(), BTreeSet::new());
+            }
+            for attachment in &spec.networks {
+                networks.insert(attachment.network.to_string(), aliases(attachment));
+            }
+        }
         Some((service.spec.name.folded().to_string(), networks))
     });
     attached.collect()

@@ -235,3 +235,24 @@ fn old_task_survives_bad_update_on_another_node() {
     assert_eq!(rollout(&mut world).verdict, Verdict::Paused);
     assert!(world.nodes[home].containers.contains_key(&old));
 }
+
+#[test]
+fn old_tasks_keep_their_networks_until_the_update_completes() {
+    let mut world = World::newest(1);
+    let before = network(&mut world, 1, "before");
+    let after = network(&mut world, 2, "after");
+    world.apply(0, Command::CreateService(spec("web", 2))).unwrap();
+    world.run(Duration::from_secs(60));
+    let networks = |world: &mut World| Vec::from_iter(world.views(0).names.networks["web"].keys().cloned());
+
+    for (attachment, during, last) in [(before, ["before", "shoal"], "before"), (after, ["after", "before"], "after")] {
+        world.update(0, |spec| {
+            spec.task.force_update += 1;
+            spec.networks = vec![attachment];
+        });
+        assert_eq!(networks(&mut world), during);
+
+        world.run(Duration::from_secs(60));
+        assert_eq!(networks(&mut world), [last]);
+    }
+}
