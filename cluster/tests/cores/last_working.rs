@@ -387,6 +387,21 @@ fn rejected_canary_keeps_later_scaling() {
 }
 
 #[test]
+fn rollback_leaves_an_unfinished_release_after_scaling() {
+    for is_paused in [false, true] {
+        let mut world = running(&[]);
+        deploy(&mut world, 2, web(2, FailureAction::Pause, &[]));
+        if is_paused {
+            fail_release(&mut world, 2);
+        }
+        scale(&mut world, 4);
+
+        roll_back(&mut world, None);
+        assert_eq!(world.releases(), [1; 4], "paused: {is_paused}");
+    }
+}
+
+#[test]
 fn rollback_after_an_automatic_rollback_does_not_retry_the_failed_release() {
     let mut world = running(&[]);
     deploy(&mut world, 2, web(2, FailureAction::Rollback, &[]));

@@ -122,9 +122,13 @@ impl History {
         Settings { contents: Contents { secret, ..contents }, has_typo: false, ..self.current }
     }
 
-    /// Returns the settings that `service rollback` must bring. It rejects a canary, or else undoes the last command.
+    /// Returns the settings that `service rollback` must bring. It rejects a canary, or an unfinished update that was
+    /// scaled since. Otherwise it undoes the last command.
     pub(super) fn rollback_target(&self) -> Option<Settings> {
-        if self.is_canary_waiting {
+        let contents = self.current.contents;
+        let is_unfinished = self.cause == Cause::Update && !self.was_empty && !self.has_worked(contents);
+        let was_scaled = self.previous.is_some_and(|previous| previous.contents == contents);
+        if self.is_canary_waiting || (is_unfinished && was_scaled) {
             return Some(Settings { has_canary: self.had_canary, ..self.last_working() });
         }
         self.previous

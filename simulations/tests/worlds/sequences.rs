@@ -44,6 +44,15 @@ fn replay_prints_the_commands_and_repeats_exactly() {
     assert_eq!(transcript, replay());
 }
 
+/// These sequences are longer than those of the search in CI.
+#[test]
+fn fixed_sequences_break_no_rule() {
+    let replay = |text| sequences::replay(&sequence(text), 1, false).expect("all steps apply");
+
+    let scaled = replay("one-node canary scale-up promote+ rollback");
+    assert!(scaled.failures.is_empty(), "{:#?}", scaled.transcript);
+}
+
 #[test]
 fn invalid_sequences_are_rejected() {
     for (text, error) in [

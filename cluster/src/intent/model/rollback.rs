@@ -101,8 +101,12 @@ impl Service {
         let previous = self.history.first()?;
         let Some(base) = self.base() else { return Some(previous.clone()) };
 
-        // The previous version may be this canary before it was scaled, or an earlier canary.
-        if verdict != Verdict::Completed && canary.is_some_and(|canary| canary.phase != Phase::Promoted) {
+        // The previous version may be this unfinished update before it was scaled, or an earlier canary.
+        let is_canary = verdict != Verdict::Completed && canary.is_some_and(|canary| canary.phase != Phase::Promoted);
+        let is_updating = matches!(verdict, Verdict::Progressing | Verdict::Paused)
+            && self.rollout.is_some_and(|rollout| !rollout.backward)
+            && base.revision != self.revision;
+        if is_canary || (is_updating && previous.revision == self.revision) {
             let mut spec = self.last_working(verdict).into_owned();
             // A `--canary` in the rejected command must not hold back the next update.
             for key in canary::LABELS {
