@@ -119,6 +119,22 @@ fn rollback_ends_the_progress_of_slots() {
 }
 
 #[test]
+fn retry_after_an_automatic_rollback_starts_over() {
+    let retries: [fn(&mut ServiceSpec); 2] = [|spec| canary(spec, 1), |spec| set_release(spec, 2)];
+    for retry in retries {
+        let mut world = running(1, 3, |spec| spec.update.failure_action = FailureAction::Rollback);
+        world.update(0, |spec| set_release(spec, 2));
+        world.run_failing(MINUTE * 2, |_, order| release_of(order) == 2 && order.slot == 3);
+        assert_eq!(world.verdict(0), Verdict::RollbackCompleted);
+
+        world.update(0, retry);
+        reboot(&mut world, 0);
+        world.run(Duration::from_secs(2));
+        assert_eq!(world.releases(), [1, 1, 2]);
+    }
+}
+
+#[test]
 fn pause_ends_when_every_slot_has_proven_the_release() {
     let mut world = running(1, 1, |_| {});
     pause_at(&mut world, 2);

@@ -408,6 +408,12 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
 
     deployments::record_write(ctx, &service.spec)?;
 
+    // No slot is ahead of the base after an automatic rollback, even if the same update is tried again.
+    if ctx.intent.service(&service.id).is_some_and(|previous| ctx.intent.verdict(previous).is_back()) {
+        let progress = ctx.intent.forget_completions(ctx.now.wall_ms, &service.id, None);
+        ctx.publish_all(progress);
+    }
+
     let previous = ctx.intent.service(&service.id);
     let obsolete_verdict = previous.filter(|previous| previous.rollout != service.rollout).and_then(verdict_key);
 
