@@ -481,6 +481,34 @@ fn stack_rollback_refuses_to_undo_later_scaling() {
 }
 
 #[test]
+fn stack_rollback_undoes_a_repeated_deployment_as_a_whole() {
+    let worker = |release, run| {
+        let mut worker = ServiceSpec { labels: labels(&[("run", run)]), ..spec("worker", 1) };
+        set_image(&mut worker, release);
+        worker
+    };
+
+    // The second deployment leaves the worker alone, changes only its label, or brings another release.
+    for (again, expected) in [(worker(2, "2"), 1), (worker(2, "3"), 1), (worker(3, "3"), 2)] {
+        let mut world = running(&[]);
+        world.apply(0, Command::CreateService(worker(1, "1"))).unwrap();
+        world.run(MINUTE);
+
+        for (id, spec) in [(2, worker(2, "2")), (3, again)] {
+            let current = world.core(0).intent().service_named(&spec.name).unwrap().clone();
+            within(&mut world, id, Command::DeployService { id: current.id, version: current.index, spec });
+            deploy(&mut world, id, web(2, FailureAction::Pause, &[]));
+            world.run_failing(MINUTE, |_, order| order.service_name.as_str() == "web" && release_of(order) == 2);
+        }
+
+        roll_back_stack(&mut world, 3).unwrap();
+        world.run(MINUTE);
+        assert_eq!(world.releases(), [1, 1, 1, expected]);
+        assert_eq!(world.core(0).intent().deployments().is_empty(), expected == 1);
+    }
+}
+
+#[test]
 fn stack_rollback_leaves_a_service_outside_the_stack() {
     let mut world = running(&[]);
     release(&mut world, 2);

@@ -34,7 +34,8 @@ pub(super) fn run(ctx: &mut Context, deployment: &Deployment) -> Result<Receipt,
 
     ctx.in_order(|ctx| {
         undo_all(ctx, &changes)?;
-        rows::remove(ctx, &table, |undo| undo.stack == *stack && undo.position.id == deployment.id);
+        let undone: Vec<u64> = table.with_repeated(deployment).iter().map(|undo| undo.position.id).collect();
+        rows::remove(ctx, &table, |undo| undo.stack == *stack && undone.contains(&undo.position.id));
         Ok(Receipt::Done)
     })
 }

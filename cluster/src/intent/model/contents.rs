@@ -222,7 +222,7 @@ impl TaskSpec {
     }
 
     /// Returns `true` if two task specs are the same apart from the versions of their secrets and configs.
-    fn differs_only_in_contents(&self, other: &Self) -> bool {
+    pub(super) fn differs_only_in_contents(&self, other: &Self) -> bool {
         let mut adapted = Self { force_update: other.force_update, ..self.clone() };
         adapted.container.pins.clone_from(&other.container.pins);
         adapted == *other

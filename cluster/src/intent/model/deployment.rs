@@ -258,6 +258,25 @@ fn after_rotation(encrypted: &Encrypted, content: ContentRef, changes: &[&Undo])
     }
 }
 
+/// Returns `true` if the later changes retry an update of the earlier deployment, and replace nothing that it released.
+fn is_repetition(later: &[&Undo], earlier: &[&Undo]) -> bool {
+    let mut has_retry = false;
+    for first in earlier {
+        let object = first.change.object();
+        for second in later.iter().filter(|second| second.change.object() == object) {
+            let (Some(working), Some(again)) = (second.change.spec(), &second.after) else { return false };
+            let released = first.after.as_ref().map_or(working, |after| &after.0);
+            if !again.0.task.differs_only_in_contents(&released.task) {
+                return false;
+            }
+
+            let is_unfinished = |before: &ServiceSpec| before.task == working.task && before.task != released.task;
+            has_retry |= first.change.spec().is_some_and(is_unfinished);
+        }
+    }
+    has_retry
+}
+
 /// Returns `true` for a job without a schedule.
 fn runs_when_written(spec: &ServiceSpec) -> bool {
     spec.mode.is_job() && Schedule::check(None, spec) != Ok(true)
@@ -288,6 +307,20 @@ impl Table<Undo> {
         self.iter().filter(|undo| undo.stack == deployment.stack && undo.position.id == deployment.id).collect()
     }
 
+    /// Returns the changes of a deployment, followed by those of the unfinished deployments that it repeats.
+    pub fn with_repeated(&self, deployment: &Deployment) -> Vec<&Undo> {
+        let mut changes = self.changes(deployment);
+        let positions = self.positions(&deployment.stack);
+        for position in positions.iter().rev().skip_while(|position| position.id != deployment.id).skip(1) {
+            let earlier = self.changes(&Deployment { stack: deployment.stack.clone(), id: position.id });
+            if !is_repetition(&changes, &earlier) {
+                break;
+            }
+            changes.extend(earlier);
+        }
+        changes
+    }
+
     /// Returns the changes that a rollback undoes. A secret that was replaced later keeps its new contents, because
     /// the earlier password may be leaked or no longer valid.
     pub fn reversible<'a>(
@@ -296,8 +329,21 @@ impl Table<Undo> {
         encrypted: &Encrypted,
         service_named: impl Fn(&Name) -> Option<&'a Service>,
     ) -> Vec<Undo> {
-        let recorded = self.changes(deployment);
-        let mut changes: Vec<Undo> = recorded.iter().copied().cloned().collect();
+        let recorded = self.with_repeated(deployment);
+
+        // An object that was changed repeatedly returns from its last state to its first.
+        let mut joined: BTreeMap<Key, Undo> = BTreeMap::new();
+        for &undo in &recorded {
+            let mut undo = undo.clone();
+            if let Some(later) = joined.remove(&undo.change.object())
+                && let Deployed::UpdatedService(before) = &mut undo.change
+            {
+                *before = Replaced::new(before.spec.clone(), later.after.as_ref().map(|after| &after.0));
+                undo.after = later.after;
+            }
+            joined.insert(undo.change.object(), undo);
+        }
+        let mut changes: Vec<Undo> = joined.into_values().collect();
 
         for undo in &mut changes {
             if let Deployed::UpdatedService(before) = &mut undo.change
