@@ -10,7 +10,7 @@ use shoal_cluster::{Command, CommandError};
 use super::console::{config_file, secret_file};
 use super::machines::Power;
 use super::nodes::Nodes;
-use super::requests::{History, Settings};
+use super::requests::{Cause, History, Settings};
 use super::rules;
 use super::scenario::Scenario;
 use super::sequence::Kind;
@@ -21,12 +21,13 @@ use crate::workload::Flaw;
 /// The number of tasks in a canary.
 const CANARY: u32 = 2;
 
-pub(super) static COMMANDS: [Kind; 22] = [
+pub(super) static COMMANDS: [Kind; 23] = [
     Kind::command("deploy", can_deploy, |it, _| deploy(it, None, false)).basic(),
     Kind::command("deploy-crashing", can_deploy, |it, _| deploy(it, Some(Flaw::Exit), false)),
     Kind::command("deploy-flaky", can_deploy, |it, _| deploy(it, Some(Flaw::ExitOnce), false)),
     Kind::command("deploy-unhealthy", can_deploy, |it, _| deploy(it, Some(Flaw::Health), false)),
     Kind::command("deploy-typo", can_deploy, |it, _| deploy(it, None, true)),
+    Kind::command("deploy-again", can_deploy_again, deploy_again),
     Kind::command("update", |_, _| true, |it, _| update_image(it, false)),
     Kind::command("canary", |it, _| web(it).current.replicas > 1, |it, _| update_image(it, true)),
     Kind::command("promote", |it, _| web(it).is_canary_waiting, promote),
@@ -68,11 +69,27 @@ fn deploy(scenario: &mut Scenario, flaw: Option<Flaw>, has_typo: bool) {
     let constraint = if has_typo { format!(" CONSTRAINT={CONSTRAINT_WITH_TYPO}") } else { String::new() };
     scenario.type_line(&format!("RELEASE={release}{constraint} shoal stack deploy --detach -c shop.yml {STACK}"));
 
-    scenario.deploy(release, has_typo);
+    scenario.deploy(release.number.into(), &Service::SERVERS, release, has_typo);
     scenario.request(|requests| {
         requests.newest.release = release;
         requests.deploy(release, has_typo);
     });
+}
+
+fn can_deploy_again(scenario: &Scenario, nodes: Nodes) -> bool {
+    let db = scenario.requests().of(Service::Db);
+    let is_paused = db.cause == Cause::Update && db.current.contents.release.flaw == Some(Flaw::Exit);
+    scenario.is_quiet && is_paused && can_deploy(scenario, nodes)
+}
+
+/// Retries the updates that a crashing release has paused. The operator asks for nothing new, so the model stays as it
+/// is, and a stack rollback must undo both attempts.
+fn deploy_again(scenario: &mut Scenario, _: Nodes) {
+    let release = scenario.requests().of(Service::Db).current.contents.release;
+    scenario.type_line(&format!("RELEASE={release} shoal stack deploy --detach -c shop.yml {STACK}"));
+
+    let paused = [Service::Db, Service::Writer, Service::Uploads, Service::Ledger];
+    scenario.deploy(u64::MAX - u64::from(release.number), &paused, release, false);
 }
 
 fn update_image(scenario: &mut Scenario, has_canary: bool) {

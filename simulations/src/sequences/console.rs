@@ -99,22 +99,22 @@ impl Scenario {
     pub(super) fn create_in_stack(&mut self, services: &[Service]) {
         for service in services {
             let command = Command::CreateService(self.spec_in_file(*service, Release::FIRST, false));
-            self.send_in_deployment(Release::FIRST, command);
+            self.send_in_deployment(Release::FIRST.number.into(), command);
         }
     }
 
     /// Does what `stack deploy --detach` does.
-    pub(super) fn deploy(&mut self, release: Release, has_typo: bool) {
-        for service in Service::SERVERS {
+    pub(super) fn deploy(&mut self, id: u64, services: &[Service], release: Release, has_typo: bool) {
+        for &service in services {
             let current = self.inspect(service);
             let mut spec = self.spec_in_file(service, release, has_typo);
             spec.task.force_update = current.spec.task.force_update;
-            self.send_in_deployment(release, Command::DeployService { id: current.id, version: current.index, spec });
+            self.send_in_deployment(id, Command::DeployService { id: current.id, version: current.index, spec });
         }
     }
 
-    fn send_in_deployment(&mut self, release: Release, command: Command) {
-        let deployment = Deployment { stack: name(STACK), id: release.number.into() };
+    fn send_in_deployment(&mut self, id: u64, command: Command) {
+        let deployment = Deployment { stack: name(STACK), id };
         self.send(Command::InDeployment { deployment, command: Box::new(command) });
     }
 

@@ -47,10 +47,10 @@ fn replay_prints_the_commands_and_repeats_exactly() {
 /// These sequences are longer than those of the search in CI.
 #[test]
 fn fixed_sequences_break_no_rule() {
-    let replay = |text| sequences::replay(&sequence(text), 1, false).expect("all steps apply");
-
-    let scaled = replay("one-node canary scale-up promote+ rollback");
-    assert!(scaled.failures.is_empty(), "{:#?}", scaled.transcript);
+    for text in ["one-node canary scale-up promote+ rollback", "one-node deploy-crashing deploy-again stack-rollback"] {
+        let replay = sequences::replay(&sequence(text), 1, false).expect("all steps apply");
+        assert!(replay.failures.is_empty(), "{:#?}", replay.transcript);
+    }
 }
 
 #[test]
