@@ -2,6 +2,8 @@
 //!
 //! These tests need root and share one cluster.
 
+pub(crate) mod joins;
+
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

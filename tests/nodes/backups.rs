@@ -4,6 +4,7 @@
 //! a database under load, a remote repository and the passing of time.
 
 mod branches;
+pub(crate) mod exports;
 mod recovery;
 mod site;
 mod targets;

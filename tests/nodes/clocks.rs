@@ -3,6 +3,8 @@
 //! Nothing in that cluster is due during the test, except a job that runs every minute. Its state before the steps is
 //! therefore the state of a cluster without them. See `docs/internals/clocks.md`.
 
+pub(crate) mod skew;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -8,9 +8,8 @@ use std::sync::LazyLock;
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 
-use crate::cluster::bad_input;
 use crate::support::harness::{self, named_by_function};
-use crate::support::{PROGRAM, RECORD, shoal, signal, text, traces};
+use crate::support::{PROGRAM, RECORD, as_nobody, shoal, signal, text, traces};
 
 type Test = fn() -> Result<()>;
 
@@ -117,7 +116,7 @@ fn clean_removes_a_killed_demo() -> Result<()> {
 }
 
 fn demo_requires_root() -> Result<()> {
-    let output = bad_input::as_nobody(&["demo"])?;
+    let output = as_nobody(&["demo"])?;
     let printed = text(&output);
     ensure!(
         !output.status.success() && printed.contains("root") && printed.contains("Nothing was started"),

@@ -1,7 +1,8 @@
 //! Tests power cuts, damaged files, hung mounts, frozen disks and data directories that have moved.
 
-mod damage;
+pub(crate) mod damage;
 mod frozen;
+pub(crate) mod full;
 mod hung;
 mod moved;
 mod power_cuts;

@@ -3,6 +3,7 @@
 //! The tests share a manager and a worker. Most tasks run on the worker, so that their logs cross the network.
 
 mod figures;
+pub(crate) mod power_loss;
 mod readers;
 
 use std::fs;

@@ -8,29 +8,34 @@ mod backups;
 mod certificates;
 mod clients;
 mod clocks;
-mod cluster;
+mod daemon;
 mod dashboard;
 mod demo;
-mod deployments;
 mod disks;
 mod engine;
-mod host;
+mod failover;
 mod https;
+mod images;
+mod jobs;
+mod labs;
 mod logs;
 mod memory;
 mod monitoring;
 mod nat;
 mod network;
-mod operating;
+mod placement;
 mod ports;
 mod problems;
 mod promises;
 mod remote;
-mod security;
+mod services;
+mod stacks;
 mod support;
+mod tasks;
 mod traffic;
 mod trust;
 mod upgrade;
+mod volumes;
 
 use std::process::ExitCode;
 
@@ -42,17 +47,17 @@ use support::suites::{self, Suite};
 ///
 /// These tests must pass on a busy machine, and may use only the tools of `scripts/install-test-tools basic`.
 const QUICK: &[&str] = &[
-    "any_node_accepts_commands",
-    "docker_cli_works_on_any_node",
-    "every_node_resolves_service_names",
-    "services::failed_update_pauses_or_rolls_back",
-    "tasks::logs_are_merged_and_followed",
+    "services::commands::any_node_accepts_commands",
+    "services::commands::docker_cli_works_on_any_node",
+    "network::names::every_node_resolves_service_names",
+    "services::updates::failed_update_pauses_or_rolls_back",
+    "tasks::streams::logs_are_merged_and_followed",
     "jobs::job_runs_each_task_once",
     "stacks::docker_cli_deploys_stack",
-    "options::volume_keeps_data_and_pins_tasks",
-    "bad_days::foreign_token_is_rejected",
-    "lone_days::tasks_run_again_after_reboot",
-    "rebalancing::only_the_tasks_of_a_lost_node_move",
+    "volumes::local::volume_keeps_data_and_pins_tasks",
+    "admission::joins::foreign_token_is_rejected",
+    "daemon::restarts::tasks_run_again_after_reboot",
+    "placement::rebalancing::only_the_tasks_of_a_lost_node_move",
     "networks_isolate_tasks",
     "published_port_opens_on_every_node",
     "worker_reaches_only_its_own_tasks",
@@ -66,8 +71,8 @@ fn main() -> Result<ExitCode> {
 
     // The longest suites come first, so that all finish at about the same time.
     let mut all = vec![
-        Suite::new("cluster/three", cluster::tests_in_lab()),
-        Suite::new("operating", operating::tests()),
+        Suite::lab("labs/web", labs::web()),
+        Suite::lab("labs/shell", labs::shell()),
         Suite::new("engine", engine::tests()),
         Suite::new("engine/manager", engine::tests_on_manager()),
         Suite::new("engine/worker", engine::tests_on_worker()),
@@ -78,17 +83,17 @@ fn main() -> Result<ExitCode> {
     all.extend(problems::suites());
     all.extend(upgrade::suites());
     all.extend([
-        Suite::new("operating/failover", operating::failover::tests()),
-        Suite::new("operating/majority", operating::majority::tests()),
-        Suite::new("operating/boot", operating::boot::tests()),
-        Suite::new("operating/daemon", operating::daemon::tests()),
-        Suite::new("cluster/one", cluster::tests_on_one_node()),
+        Suite::new("failover", failover::tests()),
+        Suite::new("failover/majority", failover::majority::tests()),
+        Suite::new("daemon/boot", daemon::boot::tests()),
+        Suite::new("daemon/supervision", daemon::supervision::tests()),
+        Suite::lab("labs/single", labs::single()),
         Suite::new("clocks", clocks::tests()),
         Suite::new("backups", backups::tests()),
-        Suite::new("deployments", deployments::tests()),
+        Suite::new("images", images::tests()),
         Suite::new("trust", trust::tests()),
         Suite::new("network", network::tests()),
-        Suite::new("host", host::tests()),
+        Suite::new("network/host", network::host::tests()),
         Suite::new("clients", clients::tests()),
         Suite::new("dashboard", dashboard::tests()),
         Suite::new("monitoring", monitoring::tests()),
@@ -99,9 +104,9 @@ fn main() -> Result<ExitCode> {
         Suite::new("remote", remote::tests()),
         Suite::new("admission", admission::tests()),
         Suite::new("addresses", addresses::tests()),
-        Suite::new("security", security::tests()),
+        Suite::new("trust/workers", trust::workers::tests()),
         // A machine can run only one demo, and its tests look for leftovers on the whole machine.
-        Suite::new("cluster/demo", demo::tests()).alone(),
+        Suite::new("demo", demo::tests()).alone(),
         Suite::new("dashboard/demo", dashboard::tests_of_demo()).alone(),
         // These suites judge how quickly nodes react.
         Suite::new("https", https::tests()).alone(),

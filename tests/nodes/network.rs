@@ -2,6 +2,9 @@
 //!
 //! These tests need root and share one cluster.
 
+pub(crate) mod host;
+pub(crate) mod names;
+
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

@@ -13,12 +13,15 @@ pub(crate) mod memory;
 pub(crate) mod office;
 pub(crate) mod power;
 pub(crate) mod registry;
+pub(crate) mod scripted;
+pub(crate) mod shell;
 pub(crate) mod suites;
 pub(crate) mod tools;
 pub(crate) mod traces;
 
 use std::fs;
 use std::os::fd::AsFd;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::thread;
@@ -44,6 +47,9 @@ pub(crate) const IMAGE_HIGH_WATER: &str = "100";
 /// The value of `--rebalance-delay` in tests. Releases without that option ignore its environment variable.
 pub(crate) const REBALANCE_DELAY: &str = "1s";
 
+/// The user and group ID of `nobody` on Debian.
+const NOBODY: u32 = 65534;
+
 /// Returns the path of a file that `scripts/install-test-tools` puts into the build directory.
 pub(crate) fn tool(path: &str) -> PathBuf {
     Path::new(PROGRAM).ancestors().nth(2).unwrap_or(Path::new("")).join("tools").join(path)
@@ -66,6 +72,16 @@ pub(crate) fn find_libfaketime() -> Result<PathBuf> {
 /// Runs the program and waits until it exits.
 pub(crate) fn shoal(arguments: &[&str]) -> Result<Output> {
     Ok(Command::new(PROGRAM).args(arguments).stdin(Stdio::null()).output()?)
+}
+
+/// Runs the program as an unprivileged user.
+pub(crate) fn as_nobody(arguments: &[&str]) -> Result<Output> {
+    // Other users may have no access to the build directory, so run a copy.
+    let folder = tempfile::Builder::new().prefix("shoal-nobody-").tempdir()?;
+    fs::set_permissions(folder.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+    let copy = folder.path().join("shoal");
+    fs::copy(PROGRAM, &copy)?;
+    Ok(Command::new(copy).args(arguments).uid(NOBODY).gid(NOBODY).stdin(Stdio::null()).output()?)
 }
 
 /// Returns the standard output and standard error of a process.

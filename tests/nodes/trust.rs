@@ -4,6 +4,7 @@
 
 mod secrets;
 mod versions;
+pub(crate) mod workers;
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::{IDLE, lacks, load_image, shows};
 use crate::support::hosts::{Host, Hosts};
-use crate::support::{PROGRAM, until};
+use crate::support::{Lab, PROGRAM, until};
 
 fn restart_with(host: &mut Host, damage: impl FnOnce(&mut Vec<u8>)) -> Result<()> {
     host.end()?;
@@ -84,4 +84,25 @@ pub(super) fn single_node_waits_for_the_operator(_: &mut ()) -> Result<()> {
     check_usable(host)?;
     ensure!(hosts.settle("db", 1)? == tasks, "a task was replaced");
     Ok(())
+}
+
+pub(crate) fn torn_log_record_is_truncated(lab: &mut Lab) -> Result<()> {
+    let node = lab.nodes[2].clone();
+    let (_, before) = node.api("GET", "/shoal/status", b"")?;
+    node.kill()?;
+    let log = node.directory.join("data/state/log");
+    let mut bytes = fs::read(&log).with_context(|| log.display().to_string())?;
+
+    // Append an incomplete record.
+    bytes.extend_from_slice(&[0x40, 0, 0, 0, 0xde, 0xad]);
+    fs::write(&log, bytes)?;
+    node.start()?;
+    lab.settle("web", 3)?;
+    let (_, after) = node.api("GET", "/shoal/status", b"")?;
+    ensure!(before["node"]["id"] == after["node"]["id"] && before["shoal"] == after["shoal"], "{before}\n{after}");
+    until("all nodes are ready", || {
+        let printed = lab.ok("node ls")?;
+        ensure!(printed.matches("Ready").count() == 3, "{printed}");
+        Ok(())
+    })
 }

@@ -119,7 +119,7 @@ pub(crate) fn firewall_is_changed_only_on_request(machines: &mut Machines) -> Re
     machines.ok("shoal -H two leave --force")?;
     until("the node waits", || contains(&machines.on(1, "shoal system state")?, "inactive"))?;
 
-    let wrapper = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/support/with-firewall");
+    let wrapper = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/nodes/support/with-firewall");
     let ufw = format!("unshare --mount {wrapper} {} /srv/firewall ufw", require_tool("firewalls")?.display());
     machines.on(1, &format!(r#"printf '#!/bin/sh\nexec {ufw} "$@"\n' | install /dev/stdin /usr/local/bin/ufw"#))?;
     machines.on(1, "ufw allow 22/tcp; ufw --force enable")?;

@@ -1,15 +1,20 @@
 //! A cluster of three managers with the demo's web service, and extra daemons next to it.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use serde_json::Value;
 use shoal_cli::image_builder::{BuildConfig, build_from_executable};
 
-use super::hosts::Hosts;
-use super::{IMAGE_HIGH_WATER, Node, PROGRAM, inside, signal, text, until};
+use super::hosts::{Host, Hosts};
+use super::{IMAGE_HIGH_WATER, Node, PROGRAM, inside, signal, text, traces, until};
+
+/// The image that the demo runs.
+pub(crate) const PAGE: &str = "whoami:latest";
 
 /// A running cluster, which is removed when it is dropped.
 pub(crate) struct Lab {
@@ -143,4 +148,30 @@ impl ExtraNode {
     pub(crate) fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
+}
+
+/// Returns the nodes that run the tasks of a service, by slot.
+pub(crate) fn places(lab: &Lab, service: &str) -> Result<Vec<(i64, String)>> {
+    let place = |task: &Value| (task["Slot"].as_i64().unwrap_or(0), task["NodeID"].to_string());
+    let mut places: Vec<(i64, String)> = lab.nodes[0].running(service)?.iter().map(place).collect();
+    places.sort_unstable();
+    Ok(places)
+}
+
+/// Returns the oldest process of each task of the lab that has processes.
+pub(crate) fn processes_of_tasks(lab: &Lab) -> BTreeMap<String, i32> {
+    let nodes: Vec<String> = lab.hosts.hosts.iter().flat_map(Host::ids).collect();
+    let mut found = BTreeMap::new();
+    for pid in traces::pids() {
+        let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        let task = groups.lines().find_map(|line| line.split_once("/shoal/")?.1.split('/').nth(1).map(str::to_owned));
+        if let Some(task) = task
+            && nodes.iter().any(|node| groups.contains(node))
+        {
+            let oldest = found.entry(task).or_insert(pid);
+            *oldest = pid.min(*oldest);
+        }
+    }
+
+    found
 }

@@ -13,7 +13,8 @@ use libtest_mimic::{Arguments, Trial};
 
 use super::{harness, hosts, traces, until};
 
-/// A comma-separated list of the suites to run. `cluster` and `demo` both select `cluster/demo`.
+/// A comma-separated list of the suites to run. `daemon` and `boot` both select `daemon/boot`. The name of a subject
+/// also selects its tests in the labs.
 const SELECTION: &str = "SHOAL_SUITES";
 /// The one suite that a child process runs.
 const CHILD: &str = "SHOAL_SUITE_PROCESS";
@@ -24,12 +25,18 @@ pub(crate) struct Suite {
     name: String,
     trials: Vec<Trial>,
     runs_alone: bool,
+    is_lab: bool,
 }
 
 impl Suite {
     pub(crate) fn new(name: &str, trials: Vec<Trial>) -> Self {
         let trials = trials.into_iter().map(|trial| trial.with_kind(name)).collect();
-        Self { name: name.to_owned(), trials, runs_alone: false }
+        Self { name: name.to_owned(), trials, runs_alone: false, is_lab: false }
+    }
+
+    /// Creates a suite for tests of several subjects. The name of each test starts with the module of its subject.
+    pub(crate) fn lab(name: &str, trials: Vec<Trial>) -> Self {
+        Self { is_lab: true, ..Self::new(name, trials) }
     }
 
     /// Makes the suite run while no other suite does.
@@ -40,6 +47,14 @@ impl Suite {
     fn is_named(&self, name: &str) -> bool {
         self.name == name || self.name.split('/').any(|part| part == name)
     }
+
+    fn has_subject(&self, subject: &str) -> bool {
+        self.is_lab && self.trials.iter().any(|trial| is_about(trial, subject))
+    }
+}
+
+fn is_about(trial: &Trial, subject: &str) -> bool {
+    trial.name().split("::").next() == Some(subject)
 }
 
 /// The result of a suite's process.
@@ -93,9 +108,18 @@ fn select(suites: &mut Vec<Suite>, arguments: &Arguments) -> Result<()> {
         suites.retain(|suite| suite.name == name);
     } else if let Ok(names) = env::var(SELECTION) {
         for name in names.split(',') {
-            ensure!(suites.iter().any(|suite| suite.is_named(name)), "no such suite: {name:?}");
+            let exists = suites.iter().any(|suite| suite.is_named(name) || suite.has_subject(name));
+            ensure!(exists, "no such suite: {name:?}");
         }
-        suites.retain(|suite| names.split(',').any(|name| suite.is_named(name)));
+    }
+
+    // A child process must select too, because it may run only some of the tests in a lab.
+    if let Ok(names) = env::var(SELECTION) {
+        for suite in suites.iter_mut() {
+            if !names.split(',').any(|name| suite.is_named(name)) {
+                suite.trials.retain(|trial| suite.is_lab && names.split(',').any(|name| is_about(trial, name)));
+            }
+        }
     }
 
     suites.retain(|suite| suite.trials.iter().any(|trial| !arguments.is_filtered_out(trial)));
