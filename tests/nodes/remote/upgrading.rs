@@ -83,6 +83,7 @@ fn bad_builds_change_nothing(machines: &Machines) -> Result<()> {
 
 fn killed_client_continues(machines: &Machines, release: Listing) -> Result<()> {
     machines.on(4, "echo '# Edited' >>/etc/systemd/system/shoal.service")?;
+    machines.on(PACKAGED, "rm -f /run/service.restarts")?;
     for step in [
         "five: Copying the package",
         "five: Checking the new binary",
@@ -103,6 +104,8 @@ fn killed_client_continues(machines: &Machines, release: Listing) -> Result<()> 
         check_binary(machines, server, "new")?;
     }
 
+    let restarts = machines.on(PACKAGED, "wc -l </run/service.restarts")?;
+    ensure!(restarts.trim() == "1", "the node with the package was restarted {restarts} times");
     contains(&machines.on(PACKAGED, "dpkg-query -W -f '${Version} ${Status}' shoal")?, "2 install ok installed")?;
     machines.on(FIRST, "grep Type=notify /etc/systemd/system/shoal.service")?;
     machines.on(4, "grep Edited /etc/systemd/system/shoal.service")?;

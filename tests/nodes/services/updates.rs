@@ -167,6 +167,11 @@ pub(crate) fn failed_update_pauses_or_rolls_back(lab: &mut Lab) -> Result<()> {
     ensure!(history.lines().count() > 4, "{history}");
 
     lab.ok("service rm bad")?;
+
+    // A first version has no update that could pause, but the command must still say why it waits.
+    let printed = lab.fails(&format!("service create --name crashing --timeout 8s {PAGE} nonsense"))?;
+    ensure!(printed.contains("crashing: task") && printed.contains("failed:"), "{printed}");
+    lab.ok("service rm crashing")?;
     Ok(())
 }
 
