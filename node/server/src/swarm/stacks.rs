@@ -89,7 +89,7 @@ fn plan(views: &Views, stack: &ObjectName) -> Result<RollbackPlan, ApiError> {
     let services = views.services.iter().filter(|service| service.spec.is_in_stack(stack)).count();
     let position = views.deployments.positions(stack).pop_last().ok_or_else(|| unrecorded(views, stack, services))?;
     let deployment = Deployment { stack: stack.clone(), id: position.id };
-    let changes = views.deployments.changes(&deployment);
+    let changes = views.deployments.with_repeated(&deployment);
     let reversible =
         views.deployments.reversible(&deployment, &views.encrypted, |name| views.services.named(name.as_str()));
 
