@@ -91,8 +91,7 @@ fn may_start(node: &BackupAccess, jobs: &Jobs, schedule: &BackupSchedule) -> boo
 
 /// Returns the other schedules that share the capture of `first`.
 ///
-/// Schedules with the same times are due together. A requested backup also takes along the schedules of its partners,
-/// but a retry does not, because repeated backups would displace their history.
+/// Schedules with the same times are due together. A request or a retry also takes along the schedules of its partners.
 fn sharers<'a>(views: &'a Views, due: &[(Work, &BackupSchedule)], first: &BackupSchedule) -> Vec<&'a BackupSchedule> {
     let partners = first.spec.volume.as_ref().map(|name| Groups::of(views).partners(name));
     let holder = |schedule: &BackupSchedule| views.volumes.get(schedule.spec.volume.as_ref()?);
@@ -110,8 +109,9 @@ fn sharers<'a>(views: &'a Views, due: &[(Work, &BackupSchedule)], first: &Backup
     let backups: Vec<&BackupSchedule> = backups.map(|(_, schedule)| *schedule).collect();
     let is_wanted = |other: &BackupSchedule| {
         backups.iter().any(|due| {
-            due.id == other.id
-                || (run_together(&due.spec, &other.spec) && views.backup_status(due, now_ms()).is_due_at_any_time())
+            let status = views.backup_status(due, now_ms());
+            let is_retried = retry_includes(status.last(), views.backup_status(other, now_ms()).last());
+            due.id == other.id || (run_together(&due.spec, &other.spec) && (status.is_due_at_any_time() || is_retried))
         })
     };
     views
@@ -120,6 +120,14 @@ fn sharers<'a>(views: &'a Views, due: &[(Work, &BackupSchedule)], first: &Backup
         .iter()
         .filter(|other| other.id != first.id && can_share(other) && is_wanted(other))
         .collect()
+}
+
+/// Returns `true` if the retry of a failed run takes along a partner with this last result.
+///
+/// A partner that has succeeded joins only the first retry, because repeated backups would displace its history.
+fn retry_includes(failed: Option<&BackupResult>, partner: Option<&BackupResult>) -> bool {
+    let Some(failure) = failed.and_then(|failed| failed.failure.as_ref()) else { return false };
+    partner.is_some_and(|partner| !partner.skips_retry && (failure.in_a_row == 1 || partner.failure.is_some()))
 }
 
 /// Returns the record of a run that a previous daemon has started.
@@ -173,4 +181,27 @@ fn start(node: &BackupAccess, views: &Views, schedule: &BackupSchedule, work: Wo
         Work::Verification => tokio::spawn(verify::scheduled(node.clone(), schedule.id, restic).instrument(span)),
     };
     Some(Job { target: schedule.spec.target.clone(), is_stalled, task: AbortOnDropHandle::new(task) })
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_cluster::NodeId;
+    use shoal_cluster::intent::model::backups::BackupFailure;
+
+    use super::*;
+
+    #[test]
+    fn retry_shares_a_capture_without_displacing_history() {
+        let succeeded = BackupResult::empty(ObjectId([1; 16]), NodeId([1; 32]));
+        let failed = |in_a_row| BackupResult {
+            failure: Some(BackupFailure { error: String::new(), in_a_row }),
+            ..succeeded.clone()
+        };
+
+        assert!(retry_includes(Some(&failed(1)), Some(&succeeded)));
+        assert!(retry_includes(Some(&failed(5)), Some(&failed(5))));
+        assert!(!retry_includes(Some(&failed(2)), Some(&succeeded)));
+        assert!(!retry_includes(Some(&failed(1)), Some(&BackupResult { skips_retry: true, ..failed(1) })));
+        assert!(!retry_includes(Some(&succeeded), Some(&failed(1))));
+    }
 }
