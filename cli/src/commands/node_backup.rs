@@ -133,6 +133,8 @@ fn describe_pause(report: &SnapshotReport) -> String {
 
 /// Writes a new file, and keeps the previous backup until the new one is complete.
 async fn replace(file: &Path, archive: impl AsyncBufRead + Unpin) -> io::Result<u64> {
+    // The rename would replace a link itself. `metadata` fails for a link that the kernel refuses to follow.
+    let file = if file.is_symlink() { file.metadata().and_then(|_| file.canonicalize())? } else { file.to_owned() };
     let partial = file.with_added_extension("part");
     // A leftover file would keep its mode and owner.
     let _ = std::fs::remove_file(&partial);
@@ -141,8 +143,8 @@ async fn replace(file: &Path, archive: impl AsyncBufRead + Unpin) -> io::Result<
         let mut out = File::options().write(true).create_new(true).mode(MODE).open(&partial).await?;
         let bytes = copy(archive, &mut out).await?;
         out.sync_all().await?;
-        tokio::fs::rename(&partial, file).await?;
-        if let Some(folder) = std::path::absolute(file)?.parent() {
+        tokio::fs::rename(&partial, &file).await?;
+        if let Some(folder) = std::path::absolute(&file)?.parent() {
             File::open(folder).await?.sync_all().await?;
         }
         Ok(bytes)
@@ -158,4 +160,23 @@ async fn copy(mut archive: impl AsyncBufRead + Unpin, out: &mut File) -> io::Res
     let bytes = tokio::io::copy_buf(&mut archive, out).await?;
     out.flush().await?;
     Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn archive_replaces_the_destination_of_a_link() {
+        let top = tempfile::tempdir().unwrap();
+        let link = top.path().join("link");
+        let destination = top.path().join("destination");
+        std::os::unix::fs::symlink("destination", &link).unwrap();
+        assert!(replace(&link, b"new".as_slice()).await.is_err());
+
+        std::fs::write(&destination, "old").unwrap();
+        replace(&link, b"new".as_slice()).await.unwrap();
+        assert!(link.is_symlink());
+        assert_eq!(std::fs::read_to_string(&destination).unwrap(), "new");
+    }
 }
