@@ -11,6 +11,7 @@ use shoal_api::timestamp::{parse_rfc3339, rfc3339};
 use shoal_cluster::hash;
 use shoal_cluster::intent::model::backups::BackupMark;
 use shoal_cluster::intent::model::volume::Identity;
+use shoal_cluster::knowledge::{Knowledge, Step};
 
 use super::choice::Choice;
 use crate::describe::names::hex;
@@ -290,8 +291,10 @@ impl Catalog {
     }
 
     /// Returns a backup which shows that the volume has moved on, although its previous node may not know that.
-    pub(super) fn successor_of(&self, own: &Origin) -> Option<&Backup> {
-        self.backups().find(|Backup { origin, .. }| {
+    pub(super) fn successor_of(&self, own: &Origin, knowledge: Knowledge) -> Option<&Backup> {
+        // A node without doubt knows where the volume is. A restored machine may have forgotten earlier moves.
+        knowledge.doubt(Step::Deletion)?;
+        self.open_tips().into_iter().find(|Backup { origin, .. }| {
             origin.cluster == own.cluster
                 && origin.volume.since_ms == own.volume.since_ms
                 && origin.volume.moves > own.volume.moves

@@ -101,7 +101,7 @@ impl Run {
 
         // No task is paused for a repository that cannot be written.
         let catalog = self.restic.writable_catalog().await.context("cannot open the repository")?;
-        if let Some(newer) = catalog.successor_of(&self.origin) {
+        if let Some(newer) = catalog.successor_of(&self.origin, self.node.cluster().views().knowledge) {
             bail!("this copy is outdated, because node {} has taken over the volume", newer.origin.node);
         }
 

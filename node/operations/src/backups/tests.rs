@@ -4,6 +4,7 @@ use shoal_api::backups::Retention;
 use shoal_api::timestamp::rfc3339;
 use shoal_cluster::intent::model::backups::BackupMark;
 use shoal_cluster::intent::model::volume::Identity;
+use shoal_cluster::knowledge::{Coverage, Knowledge};
 use shoal_engine::volumes::Marks;
 
 use super::catalog::{ARCHIVE, Backup, Catalog, MANIFEST, Origin, Snapshot};
@@ -301,10 +302,23 @@ fn empty_replacement_does_not_continue_unmarked_backups() {
     repository.back_up_unmarked("a", 1);
     repository.back_up("b", &Memory { without_marks: WithoutMarks::SinceMove(0), ..Memory::default() });
     repository.assert_has("a b", None);
+}
+
+#[test]
+fn later_location_stops_only_a_node_in_doubt() {
+    let mut repository = Repository::default();
+    repository.back_up_unmarked("a", 1);
 
     let catalog = repository.catalog();
-    assert!(catalog.successor_of(&origin("own", 0)).is_some());
-    assert!(catalog.successor_of(&origin("own", 1)).is_none() && catalog.successor_of(&origin("new", 0)).is_none());
+    let in_doubt = Knowledge { state: Coverage::Partial, ..Knowledge::ALONE };
+    assert!(catalog.successor_of(&origin("own", 0), in_doubt).is_some());
+    assert!(catalog.successor_of(&origin("own", 0), Knowledge::ALONE).is_none());
+    assert!(catalog.successor_of(&origin("own", 1), in_doubt).is_none());
+    assert!(catalog.successor_of(&origin("new", 0), in_doubt).is_none());
+
+    repository.back_up("b", &Memory::default());
+    repository.choose("b", None);
+    assert!(repository.catalog().successor_of(&origin("own", 0), in_doubt).is_none());
 }
 
 #[test]
