@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow};
 use shoal_api::snapshot::{PAUSE_MAX, SnapshotReport};
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_containers::{ContainerState, Runtime, RuntimeError};
@@ -32,6 +32,13 @@ const RESUME_MARGIN: Duration = Duration::from_secs(5);
      to pause them while the volume is copied"
 )]
 pub(crate) struct PauseNeeded(VolumeName);
+
+/// The context of an error that has occurred while tasks were paused.
+#[derive(Debug, thiserror::Error)]
+#[error("the snapshot has failed after a pause of {paused_ms} ms")]
+pub(crate) struct PausedInVain {
+    pub(crate) paused_ms: u64,
+}
 
 /// Volumes whose contents do not change for as long as this value exists.
 #[derive(Debug)]
@@ -172,9 +179,13 @@ async fn copy_paused(
     tracing::info!(tasks = writers.count(), ms = duration.as_millis() as u64, "paused tasks for a snapshot");
 
     let first = writers.volumes.first().context("no volume has a writer")?;
-    ensure!(copied.is_ok() || pause.is_some(), PauseNeeded(first.clone()));
-    copied.map_err(|_| {
-        anyhow!("the copy took longer than {limit:?}, so the tasks were resumed: raise the limit with --pause-timeout")
-    })??;
-    Ok(duration)
+    let error = match copied {
+        Ok(Ok(())) => return Ok(duration),
+        Ok(Err(error)) => error,
+        Err(_) if pause.is_none() => PauseNeeded(first.clone()).into(),
+        Err(_) => anyhow!(
+            "the copy took longer than {limit:?}, so the tasks were resumed: raise the limit with --pause-timeout"
+        ),
+    };
+    Err(error.context(PausedInVain { paused_ms: duration.as_millis() as u64 }))
 }

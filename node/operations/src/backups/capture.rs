@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
+use anyhow::Context;
 use futures::StreamExt;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::Views;
@@ -89,29 +89,21 @@ async fn serve(node: &BackupAccess, mut requests: Vec<Request>) {
     if requests.iter().all(|request| request.source.is_none()) {
         return serve_state(node, requests).await;
     }
-    match take(node, &requests).await {
+
+    let names: BTreeSet<VolumeName> = requests.iter().filter_map(|request| request.spec.volume.clone()).collect();
+    let pause = requests.iter().filter_map(|request| request.spec.pause_ms).max().map(Duration::from_millis);
+    let cluster = node.cluster();
+    let own = (cluster.task_router)(cluster.about.id);
+
+    let taken = Capture::take(&*own, names, pause).await;
+    match taken {
         Ok(capture) => serve_volumes(&capture, requests),
         Err(error) => {
             for request in requests {
-                let _ = request.reply.send(Err(anyhow!("{error:#}")));
+                let _ = request.reply.send(Err(error.clone().into()));
             }
         }
     }
-}
-
-async fn take(node: &BackupAccess, requests: &[Request]) -> anyhow::Result<Arc<Capture>> {
-    let names: BTreeSet<VolumeName> = requests.iter().filter_map(|request| request.spec.volume.clone()).collect();
-    let listed = names.iter().map(VolumeName::as_str).collect::<Vec<_>>().join(" ");
-    let pause = requests.iter().filter_map(|request| request.spec.pause_ms).max().map(Duration::from_millis);
-
-    let cluster = node.cluster();
-    let own = (cluster.task_router)(cluster.about.id);
-    Capture::take(&*own, names, pause).await?.with_context(|| {
-        format!(
-            "tasks write to the volume, and its file system cannot clone it quickly: run `shoal backup schedule \
-             --pause {listed}` to pause them while the volume is copied"
-        )
-    })
 }
 
 fn serve_volumes(capture: &Arc<Capture>, requests: Vec<Request>) {

@@ -9,6 +9,7 @@ use shoal_cluster::intent::model::volume::Identity;
 use shoal_cluster::io::BackupCommand;
 use shoal_cluster::knowledge::{Doubt, Step};
 use shoal_cluster::{Command, ObjectId, Views};
+use shoal_engine::tasks::Capture;
 use tokio::sync::OwnedRwLockReadGuard;
 
 use super::capture::{Captured, Ticket};
@@ -152,10 +153,13 @@ impl Run {
             }
         };
 
-        // A copy that has failed has usually used up its pause, and would do so again.
-        self.result.skips_retry = source.is_some() && self.spec.pause_ms.is_some();
-        let captured = ticket.redeem(self.spec.clone(), source, position.mark.clone()).await?;
-        self.result.skips_retry = captured.paused_ms > HARMLESS_PAUSE_MS;
+        let captured = ticket.redeem(self.spec.clone(), source, position.mark.clone()).await;
+        let paused_ms = captured.as_ref().map_or_else(Capture::paused_ms_before, |captured| captured.paused_ms);
+        // A copy that has used up its pause would do so again.
+        let has_timed_out = captured.is_err() && self.spec.pause_ms.is_some_and(|limit_ms| paused_ms >= limit_ms);
+        self.result.skips_retry = has_timed_out || paused_ms > HARMLESS_PAUSE_MS;
+
+        let captured = captured?;
         position.mark.token.clone_from(&captured.token);
 
         if captured.source.is_none() {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow};
 use serde::{Deserialize, Serialize};
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_containers::Runtime;
@@ -15,7 +15,7 @@ use super::backup::STALL_MAX;
 use super::volume::send_directory;
 use crate::tasks::{Session, SessionOutput, Tasks, VolumeRequest, WAITING_MAX};
 use crate::volumes::Volumes;
-use crate::volumes::snapshot::{self, PauseNeeded};
+use crate::volumes::snapshot::{self, PauseNeeded, PausedInVain};
 
 /// A snapshot of volumes of this node. It is removed when this value and all its archives are gone.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub struct Capture {
     _session: Session,
 }
 
-/// The first output of the session, as JSON.
+/// The first output of the session is this or a [`CaptureError`], as the JSON of a `Result`.
 #[derive(Debug, Serialize, Deserialize)]
 struct Taken {
     directories: BTreeMap<VolumeName, PathBuf>,
@@ -33,22 +33,40 @@ struct Taken {
     blocks_tasks: bool,
 }
 
+/// The reason why a capture has failed.
+#[derive(Clone, Debug, Serialize, Deserialize, thiserror::Error)]
+#[error("{message}")]
+pub struct CaptureError {
+    message: String,
+    paused_ms: u64,
+}
+
+impl From<anyhow::Error> for CaptureError {
+    fn from(error: anyhow::Error) -> Self {
+        let paused_ms = error.downcast_ref::<PausedInVain>().map_or(0, |pause| pause.paused_ms);
+        Self { message: format!("{error:#}"), paused_ms }
+    }
+}
+
 impl Capture {
-    /// Captures volumes at one instant. Returns `None` if that needs a pause, and `pause` allows none.
+    /// Captures volumes at one instant. `pause` is the longest pause that the schedules allow.
     pub async fn take(
         own: &dyn Tasks,
         names: BTreeSet<VolumeName>,
         pause: Option<Duration>,
-    ) -> anyhow::Result<Option<Arc<Self>>> {
-        let mut session = own.volume(VolumeRequest::Capture { names, pause }).await?;
-        match session.output.recv().await {
-            Some(SessionOutput::Stdout(taken)) => {
-                Ok(Some(Arc::new(Self { taken: serde_json::from_slice(&taken)?, _session: session })))
-            }
-            Some(SessionOutput::Exit(0)) => Ok(None),
-            Some(SessionOutput::Stderr(error)) => bail!("{}", String::from_utf8_lossy(&error)),
-            Some(SessionOutput::Exit(_)) | None => bail!("the node is stopping"),
-        }
+    ) -> Result<Arc<Self>, CaptureError> {
+        let mut session = own.volume(VolumeRequest::Capture { names, pause }).await.map_err(anyhow::Error::from)?;
+        let taken: Result<Taken, CaptureError> = match session.output.recv().await {
+            Some(SessionOutput::Stdout(json)) => serde_json::from_slice(&json).map_err(anyhow::Error::from)?,
+            Some(SessionOutput::Stderr(error)) => Err(anyhow!("{}", String::from_utf8_lossy(&error)).into()),
+            Some(SessionOutput::Exit(_)) | None => Err(anyhow!("the node is stopping").into()),
+        };
+        Ok(Arc::new(Self { taken: taken?, _session: session }))
+    }
+
+    /// Returns how long tasks were paused for the capture that has failed with this error.
+    pub fn paused_ms_before(error: &anyhow::Error) -> u64 {
+        error.downcast_ref::<CaptureError>().map_or(0, |error| error.paused_ms)
     }
 
     pub fn paused_ms(&self) -> u64 {
@@ -71,7 +89,7 @@ impl Capture {
     }
 }
 
-/// Takes a snapshot, and keeps it until the future is dropped. Returns at once if it would need a pause.
+/// Takes a snapshot, and keeps it until the future is dropped.
 pub(super) async fn keep(
     runtime: &Runtime,
     volumes: &Volumes,
@@ -80,8 +98,8 @@ pub(super) async fn keep(
     sender: &mpsc::Sender<SessionOutput>,
 ) -> anyhow::Result<()> {
     let snapshot = match snapshot::take(runtime, volumes, names, pause).await {
-        Err(error) if error.is::<PauseNeeded>() => return Ok(()),
-        other => other?,
+        Ok(snapshot) => snapshot,
+        Err(error) => return report(Err(explain(error, names)), sender).await,
     };
 
     let mut directories = BTreeMap::new();
@@ -93,6 +111,37 @@ pub(super) async fn keep(
 
     let paused_ms = snapshot.report.paused_ms;
     let taken = Taken { directories, paused_ms, blocks_tasks: !snapshot.in_place.is_empty() };
-    sender.send(SessionOutput::Stdout(serde_json::to_vec(&taken)?.into())).await?;
+    report(Ok(taken), sender).await?;
     std::future::pending().await
+}
+
+async fn report(taken: Result<Taken, CaptureError>, sender: &mpsc::Sender<SessionOutput>) -> anyhow::Result<()> {
+    let json = serde_json::to_vec(&taken)?;
+    Ok(sender.send(SessionOutput::Stdout(json.into())).await?)
+}
+
+/// Replaces the advice for an export with the advice for a schedule.
+fn explain(error: anyhow::Error, names: &BTreeSet<VolumeName>) -> CaptureError {
+    let needs_pause = error.is::<PauseNeeded>();
+    let mut error = CaptureError::from(error);
+    if needs_pause {
+        let listed = names.iter().map(VolumeName::as_str).collect::<Vec<_>>().join(" ");
+        error.message = format!(
+            "tasks write to the volume, and its file system cannot clone it quickly: run `shoal backup schedule \
+             --pause {listed}` to pause them while the volume is copied"
+        );
+    }
+    error
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_capture_reports_its_pause() {
+        let paused_ms = |error| Capture::paused_ms_before(&explain(error, &BTreeSet::new()).into());
+        assert_eq!(paused_ms(anyhow!("the disk is full")), 0);
+        assert_eq!(paused_ms(anyhow!("too slow").context(PausedInVain { paused_ms: 5_000 })), 5_000);
+    }
 }
