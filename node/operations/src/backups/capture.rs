@@ -95,7 +95,11 @@ async fn serve(node: &BackupAccess, mut requests: Vec<Request>) {
     let cluster = node.cluster();
     let own = (cluster.task_router)(cluster.about.id);
 
-    let taken = Capture::take(&*own, names, pause).await;
+    let taken = tokio::select! {
+        taken = Capture::take(&*own, names, pause) => taken,
+        // Dropping the capture resumes its tasks.
+        () = until_abandoned(&mut requests) => return,
+    };
     match taken {
         Ok(capture) => serve_volumes(&capture, requests),
         Err(error) => {
@@ -103,6 +107,13 @@ async fn serve(node: &BackupAccess, mut requests: Vec<Request>) {
                 let _ = request.reply.send(Err(error.clone().into()));
             }
         }
+    }
+}
+
+/// Completes when no run waits for the capture any more.
+async fn until_abandoned(requests: &mut [Request]) {
+    for request in requests {
+        request.reply.closed().await;
     }
 }
 
