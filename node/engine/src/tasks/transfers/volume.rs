@@ -6,6 +6,7 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{BufReader, ErrorKind};
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -146,7 +147,7 @@ async fn import(
     archive: mpsc::Receiver<SessionInput>,
 ) -> anyhow::Result<()> {
     let incoming = volumes.incoming()?;
-    let unpacked = unpack(&incoming, archive).await;
+    let unpacked = unpack(&incoming, &volumes.path(name.as_str()), archive).await;
 
     let commit = move || {
         let done = unpacked.and_then(|()| {
@@ -162,7 +163,13 @@ async fn import(
     tokio::task::spawn_blocking(commit).await?
 }
 
-async fn unpack(into: &Path, mut archive: mpsc::Receiver<SessionInput>) -> anyhow::Result<()> {
+/// An archive without an entry for `.` keeps the owner and the mode of the directory `replaced`, if that exists.
+async fn unpack(into: &Path, replaced: &Path, mut archive: mpsc::Receiver<SessionInput>) -> anyhow::Result<()> {
+    if let Ok(current) = replaced.metadata() {
+        chown(into, Some(current.uid()), Some(current.gid())).context("cannot keep the owner of the volume")?;
+        std::fs::set_permissions(into, current.permissions()).context("cannot keep the mode of the volume")?;
+    }
+
     let Some(SessionInput::Data(mut piece)) = archive.recv().await else { anyhow::bail!("the archive is empty") };
     let is_gzip = piece.starts_with(&GZIP_MAGIC);
     let mut tar = tar(into, &[if is_gzip { "-xpzf" } else { "-xpf" }, "-"]).await?;
@@ -231,4 +238,30 @@ async fn read_stderr(stream: Option<ChildStderr>) -> String {
         let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
     }
     String::from_utf8_lossy(&output).trim().replace('\n', "; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_an_entry_for_the_top_directory_changes_its_mode() {
+        for (member, expected) in [("file", 0o770), (".", 0o750)] {
+            let [source, replaced, into] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+            fs::write(source.path().join("file"), "").unwrap();
+            fs::set_permissions(source.path(), Permissions::from_mode(0o750)).unwrap();
+            fs::set_permissions(replaced.path(), Permissions::from_mode(0o770)).unwrap();
+
+            let archive = tar(source.path(), &["-cf", "-", member]).await.unwrap().wait_with_output().await.unwrap();
+            let (sender, receiver) = mpsc::channel(1);
+            assert!(sender.send(SessionInput::Data(archive.stdout.into())).await.is_ok());
+            drop(sender);
+
+            unpack(into.path(), replaced.path(), receiver).await.unwrap();
+            assert_eq!(into.path().metadata().unwrap().mode() & 0o777, expected);
+        }
+    }
 }
