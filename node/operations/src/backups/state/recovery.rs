@@ -83,7 +83,8 @@ pub(in crate::backups) async fn run(
         // Each volume has its own repository, and restic cannot list repositories.
         progress.warn(format!(
             "the cluster state was saved {}, and volumes that were created later are left out: restore each of them \
-             with `shoal backup restore VOLUME`",
+             with `shoal backup restore VOLUME`. Services that were updated later return in their earlier version, \
+             although their volumes can have newer data: deploy them again",
             ago(backup.time_ms, now_ms())
         ));
         if is_new_cluster && let Some(warning) = state.settings.access_warning(&views) {
