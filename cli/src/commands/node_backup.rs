@@ -39,6 +39,11 @@ pub struct ArchiveArgs {
 }
 
 impl ArchiveArgs {
+    /// Returns `None` for standard output.
+    fn file(&self) -> Option<&Path> {
+        self.output.as_deref().filter(|file| *file != Path::new("-"))
+    }
+
     /// Returns the longest time for which the node may pause tasks.
     pub(super) fn pause(&self) -> Option<Duration> {
         self.pause.then_some(self.pause_timeout)
@@ -55,7 +60,7 @@ pub struct BackupArgs {
 }
 
 pub(super) async fn run(args: &BackupArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    if args.archive.output.is_none() {
+    if args.archive.file().is_none() {
         restrict_redirected_output().context("cannot make the output file private")?;
     }
 
@@ -89,7 +94,7 @@ pub(super) async fn download(
     output: &mut Output,
 ) -> anyhow::Result<u64> {
     ensure!(
-        args.output.is_some() || !io::stdout().is_terminal(),
+        args.file().is_some() || !io::stdout().is_terminal(),
         "refusing to write an archive to a terminal: use -o FILE or redirect the output"
     );
 
@@ -115,7 +120,7 @@ pub(super) async fn download(
     };
     let archive = StreamReader::new(chunks.map_err(broken));
 
-    match args.output.as_deref() {
+    match args.file() {
         Some(file) if !file.exists() || file.is_file() => {
             replace(file, archive).await.with_context(|| format!("cannot write {}", file.display()))
         }
@@ -165,6 +170,12 @@ async fn copy(mut archive: impl AsyncBufRead + Unpin, out: &mut File) -> io::Res
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn dash_means_standard_output() {
+        let args = ArchiveArgs { output: Some("-".into()), pause: false, pause_timeout: Duration::ZERO };
+        assert_eq!(args.file(), None);
+    }
 
     #[tokio::test]
     async fn archive_replaces_the_destination_of_a_link() {
