@@ -100,7 +100,7 @@ impl Reported {
 }
 
 /// Prints why a task failed. Details that cannot be fetched are omitted, because the task may have no container.
-async fn report(service: &str, task: &Task, client: &Client, output: &mut Output) {
+pub(super) async fn report(service: &str, task: &Task, client: &Client, output: &mut Output) {
     let id = task.id.as_deref().unwrap_or_default();
     let (container, log) = tokio::join!(
         timeout(FETCH_TIMEOUT, client.container(id)),
