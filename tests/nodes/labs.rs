@@ -101,6 +101,7 @@ const SHELL: &[(&str, Test<Hosts>)] = named_by_function![
     volumes::moves::established_volume_wins_over_a_stale_copy,
     volumes::shares::shared_volume_mounts_on_all_nodes,
     volumes::shares::killed_daemon_leaves_one_writer,
+    volumes::shares::writer_restarts_after_its_lease_has_expired,
     volumes::slots::each_slot_stays_with_its_volume,
     placement::rebalancing::tasks_with_volumes_of_their_image_stay,
     placement::rebalancing::only_the_tasks_of_a_lost_node_move,

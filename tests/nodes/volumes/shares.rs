@@ -1,8 +1,10 @@
-//! Tests that a share mounts on all nodes, and has one writer when a daemon is killed.
+//! Tests that a share mounts on all nodes, and has one writer when a daemon is killed or hangs.
 
-use std::fs;
+use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
 
 use crate::support::hosts::Hosts;
 use crate::support::shell::{IDLE, runs_on, shell, wait_for_output};
@@ -36,6 +38,32 @@ pub(crate) fn killed_daemon_leaves_one_writer(hosts: &mut Hosts) -> Result<()> {
     hosts.hosts[owner].up(&[])?;
     hosts.agree()?;
     until("the volume is no longer in use", || hosts.hosts[0].ok("volume rm ledger")).map(drop)
+}
+
+pub(crate) fn writer_restarts_after_its_lease_has_expired(hosts: &mut Hosts) -> Result<()> {
+    let share = hosts.path("diary");
+    fs::create_dir(&share)?;
+    let first = &hosts.hosts[0];
+    first.ok(&format!("volume create -o type=none -o o=bind -o device={} diary", share.display()))?;
+
+    let script = "trap \"echo stop >>/d/log; exit 0\" TERM; echo start >>/d/log; sleep 10000 & wait";
+    let options = "--constraint node.hostname==node3 --restart-condition on-failure --update-monitor 100ms";
+    let create = format!("shoal service create -q --name diary {options} --mount source=diary,target=/d box:1");
+    shell(first, &format!("{create} sh -c '{script}'"))?;
+
+    // The lease lasts for 20 s.
+    hosts.hosts[2].signal(Signal::SIGSTOP)?;
+    thread::sleep(Duration::from_secs(24));
+    hosts.hosts[2].signal(Signal::SIGCONT)?;
+    until("the task has started again", || {
+        let log = fs::read_to_string(share.join("log"))?;
+        ensure!(log == "start\nstop\nstart\n", "{log}");
+        Ok(())
+    })?;
+
+    first.ok("service rm diary")?;
+    hosts.agree()?;
+    until("the volume is no longer in use", || first.ok("volume rm diary")).map(drop)
 }
 
 pub(crate) fn shared_volume_mounts_on_all_nodes(hosts: &mut Hosts) -> Result<()> {

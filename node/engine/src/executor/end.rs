@@ -20,6 +20,8 @@ use super::{Executor, files, forget_dns_clients, health, history, logs, plugins,
 /// How long a stop waits until it has been recorded. A stalled disk must not keep a writer running.
 const RECORD_MAX: Duration = Duration::from_secs(1);
 
+const LEASE_EXPIRED: &str = "task: stopped so that it cannot run twice, because its node did not renew the lease";
+
 /// Returns `true` if the command really ran and exited with this status. The status is unknown if the shim was killed
 /// or the machine lost power.
 pub(super) fn is_exit_known(exit: &Exit) -> bool {
@@ -48,7 +50,7 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
     let mut unhealthy = false;
     let mut acknowledged = false;
     let mut disconnected = None;
-    let exit = tokio::select! {
+    let mut exit = tokio::select! {
         exit = executor.runtime.wait(&key) => exit,
         () = stop.cancelled() => {
             let _ = tokio::time::timeout(RECORD_MAX, acknowledge_exit(executor, &key)).await;
@@ -77,6 +79,14 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
     // The node is shutting down, and the container still has processes. Its successor must not take it for stopped.
     if exit.as_ref().is_err_and(|error| !matches!(error, RuntimeError::Missing(_))) {
         return;
+    }
+
+    // Only the shim acknowledges a stop that no daemon has requested. Exit code 0 then does not mean success.
+    if let Ok(exit) = &mut exit
+        && !stop.is_cancelled()
+        && executor.runtime.status(&key).is_some_and(|status| status.exit_acknowledged)
+    {
+        exit.error = Some(LEASE_EXPIRED.to_owned());
     }
 
     if let Err(error) = executor.overlay.detach(&key).await {
