@@ -371,6 +371,8 @@ impl Driver {
         events: &mut mpsc::Receiver<TransportEvent>,
         answers: Vec<PendingAnswer>,
     ) -> Result<(), StoreError> {
+        self.wait_for_hung_disk().await;
+
         let mut records = Vec::new();
         let mut orders = Vec::new();
         let mut others = Vec::new();

@@ -11,12 +11,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 
 use super::Driver;
 use super::roll_call::RollCall;
+use super::stalls::STALL_MAX;
 
 /// A write that takes longer than this would delay the response to a probe too much.
 const SLOW: Duration = Duration::from_millis(100);
-
-/// A node whose disk hangs for longer stops answering, so that its tasks move to nodes that work.
-const STALL_MAX: Duration = Duration::from_secs(120);
 
 /// The time between two roll calls. The lease lasts long enough for several of them to fail.
 const ROLL_CALL_INTERVAL: Duration = Duration::from_secs(3);
@@ -46,11 +44,26 @@ impl Driver {
         }
     }
 
+    /// Answers nothing while the disk has hung for too long. An idle core writes nothing, so it would never notice.
+    pub(super) async fn wait_for_hung_disk(&mut self) {
+        if self.must_hand_over() {
+            log_handover();
+            while self.stalled_disks.is_overdue() {
+                sleep(SLOW).await;
+            }
+        }
+    }
+
+    fn must_hand_over(&self) -> bool {
+        self.stalled_disks.must_hand_over(self.core.membership().others_up())
+    }
+
     async fn answer_probes(&mut self, events: &mut mpsc::Receiver<TransportEvent>) {
         sleep(SLOW).await;
 
-        if timeout(STALL_MAX, self.stand_in_for_core(events)).await.is_err() {
-            tracing::error!("the disk has not responded for {STALL_MAX:?}; other nodes will take over the tasks");
+        let has_timed_out = timeout(STALL_MAX, self.stand_in_for_core(events)).await.is_err();
+        if has_timed_out || self.must_hand_over() {
+            log_handover();
         }
     }
 
@@ -59,7 +72,8 @@ impl Driver {
         roll_calls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut roll_call = RollCall::default();
         let mut kept_bytes = 0;
-        loop {
+        // The stall may have begun long before this write.
+        while !self.must_hand_over() {
             tokio::select! {
                 _ = roll_calls.tick() => {
                     let membership = self.core.membership();
@@ -91,4 +105,8 @@ impl Driver {
             }
         }
     }
+}
+
+fn log_handover() {
+    tracing::error!("the disk has not responded for {STALL_MAX:?}; other nodes will take over the tasks");
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ use tokio::time::{Instant, sleep, timeout};
 const INTERVAL: Duration = Duration::from_secs(5);
 /// A disk that is merely busy, for example with a backup, completes a write sooner than this.
 const STALLED_AFTER: Duration = Duration::from_secs(20);
+/// A node whose disk hangs for longer stops answering, so that its tasks move to nodes that work.
+pub(super) const STALL_MAX: Duration = Duration::from_secs(120);
 /// A stall has ended when no message has arrived for this long.
 const MESSAGE_LIFETIME: Duration = Duration::from_secs(12);
 
@@ -29,19 +32,32 @@ static MESSAGE: LazyLock<Vec<u8>> = LazyLock::new(|| wire::encode_envelope(DISK_
 
 /// The nodes whose disks hang, including this node. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub struct StalledDisks(Arc<Mutex<BTreeMap<NodeId, Instant>>>);
+pub struct StalledDisks {
+    reports: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
+    /// Whether this node's probe has been waiting for [`STALL_MAX`].
+    is_overdue: Arc<AtomicBool>,
+}
 
 impl StalledDisks {
     pub fn nodes(&self) -> BTreeSet<NodeId> {
-        let mut reports = self.0.lock();
+        let mut reports = self.reports.lock();
         reports.retain(|_, received| received.elapsed() < MESSAGE_LIFETIME);
         reports.keys().copied().collect()
+    }
+
+    /// Returns `true` if this node's disk has hung for too long, and one of `others` has a disk that works.
+    pub(super) fn must_hand_over(&self, others: &[NodeId]) -> bool {
+        self.is_overdue() && others.iter().any(|node| !self.nodes().contains(node))
+    }
+
+    pub(super) fn is_overdue(&self) -> bool {
+        self.is_overdue.load(Ordering::Relaxed)
     }
 
     /// Records a message if it says that its sender's disk hangs.
     pub(super) fn receive(&self, from: NodeId, message: &[u8]) {
         if message == *MESSAGE {
-            self.0.lock().insert(from, Instant::now());
+            self.reports.lock().insert(from, Instant::now());
         }
     }
 
@@ -58,13 +74,18 @@ impl StalledDisks {
             }
 
             // The second wait keeps a machine that was paused during a probe from blaming its disk.
+            let mut waited = STALLED_AFTER;
             while timeout(INTERVAL, &mut probing).await.is_err() {
+                self.is_overdue.store(waited >= STALL_MAX, Ordering::Relaxed);
+                waited += INTERVAL;
+
                 self.receive(own, &MESSAGE);
                 let views = Arc::clone(&views.borrow());
                 for member in views.listed().filter(|member| member.id != own && member.state.is_up()) {
                     transport.send(member.id, MESSAGE.clone());
                 }
             }
+            self.is_overdue.store(false, Ordering::Relaxed);
         }
     }
 }
@@ -96,8 +117,20 @@ mod tests {
         disks.receive(node(2), &wire::encode_envelope(DISK_STALLED + 1, &()));
         assert_eq!(disks.nodes(), [node(1)].into());
 
-        disks.0.lock().insert(node(1), Instant::now() - MESSAGE_LIFETIME);
+        disks.reports.lock().insert(node(1), Instant::now() - MESSAGE_LIFETIME);
         assert_eq!(disks.nodes(), [].into());
+    }
+
+    #[test]
+    fn long_stall_hands_over_only_to_a_working_disk() {
+        let disks = StalledDisks::default();
+        disks.receive(node(2), &MESSAGE);
+        assert!(!disks.must_hand_over(&[node(3)]));
+
+        disks.is_overdue.store(true, Ordering::Relaxed);
+        assert!(disks.must_hand_over(&[node(2), node(3)]));
+        assert!(!disks.must_hand_over(&[node(2)]));
+        assert!(!disks.must_hand_over(&[]));
     }
 
     #[test]
