@@ -7,11 +7,12 @@ pub mod kind;
 mod obstacles;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
+use nix::errno::Errno;
 use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_containers::Runtime;
@@ -22,6 +23,7 @@ use tokio::sync::watch;
 use self::obstacles::Obstacles;
 use crate::diagnostics::clock;
 use crate::diagnostics::doctor::Doctor;
+use crate::driver::stalls::PROBE_FILE;
 use crate::executor::Executor;
 use crate::network::ports::Ports;
 use crate::volumes::{Volumes, users};
@@ -99,6 +101,17 @@ fn group_by_text(obstacles: BTreeMap<ServiceId, String>) -> Vec<NodeCondition> {
     services.into_iter().map(|(text, blocks)| NodeCondition { text, blocks }).collect()
 }
 
+/// Describes an error that means that the kernel has given up on a file system. A full disk is not such an error.
+fn failed_disk(data: &Path, error: &io::Error) -> Option<String> {
+    if !matches!(Errno::from_raw(error.raw_os_error()?), Errno::EROFS | Errno::EIO) {
+        return None;
+    }
+    Some(format!(
+        "its data directory {} is read-only or its disk has failed: check `dmesg`, and repair the file system",
+        data.display()
+    ))
+}
+
 impl Watcher {
     /// Returns the problems that do not block any service.
     ///
@@ -107,6 +120,11 @@ impl Watcher {
         let mut warnings = Vec::new();
         if DiskSpace::of(&self.data).as_ref().is_some_and(DiskSpace::is_nearly_full) {
             warnings.push(kind::disk_full(&self.data));
+        }
+
+        // Opening an existing file writes nothing, and does not wait for a frozen file system.
+        if let Err(error) = fs::File::options().write(true).open(self.data.join(PROBE_FILE)) {
+            warnings.extend(failed_disk(&self.data, &error));
         }
 
         let conntrack = |name| {
@@ -171,5 +189,17 @@ impl Watcher {
             }
         }
         warnings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_of_the_disk_are_reported() {
+        let is_reported = |errno: Errno| failed_disk(Path::new("/data"), &io::Error::from(errno)).is_some();
+        assert!(is_reported(Errno::EROFS) && is_reported(Errno::EIO));
+        assert!(![Errno::ENOSPC, Errno::ENOENT, Errno::EMFILE].into_iter().any(is_reported));
     }
 }

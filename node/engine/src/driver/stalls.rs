@@ -19,6 +19,9 @@ use shoal_sys::host;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+/// The file that is probed, relative to the data directory.
+pub(crate) const PROBE_FILE: &str = "disk-probe";
+
 /// The time between two probes, and between two messages.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// A disk that is merely busy, for example with a backup, completes a write sooner than this.
@@ -67,7 +70,7 @@ impl StalledDisks {
             sleep(INTERVAL).await;
 
             // A disk that returns an error does respond. The store and the node conditions report such errors.
-            let file = data.join("disk-probe");
+            let file = data.join(PROBE_FILE);
             let mut probing = tokio::task::spawn_blocking(move || probe(&file));
             if timeout(STALLED_AFTER - INTERVAL, &mut probing).await.is_ok() {
                 continue;
