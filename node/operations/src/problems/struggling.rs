@@ -121,9 +121,13 @@ fn troubled_node(views: &Views, problem: &Problem) -> Option<NodeId> {
 
     let service = views.services.named(&problem.subject)?;
     let running = views.tasks_of(&service.id).iter().filter(|it| it.reachable && it.report.state == TaskState::Running);
-    // A task that exits by itself or cannot be created has a reason of its own.
-    let is_slow =
-        |slot| slots::last_exit(views, service, slot).is_none_or(|it| it.report.end() == Some(End::Unhealthy));
+    // A task that exits by itself or cannot be created has a reason of its own. Every revision counts, because a slot
+    // can still run the previous revision during an update.
+    let is_slow = |slot: u32| {
+        let mut reports = views.tasks_of(&service.id).iter().map(|task| &task.report);
+        let exit = reports.find(|it| it.slot == slot && matches!(it.state, TaskState::Failed | TaskState::Complete));
+        exit.is_none_or(|it| it.end() == Some(End::Unhealthy))
+    };
 
     let mut nodes = BTreeSet::new();
     match kind {

@@ -577,6 +577,9 @@ fn busy_node_is_a_problem_only_if_it_explains_a_failure() {
             report(&mut crashed, number, pressure.clone(), "");
         }
         assert_eq!(grouped(&crashed), ["service-degraded"], "the task has exited by itself");
+
+        crashed.tasks[0].report.revision += 1;
+        assert_eq!(grouped(&crashed), ["service-degraded"], "the revision of the task does not matter");
     }
 }
 
