@@ -271,10 +271,14 @@ fn last_alert<'a>(
     observed.records.alerts.get(&SentAlert::name_of(&receiver.id, kind, subject))
 }
 
-/// Returns the effects that can be news, because they concern another object than their cause.
+/// Returns the effects that can be news, because they concern another object than their cause, or affect clients.
 fn separate_effects<'a>(observed: &Observation<'_>, cause: &'a Problem) -> impl Iterator<Item = &'a Problem> + use<'a> {
+    use ProblemKind::{PortNotListening, RouteFailing, ServiceDegraded};
+
     let effects = if observed.records_effects { cause.effects.as_slice() } else { &[] };
-    effects.iter().filter(|effect| effect.subject != cause.subject)
+    effects.iter().filter(|effect| {
+        effect.subject != cause.subject || matches!(effect.kind, ServiceDegraded | RouteFailing | PortNotListening)
+    })
 }
 
 fn hash_of(effect: &Problem) -> u64 {

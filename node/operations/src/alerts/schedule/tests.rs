@@ -17,6 +17,8 @@ struct Managers {
     problems: Vec<Problem>,
     /// The subjects of the problem's effects.
     effects: Vec<&'static str>,
+    /// The kind of an effect that has the same subject as the problem.
+    own_effect: Option<ProblemKind>,
     /// The managers whose requests fail.
     blocked: BTreeSet<NodeId>,
     attempts: usize,
@@ -42,6 +44,7 @@ impl Managers {
             records: Monitoring::default(),
             problems: Vec::new(),
             effects: Vec::new(),
+            own_effect: None,
             blocked: BTreeSet::new(),
             attempts: 0,
             received: Vec::new(),
@@ -62,6 +65,8 @@ impl Managers {
         };
         problem.effects =
             self.effects.iter().map(|name| Problem { subject: name.to_string(), ..problem.clone() }).collect();
+        let own_effect = self.own_effect.map(|kind| Problem { kind, effects: Vec::new(), ..problem.clone() });
+        problem.effects.extend(own_effect);
         self.problems = has_problem.then_some(problem).into_iter().collect();
 
         for _ in 0..seconds {
@@ -95,7 +100,10 @@ impl Managers {
             problems: &self.problems,
             records: &self.records,
             records_effects: true,
-            is_hidden: &|alert| self.effects.contains(&alert.subject.as_str()),
+            is_hidden: &|alert| {
+                self.effects.contains(&alert.subject.as_str())
+                    || self.own_effect.is_some_and(|kind| kind.word() == alert.kind)
+            },
         };
         let due = self.schedules.iter_mut().filter_map(|(id, schedule)| {
             schedule.observe(&observed);
@@ -270,4 +278,15 @@ fn retry_takes_the_next_message() {
         }
     }
     assert_eq!(Vec::from_iter(subjects), ["db", "web"]);
+}
+
+#[test]
+fn later_effect_on_the_same_service_is_sent_only_if_it_affects_clients() {
+    for (kind, messages) in [(ProblemKind::RouteFailing, 2), (ProblemKind::UpdatePaused, 1)] {
+        let mut managers = Managers::new();
+        managers.run(true, 300);
+        managers.own_effect = Some(kind);
+        managers.run(true, 300);
+        assert_eq!(managers.received.len(), messages, "{kind:?}");
+    }
 }
