@@ -52,6 +52,7 @@ pub async fn send(cluster: ClusterAccess) {
             problems: &problems,
             records: &views.monitoring,
             is_hidden: &|alert| !is_active || problems::is_hidden(&views, &problems, &alert.kind, &alert.subject),
+            is_outage: &|problem| problems::is_outage(&views, problem),
         };
         schedule.observe(&observed);
 

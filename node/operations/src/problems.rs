@@ -155,6 +155,18 @@ pub fn is_hidden(views: &Views, problems: &[Problem], code: &str, subject: &str)
     }
 }
 
+/// Returns `true` if a problem that can concern single tasks concerns a whole service or route.
+pub(crate) fn is_outage(views: &Views, problem: &Problem) -> bool {
+    let Some(service) = views.services.named(&problem.subject) else { return false };
+    match problem.kind {
+        ProblemKind::ServiceDegraded => services::running_slots(views, service, now_ms()).is_empty(),
+        ProblemKind::RouteFailing => {
+            reporters(views, Symptom::RouteErrors(service.id)).any(|(node, _)| views.terminates_tls(node))
+        }
+        _ => false,
+    }
+}
+
 fn is_down(views: &Views, node: &str) -> bool {
     let mut named = views.listed().filter(|member| member.meta.name.as_str() == node);
     named.any(|member| !member.state.is_up() && !views.removed.contains_key(&member.id))

@@ -44,6 +44,8 @@ pub(super) struct Observation<'a> {
     pub(super) records_effects: bool,
     /// Returns `true` if nothing is known about the problem of an alert at the moment.
     pub(super) is_hidden: &'a (dyn Fn(&SentAlert) -> bool + Sync),
+    /// Returns `true` if a problem concerns a whole service. A record lists this like an effect.
+    pub(super) is_outage: &'a (dyn Fn(&Problem) -> bool + Sync),
 }
 
 /// A message that must be sent.
@@ -130,6 +132,9 @@ impl Schedule {
             for effect in separate_effects(observed, problem) {
                 self.causes.insert(key_of(effect), key_of(problem));
                 states.insert(hash_of(effect), true);
+            }
+            if (observed.is_outage)(problem) {
+                states.insert(hash_of(problem), true);
             }
         }
         // While a problem is hidden, nothing is known about its effects.
@@ -228,6 +233,8 @@ impl Schedule {
                 due.extend(self.present_since.get(&key).and_then(|since| fire(observed, receiver, problem, *since)));
                 continue;
             };
+            due.extend(self.worsened(observed, receiver, problem, sent));
+
             // An effect that began after the alert of its cause is a new outage.
             for effect in separate_effects(observed, problem) {
                 let hash = hash_of(effect);
@@ -237,6 +244,28 @@ impl Schedule {
             }
         }
         due
+    }
+
+    /// Repeats an alert that has reported single tasks, if its problem has since become an outage.
+    fn worsened<'a>(
+        &self,
+        observed: &Observation<'a>,
+        receiver: &Receiver,
+        problem: &'a Problem,
+        sent: &SentAlert,
+    ) -> Option<Due<'a>> {
+        let hash = hash_of(problem);
+        let Some(&(true, since)) = self.effects.get(&hash) else { return None };
+        // A record from an earlier format does not list the outage that it has reported.
+        let is_unchanged = sent.summary == problem.summary && self.present_since.get(&key_of(problem)) == Some(&since);
+        let is_reported = !observed.records_effects || sent.effects.contains(&hash) || is_unchanged;
+        if is_reported || !has_lasted(observed, since, receiver) {
+            return None;
+        }
+
+        let mut alert = SentAlert { summary: problem.summary.clone(), sent_ms: observed.now_ms, ..sent.clone() };
+        alert.effects.insert(hash);
+        Some(Due { alert, problem: Some(problem) })
     }
 }
 
@@ -248,6 +277,7 @@ fn fire<'a>(observed: &Observation<'a>, receiver: &Receiver, problem: &'a Proble
         return None;
     }
 
+    let outage = (observed.records_effects && (observed.is_outage)(problem)).then_some(problem);
     let (kind, subject) = key;
     let alert = SentAlert {
         receiver: receiver.id,
@@ -258,7 +288,7 @@ fn fire<'a>(observed: &Observation<'a>, receiver: &Receiver, problem: &'a Proble
         is_resolved: false,
         since_ms: observed.now_ms.saturating_sub(observed.now.duration_since(since).as_millis() as u64),
         sent_ms: observed.now_ms,
-        effects: separate_effects(observed, problem).take(EFFECTS_MAX).map(hash_of).collect(),
+        effects: outage.into_iter().chain(separate_effects(observed, problem)).take(EFFECTS_MAX).map(hash_of).collect(),
     };
     Some(Due { alert, problem: Some(problem) })
 }

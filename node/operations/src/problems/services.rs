@@ -32,12 +32,7 @@ fn degraded(views: &Views, reasons: &mut PendingReasons<'_>, service: &Service, 
     let is_done = |slot: &u32| views.attempts.get(&(service.id, *slot)).is_some_and(|past| past.next == Next::Done);
     let wanted: Vec<u32> = tasks::numbers(views, service).into_iter().filter(|slot| !is_done(slot)).collect();
 
-    // A task that is about to be replaced still serves its slot.
-    let reported = views.tasks_of(&service.id).iter();
-    let running = reported.filter(|task| task.reachable && task.report.state == TaskState::Running);
-    let running = running.filter(|task| !is_in_crash_loop(views, service, task, now_ms));
-    let running: BTreeSet<u32> = running.map(|task| task.report.slot).collect();
-
+    let running = running_slots(views, service, now_ms);
     let missing: Vec<u32> = wanted.iter().copied().filter(|slot| !running.contains(slot)).collect();
     let unexpected = missing.iter().find(|slot| !is_starting_normally(views, service, **slot, now_ms));
     if unexpected.is_none() && (missing.len() < wanted.len() || !is_outage(views, service, &missing)) {
@@ -49,6 +44,14 @@ fn degraded(views: &Views, reasons: &mut PendingReasons<'_>, service: &Service, 
     let summary = format!("Service {name} has {} of {} tasks running", wanted.len() - missing.len(), wanted.len());
     let cause = slots::cause(views, reasons, service, slot);
     Some(problem(ProblemKind::ServiceDegraded, name, &summary, &cause, slots::fix(views, service, slot)))
+}
+
+pub(super) fn running_slots(views: &Views, service: &Service, now_ms: u64) -> BTreeSet<u32> {
+    // A task that is about to be replaced still serves its slot.
+    let reported = views.tasks_of(&service.id).iter();
+    let running = reported.filter(|task| task.reachable && task.report.state == TaskState::Running);
+    let running = running.filter(|task| !is_in_crash_loop(views, service, task, now_ms));
+    running.map(|task| task.report.slot).collect()
 }
 
 /// Returns `true` if clients lose a service while all these slots start. Nobody depends on a service that has never

@@ -19,6 +19,7 @@ struct Managers {
     effects: Vec<&'static str>,
     /// The kind of an effect that has the same subject as the problem.
     own_effect: Option<ProblemKind>,
+    is_outage: bool,
     /// The managers whose requests fail.
     blocked: BTreeSet<NodeId>,
     attempts: usize,
@@ -45,6 +46,7 @@ impl Managers {
             problems: Vec::new(),
             effects: Vec::new(),
             own_effect: None,
+            is_outage: false,
             blocked: BTreeSet::new(),
             attempts: 0,
             received: Vec::new(),
@@ -100,6 +102,7 @@ impl Managers {
             problems: &self.problems,
             records: &self.records,
             records_effects: true,
+            is_outage: &|_| self.is_outage,
             is_hidden: &|alert| {
                 self.effects.contains(&alert.subject.as_str())
                     || self.own_effect.is_some_and(|kind| kind.word() == alert.kind)
@@ -289,4 +292,28 @@ fn later_effect_on_the_same_service_is_sent_only_if_it_affects_clients() {
         managers.run(true, 300);
         assert_eq!(managers.received.len(), messages, "{kind:?}");
     }
+}
+
+#[test]
+fn alert_is_repeated_once_for_each_outage() {
+    let mut managers = Managers::new();
+    for (is_outage, seconds, messages) in
+        [(false, 300, 1), (true, 10, 1), (false, 10, 1), (true, 300, 2), (false, 300, 2), (true, 300, 3)]
+    {
+        managers.is_outage = is_outage;
+        managers.run(true, seconds);
+        assert_eq!(managers.received, vec![(1, false); messages]);
+    }
+}
+
+#[test]
+fn reported_outage_is_not_repeated_after_an_upgrade() {
+    let mut managers = Managers::new();
+    managers.is_outage = true;
+    managers.run(true, 300);
+
+    let alert = managers.records.alerts.iter().next().unwrap().clone();
+    managers.records.alerts = [SentAlert { effects: BTreeSet::new(), ..alert }].into_iter().collect();
+    managers.run(true, 300);
+    assert_eq!(managers.received, [(1, false)]);
 }
