@@ -183,8 +183,10 @@ impl Attempt {
                 let mut record = open.record.clone();
                 tokio::spawn(async move {
                     let status = tokio::time::timeout(shared.limits.hang, late).await.ok().flatten();
-                    self.end_watch(status, &record);
-                    if status.is_none() {
+                    // A long poll can outlast the watch, while its task answers other requests.
+                    let hangs = status.is_none() && self.task.outliers.lock().is_silent(self.task.address, since);
+                    self.end_watch(status, hangs, &record);
+                    if hangs {
                         record.set_failure(HANG);
                         shared.log.request(&record);
                     }
@@ -195,13 +197,13 @@ impl Attempt {
     }
 
     /// Counts a watched request by its late response, and with it the requests that were left in the meantime.
-    fn end_watch(&self, status: Option<StatusCode>, record: &Record) {
+    fn end_watch(&self, status: Option<StatusCode>, hangs: bool, record: &Record) {
         let watched = self.task.outliers.lock().end_watch(self.task.address);
         for (position, source) in watched.into_iter().enumerate() {
             match status {
-                None => self.count_hang(source),
+                None if hangs => self.count_hang(source),
                 Some(status) if position == 0 => self.finish(status, record.started.elapsed(), record),
-                Some(_) => self.task.counters.count_retry(),
+                _ => self.task.counters.count_retry(),
             }
         }
     }

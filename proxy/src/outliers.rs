@@ -199,6 +199,11 @@ impl Outliers {
         }
     }
 
+    /// Returns `true` if a task has answered no request `since` then.
+    pub(crate) fn is_silent(&self, address: SocketAddr, since: Instant) -> bool {
+        self.tasks.get(&address).is_some_and(|task| task.last_response.is_none_or(|at| at <= since))
+    }
+
     /// Records that a client leaves now, after it has waited for a task `since` then.
     pub(crate) fn record_departure(
         &mut self,
@@ -207,8 +212,7 @@ impl Outliers {
         since: Instant,
         now: Instant,
     ) -> Departure {
-        let is_silent = |task: &History| task.last_response.is_none_or(|at| at <= since);
-        if now.saturating_duration_since(since) <= USUAL_WAIT || !self.tasks.get(&address).is_some_and(is_silent) {
+        if now.saturating_duration_since(since) <= USUAL_WAIT || !self.is_silent(address, since) {
             return Departure::Harmless;
         }
 

@@ -216,3 +216,20 @@ fn long_poll_is_no_failure_while_its_task_answers_other_requests() {
     wait_until(|| counts(&manual.running, Some(0)).unanswered == 1);
     assert_eq!(logged(&manual.running, Kind::Errors), [""; 0]);
 }
+
+#[test]
+fn long_poll_is_no_failure_if_its_task_answers_after_the_client_has_left() {
+    let mut manual = Manual::start(Options::default());
+    manual.running = start(&[], Limits { hang: 4 * USUAL_WAIT, ..Limits::default() });
+    manual.running.proxy.set_table(manual.table.clone());
+    let client = send(manual.running.http, &get("/poll", ""));
+    let _held = manual.respond("");
+
+    thread::sleep(2 * USUAL_WAIT);
+    drop(client);
+    wait_until(|| manual.running.proxy.connections() == 0);
+    manual.exchange(&get("/", ""), OK);
+
+    wait_until(|| counts(&manual.running, Some(0)).unanswered == 1);
+    assert_eq!(counts(&manual.running, Some(0)).errors, 0);
+}
