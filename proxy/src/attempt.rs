@@ -242,10 +242,11 @@ impl Delivery {
     /// Counts a body that the task has broken off.
     pub(crate) fn break_off(self, record: &mut Record) {
         let is_stream = self.ending != Ending::KnownLength && record.started.elapsed() >= self.latency + STREAM_AFTER;
-        match self.ending {
-            _ if is_stream => self.complete(None, record),
-            Ending::Counted => self.attempt.retry(false, record, Instant::now()),
-            Ending::KnownLength | Ending::Grpc => self.attempt.reject(StatusCode::BAD_GATEWAY, self.latency, record),
+        if is_stream {
+            self.complete(None, record);
+        } else {
+            // Counters only grow, so a success that was counted with the headers remains.
+            self.attempt.reject(StatusCode::BAD_GATEWAY, self.latency, record);
         }
     }
 

@@ -120,7 +120,7 @@ fn response_that_is_broken_off_is_a_failure() {
     let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n";
     let manual = Manual::start(Options::default());
 
-    for (response, expected) in [(short, (1, 1, 0)), (chunked, (2, 1, 1))] {
+    for (response, expected) in [(short, (1, 1, 0)), (chunked, (3, 2, 0))] {
         let _client = send(manual.running.http, &get("/", ""));
         drop(manual.respond(response));
         wait_until(|| {
