@@ -13,6 +13,8 @@ use super::webhook::TIMEOUT;
 
 /// The pause after a manager has appeared. The previous sender may be in the middle of a request.
 const HANDOVER: Duration = TIMEOUT.saturating_add(Duration::from_secs(2));
+/// A manager that appears twice within this time is ignored at first, so that it cannot renew the pause forever.
+const FLAPPING: Duration = Duration::from_secs(30);
 /// The pause after a manager has disappeared, in which its last record can still arrive.
 const TAKEOVER: Duration = Duration::from_secs(1);
 /// A longer gap between two observations means that this process was suspended, and that its views are out of date.
@@ -61,6 +63,10 @@ pub(super) struct Due<'a> {
 pub(super) struct Schedule {
     own: NodeId,
     observed_at: Option<Instant>,
+    /// The managers that are up, each with the time from which it counts as one of `managers`.
+    up: BTreeMap<NodeId, Instant>,
+    /// The managers that have appeared within [`FLAPPING`].
+    appeared_at: BTreeMap<NodeId, Instant>,
     managers: BTreeSet<NodeId>,
     paused_until: Instant,
     present_since: BTreeMap<ProblemKey, Instant>,
@@ -79,6 +85,8 @@ impl Schedule {
         Self {
             own,
             observed_at: None,
+            up: BTreeMap::new(),
+            appeared_at: BTreeMap::new(),
             managers: BTreeSet::from([own]),
             paused_until: now,
             present_since: BTreeMap::new(),
@@ -89,17 +97,27 @@ impl Schedule {
         }
     }
 
-    fn observe_managers(&mut self, now: Instant, managers: &BTreeSet<NodeId>) {
+    fn observe_managers(&mut self, now: Instant, up: &BTreeSet<NodeId>) {
+        self.up.retain(|id, _| up.contains(id));
+        self.appeared_at.retain(|_, at| now.duration_since(*at) < FLAPPING);
+        for id in up {
+            self.up.entry(*id).or_insert_with(|| {
+                let is_flapping = self.appeared_at.insert(*id, now).is_some() && *id != self.own;
+                if is_flapping { now + HANDOVER } else { now }
+            });
+        }
+        let managers: BTreeSet<NodeId> = self.up.iter().filter(|(_, from)| now >= **from).map(|(id, _)| *id).collect();
+
         let was_suspended = self.observed_at.replace(now).is_some_and(|last| {
             let gap_max = if last < self.paused_until { GAP_MAX_IN_PAUSE } else { GAP_MAX };
             now.duration_since(last) > gap_max
         });
         if was_suspended || !managers.is_subset(&self.managers) {
             self.paused_until = now + HANDOVER;
-        } else if *managers != self.managers {
+        } else if managers != self.managers {
             self.paused_until = self.paused_until.max(now + TAKEOVER);
         }
-        self.managers.clone_from(managers);
+        self.managers = managers;
     }
 
     /// Updates the timers. Call this about once a second.

@@ -317,3 +317,17 @@ fn reported_outage_is_not_repeated_after_an_upgrade() {
     managers.run(true, 300);
     assert_eq!(managers.received, [(1, false)]);
 }
+
+#[test]
+fn restarting_manager_does_not_silence_the_others() {
+    for restarting in (1..=3).map(node) {
+        let mut managers = Managers::new();
+        for _ in 0..6 {
+            managers.schedules.insert(restarting, Schedule::new(restarting, managers.now));
+            managers.run(true, 5);
+            managers.schedules.remove(&restarting);
+            managers.run(true, 3);
+        }
+        assert_eq!(managers.received, [(1, false)]);
+    }
+}
