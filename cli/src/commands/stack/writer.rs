@@ -1,7 +1,7 @@
 //! Writes the steps of a deployment to the node's API, one service at a time.
 //!
 //! Three kinds of change are delayed until a service needs them, so that a deployment that stops early leaves the old
-//! version intact: new contents of secrets and configs, moved ports, and the removal of services.
+//! version intact: new contents of secrets and configs, moved ports and routes, and the removal of services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -11,6 +11,8 @@ use bollard::models::{MountType, NetworkCreateRequest, SecretSpec, ServiceSpec, 
 use shoal_api::error::ErrorCode;
 use shoal_client::Client;
 use shoal_client::options::Filters;
+use shoal_cluster::intent::model::canary::{ERROR_RATE_LABEL, REQUESTS_LABEL};
+use shoal_cluster::intent::model::service::https::{self, HTTPS_LABEL, Route};
 use shoal_compose::{Network, SecretOrConfig, Stack};
 
 use super::apply::remove;
@@ -45,6 +47,8 @@ pub(super) struct Writer<'a> {
     /// The steps that remove services and have not been executed yet.
     pruned: Vec<Step>,
     holders: PortHolders,
+    /// The services whose own step has begun.
+    written: BTreeSet<String>,
     /// The services that this deployment has changed ahead of their own step.
     pub(super) touched: BTreeSet<String>,
     pub(super) failures: Failures,
@@ -69,6 +73,7 @@ impl<'a> Writer<'a> {
             edited: Vec::new(),
             pruned: Vec::new(),
             holders: PortHolders::new(own),
+            written: BTreeSet::new(),
             touched: BTreeSet::new(),
             failures: Failures::default(),
         }
@@ -123,11 +128,13 @@ impl<'a> Writer<'a> {
         }
         let is_mounted = |kind, name: &str| declared.is_some_and(|spec| mounts_file(spec, kind, name));
         self.replace_contents(is_mounted, output).await?;
+        self.written.insert(step.name.clone());
 
         match step.change {
             Change::CreateService(spec) => {
                 self.remove_predecessors(&spec, output).await?;
                 self.take_ports(&spec, output).await?;
+                self.take_routes(&spec, output).await?;
 
                 let client = logins::logged_in(self.client, image_of(&spec)).await;
                 let created = client.create_service(&self.with_ids(*spec)).await.context(failed)?;
@@ -136,6 +143,7 @@ impl<'a> Writer<'a> {
             }
             Change::UpdateService { id, mut version, mut spec } => {
                 self.take_ports(&spec, output).await?;
+                self.take_routes(&spec, output).await?;
                 if self.touched.contains(&step.name) {
                     version = self.catch_up(&id, &mut spec).await?;
                 }
@@ -239,6 +247,34 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
+    /// Removes the routes that a service is about to claim from the services that lose them later in this deployment.
+    async fn take_routes(&mut self, spec: &ServiceSpec, output: &mut Output) -> anyhow::Result<()> {
+        let existing = self.existing;
+        let wanted = routes(spec);
+
+        for old in existing.specs() {
+            let Some(holder) = old.name.as_ref().filter(|name| !self.written.contains(*name)) else { continue };
+            let kept = match self.stack.services.iter().find(|declared| declared.name == old.name) {
+                Some(declared) => routes(declared),
+                None if self.pruned.iter().any(|step| step.name == *holder) => BTreeSet::new(),
+                None => continue,
+            };
+            let moved = &(&routes(old) & &wanted) - &kept;
+            if moved.is_empty() {
+                continue;
+            }
+
+            let release = |spec: &mut ServiceSpec| {
+                release_routes(spec, &moved);
+                Ok(())
+            };
+            let changed = service::change(self.client, output, holder, release).await;
+            changed.with_context(|| format!("cannot move an HTTPS route away from the service {holder}"))?;
+            self.touched.insert(holder.clone());
+        }
+        Ok(())
+    }
+
     /// Removes the pruned services that write to the same data as a new service, and waits until their tasks have
     /// stopped. A renamed database must not run twice.
     async fn remove_predecessors(&mut self, spec: &ServiceSpec, output: &mut Output) -> anyhow::Result<()> {
@@ -305,6 +341,27 @@ fn failure_context(step: &Step) -> String {
     format!("cannot {} the {} {}", step.change.word(Wording::Plain), step.kind.word(), step.name)
 }
 
+/// Returns the HTTPS routes of a service. An invalid label has none, and the node reports it.
+fn routes(spec: &ServiceSpec) -> BTreeSet<Route> {
+    let label = spec.labels.as_ref().and_then(|labels| labels.get(HTTPS_LABEL));
+    label.and_then(|label| https::parse(label).ok()).into_iter().flatten().map(|(route, _)| route).collect()
+}
+
+fn release_routes(spec: &mut ServiceSpec, moved: &BTreeSet<Route>) {
+    let labels = spec.labels.get_or_insert_default();
+    let Some(label) = labels.remove(HTTPS_LABEL) else { return };
+    let is_moved = |text: &str| https::parse(text).is_ok_and(|all| all.iter().any(|(route, _)| moved.contains(route)));
+    let kept: Vec<&str> = label.split(',').filter(|text| !is_moved(text)).collect();
+
+    if kept.is_empty() {
+        // The node rejects these labels on a service without routes.
+        labels.remove(ERROR_RATE_LABEL);
+        labels.remove(REQUESTS_LABEL);
+    } else {
+        labels.insert(HTTPS_LABEL.to_owned(), kept.join(","));
+    }
+}
+
 /// Returns `true` if a new service writes to the same data as an old service. A job only works next to a service.
 fn succeeds(new: &ServiceSpec, old: &ServiceSpec) -> bool {
     !is_job(new) && !written_sources(new).is_disjoint(&written_sources(old))
@@ -337,5 +394,27 @@ fn spec(blob: SecretOrConfig) -> SecretSpec {
         labels: Some(blob.labels),
         templating: data::templating(blob.template_driver),
         ..data::spec(blob.name, &bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn labelled(labels: &serde_json::Value) -> ServiceSpec {
+        serde_json::from_value(json!({ "Labels": labels })).unwrap()
+    }
+
+    #[test]
+    fn service_releases_only_the_routes_that_move() {
+        let mut old = labelled(&json!({ HTTPS_LABEL: "a.test:80, B.test/:80", ERROR_RATE_LABEL: "5%" }));
+        release_routes(&mut old, &routes(&labelled(&json!({ HTTPS_LABEL: "b.test:8080" }))));
+        assert_eq!(old, labelled(&json!({ HTTPS_LABEL: "a.test:80", ERROR_RATE_LABEL: "5%" })));
+
+        let rest = routes(&old);
+        release_routes(&mut old, &rest);
+        assert_eq!(old, labelled(&json!({})));
     }
 }
