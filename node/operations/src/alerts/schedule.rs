@@ -183,6 +183,9 @@ impl Schedule {
         // Each retry takes the next message, so that a message which the receiver rejects does not block the others.
         let mut due = self.resolved(observed, receiver);
         due.extend(self.firing(observed, receiver));
+        if due.is_empty() {
+            due.extend(self.recovery(observed, receiver));
+        }
         let position = delivery.map_or(0, |delivery| delivery.in_a_row as usize).checked_rem(due.len())?;
         Some(due.swap_remove(position))
     }
@@ -233,6 +236,13 @@ impl Schedule {
         resolved.map(|alert| Due { alert, problem: None }).collect()
     }
 
+    /// Returns a message for a failing receiver that has no other. Only a delivery can show that it works again.
+    fn recovery<'a>(&self, observed: &Observation<'a>, receiver: &Receiver) -> Option<Due<'a>> {
+        let problem = observed.problems.iter().find(|problem| is_about(receiver, problem))?;
+        let Due { alert, .. } = fire(observed, receiver, problem, *self.present_since.get(&key_of(problem))?)?;
+        Some(Due { alert: SentAlert { is_resolved: true, ..alert }, problem: None })
+    }
+
     fn firing<'a>(&self, observed: &Observation<'a>, receiver: &Receiver) -> Vec<Due<'a>> {
         let sent = &observed.records.alerts;
         if sent.iter().filter(|alert| alert.receiver == receiver.id && !alert.is_resolved).count() >= FIRING_MAX {
@@ -242,7 +252,7 @@ impl Schedule {
         let mut due = Vec::new();
         for problem in observed.problems {
             // This message could only arrive once it is no longer true.
-            if problem.kind == ProblemKind::AlertsFailing && problem.subject == receiver.name.as_str() {
+            if is_about(receiver, problem) {
                 continue;
             }
 
@@ -309,6 +319,10 @@ fn fire<'a>(observed: &Observation<'a>, receiver: &Receiver, problem: &'a Proble
         effects: outage.into_iter().chain(separate_effects(observed, problem)).take(EFFECTS_MAX).map(hash_of).collect(),
     };
     Some(Due { alert, problem: Some(problem) })
+}
+
+fn is_about(receiver: &Receiver, problem: &Problem) -> bool {
+    problem.kind == ProblemKind::AlertsFailing && problem.subject == receiver.name.as_str()
 }
 
 fn last_alert<'a>(

@@ -331,3 +331,23 @@ fn restarting_manager_does_not_silence_the_others() {
         assert_eq!(managers.received, [(1, false)]);
     }
 }
+
+#[test]
+fn failing_receiver_is_retried_after_the_problem_has_ended() {
+    let mut managers = Managers::new();
+    managers.blocked = (1..=3).map(node).collect();
+    managers.run(true, 2 * DELAY_SECONDS);
+    managers.blocked.clear();
+
+    let failing =
+        Problem { kind: ProblemKind::AlertsFailing, subject: "hook".to_owned(), ..managers.problems[0].clone() };
+    for _ in 0..600 {
+        let has_failed = managers.records.deliveries.iter().any(|last| last.in_a_row > 0);
+        managers.problems = has_failed.then(|| failing.clone()).into_iter().collect();
+        managers.now += Duration::from_secs(1);
+        for (sender, alert) in managers.due() {
+            managers.deliver(sender, alert);
+        }
+    }
+    assert_eq!(managers.received, [(1, true)]);
+}
