@@ -136,6 +136,13 @@ pub fn is_hidden(views: &Views, problems: &[Problem], code: &str, subject: &str)
         return true;
     }
 
+    // A restart of a task or of its daemon begins a new grace period, which does not open the port.
+    if kind == PortNotListening
+        && views.services.named(subject).is_some_and(|service| endpoints::is_still_closed(views, service, now_ms()))
+    {
+        return true;
+    }
+
     let worse: &[ProblemKind] = match kind {
         ProblemKind::NodeDown => return false,
         ProblemKind::CertificateExpiring => return is_down(views, subject),

@@ -47,6 +47,12 @@ pub(super) fn of(views: &Views, service: &Service, now_ms: u64) -> impl Iterator
     [failing, conflict(views, service), inactive_label(service)].into_iter().flatten()
 }
 
+/// Returns `true` if a port is closed, even if its task still has time to open it.
+pub(super) fn is_still_closed(views: &Views, service: &Service, now_ms: u64) -> bool {
+    !ProblemKind::PortNotListening.is_ignored_by(&service.spec.labels)
+        && not_listening(views, service, now_ms + SLOW_START_GRACE_MS + 1).is_some()
+}
+
 fn entrances(views: &Views, service: &Service) -> Vec<Entrance> {
     let mut entrances: Vec<_> =
         service.https_claims().map(|(route, target, _)| Entrance::Route(route, target)).collect();

@@ -628,3 +628,15 @@ fn service_without_any_check_is_not_called_healthy() {
         report(views, 1, symptom, "");
     }));
 }
+
+#[test]
+fn closed_port_is_not_resolved_by_a_new_grace_period() {
+    let mut views = only_web(&[TaskState::Running]);
+    views.tasks[0].report.since_ms = now_ms();
+    assert!(!is_hidden(&views, &[], "port-not-listening", "web"));
+
+    let symptom = Symptom::LoopbackOnly(views.tasks[0].report.id);
+    let on = views.tasks[0].node;
+    views.symptoms.entry(on).or_default().insert(symptom, "80".to_owned());
+    assert!(is_hidden(&views, &[], "port-not-listening", "web"));
+}
