@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use hyper::body::Body;
-use hyper::{HeaderMap, Request, Response, StatusCode, header};
+use hyper::{HeaderMap, Method, Request, Response, StatusCode, header};
 use parking_lot::Mutex;
 
 use crate::body::{Content, RequestBody};
@@ -121,6 +121,10 @@ impl Attempt {
 
     /// Counts a response of the task.
     fn finish(&self, status: StatusCode, latency: Duration, record: &Record) {
+        // Any client can choose a method that the server does not know. Only GET and HEAD are mandatory.
+        let is_unsupported =
+            status == StatusCode::NOT_IMPLEMENTED && ![Method::GET, Method::HEAD].contains(&record.method);
+        let status = if is_unsupported { StatusCode::METHOD_NOT_ALLOWED } else { status };
         self.task.counters.count_response(status, latency);
 
         if status.is_server_error() {

@@ -233,3 +233,15 @@ fn long_poll_is_no_failure_if_its_task_answers_after_the_client_has_left() {
     wait_until(|| counts(&manual.running, Some(0)).unanswered == 1);
     assert_eq!(counts(&manual.running, Some(0)).errors, 0);
 }
+
+#[test]
+fn unsupported_method_is_no_failure() {
+    let response = "HTTP/1.1 501 No\r\nContent-Length: 0\r\n\r\n";
+    for (method, errors) in [("OPTIONS", 0), ("GET", 1)] {
+        let manual = Manual::start(Options::default());
+        manual.exchange(&get("/", "").replacen("GET", method, 1), response);
+
+        wait_until(|| counts(&manual.running, Some(0)).requests == 1);
+        assert_eq!(counts(&manual.running, Some(0)).errors, errors, "{method}");
+    }
+}
