@@ -171,7 +171,7 @@ fn update_keeps_pinned_image_and_counter() {
         "update service shop_web (Mode.Replicated.Replicas, TaskTemplate.ContainerSpec.Env)"
     );
 
-    let Change::UpdateService { id, version: 4, spec } = &web.change else { panic!("{web}") };
+    let Change::UpdateService { id, version: 4, spec } = &web.change else { panic!("{web:?}") };
     assert_eq!((id.as_str(), spec.task_template.as_ref().unwrap().force_update), ("id-of-shop_web", Some(3)));
     assert_eq!(container(web).image.as_deref(), Some("web:1@sha256:77"), "the image stays pinned");
     assert_eq!(container(web).secrets.unwrap()[0].secret_id.as_deref(), Some("id-of-shop_key"));
