@@ -188,7 +188,7 @@ impl Agent {
             && !mutation::on(Mutation::MinorityTakesAll);
 
         // A service that is new here may exist on the other side as well, so even a command starts no writer.
-        if is_guarded && service.spec.has_exclusive_share(task) {
+        if is_guarded && service.spec.needs(task).is_some() {
             return false;
         }
         if is_guarded && service.spec.mode.is_job() {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::intent::model::service::container::{Mount, VolumeName, VolumeOptions};
 use shoal_cluster::intent::model::service::{PARTITION_LABEL, ServiceSpec};
+use shoal_cluster::intent::model::update::UpdateOrder;
 use shoal_cluster::plan::forecast::Change;
 use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, TaskId, TrustCommand};
@@ -224,6 +225,16 @@ fn available_writer_keeps_running() {
     world.side.insert(writer);
     world.run(60 * SECOND);
     assert_eq!(world.all_containers().count(), 2);
+}
+
+#[test]
+fn start_first_writer_is_replaced_in_a_tie() {
+    let mut spec = database();
+    spec.update.order = UpdateOrder::StartFirst;
+    let (mut world, writer, others) = cluster(2, spec);
+
+    power_off(&mut world, writer);
+    assert_eq!(node_after(&mut world, 60), Some(others[0]));
 }
 
 fn fenced() -> ServiceSpec {
