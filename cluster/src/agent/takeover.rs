@@ -183,15 +183,17 @@ impl Agent {
         }
 
         let is_unclaimed = service.spec.runs_on_both_sides() || is_tied_to_this_side(cluster, service, slot.1, task);
-        let is_guarded = !is_unclaimed
-            && !service.spec.labels.contains_key(PARTITION_LABEL)
-            && !mutation::on(Mutation::MinorityTakesAll);
+        let is_guarded =
+            !service.spec.labels.contains_key(PARTITION_LABEL) && !mutation::on(Mutation::MinorityTakesAll);
 
         // A service that is new here may exist on the other side as well, so even a command starts no writer.
-        if is_guarded && service.spec.needs(task).is_some() {
+        // Constraints alone prove nothing either, because the other side may run the writer under earlier ones.
+        let is_own_writer =
+            || is_unclaimed && (self.has_own_volume(cluster, service, slot.1) || self.ran_here_last(slot));
+        if is_guarded && service.spec.needs(task).is_some() && !is_own_writer() {
             return false;
         }
-        if is_guarded && service.spec.mode.is_job() {
+        if is_guarded && !is_unclaimed && service.spec.mode.is_job() {
             let are_members_returning = self.takeover.returned_at.is_some_and(|at| now.mono.since(at) < RETURN_WAIT);
             return self.is_requested_here(cluster, service) && !are_members_returning;
         }
@@ -222,7 +224,8 @@ impl Agent {
 
     /// Returns `true` if this node has had a task in the slot, and did not hand the slot over.
     fn ran_here_last(&self, slot: Slot) -> bool {
-        let last = self.tasks.values().filter(|task| task.slot() == slot).max_by_key(|task| task.number);
+        let tasks = self.tasks.values().filter(|task| task.slot() == slot && !task.is_preparation);
+        let last = tasks.max_by_key(|task| task.number);
         last.map_or(self.stopped_slots.contains(&slot), |task| task.report.state != TaskState::Shutdown)
     }
 

@@ -195,6 +195,46 @@ fn changed_constraint_starts_no_second_writer() {
 }
 
 #[test]
+fn changed_constraint_starts_no_second_writer_without_the_old_report() {
+    let pinned_to = |node| {
+        let mut spec = database();
+        spec.placement.constraints = only_on(node);
+        spec
+    };
+
+    for is_recreated in [false, true] {
+        let (mut world, writer, _) = cluster(2, pinned_to(1));
+        world.side.insert(writer);
+        let before = writer_after(&mut world, 20);
+
+        if is_recreated {
+            let id = world.core(0).intent().services().next().unwrap().id;
+            world.apply(0, Command::RemoveService(id)).unwrap();
+            world.apply(0, Command::CreateService(pinned_to(0))).unwrap();
+        } else {
+            world.update(0, |spec| spec.placement.constraints = only_on(0));
+            writer_after(&mut world, 5);
+            world.crash(0);
+            world.start(0);
+        }
+        assert_eq!(writer_after(&mut world, 400), before);
+    }
+}
+
+#[test]
+fn pinned_writer_returns_after_a_reboot_in_a_tie() {
+    let mut spec = database();
+    spec.placement.constraints = only_on(0);
+    let (mut world, writer, others) = cluster(2, spec);
+    power_off(&mut world, others[0]);
+    writer_after(&mut world, 60);
+
+    shut_down(&mut world, writer);
+    world.start(writer);
+    assert_eq!(node_after(&mut world, 120), Some(writer));
+}
+
+#[test]
 fn writer_that_nobody_can_replace_keeps_running() {
     let mut with_volume = database();
     let local = Mount { target: "/local".to_owned(), ..Mount::volume(VolumeName::new("local").unwrap()) };
