@@ -213,6 +213,7 @@ async fn check(
         ignored,
         socket,
         super::writers::warning(&spec, previous),
+        previous.and_then(|previous| super::writers::missing_lease(&spec, previous)),
         waits::fits_nowhere(&cluster.views(), &spec),
     ];
     warnings.extend(labels.into_iter().map(Some));

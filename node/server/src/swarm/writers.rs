@@ -46,6 +46,18 @@ pub(crate) fn warning(spec: &ServiceSpec, previous: Option<&ServiceSpec>) -> Opt
     })
 }
 
+/// Returns a warning if an update asks for a lease, but replaces no task. A task gets its lease only when it starts.
+pub(crate) fn missing_lease(spec: &ServiceSpec, previous: &ServiceSpec) -> Option<String> {
+    let gains_lease = spec.has_lease(&spec.task) && !previous.has_lease(&previous.task);
+    let name = &spec.name;
+    (gains_lease && spec.task == previous.task && !spec.mode.is_job()).then(|| {
+        format!(
+            "the running tasks of {name} can still run twice if their daemon is killed: to protect them, run \
+             `shoal service restart {name}`"
+        )
+    })
+}
+
 /// Returns the most likely way in which two tasks of the service write to the same data.
 fn overlap(spec: &ServiceSpec) -> Option<Overlap> {
     if spec.mode.is_global() {
@@ -162,5 +174,17 @@ mod tests {
         assert!(warning(&shared, None).is_some_and(|warning| warning.contains("shoal.partition=fenced")));
         assert!(warning(&shared, Some(&local)).is_some());
         assert_eq!(warning(&shared, Some(&shared)), None);
+    }
+
+    #[test]
+    fn fencing_warns_unless_the_tasks_are_replaced_or_have_a_lease() {
+        let plain = |mount: &Value| service(mount, json!({}));
+        let fenced = |mount: &Value| service(mount, json!({"Labels": {"shoal.partition": "fenced"}}));
+        let data = bind("/mnt/db");
+
+        assert!(missing_lease(&fenced(&data), &plain(&data)).unwrap().contains("shoal service restart db"));
+        assert_eq!(missing_lease(&fenced(&data), &fenced(&data)), None);
+        assert_eq!(missing_lease(&fenced(&data), &plain(&bind("/mnt/old"))), None);
+        assert_eq!(missing_lease(&fenced(&share()), &plain(&share())), None);
     }
 }
