@@ -33,6 +33,19 @@ pub async fn warnings(views: Arc<Views>, id: NodeId) -> Result<Vec<String>, Join
     Ok(warnings)
 }
 
+/// Returns the running services that may stop because the other nodes have no majority once the node `id` has left.
+pub async fn stopped_by_leave(views: Arc<Views>, id: NodeId) -> Result<Vec<String>, JoinError> {
+    readers::PLANS.run(move |_| needed_after_leave(Views::clone(&views), id)).await
+}
+
+fn needed_after_leave(mut views: Views, id: NodeId) -> Vec<String> {
+    // Unlike a node that has shut down, a node that has left no longer counts.
+    if let Some(member) = views.members.iter_mut().find(|member| member.id == id) {
+        Arc::make_mut(&mut member.meta).counts = false;
+    }
+    needed_by(&views, &Forecast::of(Inputs::clone(&views.inputs), &[Change::Drain(id)]), id)
+}
+
 /// Returns `true` if a slot of a replicated service needs a task and has no running task on the node `at`.
 pub fn is_starting(views: &Views, slot: &Slot, at: NodeId) -> bool {
     let exists = replicated(views).any(|service| service.id == slot.0 && service.spec.has_slot(slot.1));
@@ -158,6 +171,7 @@ fn is_up(views: &Views, id: &NodeId) -> bool {
 mod tests {
     use shoal_cluster::intent::model::constraint::Constraint;
     use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
+    use shoal_cluster::membership::member::MemberState;
     use shoal_cluster::plan::placement::{Placement, ServiceInput};
     use shoal_cluster::reports::attempts::Attempts;
     use shoal_engine::testing::cluster::{node, node_input, views};
@@ -230,5 +244,21 @@ mod tests {
 
         views.tasks[2].report.slot = 1;
         assert!(status_of(&views, node(1)).starting.is_empty());
+    }
+
+    #[test]
+    fn leave_names_the_services_that_lose_the_majority() {
+        let mut views = cluster(Vec::new());
+        views.services[1].spec.labels.insert("shoal.partition".to_owned(), "fenced".to_owned());
+        for member in &mut views.members {
+            Arc::make_mut(&mut member.meta).counts = true;
+        }
+        assert_eq!(needed_after_leave(views.clone(), node(1)), ["web"]);
+
+        let mut fourth = views.members[0].clone();
+        fourth.id = node(4);
+        views.members.push(fourth);
+        assert_eq!(views.members[2].state, MemberState::Down);
+        assert!(needed_after_leave(views, node(1)).is_empty(), "two of the three remaining nodes are up");
     }
 }

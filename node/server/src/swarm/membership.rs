@@ -20,6 +20,7 @@ use shoal_mesh::identity::Token;
 use shoal_mesh::identity::admission::DEFAULT_PORT;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::managers;
+use shoal_operations::drain;
 use shoal_operations::membership::{Endpoints, JoinRequest, MembershipState};
 use shoal_operations::monitoring::MonitoringAccess;
 use shoal_sys::host;
@@ -142,6 +143,17 @@ pub(crate) async fn leave(State(node): State<MonitoringAccess>, params: Params) 
     let refuse = |risk| ApiError::Unavailable(format!("{risk}, or use `--force` to suppress this message."));
     if !is_forced && let Some(risk) = managers::leave_risk(&cluster.views(), &cluster.about.id) {
         return Err(refuse(risk));
+    }
+    if !is_forced {
+        let stopped = drain::stopped_by_leave(cluster.views(), cluster.about.id).await;
+        let stopped = stopped.map_err(|error| ApiError::internal(&error))?;
+        if !stopped.is_empty() {
+            return Err(ApiError::Unavailable(format!(
+                "leaving can stop {}, because the other nodes have no majority without this node. Start or remove the \
+                 missing nodes first, or use `--force` to suppress this message.",
+                stopped.join(", ")
+            )));
+        }
     }
 
     let queries = &node.monitoring.member.as_ref().ok_or_else(|| ApiError::not_member(&cluster))?.queries;
