@@ -253,7 +253,12 @@ fn may_start_ticks(ctx: &Context, job: &Service) -> bool {
         Standing::Majority | Standing::TakenOver => true,
         _ if job.spec.runs_on_both_sides() || mutation::on(Mutation::MinorityTakesAll) => true,
         Standing::Minority => {
-            cluster.other_side().all(|member| !plan::manages(&ctx.intent, member))
+            // The plan ties a job to its volumes only during a run. A global job has its volumes on every node.
+            let (_, task) = ctx.intent.effective(job);
+            let mut holders = task.container.volumes().filter_map(|name| ctx.intent.volumes().get(name));
+            let has_volume = holders.any(|holder| cluster.other_side().all(|member| member.id != *holder));
+            (has_volume && !job.spec.mode.is_global())
+                || cluster.other_side().all(|member| !plan::manages(&ctx.intent, member))
                 || !cluster.could_run_on_other_side(&job.id)
         }
         Standing::NoManager | Standing::Unsynced | Standing::LinkDown => false,

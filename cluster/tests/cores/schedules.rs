@@ -282,6 +282,23 @@ fn idle_job_does_not_hold_up_a_shared_volume() {
 }
 
 #[test]
+fn job_with_a_local_volume_runs_without_the_other_node() {
+    let data = VolumeName::new("data").unwrap();
+    let mut backup = every_minute("skip");
+    backup.task.container.mounts.push(Mount::volume(data.clone()));
+
+    let mut world = World::newest(2);
+    world.apply(0, Command::ClaimVolume(data)).unwrap();
+    world.apply(0, Command::CreateService(backup)).unwrap();
+    tick(&mut world);
+    finish(&mut world, 0);
+
+    world.crash(1);
+    tick(&mut world);
+    assert_eq!(finish(&mut world, 0), 1);
+}
+
+#[test]
 fn runs_of_a_removed_job_are_deleted() {
     let mut world = with_job(1, every_minute("skip"));
     tick(&mut world);
