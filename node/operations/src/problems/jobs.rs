@@ -27,7 +27,7 @@ const SLOW_RUNS_MIN: usize = 2;
 
 pub(super) fn of(views: &Views, reasons: &mut PendingReasons<'_>, job: &Service, now_ms: u64) -> Vec<Problem> {
     let failure = keeps_failing(views, reasons, job).or_else(|| failed(views, job));
-    let found = [failure, missed(job, now_ms), placement::blocked(views, reasons, job), inactive_label(job)];
+    let found = [failure, missed(views, job, now_ms), placement::blocked(views, reasons, job), inactive_label(job)];
     found.into_iter().flatten().chain(slow(views, job, now_ms)).collect()
 }
 
@@ -76,7 +76,7 @@ fn failed(views: &Views, job: &Service) -> Option<Problem> {
 
 /// A job has missed its schedule while a tick is overdue, and afterwards until a run starts on time. After a
 /// skipped tick, a run must also end in time, so that a job that is always too slow causes only one alert.
-fn missed(job: &Service, now_ms: u64) -> Option<Problem> {
+fn missed(views: &Views, job: &Service, now_ms: u64) -> Option<Problem> {
     let status = schedules::status(job, now_ms)?;
     let due_ms = status.next_run.as_deref().and_then(parse_rfc3339);
     let newest = status.runs.first();
@@ -101,6 +101,8 @@ fn missed(job: &Service, now_ms: u64) -> Option<Problem> {
     let name = job.spec.name.as_str();
     let fix = if is_skipped || !job.is_idle() {
         Fix::new("Check how long the runs take:", format!("shoal service ps {name}"))
+    } else if views.standing.is_isolated() {
+        Fix::new("The missing nodes may have run the job. List them:", "shoal node ls")
     } else {
         Fix::new("Run the job now:", format!("shoal service run {name}"))
     };

@@ -150,6 +150,14 @@ fn skipped_run_does_not_suggest_another_run() {
 }
 
 #[test]
+fn node_without_a_majority_does_not_suggest_another_run() {
+    for (standing, command) in [(Standing::Majority, "shoal service run db"), (Standing::Minority, "shoal node ls")] {
+        let problems = of_cluster(&Views { standing, ..hourly_job(Vec::new()) }, 3 * HOUR_MS);
+        assert_eq!(problems.iter().find(|problem| problem.kind == ProblemKind::JobMissed).unwrap().command, command);
+    }
+}
+
+#[test]
 fn update_whose_task_does_not_start_becomes_a_problem() {
     let mut views = with_verdict(Verdict::Progressing);
     let task = views.tasks.to_mut().last_mut().unwrap();
