@@ -187,8 +187,8 @@ fn networks(intent: &Intent) -> BTreeMap<String, BTreeMap<String, BTreeSet<Strin
         let plain = attachment.aliases.iter().map(|alias| alias.folded().to_string());
         plain.chain(attachment.dotted_aliases.iter().map(DottedName::folded)).collect()
     };
-    // The tasks that an update has not reached yet need the networks of the base. Before format 18, they keep them only
-    // while their service moves to the host network.
+    // The tasks that an update has not reached yet need the networks of the base. Before format 18, they keep them
+    // only while their service moves to the host network.
     let specs_max = if intent.rules() >= Rules::V18 { usize::MAX } else { 1 };
 
     let attached = intent.services().filter_map(|service| {

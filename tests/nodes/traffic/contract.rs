@@ -1,4 +1,5 @@
-//! The contract of `docs/reference/networking.md` as pure functions, which judge what a client and the servers reported.
+//! The contract of `docs/reference/networking.md` as pure functions, which judge what a client and the servers
+//! reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -258,7 +258,8 @@ fn after_rotation(encrypted: &Encrypted, content: ContentRef, changes: &[&Undo])
     }
 }
 
-/// Returns `true` if the later changes retry an update of the earlier deployment, and replace nothing that it released.
+/// Returns `true` if the later changes retry an update of the earlier deployment, and replace nothing that it
+/// released.
 fn is_repetition(later: &[&Undo], earlier: &[&Undo]) -> bool {
     let mut has_retry = false;
     for first in earlier {

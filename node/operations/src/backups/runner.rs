@@ -91,7 +91,8 @@ fn may_start(node: &BackupAccess, jobs: &Jobs, schedule: &BackupSchedule) -> boo
 
 /// Returns the other schedules that share the capture of `first`.
 ///
-/// Schedules with the same times are due together. A request or a retry also takes along the schedules of its partners.
+/// Schedules with the same times are due together. A request or a retry also takes along the schedules of its
+/// partners.
 fn sharers<'a>(views: &'a Views, due: &[(Work, &BackupSchedule)], first: &BackupSchedule) -> Vec<&'a BackupSchedule> {
     let partners = first.spec.volume.as_ref().map(|name| Groups::of(views).partners(name));
     let holder = |schedule: &BackupSchedule| views.volumes.get(schedule.spec.volume.as_ref()?);
