@@ -22,6 +22,8 @@ use crate::{ClientError, Result};
 #[serde(rename_all = "PascalCase", default)]
 pub struct Info {
     pub name: String,
+    /// The node's data directory.
+    pub docker_root_dir: String,
     pub swarm: SwarmInfo,
 }
 

@@ -1,7 +1,9 @@
 //! Handles `shoal up` on a machine whose node is already running but is not in a cluster. Instead of starting a second
 //! node, the command makes the running node create or join a cluster.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
+use std::path::Path;
 use std::time::Duration;
 
 use bollard::models::{SwarmSpec, SwarmSpecCaConfig};
@@ -12,7 +14,7 @@ use shoal_node::{UpArgs, token_to_join};
 use super::output::Output;
 
 /// The flags that select the waiting node, or that are passed on to it.
-const APPLIED_FLAGS: &str = "--socket --data-dir --seed --token --token-file --name --listen --advertise-addr \
+const APPLIED_FLAGS: &str = "--socket --seed --token --token-file --name --listen --advertise-addr \
                              --address-pool --ca-cert --ca-key --cert-expiry --autolock";
 
 /// Makes the waiting node create or join a cluster. Returns `false` if no node is waiting.
@@ -27,7 +29,8 @@ async fn create_or_join(args: &UpArgs) -> anyhow::Result<bool> {
     };
     // A daemon that is starting or stopping does not respond.
     let info = tokio::time::timeout(Duration::from_secs(2), client.info()).await;
-    if !matches!(info, Ok(Ok(info)) if info.is_waiting()) {
+    let Ok(Ok(info)) = info else { return Ok(false) };
+    if !info.is_waiting() {
         return Ok(false);
     }
 
@@ -58,8 +61,13 @@ async fn create_or_join(args: &UpArgs) -> anyhow::Result<bool> {
         "created a new cluster"
     };
 
+    let mut ignored = ignored_flags(std::env::args_os());
+    if args.data_dir == Path::new(&info.docker_root_dir) {
+        ignored.remove("--data-dir");
+    }
+
     let mut output = Output::new();
-    for flag in ignored_flags(std::env::args_os()) {
+    for flag in ignored {
         output
             .warning(format!("{flag} has no effect: set its variable in /etc/default/shoal, and restart the service"));
     }
@@ -71,7 +79,7 @@ async fn create_or_join(args: &UpArgs) -> anyhow::Result<bool> {
 }
 
 /// Returns the flags on a command line that cannot change a running node.
-fn ignored_flags(words: impl Iterator<Item = OsString>) -> Vec<String> {
+fn ignored_flags(words: impl Iterator<Item = OsString>) -> BTreeSet<String> {
     let names = words.filter_map(|word| Some(word.to_str()?.split('=').next()?.to_owned()));
     names.filter(|name| name.starts_with("--") && !APPLIED_FLAGS.split(' ').any(|applied| applied == name)).collect()
 }
@@ -82,7 +90,8 @@ mod tests {
 
     #[test]
     fn settings_of_the_daemon_are_reported() {
-        let words = "shoal up --name db1 --label disk=ssd --address-pool=10.0.0.0/16 --mtu=6000".split(' ');
-        assert_eq!(ignored_flags(words.map(OsString::from)), ["--label", "--mtu"]);
+        let words =
+            "shoal up --name db1 --label disk=ssd --address-pool=10.0.0.0/16 --data-dir=/disk --label a".split(' ');
+        assert_eq!(Vec::from_iter(ignored_flags(words.map(OsString::from))), ["--data-dir", "--label"]);
     }
 }
