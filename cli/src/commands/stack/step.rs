@@ -7,24 +7,32 @@ use shoal_compose::{Network, SecretOrConfig};
 use crate::commands::objects::ObjectKind;
 use crate::commands::output::Wording;
 
-/// The Compose key for each path in the API's service spec. The first match applies.
+/// The Compose key for each field of the API's service spec, by the names in the field's path.
 const COMPOSE_KEYS: &[(&str, &str)] = &[
-    ("TaskTemplate.ContainerSpec.Args", "command"),
-    ("TaskTemplate.ContainerSpec.Command", "entrypoint"),
-    ("TaskTemplate.ContainerSpec.Dir", "working_dir"),
-    ("TaskTemplate.ContainerSpec.Env", "environment"),
-    ("TaskTemplate.ContainerSpec.Mounts", "volumes"),
-    ("TaskTemplate.ContainerSpec.", ""),
-    ("TaskTemplate.LogDriver", "logging"),
-    ("TaskTemplate.Networks", "networks"),
-    ("TaskTemplate.RestartPolicy", "deploy.restart_policy"),
-    ("TaskTemplate.", "deploy."),
-    ("EndpointSpec.Mode", "deploy.endpoint_mode"),
-    ("EndpointSpec.Ports", "ports"),
-    ("Labels", "deploy.labels"),
-    ("Mode.Replicated.Replicas", "deploy.replicas"),
+    ("Args", "command"),
+    ("CapabilityAdd", "cap_add"),
+    ("CapabilityDrop", "cap_drop"),
+    ("Command", "entrypoint"),
+    ("Configs", "configs"),
+    ("Dir", "working_dir"),
+    ("Env", "environment"),
+    ("Healthcheck", "healthcheck"),
+    ("HealthCheck", "healthcheck"),
+    ("Hosts", "extra_hosts"),
+    ("Image", "image"),
+    ("Labels", "labels"),
+    ("LogDriver", "logging"),
+    ("Mounts", "volumes"),
+    ("Networks", "networks"),
+    ("Placement", "deploy.placement"),
+    ("Ports", "ports"),
+    ("Replicas", "deploy.replicas"),
+    ("Resources", "deploy.resources"),
+    ("RestartPolicy", "deploy.restart_policy"),
     ("RollbackConfig", "deploy.rollback_config"),
+    ("Secrets", "secrets"),
     ("UpdateConfig", "deploy.update_config"),
+    ("User", "user"),
 ];
 
 /// The planned change to one object.
@@ -100,7 +108,7 @@ impl Change {
 impl Step {
     pub(super) fn line(&self, wording: Wording) -> String {
         let note = match (&self.change, wording) {
-            (Change::UpdateService { .. }, Wording::Plain) => self.note.split_inclusive(' ').map(compose_key).collect(),
+            (Change::UpdateService { .. }, Wording::Plain) => with_compose_keys(&self.note),
             _ => self.note.clone(),
         };
         plan_table::line(self.change.word(wording), self.kind.word(), &self.name, &note)
@@ -114,10 +122,17 @@ pub(super) fn unchanged_word(wording: Wording) -> &'static str {
     }
 }
 
-/// Names a field of the service spec as a Compose file does. Other words are returned unchanged.
-fn compose_key(word: &str) -> String {
-    let key = |(path, key): &(&str, &str)| Some(format!("{key}{}", word.strip_prefix(path)?.to_lowercase()));
-    COMPOSE_KEYS.iter().find_map(key).unwrap_or_else(|| word.to_owned())
+/// Names the fields in a note as a Compose file does. Fields without a key, and other words, stay as they are.
+fn with_compose_keys(note: &str) -> String {
+    let (fields, order) = note.split_at(note.find(';').unwrap_or(note.len()));
+    let mut keys: Vec<&str> = Vec::new();
+    for field in fields.split(", ") {
+        let known = field.split('.').find_map(|name| COMPOSE_KEYS.iter().find(|(known, _)| *known == name));
+        keys.push(known.map_or(field, |(_, key)| key));
+    }
+
+    keys.dedup();
+    keys.join(", ") + order
 }
 
 /// Returns a line with the number of steps of each kind.
@@ -132,14 +147,13 @@ mod tests {
 
     #[test]
     fn only_a_terminal_gets_compose_keys() {
-        let note = "Labels, TaskTemplate.ContainerSpec.Env, TaskTemplate.ContainerSpec.Image; after Shop_db";
+        let note = "TaskTemplate.ContainerSpec.Env, TaskTemplate.ContainerSpec.TTY, UpdateConfig.Delay, \
+                    UpdateConfig.Order; after shop_db";
         let change = Change::UpdateService { id: String::new(), version: 0, spec: Box::default() };
         let step = Step { kind: ObjectKind::Service, name: "web".to_owned(), change, note: note.to_owned() };
 
         assert_eq!(step.line(Wording::Stable), format!("update  service  web  ({note})"));
-        assert_eq!(
-            step.line(Wording::Plain),
-            "update  service  web  (deploy.labels, environment, image; after Shop_db)"
-        );
+        let plain = "(environment, TaskTemplate.ContainerSpec.TTY, deploy.update_config; after shop_db)";
+        assert_eq!(step.line(Wording::Plain), format!("update  service  web  {plain}"));
     }
 }
