@@ -29,7 +29,7 @@ pub struct Standing {
 impl Standing {
     pub async fn of(client: &Client) -> anyhow::Result<Self> {
         let response = timeout(RESPONSE_TIMEOUT, client.info()).await;
-        let Info { name, swarm } = response.ok().context("the node does not respond")??;
+        let Info { name, swarm, .. } = response.ok().context("the node does not respond")??;
 
         let cluster = swarm.cluster.unwrap_or_default();
         Ok(Self {
