@@ -69,7 +69,7 @@ pub(crate) fn rollback_undoes_whole_deployments() -> Result<()> {
         has_settings(&node, "VERSION=2")?;
     }
     let app = node.ok("service ps -q shop_app")?;
-    node.ok("stack rollback shop")?;
+    // One rollback undoes both attempts.
     node.ok("stack rollback shop")?;
     ensure!(node.ok("service ps -q shop_app")? == app, "a task with the right contents was replaced");
     ensure_contains(&node.ok("config inspect --pretty shop_settings")?, &["VERSION=2"])?;
