@@ -131,8 +131,9 @@ async fn send_all(tun: Arc<Tun>, own: Block, mtu: TaskMtu, containers: Vec<i32>)
     let local = own.host(LOCAL_HOST);
     let remote = own.host(REMOTE_HOST);
     let index = veth::attach(&netlink, KEY, &task, local, mtu).await?;
-    // Reading an interface makes the kernel apply its pending change of carrier.
+    // Reading an interface makes the kernel apply its pending change of carrier. Until then, that end drops packets.
     netlink.find(&veth::host_name(KEY)).await?;
+    task.run(|| async { Netlink::open()?.find(veth::INSIDE).await }).await?;
 
     send_from(&task, remote.iter().chain(OUTSIDE).collect()).await?;
     send_from_tunnel(&tun, remote, local);

@@ -20,7 +20,7 @@ use crate::link::netns::Namespace;
 use crate::link::sysctl;
 
 /// The name of the task's interface inside its network namespace.
-const INSIDE: &str = "eth0";
+pub(crate) const INSIDE: &str = "eth0";
 /// The prefix of host-side names. A 13-character hash follows, for the kernel's maximum of 15 characters.
 pub(crate) const PREFIX: &str = "sh";
 /// The alias prefix of host-side interfaces, followed by the task's key. Cleanup removes only interfaces with it.
