@@ -32,6 +32,18 @@ struct Scanned<'a> {
 /// # Errors
 /// Returns the number of the first invalid line.
 pub fn parse<'a>(text: &'a str, variables: &dyn Fn(&str) -> Option<String>) -> Result<Vec<Entry<'a>>, usize> {
+    parse_after(text, variables, &|_| None)
+}
+
+/// Like [`parse`], for one of several files. An earlier line of this file overrides the earlier files.
+///
+/// # Errors
+/// Returns the number of the first invalid line.
+pub fn parse_after<'a>(
+    text: &'a str,
+    variables: &dyn Fn(&str) -> Option<String>,
+    earlier_files: &dyn Fn(&str) -> Option<String>,
+) -> Result<Vec<Entry<'a>>, usize> {
     let was_valid = env_file(text).is_ok();
     let mut entries = Vec::new();
     let mut earlier = std::collections::HashMap::new();
@@ -58,7 +70,8 @@ pub fn parse<'a>(text: &'a str, variables: &dyn Fn(&str) -> Option<String>) -> R
             continue;
         };
 
-        let look_up = |name: &str| variables(name).or_else(|| earlier.get(name).cloned());
+        let look_up =
+            |name: &str| variables(name).or_else(|| earlier.get(name).cloned()).or_else(|| earlier_files(name));
         let scanned = value(&rest[line.len() - verbatim.trim_start().len()..], &look_up);
         let line_breaks = rest[..rest.len() - scanned.rest.len()].matches('\n').count();
 

@@ -43,8 +43,8 @@ pub(super) fn env_files(
         }
 
         let earlier: HashMap<_, _> = variables.iter().cloned().collect();
-        let look_up = |name: &str| (context.variables)(name).or_else(|| earlier.get(name)?.clone());
-        for entry in dotenv::parse(&text, &look_up).map_err(bad_line)? {
+        let look_up = |name: &str| earlier.get(name).cloned().flatten();
+        for entry in dotenv::parse_after(&text, context.variables, &look_up).map_err(bad_line)? {
             if let (Some(value), Some(verbatim)) = (&entry.value, entry.verbatim) {
                 scope.docker_readings.add(&context.scoped(service), entry.name, value, verbatim);
             }

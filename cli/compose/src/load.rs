@@ -183,13 +183,15 @@ impl<'a, 'b> Loader<'a, 'b> {
         at: &Located<'_>,
         outer: Scope<'_>,
     ) -> Result<BTreeMap<String, String>, ComposeError> {
-        let mut variables = BTreeMap::new();
+        let mut variables: BTreeMap<String, String> = BTreeMap::new();
         for path in files {
             let text = self.read_text(path, at)?;
-            let entries =
-                dotenv::parse(&text, &|name| (outer.variables)(name).or_else(|| variables.get(name).cloned()));
+            let entries = dotenv::parse_after(&text, outer.variables, &|name| variables.get(name).cloned());
             let bad_line = |line| invalid(at, format!("{}: line {line} is not NAME=VALUE", path.display()));
             for entry in entries.map_err(bad_line)? {
+                if entry.is_kept_as_written {
+                    self.warnings.extend(entry.warning.map(|warning| format!("{}: {warning}", path.display())));
+                }
                 variables.extend(entry.value.map(|value| (entry.name.to_owned(), value)));
             }
         }

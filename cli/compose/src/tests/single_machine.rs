@@ -278,3 +278,20 @@ fn relative_device_starts_at_its_file() {
         assert_eq!(mounts[0]["VolumeOptions"]["DriverConfig"]["Options"]["device"], expected);
     }
 }
+
+#[test]
+fn later_env_file_refers_to_its_own_values() {
+    for own in [
+        "services: { a: { image: i, env_file: [dev.env, prod.env] } }",
+        "include: [{ path: a.yml, env_file: [dev.env, prod.env] }]",
+    ] {
+        let stack = project(&[
+            ("compose.yaml", own),
+            ("a.yml", "services: { a: { image: i, environment: [FLAGS, HOST, URL] } }"),
+            ("dev.env", "HOST=dev\nFLAGS=a"),
+            ("prod.env", "HOST=prod\nURL=//$HOST\nFLAGS=${FLAGS}b"),
+        ]);
+        let variables = container(&stack.unwrap().services[0]).env.unwrap();
+        assert_eq!(variables, ["FLAGS=ab", "HOST=prod", "URL=//prod"], "{own}");
+    }
+}

@@ -35,12 +35,8 @@ impl Variables {
         let text = input::text(path, ENV_FILE_BYTES_MAX)?;
         let invalid = |line| anyhow::anyhow!("{}: line {line} is not NAME=VALUE", path.display());
 
-        // A value that refers to a name which this file sets again must get the new value.
-        let own = dotenv::parse(&text, &|_| None).map_err(invalid)?;
-        let own: BTreeSet<&str> = own.iter().filter(|entry| entry.value.is_some()).map(|entry| entry.name).collect();
-        self.from_files.retain(|name, _| !own.contains(name.as_str()));
-
-        let entries = dotenv::parse(&text, &|name| self.get(name)).map_err(invalid)?;
+        let earlier = |name: &str| self.from_files.get(name).cloned();
+        let entries = dotenv::parse_after(&text, &|name| std::env::var(name).ok(), &earlier).map_err(invalid)?;
         for entry in entries {
             if entry.is_kept_as_written {
                 self.warnings.extend(entry.warning.map(|warning| format!("{}: {warning}", path.display())));
