@@ -45,11 +45,21 @@ pub(super) fn merge(under: &mut Value, over: Value, key: &str, warnings: &mut Ve
             }
             Value::Object(lower)
         }
-        (Value::Array(mut lower), Value::Array(over)) if !COMMANDS.contains(&key) => {
+        (Value::Array(lower), Value::Array(over)) if !COMMANDS.contains(&key) => {
             let taken: BTreeSet<String> = over.iter().flat_map(|item| identities(key, item)).collect();
-            lower.retain(|item| identities(key, item).iter().all(|place| !taken.contains(place)));
-            lower.extend(over);
-            Value::Array(lower)
+            let is_kept = |item: &Value| identities(key, item).iter().all(|place| !taken.contains(place));
+            let mut items = Vec::new();
+            for item in lower {
+                if is_kept(&item) {
+                    items.push(item);
+                } else if key == "ports" {
+                    // The other ports of a range stay published.
+                    let range = item.as_str().and_then(ports::split_range).unwrap_or_default();
+                    items.extend(range.into_iter().map(Value::String).filter(is_kept));
+                }
+            }
+            items.extend(over);
+            Value::Array(items)
         }
         // The short syntax of `build` is the path of the context.
         (context @ Value::String(_), Value::Object(mut over)) if key == "build" => {

@@ -42,6 +42,22 @@ pub(super) fn read(at: &Located<'_>, warnings: &mut Vec<String>) -> Result<Vec<E
     Ok(ports)
 }
 
+/// Splits an item of `ports` into one item for each port. Returns `None` unless the item is a valid range.
+pub(super) fn split_range(text: &str) -> Option<Vec<String>> {
+    let Short { ports, address } = short(text).ok()?;
+    if ports.len() < 2 {
+        return None;
+    }
+
+    let address = address.or_else(|| loopback(&ports[0]).map(|address| address.to_string())).unwrap_or_default();
+    let protocol = text.split_once('/').map_or("tcp", |(_, protocol)| protocol);
+    let item = |port: &EndpointPortConfig| {
+        let published = port.published_port.map(|number| number.to_string()).unwrap_or_default();
+        format!("{address}:{published}:{}/{protocol}", port.target_port.unwrap_or_default())
+    };
+    Some(ports.iter().map(item).collect())
+}
+
 /// Parses `[[ADDRESS:]PUBLISHED[-LAST]:]TARGET[-LAST][/PROTOCOL]`.
 pub fn short(text: &str) -> Result<Short, String> {
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));

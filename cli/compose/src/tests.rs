@@ -317,7 +317,7 @@ services:
 
     let ports = web.endpoint_spec.unwrap().ports.unwrap();
     let ports: Vec<_> = ports.iter().map(|port| (port.published_port.unwrap(), port.target_port.unwrap())).collect();
-    assert_eq!(ports, [(53, 53), (80, 81), (53, 53), (7001, 72)], "the range is replaced as a whole");
+    assert_eq!(ports, [(53, 53), (7000, 70), (80, 81), (53, 53), (7001, 72)]);
     let task = web.task_template.unwrap();
     assert_eq!((task.networks.unwrap().len(), task.placement.unwrap().constraints.unwrap().len()), (2, 2));
     assert_eq!(web.labels.unwrap().len(), 4);

@@ -295,3 +295,11 @@ fn later_env_file_refers_to_its_own_values() {
         assert_eq!(variables, ["FLAGS=ab", "HOST=prod", "URL=//prod"], "{own}");
     }
 }
+
+#[test]
+fn rest_of_an_overridden_range_keeps_its_address() {
+    assert_eq!(
+        overridden("ports: ['[::1]:80-81:90-91/udp']", "ports: ['81:1/udp']"),
+        overridden("ports: ['[::1]:80:90/udp', '81:1/udp']", "")
+    );
+}
