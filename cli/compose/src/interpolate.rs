@@ -146,20 +146,19 @@ fn braced(inside: &str, variables: &mut Variables<'_>, depth: usize) -> Result<S
     }
 }
 
-/// Returns the position of the brace that closes a `${` immediately before `text`.
+/// Returns the position of the brace that closes a `${` immediately before `text`. A default can contain pairs of
+/// braces, as JSON does. If the braces do not match, the first one closes it.
 fn closing(text: &str) -> Option<usize> {
     let mut open = 0_usize;
-    let mut before = ' ';
     for (at, character) in text.char_indices() {
         match character {
-            '{' if before == '$' => open += 1,
+            '{' => open += 1,
             '}' if open == 0 => return Some(at),
             '}' => open -= 1,
             _ => {}
         }
-        before = character;
     }
-    None
+    text.find('}')
 }
 
 fn name_end(text: &str) -> usize {
@@ -210,6 +209,8 @@ mod tests {
             ("$$TAG costs $$5", "$TAG costs $5"),
             ("$ 5 $(date) $1 ^a$", "$ 5 $(date) $1 ^a$"),
             ("${NONE:-{}}", "{}"),
+            ("${TAG:-{a:{b:1}}}", "2"),
+            ("${NONE:-{}", "{"),
         ] {
             assert_eq!(replaced(text).as_deref(), Ok(expected), "{text}");
         }
