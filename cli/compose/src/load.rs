@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 
@@ -240,15 +240,6 @@ fn check_conflicts(earlier: &Value, included: &Value, at: &Located<'_>) -> Resul
     Ok(())
 }
 
-/// Returns the directory of a file with `..` resolved, so that a file that is included twice has the same paths.
 fn parent(file: &Path) -> PathBuf {
-    let mut folder = PathBuf::new();
-    for part in file.parent().unwrap_or(file).components() {
-        if part == Component::ParentDir && folder.file_name().is_some() {
-            folder.pop();
-        } else {
-            folder.push(part);
-        }
-    }
-    folder
+    paths::normalize(file.parent().unwrap_or(file))
 }

@@ -1,6 +1,6 @@
 //! Resolves the paths and variables of a file, so that it means the same after it has been merged with other files.
 
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 
 use serde_json::{Value, json};
 
@@ -12,7 +12,7 @@ pub(super) fn rebase(file: &mut Value, folder: &Path) {
         if let Some(Value::String(path)) = path
             && !path.starts_with('~')
         {
-            *path = folder.join(&*path).display().to_string();
+            *path = normalize(&folder.join(&*path)).display().to_string();
         }
     };
     let rebase_key =
@@ -40,6 +40,19 @@ pub(super) fn rebase(file: &mut Value, folder: &Path) {
             }
         }
     }
+}
+
+/// Resolves `..`, so that files in different directories spell the same path in the same way.
+pub(super) fn normalize(path: &Path) -> PathBuf {
+    let mut normal = PathBuf::new();
+    for part in path.components() {
+        if part == Component::ParentDir && normal.file_name().is_some() {
+            normal.pop();
+        } else {
+            normal.push(part);
+        }
+    }
+    normal
 }
 
 /// Looks up the names without a value in `environment` and `args`, so that their values override earlier files.

@@ -303,3 +303,11 @@ fn rest_of_an_overridden_range_keeps_its_address() {
         overridden("ports: ['[::1]:80:90/udp', '81:1/udp']", "")
     );
 }
+
+#[test]
+fn included_files_can_share_a_secret() {
+    let included = "services: { a: { image: i, secrets: [key] } }\nsecrets: { key: { file: ../key } }";
+    let own = "include: [a/a.yml, b/b.yml]";
+    let stack = project(&[("compose.yaml", own), ("a/a.yml", included), ("b/b.yml", included), ("key", "k")]);
+    assert_eq!(stack.unwrap().secrets.len(), 1);
+}
