@@ -117,7 +117,9 @@ impl ReadContext<'_> {
     fn selects(&self, service: &Located<'_>) -> Result<bool, ComposeError> {
         let Some(at) = service.get("profiles") else { return Ok(true) };
         let own = at.texts()?;
-        Ok(own.is_empty() || self.profiles.iter().any(|profile| profile == "*" || own.contains(profile)))
+        // As in Compose, `profiles: ["${PROFILE:-}"]` is deployed while the variable is empty and nothing is selected.
+        let is_default = self.profiles.is_empty() && own.iter().any(String::is_empty);
+        Ok(own.is_empty() || is_default || self.profiles.iter().any(|profile| profile == "*" || own.contains(profile)))
     }
 
     /// Adds the stack's namespace label to `labels`.

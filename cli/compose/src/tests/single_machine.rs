@@ -311,3 +311,8 @@ fn included_files_can_share_a_secret() {
     let stack = project(&[("compose.yaml", own), ("a/a.yml", included), ("b/b.yml", included), ("key", "k")]);
     assert_eq!(stack.unwrap().secrets.len(), 1);
 }
+
+#[test]
+fn empty_profile_is_the_default() {
+    assert!(overridden("profiles: ['${UNSET:-}']", "").skipped.is_empty());
+}
