@@ -153,6 +153,12 @@ pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, Compos
         _ => Err(at.unknown()),
     });
 
+    for (name, service) in file["services"].as_object().into_iter().flatten() {
+        if name.starts_with("x-") && service.get("image").or(service.get("build")).is_some() {
+            warnings.push(format!("service {name} is ignored: a name that starts with `x-` marks an extension"));
+        }
+    }
+
     let mut section = |name: &str| sections.remove(name).unwrap_or_default();
     let mut entries = Vec::new();
     let mut skipped = Vec::new();

@@ -316,3 +316,9 @@ fn included_files_can_share_a_secret() {
 fn empty_profile_is_the_default() {
     assert!(overridden("profiles: ['${UNSET:-}']", "").skipped.is_empty());
 }
+
+#[test]
+fn service_named_like_an_extension_warns() {
+    let warnings = stack("services: { a: { image: i }, x-ui: { image: i }, x-keys: { user: u } }").unwrap().warnings;
+    assert!(warnings.len() == 1 && warnings[0].starts_with("service x-ui is ignored"), "{warnings:?}");
+}
