@@ -259,8 +259,27 @@ fn prepare_rootfs(spec: &mut ContainerSpec, namespace: Option<&UserNamespace>) -
     for mount in &spec.mounts {
         prepare_mount(&root, &mount.target, &mount.source)?;
     }
+    // This comes after the volumes are filled, because only an empty volume gets the image's files.
+    create_mounted_working_directory(spec);
 
     resolve_user(&root, spec, &spec.user, &spec.groups)
+}
+
+/// Creates the working directory in the writable volume or bind mount that covers it, as Docker does.
+fn create_mounted_working_directory(spec: &ContainerSpec) {
+    let cwd = Path::new(&spec.cwd);
+    // The mounts are sorted, so the innermost one comes last.
+    let Some(mount) = spec.mounts.iter().rfind(|mount| cwd.starts_with(&mount.target)) else { return };
+
+    if let MountSource::Bind(top) | MountSource::BindSlave(top) | MountSource::Volume { directory: top, .. } =
+        &mount.source
+        && !mount.readonly
+        && let Ok(path) = cwd.strip_prefix(&mount.target)
+        && let Ok(root) = Root::open(&top.to_string_lossy(), 0)
+    {
+        // The path may lead out of the mount through a link. The OCI runtime reports a missing directory.
+        let _ = root.create_dir(&path.to_string_lossy());
+    }
 }
 
 /// Gives each tmpfs without a mode the mode of the directory that it covers.

@@ -13,6 +13,7 @@ pub(crate) const CASES: &[Case] = cases![
     capabilities_are_added_and_dropped,
     new_privileges_and_seccomp_follow_the_spec,
     binds_and_tmpfs_are_mounted,
+    working_directory_is_created_in_a_mount,
     later_mount_hides_no_mount_below_it,
     rslave_bind_sees_later_host_mounts,
     volume_is_filled_once_and_persists,
@@ -70,6 +71,16 @@ fn new_privileges_and_seccomp_follow_the_spec(lab: &Lab) {
 
 fn mount(target: &str, readonly: bool, source: MountSource) -> Mount {
     Mount { target: target.to_owned(), readonly, source }
+}
+
+fn working_directory_is_created_in_a_mount(lab: &Lab) {
+    let host = lab.top().join("project");
+    fs::create_dir(&host).unwrap();
+
+    let mounts = vec![mount("/project", false, MountSource::Bind(host.clone()))];
+    let (_, text) = lab.run(&ContainerSpec { mounts, cwd: "/project/a/b".to_owned(), ..lab.spec("cwd", "pwd") });
+    assert_eq!(text, "/project/a/b\n");
+    assert!(host.join("a/b").is_dir());
 }
 
 fn binds_and_tmpfs_are_mounted(lab: &Lab) {
