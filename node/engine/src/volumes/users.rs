@@ -16,6 +16,19 @@ pub fn global_service<'a>(views: &'a Views, name: &VolumeName) -> Option<&'a Ser
     services(views, name).into_iter().find(|service| service.spec.mode.is_global())
 }
 
+/// Returns `true` if a name means a share: it was created as one, or services mount it only with driver options.
+///
+/// A node can still have a directory with that name, from the time before the services got those options.
+pub fn is_share(views: &Views, name: &VolumeName) -> bool {
+    let has_options = views.specs_in_use().any(|spec| {
+        let container = &spec.task.container;
+        container.volume_options.keys().any(|share| {
+            share == name || container.volume_templates.get(share).is_some_and(|template| template.matches(name))
+        })
+    });
+    views.shares.contains_key(name) || (has_options && services(views, name).is_empty())
+}
+
 /// Returns the unfinished tasks on reachable nodes that may mount a volume.
 ///
 /// This includes all tasks of removed services, because their mounts are no longer known.
@@ -27,4 +40,27 @@ pub fn live_tasks<'a>(views: &'a Views, name: &VolumeName) -> Vec<&'a TaskView> 
         spec.task.container.volumes_of_slot(report.slot).any(|mounted| mounted == *name)
     };
     views.tasks.iter().filter(|task| task.reachable && !task.report.state.is_final()).filter(may_mount).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_cluster::intent::model::service::container::{Mount, VolumeOptions};
+
+    use super::*;
+    use crate::testing::cluster::views;
+
+    #[test]
+    fn volume_becomes_a_share_when_no_service_mounts_its_directory() {
+        let name = VolumeName::new("data").unwrap();
+        let mut views = views();
+        for index in 0..2 {
+            views.services[index].spec.task.container.mounts = vec![Mount::volume(name.clone())];
+        }
+
+        for index in 0..2 {
+            assert!(!is_share(&views, &name));
+            views.services[index].spec.task.container.volume_options.insert(name.clone(), VolumeOptions::default());
+        }
+        assert!(is_share(&views, &name));
+    }
 }

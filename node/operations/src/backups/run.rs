@@ -18,6 +18,7 @@ use super::lineage::{self, Memory};
 use super::repository::Contents;
 use super::restic::Restic;
 use super::retention::{self, Policy};
+use super::setup::check_supported;
 use super::volume::Source;
 use super::{BackupAccess, findings};
 
@@ -93,6 +94,11 @@ impl Run {
     }
 
     async fn back_up(&mut self, ticket: Ticket) -> anyhow::Result<BackupSuccess> {
+        // The volume can have become a share since it was scheduled. Its directory then has only outdated data.
+        if let Some(name) = &self.spec.volume {
+            check_supported(&self.node.cluster().views(), name)?;
+        }
+
         // The last run may have failed because the repository is full, so this comes before anything is written.
         if self.result.failure.is_some()
             && let Err(error) = self.make_room().await

@@ -260,7 +260,7 @@ pub(super) fn volume_of(selection: &Selection) -> anyhow::Result<Option<VolumeNa
 /// Rejects the volumes whose data is not one directory on one node.
 pub(super) fn check_supported(views: &Views, name: &VolumeName) -> anyhow::Result<()> {
     ensure!(
-        !views.shares.contains_key(name) && !views.plugin_volumes.contains_key(name),
+        !users::is_share(views, name) && !views.plugin_volumes.contains_key(name),
         "volume {name} is a share or belongs to a plugin: use the snapshots of its storage system"
     );
     if let Some(service) = users::global_service(views, name)

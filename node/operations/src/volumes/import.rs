@@ -70,7 +70,11 @@ pub async fn write(
     replace: bool,
     archive: impl Stream<Item = io::Result<Bytes>>,
 ) -> Result<(), ImportError> {
+    if users::is_share(&node.cluster.views(), name) {
+        return Err(TransferError::Share(name.clone()).into());
+    }
     check_unused(&node.cluster.views(), name)?;
+
     let is_placed = node.cluster.is_waiting() || node.cluster.views().volumes.get(name) == Some(&at);
     let is_local = !is_placed && is_local(node, name, at).await;
     if !is_placed && node.cluster.views().volumes.contains_key(name) {

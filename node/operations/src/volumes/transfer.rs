@@ -114,12 +114,8 @@ impl Staged {
     }
 }
 
-/// Returns an error if the volume is a share, or if a task uses it or is about to.
+/// Returns an error if a task uses the volume or is about to.
 pub fn check_unused(views: &Views, name: &VolumeName) -> Result<(), TransferError> {
-    if views.shares.contains_key(name) {
-        return Err(TransferError::Share(name.clone()));
-    }
-
     let mounts = |task: &TaskSpec, slot| task.container.volumes_of_slot(slot).any(|mounted| mounted == *name);
     let live = views.tasks.iter().filter(|task| task.reachable && !task.report.state.is_final());
     let running = live.filter_map(|task| {

@@ -12,6 +12,7 @@ use shoal_api::snapshot::{self, PAUSE_MAX, SnapshotReport};
 use shoal_cluster::NodeId;
 use shoal_cluster::rules::Rules;
 use shoal_engine::tasks::{Session, SessionOutput, VolumeRequest};
+use shoal_engine::volumes::users;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::volumes::VolumeAccess;
 use shoal_operations::volumes::import::{self, ImportError};
@@ -32,7 +33,15 @@ pub(crate) async fn export(
     let name = parse(&name)?;
     super::plugin::reject(&node, &name)?;
     let views = node.cluster.views();
-    let at = named(&node.cluster, &params)?.or(views.volumes.get(&name).copied()).unwrap_or(node.cluster.about.id);
+    let requested = named(&node.cluster, &params)?;
+    if requested.is_none() && users::is_share(&views, &name) {
+        return Err(ApiError::Conflict(format!(
+            "volume {name} is a share: use the tools of its storage system, or add --node to export a directory that a \
+             node has under this name"
+        )));
+    }
+
+    let at = requested.or(views.volumes.get(&name).copied()).unwrap_or(node.cluster.about.id);
     let pause_ms = pause_limit(&params)?.map(|limit| limit.as_millis() as u64);
 
     if at != node.cluster.about.id && views.member(&at).is_some_and(|member| member.meta.rules() < Rules::V15) {
