@@ -52,7 +52,12 @@ fn removed_service_returns_without_a_second_writer(site: &mut Site) -> Result<()
     )?;
     ensure!(site.run(SERVICES)? == "postgres\n");
 
-    site.run("shoal backup restore --cluster --stack shop --timeout 90s")?;
+    site.set_fault(MANAGER, "damage")?;
+    site.fails(MANAGER, "shoal backup restore --cluster --stack shop", "cannot restore the images")?;
+    site.set_fault(MANAGER, "")?;
+    ensure!(site.run(SERVICES)? == "postgres web\n");
+
+    site.run("shoal service rm web; shoal backup restore --cluster --stack shop --timeout 90s")?;
     ensure!(site.run("shoal secret ls --format '{{.Name}}'")? == "other\n");
     site.fails(MANAGER, "shoal backup restore --cluster --service db", "two writers")?;
     site.fails(MANAGER, "shoal backup restore --cluster --service typo", "no service \"typo\"")?;

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Runs restic. The file `fault` next to this script can make it fail, date its backups next year, or stall or truncate
-# the transfer of an archive.
+# Runs restic. The file `fault` next to this script can make it fail, date its backups next year, or damage, stall or
+# truncate the transfer of an archive.
 folder=$(dirname "$0")
 stall() {
     head -c 1000000
@@ -11,6 +11,7 @@ stall() {
 
 case "$(cat "$folder/fault" 2> /dev/null) $*" in
     refuse*) exit 1 ;;
+    damage*' dump '*/archive.tar) exit 1 ;;
     future*' backup '*) exec real-restic "$@" --time "$(date --date '1 year' '+%F %T')" ;;
     truncate*' backup '*/archive.tar*) head -c 1000000 | real-restic "$@" ;;
     stall*' backup '*/archive.tar*) stall | real-restic "$@" ;;

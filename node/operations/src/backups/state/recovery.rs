@@ -98,11 +98,18 @@ pub(in crate::backups) async fn run(
     }
 
     let restored = images::restore(node, &state.images, source.restic.archive(backup)?).await;
-    restored.inspect_err(|_| source.restic.discard_cache()).context("cannot restore the images")?;
-    progress.step(format!("Restored {} image(s)", state.images.len()));
-
     let (missing, services) = Default::default();
     let mut recovery = Recovery { node, chosen, progress, state: &state, missing, services, failures: 0 };
+    match restored {
+        Ok(()) => progress.step(format!("Restored {} image(s)", state.images.len())),
+        // All backups share the pieces of an image, so one damaged piece would make the whole cluster unrecoverable.
+        Err(error) => {
+            source.restic.discard_cache();
+            recovery.failures += 1;
+            progress.warn(format!("cannot restore the images, so the nodes have to pull or load them: {error:#}"));
+        }
+    }
+
     for step in steps {
         recovery.execute(step).await;
     }
