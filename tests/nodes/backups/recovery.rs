@@ -108,7 +108,7 @@ fn restore_survives_a_lost_target(site: &mut Site) -> Result<()> {
     site.hosts.hosts[WORKER].die();
 
     let printed = site.on(SPARE, "shoal backup restore --cluster --timeout 90s")?;
-    assert_prints(&printed, &["skipped target office", "left out backup data to office"])?;
+    assert_prints(&printed, &["skipped target office", "left out backup data to office", "--acme on"])?;
 
     // Both schedules continue the backups of the lost cluster.
     let printed = site.on(SPARE, "shoal backup run --cluster data")?;

@@ -117,15 +117,18 @@ impl Settings {
         steps.extend(self.trust_steps(views));
 
         let https = &views.certificates;
-        if is_drill && https.acme().is_enabled {
-            let command = CertificateCommand::Configure(AcmeSettings { is_enabled: false, ..https.acme() });
+        let current = https.acme();
+        let saved = self.acme.as_ref().map(|acme| acme.0.clone());
+        let missing = saved.clone().filter(|_| https.settings.is_empty());
+        if is_drill && current.is_enabled {
+            let command =
+                CertificateCommand::Configure(AcmeSettings { is_enabled: false, ..missing.unwrap_or(current) });
             steps.push(Step::update("setting", "acme", Command::Certificate(command)).with_note("off in a drill"));
-        } else if let Some(Encoded(acme)) = &self.acme
-            && https.settings.is_empty()
-            && !is_drill
-        {
-            let command = CertificateCommand::Configure(acme.clone());
-            steps.push(Step::update("setting", "acme", Command::Certificate(command)));
+        } else if let Some(acme) = missing {
+            steps.push(Step::update("setting", "acme", Command::Certificate(CertificateCommand::Configure(acme))));
+        } else if !is_drill && !current.is_enabled && saved.unwrap_or_default().is_enabled {
+            let reason = "it is off in this cluster, so no certificate is renewed: run `shoal cert config --acme on`";
+            steps.push(Step::skip("setting", "acme", reason));
         }
         if let Some((pem, Secret(key))) = &self.root
             && https.root().is_none()
