@@ -111,7 +111,7 @@ fn run_of(job: &Service) -> Option<u64> {
     job.job_status.as_ref()?.job_iteration.as_ref()?.index
 }
 
-fn is_rolling_back(service: &Service) -> bool {
+pub(super) fn is_rolling_back(service: &Service) -> bool {
     let state = service.update_status.as_ref().and_then(|status| status.state);
     matches!(
         state,

@@ -9,6 +9,7 @@ use shoal_compose::{Condition, Dependency};
 use tokio::time::timeout;
 
 use super::board::Row;
+use super::guard::is_rolling_back;
 use super::order::{self, Failure, Observed};
 use super::step::Step;
 use crate::commands::output::Output;
@@ -34,6 +35,8 @@ pub(super) struct Watch<'a> {
     one_shot: bool,
     pub(super) progress: Option<Progress>,
     stability: Stability,
+    /// Whether a rollback of the update has started.
+    has_seen_rollback: bool,
     pub(super) canary: CanaryWatch,
     pub(super) outcome: Option<Result<(), Failure>>,
     reported: failure::Reported,
@@ -49,6 +52,7 @@ impl Watch<'_> {
             one_shot,
             progress: None,
             stability: Stability::default(),
+            has_seen_rollback: false,
             canary: CanaryWatch::default(),
             outcome: None,
             reported: failure::Reported::default(),
@@ -58,6 +62,14 @@ impl Watch<'_> {
     /// Records the current state of the service. Returns `true` if this has changed its outcome.
     pub(super) fn observe(&mut self, service: Option<&Service>, tasks: &[Task]) -> bool {
         self.progress = service.map(|service| Progress::of(service, tasks).with_canary(self.canary.status.as_ref()));
+
+        // Scaling replaces the status of a rollback with an ordinary update to the previous version, which succeeds.
+        if service.is_some_and(is_rolling_back) {
+            self.has_seen_rollback = true;
+        } else if let Some(progress) = &mut self.progress {
+            progress.is_rolled_back |= self.has_seen_rollback;
+        }
+
         let outcome = match service.zip(self.progress.as_ref()) {
             None => Some(Err(Failure::Removed)),
             Some((service, progress)) => {
@@ -152,5 +164,32 @@ impl Watch<'_> {
             (_, None, None) => "deploying".to_owned(),
         };
         Row { name: &self.name, text, is_finished: self.outcome.is_some() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::commands::objects::ObjectKind;
+    use crate::commands::stack::step::Change;
+
+    fn outcome_after(states: &[&str]) -> Option<Result<(), Failure>> {
+        let change = Change::Unchanged { id: "id".to_owned() };
+        let step = Step { kind: ObjectKind::Service, name: "web".to_owned(), change, note: String::new() };
+        let mut watch = Watch::new(step, false);
+        for state in states {
+            let service: Service = serde_json::from_value(json!({ "UpdateStatus": { "State": state } })).unwrap();
+            watch.observe(Some(&service), &[]);
+        }
+        watch.outcome
+    }
+
+    #[test]
+    fn scaling_does_not_hide_a_rollback() {
+        assert_eq!(outcome_after(&["updating", "completed"]), Some(Ok(())));
+        assert_eq!(outcome_after(&["updating", "rollback_started"]), None);
+        assert_eq!(outcome_after(&["rollback_started", "updating", "completed"]), Some(Err(Failure::RolledBack)));
     }
 }
