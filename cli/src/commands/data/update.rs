@@ -11,7 +11,7 @@ use shoal_cluster::intent::model::canary::{CANARY_LABEL, HOLD_LABEL};
 
 use crate::commands::objects::ObjectKind;
 use crate::commands::output::Output;
-use crate::commands::service::{INTERRUPTED, Progress, Reloading, WaitArgs, converge_all, is_job};
+use crate::commands::service::{INTERRUPTED, Progress, Reloading, WaitArgs, converge_all, is_job, overwritten};
 
 /// How often the command checks whether an update is stuck. For a canary, the node then asks all proxies.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -84,7 +84,13 @@ async fn follow(
     let ids = [service.id.clone().unwrap_or_default()];
     let name = service.spec.as_ref().and_then(|spec| spec.name.as_deref()).unwrap_or(&ids[0]);
     let warning = tokio::select! {
-        code = converge_all(wait, &ids, client, output) => return code,
+        code = converge_all(wait, &ids, client, output) => {
+            let code = code?;
+            if code == ExitCode::SUCCESS {
+                overwritten::check_forced(service, &client.service(&ids[0]).await?)?;
+            }
+            return Ok(code);
+        }
         held = until_canary_needs_operator(service, &ids[0], client) => {
             held?;
             format!(

@@ -8,7 +8,7 @@ use clap::Args;
 use shoal_client::Client;
 use shoal_compose::is_scheduled;
 
-use super::{WaitArgs, change, converge_all};
+use super::{WaitArgs, change, converge_all, overwritten};
 use crate::commands::output::Output;
 
 #[derive(Debug, Args)]
@@ -38,15 +38,23 @@ pub(super) async fn run(args: &RestartArgs, client: &Client, output: &mut Output
         }
     }
 
+    let mut restarted = Vec::new();
     for (id, name) in ids.iter().zip(names) {
         let restart = |spec: &mut ServiceSpec| {
             force_update(spec);
             Ok(())
         };
-        change(client, output, id, restart).await?;
+        restarted.push(change(client, output, id, restart).await?);
         output.line(name)?;
     }
-    converge_all(args.wait, &ids, client, output).await
+
+    let code = converge_all(args.wait, &ids, client, output).await?;
+    if code == ExitCode::SUCCESS && !args.wait.detach {
+        for (id, written) in ids.iter().zip(&restarted) {
+            overwritten::check_forced(written, &client.service(id).await?)?;
+        }
+    }
+    Ok(code)
 }
 
 /// Changes a spec so that writing it replaces all tasks, or runs a job again.
