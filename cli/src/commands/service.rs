@@ -310,10 +310,15 @@ pub(super) async fn converge_all(
 
 /// Says why a service that has converged does not run the requested spec.
 fn update_failure(service: &Service, wait: WaitArgs) -> Option<&'static str> {
+    // The replica count applies whatever becomes of an update.
+    if wait.is_scaling {
+        return None;
+    }
+
     match service.update_status.as_ref()?.state {
         Some(UpdateState::ROLLBACK_COMPLETED) => Some("the update failed and was rolled back"),
         // A status without a state belongs to a pause that the last write has not ended.
-        None if !wait.is_scaling => Some("the change is stored, but an earlier update is still paused"),
+        None => Some("the change is stored, but an earlier update is still paused"),
         _ => None,
     }
 }
@@ -353,6 +358,13 @@ mod tests {
     async fn rolled_back_update_is_a_failure() {
         assert_eq!(converged(r#"{ "UpdateStatus": { "State": "completed" } }"#).await, ExitCode::SUCCESS);
         assert_eq!(converged(r#"{ "UpdateStatus": { "State": "rollback_completed" } }"#).await, ExitCode::FAILURE);
+    }
+
+    #[test]
+    fn scaling_during_a_rollback_succeeds() {
+        let service: Service =
+            serde_json::from_str(r#"{ "UpdateStatus": { "State": "rollback_completed" } }"#).unwrap();
+        assert_eq!(update_failure(&service, WaitArgs { is_scaling: true, ..WaitArgs::new(true) }), None);
     }
 
     #[tokio::test]
