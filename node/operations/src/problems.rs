@@ -148,7 +148,7 @@ pub fn is_hidden(views: &Views, problems: &[Problem], code: &str, subject: &str)
         ProblemKind::CertificateExpiring => return is_down(views, subject),
         ProblemKind::BackupOverdue => &[ProblemKind::BackupFailed],
         CrashLoop => &[ServiceDegraded, OutOfMemory],
-        RouteFailing => &[ServiceDegraded, PortNotListening],
+        RouteFailing => &[ServiceDegraded],
         PortNotListening | PlacementBlocked => &[ServiceDegraded],
         _ => &[],
     };

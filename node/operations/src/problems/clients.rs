@@ -21,14 +21,15 @@ struct Failing<'a> {
     description: &'a str,
 }
 
-/// Returns one problem at most, because a hanging task shows in its requests and in its sockets.
-pub(super) fn of(views: &Views, service: &Service) -> Option<Problem> {
-    failing_requests(views, service).or_else(|| failing_connections(views, service))
-}
-
-fn failing_requests(views: &Views, service: &Service) -> Option<Problem> {
+/// Leaves out the tasks whose failures another problem explains.
+pub(super) fn failing_requests(
+    views: &Views,
+    service: &Service,
+    is_explained: impl Fn(&TaskView) -> bool,
+) -> Option<Problem> {
     let name = service.spec.name.as_str();
-    let failing = failing_tasks(views, service, fails_requests);
+    let mut failing = failing_tasks(views, service, fails_requests);
+    failing.retain(|failing| !is_explained(failing.task));
     let route = reporters(views, Symptom::RouteErrors(service.id)).find(|(node, _)| views.terminates_tls(node));
 
     let mut causes = Vec::from_iter(route.map(|(node, text)| describe_routes(views, node, text)));
@@ -51,7 +52,7 @@ fn describe_routes(views: &Views, node: &NodeId, text: &str) -> String {
     text.to_owned()
 }
 
-fn failing_connections(views: &Views, service: &Service) -> Option<Problem> {
+pub(super) fn failing_connections(views: &Views, service: &Service) -> Option<Problem> {
     let failing = failing_tasks(views, service, fails_connections);
     let summary = summary(views, service, &failing, "clients")?;
     let cause = sentences(views, service, &failing).join(" ");
@@ -130,7 +131,8 @@ mod tests {
         let task = running.find(|task| task.node == node(1)).unwrap().report.id;
 
         views.symptoms.insert(reporter, [(symptom(task), "hangs".to_owned())].into());
-        of(&views, &views.services[1])
+        let web = &views.services[1];
+        failing_requests(&views, web, |_| false).or_else(|| failing_connections(&views, web))
     }
 
     #[test]

@@ -43,8 +43,20 @@ pub(super) fn of(views: &Views, service: &Service, now_ms: u64) -> impl Iterator
     } else {
         not_listening(views, service, now_ms)
     };
-    let failing = closed.or_else(|| clients::of(views, service));
-    [failing, conflict(views, service), inactive_label(service)].into_iter().flatten()
+
+    // A closed port explains why the proxy cannot connect to a task, but not the errors of other ports and tasks.
+    let is_explained = |task: &TaskView| closed.is_some() && has_closed_route(views, service, task);
+    let failing = clients::failing_requests(views, service, is_explained);
+    // A hanging task shows in its requests and in its sockets.
+    let of_port =
+        if closed.is_some() || failing.is_some() { closed } else { clients::failing_connections(views, service) };
+
+    [of_port, failing, conflict(views, service), inactive_label(service)].into_iter().flatten()
+}
+
+fn has_closed_route(views: &Views, service: &Service, task: &TaskView) -> bool {
+    let Some(listeners) = views.listening.get(&task.report.id) else { return false };
+    service.https_claims().any(|(_, target, _)| !listeners.serves((Protocol::Tcp, target.port)))
 }
 
 /// Returns `true` if a port is closed, even if its task still has time to open it.

@@ -16,6 +16,7 @@ use shoal_cluster::intent::model::schedule::SCHEDULE_LABEL;
 use shoal_cluster::intent::model::service::Mode;
 use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
+use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
 use shoal_cluster::intent::model::service::network::{Attachment, Port, Protocol, PublishMode};
 use shoal_cluster::intent::model::update::{Rollout, Verdict};
 use shoal_cluster::intent::trust::keyring::Content;
@@ -647,4 +648,26 @@ fn closed_port_is_not_resolved_by_a_new_grace_period() {
     let on = views.tasks[0].node;
     views.symptoms.entry(on).or_default().insert(symptom, "80".to_owned());
     assert!(is_hidden(&views, &[], "port-not-listening", "web"));
+}
+
+#[test]
+fn closed_port_explains_only_the_tasks_that_refuse_the_proxy() {
+    let task = TaskId([1; 16]);
+    let mut views = only_web(&[TaskState::Running]);
+    views.services[1].spec.labels.insert(HTTPS_LABEL.to_owned(), "web.test:8080".to_owned());
+    views.services[1].https_ms = [1].into_iter().collect();
+    publish(&mut views);
+    report(&mut views, 1, Symptom::RequestsFail(task), "fails");
+
+    for (port, is_reported) in [(80, false), (8080, true)] {
+        let open = Listener { protocol: Protocol::Tcp, port, families: Families::V4 };
+        Arc::make_mut(&mut views.listening).insert(task, [open].into_iter().collect());
+
+        let found = kinds(&views, "web", NOW_MS + HOUR_MS);
+        assert!(found.contains(&"port-not-listening"));
+        assert_eq!(found.contains(&"route-failing"), is_reported, "port {port} is open");
+    }
+
+    views.symptoms.clear();
+    assert!(!is_hidden(&views, &of_cluster(&views, NOW_MS + HOUR_MS), "route-failing", "web"));
 }
