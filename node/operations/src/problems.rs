@@ -148,8 +148,9 @@ pub fn is_hidden(views: &Views, problems: &[Problem], code: &str, subject: &str)
         ProblemKind::CertificateExpiring => return is_down(views, subject),
         ProblemKind::BackupOverdue => &[ProblemKind::BackupFailed],
         CrashLoop => &[ServiceDegraded, OutOfMemory],
-        RouteFailing => &[ServiceDegraded],
-        PortNotListening | PlacementBlocked => &[ServiceDegraded],
+        // The remaining tasks of a degraded service still show whether its routes and ports work.
+        RouteFailing | PortNotListening if has_running_task(views, subject) => &[],
+        RouteFailing | PortNotListening | PlacementBlocked => &[ServiceDegraded],
         _ => &[],
     };
     match kind.subject_kind() {
@@ -172,6 +173,10 @@ pub(crate) fn is_outage(views: &Views, problem: &Problem) -> bool {
         }
         _ => false,
     }
+}
+
+fn has_running_task(views: &Views, name: &str) -> bool {
+    views.services.named(name).is_some_and(|service| !services::running_slots(views, service, now_ms()).is_empty())
 }
 
 fn is_down(views: &Views, node: &str) -> bool {

@@ -671,3 +671,13 @@ fn closed_port_explains_only_the_tasks_that_refuse_the_proxy() {
     views.symptoms.clear();
     assert!(!is_hidden(&views, &of_cluster(&views, NOW_MS + HOUR_MS), "route-failing", "web"));
 }
+
+#[test]
+fn missing_tasks_keep_the_alert_of_a_route_only_if_none_is_left() {
+    let views = views();
+    let problems = of_cluster(&views, NOW_MS);
+    for code in ["route-failing", "port-not-listening"] {
+        assert!(is_hidden(&views, &problems, code, "db"));
+        assert!(!is_hidden(&views, &problems, code, "web"), "two of three tasks run");
+    }
+}
