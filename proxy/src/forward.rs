@@ -81,6 +81,7 @@ pub(crate) struct Forward<'a> {
     is_sticky: bool,
     /// The task that has received the request without responding.
     failed: Option<SocketAddr>,
+    may_reuse: bool,
     authority: HeaderValue,
     deadline: Instant,
     upgrade: Option<Offer>,
@@ -104,6 +105,7 @@ impl<'a> Forward<'a> {
             patience: Patience::Unlimited,
             is_sticky: route.is_sticky,
             failed: None,
+            may_reuse: true,
             authority,
             upgrade: Offer::take(request),
         };
@@ -185,7 +187,12 @@ impl<'a> Forward<'a> {
                     if !lease.is_reused && !self.is_sticky {
                         lease.backend.record_failure();
                     }
-                    self.failed = Some(lease.backend.address);
+                    // Another task would not know the session. A new connection shows whether this task is gone.
+                    if lease.is_reused && self.is_sticky {
+                        self.may_reuse = false;
+                    } else {
+                        self.failed = Some(lease.backend.address);
+                    }
                     is_repeatable = false;
                     copy.ok_or(NO_RESPONSE)?
                 }
@@ -217,8 +224,9 @@ impl<'a> Forward<'a> {
                     self.counters.count_retry();
                 }
 
+                let is_reused = self.may_reuse && lease.reuse(h2c, is_repeatable, now);
                 // Connecting is rare, and its state would make the future of every request larger.
-                if lease.reuse(h2c, is_repeatable, now) || Box::pin(self.open_connection(&mut lease, h2c)).await {
+                if is_reused || Box::pin(self.open_connection(&mut lease, h2c)).await {
                     let sent = if lease.is_reused { now } else { Instant::now() };
                     self.open.attempt = Some(Attempt::new(outcomes, sent, self.wait.clone()));
                     self.open.record.clear_failure();

@@ -245,3 +245,29 @@ fn unsupported_method_is_no_failure() {
         assert_eq!(counts(&manual.running, Some(0)).errors, errors, "{method}");
     }
 }
+
+#[test]
+fn sticky_request_stays_with_a_task_that_closes_an_idle_connection() {
+    let other = working();
+    let mut manual = Manual::start(Options::default());
+    manual.change(|table| {
+        let route = &mut table.routes[0];
+        route.is_sticky = true;
+        // The hash depends on the ports, which differ in each run.
+        route.prefers_local = true;
+        route.tasks[0].is_local = true;
+        route.tasks.push(task(other.address, 1));
+    });
+
+    let client = send(manual.running.http, &get("/", ""));
+    let (_, mut idle) = manual.respond(OK);
+    assert_has(&rest(client), "200 OK");
+    thread::sleep(SHORT);
+
+    let client = send(manual.running.http, &get("/", ""));
+    head(&mut idle);
+    drop(idle);
+    let _held = manual.respond(OK);
+    assert_has(&rest(client), "200 OK");
+    assert_eq!(other.requests.load(SeqCst), 0);
+}
