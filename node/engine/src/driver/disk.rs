@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use shoal_mesh::transport::TransportEvent;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
 use super::Driver;
 use super::roll_call::RollCall;
@@ -46,7 +46,7 @@ impl Driver {
 
     /// Answers nothing while the disk has hung for too long. An idle core writes nothing, so it would never notice.
     pub(super) async fn wait_for_hung_disk(&mut self) {
-        if self.must_hand_over() {
+        if self.must_hand_over(Duration::ZERO) {
             log_handover();
             while self.stalled_disks.is_overdue() {
                 sleep(SLOW).await;
@@ -54,26 +54,19 @@ impl Driver {
         }
     }
 
-    fn must_hand_over(&self) -> bool {
-        self.stalled_disks.must_hand_over(self.core.membership().others_up())
+    fn must_hand_over(&self, waited: Duration) -> bool {
+        self.stalled_disks.must_hand_over(waited, self.core.membership().others_up())
     }
 
     async fn answer_probes(&mut self, events: &mut mpsc::Receiver<TransportEvent>) {
+        let began = Instant::now();
         sleep(SLOW).await;
 
-        let has_timed_out = timeout(STALL_MAX, self.stand_in_for_core(events)).await.is_err();
-        if has_timed_out || self.must_hand_over() {
-            log_handover();
-        }
-    }
-
-    async fn stand_in_for_core(&mut self, events: &mut mpsc::Receiver<TransportEvent>) {
         let mut roll_calls = interval_at(Instant::now() + ROLL_CALL_INTERVAL, ROLL_CALL_INTERVAL);
         roll_calls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut roll_call = RollCall::default();
         let mut kept_bytes = 0;
-        // The stall may have begun long before this write.
-        while !self.must_hand_over() {
+        while !self.must_hand_over(began.elapsed()) {
             tokio::select! {
                 _ = roll_calls.tick() => {
                     let membership = self.core.membership();
@@ -91,6 +84,10 @@ impl Driver {
                 event = events.recv() => {
                     let Some(event) = event else { return };
                     if let TransportEvent::Message { from, bytes } = &event {
+                        // This cannot wait: it decides which manager sends alerts, and whether to hand over.
+                        if self.stalled_disks.receive(*from, bytes) {
+                            continue;
+                        }
                         if let Some(response) = self.core.answer_probe(from, bytes) {
                             self.transport.send(*from, response);
                         }
@@ -104,9 +101,43 @@ impl Driver {
                 }
             }
         }
+        log_handover();
     }
 }
 
 fn log_handover() {
     tracing::error!("the disk has not responded for {STALL_MAX:?}; other nodes will take over the tasks");
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_mesh::transport::testing::Node;
+
+    use super::*;
+    use crate::driver::lease::Lease;
+    use crate::driver::stalls::MESSAGE;
+    use crate::driver::tests::single_core;
+    use crate::driver::{Clock, UnownedParts};
+    use crate::store::{DataDirectory, Store};
+    use crate::testing::cluster::node;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn stall_of_another_node_is_noticed_during_a_write() {
+        let folder = tempfile::tempdir().unwrap();
+        let clock = Clock::start();
+        let (store, _) = Store::open(&DataDirectory::open(folder.path()).unwrap(), [3; 32]).unwrap();
+        let (tasks, _orders) = mpsc::unbounded_channel();
+        let lease = Lease::new(folder.path().join("lease"));
+        let transport = Node::founder().transport;
+        let (mut driver, _views) =
+            Driver::new(single_core(clock), clock, store, UnownedParts::default(), transport, tasks, lease);
+
+        let (sender, mut events) = mpsc::channel(1);
+        assert!(sender.try_send(TransportEvent::Message { from: node(2), bytes: MESSAGE.to_vec() }).is_ok());
+        drop(sender);
+        driver.answer_probes(&mut events).await;
+
+        assert_eq!(driver.stalled_disks.nodes(), [node(2)].into());
+        assert!(driver.backlog.is_empty(), "the message must not count again after the write");
+    }
 }

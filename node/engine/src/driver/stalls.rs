@@ -31,7 +31,7 @@ pub(super) const STALL_MAX: Duration = Duration::from_secs(120);
 /// A stall has ended when no message has arrived for this long.
 const MESSAGE_LIFETIME: Duration = Duration::from_secs(12);
 
-static MESSAGE: LazyLock<Vec<u8>> = LazyLock::new(|| wire::encode_envelope(DISK_STALLED, &()));
+pub(super) static MESSAGE: LazyLock<Vec<u8>> = LazyLock::new(|| wire::encode_envelope(DISK_STALLED, &()));
 
 /// The nodes whose disks hang, including this node. Clones share their state.
 #[derive(Clone, Debug, Default)]
@@ -49,19 +49,23 @@ impl StalledDisks {
     }
 
     /// Returns `true` if this node's disk has hung for too long, and one of `others` has a disk that works.
-    pub(super) fn must_hand_over(&self, others: &[NodeId]) -> bool {
-        self.is_overdue() && others.iter().any(|node| !self.nodes().contains(node))
+    ///
+    /// `waited` is the age of the core's pending write. The probe may have begun to wait before or after that write.
+    pub(super) fn must_hand_over(&self, waited: Duration, others: &[NodeId]) -> bool {
+        (self.is_overdue() || waited >= STALL_MAX) && others.iter().any(|node| !self.nodes().contains(node))
     }
 
     pub(super) fn is_overdue(&self) -> bool {
         self.is_overdue.load(Ordering::Relaxed)
     }
 
-    /// Records a message if it says that its sender's disk hangs.
-    pub(super) fn receive(&self, from: NodeId, message: &[u8]) {
-        if message == *MESSAGE {
+    /// Records a message if it says that its sender's disk hangs. Returns `true` if it does.
+    pub(super) fn receive(&self, from: NodeId, message: &[u8]) -> bool {
+        let is_stall = message == *MESSAGE;
+        if is_stall {
             self.reports.lock().insert(from, Instant::now());
         }
+        is_stall
     }
 
     /// Probes the disk for as long as the daemon runs.
@@ -128,12 +132,14 @@ mod tests {
     fn long_stall_hands_over_only_to_a_working_disk() {
         let disks = StalledDisks::default();
         disks.receive(node(2), &MESSAGE);
-        assert!(!disks.must_hand_over(&[node(3)]));
+        assert!(!disks.must_hand_over(Duration::ZERO, &[node(3)]));
+        assert!(disks.must_hand_over(STALL_MAX, &[node(3)]));
+        assert!(!disks.must_hand_over(STALL_MAX, &[node(2)]));
 
         disks.is_overdue.store(true, Ordering::Relaxed);
-        assert!(disks.must_hand_over(&[node(2), node(3)]));
-        assert!(!disks.must_hand_over(&[node(2)]));
-        assert!(!disks.must_hand_over(&[]));
+        assert!(disks.must_hand_over(Duration::ZERO, &[node(2), node(3)]));
+        assert!(!disks.must_hand_over(Duration::ZERO, &[node(2)]));
+        assert!(!disks.must_hand_over(Duration::ZERO, &[]));
     }
 
     #[test]
