@@ -40,7 +40,9 @@ pub(super) fn nodes(views: &Views, stalled_disks: &BTreeSet<NodeId>) -> Vec<Prob
 /// A node with a bad link sees all other nodes flap, so most of the other nodes must agree.
 fn is_flapping(views: &Views, node: &NodeId) -> bool {
     let witnesses = views.failovers.iter().filter(|(_, failover)| failover.flapping.contains(node)).count();
-    witnesses > 0 && 2 * witnesses > views.listed().filter(|member| member.id != *node && member.state.is_up()).count()
+    // Nodes that are down count too. Otherwise the node with the bad link is a majority whenever it is cut off.
+    let others = views.listed().filter(|member| member.id != *node && !views.removed.contains_key(&member.id));
+    2 * witnesses > others.count()
 }
 
 fn describe(node: &str, resource: Resource) -> Problem {
@@ -161,4 +163,21 @@ fn troubled_node(views: &Views, problem: &Problem) -> Option<NodeId> {
     }
 
     if nodes.len() == 1 { nodes.pop_first() } else { None }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_cluster::membership::member::MemberState;
+    use shoal_cluster::reports::standing::Failover;
+    use shoal_engine::testing::cluster::node;
+
+    use super::*;
+
+    #[test]
+    fn cut_off_node_does_not_blame_the_others() {
+        let mut views = shoal_engine::testing::views();
+        views.members[1].state = MemberState::Down;
+        views.failovers = [(node(1), Failover { flapping: [node(2), node(3)].into(), ..Failover::default() })].into();
+        assert_eq!(nodes(&views, &BTreeSet::new()), []);
+    }
 }
