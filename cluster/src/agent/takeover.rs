@@ -115,6 +115,14 @@ impl Agent {
             let live = self.tasks.values().filter(|task| task.report.state < TaskState::Stopping);
             let slots = live.map(|task| task.slot());
             self.stopped_slots.extend(slots.filter(|slot| cluster.plan.assignments.get(slot).is_none()));
+
+            // The shutdown can leave the other nodes a majority, and they may then start a writer elsewhere.
+            let is_witnessed = !cluster.reports.standing(&self.own).is_isolated() && others_up_count > 0;
+            if is_witnessed {
+                self.stopped_slots.retain(|(id, _)| {
+                    cluster.intent.service(id).is_some_and(|service| service.spec.needs(&service.spec.task).is_none())
+                });
+            }
         }
 
         if !cluster.reports.standing(&self.own).is_isolated() {

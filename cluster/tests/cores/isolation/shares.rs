@@ -235,6 +235,22 @@ fn pinned_writer_returns_after_a_reboot_in_a_tie() {
 }
 
 #[test]
+fn pinned_writer_that_moved_after_a_shutdown_does_not_return() {
+    let mut spec = database();
+    spec.placement.constraints = only_on(1);
+    let (mut world, writer, _) = cluster(2, spec);
+    shut_down(&mut world, writer);
+
+    world.update(0, |spec| spec.placement.constraints = only_on(0));
+    let successor = writer_after(&mut world, 60);
+    assert_eq!(successor.map(|(node, _)| node), Some(0));
+
+    world.side.insert(writer);
+    world.start(writer);
+    assert_eq!(writer_after(&mut world, 400), successor);
+}
+
+#[test]
 fn writer_that_nobody_can_replace_keeps_running() {
     let mut with_volume = database();
     let local = Mount { target: "/local".to_owned(), ..Mount::volume(VolumeName::new("local").unwrap()) };
