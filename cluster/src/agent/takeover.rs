@@ -110,9 +110,9 @@ impl Agent {
         }
 
         let is_leaving = cluster.membership.own().meta.leaving;
+        let live = self.tasks.values().filter(|task| task.report.state < TaskState::Stopping);
         if is_leaving {
             // A node that shuts down stops the tasks that no other node can take.
-            let live = self.tasks.values().filter(|task| task.report.state < TaskState::Stopping);
             let slots = live.map(|task| task.slot());
             self.stopped_slots.extend(slots.filter(|slot| cluster.plan.assignments.get(slot).is_none()));
 
@@ -122,6 +122,11 @@ impl Agent {
                 self.stopped_slots.retain(|(id, _)| {
                     cluster.intent.service(id).is_some_and(|service| service.spec.needs(&service.spec.task).is_none())
                 });
+            }
+        } else {
+            // From now on, the end of this task shows whether the slot has been handed over.
+            for task in live.filter(|task| !task.is_preparation) {
+                self.stopped_slots.remove(&task.slot());
             }
         }
 
@@ -234,7 +239,8 @@ impl Agent {
     fn ran_here_last(&self, slot: Slot) -> bool {
         let tasks = self.tasks.values().filter(|task| task.slot() == slot && !task.is_preparation);
         let last = tasks.max_by_key(|task| task.number);
-        last.map_or(self.stopped_slots.contains(&slot), |task| task.report.state != TaskState::Shutdown)
+        // A task with a host path stays in the history after a shutdown, where it looks as if it had been handed over.
+        self.stopped_slots.contains(&slot) || last.is_some_and(|task| task.report.state != TaskState::Shutdown)
     }
 
     /// Records the slots that are still here when a shutdown stops waiting for other nodes to take them over.

@@ -9,7 +9,8 @@ use shoal_cluster::intent::model::service::{Mode, PARTITION_LABEL, RestartCondit
 use shoal_cluster::intent::model::verbatim::HEARTBEAT;
 use shoal_cluster::knowledge::{Doubt, Step};
 use shoal_cluster::reports::standing::Standing;
-use shoal_cluster::{Command, Input, TaskEvent, TrustCommand};
+use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::{Command, Input, TaskEvent, TaskOutcome, TrustCommand};
 
 use crate::support::{World, node_id, spec};
 
@@ -162,6 +163,22 @@ fn last_node_starts_its_own_tasks_after_an_orderly_reboot() {
     world.input(last, Input::Task(TaskEvent::ShuttingDown));
     cut_power(&mut world, last);
     world.start(last);
+    assert_eq!(tasks_after(&mut world, last, Duration::from_secs(40)), 1);
+}
+
+#[test]
+fn last_node_starts_a_task_that_its_shutdown_left_in_the_history() {
+    let (mut world, last) = cluster(2, spec("web", 1));
+    cut_power(&mut world, 1 - last);
+    assert_eq!(tasks_after(&mut world, last, MINUTE), 1);
+    let order = world.nodes[last].containers.values().next().unwrap().clone();
+
+    // The executor keeps a stopped task that has written to a host path.
+    shut_down(&mut world, last);
+    world.start(last);
+    let outcome =
+        TaskOutcome { state: TaskState::Shutdown, since_ms: 0, exit_code: Some(0), error: String::new(), end: None };
+    world.input(last, Input::Task(TaskEvent::History(vec![(order, outcome)])));
     assert_eq!(tasks_after(&mut world, last, Duration::from_secs(40)), 1);
 }
 
