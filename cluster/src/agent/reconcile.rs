@@ -176,6 +176,9 @@ impl Agent {
             return Decision::Keep;
         }
 
+        // A job works as soon as its process has started, even if its image has a health check that never passes.
+        let is_working_job = job && report.state >= TaskState::Starting && !is_live_elsewhere(task.slot(), cluster);
+
         match cluster.plan.assignments.get(&task.slot()) {
             // The slot's old node has returned in time, and the update has still not reached the slot.
             Some(_) if report.is_stand_in && self.awaits_turn_elsewhere(service, report.slot, cluster, goals) => {
@@ -197,11 +200,13 @@ impl Agent {
             {
                 Decision::Keep
             }
-            Some(_) if service.spec.is_fenced() && !mutation::on(Mutation::FenceIgnored) => Decision::Stop,
+            Some(_) if service.spec.is_fenced() && !is_working_job && !mutation::on(Mutation::FenceIgnored) => {
+                Decision::Stop
+            }
             Some(_) if mutation::on(Mutation::BreakBeforeMake) => Decision::Stop,
             // The old task keeps the slot here if the move is called off, as it is when another slot restarts.
             Some(_) if report.state < TaskState::Running && self.runs_slot(task.slot()) => Decision::StopSoon,
-            Some(_) if report.state < TaskState::Running => Decision::Stop,
+            Some(_) if report.state < TaskState::Running && !is_working_job => Decision::Stop,
             Some(node) if self.is_succeeded(node, task, cluster, service, goals) => Decision::StopSoon,
             // No other node starts a job's slot while the slot runs here.
             Some(_) if job && self.must_go(report, cluster) => Decision::Stop,
@@ -216,7 +221,7 @@ impl Agent {
             }
             // The new node does not run the slot yet.
             Some(_) => Decision::Keep,
-            None if report.state < TaskState::Running => Decision::Stop,
+            None if report.state < TaskState::Running && !is_working_job => Decision::Stop,
             None if self.must_go_without_successor(task, cluster) && !self.hands_over(cluster) => Decision::StopSoon,
             None if self.is_duplicate(task, cluster, goals.of(service).target.revision) => Decision::StopSoon,
             // No node can take the slot, or this node is leaving and stops such tasks last.
@@ -519,6 +524,12 @@ impl Agent {
 fn has_stand_in(node: &NodeId, (service, slot): Slot, cluster: StateRef<'_>) -> bool {
     let mut tasks = cluster.reports.of(node).into_iter().flat_map(|report| report.tasks_in(service, slot..=slot));
     tasks.any(|task| task.is_stand_in && !task.state.is_final())
+}
+
+/// Returns `true` if another node that is up has a task in the slot, and is not stopping that task.
+fn is_live_elsewhere((service, slot): Slot, cluster: StateRef<'_>) -> bool {
+    let others = cluster.membership.others_up().iter().filter_map(|node| cluster.reports.of(node));
+    others.flat_map(|report| report.tasks_in(service, slot..=slot)).any(|task| task.state < TaskState::Stopping)
 }
 
 /// Returns the task spec of a revision, if the service still has it.

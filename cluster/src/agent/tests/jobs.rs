@@ -1,5 +1,5 @@
 use super::*;
-use crate::intent::model::service::Mode;
+use crate::intent::model::service::{Mode, PARTITION_LABEL};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -102,6 +102,37 @@ fn running_job_task_is_not_moved() {
 
     report(&mut world.reports, 1, 2, [task(50, 1, 0, TaskState::Failed, address)]);
     world.settle();
+    assert_eq!(slots(&world, TaskState::Running), [0]);
+}
+
+#[test]
+fn job_task_that_is_not_healthy_yet_is_not_moved() {
+    let mut world = World::new(&[job(1, 1)]);
+    world.instant = false;
+    let mut world = world.recovered(Vec::new());
+    let own = world.started[0].id;
+    world.event(TaskEvent::Starting(own));
+
+    world.assigned = Some(id(1));
+    world.hand_over();
+    assert_eq!(slots(&world, TaskState::Starting), [0]);
+
+    let address = world.plan().blocks[&id(1)].host(2);
+    report(&mut world.reports, 1, 1, [task(50, 1, 0, TaskState::Starting, address)]);
+    world.settle();
+    assert_eq!(slots(&world, TaskState::Stopping), [0], "node 1 has started the slot too");
+}
+
+#[test]
+fn running_task_of_a_fenced_job_is_not_moved() {
+    let mut fenced = job(1, 1);
+    let mut world = World::new(&[fenced.clone()]).recovered(Vec::new());
+    fenced.version += 1;
+    fenced.spec.labels.insert(PARTITION_LABEL.to_owned(), "fenced".to_owned());
+    world.intent.write_service(2, &fenced);
+
+    world.assigned = Some(id(1));
+    world.hand_over();
     assert_eq!(slots(&world, TaskState::Running), [0]);
 }
 
