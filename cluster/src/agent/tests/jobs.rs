@@ -128,7 +128,7 @@ fn running_task_of_a_fenced_job_is_not_moved() {
     let mut fenced = job(1, 1);
     let mut world = World::new(&[fenced.clone()]).recovered(Vec::new());
     fenced.version += 1;
-    fenced.spec.labels.insert(PARTITION_LABEL.to_owned(), "fenced".to_owned());
+    fenced.spec.labels.insert(PARTITION_LABEL.into(), "fenced".into());
     world.intent.write_service(2, &fenced);
 
     world.assigned = Some(id(1));
