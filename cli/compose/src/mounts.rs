@@ -124,6 +124,12 @@ pub(super) fn last_per_target(mut mounts: Vec<Mount>, warnings: &mut Vec<String>
     mounts
 }
 
+/// Returns `true` if a service's `volumes` has a mount at `/dev/shm`.
+pub(super) fn covers_shared_memory(service: &Located<'_>) -> bool {
+    let Some(Ok(volumes)) = service.get("volumes").map(|at| at.items()) else { return false };
+    volumes.iter().filter_map(target).any(|path| shoal_api::paths::clean(&path) == "/dev/shm")
+}
+
 /// Returns the `/dev/shm` mount for `shm_size`.
 pub(super) fn shared_memory(bytes: i64) -> Mount {
     Mount {

@@ -62,6 +62,7 @@ pub(super) fn read(
     let mut has_nvidia_runtime = false;
     let mut resources = Vec::new();
     let mut errors = Vec::new();
+    let covers_shared_memory = mounts::covers_shared_memory(at);
     tree::each(at, &mut errors, |key, at| {
         match key {
             "build" if scope.context.build => build = (!at.is_null()).then_some(at),
@@ -80,6 +81,9 @@ pub(super) fn read(
                 let mount = |at: &Located<'_>| scope.volumes.mount(at, scope.context, scope.warnings, scope.harmless);
                 let mounts = tree::collect_all(at.items()?.iter().map(mount))?;
                 draft.container.mounts.get_or_insert_default().extend(mounts::last_per_target(mounts, scope.warnings));
+            }
+            "shm_size" if covers_shared_memory => {
+                scope.warnings.push(format!("service {name}: `shm_size` is ignored: `volumes` mounts /dev/shm"));
             }
             "security_opt" => security(name, &at, &mut draft.container, scope)?,
             "env_file" => draft.env_files = env_files(name, &at, scope)?,

@@ -322,3 +322,10 @@ fn service_named_like_an_extension_warns() {
     let warnings = stack("services: { a: { image: i }, x-ui: { image: i }, x-keys: { user: u } }").unwrap().warnings;
     assert!(warnings.len() == 1 && warnings[0].starts_with("service x-ui is ignored"), "{warnings:?}");
 }
+
+#[test]
+fn mount_replaces_shm_size() {
+    for mount in ["volumes: ['/dev/shm:/dev/shm']", "volumes: [{ type: tmpfs, target: /dev/shm }]"] {
+        assert_eq!(with_keys(&format!("shm_size: 1g, {mount}")), with_keys(mount));
+    }
+}
