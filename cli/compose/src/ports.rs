@@ -72,7 +72,7 @@ pub fn short(text: &str) -> Result<Short, String> {
     };
 
     let targets = range(target)?;
-    let publisheds = published.filter(|published| !published.is_empty()).map(range).transpose()?;
+    let publisheds = published.filter(|published| !is_automatic(published)).map(range).transpose()?;
     let pairs: Vec<(Option<i64>, i64)> = match (publisheds, &targets[..]) {
         (None, targets) => targets.iter().map(|target| (None, *target)).collect(),
         // All published ports forward to the same target port.
@@ -92,6 +92,11 @@ pub fn short(text: &str) -> Result<Short, String> {
     let mut ports: Vec<EndpointPortConfig> = pairs.into_iter().map(port).collect();
     let address = address.filter(|address| !ports.iter_mut().all(|port| set_address(port, address)));
     Ok(Short { ports, address })
+}
+
+/// Returns `true` if the text of a published port lets the cluster choose the port.
+fn is_automatic(published: &str) -> bool {
+    matches!(published, "" | "0")
 }
 
 /// Limits a port to a host address. Returns `false` unless that is a loopback address or stands for all addresses.
@@ -132,6 +137,7 @@ fn long(at: &Located<'_>) -> Result<EndpointPortConfig, ComposeError> {
         let invalid = |reason: String| invalid(&at, reason);
         match key {
             "target" => port.target_port = Some(number(&text()?).map_err(invalid)?),
+            "published" if is_automatic(&text()?) => {}
             "published" => port.published_port = Some(number(&text()?).map_err(invalid)?),
             "protocol" => port.protocol = Some(protocol(&text()?).map_err(invalid)?),
             "mode" => port.publish_mode = Some(mode(&text()?).map_err(invalid)?),

@@ -329,3 +329,10 @@ fn mount_replaces_shm_size() {
         assert_eq!(with_keys(&format!("shm_size: 1g, {mount}")), with_keys(mount));
     }
 }
+
+#[test]
+fn published_port_zero_is_chosen_by_the_cluster() {
+    for port in ["'0:80'", "{ target: 80, published: 0 }", "{ target: 80, published: '${UNSET:-}' }"] {
+        assert_eq!(with_keys(&format!("ports: [{port}]")), with_keys("ports: [80]"), "{port}");
+    }
+}
