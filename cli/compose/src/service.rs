@@ -257,12 +257,17 @@ fn words(
         return Ok(Some(at.texts()?));
     }
 
-    let (words, has_comment) = super::words::split(&at.text()?).ok_or_else(|| invalid(at, "has no closing quote"))?;
-    if has_comment {
+    let split = super::words::split(&at.text()?).ok_or_else(|| invalid(at, "has no closing quote"))?;
+    if split.has_comment {
         // Compose keeps these words, but `docker stack` drops them. They may be a password, so do not show them.
         warnings.push(format!("service {name}: `{key}` is cut off at a word that starts with #: quote it to keep it"));
     }
-    Ok(Some(words))
+    if split.has_control_escape {
+        warnings.push(format!(
+            "service {name}: `{key}` loses the backslash of \\n or \\t: write it as a list to keep the backslash"
+        ));
+    }
+    Ok(Some(split.words))
 }
 
 /// Applies an empty `entrypoint`. In a spec, an empty list selects the image's entrypoint, and `[""]` removes it.

@@ -2,10 +2,21 @@
 //!
 //! The rules differ from a shell in one way: inside double quotes, a backslash escapes any character.
 
-/// Returns the words and whether a comment was skipped, or `None` if a quote or an escape is not finished.
-pub(super) fn split(text: &str) -> Option<(Vec<String>, bool)> {
+/// The words of a command, and the places where Compose would read it differently.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Split {
+    pub(super) words: Vec<String>,
+    /// A comment was skipped. Compose keeps its words.
+    pub(super) has_comment: bool,
+    /// `\n` or `\t` became a letter. Compose reads a line break or a tab.
+    pub(super) has_control_escape: bool,
+}
+
+/// Returns `None` if a quote or an escape is not finished.
+pub(super) fn split(text: &str) -> Option<Split> {
     let mut words = Vec::new();
     let mut has_comment = false;
+    let mut has_control_escape = false;
     let mut word: Option<String> = None;
     let mut quote = None;
 
@@ -22,13 +33,17 @@ pub(super) fn split(text: &str) -> Option<(Vec<String>, bool)> {
                 word.get_or_insert_default();
             }
             (Some(open), _) if open == letter => quote = None,
-            (None | Some('"'), '\\') => word.get_or_insert_default().push(letters.next()?),
+            (None | Some('"'), '\\') => {
+                let escaped = letters.next()?;
+                has_control_escape |= matches!(escaped, 'n' | 't');
+                word.get_or_insert_default().push(escaped);
+            }
             _ => word.get_or_insert_default().push(letter),
         }
     }
 
     words.extend(word);
-    quote.is_none().then_some((words, has_comment))
+    quote.is_none().then_some(Split { words, has_comment, has_control_escape })
 }
 
 #[cfg(test)]
@@ -38,7 +53,7 @@ mod tests {
     /// The expected words are the output of `docker stack config`.
     #[test]
     fn backslash_escapes_inside_double_quotes() {
-        let (words, _) = split(r#"a "b\ c \" \n" 'd\e' f\ g '' x#y #h i"#).unwrap();
+        let Split { words, .. } = split(r#"a "b\ c \" \n" 'd\e' f\ g '' x#y #h i"#).unwrap();
         assert_eq!(words, ["a", "b c \" n", "d\\e", "f g", "", "x#y"]);
         assert_eq!(["\"a", "'a", "a\\"].map(split), [None, None, None]);
     }

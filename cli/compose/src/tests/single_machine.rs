@@ -336,3 +336,10 @@ fn published_port_zero_is_chosen_by_the_cluster() {
         assert_eq!(with_keys(&format!("ports: [{port}]")), with_keys("ports: [80]"), "{port}");
     }
 }
+
+#[test]
+fn lost_backslash_in_a_command_warns() {
+    let warnings = overridden(r#"command: 'printf "a\n"'"#, "").warnings;
+    assert!(warnings.len() == 1 && warnings[0].contains("loses the backslash"), "{warnings:?}");
+    assert!(overridden(r"command: 'printf ''a\n'' b\\n'", "").warnings.is_empty());
+}
