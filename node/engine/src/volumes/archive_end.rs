@@ -12,7 +12,7 @@ const BLOCK_BYTES: usize = 512;
 const HEADER_BYTES_MAX: u64 = 16 << 20;
 const PATH_BYTES_MAX: usize = 4_096;
 
-/// Reads an archive up to its end marker. Fails if it has none.
+/// Reads an archive up to its end marker. Fails if it has no marker or no entries.
 pub fn find(archive: impl BufRead, is_gzip: bool) -> io::Result<()> {
     if is_gzip { read_entries(MultiGzDecoder::new(archive)) } else { read_entries(archive) }
 }
@@ -27,8 +27,10 @@ fn read_entries(mut source: impl Read) -> io::Result<()> {
 
     let source = first.as_slice().chain(source);
     let bytes_left = Cell::new(HEADER_BYTES_MAX);
+    let mut has_entries = false;
     for entry in tar::Archive::new(Strict { source, bytes_left: &bytes_left }).entries()? {
         let entry = entry?;
+        has_entries = true;
         if entry.path_bytes().len().max(entry.link_name_bytes().unwrap_or_default().len()) > PATH_BYTES_MAX {
             return Err(io::Error::other(format!("a path in the archive has more than {PATH_BYTES_MAX} bytes")));
         }
@@ -37,6 +39,11 @@ fn read_entries(mut source: impl Read) -> io::Result<()> {
         let is_sparse = entry.header().entry_type().is_gnu_sparse();
         let stored_bytes = if is_sparse { entry.header().entry_size()? } else { entry.size() };
         bytes_left.set(stored_bytes.saturating_add(HEADER_BYTES_MAX));
+    }
+
+    // `tar` writes such an archive if it finds none of its files. The export of an empty volume has the entry `.`.
+    if !has_entries {
+        return Err(io::Error::other("the archive has no entries: check the command that has created it"));
     }
     Ok(())
 }
@@ -72,7 +79,18 @@ mod tests {
         let mut label = tar::Header::new_old();
         label.set_entry_type(tar::EntryType::new(b'V'));
         label.set_cksum();
-        find(label.as_bytes().chain(&[0; 1_024][..]), false).unwrap();
+
+        let mut builder = tar::Builder::new(label.as_bytes().to_vec());
+        let mut header = tar::Header::new_gnu();
+        header.set_size(0);
+        builder.append_data(&mut header, "file", io::empty()).unwrap();
+        find(&builder.into_inner().unwrap()[..], false).unwrap();
+    }
+
+    #[test]
+    fn archive_without_entries_is_rejected() {
+        let error = find(&[0_u8; 10_240][..], false).unwrap_err();
+        assert!(error.to_string().contains("no entries"), "{error}");
     }
 
     #[test]
