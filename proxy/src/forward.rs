@@ -1,7 +1,7 @@
 //! Sends a request to a task, and tries another task when that is safe.
 //!
 //! A request that no task has received is retried until `wait_for_task` expires. A request that a task may have
-//! received is sent once more only if it is idempotent and has no body.
+//! received is sent again only if it is idempotent and has no body.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -188,12 +188,13 @@ impl<'a> Forward<'a> {
                         lease.backend.record_failure();
                     }
                     // Another task would not know the session. A new connection shows whether this task is gone.
+                    // A dying server can still accept that connection, so the attempt on another task is kept.
                     if lease.is_reused && self.is_sticky {
                         self.may_reuse = false;
                     } else {
                         self.failed = Some(lease.backend.address);
+                        is_repeatable = false;
                     }
-                    is_repeatable = false;
                     copy.ok_or(NO_RESPONSE)?
                 }
             };

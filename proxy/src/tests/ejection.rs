@@ -246,9 +246,8 @@ fn unsupported_method_is_no_failure() {
     }
 }
 
-#[test]
-fn sticky_request_stays_with_a_task_that_closes_an_idle_connection() {
-    let other = working();
+/// Sends a request on a sticky route, and lets its task close the reused connection. Returns the waiting client.
+fn close_reused_sticky_connection(other: &Server) -> (Manual, TcpStream) {
     let mut manual = Manual::start(Options::default());
     manual.change(|table| {
         let route = &mut table.routes[0];
@@ -267,7 +266,25 @@ fn sticky_request_stays_with_a_task_that_closes_an_idle_connection() {
     let client = send(manual.running.http, &get("/", ""));
     head(&mut idle);
     drop(idle);
+    (manual, client)
+}
+
+#[test]
+fn sticky_request_stays_with_a_task_that_closes_an_idle_connection() {
+    let other = working();
+    let (manual, client) = close_reused_sticky_connection(&other);
+
     let _held = manual.respond(OK);
     assert_has(&rest(client), "200 OK");
     assert_eq!(other.requests.load(SeqCst), 0);
+}
+
+#[test]
+fn sticky_request_leaves_a_task_that_also_closes_a_new_connection() {
+    let other = working();
+    let (manual, client) = close_reused_sticky_connection(&other);
+
+    drop(manual.respond(""));
+    assert_has(&rest(client), "200 OK");
+    assert_eq!(other.requests.load(SeqCst), 1);
 }
