@@ -147,7 +147,8 @@ fn troubled_node(views: &Views, problem: &Problem) -> Option<NodeId> {
         ProblemKind::ServiceDegraded => {
             let served: BTreeSet<u32> = running.map(|task| task.report.slot).collect();
             for slot in tasks::numbers(views, service).into_iter().filter(|slot| !served.contains(slot)) {
-                if !is_slow(slot) {
+                // A slot that its node holds back, for example without a majority, has a reason of its own too.
+                if !is_slow(slot) || views.waits.contains_key(&(service.id, slot)) {
                     return None;
                 }
                 nodes.insert(*views.assignments.get(&(service.id, slot))?);

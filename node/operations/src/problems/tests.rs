@@ -27,6 +27,7 @@ use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::reports::listening::{Families, Listener};
 use shoal_cluster::reports::standing::{Failover, Standing};
 use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::reports::waits::Wait;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::view::RolloutView;
 use shoal_engine::testing::cluster::{NOW_MS, node, node_input};
@@ -590,6 +591,18 @@ fn busy_node_is_a_problem_only_if_it_explains_a_failure() {
         crashed.tasks[0].report.revision += 1;
         assert_eq!(grouped(&crashed), ["service-degraded"], "the revision of the task does not matter");
     }
+}
+
+#[test]
+fn busy_node_does_not_explain_a_slot_that_waits() {
+    let mut views = only_web(&[TaskState::Shutdown]);
+    let slot = (views.services[1].id, 1);
+    views.assignments = [(slot, node(1))].into_iter().collect();
+    report(&mut views, 1, Symptom::CpuPressure, "");
+    assert_eq!(grouped(&views), ["node-struggling web"]);
+
+    views.waits.insert(slot, Wait::NoMajority);
+    assert_eq!(grouped(&views), ["service-degraded"]);
 }
 
 #[test]
