@@ -276,8 +276,13 @@ impl Agent {
             let absence = now.mono.since(*since);
             let delay = if flapping.contains(node) { delay.max(FAILOVER_DELAY_MIN) } else { delay };
             let Some(report) = cluster.reports.of(node) else {
-                if absence < delay && !configured.is_zero() {
-                    self.takeover.delayed.extend(self.unaccounted_slots(cluster));
+                let is_delayed = absence < delay && !configured.is_zero();
+                if is_delayed || absence < FAILOVER_DELAY_MIN {
+                    for slot in self.unaccounted_slots(cluster) {
+                        if is_delayed || (leaves_data(cluster, None, &slot.0) && !self.ran_here_last(slot)) {
+                            self.takeover.delayed.insert(slot);
+                        }
+                    }
                 }
                 continue;
             };
@@ -286,7 +291,7 @@ impl Agent {
                 let slot = (task.service, task.slot);
                 // To a new daemon, every member seems to have just gone down, even if its slots moved here long ago.
                 let keeps_data = absence < FAILOVER_DELAY_MIN
-                    && leaves_data(cluster, report, &task.service)
+                    && leaves_data(cluster, Some(report), &task.service)
                     && !self.ran_here_last(slot);
                 if absence < delay || keeps_data {
                     self.takeover.delayed.insert(slot);
@@ -343,11 +348,11 @@ fn may_return(cluster: StateRef<'_>, node: &NodeId) -> bool {
     !is_drained && cluster.membership.members().get(node).is_some_and(|member| member.state == MemberState::Down)
 }
 
-/// Returns `true` if a replacement on another node would start without the data of a service's task on this node.
-fn leaves_data(cluster: StateRef<'_>, node: &NodeReport, id: &ServiceId) -> bool {
+/// Returns `true` if a replacement on another node would start without the data of a service's task on a node.
+fn leaves_data(cluster: StateRef<'_>, report: Option<&NodeReport>, id: &ServiceId) -> bool {
     let Some(service) = cluster.intent.service(id).filter(|service| !service.spec.allows_moves()) else { return false };
     let mut specs = cluster.intent.in_use(service);
-    node.anonymous_data.contains(id) || specs.any(|spec| spec.task.keeps_data_on_host())
+    report.is_some_and(|report| report.anonymous_data.contains(id)) || specs.any(|spec| spec.task.keeps_data_on_host())
 }
 
 /// Returns `true` if a member that is up lacks a majority too. Other such members may not have been probed yet.

@@ -128,6 +128,29 @@ fn task_that_would_leave_data_behind_is_replaced_after_15_seconds() {
 }
 
 #[test]
+fn task_with_a_bind_mount_stays_when_its_daemon_is_the_last_to_restart() {
+    let mut db = spec("db", 1);
+    let source = MountSource::Bind("/srv/db".to_owned());
+    db.task.container.mounts.push(Mount { target: "/data".to_owned(), read_only: false, source });
+    let mut world = deployed(3, [db]);
+    let last = world.nodes.iter().position(|node| !node.containers.is_empty()).unwrap();
+    let before = tasks(&world);
+
+    for node in 0..3 {
+        world.crash(node);
+    }
+    for node in (0..3).filter(|node| *node != last) {
+        world.start(node);
+    }
+    world.run(SECOND * 14);
+    assert_eq!(tasks(&world), before);
+
+    world.start(last);
+    world.run(SECOND * 30);
+    assert_eq!(tasks(&world), before);
+}
+
+#[test]
 fn tasks_of_a_node_that_keeps_returning_are_replaced_after_15_seconds() {
     let mut world = deployed(3, stateless());
     let before = tasks(&world);
