@@ -29,7 +29,7 @@ pub(super) fn keeps_running(cluster: StateRef<'_>, node: &NodeId, task: &TaskRep
 
     node_stays
         && is_open
-        && task.state == TaskState::Running
+        && matches!(task.state, TaskState::Starting | TaskState::Running)
         && task.revision == job.revision
         && !job.spec.mode.is_global()
         && cluster.plan.may_run_slot(node, &(job.id, task.slot))
