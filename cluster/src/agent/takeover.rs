@@ -275,25 +275,20 @@ impl Agent {
         for (node, since) in recent {
             let absence = now.mono.since(*since);
             let delay = if flapping.contains(node) { delay.max(FAILOVER_DELAY_MIN) } else { delay };
-            let Some(report) = cluster.reports.of(node) else {
-                let is_delayed = absence < delay && !configured.is_zero();
-                if is_delayed || absence < FAILOVER_DELAY_MIN {
-                    for slot in self.unaccounted_slots(cluster) {
-                        if is_delayed || (leaves_data(cluster, None, &slot.0) && !self.ran_here_last(slot)) {
-                            self.takeover.delayed.insert(slot);
-                        }
-                    }
+            let report = cluster.reports.of(node);
+            let (slots, is_delayed): (Vec<Slot>, _) = match report {
+                Some(report) => {
+                    let live = report.tasks.values().filter(|task| task.state < TaskState::Stopping);
+                    (live.map(|task| (task.service, task.slot)).collect(), absence < delay)
                 }
-                continue;
+                None => (self.unaccounted_slots(cluster), absence < delay && !configured.is_zero()),
             };
 
-            for task in report.tasks.values().filter(|task| task.state < TaskState::Stopping) {
-                let slot = (task.service, task.slot);
+            for slot in slots {
                 // To a new daemon, every member seems to have just gone down, even if its slots moved here long ago.
-                let keeps_data = absence < FAILOVER_DELAY_MIN
-                    && leaves_data(cluster, Some(report), &task.service)
-                    && !self.ran_here_last(slot);
-                if absence < delay || keeps_data {
+                let keeps_data =
+                    absence < FAILOVER_DELAY_MIN && leaves_data(cluster, report, &slot.0) && !self.ran_here_last(slot);
+                if is_delayed || keeps_data {
                     self.takeover.delayed.insert(slot);
                 }
                 if absence < STAND_IN_TIME && cluster.intent.rules() >= Rules::V18 {

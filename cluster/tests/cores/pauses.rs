@@ -151,6 +151,27 @@ fn task_with_a_bind_mount_stays_when_its_daemon_is_the_last_to_restart() {
 }
 
 #[test]
+fn stateless_tasks_stay_when_their_daemon_is_the_last_to_restart() {
+    for last in 0..3 {
+        let mut world = deployed(3, stateless());
+        let before = tasks(&world);
+
+        for node in 0..3 {
+            world.crash(node);
+        }
+        for node in (0..3).filter(|node| *node != last) {
+            world.start(node);
+        }
+        world.run(SECOND * 12);
+        assert!(tasks(&world).len() > before.len(), "no task of node {last} was replaced");
+
+        world.start(last);
+        world.run(SECOND * 90);
+        assert_eq!(tasks(&world), before, "node {last} was the last");
+    }
+}
+
+#[test]
 fn tasks_of_a_node_that_keeps_returning_are_replaced_after_15_seconds() {
     let mut world = deployed(3, stateless());
     let before = tasks(&world);
