@@ -163,7 +163,7 @@ pub fn is_hidden(views: &Views, problems: &[Problem], code: &str, subject: &str)
     }
 }
 
-/// Returns `true` if a problem that can concern single tasks concerns a whole service or route.
+/// Returns `true` if a problem that can concern single tasks or ports concerns a whole service, a route or more ports.
 pub(crate) fn is_outage(views: &Views, problem: &Problem) -> bool {
     let Some(service) = views.services.named(&problem.subject) else { return false };
     match problem.kind {
@@ -171,6 +171,7 @@ pub(crate) fn is_outage(views: &Views, problem: &Problem) -> bool {
         ProblemKind::RouteFailing => {
             reporters(views, Symptom::RouteErrors(service.id)).any(|(node, _)| views.terminates_tls(node))
         }
+        ProblemKind::PortNotListening => endpoints::has_several_closed_ports(views, service, now_ms()),
         _ => false,
     }
 }

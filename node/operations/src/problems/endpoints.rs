@@ -1,5 +1,7 @@
 //! Finds the ports and HTTPS routes on which a service does not answer.
 
+use std::collections::BTreeSet;
+
 use shoal_api::problems::{Problem, ProblemKind};
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::Service;
@@ -35,6 +37,15 @@ impl Entrance {
             Self::Route(_, target) => (Protocol::Tcp, target.port),
         }
     }
+}
+
+/// An entrance, and a task that does not listen on its port.
+struct Closed<'a> {
+    entrance: &'a Entrance,
+    task: &'a TaskView,
+    listeners: &'a Listeners,
+    /// Whether another task listens on the port.
+    is_served: bool,
 }
 
 pub(super) fn of(views: &Views, service: &Service, now_ms: u64) -> impl Iterator<Item = Problem> + use<> {
@@ -81,25 +92,35 @@ fn not_listening(views: &Views, service: &Service, now_ms: u64) -> Option<Proble
         return Some(found);
     }
 
+    let closed = closed_ports(views, service, &entrances, now_ms);
+    let (first, others) = closed.split_first()?;
+    Some(describe_closed(views, service, first, others))
+}
+
+/// Returns `true` if more than one port is closed. An alert for an unused port must not hide the port that matters.
+pub(super) fn has_several_closed_ports(views: &Views, service: &Service, now_ms: u64) -> bool {
+    closed_ports(views, service, &entrances(views, service), now_ms).len() > 1
+}
+
+fn closed_ports<'a>(views: &'a Views, service: &Service, entrances: &'a [Entrance], now_ms: u64) -> Vec<Closed<'a>> {
     let (revision, _) = views.effective(service);
     let running =
         views.tasks_of(&service.id).iter().filter(|task| task.reachable && task.report.state == TaskState::Running);
     let running: Vec<_> = running.filter_map(|task| Some((task, views.listening.get(&task.report.id)?))).collect();
 
-    for entrance in &entrances {
+    let mut targets = BTreeSet::new();
+    let mut closed = Vec::new();
+    for entrance in entrances.iter().filter(|entrance| targets.insert(entrance.target())) {
         let is_served = running.iter().any(|(_, listeners)| listeners.serves(entrance.target()));
-        for (task, listeners) in &running {
-            let grace_ms = if is_served { SLOW_START_GRACE_MS } else { PORT_GRACE_MS };
+        let grace_ms = if is_served { SLOW_START_GRACE_MS } else { PORT_GRACE_MS };
 
-            // A task of an earlier revision gets its traffic on the ports of that revision.
-            let is_due = task.report.revision == revision && now_ms.abs_diff(task.report.since_ms) > grace_ms;
-            if is_due && !listeners.serves(entrance.target()) {
-                let fix = if is_served { Fix::read_logs(service) } else { check_target(service, entrance) };
-                return Some(describe_closed(views, service, entrance, task, listeners, fix));
-            }
-        }
+        // A task of an earlier revision gets its traffic on the ports of that revision.
+        let is_due =
+            |task: &TaskView| task.report.revision == revision && now_ms.abs_diff(task.report.since_ms) > grace_ms;
+        let deaf = running.iter().find(|(task, listeners)| is_due(task) && !listeners.serves(entrance.target()));
+        closed.extend(deaf.map(|&(task, listeners)| Closed { entrance, task, listeners, is_served }));
     }
-    None
+    closed
 }
 
 /// Reports a service whose tasks had all completed before it got its port, or on a node of an earlier release. Such a
@@ -118,14 +139,8 @@ fn completed(views: &Views, service: &Service, entrance: &Entrance) -> Option<Pr
     Some(problem(ProblemKind::PortNotListening, name, &summary, cause, slots::restart_always(service)))
 }
 
-fn describe_closed(
-    views: &Views,
-    service: &Service,
-    entrance: &Entrance,
-    task: &TaskView,
-    listeners: &Listeners,
-    fix: Fix,
-) -> Problem {
+fn describe_closed(views: &Views, service: &Service, first: &Closed<'_>, others: &[Closed<'_>]) -> Problem {
+    let Closed { entrance, task, listeners, is_served } = *first;
     let name = service.spec.name.as_str();
     let target = shown(entrance.target());
     let source = match entrance {
@@ -135,10 +150,16 @@ fn describe_closed(
 
     let open: Vec<_> = listeners.iter().take(NAMED_MAX).map(|open| shown((open.protocol, open.port))).collect();
     let open = if open.is_empty() { "no port".to_owned() } else { open.join(", ") };
-    let cause = format!(
+    let mut cause = format!(
         "{source} leads to port {target}, but {} listens on {open}. Ports that are bound to 127.0.0.1 do not count.",
         slots::name(views, service, task.report.slot)
     );
+    if !others.is_empty() {
+        let ports: Vec<_> = others.iter().take(NAMED_MAX).map(|other| shown(other.entrance.target())).collect();
+        cause += &format!(" Also closed: {}.", ports.join(", "));
+    }
+
+    let fix = if is_served { Fix::read_logs(service) } else { check_target(service, entrance) };
     problem(
         ProblemKind::PortNotListening,
         name,

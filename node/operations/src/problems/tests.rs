@@ -664,6 +664,28 @@ fn closed_port_is_not_resolved_by_a_new_grace_period() {
 }
 
 #[test]
+fn second_closed_port_is_a_new_outage() {
+    let mut views = only_web(&[TaskState::Running]);
+    views.tasks[0].report.since_ms = now_ms() - HOUR_MS;
+    for (target, published) in [(22, 22), (22, 2222)] {
+        let unused =
+            Port { name: String::new(), protocol: Protocol::Tcp, target, published, mode: PublishMode::Ingress };
+        views.services[1].spec.endpoint.ports.push(unused);
+    }
+    publish(&mut views);
+
+    for (port, is_closed) in [(80, false), (5005, true)] {
+        let open = Listener { protocol: Protocol::Tcp, port, families: Families::V4 };
+        Arc::make_mut(&mut views.listening).insert(TaskId([1; 16]), [open].into_iter().collect());
+
+        let problems = of_cluster(&views, now_ms());
+        let found = problems.iter().find(|problem| problem.kind == ProblemKind::PortNotListening).unwrap();
+        assert_eq!(is_outage(&views, found), is_closed, "{found:?}");
+        assert_eq!(found.cause.contains("Also closed: 80"), is_closed, "{found:?}");
+    }
+}
+
+#[test]
 fn closed_port_explains_only_the_tasks_that_refuse_the_proxy() {
     let task = TaskId([1; 16]);
     let mut views = only_web(&[TaskState::Running]);
