@@ -152,8 +152,10 @@ impl<'a> Forward<'a> {
     pub(crate) async fn send(&mut self, mut request: Request<RequestBody>) -> Result<Response<Content>, Rejection> {
         let mut now = Instant::now();
         let mut is_repeatable = request.method().is_idempotent() && request.body().is_end_stream();
+        let mut sticky_task = None;
         loop {
             let (mut lease, h2c) = self.connect(is_repeatable, now).await?;
+            is_repeatable &= sticky_task.is_none_or(|address| address == lease.backend.address);
             self.set_protocol(&mut request, h2c)?;
             let copy = is_repeatable.then(|| copy_of(&request));
             interim::forward(&mut request, self.open.responder.clone(), self.open.connection.shared.limits.expect);
@@ -191,6 +193,7 @@ impl<'a> Forward<'a> {
                     // A dying server can still accept that connection, so the attempt on another task is kept.
                     if lease.is_reused && self.is_sticky {
                         self.may_reuse = false;
+                        sticky_task = Some(lease.backend.address);
                     } else {
                         self.failed = Some(lease.backend.address);
                         is_repeatable = false;

@@ -246,8 +246,8 @@ fn unsupported_method_is_no_failure() {
     }
 }
 
-/// Sends a request on a sticky route, and lets its task close the reused connection. Returns the waiting client.
-fn close_reused_sticky_connection(other: &Server) -> (Manual, TcpStream) {
+/// Sends a request on a reused connection of a sticky route. Returns the waiting client and the task's connection.
+fn reuse_sticky_connection(others: &[&Server]) -> (Manual, TcpStream, TcpStream) {
     let mut manual = Manual::start(Options::default());
     manual.change(|table| {
         let route = &mut table.routes[0];
@@ -255,7 +255,7 @@ fn close_reused_sticky_connection(other: &Server) -> (Manual, TcpStream) {
         // The hash depends on the ports, which differ in each run.
         route.prefers_local = true;
         route.tasks[0].is_local = true;
-        route.tasks.push(task(other.address, 1));
+        route.tasks.extend(others.iter().zip(1..).map(|(other, number)| task(other.address, number)));
     });
 
     let client = send(manual.running.http, &get("/", ""));
@@ -265,14 +265,14 @@ fn close_reused_sticky_connection(other: &Server) -> (Manual, TcpStream) {
 
     let client = send(manual.running.http, &get("/", ""));
     head(&mut idle);
-    drop(idle);
-    (manual, client)
+    (manual, client, idle)
 }
 
 #[test]
 fn sticky_request_stays_with_a_task_that_closes_an_idle_connection() {
     let other = working();
-    let (manual, client) = close_reused_sticky_connection(&other);
+    let (manual, client, reused) = reuse_sticky_connection(&[&other]);
+    drop(reused);
 
     let _held = manual.respond(OK);
     assert_has(&rest(client), "200 OK");
@@ -282,9 +282,22 @@ fn sticky_request_stays_with_a_task_that_closes_an_idle_connection() {
 #[test]
 fn sticky_request_leaves_a_task_that_also_closes_a_new_connection() {
     let other = working();
-    let (manual, client) = close_reused_sticky_connection(&other);
+    let (manual, client, reused) = reuse_sticky_connection(&[&other]);
+    drop(reused);
 
     drop(manual.respond(""));
     assert_has(&rest(client), "200 OK");
     assert_eq!(other.requests.load(SeqCst), 1);
+}
+
+#[test]
+fn sticky_request_crashes_at_most_two_tasks() {
+    let crashing = || server(|stream| stream.shutdown(std::net::Shutdown::Both).unwrap());
+    let (second, third) = (crashing(), crashing());
+    let (manual, client, reused) = reuse_sticky_connection(&[&second, &third]);
+    socket2::SockRef::from(&manual.task).shutdown(std::net::Shutdown::Both).unwrap();
+    drop(reused);
+
+    assert_has(&rest(client), "502");
+    assert_eq!(second.requests.load(SeqCst) + third.requests.load(SeqCst), 1);
 }
