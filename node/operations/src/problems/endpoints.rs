@@ -150,23 +150,19 @@ fn describe_closed(views: &Views, service: &Service, first: &Closed<'_>, others:
 
     let open: Vec<_> = listeners.iter().take(NAMED_MAX).map(|open| shown((open.protocol, open.port))).collect();
     let open = if open.is_empty() { "no port".to_owned() } else { open.join(", ") };
-    let mut cause = format!(
+    let cause = format!(
         "{source} leads to port {target}, but {} listens on {open}. Ports that are bound to 127.0.0.1 do not count.",
         slots::name(views, service, task.report.slot)
     );
-    if !others.is_empty() {
-        let ports: Vec<_> = others.iter().take(NAMED_MAX).map(|other| shown(other.entrance.target())).collect();
-        cause += &format!(" Also closed: {}.", ports.join(", "));
+
+    // The summary names every port, because an alert is repeated only if it has changed.
+    let mut summary = format!("Service {name} does not listen on port {target}");
+    for other in others.iter().take(NAMED_MAX) {
+        summary += &format!(" or {}", shown(other.entrance.target()));
     }
 
     let fix = if is_served { Fix::read_logs(service) } else { check_target(service, entrance) };
-    problem(
-        ProblemKind::PortNotListening,
-        name,
-        &format!("Service {name} does not listen on port {target}"),
-        &cause,
-        fix,
-    )
+    problem(ProblemKind::PortNotListening, name, &summary, &cause, fix)
 }
 
 /// The advice never names another port. A task that is still starting may only have opened the port of a debugger,

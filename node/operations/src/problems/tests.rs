@@ -681,7 +681,7 @@ fn second_closed_port_is_a_new_outage() {
         let problems = of_cluster(&views, now_ms());
         let found = problems.iter().find(|problem| problem.kind == ProblemKind::PortNotListening).unwrap();
         assert_eq!(is_outage(&views, found), is_closed, "{found:?}");
-        assert_eq!(found.cause.contains("Also closed: 80"), is_closed, "{found:?}");
+        assert_eq!(found.summary.ends_with("port 22/tcp or 80/tcp"), is_closed, "{found:?}");
     }
 }
 
