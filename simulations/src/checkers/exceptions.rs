@@ -76,6 +76,7 @@ exceptions! {
     ReleasedCore: "several: the node runs a released core, whose state cannot be read",
     StartFailures: "several: slots move because their tasks fail to start",
     StartFailuresStopFirst: "start_failures: a service that stops before it moves returns only after an hour",
+    StrandedFinished: "stranded: a slot may have completed or used all attempts",
     StrandedIdleRoom: "stranded: a job holds the room of finished runners",
     StrandedTied: "stranded: a slot has volumes, a pin or exclusive needs",
     TombstonesNeeded: "tombstones: a removal covers a write that no node knows, or is beside a revoked write",

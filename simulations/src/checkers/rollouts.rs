@@ -221,7 +221,7 @@ impl Moves {
         }
         // Neither does stopping a stand-in whose original still runs on another node.
         let mut all = nodes.iter().flat_map(|node| node.containers.iter());
-        if all.any(|other| stays(other) && other.order.revision == order.revision) {
+        if all.any(|other| stays(other) && other.order.revision != goal.target.revision) {
             return Ok(());
         }
         self.moved(at_us, nodes, node, service, &goal, order)

@@ -1,5 +1,6 @@
 //! Promise 4: no slot is pending, or waits behind the tasks of pending slots, while a node could run it.
 
+use shoal_cluster::intent::model::service::RestartCondition;
 use shoal_cluster::plan::placement::{Amounts, Binding, NodeInput, ServiceInput};
 use shoal_cluster::rules::Rules;
 use shoal_cluster::{Cluster, ServiceId};
@@ -39,6 +40,10 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
                 continue;
             }
 
+            if Exception::StrandedFinished.when(may_have_finished(world, core, slot)) {
+                continue;
+            }
+
             let can_start = inputs.nodes.iter().find(|node| Some(&node.id) == assigned).is_some_and(|node| {
                 let mut present = running(world, node);
                 present.retain(|slot| core.plan().assignments.get(slot).is_none_or(|at| *at == node.id));
@@ -51,6 +56,14 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Returns `true` if a slot's task has exited by itself, and its restart policy may not replace it.
+fn may_have_finished(world: &World, core: &Cluster, slot: Slot) -> bool {
+    let Some(service) = core.intent().service(&slot.0) else { return false };
+    let restart = &service.spec.task.restart;
+    let may_finish = restart.condition != RestartCondition::Any || restart.attempts_max.is_some();
+    may_finish && !service.spec.mode.is_job() && world.watch.may_be_over(slot, Some(service.revision))
 }
 
 /// Returns the slots of a service that should have a task now.

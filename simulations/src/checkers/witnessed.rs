@@ -21,11 +21,15 @@ pub(crate) struct Witnessed {
 }
 
 impl Witnessed {
-    pub(crate) fn stored(&mut self, at_us: u64, node: &Node, entries: &[Entry]) {
+    /// Only the revocations of the node `first` count. Any other can become void, because its author is revoked too.
+    pub(crate) fn stored(&mut self, at_us: u64, node: &Node, first: NodeId, entries: &[Entry]) {
         for Entry { key, version } in entries {
             let author = version.dot.actor.node;
             if key.kind() == Some(Kind::RoleLog) {
-                if let Some(Ok((RoleChange::Revoke { of, .. }, _))) = version.value.as_deref().map(extension::decode) {
+                if author == first
+                    && let Some(Ok((RoleChange::Revoke { of, .. }, _))) =
+                        version.value.as_deref().map(extension::decode)
+                {
                     self.revoked_us.entry((node.id, node.lost_us, of)).or_insert(at_us);
                 }
             } else if let AuthorProof::Manager(term, _) = version.proof {

@@ -134,7 +134,7 @@ impl World {
         let entries = removed::entries(&records);
         if records.is_empty() || self.nodes[node].disk.append(self.at_us, records).is_ok() {
             self.watch.done.stored(&self.nodes[node], &entries);
-            self.watch.witnessed.stored(self.at_us, &self.nodes[node], &entries);
+            self.watch.witnessed.stored(self.at_us, &self.nodes[node], self.nodes[0].id, &entries);
             overruled::note_successors(self, &entries);
             removed::stored(self, node, entries);
             return true;
