@@ -22,8 +22,10 @@ const CHANNEL_BY_DEFAULT: [u64; 2] = [5, 15];
 pub(crate) fn quic_only_node_works_with_every_release(release: &Release) -> Result<()> {
     let mut hosts = Hosts::create(&release.binary)?;
     hosts.create_cluster()?;
-    hosts.hosts[2].restart(Path::new(PROGRAM))?;
+    // The third node must not keep a connection to the first release on the second node, because it would randomise a
+    // bit that `count_other_datagrams` checks.
     hosts.hosts[1].end()?;
+    hosts.hosts[2].restart(Path::new(PROGRAM))?;
     hosts.hosts[1].program = PROGRAM.into();
     hosts.hosts[1].up(&["--quic-only"])?;
 
