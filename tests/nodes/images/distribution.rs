@@ -137,27 +137,30 @@ pub(super) fn full_disk_can_be_pruned(site: &mut Site) -> Result<()> {
 }
 
 pub(super) fn leaving_node_hands_over_its_images(site: &mut Site) -> Result<()> {
-    for version in ["1", "2", "3"] {
+    for version in ["0", "1", "2", "3"] {
         site.load(1, &format!("moved:{version}"), version)?;
     }
-    let oldest = site.ok(1, "image inspect --format {{.Id}} moved:1")?.trim().to_owned();
-    site.ok(1, "service create --name moved --replicas 0 moved:1")?;
+    let old = site.ok(1, "image inspect --format {{.Id}} moved:1")?.trim().to_owned();
+
+    // Updates without tasks prove nothing, so the first version stays the last that worked, and gets a second copy.
+    site.ok(1, "service create --name moved --replicas 0 moved:0")?;
+    site.ok(1, "service update --image moved:1 moved")?;
     site.ok(1, "service update --image moved:2 moved")?;
     site.ok(1, "service update --image moved:3 moved")?;
-    until("only the leaving node has the oldest image", || {
+    until("only the leaving node has the old image", || {
         site.cluster.agree()?;
         for host in [0, 2] {
-            site.run(host, &format!("image rm --force {oldest}"))?;
+            site.run(host, &format!("image rm --force {old}"))?;
         }
         // The other nodes report the removal within this time.
         std::thread::sleep(std::time::Duration::from_secs(2));
-        site.fails(0, &format!("image inspect {oldest}"))?;
-        site.fails(2, &format!("image inspect {oldest}"))
+        site.fails(0, &format!("image inspect {old}"))?;
+        site.fails(2, &format!("image inspect {old}"))
     })?;
 
     site.ok(1, "leave")?;
     // The worker makes the copy if the manager is late.
-    let inspect = format!("image inspect {oldest}");
+    let inspect = format!("image inspect {old}");
     site.ok(0, &inspect).or_else(|_| site.ok(2, &inspect)).map(drop)
 }
 
