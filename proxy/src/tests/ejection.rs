@@ -293,7 +293,8 @@ fn sticky_request_leaves_a_task_that_also_closes_a_new_connection() {
 #[test]
 fn sticky_request_crashes_at_most_two_tasks() {
     let crashing = || server(|stream| stream.shutdown(std::net::Shutdown::Both).unwrap());
-    let (second, third) = (crashing(), crashing());
+    let second = crashing();
+    let third = crashing();
     let (manual, client, reused) = reuse_sticky_connection(&[&second, &third]);
     socket2::SockRef::from(&manual.task).shutdown(std::net::Shutdown::Both).unwrap();
     drop(reused);

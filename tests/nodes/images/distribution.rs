@@ -159,9 +159,7 @@ pub(super) fn leaving_node_hands_over_its_images(site: &mut Site) -> Result<()> 
     })?;
 
     site.ok(1, "leave")?;
-    // The worker makes the copy if the manager is late.
-    let inspect = format!("image inspect {old}");
-    site.ok(0, &inspect).or_else(|_| site.ok(2, &inspect)).map(drop)
+    site.ok(0, &format!("image inspect {old}")).map(drop)
 }
 
 fn id_of(site: &Site, name: &str) -> Result<String> {
