@@ -195,33 +195,30 @@ impl Moves {
             return Ok(());
         }
 
+        let stays = |other: &Container| {
+            let same = (other.order.service, other.order.slot) == (order.service, order.slot);
+            same && other.order.id != order.id && other.phase == Phase::Running
+        };
+        // Stopping a stand-in whose original still runs on another node does not move the slot.
+        let mut all = nodes.iter().flat_map(|node| node.containers.iter());
+        if all.any(|other| stays(other) && other.order.revision != goal.target.revision) {
+            return Ok(());
+        }
+
         if goal.config.order == UpdateOrder::StartFirst {
             let monitor_us = goal.config.monitor_ms * 10 * CLOCK_PERCENT;
             let proven = self.has_run(at_us, nodes, (service.id, goal.target.revision), monitor_us);
-            let takes_over = |other: &Container| {
-                let same = (other.order.service, other.order.slot) == (order.service, order.slot);
-                let watched = other.order.revision != goal.target.revision || proven;
-                same && other.order.id != order.id && other.phase == Phase::Running && watched
-            };
+            let is_taken_over = proven && nodes[node].containers.iter().any(stays);
             let over = self.ended_by_itself((order.service, order.slot), Some(goal.target.revision));
             Assertion::RolloutsStartFirst.reach_if(!over);
-            if !over && !nodes[node].containers.iter().any(takes_over) {
+            if !over && !is_taken_over {
                 return Err(format!("stops slot {} of {} before its successor runs", order.slot, order.service_name));
             }
         }
 
         // A slot can hold two tasks after a start-first rollout was replaced by another rollout. Stopping one
         // of them does not move the slot.
-        let stays = |other: &Container| {
-            let same = (other.order.service, other.order.slot) == (order.service, order.slot);
-            same && other.order.id != order.id && other.phase == Phase::Running
-        };
         if nodes[node].containers.iter().any(stays) {
-            return Ok(());
-        }
-        // Neither does stopping a stand-in whose original still runs on another node.
-        let mut all = nodes.iter().flat_map(|node| node.containers.iter());
-        if all.any(|other| stays(other) && other.order.revision != goal.target.revision) {
             return Ok(());
         }
         self.moved(at_us, nodes, node, service, &goal, order)
