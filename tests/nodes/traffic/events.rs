@@ -197,6 +197,10 @@ fn settled_tasks(lab: &Lab, service: Service, event: Event) -> Result<Vec<String
 pub(crate) fn remove(lab: &Lab, services: &[Service]) -> Result<()> {
     let names: Vec<String> = services.iter().map(|service| service.name(lab.rounds)).collect();
     lab.shoal(&format!("service rm {}", names.join(" ")))?;
+    // The labels of all rounds together would exceed a node's limit.
+    for node in [FAR, FIRST, SECOND] {
+        lab.shoal(&format!("node update --label-rm {} node{}", names.join(" --label-rm "), node + 1))?;
+    }
     until("the servers have exited", || {
         ensure!(lab.recorder.records().tasks.iter().all(|(_, task)| task.exited.is_some()));
         Ok(())
