@@ -308,6 +308,23 @@ fn scale(world: &mut World, replicas: u32) {
 }
 
 #[test]
+fn rollback_returns_to_the_replicas_that_an_automatic_rollback_has_kept() {
+    let later_changes: [fn(&mut World); 2] = [|world| scale(world, 2), |world| release(world, 3)];
+    for change in later_changes {
+        let mut world = running(&[("release", "1")]);
+        deploy(&mut world, 1, ServiceSpec { replicas: 5, ..web(2, FailureAction::Rollback, &[("release", "2")]) });
+        fail_release(&mut world, 2);
+        assert_eq!(tasks(&world), [(1, 0); 5]);
+
+        change(&mut world);
+        world.run(MINUTE);
+        roll_back(&mut world, None);
+        assert_eq!(tasks(&world), [(1, 0); 5]);
+        assert_eq!(world.only_service(0).spec.labels, labels(&[("release", "1")]));
+    }
+}
+
+#[test]
 fn hotfix_does_not_return_to_a_rejected_release() {
     let rollbacks: [fn(&mut World); 5] = [
         |world| roll_back_stack(world, 2).unwrap(),

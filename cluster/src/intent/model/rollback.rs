@@ -117,7 +117,14 @@ impl Service {
         }
 
         let has_failed = verdict.is_back() || previous.ended == Ended::RolledBack;
-        Some(if has_failed { base } else { previous }.clone())
+        if !has_failed {
+            return Some(previous.clone());
+        }
+
+        // The base's tasks ran with the settings that an automatic rollback keeps, such as the replica count.
+        let spec = ServiceSpec { labels: base.spec.labels.clone(), ..previous.spec.clone() };
+        let spec = Self { spec, ..self.clone() }.in_force(true).into_owned();
+        Some(Kept { spec, ..base.clone() })
     }
 
     /// Returns `true` if the tasks of a revision have completed a rollout.
