@@ -105,7 +105,8 @@ fn pause(scenario: &mut Scenario, node: Nodes) {
 }
 
 fn silence(scenario: &mut Scenario, node: usize, time: Duration) {
-    scenario.model.machines.silence(node, scenario.model.now_us + time.as_micros() as u64 + 1);
+    let now_us = scenario.model.now_us;
+    scenario.model.machines.silence(node, now_us, now_us + time.as_micros() as u64 + 1);
 }
 
 /// A machine that is off can be cut off too, and then boots behind the partition.

@@ -286,7 +286,15 @@ impl Machines {
         state.is_confirmation_recent = false;
     }
 
-    pub(super) fn silence(&mut self, node: usize, until_us: u64) {
+    pub(super) fn silence(&mut self, node: usize, now_us: u64, until_us: u64) {
+        // If two machines fall silent in turn, neither hears from the other for longer than one short silence.
+        let side = self.side(node);
+        if side.len() == 2 && (side - Nodes::one(node)).iter().all(|other| self.is_silent(other, now_us)) {
+            for member in side.iter() {
+                self.machines[member].lacks_majority_until_us = until_us + LAG_US;
+            }
+        }
+
         self.machines[node].silent_until_us = until_us;
         self.changed_us = until_us;
     }

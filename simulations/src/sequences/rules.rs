@@ -71,7 +71,7 @@ pub(super) fn one_run(model: &Model, started: &Container) -> Result<(), Harm> {
     let last = model.run;
     let ticks = model.now_us / MINUTE_US;
     let is_repeated = if started.revision == last.revision { !last.is_interrupted } else { last.count >= ticks };
-    if is_repeated {
+    if is_repeated && !model.machines.is_confirmation_false {
         return Rule::OneWriter.broken(started.service.short_name(), format!("{started} repeats the run of a tick"));
     }
     Ok(())

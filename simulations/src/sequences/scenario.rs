@@ -11,7 +11,7 @@ use super::model::{Container, Harm, Life, Model, Readings};
 use super::nodes::{NODES_MAX, Nodes};
 use super::requests::Cause;
 use super::rules::{self, Rule};
-use super::sequence::{Layout, Step};
+use super::sequence::{Family, Layout, Step};
 use super::shop::{Contents, Release, Service};
 use crate::containers::{self, Phase};
 use crate::options::Options;
@@ -29,8 +29,10 @@ const BOOT_PATIENCE_US: u64 = 360 * SECOND_US;
 const RESTLESS_US: u64 = 900 * SECOND_US;
 /// How long a hurried step waits for its first effect.
 const FIRST_EFFECT_US: u64 = 5 * SECOND_US;
-/// How long the client waits for other nodes to store a command.
-const COMMAND_US: u64 = 20_000;
+/// The shortest time between two steps.
+const STEP_US: u64 = 20_000;
+/// How long the client waits at most for other nodes to store a command.
+const COMMAND_US: u64 = SECOND_US;
 
 #[derive(Clone, Debug)]
 pub(super) struct Scenario {
@@ -107,7 +109,10 @@ impl Scenario {
             self.world.run_until_change(end_us);
             self.observe();
         }
-        self.wait(COMMAND_US);
+        self.wait(STEP_US);
+        if step.kind.family == Family::Releases {
+            self.wait_until_stored();
+        }
 
         // An update that no node can run is rolled back without starting or stopping a task.
         if let Some(manager) = self.operator() {
@@ -115,6 +120,19 @@ impl Scenario {
             self.note_rollbacks(&readings);
         }
         self.say("# Continue as soon as the first task starts or stops.".to_owned());
+    }
+
+    /// Waits until the machines that the operator's manager reaches have the command, as the model assumes.
+    fn wait_until_stored(&mut self) {
+        let end_us = self.world.at_us + COMMAND_US;
+        while let Some(manager) = self.operator().filter(|_| self.world.at_us < end_us) {
+            let reached = self.model.machines.side(manager) & self.model.machines.responsive(self.model.now_us);
+            let cores = self.world.up().filter(|(node, _)| reached.contains(*node));
+            if cores.map(|(_, core)| core.intent().digest()).collect::<BTreeSet<_>>().len() <= 1 {
+                return;
+            }
+            self.wait(STEP_US);
+        }
     }
 
     pub(super) fn say(&mut self, line: String) {

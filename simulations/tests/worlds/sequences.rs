@@ -47,8 +47,15 @@ fn replay_prints_the_commands_and_repeats_exactly() {
 /// These sequences are longer than those of the search in CI.
 #[test]
 fn fixed_sequences_break_no_rule() {
-    for text in ["one-node canary scale-up promote+ rollback", "one-node deploy-crashing deploy-again stack-rollback"] {
-        let replay = sequences::replay(&sequence(text), 1, false).expect("all steps apply");
+    for (seed, text) in [
+        (1, "one-node canary scale-up promote+ rollback"),
+        (1, "one-node deploy-crashing deploy-again stack-rollback"),
+        (17_991_672_000_093, "two-managers scale-down scale-to-0 deploy-flaky scale-down rollback"),
+        (395, "manager-and-worker pause:1 pause:0+ pause:1"),
+        (124, "three-managers deploy-crashing stack-rollback+ partition:2"),
+        (485, "three-managers shutdown:0,1 partition:2 failover boot:0,1"),
+    ] {
+        let replay = sequences::replay(&sequence(text), seed, false).expect("all steps apply");
         assert!(replay.failures.is_empty(), "{:#?}", replay.transcript);
     }
 }
