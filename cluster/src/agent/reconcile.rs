@@ -115,7 +115,11 @@ impl Agent {
             // The best task may have exited while the daemon was down, and the other task must then stay.
             let is_undecided = kept.iter().any(|(id, ..)| self.already_exited.contains(id));
 
-            kept.sort_by_key(|(id, revision, state)| core::cmp::Reverse((Some(*revision) == aim, *state, *id)));
+            // If a start-first update is replaced, the task that has worked stays, and the unproven task goes.
+            let base = service.and_then(|service| goals.of(service).base).map(|base| base.revision);
+            kept.sort_by_key(|&(id, revision, state)| {
+                core::cmp::Reverse((Some(revision) == aim, state, Some(revision) == base, id))
+            });
             let predecessor = match (kept.as_slice(), service) {
                 ([best, others @ ..], Some(service)) if Some(best.1) == aim && !others.is_empty() => {
                     let runs = |other: &&(TaskId, u64, TaskState)| other.1 != best.1 && other.2 == TaskState::Running;
