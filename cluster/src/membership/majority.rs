@@ -9,6 +9,7 @@
 use alloc::sync::Arc;
 
 use super::Membership;
+use super::health::Health;
 use super::member::{Member, MemberState};
 use super::probe::Cause;
 use crate::clock::Instant;
@@ -151,6 +152,14 @@ impl Membership {
     pub(super) fn record_probe(&mut self, cause: Cause, reached: bool) {
         if cause == Cause::Random {
             self.recent_probes.record(reached);
+        }
+    }
+
+    /// Forgets failed probes and pauses if this node is a majority by itself. No response could ever make up for them.
+    pub(super) fn recover_alone(&mut self) {
+        if self.tally(|member| member.id == self.own.id).has_majority() {
+            self.health = Health::default();
+            self.recent_probes = RecentProbes::default();
         }
     }
 

@@ -23,7 +23,9 @@ impl Membership {
         }
         self.timers.probe = now + self.health.stretch(self.ping_interval());
 
-        let Some((target, cause)) = self.probes.next(&mut self.random, &self.own.id, &self.up) else { return };
+        let Some((target, cause)) = self.probes.next(&mut self.random, &self.own.id, &self.up) else {
+            return self.recover_alone();
+        };
         let number = self.probes.number();
         if let Some(probe) = self.probes.of(&target) {
             // The previous probe is still running because one of the two nodes is slow. Its ping may have been lost.

@@ -221,3 +221,19 @@ fn lossy_link_of_one_node_stops_no_fenced_task_on_the_others() {
         }
     }
 }
+
+#[test]
+fn single_node_keeps_its_majority_after_many_pauses() {
+    let mut fenced = spec("fenced", 1);
+    fenced.labels.insert(PARTITION_LABEL.to_owned(), "fenced".to_owned());
+    let mut world = deployed(1, [fenced]);
+    let before = tasks(&world);
+    assert_eq!(before.len(), 1);
+
+    for _ in 0..12 {
+        world.pause(SECOND * 8);
+        world.run(SECOND * 30);
+    }
+    assert!(world.core(0).membership().has_majority());
+    assert_eq!(tasks(&world), before);
+}

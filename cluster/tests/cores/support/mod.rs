@@ -312,6 +312,11 @@ impl World {
         }
     }
 
+    /// Advances the clock without running any node, as if all machines were paused.
+    pub fn pause(&mut self, time: Duration) {
+        self.now = self.now + time;
+    }
+
     /// Advances the clock by `time`.
     pub fn run(&mut self, time: Duration) {
         let end = self.now + time;
