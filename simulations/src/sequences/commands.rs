@@ -8,7 +8,7 @@ use shoal_cluster::plan::forecast::Change;
 use shoal_cluster::{Command, CommandError};
 
 use super::console::{config_file, secret_file};
-use super::machines::Power;
+use super::machines::{NOTICE_US, Power};
 use super::nodes::Nodes;
 use super::requests::{Cause, History, Settings};
 use super::rules;
@@ -291,12 +291,13 @@ fn activate(scenario: &mut Scenario, node: Nodes) {
     scenario.request(|requests| requests.drained = requests.drained - node);
 }
 
-/// The operator confirms only what is true.
+/// The operator confirms only what is true, and only after the manager has noticed it.
 fn can_fail_over(scenario: &Scenario, _: Nodes) -> bool {
     let machines = &scenario.model.machines;
     let missing = machines.missing(scenario.at());
     !missing.is_empty()
         && machines.with_power(Power::Off).includes(missing)
+        && scenario.model.now_us >= machines.changed_us + NOTICE_US
         && !machines.is_confirmed_recently(scenario.at())
 }
 

@@ -8,6 +8,8 @@ use super::sequence::Layout;
 
 /// How long a machine may still act on a situation that has ended, in microseconds.
 const LAG_US: u64 = 15_000_000;
+/// How long a machine needs to notice that another has come or gone.
+pub(super) const NOTICE_US: u64 = 1_500_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Power {
@@ -26,14 +28,22 @@ pub(super) enum Ending {
     PowerCut,
 }
 
+/// Orders the requests of two machines. If two sides have seen different outcomes, those of the majority win.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Version {
+    commands: u32,
+    outcomes_with_majority: u32,
+    outcomes: u32,
+}
+
 #[derive(Clone, Debug)]
 struct Machine {
     state: State,
     requests: Requests,
-    /// The number of commands in `requests`, and then the number of their outcomes. Higher numbers are newer.
-    version: (u32, u32),
+    version: Version,
     /// The requests that the machine had before, and until when it may act on them.
     earlier: Option<(Requests, u64)>,
+    booted_us: u64,
     /// Until when the machine is paused or restarts its daemon.
     silent_until_us: u64,
     /// Until when the machine may stop fenced tasks, and writers to a share.
@@ -83,7 +93,8 @@ impl Machines {
                 is_confirmation_recent: false,
             },
             requests: Requests::new(),
-            version: (0, 0),
+            version: Version::default(),
+            booted_us: 0,
             earlier: None,
             silent_until_us: 0,
             lacks_majority_until_us: 0,
@@ -116,6 +127,10 @@ impl Machines {
 
     pub(super) fn is_silent(&self, node: usize, now_us: u64) -> bool {
         now_us < self.machines[node].silent_until_us
+    }
+
+    pub(super) fn has_just_booted(&self, node: usize, now_us: u64) -> bool {
+        now_us < self.machines[node].booted_us + NOTICE_US
     }
 
     /// Returns the machines that are on and answer at once.
@@ -193,17 +208,19 @@ impl Machines {
         let machine = &mut self.machines[node];
         machine.earlier = Some((machine.requests.clone(), now_us + LAG_US));
         change(&mut machine.requests);
-        machine.version = (machine.version.0 + 1, 0);
+        machine.version = Version { commands: machine.version.commands + 1, ..Version::default() };
         self.advance(now_us);
     }
 
     /// Records the outcome of earlier commands on a manager's side.
     pub(super) fn conclude(&mut self, node: usize, change: impl FnOnce(&mut Requests)) {
-        let Machine { mut requests, version, .. } = self.machines[node].clone();
+        let Machine { mut requests, mut version, .. } = self.machines[node].clone();
         change(&mut requests);
+        version.outcomes_with_majority += u32::from(self.has_majority(node));
+        version.outcomes += 1;
         for other in self.side(node).iter() {
             self.machines[other].requests = requests.clone();
-            self.machines[other].version = (version.0, version.1 + 1);
+            self.machines[other].version = version;
         }
     }
 
@@ -252,6 +269,7 @@ impl Machines {
 
         self.changed_us = now_us;
         if power == Power::On {
+            self.machines[node].booted_us = now_us;
             self.boot(node);
         } else if before == Power::ShuttingDown {
             self.end_daemon(node, Ending::ShutDown);

@@ -7,6 +7,7 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 
 use shoal_cluster::TaskId;
+use shoal_cluster::intent::model::update::FailureAction;
 
 use super::machines::Machines;
 use super::nodes::Nodes;
@@ -97,6 +98,8 @@ pub(super) struct Run {
     ended_us: Option<u64>,
     /// Whether the run was stopped, or something happened before the other nodes could know its result.
     pub(super) is_interrupted: bool,
+    /// The machines that could see the run.
+    pub(super) witnesses: Nodes,
 }
 
 /// A violation of a rule.
@@ -194,13 +197,20 @@ impl Model {
         if container.service != Service::Report {
             self.effects += 1;
             container.is_rival = rules::is_rival(self, &container);
-            match rules::no_downgrade(self, &container) {
-                Err(harm) if self.may_roll_back(&container) => self.downgrades.push((container.service, harm)),
-                result => self.judge(container.service, result),
+            // A machine that has just booted may cancel the container when it hears from the others.
+            if !self.machines.has_just_booted(container.node, self.now_us) {
+                self.judge_downgrade(&container);
             }
         }
         self.note_activity(&container);
         self.containers.insert(id, container);
+    }
+
+    fn judge_downgrade(&mut self, container: &Container) {
+        match rules::no_downgrade(self, container) {
+            Err(harm) if self.may_roll_back(container) => self.downgrades.push((container.service, harm)),
+            result => self.judge(container.service, result),
+        }
     }
 
     fn may_roll_back(&self, container: &Container) -> bool {
@@ -236,13 +246,19 @@ impl Model {
         if container.service == Service::Db {
             self.volume_node.get_or_insert(container.node);
         }
+        if self.machines.has_just_booted(container.node, self.now_us) {
+            self.judge_downgrade(container);
+        }
+        if works || container.service.failure_action() == FailureAction::Continue {
+            self.updating.remove(&container.slot());
+        }
         if !works {
             return;
         }
 
-        self.updating.remove(&container.slot());
         if !self.machines.requests(container.node).of(container.service).is_rejected(container.contents) {
-            let witnesses = self.machines.side(container.node);
+            let is_silent = self.machines.is_silent(container.node, self.now_us);
+            let witnesses = if is_silent { Nodes::one(container.node) } else { self.machines.side(container.node) };
             self.progress.insert(container.slot(), (container.contents, witnesses));
         }
     }
@@ -274,7 +290,8 @@ impl Model {
                 let count = self.run.count + u64::from(revision != self.run.revision);
                 // The machine may start the run before it has noticed that it is cut off.
                 let is_interrupted = !self.machines.missing(container.node).is_empty() && !rules::is_steady(self);
-                self.run = Run { count, revision, started_us: self.now_us, ended_us: None, is_interrupted };
+                let witnesses = self.machines.side(container.node);
+                self.run = Run { count, revision, started_us: self.now_us, ended_us: None, is_interrupted, witnesses };
             }
             None if container.life == Life::Working && !is_lost => self.run.ended_us = Some(self.now_us),
             _ => self.run.is_interrupted |= container.life == Life::Working,

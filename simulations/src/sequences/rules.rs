@@ -70,7 +70,8 @@ pub(super) fn one_writer(model: &Model, started: &Container) -> Result<(), Harm>
 pub(super) fn one_run(model: &Model, started: &Container) -> Result<(), Harm> {
     let last = model.run;
     let ticks = model.now_us / MINUTE_US;
-    let is_repeated = if started.revision == last.revision { !last.is_interrupted } else { last.count >= ticks };
+    let is_result_known = !last.is_interrupted && !(last.witnesses & model.machines.running()).is_empty();
+    let is_repeated = if started.revision == last.revision { is_result_known } else { last.count >= ticks };
     if is_repeated && !model.machines.is_confirmation_false {
         return Rule::OneWriter.broken(started.service.short_name(), format!("{started} repeats the run of a tick"));
     }
@@ -133,7 +134,15 @@ fn is_wanted(history: &History, container: &Container) -> bool {
 }
 
 fn succeeds(model: &Model, successor: &Container, stopped: &Container) -> bool {
-    let is_known_to_clients = successor.node == stopped.node || model.now_us >= successor.since_us + OVERLAP_US;
+    // A task that has just replaced another on its own machine continues the work of that task. Clients do not rely on
+    // a task that has only just begun to work.
+    let is_replaced = |other: &Container| {
+        (other.slot(), other.node, other.life) == (successor.slot(), successor.node, Life::Stopping)
+    };
+    let is_known_to_clients = successor.node == stopped.node
+        || model.now_us >= successor.since_us + OVERLAP_US
+        || model.now_us < stopped.since_us + OVERLAP_US
+        || model.containers.values().any(is_replaced);
     successor.slot == stopped.slot && is_known_to_clients && !successor.is_rival
 }
 
@@ -185,7 +194,9 @@ pub(super) fn no_downgrade(model: &Model, created: &Container) -> Result<(), Har
     let service = created.service;
     let release = created.contents.release;
     let Some(&(reached, witnesses)) = model.progress.get(&created.slot()) else { return Ok(()) };
-    if release.number >= reached.release.number || (witnesses & model.machines.side(created.node)).is_empty() {
+    let tells = |node: usize| node == created.node || !model.machines.is_silent(node, model.now_us);
+    let is_known = (witnesses & model.machines.side(created.node)).iter().any(tells);
+    if release.number >= reached.release.number || !is_known {
         return Ok(());
     }
 

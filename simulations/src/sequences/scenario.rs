@@ -32,7 +32,7 @@ const FIRST_EFFECT_US: u64 = 5 * SECOND_US;
 /// The shortest time between two steps.
 const STEP_US: u64 = 20_000;
 /// How long the client waits at most for other nodes to store a command.
-const COMMAND_US: u64 = SECOND_US;
+const COMMAND_US: u64 = 5 * SECOND_US;
 
 #[derive(Clone, Debug)]
 pub(super) struct Scenario {

@@ -54,6 +54,16 @@ fn fixed_sequences_break_no_rule() {
         (395, "manager-and-worker pause:1 pause:0+ pause:1"),
         (124, "three-managers deploy-crashing stack-rollback+ partition:2"),
         (485, "three-managers shutdown:0,1 partition:2 failover boot:0,1"),
+        (1, "two-managers drain:0 deploy-crashing+ replace-config"),
+        (1, "two-managers deploy-crashing deploy+ stack-rollback"),
+        (1, "two-managers canary promote+ restart-daemon:0"),
+        (1, "two-managers canary pause:1+ scale-down"),
+        (1, "three-managers partition:0 power-cut:1,2+ failover"),
+        (1, "three-managers update+ power-cut:0,1 boot:0,1"),
+        (1, "three-managers deploy-flaky+ partition:2 heal"),
+        (1, "three-managers deploy-typo stack-rollback+ partition:1"),
+        (1, "three-managers power-cut:0,1+ remove-node:0 remove-node:1"),
+        (1, "manager-and-worker canary scale-down+ drain:1"),
     ] {
         let replay = sequences::replay(&sequence(text), seed, false).expect("all steps apply");
         assert!(replay.failures.is_empty(), "{:#?}", replay.transcript);
