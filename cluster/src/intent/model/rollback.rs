@@ -121,9 +121,8 @@ impl Service {
             return Some(previous.clone());
         }
 
-        // The base's tasks ran with the settings that an automatic rollback keeps, such as the replica count.
-        let spec = ServiceSpec { labels: base.spec.labels.clone(), ..previous.spec.clone() };
-        let spec = Self { spec, ..self.clone() }.in_force(true).into_owned();
+        // An automatic rollback does not change the replica count, so the base's count may be out of date.
+        let spec = ServiceSpec { replicas: previous.spec.replicas, ..base.spec.clone() };
         Some(Kept { spec, ..base.clone() })
     }
 
