@@ -155,7 +155,7 @@ impl Membership {
         }
     }
 
-    /// Forgets failed probes and pauses if this node is a majority by itself. No response could ever make up for them.
+    /// Resets the local health if this node is a majority by itself, because it gets no responses that improve it.
     pub(super) fn recover_alone(&mut self) {
         if self.tally(|member| member.id == self.own.id).has_majority() {
             self.health = Health::default();

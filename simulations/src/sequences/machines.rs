@@ -28,7 +28,7 @@ pub(super) enum Ending {
     PowerCut,
 }
 
-/// Orders the requests of two machines. If two sides have seen different outcomes, those of the majority win.
+/// Orders the requests of two machines. After a partition, the majority's outcomes take precedence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Version {
     commands: u32,
@@ -305,7 +305,7 @@ impl Machines {
     }
 
     pub(super) fn silence(&mut self, node: usize, now_us: u64, until_us: u64) {
-        // If two machines fall silent in turn, neither hears from the other for longer than one short silence.
+        // Overlapping pauses of two machines add up, and can last longer than the lease of a fenced task.
         let side = self.side(node);
         if side.len() == 2 && (side - Nodes::one(node)).iter().all(|other| self.is_silent(other, now_us)) {
             for member in side.iter() {

@@ -48,6 +48,8 @@ pub(super) struct Container {
     pub(super) since_us: u64,
     /// Whether it was started in place of a task that had no reason to leave its node.
     pub(super) is_rival: bool,
+    /// Whether it is a downgrade that its node must cancel before the process starts.
+    pub(super) must_not_start: bool,
 }
 
 impl Container {
@@ -198,7 +200,9 @@ impl Model {
             self.effects += 1;
             container.is_rival = rules::is_rival(self, &container);
             // A machine that has just booted may cancel the container when it hears from the others.
-            if !self.machines.has_just_booted(container.node, self.now_us) {
+            if self.machines.has_just_booted(container.node, self.now_us) {
+                container.must_not_start = rules::no_downgrade(self, &container).is_err();
+            } else {
                 self.judge_downgrade(&container);
             }
         }
@@ -246,7 +250,7 @@ impl Model {
         if container.service == Service::Db {
             self.volume_node.get_or_insert(container.node);
         }
-        if self.machines.has_just_booted(container.node, self.now_us) {
+        if container.must_not_start {
             self.judge_downgrade(container);
         }
         if works || container.service.failure_action() == FailureAction::Continue {

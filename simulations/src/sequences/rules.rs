@@ -72,7 +72,8 @@ pub(super) fn one_run(model: &Model, started: &Container) -> Result<(), Harm> {
     let ticks = model.now_us / MINUTE_US;
     let is_result_known = !last.is_interrupted && !(last.witnesses & model.machines.running()).is_empty();
     let is_repeated = if started.revision == last.revision { is_result_known } else { last.count >= ticks };
-    if is_repeated && !model.machines.is_confirmation_false {
+    let may_run_on_both_sides = model.machines.is_confirmation_false && !model.machines.cut_off.is_empty();
+    if is_repeated && !may_run_on_both_sides {
         return Rule::OneWriter.broken(started.service.short_name(), format!("{started} repeats the run of a tick"));
     }
     Ok(())
@@ -134,8 +135,8 @@ fn is_wanted(history: &History, container: &Container) -> bool {
 }
 
 fn succeeds(model: &Model, successor: &Container, stopped: &Container) -> bool {
-    // A task that has just replaced another on its own machine continues the work of that task. Clients do not rely on
-    // a task that has only just begun to work.
+    // No overlap is needed if the successor has replaced a task on its own machine, or if the stopped task is too new
+    // for clients to know it.
     let is_replaced = |other: &Container| {
         (other.slot(), other.node, other.life) == (successor.slot(), successor.node, Life::Stopping)
     };
@@ -194,8 +195,8 @@ pub(super) fn no_downgrade(model: &Model, created: &Container) -> Result<(), Har
     let service = created.service;
     let release = created.contents.release;
     let Some(&(reached, witnesses)) = model.progress.get(&created.slot()) else { return Ok(()) };
-    let tells = |node: usize| node == created.node || !model.machines.is_silent(node, model.now_us);
-    let is_known = (witnesses & model.machines.side(created.node)).iter().any(tells);
+    let is_reachable = |node: usize| node == created.node || !model.machines.is_silent(node, model.now_us);
+    let is_known = (witnesses & model.machines.side(created.node)).iter().any(is_reachable);
     if release.number >= reached.release.number || !is_known {
         return Ok(());
     }

@@ -324,6 +324,7 @@ impl Scenario {
             life: Life::Created,
             since_us: self.world.at_us,
             is_rival: false,
+            must_not_start: false,
         }
     }
 
