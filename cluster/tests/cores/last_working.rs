@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use shoal_cluster::intent::model::canary::CANARY_LABEL;
 use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Replaced, Reversal, STACK_LABEL, Undo};
 use shoal_cluster::intent::model::object::{DataKind, ObjectName};
-use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
+use shoal_cluster::intent::model::service::{Reserved, ServiceSpec};
 use shoal_cluster::intent::model::table::Table;
 use shoal_cluster::intent::model::update::{FailureAction, Verdict};
 use shoal_cluster::io::VersionError;
@@ -322,6 +322,26 @@ fn rollback_returns_to_the_replicas_that_an_automatic_rollback_has_kept() {
         assert_eq!(tasks(&world), [(1, 0); 5]);
         assert_eq!(world.only_service(0).spec.labels, labels(&[("release", "1")]));
     }
+}
+
+#[test]
+fn rollback_does_not_return_to_the_other_settings_of_a_failed_version() {
+    let mut world = running(&[]);
+    let working = world.only_service(0).spec.clone();
+    let failing = ServiceSpec {
+        reserved: Reserved { nano_cpus: 0, memory_bytes: 1 << 20 },
+        verbatim: [("Omitted".into(), "UpdateConfig".into())].into(),
+        ..web(2, FailureAction::Rollback, &[])
+    };
+    deploy(&mut world, 1, failing);
+    fail_release(&mut world, 2);
+    release(&mut world, 3);
+    world.run(MINUTE);
+
+    roll_back(&mut world, None);
+    assert_eq!(tasks(&world), [(1, 0); 3]);
+    let restored = &world.only_service(0).spec;
+    assert_eq!((restored.reserved, &restored.verbatim), (working.reserved, &working.verbatim));
 }
 
 #[test]
