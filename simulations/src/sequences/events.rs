@@ -21,7 +21,7 @@ pub(super) static EVENTS: [Kind; 9] = [
     Kind::event("boot", can_boot, boot).on_many(),
     Kind::event("reboot", are_responsive, reboot).on_one().basic(),
     Kind::event("restart-daemon", are_responsive, restart_daemon).on_one().basic(),
-    Kind::event("pause", can_pause, pause).on_one(),
+    Kind::event("pause", are_responsive, pause).on_one(),
     Kind::event("partition", can_cut_off, partition).on_one().basic(),
     Kind::event("heal", |it, _| !it.model.machines.cut_off.is_empty(), |it, _| heal(it)),
     Kind::event("join", can_join, join),
@@ -88,11 +88,6 @@ fn restart_daemon(scenario: &mut Scenario, node: Nodes) {
         scenario.model.machines.end_daemon(node, Ending::Killed);
         silence(scenario, node, RESTART);
     }
-}
-
-/// Nobody notices the pause of a machine that is alone.
-fn can_pause(scenario: &Scenario, node: Nodes) -> bool {
-    are_responsive(scenario, node) && node.iter().all(|node| scenario.model.machines.side(node).len() > 1)
 }
 
 fn pause(scenario: &mut Scenario, node: Nodes) {
