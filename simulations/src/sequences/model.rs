@@ -1,4 +1,4 @@
-//! Follows the containers of all machines, and asks the [`rules`](super::rules) about each change.
+//! Follows the containers of all machines, and asks the [`rules`] about each change.
 //!
 //! The model has no access to a core. It gets containers, the commands of the operator, and [`Readings`].
 
