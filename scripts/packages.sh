@@ -24,6 +24,11 @@ require_rust() {
     fi
 }
 
+# Adds the standard library of another platform to the installed Rust: install_rust_target TRIPLE
+install_rust_target() {
+    [ -d "$(rustc --print target-libdir --target "$1")" ] || rustup target add "$1" >&2
+}
+
 # Runs a command as root, through sudo if necessary.
 as_root() {
     if [ "$(id -u)" = 0 ]; then

@@ -27,7 +27,7 @@ pub mod resources;
 pub mod schedules;
 pub mod services;
 pub mod snapshot;
-pub mod spelling;
+pub mod specs;
 pub mod status;
 pub mod storage;
 pub mod template;

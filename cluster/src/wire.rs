@@ -72,7 +72,7 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 }
 
 /// A buffer for encoding a value of unknown length. Most values fit on the stack and then need one exact allocation.
-struct Encoded(SmallVec<[u8; INLINE_BYTES]>);
+struct Encoded(SmallVec<u8, INLINE_BYTES>);
 
 impl Encoded {
     fn of<T: Serialize>(value: &T) -> Self {
@@ -97,7 +97,7 @@ impl Writer for &mut Encoded {
     fn write(&mut self, bytes: &[u8]) -> Result<(), EncodeError> {
         match bytes {
             [byte] => self.0.push(*byte),
-            _ => self.0.extend_from_slice(bytes),
+            _ => self.0.extend_from_slice_copy(bytes),
         }
         Ok(())
     }

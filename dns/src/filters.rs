@@ -24,7 +24,7 @@ impl Filters {
     }
 
     /// Keeps only the services in the stack of `client_service`, if there are any.
-    pub(crate) fn prefer_own_stack(&self, client_service: &str, services: &mut SmallVec<[&str; 4]>) {
+    pub(crate) fn prefer_own_stack(&self, client_service: &str, services: &mut SmallVec<&str, 4>) {
         let Some(own) = self.stacks.get(client_service) else { return };
         let is_own = |service: &str| self.stacks.get(service) == Some(own);
 

@@ -105,7 +105,7 @@ impl Lookup<'_> {
 
         // Copy the tasks, because the lock of the details must not be held while the scopes are locked.
         let hosts = self.table.details.read().hosts(&labels.join(".")).to_vec();
-        let mut services: SmallVec<[&str; 4]> = hosts.iter().map(|host| host.service.as_str()).collect();
+        let mut services: SmallVec<&str, 4> = hosts.iter().map(|host| host.service.as_str()).collect();
         services.dedup();
         self.table.scopes.retain_visible(self.scope, &mut services);
         if services.is_empty() {

@@ -146,7 +146,7 @@ impl Scopes {
 
     /// Keeps the services that share a network with the client, preferring its own stack. Keeps none if the client is
     /// not a task.
-    pub(crate) fn retain_visible(&self, scope: Scope<'_>, services: &mut SmallVec<[&str; 4]>) {
+    pub(crate) fn retain_visible(&self, scope: Scope<'_>, services: &mut SmallVec<&str, 4>) {
         let clients = self.clients.read();
         let Some(client) = clients.get(&scope.client) else { return services.clear() };
 
@@ -208,13 +208,13 @@ impl Index {
         }
     }
 
-    fn services<'a>(&'a self, client: &Client, only: Option<&str>, name: &'a str) -> SmallVec<[&'a str; 4]> {
+    fn services<'a>(&'a self, client: &Client, only: Option<&str>, name: &'a str) -> SmallVec<&'a str, 4> {
         let named = self.networks_of(client);
         let networks = named.into_iter().flatten().map(String::as_str).chain(named.is_none().then_some(BUILT_IN));
         let mut networks = networks.filter(|network| only.is_none_or(|only| only == *network));
 
         let by_name = |network: &str| self.services.get(network)?.get(name);
-        let mut found: SmallVec<_> = networks.clone().filter_map(by_name).flatten().map(String::as_str).collect();
+        let mut found: SmallVec<_, _> = networks.clone().filter_map(by_name).flatten().map(String::as_str).collect();
         if networks.any(|network| network == BUILT_IN) && !self.networks.contains_key(name) {
             found.push(name);
         }

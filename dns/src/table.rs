@@ -69,7 +69,7 @@ pub(crate) enum Family {
 /// The services that a name matches: one service, or several that share an alias.
 #[derive(Debug)]
 pub(crate) struct MatchedServices {
-    services: SmallVec<[Arc<Service>; 1]>,
+    services: SmallVec<Arc<Service>, 1>,
     /// The virtual address, if the client gets it instead of the task addresses.
     virtual_address: Option<Addresses>,
     /// The starting tasks, if the client is one of them.
@@ -108,9 +108,9 @@ impl Family {
 impl MatchedServices {
     /// Returns the task addresses of all matched services. Each call starts one address later, which spreads out
     /// clients that always use the first address.
-    fn rotated(&self, family: Family) -> SmallVec<[IpAddr; 16]> {
+    fn rotated(&self, family: Family) -> SmallVec<IpAddr, 16> {
         let tasks = self.services.iter().flat_map(|service| &service.addresses).chain(&self.starting);
-        let mut all: SmallVec<_> = tasks.filter_map(|task| self.filters.address(family, task)).collect();
+        let mut all: SmallVec<_, _> = tasks.filter_map(|task| self.filters.address(family, task)).collect();
 
         let turn = self.services[0].turns[family as usize].fetch_add(1, Ordering::Relaxed) % all.len().max(1);
         all.rotate_left(turn);
@@ -167,7 +167,7 @@ impl Table {
     pub(crate) fn find(&self, scope: Scope<'_>, name: &str, tasks: bool) -> Option<MatchedServices> {
         self.scopes.matching(scope, name, |names, is_task| {
             let known = self.services.read();
-            let found: SmallVec<[_; 2]> = names.iter().filter_map(|name| Some((*name, known.get(*name)?))).collect();
+            let found: SmallVec<_, 2> = names.iter().filter_map(|name| Some((*name, known.get(*name)?))).collect();
             let all_details = self.details.read();
             let details = match found[..] {
                 [] => return None,

@@ -320,7 +320,8 @@ impl Options {
         let safety_s = 20 + random.below(50);
         let survivor = random.below(4) == 0 && nodes <= SURVIVOR_NODES_MAX;
         let drain = random.below(4) == 0 && nodes >= 2;
-        let horizon_s = Some(2 + random.below(20)).filter(|_| random.below(3) == 0 && nodes <= SURVIVOR_NODES_MAX);
+        let horizon_s = 2 + random.below(20);
+        let horizon_s = (random.below(3) == 0 && nodes <= SURVIVOR_NODES_MAX).then_some(horizon_s);
 
         let mut logs = Stream::new(&seed_bytes(seed), "logs");
         let compact_above =

@@ -292,9 +292,9 @@ fn upgrade_during_rollout_and_drain(release: &Release) -> Result<()> {
     let load = Load::start(hosts.hosts.iter().map(|host| &host.node), &["still", "page"]);
     hosts.hosts[0].ok("service update --detach --env-add COLOUR=blue page")?;
 
-    for host in 0..3 {
-        hosts.hosts[host].restart(Path::new(PROGRAM))?;
-        hold_format(&hosts.hosts[host])?;
+    for host in &mut hosts.hosts[..3] {
+        host.restart(Path::new(PROGRAM))?;
+        hold_format(host)?;
     }
 
     until("the rollout is completed", || {

@@ -16,7 +16,6 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shoal_api::lenient::read_model;
-use shoal_api::spelling::to_model_spelling;
 use shoal_api::status::WARNING_HEADER;
 use shoal_api::versions::DEPLOYMENT_HEADER;
 
@@ -140,12 +139,10 @@ impl Request<'_> {
         serde_json::from_slice(&bytes).map_err(|error| client.invalid_response(error))
     }
 
-    /// Like [`Self::parse`], but accepts Docker's spelling of field names, and `null` for any field.
+    /// Like [`Self::parse`], but accepts field names in any case, and `null` for any field.
     pub(crate) async fn parse_lenient<T: DeserializeOwned>(self) -> Result<T> {
         let client = self.client;
-        let mut value = self.parse().await?;
-        to_model_spelling(&mut value);
-        read_model(value).map_err(|error| client.invalid_response(error))
+        read_model(self.parse().await?).map_err(|error| client.invalid_response(error))
     }
 
     /// Sends a request whose response has one JSON message on each line.

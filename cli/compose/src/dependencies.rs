@@ -141,7 +141,7 @@ fn adapt(dependency: &mut Dependency, target: Option<&ServiceSpec>, warn: &mut i
     }
 
     let task = target.task_template.as_ref();
-    let health = task.and_then(|task| task.container_spec.as_ref()?.health_check.as_ref()?.test.as_ref()?.first());
+    let health = task.and_then(|task| task.container_spec.as_ref()?.healthcheck.as_ref()?.test.as_ref()?.first());
     let restart = task.and_then(|task| task.restart_policy.as_ref()?.condition);
     match (dependency.condition, restart) {
         (Condition::Healthy, _) if health.is_none_or(|kind| kind == "NONE") => warn(format!(

@@ -161,7 +161,7 @@ impl Draft {
                 container.mounts.get_or_insert_default().extend(mounts);
             }
             "shm_size" => container.mounts.get_or_insert_default().push(mounts::shared_memory(at.bytes()?)),
-            "healthcheck" => container.health_check = Some(health::read(at)?),
+            "healthcheck" => container.healthcheck = Some(health::read(at)?),
             "extra_hosts" => {
                 container.hosts = Some(hosts(at)?.iter().map(|(name, address)| format!("{address} {name}")).collect());
             }

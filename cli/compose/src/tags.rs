@@ -41,18 +41,18 @@ fn read<'a>(events: &mut impl Iterator<Item = Event<'a>>, anchors: &mut BTreeMap
     let mut node = Node::default();
     let (anchor, tag) = loop {
         match events.next()? {
-            Event::Alias(anchor) => return Some(anchors.get(&anchor).cloned().unwrap_or_default()),
-            Event::Scalar(text, _, anchor, tag) => {
-                node.text = text.into_owned();
-                break (anchor, tag);
+            Event::Alias { anchor_id, .. } => return Some(anchors.get(&anchor_id).cloned().unwrap_or_default()),
+            Event::Scalar { value, anchor_id, tag, .. } => {
+                node.text = value.into_owned();
+                break (anchor_id, tag);
             }
-            Event::SequenceStart(_, anchor, tag) => {
+            Event::SequenceStart { anchor_id, tag, .. } => {
                 while let Some(item) = read(events, anchors) {
                     node.inherit(item);
                 }
-                break (anchor, tag);
+                break (anchor_id, tag);
             }
-            Event::MappingStart(_, anchor, tag) => {
+            Event::MappingStart { anchor_id, tag, .. } => {
                 while let Some(key) = read(events, anchors) {
                     let value = read(events, anchors)?;
                     if key.text == "<<" {
@@ -61,9 +61,9 @@ fn read<'a>(events: &mut impl Iterator<Item = Event<'a>>, anchors: &mut BTreeMap
                         node.entries.insert(key.text, value);
                     }
                 }
-                break (anchor, tag);
+                break (anchor_id, tag);
             }
-            Event::SequenceEnd | Event::MappingEnd => return None,
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => return None,
             _ => {}
         }
     };

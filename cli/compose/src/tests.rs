@@ -169,7 +169,7 @@ fn voting_app_becomes_a_service_spec() {
     let task = vote.task_template.clone().unwrap();
     assert_eq!(container(&vote).image.as_deref(), Some("vote:v2"));
     assert_eq!(container(&vote).env.unwrap(), ["DEBUG", "LEVEL=3", "OPTION_A=Cats"], "DEBUG is not set");
-    assert_eq!(container(&vote).health_check.unwrap().test.unwrap(), ["CMD-SHELL", "curl -f http://localhost"]);
+    assert_eq!(container(&vote).healthcheck.unwrap().test.unwrap(), ["CMD-SHELL", "curl -f http://localhost"]);
     assert_eq!(vote.mode.clone().unwrap().replicated.unwrap().replicas, Some(2));
 
     let labels = vote.labels.clone().unwrap();
@@ -398,7 +398,7 @@ volumes: { data: { driver: local } }
     let task = web.task_template.unwrap();
     assert_eq!(container.hosts.unwrap(), ["169.254.1.1 host.docker.internal", "::1 six"]);
     assert_eq!(container.labels.unwrap()["shoal.new-privileges"], "true");
-    assert_eq!(container.health_check.unwrap().test.unwrap(), ["HTTP", "80", "/"]);
+    assert_eq!(container.healthcheck.unwrap().test.unwrap(), ["HTTP", "80", "/"]);
     assert_eq!(task.log_driver.unwrap().name.as_deref(), Some("json-file"));
     assert_eq!(task.networks.unwrap()[0].aliases.clone().unwrap(), ["web", "www"]);
 

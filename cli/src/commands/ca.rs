@@ -78,7 +78,7 @@ async fn rotate(args: &RotateArgs, client: &Client, output: &mut Output) -> anyh
     // Print the new unlock key before waiting. The wait may fail, and the old key no longer works.
     if args.distrust_old && client.ca().await?.autolock {
         output.line("The unlock key has changed.")?;
-        lock::key(&UnlockKeyArgs::default(), client, output).await?;
+        let _ = lock::key(&UnlockKeyArgs::default(), client, output).await?;
     }
 
     let deadline = Instant::now() + args.timeout;

@@ -149,7 +149,7 @@ pub(super) async fn tail(task: &str, lines: usize, client: &Client) -> anyhow::R
     let options = LogOptions { tail: Some(lines as u64), ..LogOptions::default() };
     let log = client.logs(LogSource::Task(task), options).await?;
     let mut bytes = Vec::new();
-    read(log, async |_, text| {
+    let _ = read(log, async |_, text| {
         anyhow::ensure!(bytes.len() <= FRAME_BYTES_MAX, "invalid response from the node: the log is too long");
         bytes.extend_from_slice(text);
         Ok(())

@@ -218,7 +218,7 @@ pub(super) async fn run(
 
 async fn set_role(nodes: Vec<String>, role: Role, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     for node in nodes {
-        update(&NodeUpdateArgs { role: Some(role), node, ..NodeUpdateArgs::default() }, client, output).await?;
+        let _ = update(&NodeUpdateArgs { role: Some(role), node, ..NodeUpdateArgs::default() }, client, output).await?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -247,7 +247,7 @@ async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::
         ("ENGINE VERSION", "EngineVersion"),
         ("", "Self"),
     ];
-    args.print(columns, 0, &rows, output)?;
+    let _ = args.print(columns, 0, &rows, output)?;
 
     let status = client.status().await?;
     // Earlier releases send only text.

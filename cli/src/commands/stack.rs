@@ -274,7 +274,7 @@ async fn remove(stacks: &[StackName], client: &Client, output: &mut Output) -> a
         let existing = query::objects_of(stack, client).await?;
         let steps = plan::removal(&existing, stack.as_str());
         if steps.is_empty() {
-            report_empty(stack, output);
+            let _ = report_empty(stack, output);
         }
         for step in steps {
             output.line(&format!("Removing {} {}", step.kind.word(), step.name))?;

@@ -40,7 +40,7 @@ fn with_netlink(work: impl AsyncFnOnce(Handle) -> Result<(), rtnetlink::Error>) 
 }
 
 async fn create_bridge(netlink: &Handle, ends: &[File]) -> Result<(), rtnetlink::Error> {
-    netlink.link().add(LinkBridge::new("hub").build()).execute().await?;
+    netlink.link().add(LinkBridge::new("hub").up().build()).execute().await?;
     let bridge = index(netlink, "hub").await?;
 
     for (number, end) in ends.iter().enumerate() {
@@ -48,7 +48,7 @@ async fn create_bridge(netlink: &Handle, ends: &[File]) -> Result<(), rtnetlink:
             LinkMessageBuilder::<LinkUnspec>::new().name(INTERFACE.to_owned()).setns_by_fd(end.as_raw_fd()).build();
         let pair = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
             .name(format!("port{}", number + 1))
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(inside)))
+            .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(inside)]))
             .controller(bridge)
             .up()
             .build();
@@ -60,12 +60,12 @@ async fn create_bridge(netlink: &Handle, ends: &[File]) -> Result<(), rtnetlink:
 async fn set_host(netlink: &Handle, address: Ipv4Addr) -> Result<(), rtnetlink::Error> {
     for name in ["lo", INTERFACE] {
         let index = index(netlink, name).await?;
-        netlink.link().change(LinkUnspec::new_with_index(index).up().build()).execute().await?;
+        netlink.link().change(LinkUnspec::new_with_ifindex(index).up().build()).execute().await?;
     }
-    netlink.address().add(index(netlink, INTERFACE).await?, IpAddr::V4(address), PREFIX).execute().await
+    netlink.address().add_ip(index(netlink, INTERFACE).await?, IpAddr::V4(address), PREFIX).execute().await
 }
 
 async fn index(netlink: &Handle, name: &str) -> Result<u32, rtnetlink::Error> {
-    let link = netlink.link().get().match_name(name.to_owned()).execute().try_next().await?;
+    let link = netlink.link().dump().match_name(name.to_owned()).execute().try_next().await?;
     link.map(|link| link.header.index).ok_or(rtnetlink::Error::RequestFailed)
 }

@@ -85,7 +85,7 @@ async fn start_nodes(lab: &mut Lab, printer: &Printer) -> anyhow::Result<()> {
     let token = observe::command(&lab.hosts[0], "join-token --quiet").await?;
     printer.step(format!(
         "node2 and node3 join with `shoal up --seed {seed} --token {}…`",
-        &token.chars().take(12).collect::<String>()
+        token.chars().take(12).collect::<String>()
     ));
     for index in 1..lab.hosts.len() {
         lab.hosts[index].start(Some((&seed, token.trim())))?;

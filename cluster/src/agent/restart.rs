@@ -121,7 +121,7 @@ impl Restart {
             version: self.past.version,
         };
 
-        let delay = Some(policy.delay(in_a_row)).filter(|_| follows);
+        let delay = follows.then(|| policy.delay(in_a_row));
         self.waits = delay.map(|delay| now.mono + delay);
         delay
     }

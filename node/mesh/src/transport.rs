@@ -4,6 +4,8 @@
 //! same port and are passed to admission. Delivery is best effort, because the core repairs any loss. The transport
 //! does not decide membership: it reports connection events, which the core treats as evidence.
 
+#![expect(unreachable_code, reason = "libp2p derives a handler for the events of `connection_limits`, which has none")]
+
 pub mod blobs;
 mod counted;
 pub mod duplicates;

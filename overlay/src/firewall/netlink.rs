@@ -6,8 +6,8 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use nix::sys::socket::sockopt::{SndBuf, SndBufForce};
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket};
 use rtnetlink::packet_core::{
-    DefaultNla, Emitable, NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer,
-    NetlinkHeader, NlasIterator,
+    DefaultNla, Emitable, NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NetlinkHeader, Nla,
+    NlasIterator,
 };
 
 /// The length of the header that follows the netlink header in every netfilter message (`struct nfgenmsg`).
@@ -97,9 +97,9 @@ impl Netfilter {
             };
 
             let mut rest = &self.buffer[..length];
-            while let Ok(message) = NetlinkBuffer::new_checked(rest) {
+            while let Ok(message) = NetlinkBuffer::new(rest) {
                 let payload = message.payload();
-                if [NLMSG_ERROR, NLMSG_DONE].contains(&message.message_type()) {
+                if [libc::NLMSG_ERROR, libc::NLMSG_DONE].contains(&message.message_type().into()) {
                     result = Some(result.unwrap_or(Ok(())).and(verdict(payload)));
                 } else {
                     visit(payload.get(NETFILTER_HEADER..).unwrap_or_default());
@@ -120,12 +120,12 @@ fn verdict(payload: &[u8]) -> io::Result<()> {
 impl Request {
     fn encode(&self, flags: u16, resource: u16) -> Vec<u8> {
         let mut header = NetlinkHeader::default();
-        header.length = (header.buffer_len() + NETFILTER_HEADER + self.attributes.len()) as u32;
+        header.length = (NetlinkHeader::LEN + NETFILTER_HEADER + self.attributes.len()) as u32;
         header.message_type = self.kind;
         header.flags = NLM_F_REQUEST | self.flags | flags;
 
-        let mut bytes = vec![0; header.buffer_len()];
-        header.emit(&mut bytes);
+        let mut bytes = Vec::new();
+        header.emit(&mut bytes).expect("a header has a fixed length");
         bytes.extend([self.family, libc::NFNETLINK_V0 as u8]);
         bytes.extend(resource.to_be_bytes());
         bytes.extend(&self.attributes);
@@ -135,9 +135,8 @@ impl Request {
 
 /// Encodes an attribute. The value must be shorter than 64 KiB.
 pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-    let attribute = DefaultNla::new(kind, value.to_vec());
-    let mut bytes = vec![0; attribute.buffer_len()];
-    attribute.emit(&mut bytes);
+    let mut bytes = Vec::new();
+    DefaultNla::new(kind, value.to_vec()).emit(&mut bytes).expect("the value is shorter than 64 KiB");
     bytes
 }
 
@@ -156,7 +155,6 @@ pub(super) fn number(kind: u16, value: u32) -> Vec<u8> {
 
 /// Returns the value of the first attribute of this kind.
 pub(super) fn find(attributes: &[u8], kind: u16) -> Option<&[u8]> {
-    let found = NlasIterator::new(attributes).map_while(Result::ok).find(|attribute| attribute.kind() == kind)?;
-    let length = usize::from(found.length());
-    found.into_inner().get(4..length)
+    let found = NlasIterator::new(attributes).ok()?.find(|attribute| attribute.kind_bare() == kind)?;
+    Some(found.value())
 }

@@ -1,10 +1,10 @@
 //! The routes and policy routing rules that the traffic of external clients needs.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr};
 
-use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteProtocol, RouteScope};
-use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
+use rtnetlink::packet_route::rule::RuleAction;
+use rtnetlink::{RouteMessageBuilder, RuleMessageBuilder};
 use shoal_cluster::address::Pool;
 
 use crate::firewall::load_balancer::{CLIENT_MARK, SHORTCUT_MARK};
@@ -16,7 +16,7 @@ const TABLE: u32 = 0x5ea1_9d3e;
 /// The routing table for the route to the shortcut.
 const SHORTCUT_TABLE: u32 = TABLE + 1;
 /// systemd-networkd deletes all rules that it does not know, unless they have this protocol.
-const PROTOCOL: RuleAttribute = RuleAttribute::Protocol(RouteProtocol::Kernel);
+const PROTOCOL: RouteProtocol = RouteProtocol::Kernel;
 /// Takes precedence over the rule for the main table, which has priority 32766.
 const REPLY_PRIORITY: u32 = 7946;
 /// Follows the rules for the main table and the default table.
@@ -31,18 +31,18 @@ const JUMBO_MTU: u32 = 65_520;
 
 /// Sets the routes and rules. `tun` is the index of the tunnel interface.
 pub(crate) async fn set(netlink: &Netlink, tun: u32, pool: Pool) -> Result<(), LinkError> {
-    let v4 = || RouteMessageBuilder::<Ipv4Addr>::new().output_interface(tun).scope(RouteScope::Link);
+    let v4 = || RouteMessageBuilder::<Ipv4Addr>::new_static().output_interface(tun).scope(RouteScope::Link);
     netlink.set_route("external clients", v4().table_id(TABLE).build()).await?;
     netlink.set_route("long datagrams", jumbo(v4().destination_prefix(JUMBO_V4, 32).build())).await?;
     // The replies that the firewall has marked go back into the tunnel that their requests came through.
-    set_mark_rule(netlink, Ipv4Addr::UNSPECIFIED.into(), CLIENT_MARK, TABLE).await?;
+    set_mark_rule(netlink, RuleMessageBuilder::<Ipv4Addr>::new(), CLIENT_MARK, TABLE).await?;
     set_fallback_rule(netlink, pool).await?;
 
     if sysctl::has_ipv6() {
-        let v6 = || RouteMessageBuilder::<Ipv6Addr>::new().output_interface(tun);
+        let v6 = || RouteMessageBuilder::<Ipv6Addr>::new_static().output_interface(tun);
         netlink.set_route("external clients", v6().table_id(TABLE).build()).await?;
         netlink.set_route("long datagrams", jumbo(v6().destination_prefix(JUMBO_V6, 128).build())).await?;
-        set_mark_rule(netlink, Ipv6Addr::UNSPECIFIED.into(), CLIENT_MARK, TABLE).await?;
+        set_mark_rule(netlink, RuleMessageBuilder::<Ipv6Addr>::new(), CLIENT_MARK, TABLE).await?;
     }
     Ok(())
 }
@@ -54,33 +54,31 @@ fn jumbo(mut route: RouteMessage) -> RouteMessage {
 
 /// Gives IPv6 clients a route through the shortcut. Only the reverse path filters of other firewalls look it up.
 pub(crate) async fn set_for_shortcut(netlink: &Netlink, receiver: u32) -> Result<(), LinkError> {
-    let route = RouteMessageBuilder::<Ipv6Addr>::new().output_interface(receiver).table_id(SHORTCUT_TABLE);
+    let route = RouteMessageBuilder::<Ipv6Addr>::new_static().output_interface(receiver).table_id(SHORTCUT_TABLE);
     netlink.set_route("external clients", route.build()).await?;
-    set_mark_rule(netlink, Ipv6Addr::UNSPECIFIED.into(), SHORTCUT_MARK, SHORTCUT_TABLE).await
+    set_mark_rule(netlink, RuleMessageBuilder::<Ipv6Addr>::new(), SHORTCUT_MARK, SHORTCUT_TABLE).await
 }
 
 /// Selects a routing table for the packets that have a mark.
-async fn set_mark_rule(netlink: &Netlink, family: IpAddr, mark: u32, table: u32) -> Result<(), LinkError> {
-    let mut request = netlink.handle.rule().add().table_id(table).action(RuleAction::ToTable).priority(REPLY_PRIORITY);
-    request.message_mut().attributes.extend([RuleAttribute::FwMark(mark), RuleAttribute::FwMask(mark), PROTOCOL]);
-
-    ignore_existing(match family {
-        IpAddr::V4(_) => request.v4().execute().await,
-        IpAddr::V6(_) => request.v6().execute().await,
-    })
+async fn set_mark_rule<T>(
+    netlink: &Netlink,
+    rule: RuleMessageBuilder<T>,
+    mark: u32,
+    table: u32,
+) -> Result<(), LinkError> {
+    set_rule(netlink, rule.table_id(table).priority(REPLY_PRIORITY).fw_mark(mark).fw_mask(mark)).await
 }
 
 /// Gives tasks a route to every address. On a host without a default route, the kernel's reverse path filter would
 /// otherwise drop the packets of clients that another node forwards.
 async fn set_fallback_rule(netlink: &Netlink, pool: Pool) -> Result<(), LinkError> {
-    let mut request =
-        netlink.handle.rule().add().table_id(TABLE).action(RuleAction::ToTable).priority(FALLBACK_PRIORITY);
-    request.message_mut().attributes.push(PROTOCOL);
-    ignore_existing(request.v4().source_prefix(pool.network(), pool.prefix()).execute().await)
+    let rule = RuleMessageBuilder::<Ipv4Addr>::new().source_prefix(pool.network(), pool.prefix());
+    set_rule(netlink, rule.table_id(TABLE).priority(FALLBACK_PRIORITY)).await
 }
 
-fn ignore_existing(added: Result<(), rtnetlink::Error>) -> Result<(), LinkError> {
-    match added {
+async fn set_rule<T>(netlink: &Netlink, rule: RuleMessageBuilder<T>) -> Result<(), LinkError> {
+    let rule = rule.action(RuleAction::ToTable).protocol(PROTOCOL).build();
+    match netlink.handle.rule().add(rule).execute().await {
         Err(error) if errno(&error) != Some(libc::EEXIST) => {
             Err(netlink_error("set a routing rule for external clients".to_owned(), error))
         }

@@ -37,7 +37,8 @@ pub(crate) async fn set(netlink: &Netlink, own: &Block) -> Result<[u32; 2], Link
     netlink.set_addresses(receiver, v4.map(Into::into)).await?;
 
     if sysctl::has_ipv6() {
-        let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(PEER_V6, 128).output_interface(sender);
+        let route =
+            RouteMessageBuilder::<Ipv6Addr>::new_static().destination_prefix(PEER_V6, 128).output_interface(sender);
         netlink.set_route(SENDER, route.build()).await?;
         routes::set_for_shortcut(netlink, receiver).await?;
     }
@@ -47,7 +48,7 @@ pub(crate) async fn set(netlink: &Netlink, own: &Block) -> Result<[u32; 2], Link
 /// Removes the pair if it exists.
 pub(crate) async fn remove(netlink: &Netlink) -> Result<(), LinkError> {
     let Some(link) = netlink.find(SENDER).await? else { return Ok(()) };
-    let removed = netlink.handle.link().del(link.header.index).execute().await;
+    let removed = netlink.handle.link().del_ifindex(link.header.index).execute().await;
     removed.map_err(|error| netlink_error(format!("remove the network interface {SENDER}"), error))
 }
 
@@ -56,7 +57,7 @@ async fn create(netlink: &Netlink) -> Result<(), LinkError> {
     let pair = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
         .name(SENDER.to_owned())
         .address(MAC.to_vec())
-        .set_info_data(InfoData::Veth(InfoVeth::Peer(receiver)))
+        .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(receiver)]))
         .build();
 
     let created = netlink.handle.link().add(pair).execute().await;
@@ -67,7 +68,7 @@ async fn create(netlink: &Netlink) -> Result<(), LinkError> {
 async fn bring_up(netlink: &Netlink, name: &str) -> Result<u32, LinkError> {
     netlink.restore_mac(name, MAC).await?;
     if let Some(link) = netlink.find(name).await?
-        && link.header.flags.contains(LinkFlags::Up | LinkFlags::Noarp)
+        && link.header.flags.contains(LinkFlags::Up | LinkFlags::NoArp)
         && link.attributes.contains(&LinkAttribute::Group(SHORTCUT_GROUP))
         && link.attributes.contains(&LinkAttribute::Mtu(MTU))
     {
@@ -77,9 +78,9 @@ async fn bring_up(netlink: &Netlink, name: &str) -> Result<u32, LinkError> {
 
     let index = index_of(name)?;
     // An interface has no IPv6 settings while its MTU is too small for IPv6.
-    netlink.change(name, LinkUnspec::new_with_index(index).mtu(MTU).build()).await?;
+    netlink.change(name, LinkUnspec::new_with_ifindex(index).mtu(MTU).build()).await?;
     sysctl::prepare_tun(name)?;
-    let link = LinkUnspec::new_with_index(index).append_extra_attribute(LinkAttribute::Group(SHORTCUT_GROUP));
+    let link = LinkUnspec::new_with_ifindex(index).append_attribute(LinkAttribute::Group(SHORTCUT_GROUP));
     netlink.change(name, link.arp(false).up().build()).await?;
     Ok(index)
 }

@@ -7,7 +7,7 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::PathBuf;
 
-use futures::TryStreamExt;
+use futures::{Stream, TryStreamExt};
 use nix::net::if_::if_nametoindex;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
@@ -15,7 +15,7 @@ use rtnetlink::packet_route::route::RouteMessage;
 use rtnetlink::sys::AsyncSocket;
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 use shoal_cluster::address::Block;
-use tokio::task::JoinHandle;
+use tokio::task::AbortHandle;
 
 use crate::firewall::rules::TUN_GROUP;
 use crate::link::sysctl;
@@ -81,7 +81,7 @@ pub(crate) struct Netlink {
     pub(crate) handle: Handle,
     /// The socket's address, which the kernel puts into the notifications about the routes that it changes.
     pub(crate) port: u32,
-    driver: JoinHandle<()>,
+    driver: AbortHandle,
 }
 
 impl Drop for Netlink {
@@ -93,14 +93,14 @@ impl Drop for Netlink {
 impl Netlink {
     /// Opens a connection in the caller's network namespace. Must be called inside a Tokio runtime.
     pub(crate) fn open() -> Result<Self, LinkError> {
-        let (mut connection, handle, _) = rtnetlink::new_connection().map_err(LinkError::Socket)?;
-        let address = connection.socket_mut().socket_mut().bind_auto().map_err(LinkError::Socket)?;
-        Ok(Self { handle, port: address.port_number(), driver: tokio::spawn(connection) })
+        let (connection, handle, _) = rtnetlink::new_connection().map_err(LinkError::Socket)?;
+        let address = connection.socket_ref().socket_ref().bind_auto().map_err(LinkError::Socket)?;
+        Ok(Self { handle, port: address.port_number(), driver: tokio::spawn(connection).abort_handle() })
     }
 
     /// Finds an interface by its name.
     pub(crate) async fn find(&self, name: &str) -> Result<Option<LinkMessage>, LinkError> {
-        let mut found = self.handle.link().get().match_name(name.to_owned()).execute();
+        let mut found = self.handle.link().dump().match_name(name.to_owned()).execute();
         match found.try_next().await {
             Ok(link) => Ok(link),
             Err(error) if errno(&error) == Some(libc::ENODEV) => Ok(None),
@@ -109,7 +109,7 @@ impl Netlink {
     }
 
     pub(crate) async fn links(&self) -> Result<Vec<LinkMessage>, LinkError> {
-        let links = self.handle.link().get().execute().try_collect().await;
+        let links = list(|| self.handle.link().dump().execute()).await;
         links.map_err(|error| netlink_error("list the network interfaces".to_owned(), error))
     }
 
@@ -122,8 +122,8 @@ impl Netlink {
 
         if !is_intact {
             tracing::warn!(interface = name, "another program changed a network interface: restoring it");
-            let message = LinkUnspec::new_with_index(link.header.index).mtu(mtu.into()).up();
-            self.change(name, message.append_extra_attribute(LinkAttribute::Group(group)).build()).await?;
+            let message = LinkUnspec::new_with_ifindex(link.header.index).mtu(mtu.into()).up();
+            self.change(name, message.append_attribute(LinkAttribute::Group(group)).build()).await?;
         }
         Ok(link.header.index)
     }
@@ -136,7 +136,7 @@ impl Netlink {
         }
 
         tracing::warn!(interface = name, "another program changed a MAC address: restoring it");
-        self.change(name, LinkUnspec::new_with_index(link.header.index).address(mac.to_vec()).build()).await
+        self.change(name, LinkUnspec::new_with_ifindex(link.header.index).address(mac.to_vec()).build()).await
     }
 
     /// Applies a change to an existing interface.
@@ -152,13 +152,7 @@ impl Netlink {
         wanted: impl IntoIterator<Item = IpAddr>,
     ) -> Result<(), LinkError> {
         let mut missing: BTreeSet<IpAddr> = wanted.into_iter().filter(|a| a.is_ipv4() || sysctl::has_ipv6()).collect();
-        let current: Vec<AddressMessage> = self
-            .handle
-            .address()
-            .get()
-            .set_link_index_filter(index)
-            .execute()
-            .try_collect()
+        let current = list(|| self.handle.address().dump().match_ifindex(index).execute())
             .await
             .map_err(|error| netlink_error("list the addresses of a network interface".to_owned(), error))?;
 
@@ -179,19 +173,16 @@ impl Netlink {
     }
 
     pub(crate) async fn add_address(&self, index: u32, address: IpAddr, prefix: u8) -> Result<(), LinkError> {
-        let mut request = self.handle.address().add(index, address, prefix).replace();
-        let message = request.message_mut();
-        // A /32 needs no broadcast address, and the kernel would add a second local route for it.
-        message.attributes.retain(|attribute| prefix < 32 || !matches!(attribute, AddressAttribute::Broadcast(_)));
+        let mut request = self.handle.address().replace_ip(index, address, prefix);
         if address.is_ipv6() {
-            message.header.flags |= AddressHeaderFlags::Nodad;
+            request.message_mut().header.flags |= AddressHeaderFlags::NoDad;
         }
         request.execute().await.map_err(|error| netlink_error(format!("add the address {address}"), error))
     }
 
     /// Adds or replaces a route. `what` describes the destination in error messages.
     pub(crate) async fn set_route(&self, what: &str, route: RouteMessage) -> Result<(), LinkError> {
-        let request = self.handle.route().add(route).replace().execute();
+        let request = self.handle.route().replace(route).execute();
         request.await.map_err(|error| netlink_error(format!("set the route to {what}"), error))
     }
 
@@ -201,10 +192,10 @@ impl Netlink {
         sysctl::prepare_tun(interface)?;
 
         let index = index_of(interface)?;
-        let message = LinkUnspec::new_with_index(index)
+        let message = LinkUnspec::new_with_ifindex(index)
             .mtu(u32::from(mtu))
-            .append_extra_attribute(LinkAttribute::TxQueueLen(TUN_QUEUE_PACKETS))
-            .append_extra_attribute(LinkAttribute::Group(TUN_GROUP))
+            .append_attribute(LinkAttribute::TxQueueLen(TUN_QUEUE_PACKETS))
+            .append_attribute(LinkAttribute::Group(TUN_GROUP))
             .up()
             .build();
         self.change(interface, message).await?;
@@ -214,7 +205,7 @@ impl Netlink {
     /// Returns an error if another running node has an older TUN in this network namespace.
     pub(crate) async fn check_first(&self, tun: u32) -> Result<(), LinkError> {
         let links = self.links().await?;
-        let marks = [LinkAttribute::Group(TUN_GROUP), LinkAttribute::Carrier(1)];
+        let marks = [LinkAttribute::Group(TUN_GROUP), LinkAttribute::Carrier(true)];
         let older = links
             .iter()
             .find(|link| link.header.index < tun && marks.iter().all(|mark| link.attributes.contains(mark)));
@@ -227,7 +218,7 @@ impl Netlink {
         self.set_addresses(tun, addresses.iter()).await?;
         if sysctl::has_ipv6() {
             let pool = pool_v6(own);
-            let route = RouteMessageBuilder::<Ipv6Addr>::new()
+            let route = RouteMessageBuilder::<Ipv6Addr>::new_static()
                 .destination_prefix(pool, POOL_PREFIX_V6)
                 .output_interface(tun)
                 .pref_source(addresses.v6)
@@ -237,6 +228,23 @@ impl Netlink {
         Ok(())
     }
 }
+
+/// Reads a list from the kernel, and starts again if the list changes meanwhile.
+async fn list<T, S>(request: impl Fn() -> S) -> Result<Vec<T>, rtnetlink::Error>
+where
+    S: Stream<Item = Result<T, rtnetlink::Error>>,
+{
+    for _ in 0..LIST_ATTEMPTS {
+        match request().try_collect().await {
+            Err(rtnetlink::Error::IncompleteDump) => {}
+            result => return result,
+        }
+    }
+    Err(rtnetlink::Error::IncompleteDump)
+}
+
+/// Each task that starts or stops changes the lists, and a node can start hundreds in a row.
+const LIST_ATTEMPTS: usize = 1000;
 
 /// The TUN's queue length, enough for a burst of one 1 MiB TCP window.
 const TUN_QUEUE_PACKETS: u32 = 1000;
@@ -293,7 +301,7 @@ pub(crate) fn full_prefix(address: IpAddr) -> u8 {
 /// Returns the system's error number behind a netlink error.
 pub(crate) fn errno(error: &rtnetlink::Error) -> Option<i32> {
     match error {
-        rtnetlink::Error::NetlinkError(message) => Some(-message.raw_code()),
+        rtnetlink::Error::NetlinkError(message) => Some(-message.code),
         _ => None,
     }
 }

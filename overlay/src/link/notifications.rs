@@ -108,7 +108,7 @@ impl Changed {
     }
 
     fn add_datagram(&mut self, mut rest: &[u8], own_port: Option<u32>) {
-        while let Ok(message) = NetlinkBuffer::new_checked(rest) {
+        while let Ok(message) = NetlinkBuffer::new(rest) {
             let kind = message.message_type();
             let payload = message.payload();
             match own_port {
@@ -152,8 +152,9 @@ fn removes_packet_rules(kind: u16, payload: &[u8]) -> bool {
         _ => return false,
     };
 
-    let mut attributes = NlasIterator::new(payload.get(4..).unwrap_or_default()).map_while(Result::ok);
-    !attributes.any(|attribute| attribute.kind() == chain_name && attribute.value().starts_with(ROUND_ROBIN.as_bytes()))
+    let mut attributes = NlasIterator::new(payload.get(4..).unwrap_or_default()).into_iter().flatten();
+    !attributes
+        .any(|attribute| attribute.kind_bare() == chain_name && attribute.value().starts_with(ROUND_ROBIN.as_bytes()))
 }
 
 fn number(bytes: &[u8]) -> Option<u32> {
@@ -161,8 +162,8 @@ fn number(bytes: &[u8]) -> Option<u32> {
 }
 
 fn attribute(payload: &[u8], header_bytes: usize, kind: u16) -> Option<u32> {
-    let mut attributes = NlasIterator::new(payload.get(header_bytes..)?).map_while(Result::ok);
-    number(attributes.find(|attribute| attribute.kind() == kind)?.value())
+    let mut attributes = NlasIterator::new(payload.get(header_bytes..)?).ok()?;
+    number(attributes.find(|attribute| attribute.kind_bare() == kind)?.value())
 }
 
 /// Watches the network namespace in which it was created for changes that can undo our settings.

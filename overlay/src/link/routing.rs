@@ -78,7 +78,7 @@ impl HostNetworks {
         in_use: &BTreeSet<Ipv4Net>,
     ) -> Result<Vec<String>, LinkError> {
         let route = |to: &Ipv4Net| {
-            let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(to.addr(), to.prefix_len());
+            let route = RouteMessageBuilder::<Ipv4Addr>::new_static().destination_prefix(to.addr(), to.prefix_len());
             route.output_interface(tun).scope(RouteScope::Link).build()
         };
 

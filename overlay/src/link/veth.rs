@@ -10,7 +10,7 @@ use std::os::fd::AsRawFd;
 
 use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::route::RouteScope;
-use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, NeighbourMessageBuilder, RouteMessageBuilder};
 use shoal_cluster::address::Addresses;
 
 use crate::firewall::rules::TASK_GROUP;
@@ -105,7 +105,7 @@ pub(crate) async fn detach(netlink: &Netlink, keys: &[String]) -> Vec<Result<(),
 async fn remove_group(netlink: &Netlink, links: &[(usize, String, u32)]) -> Result<(), LinkError> {
     for (_, name, index) in links {
         let message =
-            LinkUnspec::new_with_index(*index).append_extra_attribute(LinkAttribute::Group(REMOVAL_GROUP)).build();
+            LinkUnspec::new_with_ifindex(*index).append_attribute(LinkAttribute::Group(REMOVAL_GROUP)).build();
         match netlink.change(name, message).await {
             // The link was deleted together with the task's namespace.
             Err(LinkError::Netlink { source, .. }) if source.raw_os_error() == Some(libc::ENODEV) => {}
@@ -113,7 +113,7 @@ async fn remove_group(netlink: &Netlink, links: &[(usize, String, u32)]) -> Resu
         }
     }
 
-    let mut request = netlink.handle.link().del(0);
+    let mut request = netlink.handle.link().del_ifindex(0);
     request.message_mut().attributes.push(LinkAttribute::Group(REMOVAL_GROUP));
     match request.execute().await {
         Ok(()) => Ok(()),
@@ -172,7 +172,7 @@ async fn create(netlink: &Netlink, name: &str, key: &str, namespace: &Namespace,
         .name(name.to_owned())
         .address(outer.to_vec())
         .mtu(u32::from(mtu))
-        .set_info_data(InfoData::Veth(InfoVeth::Peer(inside)))
+        .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(inside)]))
         .build();
 
     match netlink.handle.link().add(pair).execute().await {
@@ -189,7 +189,7 @@ async fn create(netlink: &Netlink, name: &str, key: &str, namespace: &Namespace,
 }
 
 pub(crate) async fn remove(netlink: &Netlink, name: &str, index: u32) -> Result<(), LinkError> {
-    match netlink.handle.link().del(index).execute().await {
+    match netlink.handle.link().del_ifindex(index).execute().await {
         Ok(()) => Ok(()),
         Err(error) if errno(&error) == Some(libc::ENODEV) => Ok(()),
         Err(error) => Err(netlink_error(format!("remove the network interface {name}"), error)),
@@ -204,13 +204,13 @@ async fn set_inside(addresses: Addresses, gateway_mac: Mac, mtu: TaskMtu) -> Res
     sysctl::prepare_inside(INSIDE)?;
     let index = index_of(INSIDE)?;
     // The previous daemon may have had another MTU.
-    netlink.change(INSIDE, LinkUnspec::new_with_index(index).mtu(mtu.bytes.into()).up().build()).await?;
+    netlink.change(INSIDE, LinkUnspec::new_with_ifindex(index).mtu(mtu.bytes.into()).up().build()).await?;
     netlink.set_addresses(index, addresses.iter()).await?;
 
     if let Some(source) = addresses.v4 {
         set_neighbour(&netlink, index, GATEWAY_V4.into(), gateway_mac).await?;
         let route = || {
-            RouteMessageBuilder::<Ipv4Addr>::new()
+            RouteMessageBuilder::<Ipv4Addr>::new_static()
                 .gateway(GATEWAY_V4)
                 .output_interface(index)
                 .pref_source(source)
@@ -228,7 +228,7 @@ async fn set_inside(addresses: Addresses, gateway_mac: Mac, mtu: TaskMtu) -> Res
     if sysctl::has_ipv6() {
         set_neighbour(&netlink, index, GATEWAY_V6.into(), gateway_mac).await?;
         let route = || {
-            RouteMessageBuilder::<Ipv6Addr>::new()
+            RouteMessageBuilder::<Ipv6Addr>::new_static()
                 .gateway(GATEWAY_V6)
                 .output_interface(index)
                 .pref_source(addresses.v6)
@@ -254,10 +254,10 @@ async fn set_outside(
     mtu: u16,
 ) -> Result<(), LinkError> {
     sysctl::prepare_task_link(name)?;
-    let message = LinkUnspec::new_with_index(index)
+    let message = LinkUnspec::new_with_ifindex(index)
         .mtu(mtu.into())
-        .append_extra_attribute(LinkAttribute::IfAlias(format!("{ALIAS}{key}")))
-        .append_extra_attribute(LinkAttribute::Group(TASK_GROUP))
+        .append_attribute(LinkAttribute::IfAlias(format!("{ALIAS}{key}")))
+        .append_attribute(LinkAttribute::Group(TASK_GROUP))
         .up()
         .build();
     netlink.change(name, message).await?;
@@ -273,15 +273,16 @@ pub(crate) async fn route_to(
 ) -> Result<(), LinkError> {
     for address in addresses.iter() {
         let route = match address {
-            IpAddr::V4(address) => RouteMessageBuilder::<Ipv4Addr>::new()
+            IpAddr::V4(address) => RouteMessageBuilder::<Ipv4Addr>::new_static()
                 .destination_prefix(address, 32)
                 .output_interface(index)
                 .scope(RouteScope::Link)
                 .build(),
             IpAddr::V6(_) if !sysctl::has_ipv6() => continue,
-            IpAddr::V6(address) => {
-                RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(address, 128).output_interface(index).build()
-            }
+            IpAddr::V6(address) => RouteMessageBuilder::<Ipv6Addr>::new_static()
+                .destination_prefix(address, 128)
+                .output_interface(index)
+                .build(),
         };
         set_neighbour(netlink, index, address, task_mac).await?;
         netlink.set_route(&address.to_string(), route).await?;
@@ -290,7 +291,8 @@ pub(crate) async fn route_to(
 }
 
 pub(crate) async fn set_neighbour(netlink: &Netlink, index: u32, address: IpAddr, mac: Mac) -> Result<(), LinkError> {
-    let request = netlink.handle.neighbours().add(index, address).link_local_address(&mac).replace().execute();
+    let neighbour = NeighbourMessageBuilder::new().ifindex(index).destination(address).link_layer_address(&mac);
+    let request = netlink.handle.neighbour().replace(neighbour.build()).execute();
     request.await.map_err(|error| netlink_error(format!("set the neighbour {address}"), error))
 }
 

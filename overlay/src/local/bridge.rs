@@ -62,7 +62,7 @@ impl Bridge {
                     .address(veth::macs(&self.name).0.to_vec())
                     .mtu(self.mtu.into())
                     .mcast_snooping(false)
-                    .append_extra_attribute(LinkAttribute::Group(BRIDGE_GROUP))
+                    .append_attribute(LinkAttribute::Group(BRIDGE_GROUP))
                     .build();
                 netlink.handle.link().add(message).execute().await.map_err(|error| netlink_error(doing, error))?;
             }
@@ -72,7 +72,7 @@ impl Bridge {
         sysctl::prepare_bridge(&self.name, self.gateways.iter().any(|gateway| gateway.addr().is_ipv6()))?;
 
         let index = index_of(&self.name)?;
-        netlink.change(&self.name, LinkUnspec::new_with_index(index).up().build()).await?;
+        netlink.change(&self.name, LinkUnspec::new_with_ifindex(index).up().build()).await?;
         for gateway in &self.gateways {
             netlink.add_address(index, gateway.addr(), gateway.prefix_len()).await?;
             if let IpNet::V4(gateway) = gateway {
@@ -85,7 +85,7 @@ impl Bridge {
 
 /// Adds the route to a subnet if it is missing. For IPv4, the kernel does that only when the address is new.
 async fn restore_route(netlink: &Netlink, index: u32, gateway: Ipv4Net) -> Result<(), LinkError> {
-    let route = RouteMessageBuilder::<Ipv4Addr>::new()
+    let route = RouteMessageBuilder::<Ipv4Addr>::new_static()
         .destination_prefix(gateway.network(), gateway.prefix_len())
         .output_interface(index)
         .pref_source(gateway.addr())

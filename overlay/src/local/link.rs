@@ -175,18 +175,18 @@ impl Link {
         let inside = LinkUnspec::new_with_name(&self.interface)
             .address(self.mac.to_vec())
             .mtu(self.mtu.into())
-            .append_extra_attribute(LinkAttribute::NumTxQueues(1))
-            .append_extra_attribute(LinkAttribute::NumRxQueues(1))
+            .append_attribute(LinkAttribute::NumTxQueues(1))
+            .append_attribute(LinkAttribute::NumRxQueues(1))
             .setns_by_fd(namespace.file().as_raw_fd())
             .build();
         let pair = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
             .name(veth::host_name(&self.id))
             .address(veth::macs(&self.id).0.to_vec())
             .mtu(self.mtu.into())
-            .append_extra_attribute(LinkAttribute::NumTxQueues(1))
-            .append_extra_attribute(LinkAttribute::NumRxQueues(1))
-            .append_extra_attribute(LinkAttribute::Group(group))
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(inside)))
+            .append_attribute(LinkAttribute::NumTxQueues(1))
+            .append_attribute(LinkAttribute::NumRxQueues(1))
+            .append_attribute(LinkAttribute::Group(group))
+            .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(inside)]))
             .build();
 
         let created = netlink.handle.link().add(pair).execute().await;
@@ -207,7 +207,7 @@ impl Link {
         {
             tracing::warn!(interface = name, "another program disconnected a container from its bridge: restoring it");
             // A port must carry no packets before it is isolated.
-            netlink.change(&name, LinkUnspec::new_with_index(link.header.index).down().build()).await?;
+            netlink.change(&name, LinkUnspec::new_with_ifindex(link.header.index).down().build()).await?;
             self.set_outside(netlink).await?;
         }
         netlink.restore(&name, PORT_GROUP, self.mtu).await.map(drop)
@@ -216,7 +216,7 @@ impl Link {
     async fn set_outside(&self, netlink: &Netlink) -> Result<(), LinkError> {
         let name = veth::host_name(&self.id);
         let index = index_of(&name)?;
-        let up = LinkUnspec::new_with_index(index).up().build();
+        let up = LinkUnspec::new_with_ifindex(index).up().build();
 
         match &self.uplink {
             Uplink::Overlay(addresses) => {
@@ -226,7 +226,7 @@ impl Link {
             }
             Uplink::Bridge { name: bridge, is_isolated } => {
                 sysctl::set_ipv6(&name, false)?;
-                let port = LinkUnspec::new_with_index(index).controller(index_of(bridge)?);
+                let port = LinkUnspec::new_with_ifindex(index).controller(index_of(bridge)?);
                 netlink.change(&name, port.build()).await?;
                 if *is_isolated {
                     netlink.change(&name, LinkBridgePort::new(index).isolated(true).build()).await?;
@@ -245,7 +245,7 @@ impl Link {
         let index = index_of(&self.interface)?;
         let has_ipv6 = self.ips().chain(self.link_local.iter().copied()).any(|ip| ip.is_ipv6());
         sysctl::prepare_container(&self.interface, has_ipv6)?;
-        netlink.change(&self.interface, LinkUnspec::new_with_index(index).up().build()).await?;
+        netlink.change(&self.interface, LinkUnspec::new_with_ifindex(index).up().build()).await?;
 
         for address in &self.addresses {
             if matches!(self.uplink, Uplink::Bridge { .. }) {
@@ -283,7 +283,7 @@ impl Link {
         let address = self.address(destination.addr().is_ipv4())?;
         match (destination, self.next_hop(&address), address.ip) {
             (IpNet::V4(to), IpAddr::V4(gateway), IpAddr::V4(source)) => {
-                let mut route = RouteMessageBuilder::<Ipv4Addr>::new()
+                let mut route = RouteMessageBuilder::<Ipv4Addr>::new_static()
                     .destination_prefix(to.addr(), to.prefix_len())
                     .gateway(gateway)
                     .output_interface(index);
@@ -296,7 +296,8 @@ impl Link {
                 Some(route.build())
             }
             (IpNet::V6(to), IpAddr::V6(gateway), _) => {
-                let route = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(to.addr(), to.prefix_len());
+                let route =
+                    RouteMessageBuilder::<Ipv6Addr>::new_static().destination_prefix(to.addr(), to.prefix_len());
                 Some(route.gateway(gateway).output_interface(index).build())
             }
             _ => None,

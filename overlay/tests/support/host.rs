@@ -76,7 +76,7 @@ impl Host {
             let pair = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
                 .name(CABLE.to_owned())
                 .mtu(mtu)
-                .set_info_data(InfoData::Veth(InfoVeth::Peer(far)))
+                .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(far)]))
                 .build();
             handle.link().add(pair).execute().await.unwrap();
             set_up(&handle, CABLE, Some(address)).await;
@@ -88,7 +88,7 @@ impl Host {
     pub(crate) fn plug(&self, plugged: bool) {
         self.netlink(move |handle| async move {
             let link = find(&handle, CABLE).await.unwrap();
-            let message = LinkUnspec::new_with_index(link.header.index);
+            let message = LinkUnspec::new_with_ifindex(link.header.index);
             let message = if plugged { message.up() } else { message.down() };
             handle.link().change(message.build()).execute().await.unwrap();
         });
@@ -118,13 +118,13 @@ impl Drop for Host {
 }
 
 async fn find(handle: &Handle, name: &str) -> Option<LinkMessage> {
-    handle.link().get().match_name(name.to_owned()).execute().try_next().await.ok().flatten()
+    handle.link().dump().match_name(name.to_owned()).execute().try_next().await.ok().flatten()
 }
 
 async fn set_up(handle: &Handle, name: &str, address: Option<Ipv4Addr>) {
     let index = find(handle, name).await.unwrap().header.index;
     if let Some(address) = address {
-        handle.address().add(index, address.into(), 24).execute().await.unwrap();
+        handle.address().add_ip(index, address.into(), 24).execute().await.unwrap();
     }
-    handle.link().change(LinkUnspec::new_with_index(index).up().build()).execute().await.unwrap();
+    handle.link().change(LinkUnspec::new_with_ifindex(index).up().build()).execute().await.unwrap();
 }

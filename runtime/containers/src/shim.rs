@@ -46,7 +46,6 @@ mod view;
 
 /// Runs the shim. Call this with the arguments after `shim`, before the process starts any thread, async runtime or
 /// logger.
-#[must_use]
 pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut arguments = arguments.into_iter();
     let bundle = arguments.next();

@@ -63,7 +63,7 @@ impl Digest {
         }
 
         let mut bytes = [0u8; 32];
-        for (byte, pair) in bytes.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
+        for (byte, pair) in bytes.iter_mut().zip(text.as_bytes().as_chunks::<2>().0) {
             let high = nibble(pair[0]).ok_or_else(form)?;
             let low = nibble(pair[1]).ok_or_else(form)?;
             *byte = high << 4 | low;

@@ -97,6 +97,6 @@ pub(crate) fn serves(world: &mut World, last: usize, id: ServiceId) -> Result<()
     let revocations = trust::try_revocation(world, gone, last, false);
     apply_all(world, last, commands)?;
     world.ledger.revocations.extend(revocations.into_iter().filter(|_| gone != last));
-    world.nodes[gone].removed_at = Some((last, world.at_us)).filter(|_| gone != last);
+    world.nodes[gone].removed_at = (gone != last).then_some((last, world.at_us));
     Ok(())
 }

@@ -85,7 +85,7 @@ pub(super) async fn run(args: &RunArgs, client: &Client, output: &mut Output) ->
     match create_and_start(args, client, output).await {
         Err(error) if !is_closed_pipe(&error) => {
             output.clear_progress();
-            report(&error);
+            let _ = report(&error);
             Ok(ExitCode::from(error.downcast_ref::<StartError>().map_or(125, StartError::status)))
         }
         done => done,

@@ -294,14 +294,14 @@ impl HealthFlags {
             (None, None, None) => self.no_healthcheck.then(|| vec!["NONE".to_owned()]),
         };
 
-        let mut check = container.health_check.clone().unwrap_or_default();
+        let mut check = container.healthcheck.clone().unwrap_or_default();
         set(&mut check.test, test);
         set(&mut check.interval, self.health_interval.map(nanoseconds));
         set(&mut check.timeout, self.health_timeout.map(nanoseconds));
         set(&mut check.start_period, self.health_start_period.map(nanoseconds));
         set(&mut check.start_interval, self.health_start_interval.map(nanoseconds));
         set(&mut check.retries, self.health_retries);
-        container.health_check = (check != HealthConfig::default()).then_some(check);
+        container.healthcheck = (check != HealthConfig::default()).then_some(check);
     }
 }
 
@@ -409,13 +409,13 @@ mod tests {
         assert_eq!((created.init, created.tty), (Some(true), Some(false)));
         assert_eq!(created.capability_add, Some(vec![]));
         assert_eq!(created.capability_drop, Some(vec!["ALL".to_owned(), "CAP_NET_ADMIN".to_owned()]));
-        let check = created.health_check.unwrap();
+        let check = created.healthcheck.unwrap();
         assert_eq!(check.test.unwrap(), ["HTTP", "8080", "/ok"]);
         assert_eq!((check.interval, check.retries), (Some(2_000_000_000), Some(2)));
 
         applied(&mut spec, "--no-healthcheck --no-new-privileges=false --log-opt max-size=1m");
         let created = container(&spec);
-        assert_eq!(created.health_check.unwrap().test.unwrap(), ["NONE"]);
+        assert_eq!(created.healthcheck.unwrap().test.unwrap(), ["NONE"]);
         assert_eq!(created.labels.unwrap()[NEW_PRIVILEGES], "true");
         applied(&mut spec, "--no-new-privileges");
         assert!(container(&spec).labels.unwrap().is_empty());

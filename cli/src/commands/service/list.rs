@@ -67,7 +67,7 @@ pub(in crate::commands) async fn services(
         ("IMAGE", "Image"),
         ("PORTS", "Ports"),
     ];
-    args.print(columns, 0, &rows, output)?;
+    let _ = args.print(columns, 0, &rows, output)?;
     if args.is_plain() {
         schedule::print_table(&services, &filters, client, output).await?;
     }

@@ -61,7 +61,7 @@ pub(super) async fn deploy(
         if has_unused {
             output.note("Unused objects were not removed. When the stack is running, deploy it again with --prune.");
         }
-        failures.done()?;
+        let _ = failures.done()?;
         return Ok(code);
     }
 

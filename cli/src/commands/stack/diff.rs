@@ -12,6 +12,7 @@ use bollard::models::{
 };
 use serde_json::{Map, Value, json};
 use shoal_api::paths::clean;
+use shoal_api::specs::with_path_names;
 use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::plan::ports::is_chosen;
 use shoal_compose::capabilities;
@@ -118,7 +119,7 @@ fn defaults(job: bool) -> Value {
 }
 
 fn canonical(spec: &ServiceSpec) -> Value {
-    let mut value = serde_json::to_value(normalize(spec.clone())).unwrap_or_default();
+    let mut value = with_path_names(&normalize(spec.clone()));
     prune(&mut value);
     fill_defaults(&mut value, defaults(is_job(spec)));
     value
@@ -137,7 +138,7 @@ fn normalize(mut spec: ServiceSpec) -> ServiceSpec {
     }
     let Some(task) = &mut spec.task_template else { return spec };
 
-    let test = task.container_spec.as_mut().and_then(|container| container.health_check.as_mut()?.test.as_mut());
+    let test = task.container_spec.as_mut().and_then(|container| container.healthcheck.as_mut()?.test.as_mut());
     if let Some(test) = test.filter(|test| test.len() > 2 && test[0] == "CMD-SHELL") {
         test.splice(..1, ["CMD", "/bin/sh", "-c"].map(str::to_owned));
     }

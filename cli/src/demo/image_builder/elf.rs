@@ -219,7 +219,7 @@ fn strings<'a, R: ReadRef<'a>>(
         (within < segment.p_filesz(endian)).then(|| segment.p_offset(endian).checked_add(within)).flatten()
     });
     match place.and_then(|begin| Some((begin, begin.checked_add(bytes)?))) {
-        Some((begin, end)) => StringTable::new(data, begin, end),
+        Some((begin, end)) => StringTable::lazy(data, begin, end),
         None => StringTable::default(),
     }
 }

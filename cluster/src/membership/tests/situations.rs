@@ -241,8 +241,8 @@ fn node_leaves_quickly_and_can_return() {
 fn nodes_that_left_together_find_each_other() {
     let mut network = Network::settled(27, 4);
     let now = network.now;
-    for number in 0..4 {
-        network.nodes[number].running.as_mut().expect("the node is running").leave(now);
+    for node in &mut network.nodes {
+        node.running.as_mut().expect("the node is running").leave(now);
     }
     for number in 0..4 {
         network.carry_out(number);

@@ -18,7 +18,7 @@ pub(super) fn begin(record: &mut Record) {
 /// Probes a container until the future is dropped.
 pub(super) async fn watch(standalone: &Standalone, container: &Arc<Container>) -> Infallible {
     let state = container.record().state.clone();
-    let Some(check) = container.record().config.health_check() else { return std::future::pending().await };
+    let Some(check) = container.record().config.health_check() else { std::future::pending().await };
     let monitor = Monitor {
         runtime: &standalone.runtime,
         id: &container.id,

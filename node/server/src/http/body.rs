@@ -8,7 +8,7 @@ use futures::TryStreamExt;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_api::lenient::read_model;
-use shoal_api::spelling::containers;
+use shoal_api::specs::containers;
 
 use super::audit::NamedObject;
 use super::error::{ApiError, abbreviate};

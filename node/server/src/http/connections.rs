@@ -220,7 +220,7 @@ struct Connection {
 }
 
 nix::ioctl_read_bad!(
-/// SIOCOUTQ returns the number of bytes written to a socket that the peer has not read yet.
+    /// SIOCOUTQ returns the number of bytes written to a socket that the peer has not read yet.
     unread,
     nix::libc::TIOCOUTQ,
     nix::libc::c_int

@@ -103,7 +103,7 @@ fn remainder(spec: &ServiceSpec) -> Value {
     spec.task.env.clear();
     spec.task.labels.clear();
     spec.task.container.files.clear();
-    serde_json::to_value(show(&spec)).unwrap_or_default()
+    shoal_api::specs::with_path_names(&show(&spec))
 }
 
 fn other_fields(old: &Value, new: &Value, changes: &mut Vec<String>) {

@@ -174,7 +174,7 @@ impl Peers {
             peer.path.ticks_without_tunnel = 0;
             paths.insert(*id, tunnel.path(self.identity.mtu));
             let count_down = |ticks: u8| ticks.checked_sub(1);
-            let is_busy = tunnel.busy_ticks.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count_down).is_ok();
+            let is_busy = tunnel.busy_ticks.try_update(Ordering::Relaxed, Ordering::Relaxed, count_down).is_ok();
             if is_busy || tunnel.relay.is_some() || self.hints(id).crosses_nat {
                 is_stable = false;
                 if tick.is_multiple_of(CHECK_TICKS) {

@@ -48,7 +48,7 @@ pub(super) fn create(
     });
     drop(reporting);
 
-    let container = built.map_err(|error| report.explain(&error))?;
+    let (container, _) = built.map_err(|error| report.explain(&error))?;
     let pid = container.pid().map(|pid| Pid::from_raw(pid.as_raw()));
     let pid = pid.ok_or_else(|| Failure::host("the created container has no process"))?;
     Ok((pid, NativeStart { container, report }))
@@ -71,7 +71,7 @@ pub(super) fn exec(exec: &ExecCommand<'_>) -> Result<Pid, Failure> {
         close_new_sockets(&sockets);
     }
 
-    let pid = built.map_err(|error| report.explain(&error))?;
+    let (pid, _) = built.map_err(|error| report.explain(&error))?;
     report.executed()?;
     Ok(Pid::from_raw(pid.as_raw()))
 }

@@ -108,7 +108,7 @@ pub(crate) fn looping_daemon(mut arguments: impl Iterator<Item = OsString>) -> E
         let _ = lab.spec("first", "true");
         println!("ready");
 
-        for number in 0.. {
+        for number in 0..u32::MAX {
             let id = format!("staged-{number}");
             runtime.create(&lab.spec(&id, "echo up; while :; do sleep 0.05; done")).await.unwrap();
             runtime.start(&id).await.unwrap();

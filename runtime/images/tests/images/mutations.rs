@@ -55,7 +55,7 @@ fn corrupt(bytes: &mut Vec<u8>, rng: &mut Rng) {
         }
     }
 
-    for block in bytes.chunks_exact_mut(512) {
+    for block in bytes.as_chunks_mut::<512>().0 {
         if block[257..262] == *b"ustar" {
             let mut header = tar::Header::new_old();
             header.as_mut_bytes().copy_from_slice(block);

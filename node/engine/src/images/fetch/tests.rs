@@ -2,7 +2,6 @@
 //!
 //! To prove that a range is not fetched again, a test serves wrong bytes in that range.
 
-use std::io::Write as _;
 use std::sync::Mutex;
 
 use shoal_images::registry::Registries;

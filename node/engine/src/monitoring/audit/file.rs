@@ -54,11 +54,11 @@ impl LogFile {
         }
 
         // A crash or a full disk can leave half a line, which must not swallow the next line.
-        let mut last_byte = [b'\n'];
+        let mut last_byte = *b"\n";
         if let Some(offset) = length.checked_sub(1) {
             file.read_exact_at(&mut last_byte, offset)?;
         }
-        let mut bytes = if last_byte == [b'\n'] { Vec::new() } else { vec![b'\n'] };
+        let mut bytes = if last_byte == *b"\n" { Vec::new() } else { vec![b'\n'] };
 
         for line in lines {
             serde_json::to_writer(&mut bytes, line)?;

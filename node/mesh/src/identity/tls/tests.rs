@@ -14,14 +14,21 @@ fn over_quic(client: Arc<ClientConfig>, server: Arc<ServerConfig>) -> CipherSuit
     let client = quic::ClientConnection::new(client, quic::Version::V1, server_name(), vec![0]).unwrap();
     let server = quic::ServerConnection::new(server, quic::Version::V1, vec![0]).unwrap();
     let mut ends = [quic::Connection::Client(client), quic::Connection::Server(server)];
+    let mut spaces = [quic::Space::Initial; 2];
 
     for _ in 0..ROUNDS {
         let mut bytes = Vec::new();
-        let _ = ends[0].write_hs(&mut bytes);
+        let change = ends[0].write_hs(&mut bytes);
         if !bytes.is_empty() {
-            ends[1].read_hs(&bytes).unwrap();
+            ends[1].read_hs_in_space(&bytes, spaces[0]).unwrap();
+        }
+        match change {
+            Some(quic::KeyChange::Handshake { .. }) => spaces[0] = quic::Space::Handshake,
+            Some(quic::KeyChange::OneRtt { .. }) => spaces[0] = quic::Space::ApplicationData,
+            None => {}
         }
         ends.reverse();
+        spaces.reverse();
     }
     agreed(&ends[0], &ends[1])
 }

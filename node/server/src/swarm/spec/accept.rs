@@ -169,7 +169,7 @@ fn container(
         stop_signal: signal(spec.stop_signal)?,
         stop_grace_ms: grace.unwrap_or(defaults.stop_grace_ms),
         container,
-        health: spec.health_check.map(health::accept).transpose()?.flatten(),
+        health: spec.healthcheck.map(health::accept).transpose()?.flatten(),
         ..defaults
     })
 }

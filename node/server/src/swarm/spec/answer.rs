@@ -1,5 +1,5 @@
-//! Serializes responses that contain specs, using Docker's field names. Fields that may hold secrets are redacted
-//! on workers, and for callers that do not manage the service's stack.
+//! Serializes responses that contain specs. Fields that may hold secrets are redacted on workers, and for callers that
+//! do not manage the service's stack.
 //!
 //! The field `Hidden` lists the redacted fields. A spec with that field cannot be written, so a client that sends a
 //! redacted spec to a manager gets an error instead of deleting the values it never saw.
@@ -11,7 +11,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use serde_json::Value;
-use shoal_api::spelling::{of_docker, task_specs};
+use shoal_api::specs::task_specs;
 use shoal_cluster::intent::model::deployment::STACK_LABEL;
 use shoal_cluster::membership::member::Role;
 use shoal_cluster::{ObjectId, ServiceId};
@@ -55,7 +55,6 @@ pub(crate) fn answer_each<T: Serialize>(
 
 fn value_of<T: Serialize>(cluster: &ClusterAccess, specs: &T) -> serde_json::Result<Value> {
     let mut value = serde_json::to_value(specs)?;
-    of_docker(&mut value);
     if !is_managed_by_caller(cluster, &value) {
         hide(&mut value, "your role cannot see these values");
     } else if cluster.role() == Role::Worker {

@@ -74,7 +74,7 @@ fn show_task(task: &TaskSpec) -> DockerTaskSpec {
         read_only: task.read_only.then_some(true),
         stop_signal: task.stop_signal.clone(),
         stop_grace_period: Some(nanoseconds(task.stop_grace_ms)),
-        health_check: task.health.as_ref().map(health::show),
+        healthcheck: task.health.as_ref().map(health::show),
         ..TaskSpecContainerSpec::default()
     };
 

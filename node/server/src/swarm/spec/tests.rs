@@ -54,7 +54,7 @@ fn from_docker() -> Value {
 }
 
 pub(crate) fn accepted(spec: Value) -> Result<ServiceSpec, AcceptError> {
-    accept(&KnownObjects::default(), serde_json::from_value(spec).unwrap())
+    accept(&KnownObjects::default(), shoal_api::lenient::read_model(spec).unwrap())
 }
 
 /// Returns that spec with one value set. `path` is slash-separated, and missing parents are created.
@@ -233,6 +233,16 @@ fn parses_log_options_like_docker() {
 
     for wrong in [json!({ "max-size": "much" }), json!({ "max-size": "1" }), json!({ "max-file": "0" })] {
         assert!(!log(wrong).unwrap_err().is_unsupported());
+    }
+}
+
+#[test]
+fn health_check_is_stored_under_its_released_path() {
+    let check = json!({ "Test": ["CMD", "true"], "Interval": 1_500_000_001 });
+    for name in ["Healthcheck", "HealthCheck"] {
+        let spec = accepted(with(&format!("TaskTemplate/ContainerSpec/{name}"), check.clone())).unwrap();
+        assert!(spec.verbatim.contains_key("/TaskTemplate/ContainerSpec/HealthCheck/Interval"), "{:?}", spec.verbatim);
+        assert_eq!(json!(show(&spec))["TaskTemplate"]["ContainerSpec"]["Healthcheck"], check);
     }
 }
 

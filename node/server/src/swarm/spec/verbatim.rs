@@ -9,6 +9,7 @@ use bollard::models::ServiceSpec as DockerSpec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use shoal_api::specs::with_path_names;
 use shoal_cluster::intent::model::verbatim::Verbatim;
 
 use crate::http::json::is_zero_or_empty;
@@ -20,8 +21,8 @@ const WHOLE: [&str; 4] = ["Labels", "Options", "Sysctls", "GenericResources"];
 
 /// Returns the fields whose normalised value differs from the given value, each with both values.
 pub(super) fn keep(given: &DockerSpec, shown: &DockerSpec) -> Verbatim {
-    let given = json!(without_resolved_fields(given.clone(), shown));
-    let shown = json!(shown);
+    let given = with_path_names(&without_resolved_fields(given.clone(), shown));
+    let shown = with_path_names(shown);
     let mut written = shown.clone();
     overlay(&mut written, &given);
 
@@ -111,7 +112,7 @@ pub(super) fn restore<T: Serialize + DeserializeOwned>(part: T, prefix: &str, ve
         return part;
     }
 
-    let mut value = json!(part);
+    let mut value = with_path_names(&part);
     for (field, both) in verbatim {
         if let Some((parent, name)) = field.strip_prefix(prefix).and_then(|field| field.rsplit_once('/'))
             && let Ok((shown, given)) = serde_json::from_str::<(Option<Value>, Value)>(both)

@@ -10,6 +10,7 @@ use std::{
 use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use rustls::{
     ServerConfig, ServerConnection, StreamOwned,
+    crypto::aws_lc_rs::default_provider,
     pki_types::PrivateKeyDer,
     server::{WebPkiClientVerifier, danger::ClientCertVerifier},
 };
@@ -58,7 +59,8 @@ impl Server {
 
     fn start_with(pair: &Pair, clients: Arc<dyn ClientCertVerifier>, status: &'static str) -> Self {
         let key = PrivateKeyDer::try_from(pair.key.serialize_der()).unwrap();
-        let config = ServerConfig::builder().with_client_cert_verifier(clients);
+        let config = ServerConfig::builder_with_provider(default_provider().into());
+        let config = config.with_safe_default_protocol_versions().unwrap().with_client_cert_verifier(clients);
         let config = Arc::new(config.with_single_cert(vec![pair.certificate.der().clone()], key).unwrap());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let host = listener.local_addr().unwrap().to_string();
@@ -158,7 +160,7 @@ async fn client_certificate_is_chosen_by_issuer() {
     let ca = Pair::self_signed("ca", |_| {});
     let mut roots = RootCertStore::empty();
     roots.add(ca.certificate.der().clone()).unwrap();
-    let clients = WebPkiClientVerifier::builder(Arc::new(roots)).build().unwrap();
+    let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), default_provider().into()).build().unwrap();
     let server = Server::start_with(&ca.issue(), clients, "200 OK");
     server.install("ca.crt", &ca.certificate.pem());
 
