@@ -138,6 +138,7 @@ pub(crate) fn write(world: &mut World, service: u64, node: usize, roll: u64) {
     let Some(core) = world.core(home) else { return };
     let known = Name::new(&name).expect("the name is valid");
     let current = core.intent().service_named(&known).cloned();
+    let is_revoked = core.intent().revoked_keys().any(|key| *key == Key::service(&known));
     let (mut command, wanted) = match current {
         None => {
             let mut spec = spec(core, &name, write, roll);
@@ -182,6 +183,8 @@ pub(crate) fn write(world: &mut World, service: u64, node: usize, roll: u64) {
         }
         Some(Err(CommandError::FormatBehind { .. })) => world.count("services that wait for an upgrade"),
         Some(Err(CommandError::VolumesApart { .. })) => world.count("services whose volumes are on two nodes"),
+        // A released core is read from its records, which lack the services that it keeps running after a revocation.
+        Some(Err(CommandError::NameTaken(_))) if is_revoked => world.count("names that a revoked service still has"),
         answer => note(world, home, &Key::service(&known), shared, wanted, answer),
     }
 }

@@ -293,6 +293,7 @@ fn error_from(error: old::CommandError) -> CommandError {
         old::CommandError::Gone { name, version, missing } => {
             CommandError::Gone { name: convert(&name), version, missing }
         }
+        old::CommandError::NameTaken(name) => CommandError::NameTaken(convert(&name)),
         old::CommandError::NoSuchNode(id) => CommandError::NoSuchNode(NodeId(id.0)),
         old::CommandError::NoSuchObject { what, name } => CommandError::NoSuchObject { what, name },
         old::CommandError::ObjectInUse { what, name, services } => {
