@@ -11,6 +11,7 @@ use std::time::Duration;
 use shoal_cluster::Command;
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::plan::forecast::Change;
+use shoal_cluster::plan::placement::Assignments;
 
 use crate::checkers::assertions::Assertion;
 use crate::checkers::drift::{self, Drift};
@@ -166,8 +167,8 @@ fn settle_fresh(world: &mut World) -> Result<Quiet, Outcome> {
 }
 
 /// Like [`settle_fresh`], but also requires that the plan of node `at` moves only a few slots at a time.
-fn settle_rebalancing(world: &mut World, at: usize) -> Result<Quiet, Outcome> {
-    settle_while(world, |world| fresh(world).and_then(|()| rebalancing::respects_parallelism(world, at)))
+fn settle_rebalancing(world: &mut World, at: usize, earlier: &Assignments) -> Result<Quiet, Outcome> {
+    settle_while(world, |world| fresh(world).and_then(|()| rebalancing::respects_parallelism(world, at, earlier)))
 }
 
 /// Checks promise 5, with [`DETECTION_MAX`] as the limit.
@@ -348,9 +349,10 @@ fn drain(world: &mut World) -> Result<(), Outcome> {
     forecast::check(world, predicted, Assertion::ForecastOfDrain, "draining a node").map_err(wrong)?;
 
     let stay = kept::note(world);
+    let earlier = rebalancing::assignments(world, at);
     set_availability(world, at, node, before).map_err(wrong)?;
-    settle_rebalancing(world, at)?;
-    kept::check(world, &stay, Some(id).filter(|_| before == Availability::Drain)).map_err(wrong)
+    settle_rebalancing(world, at, &earlier)?;
+    kept::check(world, &stay, (before == Availability::Drain).then_some(id)).map_err(wrong)
 }
 
 /// Adds a node with a label, and checks that pinned slots stay and that other slots move a few at a time.
@@ -360,6 +362,7 @@ fn join(world: &mut World) -> Result<(), Outcome> {
     let stay = kept::note(world);
     world.watch.drift = Drift::note(world);
     let joining = forecast::joining_node(world, labels.clone()).map_err(wrong)?;
+    let earlier = rebalancing::assignments(world, 0);
 
     world.admit(&joining);
     let spec = NodeSpec { labels, ..NodeSpec::default() };
@@ -372,7 +375,7 @@ fn join(world: &mut World) -> Result<(), Outcome> {
         world.run_until(world.at_us + micros(LABEL_RETRY));
     }
 
-    settle_rebalancing(world, 0)?;
+    settle_rebalancing(world, 0, &earlier)?;
     kept::check(world, &stay, None).map_err(wrong)
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_cluster::plan::placement::{Amounts, Phase};
+use shoal_cluster::plan::placement::{Amounts, Assignments, Phase};
 use shoal_cluster::reports::stability::Stability;
 use shoal_cluster::rules::Rules;
 use shoal_cluster::{Cluster, NodeId, ServiceId};
@@ -55,9 +55,15 @@ pub(super) fn held_up_nodes(core: &Cluster) -> BTreeSet<NodeId> {
     held_up
 }
 
+/// Returns a node's current assignments, for a later call of [`respects_parallelism`].
+pub(crate) fn assignments(world: &World, node: usize) -> Assignments {
+    let core = exceptions::readable_core(&world.nodes[node]);
+    core.map(|core| core.plan().assignments.clone()).unwrap_or_default()
+}
+
 /// Checks that no service has more slots on the move than its parallelism allows. It applies after a node has joined
 /// or returned to a stable world. Services that reserve resources are skipped, because they may have to make room.
-pub(crate) fn respects_parallelism(world: &World, node: usize) -> Result<(), String> {
+pub(crate) fn respects_parallelism(world: &World, node: usize, earlier: &Assignments) -> Result<(), String> {
     let Some(core) = exceptions::readable_core(&world.nodes[node]) else { return Ok(()) };
     if Exception::OldFormat.when(core.plan().rules() < Rules::V15) {
         return Ok(());
@@ -89,7 +95,10 @@ pub(crate) fn respects_parallelism(world: &World, node: usize) -> Result<(), Str
         };
         // In an unfinished update, slots return to the volumes of the previous revision without waiting.
         let is_free = |(slot, _): &(u32, NodeId)| !inputs.pinned.contains_key(&(input.id, *slot));
-        let moving = core.plan().assignments.slots(&input.id).filter(is_free).filter(is_moving).count();
+        let had_node =
+            |(slot, _): &(u32, NodeId)| !Exception::RebalancingPending.when(earlier.get(&(input.id, *slot)).is_none());
+        let moving =
+            core.plan().assignments.slots(&input.id).filter(is_free).filter(is_moving).filter(had_node).count();
         Assertion::RebalancingParallelism.reach_if(moving > 0);
         if moving > limit {
             let name = &service.spec.name;
