@@ -3,15 +3,17 @@
 //! All operations are idempotent. They apply to the network namespace of the thread that opened the [`Netlink`].
 
 use std::collections::BTreeSet;
+use std::future::ready;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::PathBuf;
 
-use futures::{Stream, TryStreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use nix::net::if_::if_nametoindex;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use rtnetlink::packet_route::route::RouteMessage;
+use rtnetlink::proto::NetlinkProtoError;
 use rtnetlink::sys::AsyncSocket;
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 use shoal_cluster::address::Block;
@@ -230,17 +232,26 @@ impl Netlink {
 }
 
 /// Reads a list from the kernel, and starts again if the list changes meanwhile.
+///
+/// Entries that cannot be parsed are left out. They belong to other programs, such as an interface whose alias is not
+/// valid UTF-8.
 async fn list<T, S>(request: impl Fn() -> S) -> Result<Vec<T>, rtnetlink::Error>
 where
     S: Stream<Item = Result<T, rtnetlink::Error>>,
 {
     for _ in 0..LIST_ATTEMPTS {
-        match request().try_collect().await {
+        match request().filter(|entry| ready(!is_malformed(entry))).try_collect().await {
             Err(rtnetlink::Error::IncompleteDump) => {}
+            // The kernel is still sending the rest of the previous attempt.
+            Err(error) if errno(&error) == Some(libc::EBUSY) => {}
             result => return result,
         }
     }
     Err(rtnetlink::Error::IncompleteDump)
+}
+
+fn is_malformed<T>(entry: &Result<T, rtnetlink::Error>) -> bool {
+    matches!(entry, Err(rtnetlink::Error::NetlinkProtoError(NetlinkProtoError::MalformedMessage { .. })))
 }
 
 /// Each task that starts or stops changes the lists, and a node can start hundreds in a row.
@@ -256,7 +267,7 @@ pub(crate) fn pool_v6(own: &Block) -> Ipv6Addr {
 
 /// Returns the index of an interface that must exist in the calling thread's network namespace.
 ///
-/// This is much faster than [`Netlink::find`], whose parser formats an error message for each attribute that it reads.
+/// This is faster than [`Netlink::find`], which parses all attributes of the interface.
 pub(crate) fn index_of(name: &str) -> Result<u32, LinkError> {
     if_nametoindex(name).map_err(|errno| interface_error(name, errno.into()))
 }
@@ -320,4 +331,51 @@ fn interface_missing(interface: &str) -> LinkError {
 
 fn interface_error(interface: &str, source: io::Error) -> LinkError {
     LinkError::Netlink { doing: format!("find the network interface {interface}"), source }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+    use crate::firewall::testing::in_new_namespace;
+
+    fn shell(script: &str) -> Command {
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", script]);
+        shell
+    }
+
+    fn names() -> BTreeSet<String> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
+        let links = runtime.block_on(async { Netlink::open()?.links().await }).unwrap();
+        links.iter().map(|link| name_of(link).to_owned()).collect()
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn lists_interfaces_next_to_one_that_cannot_be_parsed() {
+        in_new_namespace(|| {
+            let script = r#"ip link add odd type veth peer name plain; ip link set odd alias "$(printf '\377')""#;
+            assert!(shell(script).status().unwrap().success());
+            assert!(names().contains("plain"));
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn lists_all_interfaces_while_others_are_added() {
+        in_new_namespace(|| {
+            let add = "seq 200 | sed 's/.*/link add a& type veth peer name b&/' | ip -batch -";
+            assert!(shell(add).status().unwrap().success());
+            let before = names();
+
+            let mut adding =
+                shell("for n in $(seq 50); do ip link add c$n type veth peer name d$n; done").spawn().unwrap();
+            while adding.try_wait().unwrap().is_none() {
+                assert!(names().is_superset(&before));
+            }
+            assert_eq!(names().len(), before.len() + 100);
+        });
+    }
 }
