@@ -146,6 +146,19 @@ fn counted_gpus_are_reserved_and_named_gpus_are_shared() {
 }
 
 #[test]
+fn long_numbers_keep_their_digits() {
+    for value in ["123456789012345678901", "-9223372036854775809", "0x123456789abcdef01", "0XFF", "1234567890123456789"]
+    {
+        for start in ["", "\u{feff}"] {
+            let text =
+                format!("{start}# Größe\nservices: {{ a: {{ image: a, environment: {{ A: &id {value}, B: *id }} }} }}");
+            let env = container(&service(&stack(&text).unwrap(), "a")).env.unwrap();
+            assert_eq!(env, [format!("A={value}"), format!("B={value}")]);
+        }
+    }
+}
+
+#[test]
 fn reads_host_network_and_generic_resources() {
     let text = "
 services:

@@ -6,10 +6,13 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 use serde_saphyr::DuplicateKeyPolicy;
+use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 use shoal_api::units::{parse_duration, parse_memory, parse_mode};
 
 use super::FILE_BYTES_MAX;
 
+/// An integer with at most this many characters fits into 64 bits.
+const SHORT_NUMBER_CHARS: usize = 18;
 /// Maximum nesting depth of a file.
 const DEPTH_MAX: usize = 32;
 /// Maximum number of values in a file. Each use of an alias adds its values again.
@@ -102,9 +105,11 @@ pub(super) fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Value, Com
         return Err(ComposeError::Yaml(format!("it has {} bytes, but the limit is {FILE_BYTES_MAX}", text.len())));
     }
 
+    let text = &with_quoted_long_numbers(text);
     let read = |duplicate_keys| {
         let options = serde_saphyr::options! {
             leading_zero_numbers_as_strings: true,
+            lowercase_radix_prefixes_only: true,
             strict_booleans: true,
             duplicate_keys: duplicate_keys,
             budget: serde_saphyr::budget! { max_depth: DEPTH_MAX, max_nodes: NODES_MAX },
@@ -124,6 +129,29 @@ pub(super) fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Value, Com
         warnings.push("everything after `---` is ignored: pass each document as a separate file with -c".to_owned());
     }
     Ok(first)
+}
+
+/// Puts quotes around the integers that are too large for the tree, such as keys and IDs, so that they keep all digits.
+fn with_quoted_long_numbers(text: &str) -> String {
+    let is_too_large = |value: &str| {
+        value.len() > SHORT_NUMBER_CHARS
+            && value.starts_with(|first: char| first.is_ascii_digit() || first == '-' || first == '+')
+            && value.bytes().skip(1).all(|byte| byte.is_ascii_hexdigit() || b"xo_".contains(&byte))
+            && serde_saphyr::from_str::<Value>(value).is_err()
+    };
+
+    let mut quoted = String::new();
+    let mut copied = 0;
+    for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
+        if let Event::Scalar { value, style: ScalarStyle::Plain { .. }, .. } = event
+            && is_too_large(&value)
+            && let Some(bytes) = span.byte_range()
+        {
+            quoted.extend([&text[copied..bytes.start], "'", &value, "'"]);
+            copied = bytes.end;
+        }
+    }
+    quoted + &text[copied..]
 }
 
 /// A value and its path in the file.
