@@ -201,7 +201,7 @@ pub struct RolloutView {
     pub written_since: bool,
     /// The authority with which the verdict was written.
     pub authority: Authority,
-    /// The number of slots that are assigned or still run an outdated task.
+    /// The number of assigned slots.
     pub slots: u32,
     /// The number of slots that run the new revision and are stable.
     pub arrived: u32,

@@ -135,10 +135,11 @@ pub(crate) fn write(world: &mut World, service: u64, node: usize, roll: u64) {
 
     let write = world.ledger.tried + 1;
     let has_ports = !world.options.has(Fault::MixedVersions);
+    let is_released = world.nodes[home].core().is_none();
     let Some(core) = world.core(home) else { return };
     let known = Name::new(&name).expect("the name is valid");
     let current = core.intent().service_named(&known).cloned();
-    let is_revoked = core.intent().revoked_keys().any(|key| *key == Key::service(&known));
+    let is_revoked = is_released && core.intent().revoked_keys().any(|key| *key == Key::service(&known));
     let (mut command, wanted) = match current {
         None => {
             let mut spec = spec(core, &name, write, roll);

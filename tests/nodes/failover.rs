@@ -20,6 +20,7 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     node_with_a_stalled_disk_keeps_its_tasks,
     failover_delay_follows_the_heartbeat,
     tasks_without_room_still_count_as_running,
+    update_is_not_completed_while_tasks_without_room_are_outdated,
     node_without_a_link_takes_over_only_on_request,
     node_with_another_way_to_its_clients_takes_over,
     data_left_behind_is_still_reported_after_a_reboot,
@@ -74,6 +75,17 @@ fn failover_delay_follows_the_heartbeat(hosts: &mut Hosts) -> Result<()> {
     wait_for_output(first, "shoal failover delay 25h", &["between 15s and 24h", "status 1"])?;
     ensure!(first.ok("failover delay 0s")?.trim() == "0s");
     hosts.agree()
+}
+
+fn update_is_not_completed_while_tasks_without_room_are_outdated(hosts: &mut Hosts) -> Result<()> {
+    let first = &hosts.hosts[0];
+    let status = "shoal service inspect --format '{{.UpdateStatus.State}}: {{.UpdateStatus.Message}}' wide";
+    first.ok(&format!("service create --name wide --replicas 3 --replicas-max-per-node 1 {IDLE}"))?;
+    let id = first.ok("node inspect --format {{.ID}} self")?;
+
+    first.ok(&format!("service update --detach --update-monitor 1s --constraint-add node.id=={} wide", id.trim()))?;
+    wait_for_output(first, status, &["updating: update in progress: some tasks still run an earlier version"])?;
+    first.ok("service rm wide").map(drop)
 }
 
 fn tasks_without_room_still_count_as_running(hosts: &mut Hosts) -> Result<()> {

@@ -140,10 +140,8 @@ impl<'a> Goal<'a> {
 /// The progress of a service's slots towards a [`Goal`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// The assigned slots and their nodes. Pending slots are left out and do not delay the other slots.
+    /// The assigned slots and their nodes. Pending slots are left out and do not delay the rollout.
     pub slots: BTreeMap<u32, NodeId>,
-    /// The pending slots that still run an outdated task. Only confirmed reports are used.
-    pub stranded: BTreeSet<u32>,
     /// The slots whose new task is stable, so that the next slot may start. Only confirmed reports are used.
     pub arrived: BTreeSet<u32>,
     /// The slots whose new task has run for the whole monitor time. Only confirmed reports are used.
@@ -195,8 +193,7 @@ impl Progress {
         let skipped =
             slots.iter().filter(|(_, node)| cause(node) == Some(Cause::Host)).map(|(slot, _)| *slot).collect();
         let is_in_doubt = cluster.reports.iter().any(|(node, _)| cause(node) == Some(Cause::Unknown));
-        let stranded = outdated_slots(service, goal, cluster).filter(|slot| !slots.contains_key(slot)).collect();
-        Self { slots, stranded, arrived, proven, failed, failed_task, skipped, is_in_doubt }
+        Self { slots, arrived, proven, failed, failed_task, skipped, is_in_doubt }
     }
 
     /// Returns `true` if the failed slots exceed the allowed failure ratio.
@@ -204,27 +201,16 @@ impl Progress {
         exceeds_failure_ratio(service, config, self.failed.len(), || self.slots.len())
     }
 
-    /// Returns `true` if every assigned slot has passed its monitor time, has failed or is skipped, and no other slot
-    /// still runs an outdated task.
+    /// Returns `true` if every assigned slot has passed its monitor time, has failed or is skipped.
     ///
-    /// At least one slot must be assigned, unless the service has no replicas. If no slot is assigned, all eligible
+    /// At least one slot must have done so, unless the service has no replicas. If no slot is assigned, all eligible
     /// nodes may be on the other side of a partition, and nothing is known about the rollout.
     fn is_over(&self, service: &Service) -> bool {
         let has_no_replicas = service.spec.mode == Mode::Replicated && service.spec.replicas == 0;
         let has_ended =
             |slot: &u32| self.proven.contains(slot) || self.failed.contains(slot) || self.skipped.contains(slot);
-        let is_known = !self.is_in_doubt && (has_no_replicas || !self.slots.is_empty());
-        is_known && self.stranded.is_empty() && self.slots.keys().all(has_ended)
+        !self.is_in_doubt && (has_no_replicas || !self.slots.is_empty()) && self.slots.keys().all(has_ended)
     }
-}
-
-/// Returns the slots that run another revision than the target, except on hosts that cannot start the target.
-fn outdated_slots(service: &Service, goal: &Goal<'_>, cluster: StateRef<'_>) -> impl Iterator<Item = u32> {
-    let nodes = cluster.reports.iter().filter(move |(node, _)| !passes_over(service, goal, cluster, node));
-    let reports = nodes.filter_map(move |(node, _)| confirmed_report(cluster, node));
-    let tasks = reports.flat_map(|report| report.tasks_in(service.id, 0..=u32::MAX));
-    let outdated = tasks.filter(|task| task.state == TaskState::Running && task.revision != goal.target.revision);
-    outdated.map(|task| task.slot).filter(|slot| service.spec.has_slot(*slot))
 }
 
 /// Returns a node's report, if the node is up and the report has been confirmed since the node came up.

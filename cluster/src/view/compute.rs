@@ -152,7 +152,7 @@ fn rollout(cluster: StateRef<'_>, service: &Service) -> RolloutView {
             None => updated_since(cluster, service, stamp),
         }),
         authority: ruling.map_or(Authority::Full, |(ruling, _)| ruling.rank().0),
-        slots: count(progress.slots.len() + progress.stranded.len()),
+        slots: count(progress.slots.len()),
         arrived: count(progress.arrived.len()),
         failed: count(progress.failed.len()),
         canary: cluster.intent.canary(service),

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use crate::support::{World, spec};
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
-use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::{Command, Receipt, ServiceId, TaskId};
 
 const SETTLE: Duration = Duration::from_secs(60);
@@ -107,56 +106,4 @@ fn update_finishes_next_to_a_stranded_task() {
     world.run(2 * SETTLE);
     assert!(tasks(&world, id).is_disjoint(&before));
     assert_eq!(spread(&world, id), [0, 3, 3]);
-}
-
-/// Returns a cluster in which an update has found room for only three of four tasks.
-fn partly_updated() -> (World, ServiceId) {
-    let mut world = World::newest(3);
-    let web = create(&mut world, spec("web", 4));
-    let before = tasks(&world, web);
-
-    world.update(0, |spec| {
-        spec.reserved.nano_cpus = 3 * CPU / 2;
-        spec.task.force_update += 1;
-    });
-    world.run(10 * SETTLE);
-    assert_eq!(tasks(&world, web).intersection(&before).count(), 1);
-    (world, web)
-}
-
-#[test]
-fn update_waits_for_its_stranded_task() {
-    let (mut world, web) = partly_updated();
-    let rollout = &world.views(0).rollouts[&web];
-    assert_eq!((rollout.verdict, rollout.arrived, rollout.slots), (Verdict::Progressing, 3, 4));
-}
-
-#[test]
-fn update_completes_once_its_stranded_task_has_room() {
-    let (mut world, web) = partly_updated();
-    reserve(&mut world, web, CPU / 2);
-
-    let revision = world.only_service(0).revision;
-    assert_eq!(world.all_containers().map(|task| task.revision).collect::<Vec<_>>(), [revision; 4]);
-    assert_eq!(world.verdict(0), Verdict::Completed);
-}
-
-#[test]
-fn update_completes_once_its_stranded_task_has_gone() {
-    let (mut world, _) = partly_updated();
-    world.update(0, |spec| spec.replicas = 1);
-    world.run(SETTLE);
-    assert_eq!(world.verdict(0), Verdict::Completed);
-}
-
-#[test]
-fn update_completes_although_a_slot_without_a_task_is_pending() {
-    let mut world = World::newest(3);
-    let mut large = spec("web", 4);
-    large.reserved.nano_cpus = 3 * CPU / 2;
-    create(&mut world, large);
-
-    world.update(0, |spec| spec.task.force_update += 1);
-    world.run(SETTLE);
-    assert_eq!((world.verdict(0), world.all_containers().count()), (Verdict::Completed, 3));
 }

@@ -66,7 +66,6 @@ exceptions! {
     RolloutsNoManager: "rollouts: no manager can write the verdict",
     RolloutsNoSlots: "rollouts: no slot is assigned",
     RolloutsRelease: "rollouts: a bug in a released core stalls an update",
-    RolloutsStranded: "rollouts: a slot that no node can take still runs an outdated task",
     SchedulesAfterFault: "schedules: a wrong clock or a fault may hide a missed tick",
     SchedulesNoManager: "schedules: no manager is up to start a run",
     SchedulesNoSlots: "schedules: a successful run may have had no slots",

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_cluster::id::RolloutDirection;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::update::{UpdateConfig, UpdateOrder};
-use shoal_cluster::plan::rollout::{self, Goal, Progress, Watermark};
+use shoal_cluster::plan::rollout::{self, Goal, Progress};
 use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
@@ -51,7 +51,6 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         .rolling()
         .filter(has_slots)
         .filter(may_start)
-        .filter(|it| !Exception::RolloutsStranded.when(lacks_only_room(world, core, it)))
         .filter(|it| !Exception::RolloutsNoManager.when(lacks_only_a_manager(world, core, it)));
     match rolling.find(|service| !waits_for_room(world, core, service) && !is_stalled(core, service)) {
         Some(service) => {
@@ -64,19 +63,6 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
 /// Returns `true` if the reports decide a rollout, but no manager is up to write the verdict.
 fn lacks_only_a_manager(world: &World, core: &Cluster, service: &Service) -> bool {
     !has_manager(world, core) && rollout::ruling(service, core.intent().verdict(service), core.state()).is_some()
-}
-
-/// Returns `true` if a rollout has reached all assigned slots, and an unassigned slot still runs an outdated task.
-fn lacks_only_room(world: &World, core: &Cluster, service: &Service) -> bool {
-    let goal = Goal::of(service, core.intent().verdict(service));
-    let is_stranded = |order: &TaskOrder| {
-        order.service == service.id
-            && order.revision != goal.target.revision
-            && core.plan().assignments.get(&(service.id, order.slot)).is_none()
-    };
-
-    world.nodes.iter().filter(|node| node.is_up()).any(|node| node.containers.running().any(is_stranded))
-        && rollout::watermark(service, &goal, core.state()) == Watermark::All
 }
 
 /// Returns `true` if any node of a service [`waits_for_upgrade`].

@@ -92,6 +92,9 @@ pub fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
     let (state, message) = match (view.verdict, rollout.backward) {
         (Verdict::Progressing, false) => (DockerState::UPDATING, format!("update in progress: {of}{wait}")),
         (Verdict::Progressing, true) => (DockerState::ROLLBACK_STARTED, format!("manually requested rollback: {of}")),
+        (Verdict::Completed, false) if has_outdated_tasks(views, service) => {
+            (DockerState::UPDATING, "update in progress: some tasks still run an earlier version".to_owned())
+        }
         (Verdict::Completed, false) => (DockerState::COMPLETED, "update completed".to_owned()),
         (Verdict::Paused, false) => (DockerState::PAUSED, format!("update paused{task}")),
         (Verdict::RolledBack, _) => {
@@ -112,6 +115,14 @@ pub fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
         completed_at: view.ruled_ms.filter(|_| completed).map(rfc3339),
         message: Some(message),
     })
+}
+
+/// Returns `true` if a slot keeps a task of an earlier revision. The verdict does not wait for slots without a node,
+/// but clients take a completed update for a success.
+fn has_outdated_tasks(views: &Views, service: &Service) -> bool {
+    let tasks = views.tasks_of(&service.id).iter().filter(|task| task.reachable).map(|task| &task.report);
+    let mut outdated = tasks.filter(|task| task.state == TaskState::Running && task.revision != service.revision);
+    outdated.any(|task| views.keeps_old_task(service, task.slot))
 }
 
 /// Says what an undecided canary is waiting for. If the current time is given, the text counts down.
@@ -206,6 +217,18 @@ mod tests {
             assert_eq!(state(&after(verdict, false)), Some(Some(told)));
             assert_eq!(state(&after(verdict, true)), later, "{verdict:?}");
         }
+    }
+
+    #[test]
+    fn update_is_not_completed_while_a_slot_without_a_node_runs_an_earlier_version() {
+        let mut views = after(Verdict::Completed, false);
+        let web = views.services[1].id;
+        views.assignments = views.assignments.iter().filter(|(slot, _)| *slot != (web, 2)).collect();
+        assert_eq!(state(&views), Some(Some(DockerState::COMPLETED)));
+
+        let is_second = |task: &&mut TaskView| task.report.service == web && task.report.slot == 2;
+        views.tasks.to_mut().iter_mut().find(is_second).unwrap().report.revision ^= 1;
+        assert_eq!(state(&views), Some(Some(DockerState::UPDATING)));
     }
 
     /// Without the paused state, the Docker CLI would wait forever for the failing slot.
