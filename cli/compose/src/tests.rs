@@ -152,7 +152,7 @@ fn long_numbers_keep_their_digits() {
         for start in ["", "\u{feff}"] {
             let text =
                 format!("{start}# Größe\nservices: {{ a: {{ image: a, environment: {{ A: &id {value}, B: *id }} }} }}");
-            let env = container(&service(&stack(&text).unwrap(), "a")).env.unwrap();
+            let env = container(&service(&stack(&text).unwrap(), "shop_a")).env.unwrap();
             assert_eq!(env, [format!("A={value}"), format!("B={value}")]);
         }
     }

@@ -131,7 +131,7 @@ pub(super) fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Value, Com
     Ok(first)
 }
 
-/// Puts quotes around the integers that are too large for the tree, such as keys and IDs, so that they keep all digits.
+/// Quotes the integers that are too large for the tree, such as keys and IDs, so that they keep all digits.
 fn with_quoted_long_numbers(text: &str) -> String {
     let is_too_large = |value: &str| {
         value.len() > SHORT_NUMBER_CHARS

@@ -239,8 +239,12 @@ fn parses_log_options_like_docker() {
 #[test]
 fn health_check_is_stored_under_its_released_path() {
     let check = json!({ "Test": ["CMD", "true"], "Interval": 1_500_000_001 });
+    let mut known = KnownObjects::default();
+    known.format = 17;
+
     for name in ["Healthcheck", "HealthCheck"] {
-        let spec = accepted(with(&format!("TaskTemplate/ContainerSpec/{name}"), check.clone())).unwrap();
+        let given = with(&format!("TaskTemplate/ContainerSpec/{name}"), check.clone());
+        let spec = accept(&known, shoal_api::lenient::read_model(given).unwrap()).unwrap();
         assert!(spec.verbatim.contains_key("/TaskTemplate/ContainerSpec/HealthCheck/Interval"), "{:?}", spec.verbatim);
         assert_eq!(json!(show(&spec))["TaskTemplate"]["ContainerSpec"]["Healthcheck"], check);
     }
