@@ -44,7 +44,8 @@ struct Machine {
     /// The requests that the machine had before, and until when it may act on them.
     earlier: Option<(Requests, u64)>,
     booted_us: u64,
-    /// Until when the machine is paused or restarts its daemon.
+    /// From when and until when the machine is paused or restarts its daemon.
+    silent_since_us: u64,
     silent_until_us: u64,
     /// Until when the machine may stop fenced tasks, and writers to a share.
     lacks_majority_until_us: u64,
@@ -96,6 +97,7 @@ impl Machines {
             version: Version::default(),
             booted_us: 0,
             earlier: None,
+            silent_since_us: 0,
             silent_until_us: 0,
             lacks_majority_until_us: 0,
             outnumbered_until_us: 0,
@@ -127,6 +129,11 @@ impl Machines {
 
     pub(super) fn is_silent(&self, node: usize, now_us: u64) -> bool {
         now_us < self.machines[node].silent_until_us
+    }
+
+    /// Returns `true` if a machine has booted after another machine last fell silent.
+    pub(super) fn has_booted_since_silence_of(&self, node: usize, other: usize) -> bool {
+        self.machines[node].booted_us >= self.machines[other].silent_since_us
     }
 
     pub(super) fn has_just_booted(&self, node: usize, now_us: u64) -> bool {
@@ -305,6 +312,7 @@ impl Machines {
     }
 
     pub(super) fn silence(&mut self, node: usize, now_us: u64, until_us: u64) {
+        self.machines[node].silent_since_us = now_us;
         // Overlapping pauses of two machines add up, and can last longer than the lease of a fenced task.
         let side = self.side(node);
         if side.len() == 2 && (side - Nodes::one(node)).iter().all(|other| self.is_silent(other, now_us)) {

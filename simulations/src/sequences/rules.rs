@@ -152,7 +152,9 @@ fn succeeds(model: &Model, successor: &Container, stopped: &Container) -> bool {
 pub(super) fn is_rival(model: &Model, created: &Container) -> bool {
     let staying = model.machines.side(created.node) - evacuated(model, model.machines.requests(created.node));
     model.working(created.service, staying).any(|other| {
-        let is_silent = model.machines.is_silent(other.node, model.now_us.saturating_sub(RETURN_US));
+        // A machine that boots cannot tell a short silence from a failure.
+        let is_silent = model.machines.is_silent(other.node, model.now_us.saturating_sub(RETURN_US))
+            && !model.machines.has_booted_since_silence_of(created.node, other.node);
         (other.slot, other.contents) == (created.slot, created.contents)
             && (is_silent || other.service == Service::Cache)
     })

@@ -64,6 +64,7 @@ fn fixed_sequences_break_no_rule() {
         (1, "three-managers deploy-typo stack-rollback+ partition:1"),
         (1, "three-managers power-cut:0,1+ remove-node:0 remove-node:1"),
         (1, "manager-and-worker canary scale-down+ drain:1"),
+        (1_799_400_336, "three-managers power-cut:0,1 pause:2+ boot:0,1"),
     ] {
         let replay = sequences::replay(&sequence(text), seed, false).expect("all steps apply");
         assert!(replay.failures.is_empty(), "{:#?}", replay.transcript);
