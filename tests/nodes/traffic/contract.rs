@@ -145,8 +145,12 @@ impl Evidence<'_> {
             return Err("the connections to a task that is gone end promptly");
         }
         if is_served && self.flow.case.traffic == Traffic::LongTcp {
+            // A connection that was relayed at first stays relayed, and the client has no reason to replace it.
+            let is_relayed = |attempt: &Attempt| {
+                self.is_relayed_to_new_task(attempt) && self.task_of(attempt).is_some_and(Task::is_running)
+            };
             let open = self.attempts.values().filter(|attempt| attempt.end.is_none());
-            let is_connected = open.filter(|attempt| is_good(attempt)).count() == STREAK;
+            let is_connected = open.filter(|attempt| is_good(attempt) || is_relayed(attempt)).count() == STREAK;
             return if is_connected { Ok(()) } else { Err(self.steady_state(is_served)) };
         }
 

@@ -19,6 +19,7 @@ const TESTS: &[(&str, fn())] = named_by_function![
     refusal_needs_a_gap_and_a_wait,
     only_a_killed_task_may_lose_requests,
     udp_flow_moves_only_from_a_stopped_task,
+    only_the_first_connections_to_a_task_may_be_relayed,
 ];
 
 pub(crate) fn trials() -> Vec<Trial> {
@@ -88,22 +89,15 @@ fn attempt(kind: Kind, started: u64, task: Option<&str>, end: Option<(u64, End)>
     }
 }
 
+fn task(id: &str, started: u64) -> Task {
+    let identity =
+        Identity { task: id.to_owned(), service: "web".to_owned(), slot: 1, node: FIRST, version: 1, target_port: 80 };
+    Task { identity, started: at(started), stopping: None, exited: None }
+}
+
 /// Counts the violations of an outside client. The event lasts from 10 s to 30 s, and the task `new` starts at 20 s.
 fn violations(event: &str, traffic: &str, attempts: &[Attempt]) -> usize {
     let case = matching(&format!("{event},{traffic},outside,ingress-port,ipv4-client,ipv4-server,one-replica"))[0];
-    let task = |id: &str, started| Task {
-        identity: Identity {
-            task: id.to_owned(),
-            service: "web".to_owned(),
-            slot: 1,
-            node: FIRST,
-            version: 1,
-            target_port: 80,
-        },
-        started: at(started),
-        stopping: None,
-        exited: None,
-    };
     let old = match event {
         "scale-up" => task("old", 0),
         "crash" => Task { exited: Some(at(12)), ..task("old", 0) },
@@ -151,4 +145,23 @@ fn udp_flow_moves_only_from_a_stopped_task() {
     assert_eq!(violations("update-start-first", "small-udp", &flow(8)), 1);
     assert_eq!(violations("update-stop-first", "small-udp", &flow(8)), 0);
     assert_eq!(violations("scale-up", "small-udp", &flow(0)), 1);
+}
+
+fn only_the_first_connections_to_a_task_may_be_relayed() {
+    let case = matching("drain,long-tcp,outside,ingress-port,ipv6-client,dual-stack-server,one-replica")[0];
+    let new = task("new", 20);
+    let is_steady = |opened| {
+        let open = [Kind::Busy, Kind::Idle, Kind::Waiting].map(|kind| attempt(kind, opened, Some("new"), None));
+        let evidence = Evidence {
+            flow: flows(case)[0],
+            attempts: &open.into_iter().enumerate().collect(),
+            tasks: vec![&new],
+            client_addresses: &BTreeSet::from([[0x2001, 0xdb8, 0, 0, 0, 0, 0, 1].into()]),
+            node_addresses: &BTreeSet::from([[192, 0, 2, 1].into()]),
+        };
+        evidence.check_steady(at(30), at(31)).is_ok()
+    };
+
+    assert!(is_steady(20));
+    assert!(!is_steady(23));
 }
