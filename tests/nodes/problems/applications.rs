@@ -275,6 +275,7 @@ const CASES: &[Case] = &[
         code: "route-failing",
         says: &["errors.shoal.test"],
         advice: Reveals { text: "error: no database", repair: "rm errors; visit_often; visit_often" },
+        resolution: Some("Open the site to check it"),
         ..DEFAULTS
     },
     Case {
@@ -284,6 +285,7 @@ const CASES: &[Case] = &[
         code: "route-failing",
         says: &["drops.shoal.test"],
         advice: Reveals { text: "dropped a request", repair: RESTART },
+        resolution: Some("Open the site to check it"),
         ..DEFAULTS
     },
     Case {

@@ -4,6 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use serde_json::Value;
 use shoal_api::problems::Problem;
 
 use super::fixture::Fixture;
@@ -25,6 +26,8 @@ pub(super) struct Case {
     /// The time within which the problem must appear, on a busy machine.
     pub(super) seconds: u64,
     pub(super) advice: Advice,
+    /// A part of the cause in the message that resolves the alert. Most such messages have no cause.
+    pub(super) resolution: Option<&'static str>,
     /// A script that must succeed after the problem has ended.
     pub(super) finally: &'static str,
 }
@@ -49,6 +52,7 @@ pub(super) const DEFAULTS: Case = Case {
     says: &[],
     seconds: 45,
     advice: Advice::Fixes,
+    resolution: None,
     finally: "",
 };
 
@@ -65,7 +69,7 @@ impl Case {
 
         self.follow_advice(fixture, &problem.command)?;
         self.wait_until_gone(fixture).with_context(|| format!("after `{}`", problem.command))?;
-        poll(TIMEOUT, || self.check_last_alert(fixture, "resolved"))?;
+        poll(TIMEOUT, || self.check_resolution(fixture))?;
         self.script(fixture, self.finally)?;
 
         println!("     {:<16} {:<22} after {seconds:>3} s: {}", self.name, self.code, problem.command);
@@ -106,7 +110,7 @@ impl Case {
 
     /// Checks the alerts, the dashboard, `status`, `doctor` and the metrics, on different nodes.
     fn check_all_lists(&self, fixture: &Fixture) -> Result<()> {
-        self.check_last_alert(fixture, "firing")?;
+        self.last_alert(fixture, "firing")?;
         let summary = self.expected(fixture)?.summary;
         ensure!(fixture.overview()?.contains(&summary), "the dashboard does not show {summary:?}");
 
@@ -124,9 +128,18 @@ impl Case {
         Ok(())
     }
 
-    fn check_last_alert(&self, fixture: &Fixture, status: &str) -> Result<()> {
+    /// Returns the last message about the problem, which must have this status.
+    fn last_alert(&self, fixture: &Fixture, status: &str) -> Result<Value> {
         let messages = fixture.receiver.messages(&format!("{} {}", self.code, self.subject()));
-        ensure!(messages.last().is_some_and(|last| last["status"] == status), "no {status} alert in {messages:#?}");
+        let last = messages.last().filter(|last| last["status"] == status);
+        last.cloned().with_context(|| format!("no {status} alert in {messages:#?}"))
+    }
+
+    fn check_resolution(&self, fixture: &Fixture) -> Result<()> {
+        let message = self.last_alert(fixture, "resolved")?;
+        let cause = message["cause"].as_str().context("the message has no field for the cause")?;
+        let is_expected = self.resolution.map_or(cause.is_empty(), |part| cause.contains(part));
+        ensure!(is_expected, "unexpected cause in {message:#}");
         Ok(())
     }
 
