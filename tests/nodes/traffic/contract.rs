@@ -137,7 +137,9 @@ impl Evidence<'_> {
     pub(crate) fn check_steady(&self, since: Time, now: Time) -> Result<(), &'static str> {
         let is_served = !self.flow.is_lookup() && self.eligible().any(Task::is_running);
         let is_good = |attempt: &Attempt| {
-            attempt.answer.as_ref().is_some_and(|(_, answer)| self.check_answer(answer).is_ok())
+            // A connection that was relayed at first stays relayed, and the client has no reason to replace it.
+            let stays_relayed = self.flow.case.traffic == Traffic::LongTcp && self.is_relayed_to_new_task(attempt);
+            attempt.answer.as_ref().is_some_and(|(_, answer)| self.check_answer(answer, stays_relayed).is_ok())
                 && self.task_of(attempt).is_some_and(Task::is_running)
         };
 
@@ -145,12 +147,8 @@ impl Evidence<'_> {
             return Err("the connections to a task that is gone end promptly");
         }
         if is_served && self.flow.case.traffic == Traffic::LongTcp {
-            // A connection that was relayed at first stays relayed, and the client has no reason to replace it.
-            let is_relayed = |attempt: &Attempt| {
-                self.is_relayed_to_new_task(attempt) && self.task_of(attempt).is_some_and(Task::is_running)
-            };
             let open = self.attempts.values().filter(|attempt| attempt.end.is_none());
-            let is_connected = open.filter(|attempt| is_good(attempt) || is_relayed(attempt)).count() == STREAK;
+            let is_connected = open.filter(|attempt| is_good(attempt)).count() == STREAK;
             return if is_connected { Ok(()) } else { Err(self.steady_state(is_served)) };
         }
 
@@ -177,7 +175,7 @@ impl Evidence<'_> {
         // The last attempt has had no time to succeed.
         let recent = || self.attempts.values().rev().skip(1).take(STREAK);
         let is_bad =
-            |attempt: &&Attempt| attempt.answer.as_ref().is_none_or(|(_, one)| self.check_answer(one).is_err());
+            |attempt: &&Attempt| attempt.answer.as_ref().is_none_or(|(_, one)| self.check_answer(one, false).is_err());
         self.hanging().or_else(|| recent().find(is_bad)).or_else(|| self.attempts.values().next_back())
     }
 
@@ -199,7 +197,7 @@ impl Evidence<'_> {
         for attempt in self.attempts.values() {
             let is_before = attempt.end.as_ref().is_some_and(|(ended, _)| *ended < timeline.event);
             let is_warm_up = attempt.started < timeline.steady && (attempt.answer.is_none() || is_before);
-            if is_warm_up || self.is_relayed_to_new_task(attempt) || (self.loses_entry() && !is_before) {
+            if is_warm_up || (self.loses_entry() && !is_before) {
                 continue;
             }
 
@@ -252,12 +250,12 @@ impl Evidence<'_> {
         answers.filter(|(_, answer)| is_new(answer)).map(|(time, _)| *time).min()
     }
 
-    fn check_answer(&self, answer: &Answer) -> Result<(), &'static str> {
+    fn check_answer(&self, answer: &Answer, is_relayed: bool) -> Result<(), &'static str> {
         let task = self.task(answer).ok_or("only the tasks behind this port or name respond")?;
         let port = if self.flow.case.target.is_name() { FIXED_PORT } else { task.identity.target_port };
         require(answer.port == port, "each task is reached at the target port of its own version")?;
 
-        if sees_client(self.flow.case) {
+        if sees_client(self.flow.case) && !is_relayed {
             require(self.client_addresses.contains(&answer.client.ip()), "the task sees the client's address")
         } else {
             require(self.node_addresses.contains(&answer.client.ip()), "the task sees an address of a node")
@@ -265,7 +263,7 @@ impl Evidence<'_> {
     }
 
     fn check_answered(&self, attempt: &Attempt, answer: &Answer, has_gap: bool) -> Result<(), &'static str> {
-        self.check_answer(answer)?;
+        self.check_answer(answer, self.is_relayed_to_new_task(attempt))?;
         if self.flow.case.traffic.is_udp() && answer.is_stopping && !has_gap && !self.was_client_late(attempt) {
             return Err("a UDP flow moves to another task before its task receives SIGTERM");
         }

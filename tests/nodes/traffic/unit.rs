@@ -150,18 +150,22 @@ fn udp_flow_moves_only_from_a_stopped_task() {
 fn only_the_first_connections_to_a_task_may_be_relayed() {
     let case = matching("drain,long-tcp,outside,ingress-port,ipv6-client,dual-stack-server,one-replica")[0];
     let new = task("new", 20);
-    let is_steady = |opened| {
-        let open = [Kind::Busy, Kind::Idle, Kind::Waiting].map(|kind| attempt(kind, opened, Some("new"), None));
+    let judge = |opened, end: Option<(u64, End)>| {
+        let kinds = [Kind::Busy, Kind::Idle, Kind::Waiting];
+        let connections = kinds.map(|kind| attempt(kind, opened, Some("new"), end.clone()));
         let evidence = Evidence {
             flow: flows(case)[0],
-            attempts: &open.into_iter().enumerate().collect(),
+            attempts: &connections.into_iter().enumerate().collect(),
             tasks: vec![&new],
             client_addresses: &BTreeSet::from([[0x2001, 0xdb8, 0, 0, 0, 0, 0, 1].into()]),
             node_addresses: &BTreeSet::from([[192, 0, 2, 1].into()]),
         };
-        evidence.check_steady(at(30), at(31)).is_ok()
+        let timeline = Timeline { steady: at(5), event: at(10), recovered: at(30) };
+        (evidence.check_steady(at(30), at(31)).is_ok(), evidence.violations(timeline).len())
     };
 
-    assert!(is_steady(20));
-    assert!(!is_steady(23));
+    assert!(judge(20, None).0);
+    assert!(!judge(23, None).0);
+    assert_eq!(judge(20, Some((40, End::Completed))).1, 0);
+    assert_eq!(judge(20, Some((40, End::Failed(String::new())))).1, 3, "a relayed connection must not be reset");
 }
