@@ -80,11 +80,23 @@ fn failover_delay_follows_the_heartbeat(hosts: &mut Hosts) -> Result<()> {
 fn update_is_not_completed_while_tasks_without_room_are_outdated(hosts: &mut Hosts) -> Result<()> {
     let first = &hosts.hosts[0];
     let status = "shoal service inspect --format '{{.UpdateStatus.State}}: {{.UpdateStatus.Message}}' wide";
-    first.ok(&format!("service create --name wide --replicas 3 --replicas-max-per-node 1 {IDLE}"))?;
-    let id = first.ok("node inspect --format {{.ID}} self")?;
+    let updating = "updating: update in progress: some tasks still run an earlier version";
+    let options = "--replicas 3 --replicas-max-per-node 1 --update-order start-first --env NODE={{.Node.Hostname}}";
+    first.ok(&format!("service create --name wide {options} {IDLE}"))?;
+    first.ok("node update --label-add room=yes node1")?;
 
-    first.ok(&format!("service update --detach --update-monitor 1s --constraint-add node.id=={} wide", id.trim()))?;
-    wait_for_output(first, status, &["updating: update in progress: some tasks still run an earlier version"])?;
+    // The new version is healthy only on the first node.
+    let health = "--health-cmd '[ $NODE = node1 ]' --health-interval 500ms --health-retries 1";
+    let update = format!("shoal service update --detach {health} --constraint-add node.labels.room==yes wide");
+    wait_for_output(first, &update, &["status 0"])?;
+    wait_for_output(first, status, &[updating])?;
+
+    for node in ["node2", "node3"] {
+        first.ok(&format!("node update --label-add room=yes {node}"))?;
+    }
+    wait_for_output(first, "shoal service ps --no-trunc wide", &["unhealthy"])?;
+    let printed = shell(first, status)?;
+    ensure!(printed.contains(updating), "{printed}");
     first.ok("service rm wide").map(drop)
 }
 

@@ -7,8 +7,9 @@ use shoal_api::canary::rates;
 use shoal_api::timestamp::rfc3339;
 use shoal_cluster::intent::model::canary::{Canary, Phase, Policy};
 use shoal_cluster::intent::model::service::{Mode, Service, ServiceSpec};
-use shoal_cluster::intent::model::update::{Authority, Verdict};
-use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::intent::model::update::{Authority, FailureAction, Verdict};
+use shoal_cluster::plan::rollout::Goal;
+use shoal_cluster::reports::task::{End, TaskReport, TaskState};
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{ServiceId, Views};
 
@@ -95,6 +96,10 @@ pub fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
         (Verdict::Completed, false) if has_outdated_tasks(views, service) => {
             (DockerState::UPDATING, "update in progress: some tasks still run an earlier version".to_owned())
         }
+        (Verdict::Completed, true) if has_outdated_tasks(views, service) => (
+            DockerState::ROLLBACK_STARTED,
+            "manually requested rollback: some tasks still run another version".to_owned(),
+        ),
         (Verdict::Completed, false) => (DockerState::COMPLETED, "update completed".to_owned()),
         (Verdict::Paused, false) => (DockerState::PAUSED, format!("update paused{task}")),
         (Verdict::RolledBack, _) => {
@@ -117,12 +122,26 @@ pub fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
     })
 }
 
-/// Returns `true` if a slot keeps a task of an earlier revision. The verdict does not wait for slots without a node,
-/// but clients take a completed update for a success.
+/// Returns `true` if a replica has yet to replace its running task. The verdict does not wait for slots that have no
+/// node, or get one later, but clients take a completed update for a success.
 fn has_outdated_tasks(views: &Views, service: &Service) -> bool {
-    let tasks = views.tasks_of(&service.id).iter().filter(|task| task.reachable).map(|task| &task.report);
-    let mut outdated = tasks.filter(|task| task.state == TaskState::Running && task.revision != service.revision);
-    outdated.any(|task| views.keeps_old_task(service, task.slot))
+    if service.spec.mode != Mode::Replicated {
+        return false;
+    }
+
+    let tasks = || views.tasks_of(&service.id).iter().filter(|task| task.reachable).map(|task| &task.report);
+    let is_current = |task: &&TaskReport| task.revision == service.revision;
+
+    // A rollout may also complete by design while slots keep their old tasks: if its settings tolerate failures, or if
+    // a host cannot start the target. Clients must not wait for these slots.
+    let config = Goal::of(service, Verdict::Completed).config;
+    let tolerates_failures = config.failure_action == FailureAction::Continue || config.failure_ratio_max_ppm > 0;
+    let never_started = tasks().filter(is_current).filter(|task| task.end() == Some(End::NeverStarted));
+    let cannot_start: BTreeSet<u32> = never_started.map(|task| task.slot).collect();
+
+    let outdated = tasks().filter(|task| task.state == TaskState::Running && !is_current(task));
+    let mut slots = outdated.map(|task| task.slot).filter(|slot| service.spec.has_slot(*slot));
+    slots.any(|slot| views.keeps_old_task(service, slot) || !(tolerates_failures || cannot_start.contains(&slot)))
 }
 
 /// Says what an undecided canary is waiting for. If the current time is given, the text counts down.
@@ -219,16 +238,49 @@ mod tests {
         }
     }
 
-    #[test]
-    fn update_is_not_completed_while_a_slot_without_a_node_runs_an_earlier_version() {
-        let mut views = after(Verdict::Completed, false);
+    fn first_task(views: &mut Views, state: TaskState) -> &mut TaskReport {
         let web = views.services[1].id;
-        views.assignments = views.assignments.iter().filter(|(slot, _)| *slot != (web, 2)).collect();
-        assert_eq!(state(&views), Some(Some(DockerState::COMPLETED)));
+        let mut tasks = views.tasks.to_mut().iter_mut().map(|task| &mut task.report);
+        tasks.find(|task| (task.service, task.slot, task.state) == (web, 1, state)).unwrap()
+    }
 
-        let is_second = |task: &&mut TaskView| task.report.service == web && task.report.slot == 2;
-        views.tasks.to_mut().iter_mut().find(is_second).unwrap().report.revision ^= 1;
+    /// Returns views after a completed rollout, in which slot 1 runs an outdated task next to an unhealthy successor.
+    fn with_outdated_task() -> Views {
+        let mut views = after(Verdict::Completed, false);
+        let revision = views.services[1].revision;
+        views.assignments = [((views.services[1].id, 1), testing::cluster::node(1))].into_iter().collect();
+        first_task(&mut views, TaskState::Running).revision = revision ^ 1;
+
+        let successor = first_task(&mut views, TaskState::Failed);
+        successor.revision = revision;
+        successor.reported_end = Some(End::Unhealthy);
+        views
+    }
+
+    #[test]
+    fn rollout_is_not_completed_while_a_slot_runs_another_version() {
+        let mut views = with_outdated_task();
         assert_eq!(state(&views), Some(Some(DockerState::UPDATING)));
+
+        views.services[1].rollout.as_mut().unwrap().backward = true;
+        assert_eq!(state(&views), Some(Some(DockerState::ROLLBACK_STARTED)));
+    }
+
+    #[test]
+    fn update_completes_despite_a_tolerated_failure_or_a_faulty_host_unless_the_slot_has_no_node() {
+        let excuses: [fn(&mut Views); 3] = [
+            |views| views.services[1].spec.update.failure_action = FailureAction::Continue,
+            |views| views.services[1].spec.update.failure_ratio_max_ppm = 500_000,
+            |views| first_task(views, TaskState::Failed).reported_end = Some(End::NeverStarted),
+        ];
+        for excuse in excuses {
+            let mut views = with_outdated_task();
+            excuse(&mut views);
+            assert_eq!(state(&views), Some(Some(DockerState::COMPLETED)));
+
+            views.assignments = Default::default();
+            assert_eq!(state(&views), Some(Some(DockerState::UPDATING)));
+        }
     }
 
     /// Without the paused state, the Docker CLI would wait forever for the failing slot.
