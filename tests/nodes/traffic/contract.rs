@@ -174,8 +174,10 @@ impl Evidence<'_> {
     pub(crate) fn telling_attempt(&self) -> Option<&Attempt> {
         // The last attempt has had no time to succeed.
         let recent = || self.attempts.values().rev().skip(1).take(STREAK);
-        let is_bad =
-            |attempt: &&Attempt| attempt.answer.as_ref().is_none_or(|(_, one)| self.check_answer(one, false).is_err());
+        let is_bad = |attempt: &&Attempt| {
+            let is_relayed = self.is_relayed_to_new_task(attempt);
+            attempt.answer.as_ref().is_none_or(|(_, answer)| self.check_answer(answer, is_relayed).is_err())
+        };
         self.hanging().or_else(|| recent().find(is_bad)).or_else(|| self.attempts.values().next_back())
     }
 
