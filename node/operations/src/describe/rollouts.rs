@@ -9,9 +9,9 @@ use shoal_cluster::intent::model::canary::{Canary, Phase, Policy};
 use shoal_cluster::intent::model::service::{Mode, Service, ServiceSpec};
 use shoal_cluster::intent::model::update::{Authority, FailureAction, Verdict};
 use shoal_cluster::plan::rollout::Goal;
-use shoal_cluster::reports::task::{End, TaskReport, TaskState};
+use shoal_cluster::reports::task::{End, TaskState};
 use shoal_cluster::view::TaskView;
-use shoal_cluster::{ServiceId, Views};
+use shoal_cluster::{NodeId, ServiceId, Views};
 
 use super::tasks::numbers;
 
@@ -129,19 +129,22 @@ fn has_outdated_tasks(views: &Views, service: &Service) -> bool {
         return false;
     }
 
-    let tasks = || views.tasks_of(&service.id).iter().filter(|task| task.reachable).map(|task| &task.report);
-    let is_current = |task: &&TaskReport| task.revision == service.revision;
+    let tasks = || views.tasks_of(&service.id).iter().filter(|task| task.reachable);
+    let is_current = |task: &&TaskView| task.report.revision == service.revision;
 
     // A rollout may also complete by design while slots keep their old tasks: if its settings tolerate failures, or if
     // a host cannot start the target. Clients must not wait for these slots.
     let config = Goal::of(service, Verdict::Completed).config;
     let tolerates_failures = config.failure_action == FailureAction::Continue || config.failure_ratio_max_ppm > 0;
-    let never_started = tasks().filter(is_current).filter(|task| task.end() == Some(End::NeverStarted));
-    let cannot_start: BTreeSet<u32> = never_started.map(|task| task.slot).collect();
+    let never_started = tasks().filter(is_current).filter(|task| task.report.end() == Some(End::NeverStarted));
+    let faulty_hosts: BTreeSet<NodeId> = never_started.map(|task| task.node).collect();
 
-    let outdated = tasks().filter(|task| task.state == TaskState::Running && !is_current(task));
-    let mut slots = outdated.map(|task| task.slot).filter(|slot| service.spec.has_slot(*slot));
-    slots.any(|slot| views.keeps_old_task(service, slot) || !(tolerates_failures || cannot_start.contains(&slot)))
+    let running = tasks().filter(|task| task.report.state == TaskState::Running);
+    let mut outdated = running.filter(|task| !is_current(task) && service.spec.has_slot(task.report.slot));
+    outdated.any(|task| {
+        let may_stay = tolerates_failures || faulty_hosts.contains(&task.node);
+        !may_stay || views.keeps_old_task(service, task.report.slot)
+    })
 }
 
 /// Says what an undecided canary is waiting for. If the current time is given, the text counts down.
@@ -195,6 +198,7 @@ pub fn canary_warning(spec: &ServiceSpec) -> Option<String> {
 mod tests {
     use shoal_cluster::id::RolloutId;
     use shoal_cluster::intent::model::update::Rollout;
+    use shoal_cluster::reports::task::TaskReport;
     use shoal_cluster::view::RolloutView;
     use shoal_engine::testing;
 
@@ -271,7 +275,12 @@ mod tests {
         let excuses: [fn(&mut Views); 3] = [
             |views| views.services[1].spec.update.failure_action = FailureAction::Continue,
             |views| views.services[1].spec.update.failure_ratio_max_ppm = 500_000,
-            |views| first_task(views, TaskState::Failed).reported_end = Some(End::NeverStarted),
+            |views| {
+                // A faulty host does not try its other slots.
+                let failed = first_task(views, TaskState::Failed);
+                failed.reported_end = Some(End::NeverStarted);
+                failed.slot = 3;
+            },
         ];
         for excuse in excuses {
             let mut views = with_outdated_task();
