@@ -22,7 +22,7 @@ use crate::support::suites::Suite;
 use crate::support::{PROGRAM, skip, text, tools, until};
 
 /// A line of `releases.txt`.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Listing {
     /// The release's name, which is a prefix of its commit.
     pub(crate) commit: &'static str,
@@ -39,8 +39,7 @@ impl Listing {
 
 /// A released version with its binary.
 struct Release {
-    commit: &'static str,
-    format: u64,
+    listing: Listing,
     binary: PathBuf,
 }
 
@@ -79,7 +78,6 @@ pub(crate) fn releases() -> Vec<Listing> {
 /// Returns a suite of mixed clusters for each release, and one suite for the stored data of all releases.
 pub(crate) fn suites() -> Vec<Suite> {
     let mut suites = Vec::new();
-    let mut stored = Vec::new();
     let mut recordings = Vec::new();
     let to_record = std::env::var(RECORD).unwrap_or_default();
 
@@ -96,15 +94,12 @@ pub(crate) fn suites() -> Vec<Suite> {
         }
         suites.push(Suite::new(&format!("upgrade/{commit}"), mixed));
 
-        let name = format!("{commit}::stored::stored_state_opens_completely");
-        stored.push(harness::trial(&name, move || stored::stored_state_opens_completely(listing)));
-
         if to_record == commit || to_record == "all" {
-            recordings.push(trial(listing, "record_archive", stored::record::record_archive));
+            recordings.extend(stored::recordings(listing));
         }
     }
 
-    suites.push(Suite::new("upgrade/stored", stored));
+    suites.push(Suite::new("upgrade/stored", stored::tests()));
     if !recordings.is_empty() {
         suites.push(Suite::new("upgrade/record", recordings));
     }
@@ -113,10 +108,8 @@ pub(crate) fn suites() -> Vec<Suite> {
 
 /// Wraps a test that runs the binary of a release. `scripts/test` installs the release that the name starts with.
 fn trial(listing: Listing, name: &str, test: Test) -> harness::Trial {
-    let Listing { commit, format } = listing;
-    harness::trial(&format!("{commit}::{name}"), move || {
-        test(&Release { commit, format, binary: released_binary(commit)? })
-    })
+    let commit = listing.commit;
+    harness::trial(&format!("{commit}::{name}"), move || test(&Release { listing, binary: released_binary(commit)? }))
 }
 
 pub(crate) fn released_binary(commit: &str) -> Result<PathBuf> {
@@ -386,7 +379,10 @@ fn old_release_rejects_newer_data(release: &Release) -> Result<()> {
     until("the format is raised", || {
         for host in &hosts.hosts {
             let upgrade = host.get("/shoal/status")?["upgrade"].clone();
-            ensure!(upgrade["in_force"] == upgrade["newest"] && upgrade["in_force"] != release.format, "{upgrade}");
+            ensure!(
+                upgrade["in_force"] == upgrade["newest"] && upgrade["in_force"] != release.listing.format,
+                "{upgrade}"
+            );
         }
         Ok(())
     })?;
@@ -399,12 +395,12 @@ fn old_release_rejects_newer_data(release: &Release) -> Result<()> {
     host.launch(&[])?;
     ensure!(!host.ended()?, "{}", host.log());
 
-    let expected = match release.format {
+    let expected = match release.listing.format {
         1 => "only a newer shoal knows",
         5 => "needs a shoal that reads format",
         _ => "this release supports only formats up to",
     };
-    ensure!(host.log().contains(expected), "release {}: {}", release.commit, host.log());
+    ensure!(host.log().contains(expected), "release {}: {}", release.listing.commit, host.log());
     ensure!(fs::read(&log)? == before, "the log has changed");
 
     host.program = PathBuf::from(PROGRAM);

@@ -1,126 +1,164 @@
 //! Checks that the current binary opens everything that a released binary stored.
 //!
-//! `stored/COMMIT.tar.xz` has the data directories of three nodes of the release, and the values that the checks
-//! compare with. [`record`] creates the archives. They get older, so no check may depend on today's date.
+//! | Archive in `stored/` | Contents |
+//! |---|---|
+//! | `COMMIT.tar.xz` | Three nodes with every kind of data that the release can store |
+//! | `COMMIT-manager.tar.xz` | A locked manager, and its archive from `node backup` |
+//! | `6aa01f4c-held.tar.xz` | Three nodes that were upgraded from 0.3.0 to 0.5.0, and are held at format 16 |
+//! | `9c62f4a-returned.tar.xz` | Three nodes in format 1, one of which was removed and has returned |
+//!
+//! The suite `upgrade/record` creates the archives: see [`record`]. They get older, so no check may depend on today's
+//! date.
 
-pub(super) mod record;
+mod archive;
+mod backups;
+mod manager;
+mod objects;
+mod record;
+mod returned;
+mod revisions;
 
-use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::json;
-use shoal_api::backups::{BackupList, ShownSnapshot};
 
+use self::archive::Archive;
+use self::revisions::Revisions;
+use super::{Listing, releases, trial};
+use crate::support::harness::{self, Trial};
 use crate::support::hosts::{Host, Hosts};
-use crate::support::{PROGRAM, skip, text, until};
-use crate::upgrade::Listing;
+use crate::support::{PROGRAM, until};
 
-/// The folder of the archives. Cargo runs these tests in `cli/`.
-const FOLDER: &str = "../tests/nodes/upgrade/stored";
-/// The options of `tar` that keep owners, and the attributes of overlayfs.
-const TAR_OPTIONS: [&str; 4] = ["--xz", "--numeric-owner", "--xattrs", "--xattrs-include=*"];
-const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 /// The options and the command of a task that only waits.
 const IDLE: &str = "--stop-signal KILL --update-monitor 100ms page:1 idle";
+/// The release that has created the held cluster.
+const HELD_FROM: Listing = Listing { commit: "f19d1018", format: 16 };
+/// The release that the held cluster runs. It is the last release that can run with the rules of an older format.
+pub(super) const HELD_BY: Listing = Listing { commit: "6aa01f4c", format: 18 };
+/// The format of the archive in which only the first node was left, after `failover now`.
+const FAILOVER_FORMAT: u64 = 17;
 
-/// Starts the current binary on the data directories of a release. All of them have moved since the release wrote
-/// them, so the absolute paths in them are wrong.
-pub(super) fn stored_state_opens_completely(release: Listing) -> Result<()> {
-    if !cfg!(target_arch = "x86_64") {
-        return skip("the recorded image is for x86_64");
-    }
+/// Returns the tests of all archives.
+pub(super) fn tests() -> Vec<Trial> {
+    let mut trials = Vec::new();
+    let mut add = |archive: Archive, name: &str, test: fn(&Archive) -> Result<()>| {
+        trials.push(harness::trial(&format!("{}::stored::{name}", archive.name), move || test(&archive)));
+    };
 
-    // Cgroups are named after node IDs, which are the same in every run on this machine.
-    let lock = File::create(format!("/run/lock/shoal-stored-{}", release.commit))?;
-    lock.lock()?;
-
-    let mut hosts = Hosts::create(Path::new(PROGRAM))?;
-    run(tar(&hosts).arg("--extract").arg("--file").arg(archive(release.commit)))?;
-    let directory = hosts.path("");
-    start(&mut hosts.hosts[0], &directory, release)?;
-    if release.format >= 17 {
-        check_failover(&hosts.hosts[0]).context("failover now")?;
+    for release in releases() {
+        add(cluster(release), "stored_state_opens_completely", stored_state_opens_completely);
+        if release.format >= manager::AUTOLOCK_FORMAT {
+            add(manager::archive(release), "locked_manager_opens", manager::locked_manager_opens);
+        }
+        if release.format >= manager::BACKUP_FORMAT {
+            add(manager::archive(release), "node_backup_restores", manager::node_backup_restores);
+        }
     }
-    for host in &mut hosts.hosts[1..] {
-        start(host, &directory, release)?;
-    }
-
-    wait_for_services(&hosts)?;
-    let job_tasks = fs::read_to_string(hosts.path("job-tasks"))?;
-    for task in hosts.hosts[0].ok("service ps --quiet once")?.lines() {
-        ensure!(job_tasks.contains(task), "a completed job ran again, as task {task}");
-    }
-    check_format_1_objects(&hosts)?;
-    if release.format >= 5 {
-        check_format_5_objects(&hosts)?;
-    }
-    if release.format >= 15 {
-        check_format_15_objects(&hosts)?;
-    }
-    if release.format >= 16 {
-        check_format_16_objects(&hosts)?;
-    }
-    if release.format >= 17 {
-        check_format_17_objects(&hosts)?;
-    }
-    check_history(&hosts)?;
-    check_contents_are_kept(&hosts)
+    add(held(), "stored_state_opens_completely", stored_state_opens_completely);
+    add(returned::archive(), "returned_node_stays_a_member", returned::returned_node_stays_a_member);
+    trials
 }
 
-fn start(host: &mut Host, directory: &Path, release: Listing) -> Result<()> {
-    let mut command = up_command(host, directory);
-    // By default, a node deletes the recorded logs 14 days after the recording.
-    command.env("SHOAL_LOG_MAX_AGE", "36500d");
-    // Tasks must not move to a node that has started later while a check reads their files.
-    command.env("SHOAL_REBALANCE_DELAY", "1h");
-    if release.format == 1 {
-        set_clock_to_recording(&mut command, directory)?;
+/// Returns the trials that record the archives of a release.
+pub(super) fn recordings(release: Listing) -> Vec<Trial> {
+    let mut trials = vec![trial(release, "record_cluster", record::record_cluster)];
+    if release.format >= manager::AUTOLOCK_FORMAT {
+        trials.push(trial(release, "record_manager", manager::record));
     }
-    host.launch_command(command)
-}
-
-fn archive(commit: &str) -> PathBuf {
-    Path::new(FOLDER).join(format!("{commit}.tar.xz"))
-}
-
-/// Returns a `tar` command for the directory of the hosts.
-fn tar(hosts: &Hosts) -> Command {
-    let mut command = Command::new("tar");
-    command.args(TAR_OPTIONS).arg("--directory").arg(hosts.path(""));
-    command
-}
-
-fn run(command: &mut Command) -> Result<()> {
-    let output = command.output().with_context(|| format!("{command:?}"))?;
-    ensure!(output.status.success(), "{command:?}: {}", text(&output));
-    Ok(())
-}
-
-/// Returns the command that runs a node in the directory with the backup repositories. The stored backup target
-/// refers to them through the working directory, so it is valid wherever the archive is unpacked.
-fn up_command(host: &Host, directory: &Path) -> Command {
-    let mut command = host.up_command(&[]);
-    command.current_dir(directory).env("SHOAL_CDI_SPEC_DIR", host.node.directory.join("cdi"));
-    command
-}
-
-/// Starts the node's clock an hour after the recording. In format 1, nodes reject each other once their certificates
-/// have expired, which takes ten years. Later formats accept the expired certificates of members.
-fn set_clock_to_recording(command: &mut Command, directory: &Path) -> Result<()> {
-    if !Path::new(FAKETIME).exists() {
-        return skip("libfaketime is not installed, so no process can have another clock");
+    if release == HELD_BY {
+        trials.push(trial(release, "record_held_cluster", record::record_held_cluster));
     }
-
-    let recorded = fs::metadata(directory.join("job-tasks"))?.mtime();
-    command.env("LD_PRELOAD", FAKETIME).env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
-    command.env("FAKETIME_FMT", "%s").env("FAKETIME", format!("@{}", recorded + 3600));
-    Ok(())
+    if release == returned::RELEASE {
+        trials.push(trial(release, "record_returned_node", returned::record));
+    }
+    trials
 }
 
-fn wait_for_services(hosts: &Hosts) -> Result<()> {
+fn cluster(release: Listing) -> Archive {
+    Archive { name: release.commit.to_owned(), format: release.format, nodes: 3 }
+}
+
+pub(super) fn held() -> Archive {
+    Archive { name: format!("{}-held", HELD_BY.commit), format: HELD_FROM.format, nodes: 3 }
+}
+
+/// Starts the nodes one by one, so that one run covers a worker without a manager and a cluster with a missing node.
+fn stored_state_opens_completely(archive: &Archive) -> Result<()> {
+    let mut site = archive.unpack(Path::new(PROGRAM))?;
+    let revisions = Revisions::stored(&site.hosts)?;
+
+    // The third node is a worker, except in format 1, which cannot demote a manager.
+    site.launch(2)?;
+    check_worker_alone(&site.hosts.hosts[2]).context("the worker alone")?;
+
+    if archive.format == FAILOVER_FORMAT {
+        site.hosts.set_link(2, "down")?;
+        site.launch(0)?;
+        check_failover(&site.hosts.hosts[0]).context("failover now")?;
+        site.hosts.set_link(2, "up")?;
+    } else {
+        site.launch(0)?;
+    }
+    check_without_second_node(&site.hosts).context("one node missing")?;
+
+    site.launch(1)?;
+    let hosts = &site.hosts;
+    wait_for_services(hosts)?;
+    revisions.check_running_tasks(hosts)?;
+    objects::check(hosts, archive.format)?;
+    check_history(hosts)?;
+    revisions::check_empty_updates(hosts)?;
+    check_contents_are_kept(hosts)
+}
+
+fn check_worker_alone(worker: &Host) -> Result<()> {
+    until("the node lists its volume", || prints(worker, "volume ls", &["data"])).with_context(|| worker.log())?;
+    until("the node has settled", || {
+        let status = worker.get("/shoal/status")?;
+        ensure!(status["node"]["settled"] == true, "{status}");
+        Ok(())
+    })
+}
+
+/// The first node is alone. It takes over only if it has read that the other two nodes are off.
+fn check_failover(first: &Host) -> Result<()> {
+    until("the node takes over without a majority", || {
+        let states = first.ok("node ls --format {{.Status}}")?;
+        ensure!(states.matches("Down").count() == 2, "{states}");
+        let status = first.ok("status")?;
+        ensure!(!status.contains("no-majority"), "{status}");
+        Ok(())
+    })?;
+    until("the node runs all tasks of web", || prints(first, "service ls --filter name=web", &["5/5"]))
+}
+
+fn check_without_second_node(hosts: &Hosts) -> Result<()> {
+    let manager = &hosts.hosts[0];
+    until("the worker runs the database with its secret and its volume", || {
+        prints(manager, "exec db.1 cat /run/secrets/db-password /data/file", &["s3crets3cret"])
+    })?;
+    until("the manager runs a task with its config", || {
+        let own = manager.id()?;
+        let tasks = manager.node.running("app")?;
+        let task = tasks.iter().find(|task| task["NodeID"] == *own).context("no task of app runs")?;
+        prints(manager, &format!("exec app.{} cat /etc/web.conf", task["Slot"]), &["listen 80;"])
+    })
+}
+
+/// Waits until a manager has raised the stored format. Only the log shows this, because the API reports the format
+/// whose rules apply.
+pub(super) fn wait_for_raise(hosts: &Hosts) -> Result<()> {
+    until("a manager has raised the format", || {
+        let logs: String = hosts.hosts.iter().map(Host::log).collect();
+        ensure!(
+            (18..=shoal_cluster::wire::extension::FORMAT).any(|format| logs.contains(&format!(" format={format}"))),
+            "{logs}"
+        );
+        Ok(())
+    })
+}
+
+pub(super) fn wait_for_services(hosts: &Hosts) -> Result<()> {
     until("all services run", || {
         for host in &hosts.hosts[..2] {
             let listing = host.ok("service ls")?;
@@ -133,225 +171,6 @@ fn wait_for_services(hosts: &Hosts) -> Result<()> {
         Ok(())
     })?;
     hosts.agree()
-}
-
-fn check_format_1_objects(hosts: &Hosts) -> Result<()> {
-    let manager = &hosts.hosts[1];
-    let database_host = &hosts.hosts[2];
-
-    prints(manager, "service ls", &["(3/3 completed)"])?;
-
-    let app = ["\"A=b\"", "\"C=d\"", "\"x\": \"y\"", "web-conf", "node.hostname!=node3", "\"PublishedPort\": 8080"];
-    prints(manager, "service inspect app", &app)?;
-    prints(manager, "service inspect app", &["Healthcheck", "start-first"])?;
-    prints(manager, "exec app.1 cat /etc/web.conf", &["listen 80;"])?;
-
-    prints(manager, "service inspect db", &["\"database\"", "db-password", "\"Source\": \"data\""])?;
-    prints(manager, "service ps db", &["node3"])?;
-    prints(manager, "exec db.1 cat /run/secrets/db-password", &["s3cret"])?;
-    prints(manager, "exec db.1 cat /data/file", &["s3cret"])?;
-    prints(database_host, "volume ls", &["data", "here"])?;
-
-    prints(manager, "network ls", &["back"])?;
-    prints(manager, "node inspect node1", &["\"zone\": \"a\""])
-}
-
-fn check_format_5_objects(hosts: &Hosts) -> Result<()> {
-    let manager = &hosts.hosts[1];
-    hosts.settle("safe", 1)?;
-    prints(manager, "exec safe.1 cat /run/secrets/api-key", &["second"])?;
-    prints(manager, "network inspect vault", &["\"Internal\": true"])?;
-    prints(manager, "node inspect node3", &["\"Role\": \"worker\""])?;
-
-    let fingerprint = manager.get("/shoal/ca")?["fingerprint"].to_string();
-    ensure!(fingerprint == fs::read_to_string(hosts.path("fingerprint"))?, "the rotated CA was lost");
-    Ok(())
-}
-
-fn check_format_15_objects(hosts: &Hosts) -> Result<()> {
-    let manager = &hosts.hosts[1];
-    check_https(manager, "site.test", &hosts.path("site.crt"))?;
-
-    hosts.settle("slots", 2)?;
-    for task in ["slots.1", "slots.2"] {
-        prints(manager, &format!("exec {task} cat /data/file"), &[task])?;
-    }
-
-    // If a year has begun since the recording, the job first makes up for the missed run.
-    until("the job waits for its next run", || prints(manager, "service ls", &["yearly", "-01-01 00:00"]))?;
-    prints(manager, "alert ls", &["hook"])?;
-    prints(manager, "audit", &["alert", "slots"])?;
-    super::standalone::check(&hosts.hosts[0])
-}
-
-fn check_format_16_objects(hosts: &Hosts) -> Result<()> {
-    let manager = &hosts.hosts[1];
-    prints(manager, "failover delay", &["15s"])?;
-    prints(manager, "service logs talker", &["first-words"])?;
-
-    let root = hosts.path("internal.crt");
-    ensure!(manager.ok("cert ca export")? == fs::read_to_string(&root)?, "the internal CA has another root");
-    check_https(manager, "app.lan", &root)?;
-
-    check_access(hosts).context("access keys")?;
-    check_stack_history(manager).context("stack history")?;
-    check_canary(hosts).context("canary")?;
-    check_backups(hosts).context("backups")
-}
-
-fn check_format_17_objects(hosts: &Hosts) -> Result<()> {
-    wait_for_rollback(hosts).context("rolled-back update")?;
-    wait_for_gpu_tasks(hosts).context("GPU reservation")?;
-    check_verified_branch(hosts).context("backups")
-}
-
-/// The first node starts alone. It takes over only if it has read that the other two nodes are off.
-fn check_failover(first: &Host) -> Result<()> {
-    until("the node takes over without a majority", || {
-        let states = first.ok("node ls --format {{.Status}}")?;
-        ensure!(states.matches("Down").count() == 2, "{states}");
-        let status = first.ok("status")?;
-        ensure!(!status.contains("no-majority"), "{status}");
-        Ok(())
-    })?;
-    until("the node runs all tasks of web", || prints(first, "service ls --filter name=web", &["5/5"]))
-}
-
-/// The failed version of `guarded` has another label and another command.
-fn wait_for_rollback(hosts: &Hosts) -> Result<()> {
-    until("the update is rolled back", || {
-        let service = hosts.hosts[1].get("/services/guarded")?;
-        ensure!(service["UpdateStatus"]["State"] == "rollback_completed", "{service}");
-        ensure!(service["Spec"]["Labels"]["tier"] == "gold", "{service}");
-
-        let tasks = hosts.hosts[1].node.running("guarded")?;
-        ensure!(tasks.len() == 2, "{tasks:?}");
-        ensure!(tasks.iter().all(|task| task["Spec"]["ContainerSpec"]["Args"] == json!(["idle"])), "{tasks:?}");
-        Ok(())
-    })
-}
-
-/// The cluster has one GPU, and both tasks of `train` reserve a GPU.
-fn wait_for_gpu_tasks(hosts: &Hosts) -> Result<()> {
-    let manager = &hosts.hosts[1];
-    until("one task has the GPU, and the other task waits", || {
-        prints(manager, "service ps --no-trunc train", &["each task needs a GPU"])?;
-        let tasks = manager.node.running("train")?;
-        ensure!(tasks.len() == 1, "{tasks:?}");
-        prints(manager, &format!("exec train.{} cat /proc/1/environ", tasks[0]["Slot"]), &["GPU=first"])
-    })
-}
-
-/// Checks the stored verification, and that a new backup continues the branch of the release's backups.
-fn check_verified_branch(hosts: &Hosts) -> Result<()> {
-    let manager = &hosts.hosts[1];
-    let verified = verification(manager)?;
-    ensure!(verified == fs::read_to_string(hosts.path("verified"))?, "the verification has changed to {verified}");
-    prints(manager, "exec reader.1 cat /data/second", &["only in the last backup"])?;
-
-    let recorded = fs::read_to_string(hosts.path("branches"))?;
-    ensure!(branches(manager)? == recorded.lines().collect::<Vec<_>>(), "the backups have other branches");
-
-    manager.ok("backup run data")?;
-    let branches = branches(manager)?;
-    ensure!(branches.len() == recorded.lines().count() + 1, "{branches:?}");
-    ensure!(branches.iter().all(|branch| *branch == branches[0]), "the new backup has its own branch: {branches:?}");
-    manager.ok("backup verify data").map(drop)
-}
-
-/// Returns the time and the interval of the verification of the volume `data`.
-fn verification(manager: &Host) -> Result<String> {
-    let list: BackupList = serde_json::from_value(manager.get("/shoal/backups")?)?;
-    let schedule = list.schedules.iter().find(|schedule| schedule.volume.as_deref() == Some("data"));
-    let schedule = schedule.context("the volume has no schedule")?;
-    let verified_ms = schedule.verified_ms.context("no backup is verified")?;
-    let interval_ms = schedule.verify_ms.context("the schedule has no verification")?;
-    Ok(format!("at {verified_ms} ms, every {interval_ms} ms"))
-}
-
-/// Returns the branch of each backup of the volume `data`.
-fn branches(manager: &Host) -> Result<Vec<String>> {
-    let snapshots: Vec<ShownSnapshot> = serde_json::from_value(manager.get("/shoal/backups/snapshots?volume=data")?)?;
-    Ok(snapshots.into_iter().map(|snapshot| snapshot.branch).collect())
-}
-
-/// Waits until a site answers with a certificate that `root` has signed.
-fn check_https(host: &Host, name: &str, root: &Path) -> Result<()> {
-    let request = format!(
-        "curl --fail --noproxy '*' --max-time 5 --cacert '{}' --resolve {name}:443:{} https://{name}/",
-        root.display(),
-        host.node.address
-    );
-    until(&format!("{name} answers with its certificate"), || host.shell(&request).map(drop))
-}
-
-fn check_access(hosts: &Hosts) -> Result<()> {
-    let manager = &hosts.hosts[1];
-    let grants = manager.get("/shoal/access")?;
-    let deploy = grants.as_array().into_iter().flatten().find(|grant| grant["name"] == "ci");
-    let deploy = deploy.with_context(|| format!("the deploy key is missing: {grants}"))?;
-    ensure!(deploy["role"] == "deploy" && deploy["scope"]["stacks"] == json!(["blog"]), "{deploy}");
-
-    // sshd runs this command to get the keys that it accepts.
-    let key = fs::read_to_string(hosts.path("ci.pub"))?;
-    prints(manager, "system ssh-access keys", &[key.trim()])?;
-
-    let link = manager.ok("dashboard --as support --no-open")?;
-    let page = manager.shell(&format!("curl --fail --noproxy '*' --max-time 30 '{}'", link.trim()))?;
-    ensure!(page.contains("with read-only access"), "{page}");
-    Ok(())
-}
-
-fn check_stack_history(manager: &Host) -> Result<()> {
-    wait_for_blog(manager, "second page")?;
-    manager.ok("stack rollback --detach blog")?;
-    wait_for_blog(manager, "first page")
-}
-
-fn wait_for_blog(host: &Host, expected: &str) -> Result<()> {
-    let request = format!("curl --fail --silent --noproxy '*' --max-time 5 http://{}:8081/", host.node.address);
-    until(&format!("the blog serves its {expected}"), || {
-        let page = host.shell(&request)?;
-        ensure!(page == expected, "{page}");
-        Ok(())
-    })
-}
-
-fn check_canary(hosts: &Hosts) -> Result<()> {
-    let manager = &hosts.hosts[1];
-    wait_for_canary(manager)?;
-    manager.ok("service promote --detach canary")?;
-
-    until("both tasks have the new version", || {
-        let tasks = manager.node.running("canary")?;
-        let updated = tasks.iter().filter(|task| task["Spec"].to_string().contains("VERSION=2")).count();
-        ensure!(tasks.len() == 2 && updated == 2, "{tasks:?}");
-        Ok(())
-    })
-}
-
-fn wait_for_canary(manager: &Host) -> Result<()> {
-    until("the canary waits for its promotion", || {
-        let status = manager.get("/shoal/services/canary/canary")?;
-        ensure!(status["state"] == "holding" && status["new_tasks"] == 1 && status["old_tasks"] == 1, "{status}");
-        Ok(())
-    })
-}
-
-/// Restores the backups that the release wrote, with the target and the password that it stored.
-fn check_backups(hosts: &Hosts) -> Result<()> {
-    let manager = &hosts.hosts[1];
-    prints(manager, "backup ls", &["(cluster)", "data", "offsite"])?;
-
-    let snapshots = manager.ok("backup snapshots --quiet data")?;
-    ensure!(snapshots == fs::read_to_string(hosts.path("snapshots"))?, "the volume has other backups: {snapshots}");
-    manager.ok("backup restore --name restored data")?;
-    manager.ok(&format!("service create --name reader --mount source=restored,target=/data {IDLE}"))?;
-    prints(manager, "exec reader.1 cat /data/file", &["s3cret"])?;
-
-    ensure!(!manager.ok("config ls")?.contains("removed"), "a removed config is back without a restore");
-    manager.ok("backup restore --detach --cluster")?;
-    prints(manager, "config inspect --pretty removed", &["only in the backup"])
 }
 
 /// Rolls back to the versions that the release stored before the current ones.
@@ -371,6 +190,7 @@ fn check_history(hosts: &Hosts) -> Result<()> {
 fn check_contents_are_kept(hosts: &Hosts) -> Result<()> {
     let manager = &hosts.hosts[0];
     let read = "exec db.1 cat /run/secrets/db-password";
+    manager.ok("upgrade --finish")?;
     until("the secret has versions", || {
         ensure!(manager.get("/shoal/status")?["upgrade"]["in_force"] == shoal_cluster::wire::extension::FORMAT);
         prints(manager, "secret history db-password", &["current"])

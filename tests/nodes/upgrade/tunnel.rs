@@ -30,7 +30,7 @@ pub(crate) fn quic_only_node_works_with_every_release(release: &Release) -> Resu
     hosts.hosts[1].up(&["--quic-only"])?;
 
     until("the third node reports its tunnels", || {
-        let to_release = if CHANNEL_BY_DEFAULT.contains(&release.format) { "channel" } else { "quic" };
+        let to_release = if CHANNEL_BY_DEFAULT.contains(&release.listing.format) { "channel" } else { "quic" };
         ensure!(member(&hosts.hosts[2], &hosts.hosts[0])?["tunnel"] == to_release);
         ensure!(member(&hosts.hosts[2], &hosts.hosts[1])?["tunnel"] == "quic");
         Ok(())
@@ -77,7 +77,7 @@ pub(crate) fn quic_only_node_works_with_every_release(release: &Release) -> Resu
         })?;
     }
 
-    if release.format >= FIRST_RELAYING_FORMAT {
+    if release.listing.format >= FIRST_RELAYING_FORMAT {
         force_relay_by_release(&hosts)?;
         exchange_all()?;
     }
@@ -107,7 +107,8 @@ fn count_other_datagrams(hosts: &Hosts, release: &Release) -> Result<()> {
     // The first release asks its peers to randomise the second bit (RFC 9287). It also randomises that bit itself, on
     // its connection to the second node's first daemon.
     let first = &hosts.hosts[0].node.address;
-    let except = if release.format == 1 { format!("ip saddr != {first} ip daddr != {first}") } else { String::new() };
+    let except =
+        if release.listing.format == 1 { format!("ip saddr != {first} ip daddr != {first}") } else { String::new() };
     let count = "@th,64,2 0 counter name others";
 
     hosts.hosts[1].shell(&format!(

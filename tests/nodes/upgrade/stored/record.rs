@@ -1,6 +1,7 @@
 //! Fills a cluster of a release with every kind of data that the release can store, and saves it as an archive.
 //!
-//! Run `SHOAL_RECORD=COMMIT scripts/test --test upgrade/record`, or use `all` in place of the commit.
+//! `SHOAL_RECORD=COMMIT scripts/test --test upgrade/record` records the missing archives of a release. Use `all` in
+//! place of the commit for all releases.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -8,85 +9,94 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::{
-    FOLDER, IDLE, archive, branches, check_failover, prints, run, tar, up_command, verification, wait_for_blog,
-    wait_for_canary, wait_for_gpu_tasks, wait_for_rollback, wait_for_services,
+use super::archive::{FOLDER, Site, run};
+use super::backups::{branches, verification};
+use super::objects::{
+    check_https, check_loopback_port, wait_for_blog, wait_for_canary, wait_for_gpu_tasks, wait_for_pause,
+    wait_for_rollback,
 };
+use super::{FAILOVER_FORMAT, HELD_FROM, IDLE, check_failover, cluster, held, prints, wait_for_services};
 use crate::support::hosts::{Host, Hosts};
 use crate::support::{tools, until};
-use crate::upgrade::{Release, SMOOTH, standalone};
+use crate::upgrade::{Release, SMOOTH, released_binary, standalone};
 
 /// The image and the command of a container that serves a page.
 const SERVER: &str = "page:1 serve /data/seed";
-/// The files that only the recording needs.
-const LEFT_OUT: [&str; 8] =
-    ["image", "key", "bundle", "password", "blog.yml", "[123]/log", "[123]/input", "[123]/shoal.sock*"];
-/// The files in which a node stores the kernel's boot ID.
-const BOOT_IDS: [&str; 2] = ["data/images/layers.boot", "data/standalone/boot-id"];
 /// The public half of a test key. Nobody has the private half.
 const DEPLOY_KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKFYkkx6eoOOdo5olJXbFB2/sdLvJm6I4RNeYlmffxhX";
 
-pub(in crate::upgrade) fn record_archive(release: &Release) -> Result<()> {
-    let mut hosts = Hosts::create(&release.binary)?;
-    hosts.create_cluster()?;
-    if release.format >= 16 {
-        restart_next_to_repositories(&mut hosts)?;
-    }
+pub(super) fn record_cluster(release: &Release) -> Result<()> {
+    let format = release.listing.format;
+    let mut site = cluster(release.listing).begin_recording(&release.binary)?;
+    fill_cluster(&mut site, format)?;
 
-    create_format_1_objects(&hosts)?;
-    if release.format >= 5 {
-        create_format_5_objects(&hosts)?;
+    if format == FAILOVER_FORMAT {
+        fail_over_to_first_node(&mut site.hosts)?;
     }
-    if release.format >= 15 {
-        create_format_15_objects(&hosts)?;
-    }
-    if release.format >= 16 {
-        create_format_16_objects(&hosts)?;
-    }
-    if release.format >= 17 {
-        create_format_17_objects(&hosts)?;
-    }
-    wait_for_services(&hosts)?;
-    fs::write(hosts.path("job-tasks"), hosts.hosts[0].ok("service ps --quiet once")?)?;
-
-    if release.format >= 17 {
-        fail_over_to_first_node(&mut hosts)?;
-    }
-    for host in &mut hosts.hosts {
-        host.die();
-    }
-    save(&hosts, release.commit)
+    site.save()
 }
 
-fn restart_next_to_repositories(hosts: &mut Hosts) -> Result<()> {
-    let directory = hosts.path("");
-    for host in &mut hosts.hosts {
-        host.end()?;
-        host.launch_command(up_command(host, &directory))?;
+/// Upgrades the cluster of an earlier release to this release, with a hold.
+pub(super) fn record_held_cluster(release: &Release) -> Result<()> {
+    let mut site = held().begin_recording(&released_binary(HELD_FROM.commit)?)?;
+    fill_cluster(&mut site, HELD_FROM.format)?;
+
+    site.hosts.hosts[0].ok("upgrade --hold")?;
+    for index in 0..site.hosts.hosts.len() {
+        site.relaunch(index, &release.binary)?;
+        site.hosts.ready()?;
     }
-    hosts.ready()
+
+    // The later release must have written a service and its tasks in the earlier format.
+    let manager = &site.hosts.hosts[0];
+    manager.ok("service update --env-add UPGRADED=1 safe")?;
+    wait_for_services(&site.hosts)?;
+
+    let upgrade = &manager.get("/shoal/status")?["upgrade"];
+    ensure!(upgrade["in_force"] == HELD_FROM.format && upgrade["possible"] == release.listing.format, "{upgrade}");
+    site.save()
 }
 
-fn save(hosts: &Hosts, commit: &str) -> Result<()> {
-    // The nodes must detect a reboot on every machine, including the machine that has recorded them.
-    for host in &hosts.hosts {
-        for name in BOOT_IDS {
-            let path = host.node.directory.join(name);
-            if path.exists() {
-                fs::write(path, "an earlier boot\n")?;
-            }
+fn fill_cluster(site: &mut Site, format: u64) -> Result<()> {
+    site.hosts.create_cluster()?;
+    if format >= 16 {
+        // The backup targets need the working directory that the site gives to a daemon.
+        for index in 0..site.hosts.hosts.len() {
+            let program = site.hosts.hosts[index].program.clone();
+            site.relaunch(index, &program)?;
         }
+        site.hosts.ready()?;
     }
 
-    // The mounts of the killed tasks would not survive a reboot.
-    let mut command = tar(hosts);
-    command.args(["--create", "--one-file-system", "--sort=name", "--anchored"]);
-    for name in LEFT_OUT {
-        command.arg(format!("--exclude=./{name}"));
+    let hosts = &site.hosts;
+    create_format_1_objects(hosts)?;
+    if format >= 5 {
+        create_format_5_objects(hosts)?;
     }
-    run(command.arg("--file").arg(archive(commit)).arg("."))
+    if format >= 15 {
+        create_format_15_objects(hosts)?;
+    }
+    if format >= 16 {
+        create_format_16_objects(hosts)?;
+    }
+    if format >= 17 {
+        create_format_17_objects(hosts)?;
+    }
+    if format >= 18 {
+        create_format_18_objects(site)?;
+    }
+
+    wait_for_services(hosts)?;
+    Ok(fs::write(hosts.path("job-tasks"), hosts.hosts[0].ok("service ps --quiet once")?)?)
+}
+
+/// Loads the image `page:1` on the first node.
+pub(super) fn load_image(hosts: &Hosts) -> Result<()> {
+    let image = tools::archive_with(&hosts.path("image"), "page:1", &json!({}), &[], add_programs)?;
+    hosts.hosts[0].ok(&format!("image load {}", image.display()))?;
+    Ok(())
 }
 
 /// Builds `box.c` into the root directory of the image.
@@ -101,8 +111,7 @@ fn add_programs(root: &Path) -> Result<()> {
 
 fn create_format_1_objects(hosts: &Hosts) -> Result<()> {
     let manager = &hosts.hosts[0];
-    let image = tools::archive_with(&hosts.path("image"), "page:1", &json!({}), &[], add_programs)?;
-    manager.ok(&format!("image load {}", image.display()))?;
+    load_image(hosts)?;
     manager.run_with(&manager.program, "secret create db-password -", "s3cret")?;
     manager.run_with(&manager.program, "config create web-conf -", "listen 80;")?;
     manager.ok("network create back")?;
@@ -172,7 +181,7 @@ fn create_format_16_objects(hosts: &Hosts) -> Result<()> {
     manager.ok(&format!("service create --name intranet --label shoal.https=app.lan:80 {SERVER}"))?;
     let root = hosts.path("internal.crt");
     fs::write(&root, until("the internal CA has a root", || manager.ok("cert ca export"))?)?;
-    super::check_https(manager, "app.lan", &root)?;
+    check_https(manager, "app.lan", &root)?;
 
     create_archived_log(manager)?;
     deploy_blog(hosts, "first page")?;
@@ -206,12 +215,15 @@ fn deploy_blog(hosts: &Hosts, page: &str) -> Result<()> {
         },
         "configs": { "page": { "content": page } },
     });
-    let file = hosts.path("blog.yml");
-    fs::write(&file, stack.to_string())?;
+    deploy(hosts, "blog", &stack)?;
+    wait_for_blog(&hosts.hosts[0], page)
+}
 
-    let manager = &hosts.hosts[0];
-    manager.ok(&format!("stack deploy --compose-file {} blog", file.display()))?;
-    wait_for_blog(manager, page)
+fn deploy(hosts: &Hosts, name: &str, stack: &Value) -> Result<()> {
+    let file = hosts.path("stack.yml");
+    fs::write(&file, stack.to_string())?;
+    hosts.hosts[0].ok(&format!("stack deploy --compose-file {} {name}", file.display()))?;
+    Ok(())
 }
 
 fn create_backups(hosts: &Hosts) -> Result<()> {
@@ -271,6 +283,63 @@ fn create_verified_backups(hosts: &Hosts) -> Result<()> {
     ensure!(branches.len() >= 2 && branches.iter().all(|branch| *branch == branches[0]), "{branches:?}");
     fs::write(hosts.path("branches"), branches.join("\n"))?;
     Ok(fs::write(hosts.path("snapshots"), manager.ok("backup snapshots --quiet data")?)?)
+}
+
+fn create_format_18_objects(site: &Site) -> Result<()> {
+    let hosts = &site.hosts;
+    let manager = &hosts.hosts[0];
+    manager.ok(&format!("service create --name inside --publish 127.0.0.1:8300:80 {SERVER}"))?;
+    check_loopback_port(manager)?;
+
+    let scratch = json!({ "image": "page:1", "command": "idle", "tmpfs": ["/scratch:uid=70,gid=71"] });
+    deploy(hosts, "owned", &json!({ "services": { "scratch": scratch } }))?;
+
+    manager.ok(&format!("service create --name half --replicas 2 {IDLE}"))?;
+    manager.ok("service update --detach --update-monitor 10s --args box half")?;
+    wait_for_pause(hosts)?;
+
+    create_task_data(site)?;
+    create_second_target(hosts)
+}
+
+/// Creates services with each kind of data on the second node, without a constraint that would keep them there.
+fn create_task_data(site: &Site) -> Result<()> {
+    let manager = &site.hosts.hosts[0];
+    let directory = site.link().join("host");
+    fs::create_dir(&directory)?;
+
+    for node in ["node1", "node3"] {
+        manager.ok(&format!("node update --availability pause {node}"))?;
+    }
+    for (name, options) in [
+        ("bound", format!("--mount type=bind,source={},target=/data", directory.display())),
+        ("unnamed", "--mount target=/data".to_owned()),
+        ("pair", "--replicas 2 --mount source=uploads,target=/data".to_owned()),
+    ] {
+        manager.ok(&format!("service create --name {name} {options} {IDLE}"))?;
+    }
+    for node in ["node1", "node3"] {
+        manager.ok(&format!("node update --availability active {node}"))?;
+    }
+
+    manager.run_with(&manager.program, "exec -i bound.1 dd of=/data/file", "on the host")?;
+    manager.run_with(&manager.program, "exec -i unnamed.1 dd of=/data/file", "in the anonymous volume")?;
+    for task in ["pair.1", "pair.2"] {
+        manager.run_with(&manager.program, &format!("exec -i {task} dd of=/data/{task}"), task)?;
+    }
+    Ok(())
+}
+
+fn create_second_target(hosts: &Hosts) -> Result<()> {
+    let manager = &hosts.hosts[0];
+    let password = hosts.path("password");
+    manager.ok(&format!("backup target add --password-file {} second /proc/self/cwd/second", password.display()))?;
+
+    let schedule = "backup schedule --cron @never --verify-every 0 --pause";
+    manager.ok(&format!("{schedule} --target offsite uploads"))?;
+    manager.run_with(&manager.program, "exec -i pair.1 dd of=/data/third", "only in the second target")?;
+    manager.ok(&format!("{schedule} --target second uploads"))?;
+    Ok(())
 }
 
 fn fail_over_to_first_node(hosts: &mut Hosts) -> Result<()> {
