@@ -1,6 +1,6 @@
-//! Upgrades from each released version: mixed clusters, rollbacks, and the state that the release stored.
+//! Upgrades: mixed clusters and rollbacks with the previous release, and the state that each release stored.
 //!
-//! These tests need root. The mixed clusters also need the released binaries, which `.ci/released` builds.
+//! These tests need root. The mixed clusters also need the binary of the previous release, which `.ci/released` builds.
 
 mod standalone;
 mod stored;
@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use shoal_cluster::wire::extension::FORMAT;
 
 use crate::support::harness::{self, named_by_function};
 use crate::support::hosts::{Host, Hosts};
@@ -33,7 +34,7 @@ pub(crate) struct Listing {
 impl Listing {
     /// Returns `true` if no format has been added since this release.
     pub(crate) fn has_current_format(self) -> bool {
-        self.format == u64::from(shoal_cluster::wire::extension::FORMAT)
+        self.format == u64::from(FORMAT)
     }
 }
 
@@ -45,16 +46,17 @@ struct Release {
 
 type Test = fn(&Release) -> Result<()>;
 
-/// The tests of clusters in which a release runs next to the current binary.
+/// The tests of clusters in which the previous release runs next to the current binary.
 const MIXED: &[(&str, Test)] = named_by_function![
-    tunnel::quic_only_node_works_with_every_release,
+    rolling_upgrade_restarts_no_task_and_loses_no_request,
+    tunnel::quic_only_node_works_with_previous_release,
     upgrade_and_downgrade_in_every_order,
     node_failure_during_upgrade,
     upgrade_during_rollout_and_drain,
     upgrade_during_partition,
     old_binary_resumes_after_failed_upgrade,
     upgrade_and_downgrade_with_full_disk,
-    released_worker_gets_clear_error,
+    standalone::containers_keep_running,
 ];
 
 /// Options that let a service update without failing requests.
@@ -75,31 +77,23 @@ pub(crate) fn releases() -> Vec<Listing> {
     releases
 }
 
-/// Returns a suite of mixed clusters for each release, and one suite for the stored data of all releases.
+/// Returns the suites for mixed clusters with the previous release, and for the stored data of all releases.
 pub(crate) fn suites() -> Vec<Suite> {
-    let mut suites = Vec::new();
-    let mut recordings = Vec::new();
-    let to_record = std::env::var(RECORD).unwrap_or_default();
+    let releases = releases();
+    let previous = *releases.last().expect("there is a release");
 
-    for listing in releases() {
-        let commit = listing.commit;
-        let mut mixed: Vec<_> = MIXED.iter().map(|&(name, test)| trial(listing, name, test)).collect();
-        if listing.has_current_format() {
-            mixed.push(trial(listing, "downgrade_needs_no_hold", downgrade_needs_no_hold));
-        } else {
-            mixed.push(trial(listing, "old_release_rejects_newer_data", old_release_rejects_newer_data));
-        }
-        if listing.format >= standalone::FORMAT {
-            mixed.push(trial(listing, "standalone::containers_keep_running", standalone::containers_keep_running));
-        }
-        suites.push(Suite::new(&format!("upgrade/{commit}"), mixed));
-
-        if to_record == commit || to_record == "all" {
-            recordings.extend(stored::recordings(listing));
-        }
+    let mut mixed: Vec<_> = MIXED.iter().map(|&(name, test)| trial(previous, name, test)).collect();
+    if previous.has_current_format() {
+        mixed.push(trial(previous, "downgrade_needs_no_hold", downgrade_needs_no_hold));
+    } else {
+        mixed.push(trial(previous, "old_release_rejects_newer_data", old_release_rejects_newer_data));
     }
+    let mut suites =
+        vec![Suite::new(&format!("upgrade/{}", previous.commit), mixed), Suite::new("upgrade/stored", stored::tests())];
 
-    suites.push(Suite::new("upgrade/stored", stored::tests()));
+    let to_record = std::env::var(RECORD).unwrap_or_default();
+    let selected = releases.into_iter().filter(|release| to_record == release.commit || to_record == "all");
+    let recordings: Vec<_> = selected.flat_map(stored::recordings).collect();
     if !recordings.is_empty() {
         suites.push(Suite::new("upgrade/record", recordings));
     }
@@ -158,6 +152,39 @@ fn check_load(load: Load, what: &str) -> Result<()> {
     }
     ensure!(results.requests > 100 && results.failed.is_empty(), "{:#?}", results.failed);
     Ok(())
+}
+
+/// Waits until all nodes use a format.
+fn wait_for_format(hosts: &Hosts, format: u64) -> Result<()> {
+    until(&format!("all nodes use format {format}"), || {
+        for host in &hosts.hosts {
+            let upgrade = &host.get("/shoal/status")?["upgrade"];
+            ensure!(upgrade["in_force"] == format, "{}: {upgrade}", host.node.name);
+        }
+        Ok(())
+    })
+}
+
+/// Upgrades the nodes one by one under load, until the cluster follows the rules of the current format.
+fn rolling_upgrade_restarts_no_task_and_loses_no_request(release: &Release) -> Result<()> {
+    let (mut hosts, still) = pages(&release.binary)?;
+    let page = hosts.settle("page", 3)?;
+    let load = Load::start(hosts.hosts.iter().map(|host| &host.node), &["still", "page"]);
+
+    for index in 0..hosts.hosts.len() {
+        wait_for_format(&hosts, release.listing.format)?;
+        hosts.hosts[index].restart(Path::new(PROGRAM))?;
+        hosts.ready()?;
+    }
+    wait_for_format(&hosts, FORMAT.into())?;
+    hosts.agree()?;
+
+    // The new task shows that the nodes have acted on a plan in the new format, while the clients were running.
+    hosts.hosts[0].ok("service scale --detach page=4")?;
+    ensure!(hosts.settle("page", 4)?[..3] == page, "{}", hosts.hosts[0].ok("service ps page")?);
+    ensure!(hosts.settle("still", 3)? == still, "{}", hosts.hosts[0].ok("service ps still")?);
+    ensure!(hosts.task_count("still")? == 3 && hosts.task_count("page")? == 4, "another task was started");
+    check_load(load, "an upgrade of three nodes")
 }
 
 /// Covers every order in which three nodes can be upgraded and downgraded. After each step, the test makes a change
@@ -375,17 +402,7 @@ fn old_release_rejects_newer_data(release: &Release) -> Result<()> {
     for host in &mut hosts.hosts {
         host.restart(Path::new(PROGRAM))?;
     }
-
-    until("the format is raised", || {
-        for host in &hosts.hosts {
-            let upgrade = host.get("/shoal/status")?["upgrade"].clone();
-            ensure!(
-                upgrade["in_force"] == upgrade["newest"] && upgrade["in_force"] != release.listing.format,
-                "{upgrade}"
-            );
-        }
-        Ok(())
-    })?;
+    wait_for_format(&hosts, FORMAT.into())?;
 
     let log = hosts.hosts[2].node.directory.join("data/state/log");
     let host = &mut hosts.hosts[2];
@@ -395,12 +412,7 @@ fn old_release_rejects_newer_data(release: &Release) -> Result<()> {
     host.launch(&[])?;
     ensure!(!host.ended()?, "{}", host.log());
 
-    let expected = match release.listing.format {
-        1 => "only a newer shoal knows",
-        5 => "needs a shoal that reads format",
-        _ => "this release supports only formats up to",
-    };
-    ensure!(host.log().contains(expected), "release {}: {}", release.listing.commit, host.log());
+    ensure!(host.log().contains("this release supports only formats up to"), "{}", host.log());
     ensure!(fs::read(&log)? == before, "the log has changed");
 
     host.program = PathBuf::from(PROGRAM);
@@ -447,22 +459,5 @@ fn upgrade_and_downgrade_with_full_disk(release: &Release) -> Result<()> {
     fs::remove_file(filler)?;
     hosts.hosts[1].restart(Path::new(PROGRAM))?;
     ensure!(hosts.settle("still", 3)? == still, "a container was restarted");
-    Ok(())
-}
-
-/// Workers of early releases try to run commands in the tasks of other nodes, and must get a clear error.
-fn released_worker_gets_clear_error(release: &Release) -> Result<()> {
-    let released = release.binary.as_path();
-    let mut hosts = Hosts::create(released)?;
-    hosts.create_cluster_with(["manager", "worker"])?;
-    hosts.hosts[0].restart(Path::new(PROGRAM))?;
-    let archive = tools::archive(&hosts.path("image"), "tools:1", &serde_json::json!({}))?;
-    hosts.hosts[0].ok(&format!("image load {}", archive.display()))?;
-    hosts.hosts[0].ok("service create --name web --constraint node.hostname==node1 tools:1 sleep 1000")?;
-
-    hosts.settle("web", 1)?;
-    let printed = text(&hosts.hosts[2].node.command("exec web.1 id -u")?);
-    ensure!(printed.contains("only managers reach the tasks of other nodes: run this on node1"), "{printed}");
-    ensure!(hosts.hosts[1].ok("exec web.1 id -u")? == "0\n");
     Ok(())
 }

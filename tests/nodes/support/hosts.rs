@@ -1,17 +1,15 @@
 //! Creates hosts as network namespaces connected by a bridge. Each host can run a node with any shoal binary.
 
 use std::fs;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::thread;
 
 use anyhow::{Context, Result, ensure};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::support::{Node, PROGRAM, inside, signal, text, traces, until};
+use crate::support::{Node, inside, signal, text, traces, until};
 
 /// The hosts' network. The stored data directories of released versions contain addresses in this network.
 const NETWORK: &str = "198.18.106";
@@ -254,9 +252,6 @@ impl Host {
     /// Stops the daemon as `systemctl restart` does, leaving its tasks running.
     pub(crate) fn end(&mut self) -> Result<()> {
         let mut daemon = self.daemon.take().context("the daemon is not running")?;
-        if self.program.ends_with("shoal-9c62f4a") {
-            self.keep_connections(daemon.id())?;
-        }
         signal(i32::try_from(daemon.id())?, Signal::SIGUSR2)?;
         daemon.wait()?;
         Ok(())
@@ -300,17 +295,6 @@ impl Host {
     /// Waits until the daemon exits, and returns `true` if it exited successfully.
     pub(crate) fn ended(&mut self) -> Result<bool> {
         Ok(self.daemon.take().context("the daemon is not running")?.wait()?.success())
-    }
-
-    /// Holds the connections of a first-release daemon open during a restart, which later releases do themselves.
-    /// Otherwise the new daemon would have only half a second to respond, which is too short on a busy machine.
-    fn keep_connections(&self, daemon: u32) -> Result<()> {
-        let mut holder = Command::new(PROGRAM);
-        holder.arg("--socket").arg(self.node.socket()).arg("up").env("SHOAL_KEEPER_OF", daemon.to_string());
-        let mut holder = holder.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
-        holder.stdout.take().context("the stream is not piped")?.read_exact(&mut [0])?;
-        thread::spawn(move || holder.wait());
-        Ok(())
     }
 
     /// Returns the node's first ID.

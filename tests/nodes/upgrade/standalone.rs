@@ -11,9 +11,6 @@ use super::{PAGE, Release, hold_format, pages};
 use crate::support::hosts::Host;
 use crate::support::{PROGRAM, docker, until};
 
-/// The format of the first release that has standalone containers.
-pub(super) const FORMAT: u64 = 15;
-
 pub(super) fn containers_keep_running(release: &Release) -> Result<()> {
     let (mut hosts, _) = pages(&release.binary)?;
     let host = &mut hosts.hosts[0];

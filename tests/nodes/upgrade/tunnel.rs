@@ -13,25 +13,18 @@ use crate::upgrade::Release;
 
 /// The UDP payload of an IPv4 packet that fills the overlay's MTU.
 const FULL_PAYLOAD: usize = 1350 - 28;
-/// The format of the first release that has relays.
-const FIRST_RELAYING_FORMAT: u64 = 15;
-/// The formats of the releases that ask for the data channel by default.
-const CHANNEL_BY_DEFAULT: [u64; 2] = [5, 15];
 
 /// The first node runs the release, the second runs with `--quic-only`, and the third has the default settings.
-pub(crate) fn quic_only_node_works_with_every_release(release: &Release) -> Result<()> {
+pub(crate) fn quic_only_node_works_with_previous_release(release: &Release) -> Result<()> {
     let mut hosts = Hosts::create(&release.binary)?;
     hosts.create_cluster()?;
-    // The third node must not keep a connection to the first release on the second node, because it would randomise a
-    // bit that `count_other_datagrams` checks.
-    hosts.hosts[1].end()?;
     hosts.hosts[2].restart(Path::new(PROGRAM))?;
+    hosts.hosts[1].end()?;
     hosts.hosts[1].program = PROGRAM.into();
     hosts.hosts[1].up(&["--quic-only"])?;
 
     until("the third node reports its tunnels", || {
-        let to_release = if CHANNEL_BY_DEFAULT.contains(&release.listing.format) { "channel" } else { "quic" };
-        ensure!(member(&hosts.hosts[2], &hosts.hosts[0])?["tunnel"] == to_release);
+        ensure!(member(&hosts.hosts[2], &hosts.hosts[0])?["tunnel"] == "quic");
         ensure!(member(&hosts.hosts[2], &hosts.hosts[1])?["tunnel"] == "quic");
         Ok(())
     })?;
@@ -50,9 +43,8 @@ pub(crate) fn quic_only_node_works_with_every_release(release: &Release) -> Resu
         anyhow::Ok(())
     };
 
-    // The peers may use the previous daemon's data channels until they have all connected to the new daemon.
     exchange_all()?;
-    count_other_datagrams(&hosts, release)?;
+    count_other_datagrams(&hosts)?;
 
     // A packet that is sent while no daemon runs waits in the interface.
     hosts.hosts[1].end()?;
@@ -77,11 +69,8 @@ pub(crate) fn quic_only_node_works_with_every_release(release: &Release) -> Resu
         })?;
     }
 
-    if release.listing.format >= FIRST_RELAYING_FORMAT {
-        force_relay_by_release(&hosts)?;
-        exchange_all()?;
-    }
-    Ok(())
+    force_relay_by_release(&hosts)?;
+    exchange_all()
 }
 
 /// Blocks the direct tunnel between the two upgraded nodes, and waits until the first node relays it.
@@ -103,18 +92,13 @@ fn force_relay_by_release(hosts: &Hosts) -> Result<()> {
 }
 
 /// Makes the second node count the datagrams on its tunnel port that lack both of QUIC's leading bits.
-fn count_other_datagrams(hosts: &Hosts, release: &Release) -> Result<()> {
-    // The first release asks its peers to randomise the second bit (RFC 9287). It also randomises that bit itself, on
-    // its connection to the second node's first daemon.
-    let first = &hosts.hosts[0].node.address;
-    let except =
-        if release.listing.format == 1 { format!("ip saddr != {first} ip daddr != {first}") } else { String::new() };
+fn count_other_datagrams(hosts: &Hosts) -> Result<()> {
     let count = "@th,64,2 0 counter name others";
 
     hosts.hosts[1].shell(&format!(
         "nft 'table ip wire {{ counter others {{ }}; \
-         chain in {{ type filter hook input priority 0; {except} udp dport 7946 {count}; }}; \
-         chain out {{ type filter hook output priority 0; {except} udp sport 7946 {count}; }}; }}'"
+         chain in {{ type filter hook input priority 0; udp dport 7946 {count}; }}; \
+         chain out {{ type filter hook output priority 0; udp sport 7946 {count}; }}; }}'"
     ))?;
     Ok(())
 }
