@@ -1,7 +1,8 @@
 //! Upgrades: mixed clusters and rollbacks with the previous release, and the state that each release stored.
 //!
-//! These tests need root. The mixed clusters also need the binary of the previous release, which `.ci/released` builds.
+//! These tests need root. The mixed clusters also need a released binary, which `.ci/released` builds.
 
+mod guard;
 mod standalone;
 mod stored;
 mod tunnel;
@@ -77,7 +78,7 @@ pub(crate) fn releases() -> Vec<Listing> {
     releases
 }
 
-/// Returns the suites for mixed clusters with the previous release, and for the stored data of all releases.
+/// Returns the suites for mixed clusters with the previous release, the stored data of all releases, and the guard.
 pub(crate) fn suites() -> Vec<Suite> {
     let releases = releases();
     let previous = *releases.last().expect("there is a release");
@@ -88,8 +89,12 @@ pub(crate) fn suites() -> Vec<Suite> {
     } else {
         mixed.push(trial(previous, "old_release_rejects_newer_data", old_release_rejects_newer_data));
     }
-    let mut suites =
-        vec![Suite::new(&format!("upgrade/{}", previous.commit), mixed), Suite::new("upgrade/stored", stored::tests())];
+    let guarded = guard::TESTS.iter().map(|&(name, test)| trial(stored::HELD_BY, &format!("guard::{name}"), test));
+    let mut suites = vec![
+        Suite::new(&format!("upgrade/{}", previous.commit), mixed),
+        Suite::new("upgrade/stored", stored::tests()),
+        Suite::new("upgrade/guard", guarded.collect()),
+    ];
 
     let to_record = std::env::var(RECORD).unwrap_or_default();
     let selected = releases.into_iter().filter(|release| to_record == release.commit || to_record == "all");

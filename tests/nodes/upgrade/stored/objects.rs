@@ -124,7 +124,7 @@ pub(super) fn check_loopback_port(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// The tasks of `bound`, `unnamed` and `pair` have written their data on the second node. No constraint keeps them there.
+/// `bound`, `unnamed` and `pair` have written their data on the second node. No constraint keeps them there.
 fn check_task_data(hosts: &Hosts) -> Result<()> {
     let manager = &hosts.hosts[1];
     hosts.settle("bound", 1)?;

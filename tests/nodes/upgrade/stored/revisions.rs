@@ -14,11 +14,11 @@ use crate::support::hosts::{Host, Hosts};
 use crate::support::until;
 
 /// The revisions of the tasks that were running when the nodes were killed, by the name of their service.
-pub(super) struct Revisions(BTreeMap<String, BTreeSet<u64>>);
+pub(in crate::upgrade) struct Revisions(BTreeMap<String, BTreeSet<u64>>);
 
 impl Revisions {
     /// Reads the revisions from an unpacked archive. Call this before a node starts.
-    pub(super) fn stored(hosts: &Hosts) -> Result<Self> {
+    pub(in crate::upgrade) fn stored(hosts: &Hosts) -> Result<Self> {
         let mut revisions = Self(BTreeMap::new());
         for host in &hosts.hosts {
             for container in fs::read_dir(containers(host))? {
@@ -33,7 +33,7 @@ impl Revisions {
     }
 
     /// Waits until each service runs exactly its stored revisions. A service with a canary has two.
-    pub(super) fn check_running_tasks(&self, hosts: &Hosts) -> Result<()> {
+    pub(in crate::upgrade) fn check_running_tasks(&self, hosts: &Hosts) -> Result<()> {
         until("all services run their stored revisions", || {
             let mut running = Self(BTreeMap::new());
             for host in &hosts.hosts {
