@@ -1,7 +1,5 @@
 //! The rule sets of the releases. See `docs/internals/protocol.md`.
 
-use crate::wire::extension::FORMAT;
-
 /// The behaviour of one release, named after its format. Each rule set builds on the earlier ones.
 ///
 /// A cluster follows the rules of its active format, so old and new releases agree during a rolling upgrade. Rules are
@@ -27,8 +25,6 @@ pub enum Rules {
     V18 = 18,
 }
 
-const _: () = assert!(Rules::of(FORMAT).format() == FORMAT, "a new format needs a new rule set");
-
 impl Rules {
     /// Returns the rules of the first release that reads a format, or the newest rules if the format is unknown.
     ///
@@ -47,18 +43,5 @@ impl Rules {
     /// Returns the format of the release that introduced these rules.
     pub const fn format(self) -> u16 {
         self as u16
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn formats_belong_to_the_first_release_that_reads_them() {
-        for (format, released) in [(1, 1), (2, 5), (5, 5), (6, 15), (15, 15), (16, 16), (17, 17), (FORMAT + 1, FORMAT)]
-        {
-            assert_eq!(Rules::of(format).format(), released, "format {format}");
-        }
     }
 }

@@ -66,7 +66,7 @@ impl FormatController {
         else {
             return false;
         };
-        if ctx.intent.rules() < Rules::V5 {
+        if Rules::of(ctx.intent.stored_format()) < Rules::V5 {
             removal::readmit_returned(ctx);
         }
 

@@ -13,7 +13,7 @@ use crate::crdt::Register;
 use crate::id::{NodeId, ServiceId};
 use crate::rules::Rules;
 use crate::wire;
-use crate::wire::extension::FORMAT_FIRST;
+use crate::wire::extension::{FORMAT_FIRST, FORMAT_OLDEST};
 
 /// The decoded format registers.
 #[derive(Clone, Debug, Default)]
@@ -27,8 +27,10 @@ pub(super) struct Formats {
 /// The progress of a cluster upgrade.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Upgrade {
-    /// The current cluster format.
+    /// The format whose rules the cluster follows. See [`Intent::format`].
     pub in_force: u16,
+    /// The format that a manager has last activated. See [`Intent::stored_format`].
+    pub stored: u16,
     /// The newest format that every member can read. The cluster moves to this format unless it is held.
     pub possible: u16,
     /// The format at which an operator holds the cluster.
@@ -76,6 +78,14 @@ impl Formats {
 impl Intent {
     /// Returns the cluster format. Nodes must not write values that need a newer format.
     pub fn format(&self) -> u16 {
+        self.stored_format().max(FORMAT_OLDEST)
+    }
+
+    /// Returns the format that a manager has last activated.
+    ///
+    /// It is below [`FORMAT_OLDEST`] in a new cluster and in the data of an old cluster, until a manager has raised it.
+    /// Earlier releases follow the rules of this format, so they cannot run next to this release during that time.
+    pub fn stored_format(&self) -> u16 {
         self.served.formats.raised.unwrap_or(FORMAT_FIRST).max(FORMAT_FIRST)
     }
 
@@ -104,6 +114,7 @@ impl Intent {
 
         Upgrade {
             in_force: self.format(),
+            stored: self.stored_format(),
             possible: members.values().copied().min().unwrap_or(FORMAT_FIRST),
             held: self.served.formats.held,
             members,
@@ -128,10 +139,14 @@ impl Upgrade {
         Rules::of(self.in_force)
     }
 
-    /// Returns the format that the cluster can move to now, if it is newer than the current format.
+    /// Returns the format that the cluster can move to now, if it is newer than the stored format.
+    ///
+    /// This release already follows the rules of [`FORMAT_OLDEST`], so neither a hold nor an old member delays that
+    /// format.
     pub fn next(&self) -> Option<u16> {
-        let next = self.held.map_or(self.possible, |held| self.possible.min(held));
-        (next > self.in_force).then_some(next)
+        let allowed = self.held.map_or(self.possible, |held| self.possible.min(held));
+        let next = allowed.max(FORMAT_OLDEST);
+        (next > self.stored).then_some(next)
     }
 
     /// Returns the members that cannot read a format.

@@ -13,7 +13,12 @@ use serde::{Deserialize, Serialize};
 use super::WireError;
 
 /// The newest format that this release reads and writes. It is raised once per release (`releases.txt`).
-pub const FORMAT: u16 = 18;
+pub const FORMAT: u16 = 19;
+
+/// The format of the previous release, whose rules are the oldest that this release follows.
+///
+/// Data of every earlier format still opens, but the node then behaves as in this format.
+pub const FORMAT_OLDEST: u16 = 18;
 
 /// The format of the first release, and of any value without extension fields.
 pub const FORMAT_FIRST: u16 = 1;

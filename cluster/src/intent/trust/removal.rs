@@ -104,7 +104,7 @@ fn was_removed_by(out: &BTreeMap<NodeId, Vec<NodeId>>, node: NodeId, by: NodeId)
 impl Intent {
     /// Returns each permanently removed node and the node that removed it. A node that left has removed itself.
     pub fn out(&self) -> &BTreeMap<NodeId, NodeId> {
-        if self.rules() < Rules::V5 { &NO_NODES } else { &self.served.removals.out }
+        if Rules::of(self.stored_format()) < Rules::V5 { &NO_NODES } else { &self.served.removals.out }
     }
 
     /// Removes a node permanently and clears its spec.
