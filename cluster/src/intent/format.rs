@@ -19,9 +19,16 @@ use crate::wire::extension::{FORMAT_FIRST, FORMAT_OLDEST};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Formats {
     raised: Option<u16>,
-    held: Option<u16>,
+    held: Option<Written>,
     /// The keys whose winning value this release cannot fully decode, with the format that each value needs.
     newer: BTreeMap<Key, u16>,
+}
+
+/// One write to a format register.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Written {
+    format: u16,
+    wall_ms: u64,
 }
 
 /// The progress of a cluster upgrade.
@@ -35,6 +42,8 @@ pub struct Upgrade {
     pub possible: u16,
     /// The format at which an operator holds the cluster.
     pub held: Option<u16>,
+    /// When the operator set that hold, in milliseconds since the Unix epoch.
+    pub held_ms: Option<u64>,
     /// The newest format that each member can read. Removed members are left out.
     pub members: BTreeMap<NodeId, u16>,
     /// The services that this node cannot fully decode, with the format that each needs. This node leaves their tasks
@@ -46,10 +55,13 @@ impl Formats {
     /// Updates the cluster format or the hold after its register has changed. Among concurrent writes the greatest
     /// value wins.
     pub(super) fn refresh(&mut self, key: &Key, register: &Register) {
-        let formats = register.versions().iter().filter_map(|version| wire::decode(version.value.as_ref()?).ok());
-        let greatest = formats.max();
+        let writes = register.versions().iter().filter_map(|version| {
+            let format = wire::decode(version.value.as_ref()?).ok()?;
+            Some(Written { format, wall_ms: version.stamp.wall_ms })
+        });
+        let greatest = writes.max();
         if *key == Key::format_raised() {
-            self.raised = greatest;
+            self.raised = greatest.map(|write| write.format);
         } else if *key == Key::format_held() {
             self.held = greatest;
         }
@@ -116,7 +128,8 @@ impl Intent {
             in_force: self.format(),
             stored: self.stored_format(),
             possible: members.values().copied().min().unwrap_or(FORMAT_FIRST),
-            held: self.served.formats.held,
+            held: self.served.formats.held.map(|hold| hold.format),
+            held_ms: self.served.formats.held.map(|hold| hold.wall_ms),
             members,
             frozen: frozen.collect(),
         }
