@@ -66,9 +66,6 @@ pub struct Intent {
     signer: Arc<dyn Signer>,
     registers: BTreeMap<Key, Register>,
     role_log: RoleLog,
-    /// Whether a member is up that cannot decode [`AuthorProof::Manager`]. While that is so, entries with such a proof
-    /// are rejected, so that they are not forwarded to that member.
-    pub(crate) has_older_members: bool,
     /// The revoked writes of each key, newest first.
     revoked: BTreeMap<Key, Vec<Version>>,
     /// The writes that a revoked write had overwritten, but that a peer has reported as gone. Repair must not restore
@@ -109,7 +106,6 @@ impl Intent {
             signer,
             registers: BTreeMap::new(),
             role_log: RoleLog::default(),
-            has_older_members: false,
             revoked: BTreeMap::new(),
             confirmed_gone: BTreeMap::new(),
             superseded: BTreeMap::new(),

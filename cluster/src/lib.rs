@@ -33,6 +33,7 @@ pub mod reports;
 pub mod rules;
 pub mod seed;
 pub mod signer;
+pub mod stored;
 pub mod view;
 pub mod wire;
 

@@ -285,8 +285,8 @@ impl Views {
         self.members.iter().filter(has_name).any(|member| !self.is_gone(member))
     }
 
-    /// Returns `true` if a member was removed or has left permanently. In older formats, such a member can still
-    /// return.
+    /// Returns `true` if a member was removed or has left permanently. While the stored format is 1, such a member
+    /// can still return.
     fn is_gone(&self, member: &Member) -> bool {
         let marked = || self.nodes.get(&member.id).is_some_and(|intent| intent.removed);
         self.removed.contains_key(&member.id) || member.state == MemberState::Left && marked()

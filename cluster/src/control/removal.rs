@@ -8,18 +8,16 @@
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
+use super::Context;
 use super::trust::roles::{self, Reason};
-use super::{Context, upgrade};
 use crate::gossip::Gossip;
 use crate::gossip::message::{Message, Push};
 use crate::id::NodeId;
 use crate::intent::key::Kind;
-use crate::intent::model::node::NodeIntent;
 use crate::io::{CommandError, Event, Receipt, TrustError};
 use crate::limits::BATCH_BYTES_MAX;
-use crate::membership::member::{Member, MemberState};
 use crate::mutation::{self, Mutation};
-use crate::rules::Rules;
+use crate::stored::format_1;
 
 /// The maximum size of the removals that are sent to or by a removed manager, in bytes.
 const MANAGER_REMOVALS_BYTES_MAX: usize = 8 * BATCH_BYTES_MAX;
@@ -36,8 +34,8 @@ pub(super) fn remove_node(ctx: &mut Context, node: NodeId, force: bool) -> Resul
         if !force {
             return Err(CommandError::NodeIsUp(node));
         }
-        // An older release would keep treating the node as a member.
-        upgrade::check_format(ctx, Rules::V5)?;
+        // The conversion would take the node for one that has returned, and cancel its removal.
+        format_1::check_converted(&ctx.intent)?;
     }
     // This manager may be leaving, and was allowed to do so because of the node that it is now asked to remove.
     if staying_managers(ctx).eq([node]) {
@@ -59,7 +57,7 @@ pub(super) fn staying_managers(ctx: &Context) -> impl Iterator<Item = NodeId> {
 /// Leaves the cluster permanently. This node cannot rejoin, and another node may use its name.
 pub(super) fn retire(ctx: &mut Context) {
     let own = ctx.own;
-    if ctx.intent.rules() >= Rules::V5 && !ctx.is_removed() {
+    if !ctx.is_removed() {
         let entry = ctx.intent.remove_node(ctx.now.wall_ms, own);
         ctx.publish(entry);
 
@@ -150,22 +148,5 @@ pub(crate) fn send_removals(ctx: &mut Context, to: NodeId) {
 
         budget = budget.saturating_sub(used.max(BATCH_BYTES_MAX));
         ctx.outbox.send(to, &Message::Push(Push { hops: 0, entries, reports: Vec::new() }));
-    }
-}
-
-/// Cancels the removal of nodes that have rejoined since, which older formats allow.
-///
-/// Otherwise these nodes would be locked out once format 5 is active.
-pub(super) fn readmit_returned(ctx: &mut Context) {
-    let is_still_gone = |member: &Member| member.state == MemberState::Left && !member.meta.leaving;
-    let has_returned = |node: &&NodeIntent| {
-        node.removed && ctx.membership.members().get(&node.node).is_some_and(|member| !is_still_gone(member))
-    };
-    let returned: Vec<NodeIntent> = ctx.intent.nodes().values().filter(has_returned).cloned().collect();
-
-    for node in returned {
-        let node = NodeIntent { version: node.version.saturating_add(1), removed: false, ..node };
-        let entry = ctx.intent.write_node(ctx.now.wall_ms, &node);
-        ctx.publish(entry);
     }
 }

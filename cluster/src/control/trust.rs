@@ -5,7 +5,7 @@
 
 pub(super) mod certificates;
 mod import;
-pub(super) mod keys;
+pub(crate) mod keys;
 mod readers;
 mod recovery;
 pub(super) mod retention;
@@ -27,8 +27,7 @@ use crate::intent::trust::credentials::Item;
 use crate::intent::trust::role_log::{RoleChange, Signatory};
 use crate::intent::{Entry, Intent};
 use crate::io::Event;
-use crate::membership::member::Member;
-use crate::rules::Rules;
+use crate::stored::format_1;
 use crate::wire;
 use crate::wire::extension::{self, Extensible};
 
@@ -93,11 +92,8 @@ impl TrustController {
     pub(crate) fn reconcile(&mut self, ctx: &mut Context) -> bool {
         let changes_before = ctx.intent.changes();
 
-        let role_log_active = ctx.intent.rules() >= Rules::V5;
-        let is_older = |member: &Member| member.state.is_up() && member.meta.rules() < Rules::V5;
-        ctx.intent.has_older_members =
-            !role_log_active && ctx.config.plans && ctx.membership.members().values().any(is_older);
-        if !ctx.config.plans || !role_log_active || ctx.is_removed() || ctx.gossip.is_recovering() {
+        // The import waits for the first raise, which decides which of the removed managers stay out.
+        if !ctx.config.plans || format_1::is_stored(&ctx.intent) || ctx.is_removed() || ctx.gossip.is_recovering() {
             return false;
         }
 
@@ -136,12 +132,13 @@ impl TrustController {
         recovery::recover_rings(ctx);
         // The first manager may have joined later, and then lacks the files.
         import::unreadable_credentials(ctx);
+        format_1::reimport_data_key(ctx);
         if is_first_manager(ctx) {
             import::missing_credentials(ctx);
             roles::revoke_removed_managers(ctx);
             certificates::maintain(ctx, &self.authenticated, interval_elapsed);
             keys::withdraw_rings_from_revoked(ctx);
-            keys::reencrypt_legacy_data(ctx);
+            format_1::reencrypt_data(ctx);
             finish_removals(ctx);
             if interval_elapsed {
                 destruction::enforce(ctx);
@@ -230,7 +227,7 @@ fn is_first_manager(ctx: &Context) -> bool {
 }
 
 /// Writes and publishes a trust item, such as the root or a join token.
-pub(super) fn write_item(ctx: &mut Context, item: &Item) {
+pub(crate) fn write_item(ctx: &mut Context, item: &Item) {
     write_value(ctx, item.key(), item);
 }
 

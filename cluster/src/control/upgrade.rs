@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::{Context, removal};
+use super::Context;
 use crate::clock::Instant;
 use crate::id::NodeId;
 use crate::intent::Intent;
@@ -16,6 +16,7 @@ use crate::io::{CommandError, Event};
 use crate::membership::Membership;
 use crate::mutation::{self, Mutation};
 use crate::rules::Rules;
+use crate::stored::format_1;
 
 /// How long all members must support a newer format before it is activated.
 ///
@@ -66,8 +67,8 @@ impl FormatController {
         else {
             return false;
         };
-        if Rules::of(ctx.intent.stored_format()) < Rules::V5 {
-            removal::readmit_returned(ctx);
+        if format_1::is_stored(&ctx.intent) {
+            format_1::readmit_returned(ctx);
         }
 
         let entry = ctx.intent.raise_format(ctx.now.wall_ms, format);

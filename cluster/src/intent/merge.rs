@@ -5,7 +5,6 @@ use super::{Entry, Intent};
 use crate::crdt::{Register, Version};
 use crate::limits::INTENT_BYTES_MAX;
 use crate::mutation::{self, Mutation};
-use crate::signer::AuthorProof;
 
 impl Intent {
     /// Checks that an entry from another node is within the limits and that its author may write it.
@@ -19,9 +18,7 @@ impl Intent {
             return Err("the intent size limit is reached");
         }
 
-        let is_forged = !mutation::on(Mutation::SignaturesIgnored) && !entry.has_valid_proof(&*self.signer);
-        let is_too_new = self.has_older_members && matches!(entry.version.proof, AuthorProof::Manager(..));
-        if is_forged || is_too_new {
+        if !mutation::on(Mutation::SignaturesIgnored) && !entry.has_valid_proof(&*self.signer) {
             return Err("an entry's author may not write it");
         }
 

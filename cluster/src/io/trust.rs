@@ -6,7 +6,7 @@ use crate::id::NodeId;
 use crate::limits::{TOKENS_MAX, WRITE_HASHES_MAX};
 use crate::signer::vault::Plain;
 
-/// A command that changes roles or credentials. All of these commands require format 5.
+/// A command that changes roles or credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TrustCommand {
     /// Issue a certificate to a machine that has presented a join token. A manager token also makes it a manager.

@@ -70,7 +70,7 @@ pub(crate) struct Tally {
 impl Tally {
     pub(crate) fn of<'a>(members: impl Iterator<Item = &'a Member>, presence: impl Fn(&Member) -> Presence) -> Self {
         let mut tally = Self::default();
-        // Before format 5, only the member's record shows that it was removed.
+        // In the data of format 1, only the member's record shows that it was removed.
         for member in members.filter(|member| member.state != MemberState::Left || member.has_shut_down()) {
             let presence = presence(member);
             tally.members += 1;

@@ -19,7 +19,7 @@ pub struct SecretKey(pub [u8; 32]);
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Plain(pub Vec<u8>);
 
-/// The credentials with which a cluster is created. Before format 5, every manager received a copy.
+/// The credentials with which a cluster is created. In format 1, every manager received a copy.
 #[derive(Clone, Debug)]
 pub struct InitialCredentials {
     /// The certificate of the first root, in DER.
@@ -62,7 +62,7 @@ pub trait Vault: Debug + Send + Sync {
     /// Issues a certificate that is signed by the root, and returns it in DER.
     fn issue(&self, root: &[u8], root_key: &Plain, subject: Subject) -> Option<Vec<u8>>;
 
-    /// Returns the key that all nodes shared before format 5, if this node has it.
+    /// Returns the key that all nodes shared in format 1, if this node has it. The key is used only to decrypt.
     fn data_key(&self) -> Option<SecretKey>;
 
     /// Returns the credentials with which the cluster was created, if this node has them.
@@ -93,7 +93,7 @@ impl Debug for Plain {
     }
 }
 
-/// The data key in simulations. Encrypting with it leaves bytes unchanged.
+/// The data key of format 1 in simulations. Encrypting with it leaves bytes unchanged.
 const NO_KEY: SecretKey = SecretKey([0; 32]);
 
 /// This implementation hides nothing, but decryption still fails with the wrong key.

@@ -19,7 +19,7 @@ use crate::intent::model::removed::RemovedObject;
 use crate::intent::model::service::{Service, ServiceSpec};
 use crate::intent::model::verbatim::Verbatim;
 use crate::intent::trust::keyring::values;
-use crate::io::{CommandError, NewObject, Receipt, TrustError};
+use crate::io::{CommandError, NewObject, Receipt};
 use crate::limits::{ALL_DATA_BYTES_MAX, ENCRYPTION_BYTES_MAX, OBJECTS_MAX, SECRET_BYTES_MAX, VERBATIM_BYTES_MAX};
 use crate::rules::Rules;
 use crate::signer::vault::Plain;
@@ -86,7 +86,7 @@ pub(super) fn create_data(
     let data: Data = new_object(ctx, new, DataSpec { bytes, is_template });
     check_format(ctx, Rules::of(data.format()))?;
 
-    if ctx.intent.rules() >= Rules::V5 && keys::needs_new_ring(ctx) {
+    if keys::needs_new_ring(ctx) {
         // No manager may have the object without the ring, in case this node is lost.
         return ctx.in_order(|ctx| write_new_data(ctx, kind, &data, plain));
     }
@@ -95,14 +95,7 @@ pub(super) fn create_data(
 
 fn write_new_data(ctx: &mut Context, kind: DataKind, data: &Data, plain: &Plain) -> Result<Receipt, CommandError> {
     // The contents are written first, so that a node that knows the object does not wait long for them.
-    if ctx.intent.rules() >= Rules::V5 {
-        keys::write_encrypted(ctx, &data.id, 0, plain);
-    } else {
-        let key = ctx.config.signer.data_key().ok_or(TrustError::NoKeys)?;
-        let encrypted = ctx.config.signer.encrypt(&key, &data.id, &plain.0);
-        let parts = ctx.intent.write_parts(ctx.now.wall_ms, data.id, &encrypted);
-        ctx.publish_all(parts);
-    }
+    keys::write_encrypted(ctx, &data.id, 0, plain);
 
     let entry = ctx.intent.write_data(ctx.now.wall_ms, kind, data);
     ctx.publish(entry);

@@ -5,7 +5,6 @@ use core::iter;
 
 use crate::control::trust::certificates::{self, Issuer};
 use crate::control::trust::{keys, roles, write_item};
-use crate::control::upgrade::check_format;
 use crate::control::{Context, removal};
 use crate::id::NodeId;
 use crate::intent::key::{Key, Kind};
@@ -13,8 +12,8 @@ use crate::intent::trust::credentials::{Item, REQUEST, Root, Token, UNLOCK};
 use crate::intent::trust::role_log::{RoleChange, Signatory};
 use crate::io::{CommandError, TrustCommand, TrustError};
 use crate::limits::{TOKENS_MAX, WRITE_HASHES_MAX};
-use crate::rules::Rules;
 use crate::signer::vault::Plain;
+use crate::stored::format_1;
 
 /// The length of a join token's secret, in bytes.
 const TOKEN_BYTES: usize = 16;
@@ -27,7 +26,7 @@ const UNLOCK_BYTES_MAX: usize = 8 * 32;
 const EARLIER_ROOTS_MAX: usize = 8;
 
 pub(super) fn run(ctx: &mut Context, command: TrustCommand) -> Result<(), CommandError> {
-    check_format(ctx, Rules::V5)?;
+    format_1::check_converted(&ctx.intent)?;
 
     match command {
         TrustCommand::Admit { node, secret } => admit(ctx, node, &secret)?,

@@ -1,4 +1,6 @@
-//! Copies the credentials that managers kept in files before format 5 into intent.
+//! Copies the root CA and the join tokens from a manager's files into intent.
+//!
+//! The node that creates a cluster has these files. So has every manager that joined in format 1.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -7,7 +9,6 @@ use super::certificates::write_join_token;
 use super::{keys, write_item};
 use crate::control::Context;
 use crate::intent::trust::credentials::{Item, Root, Token};
-use crate::signer::vault::Plain;
 
 /// Imports the root and the join tokens, unless intent already has them.
 pub(super) fn missing_credentials(ctx: &mut Context) {
@@ -52,13 +53,6 @@ pub(super) fn unreadable_credentials(ctx: &mut Context) {
             }
         }
     }
-
-    if trust.data_key().is_some_and(|key| keys::is_unreadable(ctx, key))
-        && let Some(key) = ctx.config.signer.data_key()
-    {
-        let key = keys::wrap(ctx, &Plain(key.0.to_vec()));
-        write_item(ctx, &Item::DataKey(key));
-    }
 }
 
 #[cfg(test)]
@@ -70,6 +64,7 @@ mod tests {
     use crate::membership::member::{MemberState, NodeMeta, Role};
     use crate::plan::tests::member;
     use crate::signer::HashSigner;
+    use crate::signer::vault::Plain;
     use crate::wire::extension::FORMAT;
     use crate::{Cluster, Config, Input, TaskEvent};
 

@@ -5,24 +5,17 @@
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use super::{write_item, write_value};
+use super::write_value;
 use crate::control::Context;
 use crate::hash;
 use crate::id::{NodeId, ObjectId};
+use crate::intent::Intent;
 use crate::intent::key::{Key, Kind};
 use crate::intent::model::contents::ContentRef;
-use crate::intent::model::object::DataKind;
-use crate::intent::trust::credentials::Item;
 use crate::intent::trust::keyring::{Content, Handed, Purpose, Wrapped};
-use crate::intent::{Feature, Intent};
 use crate::signer::vault::{Plain, SecretKey};
+use crate::stored::format_1;
 use crate::{plan, wire};
-
-/// The number of bytes after which one check stops re-encrypting. The last secret or config may exceed the limit.
-const REENCRYPT_BYTES_MAX: usize = 1 << 20;
-
-/// The fixed cost of re-encrypting one secret or config, which counts towards [`REENCRYPT_BYTES_MAX`].
-const REENCRYPT_OVERHEAD_BYTES: usize = 4_096;
 
 /// The length of the prefix that the ids of the parts share in all versions of a secret or config.
 const PREFIX_BYTES: usize = 8;
@@ -46,7 +39,7 @@ pub(crate) fn unwrap(ctx: &Context, wrapped: &Wrapped) -> Option<Plain> {
 }
 
 /// Returns `true` if the ring of wrapped bytes has been granted only to nodes that are no longer managers.
-pub(super) fn is_unreadable(ctx: &Context, wrapped: &Wrapped) -> bool {
+pub(crate) fn is_unreadable(ctx: &Context, wrapped: &Wrapped) -> bool {
     let encrypted = ctx.intent.encrypted();
     encrypted.sealed(&wrapped.ring, &ctx.own).is_none()
         && encrypted.rings().any(|(id, _)| id == wrapped.ring)
@@ -240,43 +233,9 @@ pub(super) fn withdraw_key(ctx: &mut Context, id: &ObjectId, node: NodeId, purpo
     write_value(ctx, Key::handed(id, &node), &Handed { node, purpose, sealed: None });
 }
 
-/// Re-encrypts the secrets and configs that still use the data key, which all nodes shared before format 5.
-pub(super) fn reencrypt_legacy_data(ctx: &mut Context) {
-    if let Some(key) = ctx.config.signer.data_key()
-        && ctx.intent.trust().data_key().is_none()
-    {
-        let key = wrap(ctx, &Plain(key.0.to_vec()));
-        write_item(ctx, &Item::DataKey(key));
-    }
-
-    let objects = [DataKind::Secret, DataKind::Config].into_iter().flat_map(|kind| ctx.intent.data(kind).values());
-    let mounted = ctx.intent.services_with(Feature::Files).flat_map(|service| &service.spec.task.container.files);
-    let ids = objects.map(|data| data.id).chain(mounted.map(|file| file.id));
-    let legacy: BTreeSet<ObjectId> = ids.filter(|id| ctx.intent.encrypted().is_under_data_key(id)).collect();
-
-    let mut budget = REENCRYPT_BYTES_MAX;
-    for id in legacy {
-        if let Some(plain) = decrypt_legacy_data(ctx, &id) {
-            // No node may delete the old contents before it has the new contents, in case this node is lost.
-            ctx.in_order(|ctx| write_encrypted(ctx, &id, 0, &plain));
-            budget = budget.saturating_sub(plain.0.len() + REENCRYPT_OVERHEAD_BYTES);
-        }
-        if budget == 0 {
-            break;
-        }
-    }
-}
-
-fn decrypt_legacy_data(ctx: &Context, id: &ObjectId) -> Option<Plain> {
-    let key = unwrap(ctx, ctx.intent.trust().data_key()?)?;
-    let key = SecretKey(key.0.try_into().ok()?);
-
-    ctx.config.signer.decrypt(&key, id, &ctx.intent.encrypted().get(id)?)
-}
-
 /// Returns the managers that have not been removed.
 ///
-/// After an upgrade, some managers have yet to start a term. They are included, because existing secrets would
+/// After format 1, some managers have yet to start a term. They are included, because existing secrets would
 /// otherwise depend on the disk of the manager that encrypts them again.
 fn managers(ctx: &Context) -> Vec<NodeId> {
     let mut managers: Vec<NodeId> = ctx.intent.role_log().managers().collect();
@@ -286,6 +245,7 @@ fn managers(ctx: &Context) -> Vec<NodeId> {
     // A revoked manager can still appear to hold the shared key, if the grant of its term is missing or invalid.
     let revoked = revoked_managers(ctx);
     managers.retain(|node| !ctx.intent.out().contains_key(node) && !revoked.contains(node));
+    managers.retain(|node| !format_1::has_undecided_removal(&ctx.intent, node));
     managers.sort_unstable();
     managers.dedup();
     managers

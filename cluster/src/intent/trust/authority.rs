@@ -35,7 +35,7 @@ struct Statement<'a> {
 }
 
 impl Entry {
-    /// Signs the entry as releases before format 5 do: a manager uses the shared key, and a worker its own key.
+    /// Signs the entry without a manager term: a manager uses the shared key, and a worker its own key.
     pub fn signed(self, signer: &dyn Signer) -> Self {
         self.signed_as(signer.is_manager().then_some(Signatory::Shared), signer)
     }

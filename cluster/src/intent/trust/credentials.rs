@@ -32,7 +32,7 @@ pub enum Item {
     Lifetime(u64),
     /// The keys that unlock managers, starting with the current key.
     Unlock(Wrapped),
-    /// The key that all nodes shared before format 5. It is kept for data that an uninformed node encrypted with it.
+    /// The key that all nodes shared in format 1. It is kept for data that an uninformed node encrypted with it.
     DataKey(Wrapped),
     Token(Token),
 }
@@ -156,7 +156,7 @@ impl Token {
 }
 
 impl Trust {
-    /// Returns the root CA, or `None` before format 5.
+    /// Returns the root CA, or `None` until a manager has imported it.
     pub fn root(&self) -> Option<&Root> {
         if let Item::Root(root) = self.items.get(ROOT)? { Some(root) } else { None }
     }
@@ -171,7 +171,7 @@ impl Trust {
         if let Item::Unlock(keys) = self.items.get(UNLOCK)? { Some(keys) } else { None }
     }
 
-    /// Returns the key that all nodes shared before format 5.
+    /// Returns the key that all nodes shared in format 1.
     pub fn data_key(&self) -> Option<&Wrapped> {
         if let Item::DataKey(key) = self.items.get(DATA_KEY)? { Some(key) } else { None }
     }

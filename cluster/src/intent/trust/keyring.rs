@@ -158,7 +158,7 @@ impl Encrypted {
         &self.contents
     }
 
-    /// Returns `true` if a secret or config is complete and encrypted with the data key from before format 5.
+    /// Returns `true` if a secret or config is complete and encrypted with the data key of format 1.
     pub fn is_under_data_key(&self, id: &ObjectId) -> bool {
         !self.contents.contains_key(id) && self.has(id)
     }

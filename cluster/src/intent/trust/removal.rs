@@ -16,9 +16,9 @@ use crate::id::NodeId;
 use crate::intent::key::{Key, Kind};
 use crate::intent::model::node::NodeIntent;
 use crate::intent::{Entry, Intent, served};
-use crate::rules::Rules;
+use crate::stored::format_1;
 
-/// The set of removed nodes before format 5, when removed nodes can rejoin.
+/// The set of removed nodes while the stored format is 1, in which removed nodes could rejoin.
 static NO_NODES: BTreeMap<NodeId, NodeId> = BTreeMap::new();
 
 /// All removals that have not been overwritten.
@@ -104,7 +104,7 @@ fn was_removed_by(out: &BTreeMap<NodeId, Vec<NodeId>>, node: NodeId, by: NodeId)
 impl Intent {
     /// Returns each permanently removed node and the node that removed it. A node that left has removed itself.
     pub fn out(&self) -> &BTreeMap<NodeId, NodeId> {
-        if Rules::of(self.stored_format()) < Rules::V5 { &NO_NODES } else { &self.served.removals.out }
+        if format_1::is_stored(self) { &NO_NODES } else { &self.served.removals.out }
     }
 
     /// Removes a node permanently and clears its spec.

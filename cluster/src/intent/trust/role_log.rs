@@ -48,7 +48,7 @@ pub type WriteHash = ObjectId;
 /// The identity with which a manager signs its writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Signatory {
-    /// The key with which the cluster was created. All managers share it before format 5.
+    /// The key with which the cluster was created. In format 1, all managers shared it.
     Shared,
     /// A manager's own key, during one of its terms.
     ManagerTerm {
