@@ -80,7 +80,14 @@ impl FormatController {
     /// Returns the activation that this node is responsible for. An activation that is already scheduled keeps its
     /// time.
     fn next_activation(&self, ctx: &Context) -> Option<Activation> {
-        let format = status(&ctx.intent, &ctx.membership).next()?;
+        let upgrade = status(&ctx.intent, &ctx.membership);
+        let format = upgrade.next()?;
+
+        // After a full stop, a member whose daemon has yet to start appears to be up with its old release. The floor
+        // would pause it and move its tasks. It soon announces this release, or is declared down.
+        if upgrade.behind(format).iter().any(|node| ctx.membership.is_up(node)) {
+            return None;
+        }
         if ctx.responsible_manager_among(u64::from(format), |member| member.meta.counts) != Some(ctx.own) {
             return None;
         }

@@ -40,7 +40,7 @@ pub struct Upgrade {
     pub stored: u16,
     /// The newest format that every member can read. The cluster moves to this format unless it is held.
     pub possible: u16,
-    /// The format at which an operator holds the cluster.
+    /// The format at which an operator holds the cluster. A hold below [`FORMAT_OLDEST`] applies at that format.
     pub held: Option<u16>,
     /// When the operator set that hold, in milliseconds since the Unix epoch.
     pub held_ms: Option<u64>,
@@ -128,7 +128,7 @@ impl Intent {
             in_force: self.format(),
             stored: self.stored_format(),
             possible: members.values().copied().min().unwrap_or(FORMAT_FIRST),
-            held: self.served.formats.held.map(|hold| hold.format),
+            held: self.served.formats.held.map(|hold| hold.format.max(FORMAT_OLDEST)),
             held_ms: self.served.formats.held.map(|hold| hold.wall_ms),
             members,
             frozen: frozen.collect(),
@@ -154,7 +154,7 @@ impl Upgrade {
 
     /// Returns the format that the cluster can move to now, if it is newer than the stored format.
     ///
-    /// This release already follows the rules of [`FORMAT_OLDEST`], so neither a hold nor an old member delays that
+    /// This release already follows the rules of [`FORMAT_OLDEST`], so neither a hold nor an old member prevents that
     /// format.
     pub fn next(&self) -> Option<u16> {
         let allowed = self.held.map_or(self.possible, |held| self.possible.min(held));

@@ -300,9 +300,13 @@ pub(crate) fn capacity(meta: &NodeMeta) -> Amounts {
 
 /// Returns the effective availability of a node. A node that cannot read the cluster format is at least paused: it
 /// keeps its tasks but gets no new tasks.
+///
+/// The stored format decides, not the floor. After a full stop, a member's record shows its old release until its
+/// daemon has started. It has no report yet that would pin its slots, so a pause would move all of them.
 fn availability(intent: &Intent, member: &Member) -> Availability {
     let wanted = intent.nodes().get(&member.id).map(|node| node.spec.availability).unwrap_or_default();
-    let least = if member.meta.wire_version < intent.format() { Availability::Pause } else { Availability::Active };
+    let is_behind = member.meta.wire_version < intent.stored_format();
+    let least = if is_behind { Availability::Pause } else { Availability::Active };
     wanted.max(least)
 }
 
