@@ -14,7 +14,6 @@ use crate::intent::model::service::generic::{Supplies, Supply};
 use crate::intent::model::update::Verdict;
 use crate::plan::StateRef;
 use crate::reports::task::TaskState;
-use crate::rules::Rules;
 
 impl Agent {
     /// Returns the generic resources for a new task, or `None` if other tasks still hold them or one of its ports.
@@ -45,7 +44,6 @@ impl Agent {
             let mut free = Supply::of_node(&cluster.membership.own().meta.labels, kind)?;
             if let Some(vendor) = spec.gpu_vendor()
                 && kind == GPU
-                && cluster.intent.rules() >= Rules::V18
             {
                 free = free.of_vendor(vendor);
             }

@@ -21,7 +21,6 @@ use crate::plan::{self, StateRef};
 use crate::reports::standing::Standing;
 use crate::reports::task::TaskState;
 use crate::reports::waits::Wait;
-use crate::rules::Rules;
 
 /// How long a node keeps its tasks without enough members, because daemons may only be restarting. The rest of
 /// [`crate::limits::FENCE`] is for noticing the partition.
@@ -156,11 +155,13 @@ impl Agent {
             return true;
         }
 
-        // In a tie, the other side keeps its writer for as long as it likes. So does a node with an earlier release.
-        let is_tie = cluster.reports.standing(&self.own).is_isolated();
+        // In a tie, the other side keeps its writer for as long as it likes.
+        if !cluster.reports.standing(&self.own).is_isolated() {
+            return false;
+        }
+
         let down = cluster.membership.members().values().filter(|member| member.state == MemberState::Down);
-        down.filter(|member| is_tie || (Rules::of(member.meta.plan_version) < Rules::V17 && !is_taken_over(cluster)))
-            .filter_map(|member| cluster.reports.of(&member.id))
+        down.filter_map(|member| cluster.reports.of(&member.id))
             .any(|report| report.tasks_in(slot.0, slot.1..=slot.1).any(|task| !task.state.is_final()))
     }
 

@@ -16,7 +16,6 @@ use crate::plan::StateRef;
 use crate::plan::rollout::Stage;
 use crate::reports::attempts::Next;
 use crate::reports::task::{TaskReport, TaskState};
-use crate::rules::Rules;
 
 /// How long a task keeps running after it has become redundant or unassigned. The plan may have changed again, so that
 /// the slot comes back and the other node stops its own task. This node learns of such a change within this time.
@@ -82,15 +81,11 @@ impl Agent {
     /// Returns `true` if another node runs a task in the same unassigned slot, and that task is the one to keep.
     ///
     /// A slot has two tasks if it loses its assignment during a handover or a partition. All nodes rank the tasks
-    /// alike. Tasks on eligible nodes come first. Then come those on older releases, which never give way, then those
-    /// of the target, and then the node id decides.
+    /// alike. Tasks on eligible nodes come first. Then come those of the target, and then the node id decides.
     pub(super) fn is_duplicate(&self, task: &Task, cluster: StateRef<'_>, target: u64) -> bool {
         let slot = task.slot();
-        let is_excluded = |node: &NodeId| !cluster.plan.may_run_slot(node, &slot);
-        let rank = |member: &Member, revision: u64| {
-            (is_excluded(&member.id), member.meta.rules() >= Rules::V15, revision != target, member.id)
-        };
-        let own = (is_excluded(&self.own), true, task.report.revision != target, self.own);
+        let rank = |node: NodeId, revision: u64| (!cluster.plan.may_run_slot(&node, &slot), revision != target, node);
+        let own = rank(self.own, task.report.revision);
 
         let keeps_tasks = |member: &&Member| {
             let is_known = member.id != self.own && member.state.is_up() && cluster.reports.is_confirmed(&member.id);
@@ -99,7 +94,7 @@ impl Agent {
         cluster.membership.members().values().filter(keeps_tasks).any(|member| {
             let report = cluster.reports.of(&member.id);
             let mut tasks = report.into_iter().flat_map(|report| report.tasks_in(slot.0, slot.1..=slot.1));
-            tasks.any(|other| other.state == TaskState::Running && rank(member, other.revision) < own)
+            tasks.any(|other| other.state == TaskState::Running && rank(member.id, other.revision) < own)
         })
     }
 

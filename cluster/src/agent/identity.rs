@@ -12,7 +12,6 @@ use crate::plan::StateRef;
 use crate::plan::next_task::{NextTask, creation_time, stand_in};
 use crate::reports::origin::Origin;
 use crate::reports::task::TaskReport;
-use crate::rules::Rules;
 
 /// The inputs of a task's id that change within an epoch. Each start in a slot needs a greater value than the last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,11 +28,7 @@ impl Agent {
         cluster: StateRef<'_>,
         service: &Service,
         slot: u32,
-    ) -> (TaskId, Option<Origin>) {
-        if cluster.intent.rules() < Rules::V17 {
-            return (self.unrelated_id(), None);
-        }
-
+    ) -> (TaskId, Origin) {
         let earlier = self.tasks_in_cluster(cluster, (service.id, slot));
         let next = NextTask::of(service, slot, cluster.membership.own(), &earlier);
         let other = stand_in(service, cluster.membership.members().values()).filter(|member| member.id != self.own);
@@ -48,12 +43,12 @@ impl Agent {
         if self.positions.get(&(service.id, slot)).is_some_and(|last| *last >= position) {
             let created_ms = creation_time(now.wall_ms, &earlier, now.wall_ms);
             let origin = Origin { number: next.number, created_ms, unassigned_id: None };
-            return (self.unrelated_id(), Some(origin));
+            return (self.unrelated_id(), origin);
         }
 
         let created_ms = creation_time(needed_ms, &earlier, now.wall_ms);
         self.positions.insert((service.id, slot), position);
-        (next.id, Some(Origin { number: next.number, created_ms, unassigned_id }))
+        (next.id, Origin { number: next.number, created_ms, unassigned_id })
     }
 
     /// Returns an id that no pending task has had. Each value of the counter gives one id.

@@ -22,7 +22,6 @@ use crate::limits::IMAGES_PER_NODE_MAX;
 use crate::plan::StateRef;
 use crate::plan::rollout::{Aim, Stage};
 use crate::reports::task::TaskState;
-use crate::rules::Rules;
 
 /// How often a departing task checks the images of its new node. Their reports do not wake the agent.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -39,14 +38,13 @@ pub(super) struct Preparation {
 pub(super) fn awaits_preparation(cluster: StateRef<'_>, from: &NodeId, to: &NodeId, task: &TaskSpec) -> bool {
     let members = cluster.membership.members();
     let can_wait = members.get(from).is_some_and(|member| member.state.is_up() && !member.meta.leaving);
-    let prepares = members.get(to).is_some_and(|member| member.meta.rules() >= Rules::V16);
     let (Some(old), Some(new)) = (cluster.reports.of(from), cluster.reports.of(to)) else { return false };
 
     // The lists prove nothing if they omit even the image of the running task, or have been cut off.
     let are_images_known = !old.images.is_empty() && new.images.len() < IMAGES_PER_NODE_MAX;
     let lacks_image = task.image.digest.is_some() && !has_image(new, &task.image);
     let lacks_file = task.container.files.iter().any(|file| !cluster.intent.encrypted().can_open(task, &file.id, to));
-    can_wait && prepares && are_images_known && (lacks_image || lacks_file)
+    can_wait && are_images_known && (lacks_image || lacks_file)
 }
 
 impl Agent {

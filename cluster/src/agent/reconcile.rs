@@ -430,8 +430,12 @@ impl Agent {
 
         self.counter += 1;
         // A preparation leaves the pending task to its successor.
-        let (id, origin) =
-            if is_preparation { (self.unrelated_id(), None) } else { self.identify(now, cluster, service, slot) };
+        let (id, origin) = if is_preparation {
+            (self.unrelated_id(), None)
+        } else {
+            let (id, origin) = self.identify(now, cluster, service, slot);
+            (id, Some(origin))
+        };
         let order = TaskOrder {
             id,
             service: service.id,

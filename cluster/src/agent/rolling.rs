@@ -21,7 +21,6 @@ use crate::plan::{StateRef, attempts, canary};
 use crate::reports::attempts::Next;
 use crate::reports::item::Failures;
 use crate::reports::task::TaskState;
-use crate::rules::Rules;
 
 /// Caches the rollout state of each service for one reconciliation.
 pub(super) struct Goals<'a> {
@@ -163,10 +162,6 @@ impl Agent {
 
     /// Records in intent which slots have left the base.
     pub(super) fn record_progress(&mut self, cluster: StateRef<'_>) {
-        if cluster.intent.rules() < Rules::V18 {
-            return;
-        }
-
         let mut updated = BTreeSet::new();
         let mut outdated = BTreeSet::new();
         for task in self.tasks.values() {

@@ -17,7 +17,6 @@ use crate::plan::placement::{Amounts, Room};
 use crate::plan::rollout::Aim;
 use crate::plan::{capacity, reserved, stranded};
 use crate::reports::task::TaskState;
-use crate::rules::Rules;
 
 /// The room that is left for new tasks.
 #[derive(Debug)]
@@ -57,8 +56,7 @@ impl Agent {
     /// Returns `true` if a slot needs only the room of its previous task here, whatever other services have stranded.
     pub(super) fn keeps_room(&self, cluster: StateRef<'_>, slot: Slot) -> bool {
         let mut live = self.tasks.values().filter(|task| task.report.state < TaskState::Stopping).map(Task::slot);
-        cluster.plan.rules() >= Rules::V16
-            && self.takeover.resident.contains(&slot)
+        self.takeover.resident.contains(&slot)
             && !live.any(|other| other.0 == slot.0 && cluster.plan.assignments.get(&other).is_none())
     }
 
@@ -105,8 +103,7 @@ impl Agent {
 fn stranded_on(node: &NodeId, service: &Service, cluster: StateRef<'_>) -> Amounts {
     let held = stranded(service);
     let fits = cluster.membership.members().get(node).is_none_or(|member| held.fits(&capacity(&member.meta)));
-    let counts = fits || cluster.plan.rules() < Rules::V16;
-    if counts || mutation::on(Mutation::NewestReservationCounts) { held } else { Amounts::default() }
+    if fits || mutation::on(Mutation::NewestReservationCounts) { held } else { Amounts::default() }
 }
 
 /// Returns `true` if the running tasks of unassigned slots may leave a node no room for its assigned slots, so that
@@ -118,7 +115,7 @@ pub(super) fn is_crowded(node: &NodeId, cluster: StateRef<'_>) -> bool {
         if cluster.plan.assignments.get(&(task.service, task.slot)).is_none()
             && let Some(service) = cluster.intent.service(&task.service).filter(|it| it.spec.has_slot(task.slot))
         {
-            if cluster.plan.rules() < Rules::V16 || service.spec.placement.replicas_per_node_max > 0 {
+            if service.spec.placement.replicas_per_node_max > 0 {
                 return true;
             }
             used = used.with(stranded_on(node, service, cluster));

@@ -28,7 +28,6 @@ use crate::mutation::{self, Mutation};
 use crate::plan::StateRef;
 use crate::plan::rollout::{Goal, Stage};
 use crate::reports::task::{TaskReport, TaskState};
-use crate::rules::Rules;
 
 /// How long a slot must be assigned to this node before the node asks the others to confirm their reports. The delay
 /// lets the new plan reach every node, so that no node starts a task in the slot after it has confirmed.
@@ -261,8 +260,8 @@ impl Agent {
             self.single_writer.arrive_again(now, slot);
         }
 
-        let is_free = self.has_recent_reports(now, cluster, slot, needs)
-            && !self.has_remote_writer(now, cluster, slot, goal, needs);
+        let is_free =
+            self.has_recent_reports(now, cluster, slot, needs) && !self.has_remote_writer(now, cluster, slot, goal);
         if !is_free {
             wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
         }
@@ -282,7 +281,7 @@ impl Agent {
         }
 
         if let Arrival::Confirming { after, until } = *arrival {
-            let up = peers(cluster, needs).filter(|peer| peer.state.is_up()).map(|peer| peer.id);
+            let up = peers(cluster).filter(|peer| peer.state.is_up()).map(|peer| peer.id);
             let unconfirmed: Vec<NodeId> = up.filter(|node| !has_confirmed(cluster, node, after)).collect();
             if unconfirmed.is_empty() || (now.mono >= until && needs != Some(Needs::Majority)) {
                 let delay = if needs.is_some() { FREE_DELAY } else { Duration::ZERO };
@@ -310,7 +309,7 @@ impl Agent {
         let stop_time = if are_off { LEASE_EXPIRY } else { FENCE } + stop_grace(goal) - SETTLE_DELAY;
         let is_new_here = !self.takeover.resident.contains(&slot) && !self.has_own_volume(cluster, service, slot.1);
 
-        let mut absent = peers(cluster, Some(needs)).filter(|peer| !peer.state.is_up() && !peer.has_shut_down());
+        let mut absent = peers(cluster).filter(|peer| !peer.state.is_up() && !peer.has_shut_down());
         absent.any(|peer| {
             // Reports do not show whether a member that is only cut off has started a task since. Such a member may
             // also have had enough peers to keep its task until this side gained the majority.
@@ -331,18 +330,11 @@ impl Agent {
     }
 
     /// Returns `true` if a task in the slot has not exited on a node that is up, or on a node that has just left.
-    fn has_remote_writer(
-        &self,
-        now: Now,
-        cluster: StateRef<'_>,
-        slot: Slot,
-        goal: &Goal<'_>,
-        needs: Option<Needs>,
-    ) -> bool {
+    fn has_remote_writer(&self, now: Now, cluster: StateRef<'_>, slot: Slot, goal: &Goal<'_>) -> bool {
         // A node that left on purpose stops its remaining tasks, but can no longer report that they have exited.
         let stop_time = DRAIN + stop_grace(goal);
 
-        peers(cluster, needs)
+        peers(cluster)
             .filter(|peer| {
                 peer.state.is_up() || (peer.has_shut_down() && self.absences.is_recent(&peer.id, now.mono, stop_time))
             })
@@ -359,12 +351,10 @@ impl Agent {
     }
 }
 
-/// Returns the other members that stop such a task first, in any state. Unless the service is fenced, an older node
-/// keeps its task until a successor runs, so waiting for an older node would deadlock.
-fn peers<'a>(cluster: StateRef<'a>, needs: Option<Needs>) -> impl Iterator<Item = &'a Member> + use<'a> {
+/// Returns the other members, in any state.
+fn peers(cluster: StateRef<'_>) -> impl Iterator<Item = &Member> {
     let own = cluster.membership.own().id;
-    let others = cluster.membership.members().values().filter(move |member| member.id != own);
-    others.filter(move |member| needs == Some(Needs::Majority) || Rules::of(member.meta.plan_version) >= Rules::V15)
+    cluster.membership.members().values().filter(move |member| member.id != own)
 }
 
 /// Returns `true` if a member has confirmed its own report since it came up, and after confirmation number `asked`. A

@@ -27,7 +27,6 @@ use crate::plan::rollout::{Aim, Goal};
 use crate::reports::NodeReport;
 use crate::reports::start_failures::{Cause, StartFailure, StartFailureKey};
 use crate::reports::task::TaskState;
-use crate::rules::Rules;
 
 /// The number of consecutive failures after which a revision is reported.
 const FAILURES_MAX: u32 = 2;
@@ -160,9 +159,7 @@ impl Agent {
         let revisions = &mut self.start_failures.revisions;
 
         let has_room = revisions.len() < START_FAILURES_PER_NODE_MAX || revisions.contains_key(&key);
-        let is_tracked = |service: &&'a Service| {
-            cluster.plan.rules() >= Rules::V15 && has_room && in_use(&goals.of(service), revision).is_some()
-        };
+        let is_tracked = |service: &&'a Service| has_room && in_use(&goals.of(service), revision).is_some();
         let Some(service) = cluster.intent.service(&key.0).filter(is_tracked) else { return self.count(*at, task) };
 
         let evidence = Evidence::of(self.own, service, revision, &goals.of(service), cluster);

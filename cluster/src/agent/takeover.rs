@@ -23,7 +23,6 @@ use crate::reports::NodeReport;
 use crate::reports::standing::Standing;
 use crate::reports::task::TaskState;
 use crate::reports::waits::Wait;
-use crate::rules::Rules;
 
 /// How long a node that has booted alone waits for a late link, before it starts the tasks that are its own.
 const LINK_WAIT: Duration = Duration::from_secs(30);
@@ -291,7 +290,7 @@ impl Agent {
                 if is_delayed || keeps_data {
                     self.takeover.delayed.insert(slot);
                 }
-                if absence < STAND_IN_TIME && cluster.intent.rules() >= Rules::V18 {
+                if absence < STAND_IN_TIME {
                     self.takeover.expected.insert(slot, *since + STAND_IN_TIME);
                 }
             }

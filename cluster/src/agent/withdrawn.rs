@@ -16,7 +16,6 @@ use crate::intent::model::service::generic::Supply;
 use crate::io::TaskCommand;
 use crate::plan::StateRef;
 use crate::reports::task::TaskState;
-use crate::rules::Rules;
 
 const STOP_REASON: &str = "the node no longer offers the GPU or other generic resource that this task had reserved";
 
@@ -47,8 +46,7 @@ impl Agent {
         for id in &stopped {
             let Some(task) = self.tasks.get_mut(id) else { continue };
             task.stop_reason = Some(STOP_REASON);
-            // Earlier releases would still count the task as a pin, and compute another plan.
-            if unpinned.contains(&task.slot()) && cluster.plan.rules() >= Rules::V17 {
+            if unpinned.contains(&task.slot()) {
                 task.report.error = STOP_REASON.into();
                 task.pinned = false;
             }
