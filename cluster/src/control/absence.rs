@@ -10,7 +10,6 @@ use crate::intent::model::service::generic;
 use crate::membership::member::NodeMeta;
 use crate::plan::capacity;
 use crate::record::{Record, Restored};
-use crate::rules::Rules;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Absence {
@@ -32,7 +31,7 @@ impl Absence {
 
     /// Writes the state to disk if it has changed.
     pub(super) fn persist(&mut self, ctx: &mut Context) {
-        if self.is_pending != self.is_persisted && ctx.intent.rules() >= Rules::V15 {
+        if self.is_pending != self.is_persisted {
             self.is_persisted = self.is_pending;
             ctx.outbox.persist(&Record::Absence(self.is_pending));
         }

@@ -33,7 +33,6 @@ use crate::intent::model::service::container::VolumeName;
 use crate::io::{Command, CommandError, MonitoringCommand, Receipt, TrustCommand};
 use crate::knowledge::{Doubt, Step};
 use crate::mutation::{self, Mutation};
-use crate::rules::Rules;
 
 /// The result of a command that was accepted.
 pub(crate) struct Outcome {
@@ -165,10 +164,8 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Outcome, Comman
 
 fn in_deployment(ctx: &mut Context, deployment: Deployment, command: Command) -> Result<Outcome, CommandError> {
     deployments::check_newest(ctx, &deployment)?;
-    if ctx.intent.rules() >= Rules::V16 {
-        ctx.deployment = Some(deployment);
-    }
 
+    ctx.deployment = Some(deployment);
     let outcome = run(ctx, command);
     ctx.deployment = None;
     outcome

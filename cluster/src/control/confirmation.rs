@@ -12,7 +12,6 @@ use crate::intent::model::service::writers::Needs;
 use crate::membership::member::{Member, MemberState};
 use crate::record::Record;
 use crate::reports::task::TaskState;
-use crate::rules::Rules;
 
 /// How long a node listens for the members that were off, before it relies on the confirmation again.
 const LISTEN_TIME: Duration = Duration::from_secs(30);
@@ -69,9 +68,9 @@ impl Confirmation {
         self.interrupted_at.is_none() && !self.off.is_empty()
     }
 
-    /// Earlier releases reject the record, so it is written only once the cluster can no longer return to them.
+    /// Writes the state to disk if it has changed.
     fn persist(&mut self, ctx: &mut Context) {
-        if self.off != self.persisted && ctx.intent.rules() >= Rules::V17 {
+        if self.off != self.persisted {
             self.persisted.clone_from(&self.off);
             ctx.outbox.persist(&Record::ConfirmedOff(self.off.clone()));
         }

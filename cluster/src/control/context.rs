@@ -18,7 +18,6 @@ use crate::outbox::Outbox;
 use crate::plan::{self, Plan, StateRef};
 use crate::reports::Reports;
 use crate::reports::standing::Standing;
-use crate::rules::Rules;
 
 /// This node's replicated state, the plan derived from it, and the means to publish changes.
 #[derive(Clone, Debug)]
@@ -138,7 +137,7 @@ impl Context {
 
     /// Tells the other nodes whether this node's clock disagrees with theirs.
     pub(crate) fn report_clock(&mut self) {
-        self.reports.report_clock(self.clock.check.disagrees() && self.intent.rules() >= Rules::V17);
+        self.reports.report_clock(self.clock.check.disagrees());
     }
 
     /// Returns `true` if this node was removed from the cluster or has left it permanently.

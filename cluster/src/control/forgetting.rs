@@ -12,7 +12,6 @@ use crate::clock::Instant;
 use crate::id::NodeId;
 use crate::intent::key::{Key, Kind};
 use crate::mutation::{self, Mutation};
-use crate::rules::Rules;
 
 /// How long a removed node may still run tasks, which their successors must wait for.
 const STOP_TIME: Duration = Duration::from_secs(5 * 60);
@@ -37,8 +36,7 @@ impl ForgettingController {
         if !is_due || !has_removals || !ctx.is_ready() || ctx.is_removed() {
             return false;
         }
-        // Nodes of earlier releases do not drop the reports of removed nodes.
-        if ctx.intent.rules() < Rules::V16 || mutation::on(Mutation::RemovedNodesKept) {
+        if mutation::on(Mutation::RemovedNodesKept) {
             return false;
         }
         self.seen = changes;

@@ -14,7 +14,6 @@ use crate::plan::recovery;
 use crate::reports::NodeReport;
 use crate::reports::recovery::{RecoveryId, SnapshotKey};
 use crate::reports::task::TaskState;
-use crate::rules::Rules;
 
 /// The time between two checks of the progress. All nodes learn of the last start within this time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -43,7 +42,7 @@ impl RecoveryController {
     ///
     /// The controller has no timer, because the probes of the membership protocol cause several turns per second.
     pub(crate) fn reconcile(&mut self, ctx: &mut Context, plan_changed: bool) -> bool {
-        if !ctx.is_ready() || ctx.plan.inputs().rules < Rules::V15 {
+        if !ctx.is_ready() {
             return false;
         }
 

@@ -4,16 +4,13 @@
 
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
-use alloc::vec::Vec;
 
 use super::Context;
 use super::absence::Absence;
 use crate::clock::Instant;
 use crate::id::{NodeId, ServiceId};
-use crate::intent::model::service::mobility::Mobility;
 use crate::plan::placement::{Inputs, ServiceInput};
 use crate::reports::stability::Stability;
-use crate::rules::Rules;
 
 #[derive(Clone, Debug)]
 pub(crate) struct StabilityController {
@@ -70,27 +67,10 @@ impl StabilityController {
     pub(crate) fn reconcile(&mut self, ctx: &mut Context, plan_changed: bool) -> bool {
         self.absence.is_pending |= !self.was_stable && ctx.membership.was_down_before_start();
         // Reports arrive in order, so no node sees this node as stable without knowing which services must stay.
-        let services_changed = self.report_staying_services(ctx);
+        let services_changed = ctx.reports.report_anonymous_data(&self.anonymous_data);
         let is_changed = ctx.is_ready() && self.update_report(ctx, plan_changed);
         self.absence.persist(ctx);
         is_changed || services_changed
-    }
-
-    /// Reports the services that must not be rebalanced, as far as the plan cannot derive them from intent.
-    ///
-    /// The rules of format 16 ignore what a task needs of its host, but obey this report from any node. One upgraded
-    /// node therefore protects the tasks of all nodes, and all releases still compute the same plan.
-    fn report_staying_services(&self, ctx: &mut Context) -> bool {
-        let mut services = Vec::from_iter(self.anonymous_data.iter().copied());
-        if ctx.intent.rules() == Rules::V16 {
-            // Data comes first, because the report has a limit.
-            for mobility in [Mobility::LeavesData, Mobility::NeedsHost] {
-                let found =
-                    ctx.intent.services().filter(|it| it.mobility(ctx.intent.verdict(it), Rules::V16) == mobility);
-                services.extend(found.map(|service| service.id));
-            }
-        }
-        ctx.reports.report_anonymous_data(services)
     }
 
     fn update_report(&mut self, ctx: &mut Context, plan_changed: bool) -> bool {
@@ -133,8 +113,7 @@ impl StabilityController {
         } else {
             Stability::Settled
         };
-        let is_reported = self.stable_at.is_none() && ctx.plan.rules() >= Rules::V15;
-        let stability = is_reported.then_some(stability);
+        let stability = self.stable_at.is_none().then_some(stability);
         // The plan shows the moves to this node only once it includes the node's stability.
         if inputs.stability.contains_key(&ctx.own) {
             self.may_even_out = evens_out || (self.may_even_out && stability != Some(Stability::Settled));

@@ -13,7 +13,6 @@ use crate::membership::member::MemberState;
 use crate::mutation::{self, Mutation};
 use crate::plan;
 use crate::reports::standing::Standing;
-use crate::rules::Rules;
 
 /// How long a node that has started without a majority waits, before it trusts its own records.
 const BOOT_WAIT: Duration = Duration::from_secs(5 * 60);
@@ -149,11 +148,8 @@ impl StandingController {
         }
 
         // A manager on the other side may not have been probed yet. Its last report then still shows a majority.
-        let has_manager = ctx.active_managers().any(|node| {
-            // Nodes of earlier releases do not report their standing.
-            let is_older = ctx.membership.members()[&node].meta.rules() < Rules::V16;
-            node == ctx.own || is_older || ctx.reports.standing(&node).is_isolated()
-        });
+        let has_manager =
+            ctx.active_managers().any(|node| node == ctx.own || ctx.reports.standing(&node).is_isolated());
         if let Some(since) = self.unsynced_since {
             let has_waited = has_manager && ctx.now.mono.since(since) >= BOOT_WAIT;
             let is_informed = managers_with(ctx, Standing::Minority).any(|node| has_same_intent(ctx, &node));

@@ -12,7 +12,6 @@ use crate::io::{Action, TaskCommand, TaskEvent, TaskOrder};
 use crate::plan::placement::Assignments;
 use crate::record::Record;
 use crate::reports::containers::ContainerRequest;
-use crate::rules::Rules;
 
 #[derive(Clone, Debug)]
 pub(crate) struct TaskController {
@@ -114,8 +113,7 @@ impl TaskController {
             ctx.reports.report_containers(&containers);
         }
 
-        // Earlier releases reject the record, so it is written only once the cluster can no longer return to them.
-        if self.agent.stopped_slots != self.persisted_slots && ctx.intent.rules() >= Rules::V17 {
+        if self.agent.stopped_slots != self.persisted_slots {
             self.persisted_slots.clone_from(&self.agent.stopped_slots);
             ctx.outbox.persist(&Record::StoppedSlots(self.persisted_slots.clone()));
         }
@@ -136,12 +134,7 @@ impl TaskController {
 fn run_action(ctx: &mut Context, action: AgentAction) {
     match action {
         AgentAction::Task(command) => ctx.outbox.push(Action::Task(command)),
-        AgentAction::Report(mut report) => {
-            if ctx.intent.rules() < Rules::V18 {
-                report.reported_end = None;
-            }
-            ctx.reports.report_task(report);
-        }
+        AgentAction::Report(report) => ctx.reports.report_task(report),
         AgentAction::Retract(id) => ctx.reports.retract_task(&id),
         AgentAction::ReportFailures(service, direction, failures) => {
             ctx.reports.report_failures(service, direction, failures.as_ref());

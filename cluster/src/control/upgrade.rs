@@ -15,7 +15,6 @@ use crate::intent::key::Key;
 use crate::io::{CommandError, Event};
 use crate::membership::Membership;
 use crate::mutation::{self, Mutation};
-use crate::rules::Rules;
 use crate::stored::format_1;
 
 /// How long all members must support a newer format before it is activated.
@@ -116,13 +115,12 @@ pub(super) fn hold_format(ctx: &mut Context, hold: bool) {
     ctx.publish(entry);
 }
 
-/// Returns an error if the format with these rules is not active yet.
-pub(super) fn check_format(ctx: &Context, rules: Rules) -> Result<(), CommandError> {
-    if ctx.intent.rules() >= rules || mutation::on(Mutation::FormatIgnored) {
+/// Returns an error if a value needs a format that is not active yet.
+pub(super) fn check_format(ctx: &Context, needs: u16) -> Result<(), CommandError> {
+    if ctx.intent.format() >= needs || mutation::on(Mutation::FormatIgnored) {
         return Ok(());
     }
 
-    let needs = rules.format();
     let upgrade = status(&ctx.intent, &ctx.membership);
     let name = |id| ctx.membership.members().get(&id).map(|member| String::from(member.meta.name.as_str()));
     let behind: Vec<String> = upgrade.behind(needs).into_iter().filter_map(name).collect();

@@ -9,7 +9,6 @@ use crate::intent::model::update::{Authority, Basis, Ruling, Verdict};
 use crate::knowledge::Step;
 use crate::membership::member::MemberState;
 use crate::reports::standing::Standing;
-use crate::rules::Rules;
 
 /// Returns this node's right to decide about the rollout of a service.
 fn authority(ctx: &Context, service: &Service) -> Authority {
@@ -44,7 +43,6 @@ pub(super) fn is_premature(ctx: &Context, ruling: &Ruling) -> bool {
 /// Returns the verdict that this node may write in place of the verdict that its reports suggest.
 ///
 /// The partition itself may be the reason why a task fails, so a cut-off manager only pauses another manager's update.
-/// Before format 17, even a pause would override the verdict of the majority.
 pub(super) fn permitted(ctx: &Context, ruling: Ruling) -> Option<Ruling> {
     let service = ctx.intent.service(&ruling.service)?;
     if is_premature(ctx, &ruling) {
@@ -55,7 +53,7 @@ pub(super) fn permitted(ctx: &Context, ruling: Ruling) -> Option<Ruling> {
     }
 
     let canary = ctx.intent.ruling(service).map(|(ruling, _)| ruling.canary).unwrap_or_default();
-    (ctx.intent.rules() >= Rules::V17).then_some(Ruling { verdict: Verdict::Paused, canary, ..ruling })
+    Some(Ruling { verdict: Verdict::Paused, canary, ..ruling })
 }
 
 /// Returns `true` if this node may promote a canary by itself, which exposes all slots.
@@ -77,16 +75,12 @@ pub(super) fn resumptions(ctx: &Context) -> Vec<Ruling> {
 
 /// Writes a verdict together with what this node knows.
 pub(super) fn write(ctx: &mut Context, ruling: &Ruling) {
-    let mut basis = None;
-    if ctx.intent.rules() >= Rules::V17
-        && let Some(service) = ctx.intent.service(&ruling.service)
-    {
+    let basis = ctx.intent.service(&ruling.service).map(|service| {
         // A rollback keeps its authority when it ends, so that it does not lose to a verdict which it has beaten.
         let earlier = ctx.intent.ruling(service).filter(|(earlier, _)| earlier.verdict.is_back());
         let inherited = earlier.map(|(earlier, _)| earlier.rank().0);
-        basis =
-            Some(Basis { authority: inherited.unwrap_or_else(|| authority(ctx, service)), version: service.version });
-    }
+        Basis { authority: inherited.unwrap_or_else(|| authority(ctx, service)), version: service.version }
+    });
 
     let entry = ctx.intent.write_ruling(ctx.now.wall_ms, &Ruling { basis, ..*ruling });
     ctx.publish(entry);

@@ -13,7 +13,6 @@ use crate::hash;
 use crate::intent::key::{Key, Kind};
 use crate::intent::model::service::container::VolumeName;
 use crate::intent::model::volume::Claim;
-use crate::rules::Rules;
 use crate::signer::AuthorProof;
 
 /// How long a manager uses a volume that no other node is known to have heard of, before it confirms the claim anyway.
@@ -28,8 +27,7 @@ pub(crate) struct VolumeController {
 impl VolumeController {
     /// Confirms the claims and releases that this node is responsible for. Returns `true` if it wrote anything.
     pub(crate) fn reconcile(&mut self, ctx: &mut Context) -> bool {
-        // Before format 5, a node can claim volumes only for itself.
-        if !ctx.is_ready() || ctx.intent.rules() < Rules::V5 {
+        if !ctx.is_ready() {
             return false;
         }
 

@@ -20,7 +20,7 @@ pub enum MonitoringCommand {
         receiver: ObjectId,
         /// `None` if the request has succeeded.
         error: Option<String>,
-        /// The pause that the receiver has asked for, or 0. It is stored from format 16.
+        /// The pause that the receiver has asked for, or 0.
         retry_after_ms: u64,
     },
     AddLogin(Login),

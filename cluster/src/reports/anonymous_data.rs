@@ -1,10 +1,8 @@
 //! Reports the services whose tasks have anonymous volumes on a node, so that rebalancing leaves them alone.
 //!
-//! The service spec does not show the volumes that an image declares. Only a node that has the image knows them. In
-//! format 16, the same item also lists the services that need their hosts.
+//! The service spec does not show the volumes that an image declares. Only a node that has the image knows them.
 
 use alloc::collections::BTreeSet;
-use alloc::vec::Vec;
 
 use super::Reports;
 use super::item::{Item, ItemKey};
@@ -17,8 +15,8 @@ const SERVICES_MAX: usize = ITEM_BYTES_MAX / size_of::<ServiceId>() - 1;
 
 impl Reports {
     /// Reports the first of these services that fit. Returns `true` if the report has changed.
-    pub(crate) fn report_anonymous_data(&mut self, services: Vec<ServiceId>) -> bool {
-        let services: BTreeSet<_> = services.into_iter().take(SERVICES_MAX).collect();
+    pub(crate) fn report_anonymous_data(&mut self, services: &BTreeSet<ServiceId>) -> bool {
+        let services: BTreeSet<_> = services.iter().copied().take(SERVICES_MAX).collect();
         if self.of(&self.own).is_some_and(|own| own.anonymous_data == services) {
             return false;
         }

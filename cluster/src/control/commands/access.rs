@@ -5,21 +5,16 @@ use alloc::vec::Vec;
 
 use super::rows;
 use crate::control::Context;
-use crate::control::upgrade::check_format;
 use crate::id::ObjectId;
 use crate::intent::model::access::Grant;
 use crate::intent::model::object::ObjectName;
 use crate::io::CommandError;
 use crate::limits::GRANTS_MAX;
-use crate::rules::Rules;
 
 /// The word for a grant in error messages.
 const GRANT: &str = "access grant";
 
 pub(super) fn add(ctx: &mut Context, grant: &Grant) -> Result<(), CommandError> {
-    // The dashboard of an earlier release would ignore the role of a login.
-    check_format(ctx, Rules::V16)?;
-
     let grants = &ctx.intent.monitoring().grants;
     if grants.iter().any(|other| other.name == grant.name) {
         return Err(CommandError::ObjectTaken { what: GRANT, name: grant.name.clone() });

@@ -7,7 +7,6 @@ use alloc::vec::Vec;
 use super::{objects, rows, services};
 use crate::control::Context;
 use crate::control::trust::keys;
-use crate::control::upgrade::check_format;
 use crate::id::ObjectId;
 use crate::intent::key::{Key, Kind};
 use crate::intent::model::backups::{BackupResult, BackupSchedule, BackupSpec, BackupTarget};
@@ -17,7 +16,6 @@ use crate::intent::model::table::Row;
 use crate::intent::trust::keyring::values;
 use crate::io::{BackupCommand, CommandError, NewObject};
 use crate::limits::{BACKUP_SCHEDULES_MAX, BACKUP_TARGETS_MAX};
-use crate::rules::Rules;
 use crate::signer::vault::Plain;
 use crate::{hash, wire};
 
@@ -25,8 +23,6 @@ const TARGET: &str = "backup target";
 const SCHEDULE: &str = "backup schedule";
 
 pub(super) fn run(ctx: &mut Context, command: BackupCommand) -> Result<(), CommandError> {
-    check_format(ctx, Rules::V16)?;
-
     match command {
         BackupCommand::WriteTarget { name, location, credentials } => write_target(ctx, name, location, &credentials),
         BackupCommand::RemoveTarget(name) => remove_target(ctx, &name),
@@ -43,19 +39,13 @@ pub(super) fn run(ctx: &mut Context, command: BackupCommand) -> Result<(), Comma
         }
         BackupCommand::Record(result) => {
             let findings = own_result(ctx, result.schedule)?.findings;
-            let mut result = BackupResult { node: ctx.own, findings, ..result };
-            if ctx.intent.rules() < Rules::V17 {
-                result = BackupResult { mark: None, skips_retry: false, ..result };
-            }
-            rows::write(ctx, &result)
+            rows::write(ctx, &BackupResult { node: ctx.own, findings, ..result })
         }
         BackupCommand::RecordFindings(id, findings) => {
-            check_format(ctx, Rules::V17)?;
             let result = own_result(ctx, id)?;
             rows::write(ctx, &BackupResult { findings, ..result })
         }
         BackupCommand::KnowSlots(id, slots) => {
-            check_format(ctx, Rules::V17)?;
             let schedule = find(ctx, id)?;
             let known_slots = slots.max(schedule.known_slots);
             rows::edit(ctx, Some(&schedule), &BackupSchedule { known_slots, ..schedule.clone() })
@@ -99,9 +89,6 @@ fn remove_target(ctx: &mut Context, name: &ObjectName) -> Result<(), CommandErro
 fn write_schedule(ctx: &mut Context, spec: BackupSpec, credentials: &Plain) -> Result<(), CommandError> {
     check_target(ctx, &spec.target)?;
     Schedule::parse(&spec.cron, spec.timezone.as_deref())?;
-    if spec.verify_ms.is_some() {
-        check_format(ctx, Rules::V17)?;
-    }
 
     let schedules = &ctx.intent.backups().schedules;
     let before = schedules.get(&spec.name()).cloned();

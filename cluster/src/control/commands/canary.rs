@@ -1,21 +1,15 @@
 //! Commands that judge and promote the canary of a rollout.
 
-use crate::control::upgrade::{check_format, check_understood};
+use crate::control::upgrade::check_understood;
 use crate::control::{Context, verdicts};
 use crate::id::{RolloutId, ServiceId};
 use crate::intent::key::Key;
-use crate::intent::model::canary::{Phase, Policy};
-use crate::intent::model::service::{Service, ServiceSpec};
+use crate::intent::model::canary::Phase;
+use crate::intent::model::service::Service;
 use crate::intent::model::update::{Ruling, Verdict};
 use crate::io::{CommandError, Receipt};
 use crate::knowledge::{Doubt, Step};
 use crate::plan::canary::{Evidence, next_phase};
-use crate::rules::Rules;
-
-/// Rejects invalid canary labels, and a canary that the nodes of an earlier release would ignore.
-pub(super) fn check(ctx: &Context, current: Option<&ServiceSpec>, spec: &ServiceSpec) -> Result<(), CommandError> {
-    if Policy::check(current, spec)? { check_format(ctx, Rules::V16) } else { Ok(()) }
-}
 
 /// Promotes a canary. Repeating the command changes nothing.
 pub(super) fn promote(ctx: &mut Context, id: ServiceId) -> Result<Receipt, CommandError> {

@@ -6,7 +6,6 @@ use alloc::vec::Vec;
 use super::rows;
 use crate::control::Context;
 use crate::control::trust::keys;
-use crate::control::upgrade::check_format;
 use crate::id::ObjectId;
 use crate::intent::key::{Key, Kind};
 use crate::intent::model::certificates::zones::{InternalRoot, ZONES_MAX, Zone};
@@ -18,12 +17,9 @@ use crate::io::{CertificateCommand, CommandError};
 use crate::limits::ALL_DATA_BYTES_MAX;
 use crate::plan::certificates::Unneeded;
 use crate::plan::https::Https;
-use crate::rules::Rules;
 use crate::signer::vault::Plain;
 
 pub(super) fn run(ctx: &mut Context, command: CertificateCommand) -> Result<(), CommandError> {
-    check_format(ctx, needed_rules(&command))?;
-
     match command {
         CertificateCommand::Configure(settings) => {
             let before = ctx.intent.certificates().acme();
@@ -31,8 +27,7 @@ pub(super) fn run(ctx: &mut Context, command: CertificateCommand) -> Result<(), 
         }
         CertificateCommand::StoreAccount { thumbprint, key, revocations, registration } => {
             let key = keys::wrap(ctx, &key);
-            let registration = (ctx.intent.rules() >= Rules::V16).then_some(*registration);
-            rows::write(ctx, &AcmeAccount { thumbprint, key, revocations, registration })
+            rows::write(ctx, &AcmeAccount { thumbprint, key, revocations, registration: Some(*registration) })
         }
         CertificateCommand::RemoveAccount { directory, thumbprint } => {
             let account = ctx.intent.certificates().account_at(&directory);
@@ -62,25 +57,6 @@ pub(super) fn run(ctx: &mut Context, command: CertificateCommand) -> Result<(), 
             remove_unneeded(ctx);
             Ok(())
         }
-    }
-}
-
-fn needed_rules(command: &CertificateCommand) -> Rules {
-    match command {
-        CertificateCommand::Configure(settings) if settings.external_account.is_some() => Rules::V16,
-        CertificateCommand::Configure(_)
-        | CertificateCommand::StoreAccount { .. }
-        | CertificateCommand::RemoveAccount { .. }
-        | CertificateCommand::WriteOrder { .. }
-        | CertificateCommand::Describe(_)
-        | CertificateCommand::Store { .. }
-        | CertificateCommand::RemoveUnneeded => Rules::V15,
-        CertificateCommand::WriteZone(_)
-        | CertificateCommand::RemoveZone(_)
-        | CertificateCommand::WriteTxtRecord(_)
-        | CertificateCommand::RemoveTxtRecord(_)
-        | CertificateCommand::CreateRoot { .. }
-        | CertificateCommand::SuggestRenewal(_) => Rules::V16,
     }
 }
 
@@ -118,7 +94,6 @@ fn write_order(ctx: &mut Context, mut order: Order, key: Option<&Plain>) -> Resu
         Some(key) => Some(keys::wrap(ctx, key)),
         None => current.and_then(|current| current.key),
     };
-    order.pauses_all &= ctx.intent.rules() >= Rules::V16;
 
     let sequence = order.write.sequence.saturating_add(1);
     order.write = OrderWrite { sequence, author: ctx.own, at_ms: ctx.now.wall_ms };

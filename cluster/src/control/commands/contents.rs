@@ -12,14 +12,8 @@ use crate::intent::model::object::{Data, DataKind, ObjectName};
 use crate::intent::model::service::ServiceSpec;
 use crate::intent::trust::keyring::Content;
 use crate::io::{CommandError, VersionError};
-use crate::rules::Rules;
 use crate::signer::vault::Plain;
 use crate::wire::extension;
-
-/// Returns the current version of a secret or config, if the cluster can keep it after an update.
-pub(super) fn retainable(ctx: &Context, id: &ObjectId) -> Option<ContentRef> {
-    if ctx.intent.rules() >= Rules::V16 { ctx.intent.encrypted().current(id) } else { None }
-}
 
 /// Makes `plain` the current version of a secret or config, and keeps the `previous` version.
 pub(super) fn add(

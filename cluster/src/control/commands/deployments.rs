@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use super::{contents, rows};
+use super::rows;
 use crate::control::Context;
 use crate::intent::key::Key;
 use crate::intent::model::deployment::{Deployed, Deployment, Position, Replaced, STACK_LABEL, Undo, Written};
@@ -11,7 +11,6 @@ use crate::intent::model::service::{Service, ServiceSpec};
 use crate::io::{CommandError, VersionError};
 use crate::limits::{DEPLOYMENTS_MAX, VALUE_BYTES_MAX};
 use crate::reports::task::TaskState;
-use crate::rules::Rules;
 use crate::wire::extension;
 
 /// Rejects a deployment after a later deployment of its stack has changed something. They would leave a mixture.
@@ -71,7 +70,7 @@ pub(super) fn record_removal(ctx: &mut Context, service: &Service) -> Result<(),
 
 /// Records that a secret or config is about to be changed or removed.
 pub(super) fn record_data(ctx: &mut Context, kind: DataKind, data: &Data) -> Result<(), CommandError> {
-    if let Some(content) = contents::retainable(ctx, &data.id)
+    if let Some(content) = ctx.intent.encrypted().current(&data.id)
         && recorded(ctx, &Key::object(kind.kind(), &data.name)).is_none()
     {
         record(ctx, Deployed::Data { kind, data: data.clone(), content }, None)?;
@@ -89,10 +88,9 @@ pub(super) fn record(ctx: &mut Context, change: Deployed, after: Option<&Service
     let written_ms = ctx.now.wall_ms;
     let existing = positions.iter().find(|position| position.id == id).copied();
     let position = existing.unwrap_or(Position { sequence, started_ms: written_ms, id });
-    let has_marks = ctx.intent.rules() >= Rules::V17;
     let after = after.map(|spec| Written(spec.clone()).into());
-    let mut undo = Undo { stack: stack.clone(), position, written_ms, change, has_marks, after };
-    if ctx.intent.rules() < Rules::V18 || extension::encode(&undo).len() > VALUE_BYTES_MAX {
+    let mut undo = Undo { stack: stack.clone(), position, written_ms, change, has_marks: true, after };
+    if extension::encode(&undo).len() > VALUE_BYTES_MAX {
         undo.after = None;
     }
     rows::write(ctx, &undo)?;

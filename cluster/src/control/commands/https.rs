@@ -3,7 +3,6 @@
 use alloc::vec::Vec;
 
 use crate::control::Context;
-use crate::control::upgrade::check_format;
 use crate::intent::model::object::{Data, DataKind};
 use crate::intent::model::service::https::options::BASIC_AUTH_LABEL;
 use crate::intent::model::service::https::{HTTPS_LABEL, passwords};
@@ -11,7 +10,6 @@ use crate::intent::model::service::network::Protocol;
 use crate::intent::model::service::{Service, ServiceSpec};
 use crate::io::CommandError;
 use crate::plan::https::{HTTP_PORT, HTTPS_PORT, Https, HttpsError};
-use crate::rules::Rules;
 use crate::signer::vault::Plain;
 
 /// Rejects routes that the service cannot have, and published ports that the HTTPS proxy uses.
@@ -48,15 +46,12 @@ pub(super) fn check_passwords(secret: &Data, plain: &Plain) -> Result<(), HttpsE
     passwords::parse(&plain.0).map(drop).map_err(|reason| HttpsError::Passwords { secret: secret.name.clone(), reason })
 }
 
-/// Rejects new options that are invalid, or that the nodes of an earlier release would ignore.
+/// Rejects new options that are invalid.
 fn check_options(ctx: &Context, current: Option<&Service>, spec: &ServiceSpec) -> Result<(), CommandError> {
     let before = current.map(|service| service.spec.https_options()).unwrap_or_default();
     let options = spec.https_options();
     if let Some(error) = options.errors.iter().find(|error| !before.errors.contains(error)) {
         return Err(HttpsError::from(error.clone()).into());
-    }
-    if options != before && options != Default::default() {
-        check_format(ctx, Rules::V16)?;
     }
 
     let keeps_secret = before.needs_password
@@ -82,8 +77,6 @@ fn check_routes(ctx: &Context, current: Option<&Service>, spec: &ServiceSpec) ->
     if spec.task.container.host_network {
         return Err(HttpsError::HostNetwork.into());
     }
-    let has_wildcard = routes.iter().any(|(route, _)| route.is_wildcard());
-    check_format(ctx, if has_wildcard { Rules::V16 } else { Rules::V15 })?;
 
     let others = || ctx.intent.services().filter(|other| current.is_none_or(|own| own.id != other.id));
     let before: Vec<_> = current.into_iter().flat_map(Service::https_claims).map(|(route, ..)| route).collect();

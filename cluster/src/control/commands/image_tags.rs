@@ -4,15 +4,12 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 
 use crate::control::Context;
-use crate::control::upgrade::check_format;
 use crate::intent::model::image_tag::ImageTag;
 use crate::io::{CommandError, Receipt};
 use crate::limits::{IMAGE_BYTES_MAX, IMAGE_TAGS_MAX};
-use crate::rules::Rules;
 
 /// Writes a tag even if it is unchanged, so that it also wins over earlier writes that have not arrived yet.
 pub(super) fn write(ctx: &mut Context, tag: &ImageTag) -> Result<Receipt, CommandError> {
-    check_format(ctx, Rules::V15)?;
     if !tag.is_bounded() {
         return Err(CommandError::TooManyObjects { what: "image name byte", max: IMAGE_BYTES_MAX });
     }

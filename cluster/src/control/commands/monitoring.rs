@@ -5,14 +5,12 @@ use alloc::string::{String, ToString};
 use super::{access, rows};
 use crate::control::Context;
 use crate::control::trust::keys;
-use crate::control::upgrade::check_format;
 use crate::id::ObjectId;
 use crate::intent::model::monitoring::{Delivery, Login, Receiver, SentAlert};
 use crate::intent::model::object::ObjectName;
 use crate::intent::model::table::Row;
 use crate::io::{CommandError, MonitoringCommand, NewReceiver};
 use crate::limits::{LOGINS_MAX, RECEIVERS_MAX};
-use crate::rules::Rules;
 
 /// The word for a receiver in error messages.
 const RECEIVER: &str = "alert receiver";
@@ -39,8 +37,6 @@ pub(super) fn run(ctx: &mut Context, command: MonitoringCommand) -> Result<(), C
 }
 
 fn add_receiver(ctx: &mut Context, new: NewReceiver) -> Result<(), CommandError> {
-    check_format(ctx, Rules::V15)?;
-
     let NewReceiver { id, name, format, host, url, delay_ms } = new;
     let receivers = &ctx.intent.monitoring().receivers;
     if receivers.get(name.as_str()).is_some() {
@@ -90,7 +86,7 @@ fn record_delivery(
             in_a_row: last.map_or(0, |last| last.in_a_row).saturating_add(1),
             failed_on: ctx.own,
             error,
-            retry_after_ms: if ctx.intent.rules() >= Rules::V16 { retry_after_ms } else { 0 },
+            retry_after_ms,
         },
         (None, Some(last)) if last.in_a_row > 0 => Delivery { in_a_row: 0, ..last.clone() },
         (None, _) => return Ok(()),
@@ -111,9 +107,6 @@ fn remove_unneeded(ctx: &mut Context) {
 
 /// Adds a login, and removes the expired logins. At the limit, the login that expires first makes room.
 /// A grant gives up its own logins first, so that it cannot sign out everyone else.
-///
-/// The format is not checked, so that the dashboard also works during an upgrade. Older releases keep and forward the
-/// record without reading it.
 fn add_login(ctx: &mut Context, login: &Login) -> Result<(), CommandError> {
     let logins = ctx.intent.monitoring().logins.clone();
     let first = logins.iter().min_by_key(|old| (old.grant != login.grant, old.until_ms));

@@ -20,8 +20,7 @@ use crate::intent::model::service::{Service, ServiceSpec};
 use crate::intent::model::verbatim::Verbatim;
 use crate::intent::trust::keyring::values;
 use crate::io::{CommandError, NewObject, Receipt};
-use crate::limits::{ALL_DATA_BYTES_MAX, ENCRYPTION_BYTES_MAX, OBJECTS_MAX, SECRET_BYTES_MAX, VERBATIM_BYTES_MAX};
-use crate::rules::Rules;
+use crate::limits::{ALL_DATA_BYTES_MAX, ENCRYPTION_BYTES_MAX, OBJECTS_MAX, VERBATIM_BYTES_MAX};
 use crate::signer::vault::Plain;
 use crate::wire;
 use crate::wire::extension::Extensible;
@@ -33,7 +32,6 @@ pub(super) fn update_settings(ctx: &mut Context, read_index: u64, verbatim: Verb
     let name = ObjectName::built_in();
     check_index("swarm", &name, read_index, ctx.intent.settings().index)?;
     check_verbatim("swarm", &name, &verbatim)?;
-    check_format(ctx, Rules::V5)?;
     check_understood(ctx, &Key::settings())?;
 
     let entry = ctx.intent.write_settings(ctx.now.wall_ms, verbatim);
@@ -49,7 +47,7 @@ pub(super) fn create_network(ctx: &mut Context, new: NewObject, spec: NetworkSpe
     check_verbatim(NETWORK, &new.name, &spec.verbatim)?;
 
     let network: Network = new_object(ctx, new, spec);
-    check_format(ctx, Rules::of(network.format()))?;
+    check_format(ctx, network.format())?;
 
     let entry = ctx.intent.write_network(ctx.now.wall_ms, &network);
     ctx.publish(entry);
@@ -84,7 +82,7 @@ pub(super) fn create_data(
     check_new(kind.word(), ctx.intent.data(kind), &new)?;
 
     let data: Data = new_object(ctx, new, DataSpec { bytes, is_template });
-    check_format(ctx, Rules::of(data.format()))?;
+    check_format(ctx, data.format())?;
 
     if keys::needs_new_ring(ctx) {
         // No manager may have the object without the ring, in case this node is lost.
@@ -108,7 +106,6 @@ pub(super) fn update_data(
     id: &ObjectId,
     plain: &Plain,
 ) -> Result<Receipt, CommandError> {
-    check_format(ctx, Rules::V5)?;
     let current = find(kind.word(), ctx.intent.data(kind), id)?.clone();
     let spec = DataSpec { bytes: check_size(ctx, kind, &current.name, plain)?, ..current.spec };
     check_understood(ctx, &Key::object(kind.kind(), &current.name))?;
@@ -124,7 +121,8 @@ pub(super) fn update_data(
 
     let version = current.version.saturating_add(1);
     let data = Data { version, updated_ms: ctx.now.wall_ms, author: ctx.own, spec, ..current.clone() };
-    let previous = contents::retainable(ctx, id);
+    // Contents that are still encrypted with the data key of format 1 have no version that could be kept.
+    let previous = ctx.intent.encrypted().current(id);
 
     // No node may delete old contents, or replace a task, before it has the new contents.
     ctx.in_order(|ctx| {
@@ -154,7 +152,7 @@ fn follows_update(ctx: &Context, service: &Service, id: &ObjectId) -> bool {
     if !spec.task.container.files.iter().any(|file| file.id == *id) {
         return false;
     }
-    if contents::retainable(ctx, id).is_none() {
+    if ctx.intent.encrypted().current(id).is_none() {
         return spec.restarts_for_contents();
     }
 
@@ -173,7 +171,7 @@ pub(super) fn mount_current(ctx: &mut Context, service: &Service, id: &ObjectId)
     services::write(ctx, next)
 }
 
-/// Starts a rolling update that replaces a service's tasks. Before format 16, new tasks mount the newest contents.
+/// Starts a rolling update that replaces a service's tasks, so that they get new contents without a pin.
 fn replace_tasks(ctx: &mut Context, service: &Service) -> Result<Receipt, CommandError> {
     // Start from the effective task spec, so that a revision that was rolled back is not retried.
     let (_, effective) = ctx.intent.effective(service);
@@ -237,7 +235,7 @@ pub(super) fn remove_data(ctx: &mut Context, kind: DataKind, id: &ObjectId) -> R
     let is_name_unique = values::<Data>(ctx.intent.versions(&key)).all(|other| other.id == *id);
     if may_return
         && is_name_unique
-        && let Some(content) = contents::retainable(ctx, id)
+        && let Some(content) = ctx.intent.encrypted().current(id)
     {
         if ctx.deployment.is_some() {
             deployments::record_data(ctx, kind, &data)?;
@@ -290,11 +288,6 @@ fn check_size(ctx: &Context, kind: DataKind, name: &ObjectName, plain: &Plain) -
     let size = plain.0.len();
     if size > kind.bytes_max() {
         return Err(CommandError::TooManyBytes { what, name: name.clone(), bytes_max: kind.bytes_max() });
-    }
-
-    // Before format 5, configs have the same size limit as secrets.
-    if size > SECRET_BYTES_MAX {
-        check_format(ctx, Rules::V5)?;
     }
 
     if ctx.intent.bytes() + size + ENCRYPTION_BYTES_MAX > ALL_DATA_BYTES_MAX {

@@ -3,7 +3,6 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 
 use crate::control::Context;
-use crate::control::upgrade::check_format;
 use crate::hash;
 use crate::intent::model::service::network::{Outside, Port, Protocol, PublishMode};
 use crate::intent::model::service::port_ranges::time_steps;
@@ -11,7 +10,6 @@ use crate::intent::model::service::{Service, ServiceSpec};
 use crate::io::CommandError;
 use crate::limits::BASE_PORTS_MAX;
 use crate::plan::ports::{CHOSEN_COUNT, CHOSEN_FIRST, Claim, PortError, holders, is_chosen, ports};
-use crate::rules::Rules;
 
 /// Rejects ports that another service holds, unless both are in host mode. Then assigns a free number to each port
 /// that has none.
@@ -26,7 +24,7 @@ pub(super) fn assign(ctx: &Context, current: Option<&Service>, spec: &mut Servic
     let claims = ports(&ctx.intent);
     let before = current.map(|current| ctx.intent.in_force(current).into_owned().endpoint).unwrap_or_default();
     let other_holder = |outside: &Outside| {
-        let mut holders = holders(claims.get(outside)?, ctx.intent.rules());
+        let mut holders = holders(claims.get(outside)?);
         holders.find(|holder| current.is_none_or(|current| current.id != holder.service))
     };
 
@@ -37,7 +35,6 @@ pub(super) fn assign(ctx: &Context, current: Option<&Service>, spec: &mut Servic
         if *mode != PublishMode::Host || holder.mode != PublishMode::Host {
             return Err(port_taken(ctx, outside.1, holder));
         }
-        check_format(ctx, Rules::V15)?;
     }
 
     let mut used: BTreeSet<Outside> = wanted.into_keys().collect();
@@ -83,10 +80,6 @@ fn port_taken(ctx: &Context, port: u16, holder: &Claim) -> CommandError {
 /// Returns the times at which the ports of `next` were added, as [`Service::ports_ms`] stores them.
 pub(super) fn published_since(ctx: &Context, current: &Service, next: &ServiceSpec) -> BTreeMap<Outside, u64> {
     let mut since = BTreeMap::new();
-    if ctx.intent.rules() < Rules::V5 {
-        return since;
-    }
-
     let before = ctx.intent.in_force(current).endpoint.published();
     let is_long = next.endpoint.ports.len() > BASE_PORTS_MAX;
     for outside in next.endpoint.ports.iter().filter_map(Port::outside) {

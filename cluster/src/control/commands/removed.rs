@@ -19,7 +19,6 @@ use crate::io::CommandError;
 use crate::knowledge::Step;
 use crate::membership::member::MemberState;
 use crate::plan;
-use crate::rules::Rules;
 
 /// How long a removed object must be in use before it returns. The removal of its last service may arrive later than
 /// its own removal.
@@ -33,7 +32,7 @@ pub(super) fn needs_copy(ctx: &Context) -> bool {
 
     let has_doubt = !ctx.may_take(Step::Deletion);
     let has_other_managers = ctx.intent.role_log().managers().any(|node| node != ctx.own);
-    ctx.intent.rules() >= Rules::V17 && (is_manager_silent || (has_doubt && has_other_managers))
+    is_manager_silent || (has_doubt && has_other_managers)
 }
 
 /// The timers of the copies of removed objects, by the name of the copy.

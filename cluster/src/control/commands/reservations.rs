@@ -9,14 +9,13 @@ use crate::intent::model::service::{Reserved, Service, ServiceSpec};
 use crate::io::CommandError;
 use crate::mutation::{self, Mutation};
 use crate::reports::task::TaskState;
-use crate::rules::Rules;
 
 /// The maximum number of services that an error names.
 const NAMED_MAX: usize = 8;
 
 /// Returns the value of [`Service::reserved_before`] for the next version of a service.
 pub(super) fn before(ctx: &Context, current: &Service, next: &ServiceSpec) -> Option<Reserved> {
-    if ctx.intent.rules() < Rules::V16 || mutation::on(Mutation::NewestReservationCounts) {
+    if mutation::on(Mutation::NewestReservationCounts) {
         return None;
     }
 
@@ -34,9 +33,8 @@ pub(super) fn check(ctx: &Context, service: &Service) -> Result<(), CommandError
     let current = current.map(|current| &current.spec);
     let may_grow = is_raised || current.is_some_and(|it| it.replicas < spec.replicas || it.placement != spec.placement);
 
-    let applies = ctx.intent.rules() >= Rules::V16 && !mutation::on(Mutation::RoomTaken);
     let reserves_nothing = spec.reserved == Reserved::default() && spec.task.container.generic_resources.is_empty();
-    if !applies || !may_grow || reserves_nothing {
+    if !may_grow || reserves_nothing || mutation::on(Mutation::RoomTaken) {
         return Ok(());
     }
 

@@ -5,12 +5,13 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 use core::mem::discriminant;
 
-use super::{canary, check_index, contents, deployments, https, objects, ports, reservations, volumes};
+use super::{check_index, contents, deployments, https, objects, ports, reservations, volumes};
 use crate::control::Context;
 use crate::control::upgrade::{check_format, check_understood};
 use crate::hash;
 use crate::id::{NodeId, ObjectId, RolloutId, ServiceId};
 use crate::intent::key::Key;
+use crate::intent::model::canary::Policy;
 use crate::intent::model::contents::ContentRef;
 use crate::intent::model::history::{Ended, Kept};
 use crate::intent::model::runs::{Runs, Scheduled};
@@ -22,7 +23,6 @@ use crate::io::{CommandError, Receipt};
 use crate::limits::{BASE_PORTS_MAX, SERVICES_MAX, USER_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::plan::https::HttpsError;
 use crate::reports::task::{End, TaskState};
-use crate::rules::Rules;
 use crate::wire::extension::{self, Extensible};
 
 pub(super) fn create(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt, CommandError> {
@@ -34,7 +34,7 @@ pub(super) fn create(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt
 pub(super) fn insert(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt, CommandError> {
     spec.check()?;
     Schedule::check(None, &spec)?;
-    canary::check(ctx, None, &spec)?;
+    Policy::check(None, &spec)?;
     objects::check_references(ctx, &spec)?;
     volumes::check_same_node(ctx, None, &spec)?;
     if let Some(existing) = ctx.intent.service_named(&spec.name) {
@@ -130,7 +130,7 @@ fn replace(ctx: &mut Context, id: &ServiceId, read_index: u64, mut spec: Service
         return Err(CommandError::ModeChange(name.clone()));
     }
     Schedule::check(Some(&current.spec), &spec)?;
-    canary::check(ctx, Some(&current.spec), &spec)?;
+    Policy::check(Some(&current.spec), &spec)?;
     volumes::check_same_node(ctx, Some(current), &spec)?;
     ports::assign(ctx, Some(current), &mut spec)?;
     https::check(ctx, Some(current), &spec)?;
@@ -181,7 +181,7 @@ pub(super) fn restored(ctx: &Context, current: &Service, mut spec: ServiceSpec) 
 fn kept_secrets(ctx: &Context, service: &Service) -> BTreeSet<ObjectId> {
     let task = &service.spec.task;
     let Some(base) = service.base() else { return BTreeSet::new() };
-    if ctx.intent.rules() < Rules::V17 || service.spec.mode.is_job() {
+    if service.spec.mode.is_job() {
         return BTreeSet::new();
     }
 
@@ -242,12 +242,9 @@ pub(super) fn next_version(ctx: &Context, current: &Service, mut spec: ServiceSp
     };
     let history = next_history(ctx, current, &spec, starts_rollout && !backward);
 
-    let changes = if ctx.intent.rules() >= Rules::V16 {
-        let from = ctx.intent.in_force(current);
-        current.changes.after(&Update { dot, wall_ms: ctx.now.wall_ms, from: &from, to: &spec, starts_rollout })
-    } else {
-        Changes::default()
-    };
+    let from = ctx.intent.in_force(current);
+    let update = Update { dot, wall_ms: ctx.now.wall_ms, from: &from, to: &spec, starts_rollout };
+    let changes = current.changes.after(&update);
 
     Service {
         id: current.id,
@@ -346,12 +343,6 @@ fn next_history(ctx: &Context, current: &Service, spec: &ServiceSpec, starts_upd
 
 /// Returns the state of the schedule that a spec has, or `None` if it has no valid schedule.
 fn scheduled(ctx: &Context, current: Option<&Service>, spec: &ServiceSpec) -> Option<Scheduled> {
-    // Labels that an earlier release has stored must not block updates until the cluster is upgraded.
-    let is_inherited = current.is_some_and(|old| old.scheduled.is_none() && schedule::has_same_labels(&old.spec, spec));
-    if is_inherited && ctx.intent.rules() < Rules::V15 {
-        return None;
-    }
-
     // A newer release may have accepted a time zone that this release does not know.
     let is_active = current.is_some_and(|old| old.scheduled.is_some() && schedule::has_same_labels(&old.spec, spec));
     if !is_active && Schedule::check(None, spec) != Ok(true) {
@@ -394,18 +385,7 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
         }
     }
 
-    check_format(ctx, Rules::of(service.format()))?;
-    if !service.spec.placement.spread.iter().all(|spread| spread.attribute().is_plain()) {
-        check_format(ctx, Rules::V5)?;
-    }
-    if !service.spec.task.shared_devices().is_empty() {
-        check_format(ctx, Rules::V17)?;
-    }
-    // An earlier release would open such a port on all addresses.
-    if service.spec.endpoint.ports.iter().any(|port| port.loopback().is_some()) {
-        check_format(ctx, Rules::V18)?;
-    }
-
+    check_format(ctx, service.format())?;
     deployments::record_write(ctx, &service.spec)?;
 
     // No slot is ahead of the base after an automatic rollback, even if the same update is tried again.
@@ -427,9 +407,7 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
 fn record_user(ctx: &Context, service: &mut Service) {
     let Service { users, history, version, .. } = service;
     users.retain(|version, _| history.iter().any(|kept| kept.version == *version));
-    if let Some(user) = &ctx.user
-        && ctx.intent.rules() >= Rules::V15
-    {
+    if let Some(user) = &ctx.user {
         users.insert(*version, user[..user.floor_char_boundary(USER_BYTES_MAX)].to_string());
     }
 

@@ -2,7 +2,6 @@
 
 use super::services;
 use crate::control::Context;
-use crate::control::upgrade::check_format;
 use crate::control::volumes;
 use crate::id::NodeId;
 use crate::intent::model::service::container::{VolumeName, VolumeOptions};
@@ -11,7 +10,6 @@ use crate::intent::model::service::{Service, ServiceSpec};
 use crate::io::{CommandError, Receipt};
 use crate::limits::SHARES_MAX;
 use crate::plan;
-use crate::rules::Rules;
 
 pub(super) fn claim(ctx: &mut Context, name: &VolumeName) -> Result<Receipt, CommandError> {
     match ctx.intent.volumes().get(name) {
@@ -28,9 +26,6 @@ pub(super) fn claim(ctx: &mut Context, name: &VolumeName) -> Result<Receipt, Com
 pub(super) fn place(ctx: &mut Context, name: &VolumeName, node: NodeId) -> Result<Receipt, CommandError> {
     if !ctx.membership.members().contains_key(&node) {
         return Err(CommandError::NoSuchNode(node));
-    }
-    if node != ctx.own {
-        check_format(ctx, Rules::V5)?;
     }
 
     let entry = ctx.intent.place_volume(ctx.now.wall_ms, name, &node);
@@ -72,7 +67,6 @@ pub(super) fn write_share(
     name: &VolumeName,
     options: Option<&VolumeOptions>,
 ) -> Result<Receipt, CommandError> {
-    check_format(ctx, Rules::V5)?;
     let shares = ctx.intent.shares();
     if options.is_some() && !shares.contains_key(name) && shares.len() >= SHARES_MAX {
         return Err(CommandError::TooManyObjects { what: "share", max: SHARES_MAX });
@@ -88,7 +82,6 @@ pub(super) fn write_plugin_volume(
     name: &VolumeName,
     driver: VolumeDriver,
 ) -> Result<Receipt, CommandError> {
-    check_format(ctx, Rules::V15)?;
     driver.check()?;
     if ctx.intent.plugin_volumes().len() >= SHARES_MAX {
         return Err(CommandError::TooManyObjects { what: "plugin volume", max: SHARES_MAX });

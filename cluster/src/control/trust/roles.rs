@@ -9,7 +9,6 @@ use crate::intent::trust::role_log::{RoleChange, Signatory};
 use crate::io::{CommandError, TrustError};
 use crate::membership::member::Member;
 use crate::mutation::{self, Mutation};
-use crate::rules::Rules;
 use crate::{hash, plan, wire};
 
 /// The reason why a manager's term ends.
@@ -98,7 +97,7 @@ pub(super) fn revoke_removed_managers(ctx: &mut Context) {
 
 fn revoke_signatory(ctx: &mut Context, signatory: Signatory, reason: Reason) -> Result<(), CommandError> {
     let mut witnesses = Vec::new();
-    if reason != Reason::Distrusted && ctx.intent.rules() >= Rules::V16 && !mutation::on(Mutation::NoWitnesses) {
+    if reason != Reason::Distrusted && !mutation::on(Mutation::NoWitnesses) {
         witnesses.extend(ctx.intent.role_log().live_terms().filter(|term| term.node() != signatory.node()));
     }
 

@@ -53,13 +53,13 @@ impl Policy {
         }))
     }
 
-    /// Rejects labels that are invalid or would have no effect. Returns `true` if they add or change a canary.
+    /// Rejects labels that are invalid or would have no effect.
     ///
     /// Labels that an earlier release has stored are accepted, so that they do not block updates.
-    pub fn check(current: Option<&ServiceSpec>, spec: &ServiceSpec) -> Result<bool, SpecError> {
+    pub fn check(current: Option<&ServiceSpec>, spec: &ServiceSpec) -> Result<(), SpecError> {
         let mut relevant = LABELS.into_iter().chain([HTTPS_LABEL]);
         if current.is_some_and(|old| relevant.all(|key| old.labels.get(key) == spec.labels.get(key))) {
-            return Ok(false);
+            return Ok(());
         }
 
         for (key, needed, flag) in [
@@ -73,7 +73,7 @@ impl Policy {
             }
         }
 
-        let Some(policy) = Self::of(spec)? else { return Ok(false) };
+        let Some(policy) = Self::of(spec)? else { return Ok(()) };
         if spec.mode.is_job() {
             return Err(invalid(format!("a job has no rolling updates: remove {CANARY_LABEL}")));
         }
@@ -82,7 +82,7 @@ impl Policy {
                 "only the HTTPS proxy counts errors: add the label {HTTPS_LABEL}, or remove {ERROR_RATE_LABEL}"
             )));
         }
-        Ok(true)
+        Ok(())
     }
 }
 

@@ -72,8 +72,8 @@ pub enum ConstraintError {
 }
 
 impl Attribute {
-    /// Returns `true` if a constraint may use this attribute. Since format 5, preferences may use any label name.
-    pub fn is_plain(&self) -> bool {
+    /// Returns `true` if a constraint may use this attribute. Preferences may use any label name.
+    fn is_plain(&self) -> bool {
         !matches!(self, Self::NodeLabel(name) | Self::EngineLabel(name) if !is_label(name))
     }
 

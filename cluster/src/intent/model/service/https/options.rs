@@ -36,7 +36,7 @@ const RESERVED_HEADERS: [&str; 10] = [
     "upgrade",
 ];
 
-/// The options of all routes of one service. All of them need format 16.
+/// The options of all routes of one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Options {
     pub logs_access: bool,
