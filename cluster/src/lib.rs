@@ -30,7 +30,6 @@ pub mod name;
 pub mod plan;
 pub mod record;
 pub mod reports;
-pub mod rules;
 pub mod seed;
 pub mod signer;
 pub mod stored;

@@ -45,13 +45,13 @@ use crate::hash::{self, Sum};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
 use crate::intent::model::service::{Mode, Service, ServiceSpec};
+use crate::limits::PLACED_PER_NODE_MAX;
 use crate::membership::Membership;
 use crate::membership::member::Member;
 use crate::membership::member::MemberState;
 use crate::mutation::{self, Mutation};
 use crate::reports::Reports;
 use crate::reports::stability::Stability;
-use crate::rules::Rules;
 use crate::wire;
 use crate::wire::extension::FORMAT;
 
@@ -133,11 +133,6 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Returns the rules by which the plan was computed.
-    pub fn rules(&self) -> Rules {
-        Rules::of(self.version)
-    }
-
     /// Returns the inputs of placement, from which a forecast can be computed.
     pub fn inputs(&self) -> &Arc<Inputs> {
         self.placed.inputs()
@@ -197,7 +192,7 @@ impl Plan {
 
     /// Returns `true` if a slot of the service stays on its node between two tasks.
     pub(crate) fn holds_slots(&self, service: &Service) -> bool {
-        self.pins(service) || (self.rules() >= Rules::V15 && service.spec.mode == Mode::Replicated)
+        self.pins(service) || service.spec.mode == Mode::Replicated
     }
 
     /// See [`Placement::is_receiving`](placement::Placement::is_receiving).
@@ -255,19 +250,14 @@ fn follow_services(
     membership: &Membership,
     reports: &Reports,
 ) -> Plan {
-    let rules = intent.rules();
     let mut placed = earlier.placed;
     let mut nodes = inputs::nodes(&placed.inputs().nodes, intent, membership);
     let plugins = Plugins::new(membership, reports);
     nodes.drain(..nodes_dropped_by_mutation(intent).min(nodes.len()));
-    let tasks_per_node_max = inputs::tasks_per_node_max(rules);
-    let mut services = inputs::with_avoided_nodes(services, &nodes, rules, reports, plugins.missing(intent, &nodes));
-    if rules >= Rules::V16 {
-        inputs::mark_not_rebalanced(&mut services, &nodes, intent, reports);
-    }
+    let mut services = inputs::with_avoided_nodes(services, &nodes, reports, plugins.missing(intent, &nodes));
+    inputs::mark_not_rebalanced(&mut services, &nodes, intent, reports);
 
-    let recovery =
-        if rules >= Rules::V15 { recovery::in_progress(&services, &nodes, membership, reports) } else { None };
+    let recovery = recovery::in_progress(&services, &nodes, membership, reports);
     let affinities = Affinities::with_plugins(intent, plugins);
     let pins = inputs::pinned(intent, membership, reports, &affinities, &services, &nodes, recovery);
     let locations = locations::locations(membership, reports, &services, recovery);
@@ -279,12 +269,11 @@ fn follow_services(
         nodes,
         pinned: pins.pinned,
         overridden: pins.overridden,
-        tasks_per_node_max,
+        tasks_per_node_max: PLACED_PER_NODE_MAX as u32,
         locations,
         stability,
         has_down_members: membership.members().values().any(|member| member.state == MemberState::Down),
         moves_at_once: false,
-        rules,
     };
 
     let recovery = recovery.map(|_| Recovery::of(inputs.clone(), earlier.recovery));
@@ -324,7 +313,7 @@ fn with_placement(
 ) -> Plan {
     let mut plan = with_blocks(plan, placement_changed, shoal, intent, membership);
 
-    let owners = owners(plan.rules(), &plan.blocks, &plan.assignments);
+    let owners = Owners { blocks: &plan.blocks, assignments: &plan.assignments };
     let names_changed = names::recompute(&mut plan.names, intent, membership, reports, owners);
     with_digest(plan, names_changed)
 }
@@ -338,14 +327,9 @@ pub fn follow_claims(
     reports: &Reports,
 ) -> Plan {
     let mut plan = with_blocks(earlier, false, shoal, intent, membership);
-    let owners = owners(plan.rules(), &plan.blocks, &plan.assignments);
+    let owners = Owners { blocks: &plan.blocks, assignments: &plan.assignments };
     let names_changed = names::follow(&mut plan.names, intent, membership, reports, owners, None);
     with_digest(plan, names_changed)
-}
-
-/// Returns the data against which a plan with these rules checks reported tasks before it adds them to DNS.
-fn owners<'a>(rules: Rules, blocks: &'a BTreeMap<NodeId, Block>, assignments: &'a Assignments) -> Owners<'a> {
-    Owners { blocks, assignments: (rules >= Rules::V5).then_some(assignments) }
 }
 
 /// Updates the blocks, assignments and version of a plan whose placement is already up to date.
@@ -387,7 +371,7 @@ pub fn follow_reports(
     reports: &Reports,
     touched: &BTreeSet<ServiceId>,
 ) -> Plan {
-    let owners = owners(earlier.rules(), &earlier.blocks, &earlier.assignments);
+    let owners = Owners { blocks: &earlier.blocks, assignments: &earlier.assignments };
     let names_changed = names::follow(&mut earlier.names, intent, membership, reports, owners, Some(touched));
     with_digest(earlier, names_changed)
 }

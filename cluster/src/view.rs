@@ -161,7 +161,7 @@ pub struct Views {
     pub waits: Waits,
     /// The ports on which each live task listens. Nothing is known about a task without an entry.
     pub listening: Arc<BTreeMap<TaskId, Listeners>>,
-    /// The last reported global addresses of each node's host. Nodes with older releases have no entry.
+    /// The last reported global addresses of each node's host.
     pub host_addresses: BTreeMap<NodeId, Vec<IpAddr>>,
     /// The standalone containers on cluster networks, even if their node is down.
     pub containers: Vec<ContainerView>,

@@ -11,7 +11,6 @@ use super::key::{Key, Kind};
 use super::{Entry, Intent};
 use crate::crdt::Register;
 use crate::id::{NodeId, ServiceId};
-use crate::rules::Rules;
 use crate::wire;
 use crate::wire::extension::{FORMAT_FIRST, FORMAT_OLDEST};
 
@@ -101,11 +100,6 @@ impl Intent {
         self.served.formats.raised.unwrap_or(FORMAT_FIRST).max(FORMAT_FIRST)
     }
 
-    /// Returns the rules of the cluster format.
-    pub fn rules(&self) -> Rules {
-        Rules::of(self.format())
-    }
-
     /// Returns the format that the winning value of a key needs, if this release cannot fully decode that value.
     pub fn needs(&self, key: &Key) -> Option<u16> {
         self.served.formats.needed(key)
@@ -147,11 +141,6 @@ impl Intent {
 }
 
 impl Upgrade {
-    /// Returns the rules of the current cluster format.
-    pub fn rules(&self) -> Rules {
-        Rules::of(self.in_force)
-    }
-
     /// Returns the format that the cluster can move to now, if it is newer than the stored format.
     ///
     /// This release already follows the rules of [`FORMAT_OLDEST`], so neither a hold nor an old member prevents that

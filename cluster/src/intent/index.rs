@@ -31,7 +31,7 @@ pub(super) fn index(count: u64, register: &Register) -> u64 {
     (count.min(count_max) << HASH_BITS) | hash
 }
 
-/// Extracts the write counter from an index. Earlier releases compare only this counter.
+/// Extracts the write counter from an index.
 pub fn count(index: u64) -> u64 {
     index >> HASH_BITS
 }

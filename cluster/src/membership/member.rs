@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
 use crate::name::Name;
-use crate::rules::Rules;
 use crate::signer::{KeyHolder, Signature, Signer};
 use crate::wire;
 use crate::wire::extension::FORMAT;
@@ -100,13 +99,13 @@ pub struct NodeMeta {
     pub gossip: SocketAddr,
     /// The UDP address of the tunnel.
     pub tunnel: SocketAddr,
-    /// Whether the node holds the shared manager key. Since format 5, the role log decides the role that views show.
+    /// Whether the node holds the shared manager key. The role log decides the role that views show.
     pub role: Role,
     /// The proof of the manager role, signed with the shared manager key. The core sets this field.
     pub proof: Option<Signature>,
     /// The newest format that the node supports.
     pub wire_version: u16,
-    /// The scheduling rules that the node follows. Since format 15, it stops a writing task before its slot moves.
+    /// The same as `wire_version`. This release does not read it, but it is part of the stored and hashed record.
     pub plan_version: u16,
     /// The version of the node's binary, such as `0.1.0`.
     pub software: String,
@@ -150,11 +149,6 @@ impl NodeMeta {
             counts: false,
             epoch: 0,
         }
-    }
-
-    /// Returns the newest rules that the node supports.
-    pub fn rules(&self) -> Rules {
-        Rules::of(self.wire_version)
     }
 
     /// Adds the proof of the manager role if this is a manager's metadata.

@@ -12,7 +12,6 @@ use crate::intent::Intent;
 use crate::intent::model::service::Service;
 use crate::reports::Reports;
 use crate::reports::attempts::{Attempts, Next};
-use crate::rules::Rules;
 
 /// Returns the most advanced attempts that any node, up or down, has reported for a slot and revision.
 pub fn known<'a>(reports: &'a Reports, service: &Service, slot: u32, revision: u64) -> Option<&'a Attempts> {
@@ -42,10 +41,6 @@ pub(super) fn finished_slots(
     services: &[ServiceInput],
 ) -> BTreeSet<(ServiceId, u32)> {
     let mut finished = BTreeSet::new();
-    if intent.rules() < Rules::V15 {
-        return finished;
-    }
-
     for service in services.iter().filter(|input| input.pinned).filter_map(|input| intent.service(&input.id)) {
         let reported = reports.iter().flat_map(|(_, report)| report.attempts_in(service.id, 0..=u32::MAX));
         for &((id, slot, revision), _) in reported.filter(|(_, attempts)| attempts.is_over()) {

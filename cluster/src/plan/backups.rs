@@ -8,7 +8,6 @@ use alloc::vec::Vec;
 use crate::id::NodeId;
 use crate::intent::model::backups::{BackupResult, BackupSchedule, BackupSuccess, Findings};
 use crate::intent::model::schedule::Schedule;
-use crate::rules::Rules;
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -36,7 +35,6 @@ pub(crate) struct Facts<'a> {
     pub(crate) up: BTreeSet<NodeId>,
     /// The nodes that may run a backup: the node of the volume, or the managers that have a current state.
     pub(crate) candidates: Vec<NodeId>,
-    pub(crate) rules: Rules,
 }
 
 /// One schedule at one time.
@@ -96,8 +94,7 @@ impl<'a> Status<'a> {
     /// The first verification comes early, because it is the first proof that the backups can be read at all.
     fn next_verification_ms(&self) -> Option<u64> {
         let interval_ms = self.schedule.spec.verify_ms.unwrap_or(VERIFY_MS);
-        // An earlier format cannot record a verification, which would then be due for ever.
-        if interval_ms == 0 || self.last_success().is_none() || self.facts.rules < Rules::V17 {
+        if interval_ms == 0 || self.last_success().is_none() {
             return None;
         }
 

@@ -25,7 +25,6 @@ use crate::intent::model::certificates::{
 };
 use crate::intent::model::object::{DataSpec, Objects};
 use crate::intent::model::table::Row;
-use crate::rules::Rules;
 
 const SECOND_MS: u64 = 1_000;
 const MINUTE_MS: u64 = 60 * SECOND_MS;
@@ -55,7 +54,6 @@ pub struct Schedule<'a> {
     pub records: &'a Certificates,
     pub settings: &'a AcmeSettings,
     pub https: &'a Https,
-    pub rules: Rules,
     pub now_ms: u64,
     /// Whether this node may take [timed steps](crate::knowledge::Step::Timed).
     pub trusts_clock: bool,

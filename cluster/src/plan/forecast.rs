@@ -11,7 +11,6 @@ use crate::id::{NodeId, ServiceId};
 use crate::limits::NODES_MAX;
 use crate::mutation::{self, Mutation};
 use crate::reports::stability::Stability;
-use crate::rules::Rules;
 
 /// The number of times that a forecast lets the moved slots start and places again. A second round of moves is needed
 /// only if the first has freed room for it.
@@ -132,8 +131,7 @@ impl Forecast {
     pub fn is_fixed_by_recovery(&self) -> bool {
         let inputs = self.after.inputs();
         let active = |inputs: &Inputs| inputs.nodes.iter().filter(|node| node.active).count();
-        inputs.rules >= Rules::V15
-            && active(inputs) < active(self.before.inputs())
+        active(inputs) < active(self.before.inputs())
             && self.losses == 1
             && !self.has_joins
             && inputs.stability.values().all(|stability| *stability == Stability::Settled)
@@ -294,10 +292,8 @@ fn start_tasks(inputs: &mut Inputs, assignments: &Assignments) {
         }
     }
 
-    if inputs.counts_stranded() {
-        let running = inputs.locations.iter().filter(|location| location.phase == Phase::Running);
-        locations.extend(running.filter(|location| assignments.get(&location.slot).is_none()));
-    }
+    let running = inputs.locations.iter().filter(|location| location.phase == Phase::Running);
+    locations.extend(running.filter(|location| assignments.get(&location.slot).is_none()));
     let marks = inputs.locations.iter().filter(|location| location.phase == Phase::Finished);
     locations.extend(marks.filter(|location| !finished.contains_key(&location.slot)));
 

@@ -14,14 +14,12 @@ use crate::intent::model::service::devices::{DeviceName, GPU, vendor_kind};
 use crate::intent::model::service::mobility::Mobility;
 use crate::intent::model::service::{Mode, REBALANCE_LABEL, Service, ServiceSpec};
 use crate::intent::model::update::Verdict;
-use crate::limits::PLACED_PER_NODE_MAX;
 use crate::membership::Membership;
 use crate::membership::member::{Member, NodeMeta, Role};
 use crate::mutation::{self, Mutation};
 use crate::reports::Reports;
 use crate::reports::recovery::RecoveryId;
 use crate::reports::task::{PinnedTask, TaskState};
-use crate::rules::Rules;
 
 pub(super) fn services(intent: &Intent, plugins: Plugins<'_>) -> Arc<Vec<ServiceInput>> {
     let affinities = Affinities::with_plugins(intent, plugins);
@@ -72,14 +70,13 @@ pub(super) fn mark_not_rebalanced(
 }
 
 fn needs_host(intent: &Intent, service: &Service) -> bool {
-    intent.rules() >= Rules::V17 && service.mobility(intent.verdict(service), intent.rules()) == Mobility::NeedsHost
+    service.mobility(intent.verdict(service)) == Mobility::NeedsHost
 }
 
 /// Returns `true` while a forced update rebalances a service that needs its hosts. Other services do not have to move
 /// during the update, because they are rebalanced after it.
 pub(crate) fn is_spread_by_force(intent: &Intent, service: &Service) -> bool {
-    intent.rules() >= Rules::V18
-        && intent.verdict(service) == Verdict::Progressing
+    intent.verdict(service) == Verdict::Progressing
         && intent.undecided_canary(service).is_none()
         && needs_host(intent, service)
         && service.is_forced_update()
@@ -94,14 +91,12 @@ pub(crate) fn is_spread_by_force(intent: &Intent, service: &Service) -> bool {
 pub(super) fn with_avoided_nodes(
     mut services: Arc<Vec<ServiceInput>>,
     nodes: &[Arc<NodeInput>],
-    rules: Rules,
     reports: &Reports,
     mut without_plugin: BTreeMap<ServiceId, BTreeSet<NodeId>>,
 ) -> Arc<Vec<ServiceInput>> {
     let mut blocked: BTreeMap<ServiceId, BTreeSet<NodeId>> = BTreeMap::new();
-    let applies_to = |node: &NodeId| rules >= Rules::V5 && nodes.binary_search_by_key(node, |up| up.id).is_ok();
-    let failing = reports.avoided().filter(|_| rules >= Rules::V15);
-    for (service, node) in reports.blocked().chain(failing).filter(|(_, node)| applies_to(node)) {
+    let is_up = |node: &NodeId| nodes.binary_search_by_key(node, |up| up.id).is_ok();
+    for (service, node) in reports.blocked().chain(reports.avoided()).filter(|(_, node)| is_up(node)) {
         blocked.entry(service).or_default().insert(node);
     }
 
@@ -131,11 +126,6 @@ pub(super) fn with_avoided_nodes(
     }
 
     services
-}
-
-/// Returns the value of [`Inputs::tasks_per_node_max`](super::Inputs::tasks_per_node_max) under these rules.
-pub(super) fn tasks_per_node_max(rules: Rules) -> u32 {
-    if rules >= Rules::V5 { PLACED_PER_NODE_MAX as u32 } else { 0 }
 }
 
 /// The values of [`Inputs::pinned`](super::Inputs::pinned) and [`Inputs::overridden`](super::Inputs::overridden).
@@ -184,13 +174,11 @@ pub(super) fn service_input(
 ) -> ServiceInput {
     let placement = &spec.placement;
     // Two tasks on one node cannot both bind the same host port.
-    let is_one_per_node = intent.rules() >= Rules::V5 && spec.endpoint.is_on_hosts();
+    let is_one_per_node = spec.endpoint.is_on_hosts();
 
     exclusive.resources.clone_from(&spec.task.container.generic_resources);
-    let mut devices = if intent.rules() >= Rules::V17 { spec.task.shared_devices() } else { BTreeSet::new() };
-    if let Some(vendor) = spec.task.gpu_vendor()
-        && intent.rules() >= Rules::V18
-    {
+    let mut devices = spec.task.shared_devices();
+    if let Some(vendor) = spec.task.gpu_vendor() {
         // A reserved GPU counts twice: among all GPUs of its node, and among its vendor's GPUs.
         let kind = vendor_kind(vendor);
         if let Some(&count) = exclusive.resources.get(GPU) {
@@ -242,12 +230,7 @@ pub(super) fn job(intent: &Intent, service: &Service) -> Option<Job> {
 
 /// Returns `true` if a service's label or its data pin its slots.
 fn is_pinned(intent: &Intent, service: &Service) -> bool {
-    let leaves_data = if intent.rules() >= Rules::V17 {
-        service.mobility(intent.verdict(service), intent.rules()) == Mobility::LeavesData
-    } else {
-        intent.rules() >= Rules::V16 && service.spec.has_anonymous_data()
-    };
-
+    let leaves_data = service.mobility(intent.verdict(service)) == Mobility::LeavesData;
     let keeps_data = leaves_data && !mutation::on(Mutation::AnonymousDataMoved);
     (service.spec.is_pinned() || keeps_data) && !mutation::on(Mutation::RebalanceForced)
 }
@@ -324,8 +307,6 @@ fn pinned_by_tasks(
 ) -> Pins {
     let pinned_services: BTreeSet<ServiceId> =
         services.iter().filter(|service| service.pinned).map(|service| service.id).collect();
-    // Since format 15, a stopping task pins its slot only if no other task does.
-    let stopping_yields = intent.rules() >= Rules::V15;
     let mut ranked = Vec::new();
 
     for member in membership.members().values().filter(|member| member.state.is_up()) {
@@ -344,7 +325,7 @@ fn pinned_by_tasks(
             // A job's task is never moved anyway, and its runner must be free to continue on another node.
             let can_be_pinned = |service: &Service| service.spec.has_slot(task.slot) && !service.spec.mode.is_job();
             if intent.service(&task.service).is_some_and(can_be_pinned) {
-                let yields = stopping_yields && task.state == TaskState::Stopping;
+                let yields = task.state == TaskState::Stopping;
                 let rank = (task.state != TaskState::Running, yields, task.is_stand_in, task.since_ms, member.id);
                 ranked.push(((task.service, task.slot), rank));
             }

@@ -17,11 +17,10 @@ use crate::reports::recovery::RecoveryId;
 use crate::reports::stability::Stability;
 use crate::reports::task::{PinnedTask, TaskState};
 use crate::reports::{NodeReport, Reports};
-use crate::rules::Rules;
 
 /// Returns the value of [`ServiceInput::moves_max`] for a service that does not pin its slots.
 pub(super) fn moves_max(intent: &Intent, service: &Service) -> Option<u32> {
-    if intent.rules() < Rules::V15 || service.spec.mode != Mode::Replicated {
+    if service.spec.mode != Mode::Replicated {
         return None;
     }
 

@@ -16,7 +16,6 @@ use crate::intent::model::service::{Service, ServiceSpec};
 use crate::membership::Membership;
 use crate::mutation::{self, Mutation};
 use crate::reports::{Reports, Running};
-use crate::rules::Rules;
 
 /// The DNS zone of service names, without the final dot.
 pub const ZONE: &str = "shoal.internal";
@@ -36,9 +35,9 @@ pub struct Names {
 pub(super) struct Owners<'a> {
     /// The address block of each node. A task with an address outside its node's block is left out.
     pub(super) blocks: &'a BTreeMap<NodeId, Block>,
-    /// The node of each slot, or `None` before format 5. Once that node runs a task in the slot, the tasks that other
-    /// nodes report for the slot are left out.
-    pub(super) assignments: Option<&'a Assignments>,
+    /// The node of each slot. Once that node runs a task in the slot, the tasks that other nodes report for the slot
+    /// are left out.
+    pub(super) assignments: &'a Assignments,
 }
 
 /// The most tasks that a slot can have on its assigned node: an old task and its replacement.
@@ -130,8 +129,8 @@ impl Answering {
             let Some(block) = owners.blocks.get(node) else { continue };
 
             // Tasks that a node reported before it restarted may have exited, so they do not displace other tasks.
-            let assignments = owners.assignments.filter(|_| is_report_current(membership, reports, node));
-            let is_assigned = |slot| assignments.and_then(|assignments| assignments.get(&slot)) == Some(node);
+            let is_current = is_report_current(membership, reports, node);
+            let is_assigned = |slot| is_current && owners.assignments.get(&slot) == Some(node);
             let in_block = wanted.filter(|task| task.addresses.iter().all(|address| block.contains(address)));
             candidates.extend(
                 in_block.map(|task| Candidate { task: *task, is_assigned: is_assigned((task.service, task.slot)) }),
@@ -187,14 +186,11 @@ fn networks(intent: &Intent) -> BTreeMap<String, BTreeMap<String, BTreeSet<Strin
         let plain = attachment.aliases.iter().map(|alias| alias.folded().to_string());
         plain.chain(attachment.dotted_aliases.iter().map(DottedName::folded)).collect()
     };
-    // The tasks that an update has not reached yet need the networks of the base. Before format 18, they keep them
-    // only while their service moves to the host network.
-    let specs_max = if intent.rules() >= Rules::V18 { usize::MAX } else { 1 };
-
+    // The tasks that an update has not reached yet need the networks of the base.
     let attached = intent.services().filter_map(|service| {
         let in_force = intent.in_force(service);
         let specs = core::iter::once(&*in_force).chain(intent.in_use(service).skip(1));
-        let specs: Vec<&ServiceSpec> = specs.filter(|spec| !spec.task.container.host_network).take(specs_max).collect();
+        let specs: Vec<&ServiceSpec> = specs.filter(|spec| !spec.task.container.host_network).collect();
         if !specs.is_empty() && specs.iter().all(|spec| spec.networks.is_empty()) {
             return None;
         }

@@ -14,7 +14,6 @@ use crate::intent::model::service::network::{Outside, PublishMode};
 use crate::intent::{Feature, Intent};
 use crate::mutation::{self, Mutation};
 use crate::name::Name;
-use crate::rules::Rules;
 
 /// The first port that is assigned automatically. The range is 30000 to 32767, as in Swarm.
 pub const CHOSEN_FIRST: u16 = 30_000;
@@ -99,9 +98,9 @@ pub fn ports(intent: &Intent) -> Ports {
     ranked.into_iter().map(|(outside, claims)| (outside, in_order(claims))).collect()
 }
 
-/// Returns the claims that may use a port: the first, and the claims that share the port with it under these rules.
-pub fn holders(claims: &[Claim], rules: Rules) -> impl Iterator<Item = &Claim> + Clone {
-    let is_shared = rules >= Rules::V15 && claims.first().is_some_and(|first| first.mode == PublishMode::Host);
+/// Returns the claims that may use a port: the first, and the claims that share the port with it.
+pub fn holders(claims: &[Claim]) -> impl Iterator<Item = &Claim> + Clone {
+    let is_shared = claims.first().is_some_and(|first| first.mode == PublishMode::Host);
     let others = claims.iter().skip(1).filter(move |claim| is_shared && claim.mode == PublishMode::Host);
     claims.first().into_iter().chain(others)
 }
@@ -116,7 +115,7 @@ pub(super) fn shared(intent: &Intent) -> BTreeMap<ServiceId, Exclusive> {
 
     let mut groups = BTreeSet::new();
     for (outside, claims) in ports(intent) {
-        let holders = holders(&claims, intent.rules());
+        let holders = holders(&claims);
         if holders.clone().count() < 2 || !groups.insert(Vec::from_iter(holders.clone().map(|claim| claim.service))) {
             continue;
         }

@@ -17,7 +17,6 @@ use crate::reports::NodeReport;
 use crate::reports::attempts::{Attempts, Next};
 use crate::reports::start_failures::{Cause, StartFailure};
 use crate::reports::task::{TaskReport, TaskState};
-use crate::rules::Rules;
 
 /// A revision and its task spec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -180,7 +179,7 @@ impl Progress {
 
             let attempts = report.attempts_in(service.id, 0..=u32::MAX);
             let over = attempts.filter(|((.., revision), attempts)| {
-                *revision == goal.target.revision && has_finished(service, goal, cluster, attempts)
+                *revision == goal.target.revision && has_finished(service, goal, attempts)
             });
             for slot in over.map(|((_, slot, _), _)| *slot).filter(is_here) {
                 arrived.insert(slot);
@@ -287,16 +286,16 @@ fn has_arrived(service: &Service, goal: &Goal<'_>, cluster: StateRef<'_>, slot: 
     let Some(report) = confirmed_report(cluster, node) else { return false };
     let is_stable = report.tasks_in(service.id, slot..=slot).any(|task| goal.has_reached(task, task.stable));
     let attempts = report.attempts.get(&(service.id, slot, goal.target.revision));
-    is_stable || attempts.is_some_and(|attempts| has_finished(service, goal, cluster, attempts))
+    is_stable || attempts.is_some_and(|attempts| has_finished(service, goal, attempts))
 }
 
 /// Returns `true` if a slot has arrived without a running task, because it gets no further task of the target.
-fn has_finished(service: &Service, goal: &Goal<'_>, cluster: StateRef<'_>, attempts: &Attempts) -> bool {
+fn has_finished(service: &Service, goal: &Goal<'_>, attempts: &Attempts) -> bool {
     match attempts.next {
         Next::Another => false,
         Next::Done => true,
-        // The slot's node is about to report it as failed. A rollout cannot wait for earlier releases to do so.
-        Next::GivenUp => cluster.plan.rules() < Rules::V17 || goal.fails_given_up_slots(service).is_none(),
+        // The slot's node is about to report it as failed.
+        Next::GivenUp => goal.fails_given_up_slots(service).is_none(),
     }
 }
 
@@ -394,9 +393,8 @@ pub fn ruling(service: &Service, verdict: Verdict, cluster: StateRef<'_>) -> Opt
         FailureAction::Rollback | FailureAction::Pause | FailureAction::Continue => return None,
     };
 
-    let is_unproven = verdict == Verdict::Completed
-        && cluster.intent.rules() >= Rules::V18
-        && !proofs(service, &goal, direction, cluster).any(|has_proof| has_proof);
+    let is_unproven =
+        verdict == Verdict::Completed && !proofs(service, &goal, direction, cluster).any(|has_proof| has_proof);
     Some(Ruling { service: service.id, rollout: rollout.id, verdict, task, canary, basis: None, is_unproven })
 }
 

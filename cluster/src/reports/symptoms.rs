@@ -42,7 +42,7 @@ pub enum Symptom {
     /// The tasks of one slot keep failing.
     Crashes(ServiceId),
     OomKills(ServiceId),
-    /// Many requests for a route of the service fail. Since format 18, one manager judges the requests of all nodes.
+    /// Many requests for a route of the service fail. One manager judges the requests of all nodes.
     RouteErrors(ServiceId),
     /// The standalone container with this name keeps failing.
     ContainerRestarts(String),

@@ -32,8 +32,7 @@ pub struct TaskReport {
     pub proven: Option<RolloutDirection>,
     /// Whether the slot stays pinned to this node although the task has exited.
     ///
-    /// It is cleared when the slot has moved to another node. Before format 15, it is set only for services that are
-    /// not rebalanced.
+    /// It is cleared when the slot has moved to another node.
     pub held: bool,
     /// The time of the last state change, in milliseconds since the Unix epoch on the node's clock.
     pub since_ms: u64,
@@ -42,7 +41,7 @@ pub struct TaskReport {
     pub exit_code: Option<i32>,
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub origin: Option<Origin>,
-    /// How the task ended. Nodes report this from format 18, so read it with [`Self::end`].
+    /// How the task ended. It is missing if the task ended before format 18, so read it with [`Self::end`].
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub reported_end: Option<End>,
     /// Whether the task replaces a task on a node that has only just gone silent, and gives way if that node returns.
@@ -133,8 +132,8 @@ impl TaskReport {
         self.occupies_slot() || self.held
     }
 
-    /// Returns `true` if the task has not exited, unless it is stopping with an error. Since format 17, a node gives
-    /// up a slot in that way when it has lost the task's generic resources.
+    /// Returns `true` if the task has not exited, unless it is stopping with an error. A node gives up a slot in that
+    /// way when it has lost the task's generic resources.
     pub(crate) fn occupies_slot(&self) -> bool {
         self.state < TaskState::Stopping || (self.state == TaskState::Stopping && self.error.is_empty())
     }

@@ -21,7 +21,7 @@ impl Views {
             None => self.members.iter().map(|member| member.id).filter(|id| may_save_state(self, id)).collect(),
         };
 
-        Status::new(schedule, Facts { results, up, candidates, rules: self.upgrade.rules() }, now_ms)
+        Status::new(schedule, Facts { results, up, candidates }, now_ms)
     }
 
     /// Returns the spec that a backup of the cluster saves for a service.

@@ -53,7 +53,7 @@ pub type EncodedField = (u16, Vec<u8>);
 /// Builds a [`Field`].
 ///
 /// `extension_field!(3, since 16, init)` declares the field `init`, which was added in format 16. The number is
-/// encoded, so it must never change, even if no release has that format ([`Rules::of`](crate::rules::Rules::of)).
+/// encoded, so it must never change, even if no release has that format.
 ///
 /// `extension_field!(1, within task)` declares all extension fields of the nested value `task`.
 macro_rules! extension_field {

@@ -13,7 +13,6 @@ use super::service::https::HTTPS_LABEL;
 use super::service::{Service, ServiceSpec, SpecError};
 use super::update::{DELAY_MS_MAX, Verdict};
 use crate::intent::Intent;
-use crate::rules::Rules;
 
 /// The service label with the number of tasks that are updated first.
 pub const CANARY_LABEL: &str = "shoal.canary";
@@ -193,7 +192,7 @@ impl Intent {
     /// Returns the canary of a service's current rollout. A rollback has none, and neither has a return to the base.
     pub fn canary(&self, service: &Service) -> Option<Canary> {
         let policy = Policy::of(&service.spec).ok()??;
-        if self.rules() < Rules::V16 || service.rollout?.backward || service.base()?.revision == service.revision {
+        if service.rollout?.backward || service.base()?.revision == service.revision {
             return None;
         }
 

@@ -1,8 +1,7 @@
 //! Merges concurrent edits of a record setting by setting, so that a command changes only what it names.
 //!
-//! A command reads a record, changes a part of it, and writes all of it back. From format 17, the write also says
-//! which settings it has changed, as the update of a service does. See
-//! `docs/internals/replication.md#merged-records`.
+//! A command reads a record, changes a part of it, and writes all of it back. The write also says which settings it
+//! has changed, as the update of a service does. See `docs/internals/replication.md#merged-records`.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -14,12 +13,14 @@ use crate::id::ObjectId;
 use crate::intent::key::Key;
 use crate::intent::{Entry, Intent};
 use crate::limits::VALUE_BYTES_MAX;
-use crate::rules::Rules;
 use crate::wire;
 use crate::wire::extension::{self, Extensible, Field};
 
 /// The number of the extension field with the [`Changes`], in all kinds of records.
 const CHANGES_FIELD: u16 = 100;
+
+/// The format that added that field. The number is encoded, so it must never change.
+const CHANGES_SINCE: u16 = 17;
 
 /// A record whose settings operators change independently. Its extension fields must include [`changes_field`].
 pub(crate) trait Editable: Extensible + Clone {
@@ -165,7 +166,7 @@ impl Intent {
 
     fn edited<T: Editable>(&self, wall_ms: u64, key: &Key, before: Option<&T>, record: &T) -> Vec<u8> {
         let versions = self.versions(key);
-        if self.rules() < Rules::V17 || (before.is_none() && versions.is_empty()) {
+        if before.is_none() && versions.is_empty() {
             return extension::encode(record);
         }
 
@@ -173,7 +174,7 @@ impl Intent {
         let earlier = merge::<T>(versions).map(|merged| merged.changes).unwrap_or_default();
         let changes = earlier.with(self.next_dot(), wall_ms, settings);
 
-        let value = extension::encode_with(record, CHANGES_FIELD, (Rules::V17.format(), wire::encode(&changes)));
+        let value = extension::encode_with(record, CHANGES_FIELD, (CHANGES_SINCE, wire::encode(&changes)));
         // Without its changes, a record conflicts with every concurrent write that differs.
         if value.len() <= VALUE_BYTES_MAX { value } else { extension::encode(record) }
     }

@@ -277,11 +277,6 @@ impl ServiceSpec {
         self.labels.get(REBALANCE_LABEL).is_some_and(|value| value == ON)
     }
 
-    /// Returns `true` if a move would restart the tasks on empty volumes, and the operator has not allowed that.
-    pub(crate) fn has_anonymous_data(&self) -> bool {
-        self.mode == Mode::Replicated && !self.labels.contains_key(REBALANCE_LABEL) && self.task.has_anonymous_volume()
-    }
-
     /// Validates the spec, including that it is small enough to be stored in one entry.
     pub fn check(&self) -> Result<(), SpecError> {
         if self.replicas > REPLICAS_MAX {

@@ -8,7 +8,6 @@ use crate::clock::Stamp;
 use crate::id::RolloutDirection;
 use crate::intent::key::Key;
 use crate::intent::{Entry, Intent};
-use crate::rules::Rules;
 use crate::wire::extension;
 
 impl Intent {
@@ -32,9 +31,6 @@ impl Intent {
 
     /// See [`Ruling::awaited_proof`].
     pub(crate) fn awaited_proof(&self, service: &Service) -> Option<RolloutDirection> {
-        if self.rules() < Rules::V18 {
-            return None;
-        }
         self.ruling(service)?.0.awaited_proof()
     }
 

@@ -15,7 +15,6 @@ use crate::intent::key::Key;
 use crate::intent::served::is_by_worker;
 use crate::intent::{Entry, Intent};
 use crate::mutation::{self, Mutation};
-use crate::rules::Rules;
 use crate::wire::extension::{self, Extensible, Field, extension_field};
 
 /// The value of a volume's register.
@@ -116,11 +115,7 @@ impl Intent {
         self.write_claim(wall_ms, name, Claim { node: *node, identity: Some(identity), is_tentative: false })
     }
 
-    /// Writes as much of a claim as the cluster format allows.
-    pub(crate) fn write_claim(&mut self, wall_ms: u64, name: &VolumeName, mut claim: Claim) -> Entry {
-        if self.rules() < Rules::V16 {
-            claim = Claim { identity: None, is_tentative: false, ..claim };
-        }
+    pub(crate) fn write_claim(&mut self, wall_ms: u64, name: &VolumeName, claim: Claim) -> Entry {
         self.write(wall_ms, Key::volume(name), Some(extension::encode(&claim)))
     }
 

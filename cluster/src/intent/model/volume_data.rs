@@ -10,7 +10,6 @@ use super::service::container::VolumeName;
 use super::volume::Claim;
 use crate::intent::key::{Key, Kind};
 use crate::intent::{Entry, Intent};
-use crate::rules::Rules;
 use crate::wire::extension;
 
 /// The volumes whose directory has existed on their current node.
@@ -21,12 +20,11 @@ impl Intent {
         &self.served.created_volumes
     }
 
-    /// Records that this node has the directory of a volume. Returns `None` if that is known, if the volume is not
-    /// assigned to this node, or if the cluster format has no such records.
+    /// Records that this node has the directory of a volume. Returns `None` if that is known, or if the volume is not
+    /// assigned to this node.
     pub(crate) fn record_volume_data(&mut self, wall_ms: u64, name: &VolumeName) -> Option<Entry> {
         let claim = self.expected_record(name)?;
-        let is_new = claim.node == self.actor.node && !self.created_volumes().contains(name);
-        if !is_new || self.rules() < Rules::V16 {
+        if claim.node != self.actor.node || self.created_volumes().contains(name) {
             return None;
         }
         Some(self.write(wall_ms, Key::of(Kind::VolumeData, name), Some(extension::encode(&claim))))

@@ -38,7 +38,6 @@ use serde::{Deserialize, Serialize};
 use crate::clock::Stamp;
 use crate::hash;
 use crate::id::{NodeId, ObjectId};
-use crate::rules::Rules;
 use crate::wire;
 use crate::wire::extension::{self, Extensible, Field};
 
@@ -89,7 +88,7 @@ impl Extensible for RoleChange {
     const EXTENSIONS: &'static [Field<Self>] = &[Field {
         number: 1,
         write: |change| match change {
-            Self::Revoke { witnesses, .. } => extension::encode_field(Rules::V16.format(), witnesses),
+            Self::Revoke { witnesses, .. } => extension::encode_field(16, witnesses),
             _ => None,
         },
         read: |change, bytes| {

@@ -5,7 +5,6 @@ use alloc::string::{String, ToString};
 use super::rate_limits::registered_domain;
 use super::{DAY_MS, Schedule};
 use crate::intent::model::certificates::zones::{INTERNAL_DIRECTORY, InternalRoot, TxtRecord, ZoneMethod, is_within};
-use crate::rules::Rules;
 
 /// Domains that do not exist in the public DNS.
 const PRIVATE_DOMAINS: [&str; 8] = ["corp", "home", "home.arpa", "internal", "lan", "local", "localhost", "test"];
@@ -35,7 +34,7 @@ impl<'a> Schedule<'a> {
             Some(ZoneMethod::InternalCa) => Ok(Method::InternalCa),
             _ if !self.settings.is_enabled => Err(NoMethod::AcmeOff),
             Some(ZoneMethod::Dns(_)) => Ok(Method::Dns),
-            None if self.rules >= Rules::V16 && self.is_refused_as_private(host) => Ok(Method::InternalCa),
+            None if self.is_refused_as_private(host) => Ok(Method::InternalCa),
             None if host.starts_with("*.") => Err(NoMethod::WildcardWithoutZone),
             None => Ok(Method::Ports),
         }
@@ -64,8 +63,7 @@ impl<'a> Schedule<'a> {
         // An asterisk sorts before every other character of a host name.
         let mut wildcards = self.https.hosts().take_while(|name| name.starts_with('*'));
         match wildcards.find(|name| name.strip_prefix("*.") == Some(parent)) {
-            // Managers of an earlier release would not order the host's certificate.
-            Some(wildcard) if self.rules >= Rules::V17 && is_rejected_wildcard(wildcard) => host,
+            Some(wildcard) if is_rejected_wildcard(wildcard) => host,
             Some(wildcard) if self.method(wildcard) == self.method(host) => wildcard,
             _ => host,
         }

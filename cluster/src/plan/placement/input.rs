@@ -15,7 +15,6 @@ use crate::intent::model::service::devices::DeviceName;
 use crate::limits::TASKS_PER_NODE_MAX;
 use crate::mutation::{self, Mutation};
 use crate::reports::stability::Stability;
-use crate::rules::Rules;
 
 /// An amount of CPU and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -286,9 +285,6 @@ pub struct Inputs {
     pub has_down_members: bool,
     /// Whether rebalancing ignores [`ServiceInput::moves_max`]. Forecasts use this to skip to the final result.
     pub moves_at_once: bool,
-    /// The rules of the cluster format. Before [`Rules::V15`] there are no [`Inputs::locations`], so the steps that
-    /// keep and rebalance tasks do not run.
-    pub rules: Rules,
 }
 
 impl Inputs {
@@ -301,11 +297,6 @@ impl Inputs {
     /// Returns `true` if all members are up, active and stable.
     pub fn is_complete(&self) -> bool {
         !self.has_down_members && self.nodes.iter().all(|node| node.active && self.stability.contains_key(&node.id))
-    }
-
-    /// Returns `true` if the running tasks of pending slots count against the room of their nodes.
-    pub(crate) fn counts_stranded(&self) -> bool {
-        self.rules >= Rules::V15
     }
 
     /// Returns the free capacity of an empty node.

@@ -3,7 +3,6 @@
 use alloc::vec::Vec;
 
 use super::{Binding, NOWHERE, Placement};
-use crate::rules::Rules;
 
 impl Placement {
     /// Returns pairs of slot indices: a runner that has finished, and the pending runner that takes its place.
@@ -11,10 +10,6 @@ impl Placement {
     /// The pending runners form one fixed queue for each place, so a completion moves no other runner. All runners of
     /// a job have the same needs, so other services are not affected either.
     pub(super) fn runner_successions(&self) -> Vec<(usize, usize)> {
-        if self.inputs.rules < Rules::V15 {
-            return Vec::new();
-        }
-
         let nodes = self.slot_nodes();
         let mut successions = Vec::new();
 

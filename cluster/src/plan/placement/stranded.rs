@@ -16,7 +16,7 @@ impl Placement {
     /// Returns the room that stranded tasks use on each node, given the node of each slot.
     pub(super) fn stranded(&self, nodes: &[u16]) -> BTreeMap<u16, Room> {
         let mut usage: BTreeMap<u16, Room> = BTreeMap::new();
-        if !self.inputs.counts_stranded() || !nodes.contains(&NOWHERE) || mutation::on(Mutation::StrandedIgnored) {
+        if !nodes.contains(&NOWHERE) || mutation::on(Mutation::StrandedIgnored) {
             return usage;
         }
 

@@ -6,7 +6,6 @@ use super::container::{ContainerOptions, MountSource};
 use super::runtime::AppArmor;
 use super::{Mode, REBALANCE_LABEL, Service, ServiceSpec, TaskSpec};
 use crate::intent::model::update::Verdict;
-use crate::rules::Rules;
 
 /// The paths that describe a host's own set-up. Every host has them, and a task that reads them works on any host.
 const STANDARD_PATHS: [&str; 12] = [
@@ -41,11 +40,11 @@ pub(crate) enum Mobility {
 
 impl Service {
     /// Returns the most restrictive mobility of the revisions that slots may still start under this verdict.
-    pub(crate) fn mobility(&self, verdict: Verdict, rules: Rules) -> Mobility {
+    pub(crate) fn mobility(&self, verdict: Verdict) -> Mobility {
         if self.spec.mode != Mode::Replicated || self.spec.labels.contains_key(REBALANCE_LABEL) {
             return Mobility::Free;
         }
-        self.in_use(verdict).map(|spec| spec.mobility(rules)).max().unwrap_or(Mobility::Free)
+        self.in_use(verdict).map(ServiceSpec::mobility).max().unwrap_or(Mobility::Free)
     }
 
     /// Returns `true` if the last update only replaces the tasks of the base, as `service update --force` does.
@@ -59,10 +58,10 @@ impl Service {
 }
 
 impl ServiceSpec {
-    fn mobility(&self, rules: Rules) -> Mobility {
+    fn mobility(&self) -> Mobility {
         if self.task.has_anonymous_volume() || !self.task.written_host_paths().is_empty() {
             Mobility::LeavesData
-        } else if self.task.runs_on_any_host(rules) && !self.endpoint.is_on_hosts() {
+        } else if self.task.runs_on_any_host() && !self.endpoint.is_on_hosts() {
             // Clients reach a `mode=host` port at the address of one node, and it may be in use on another.
             Mobility::Free
         } else {
@@ -78,12 +77,12 @@ impl TaskSpec {
         self.has_anonymous_volume() || self.written_host_paths().iter().any(|path| !is_standard(path))
     }
 
-    pub(super) fn has_anonymous_volume(&self) -> bool {
+    fn has_anonymous_volume(&self) -> bool {
         self.container.mounts.iter().any(|mount| matches!(mount.source, MountSource::Volume { name: None, .. }))
     }
 
     /// Returns `true` if the task uses only options that are known to work alike on all eligible nodes.
-    fn runs_on_any_host(&self, rules: Rules) -> bool {
+    fn runs_on_any_host(&self) -> bool {
         // Every field is named, so that a new option does not compile until it has been classified.
         let ContainerOptions {
             mounts,
@@ -127,9 +126,7 @@ impl TaskSpec {
             MountSource::Volume { name: Some(_), .. } => self.external_volume().is_none(),
             MountSource::Volume { name: None, .. } => false,
             // Any other path can have other contents on each host, even if it exists there.
-            MountSource::Bind(path) | MountSource::BindSlave(path) => {
-                rules >= Rules::V18 && mount.read_only && is_standard(path)
-            }
+            MountSource::Bind(path) | MountSource::BindSlave(path) => mount.read_only && is_standard(path),
         });
         let has_only_portable_labels = self.labels.iter().all(|(key, value)| match key.as_str() {
             "shoal.devices" => value.is_empty(),
