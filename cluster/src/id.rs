@@ -16,19 +16,19 @@ pub const ID_TEXT_LENGTH: usize = 25;
 
 /// The id of a node, which is its ed25519 public key.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct NodeId(#[serde(with = "crate::bytes::array")] pub [u8; 32]);
+pub struct NodeId(#[serde(with = "crate::byte_array")] pub [u8; 32]);
 
 /// The id of a service. It never changes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct ServiceId(#[serde(with = "crate::bytes::array")] pub [u8; 16]);
+pub struct ServiceId(#[serde(with = "crate::byte_array")] pub [u8; 16]);
 
 /// The id of a task, which is one run of one container. A restart creates a new task with a new id.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct TaskId(#[serde(with = "crate::bytes::array")] pub [u8; 16]);
+pub struct TaskId(#[serde(with = "crate::byte_array")] pub [u8; 16]);
 
 /// The id of a network, secret or config. It never changes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct ObjectId(#[serde(with = "crate::bytes::array")] pub [u8; 16]);
+pub struct ObjectId(#[serde(with = "crate::byte_array")] pub [u8; 16]);
 
 impl NodeId {
     /// Returns the key as four numbers.

@@ -11,7 +11,7 @@ extern crate alloc;
 
 pub mod address;
 pub mod agent;
-pub mod bytes;
+mod byte_array;
 pub mod clock;
 pub mod config;
 mod control;

@@ -65,7 +65,7 @@ pub struct ReportRange {
     /// Whether the range reaches the end of the sender's copy of the report.
     pub complete: bool,
     /// Reserved for a signature by the report's node. Currently empty.
-    #[serde(with = "crate::bytes")]
+    #[serde(with = "serde_bytes")]
     pub signature: Vec<u8>,
 }
 

@@ -15,7 +15,7 @@ use crate::id::NodeId;
 
 /// A 64-byte signature, as produced by ed25519.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Signature(#[serde(with = "crate::bytes::array")] [u8; 64]);
+pub struct Signature(#[serde(with = "crate::byte_array")] [u8; 64]);
 
 /// The owner of a signing key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

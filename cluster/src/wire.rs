@@ -14,7 +14,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smallvec::SmallVec;
 
-use crate::bytes::Slice;
 use crate::limits::{MESSAGE_BYTES_MAX, RECORD_BYTES_MAX};
 use crate::mutation::{self, Mutation};
 
@@ -115,7 +114,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
 pub fn encode_envelope<T: Serialize>(kind: u16, value: &T) -> Vec<u8> {
     let body = Encoded::of(value);
     let mut bytes = Vec::with_capacity(ENVELOPE_BYTES_MAX + body.0.len());
-    let envelope = (WIRE_VERSION, kind, Slice(&body.0));
+    let envelope = (WIRE_VERSION, kind, serde_bytes::Bytes::new(&body.0));
     bincode::serde::encode_into_writer(envelope, Bytes(&mut bytes), CONFIG)
         .expect("encoding our own types cannot fail");
     bytes

@@ -25,7 +25,7 @@ pub struct Version {
     /// The time of the write on the author's hybrid clock.
     pub stamp: Stamp,
     /// The encoded value, or `None` for a tombstone.
-    #[serde(with = "crate::bytes::optional")]
+    #[serde(with = "serde_bytes")]
     pub value: Option<Vec<u8>>,
     /// The author's signature over the key and all other fields.
     pub proof: AuthorProof,

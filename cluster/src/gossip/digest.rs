@@ -30,7 +30,7 @@ const _: () =
 /// Finding a key with a given prefix takes 2⁶⁴ attempts. If two nodes share a prefix anyway, a digest announces only
 /// the state that its sender has for both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct NodePrefix(#[serde(with = "crate::bytes::array")] pub [u8; 8]);
+pub struct NodePrefix(#[serde(with = "crate::byte_array")] pub [u8; 8]);
 
 /// The data that a digest or a request refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

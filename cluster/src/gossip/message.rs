@@ -54,16 +54,16 @@ pub enum Message {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateHashes {
     /// The hash of the contents of intent.
-    #[serde(with = "crate::bytes::array")]
+    #[serde(with = "crate::byte_array")]
     pub intent: [u8; 32],
     /// The hash of the plan.
-    #[serde(with = "crate::bytes::array")]
+    #[serde(with = "crate::byte_array")]
     pub plan: [u8; 32],
     /// The hash of the version vector and the report heads.
-    #[serde(with = "crate::bytes::array")]
+    #[serde(with = "crate::byte_array")]
     pub known: [u8; 32],
     /// The hash of the version vector alone.
-    #[serde(with = "crate::bytes::array")]
+    #[serde(with = "crate::byte_array")]
     pub writes: [u8; 32],
 }
 

@@ -58,7 +58,7 @@ pub enum Body {
     /// The digest of the sender's member list. If the receiver's list differs, the receiver sends that list.
     Digest {
         /// Suspects are hashed as alive.
-        #[serde(with = "crate::bytes::array")]
+        #[serde(with = "crate::byte_array")]
         digest: [u8; 32],
     },
     /// One page of the sender's member list, in order of id.

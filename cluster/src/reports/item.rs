@@ -36,10 +36,10 @@ pub struct Item {
     pub seq: u64,
     pub kind: u16,
     /// The encoded key. The encoding depends on the kind.
-    #[serde(with = "crate::bytes")]
+    #[serde(with = "serde_bytes")]
     pub key: Vec<u8>,
     /// The encoded value, or `None` if the item was withdrawn.
-    #[serde(with = "crate::bytes::optional")]
+    #[serde(with = "serde_bytes")]
     pub value: Option<Vec<u8>>,
 }
 

@@ -111,16 +111,17 @@ pub mod outside_base {
 /// Serde helpers that keep the extension fields of a value inside another value.
 pub(crate) mod nested {
     use serde::de::Error;
-    use serde::{Deserializer, Serializer};
+    use serde::{Deserialize, Deserializer, Serializer};
+    use serde_bytes::ByteBuf;
 
     use super::Extensible;
 
     pub(crate) fn serialize<T: Extensible, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
-        crate::bytes::serialize(&super::encode(value), serializer)
+        serde_bytes::serialize(&super::encode(value), serializer)
     }
 
     pub(crate) fn deserialize<'de, T: Extensible, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
-        match super::decode(&crate::bytes::deserialize(deserializer)?) {
+        match super::decode(&ByteBuf::deserialize(deserializer)?) {
             Ok((value, None)) => Ok(value),
             Ok((_, Some(_))) => Err(D::Error::custom("the value has a newer format")),
             Err(error) => Err(D::Error::custom(error)),

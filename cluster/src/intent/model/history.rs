@@ -197,7 +197,7 @@ struct Difference {
     /// The length of the common suffix.
     after: u32,
     /// The bytes of the earlier spec between the prefix and the suffix.
-    #[serde(with = "crate::bytes")]
+    #[serde(with = "serde_bytes")]
     between: Vec<u8>,
 }
 

@@ -30,7 +30,7 @@ struct Statement<'a> {
     dot: &'a Dot,
     context: &'a Context,
     stamp: &'a Stamp,
-    #[serde(with = "crate::bytes::optional")]
+    #[serde(with = "serde_bytes")]
     value: &'a Option<Vec<u8>>,
 }
 

@@ -45,7 +45,7 @@ pub struct Root {
     /// The number of roots that preceded this root.
     pub generation: u64,
     /// The certificate in DER.
-    #[serde(with = "crate::bytes")]
+    #[serde(with = "serde_bytes")]
     pub certificate: Vec<u8>,
     /// The private key, as PKCS#8 in DER.
     pub key: Wrapped,
@@ -85,7 +85,7 @@ pub struct Certificate {
     /// The token with which the node joined.
     pub token: Option<ObjectId>,
     /// The certificate in DER.
-    #[serde(with = "crate::bytes")]
+    #[serde(with = "serde_bytes")]
     pub leaf: Vec<u8>,
 }
 

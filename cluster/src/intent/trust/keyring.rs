@@ -34,7 +34,7 @@ pub struct Part {
     /// The total number of parts.
     pub count: u8,
     /// At most [`PART_BYTES_MAX`] bytes.
-    #[serde(with = "crate::bytes")]
+    #[serde(with = "serde_bytes")]
     pub encrypted: Vec<u8>,
 }
 
@@ -85,7 +85,7 @@ pub struct Handed {
     pub node: NodeId,
     pub purpose: Purpose,
     /// The key, encrypted for the node. `None` means that the key was withdrawn.
-    #[serde(with = "crate::bytes::optional")]
+    #[serde(with = "serde_bytes")]
     pub sealed: Option<Vec<u8>>,
 }
 
@@ -104,7 +104,7 @@ pub enum Purpose {
 pub struct Wrapped {
     /// The ring from which the encryption key is derived.
     pub ring: ObjectId,
-    #[serde(with = "crate::bytes")]
+    #[serde(with = "serde_bytes")]
     pub encrypted: Vec<u8>,
 }
 

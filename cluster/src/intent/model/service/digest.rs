@@ -2,9 +2,10 @@
 //!
 //! `sha256:` followed by 64 lower-case hexadecimal digits is encoded as 32 bytes. Any other text is encoded unchanged.
 
+use alloc::format;
 use alloc::string::String;
-use core::fmt::Write;
 
+use data_encoding::HEXLOWER;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 #[derive(Serialize, Deserialize)]
@@ -26,13 +27,7 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<
     Ok(match PackedDigest::deserialize(deserializer)? {
         PackedDigest::Absent => None,
         PackedDigest::Other(text) => Some(text),
-        PackedDigest::Sha256(bytes) => {
-            let mut text = String::from(PREFIX);
-            for byte in bytes {
-                write!(text, "{byte:02x}").expect("writing to a String cannot fail");
-            }
-            Some(text)
-        }
+        PackedDigest::Sha256(bytes) => Some(format!("{PREFIX}{}", HEXLOWER.encode_display(&bytes))),
     })
 }
 
@@ -40,27 +35,11 @@ const PREFIX: &str = "sha256:";
 
 fn sha256(text: &str) -> Option<[u8; 32]> {
     let digits = text.strip_prefix(PREFIX)?.as_bytes();
-    let value = |digit: &u8| match digit {
-        b'0'..=b'9' => Some(digit - b'0'),
-        b'a'..=b'f' => Some(digit - b'a' + 10),
-        _ => None,
-    };
-
-    let (pairs, []) = digits.as_chunks::<2>() else { return None };
-    let pairs: &[[u8; 2]; 32] = pairs.try_into().ok()?;
-
-    let mut bytes = [0; 32];
-    for (byte, [high, low]) in bytes.iter_mut().zip(pairs) {
-        *byte = value(high)? << 4 | value(low)?;
-    }
-
-    Some(bytes)
+    HEXLOWER.decode(digits).ok()?.try_into().ok()
 }
 
 #[cfg(test)]
 mod tests {
-    use alloc::format;
-
     use super::*;
     use crate::intent::model::service::ImageRef;
     use crate::wire;
