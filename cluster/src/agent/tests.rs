@@ -18,6 +18,7 @@ use crate::plan::{self, Plan};
 use crate::reports::attempts::Next;
 use crate::reports::{Head, Reports};
 use crate::signer::HashSigner;
+use crate::wire::extension::FORMAT;
 
 mod addresses;
 mod attempts;
@@ -81,6 +82,7 @@ impl World {
             beside: false,
         };
 
+        world.intent.raise_format(1, FORMAT);
         let number =
             block::choose(&id(0), Default::default(), &BTreeSet::new(), &BTreeSet::new()).expect("all blocks are free");
         world.intent.claim_block(1, number);

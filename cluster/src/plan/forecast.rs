@@ -427,7 +427,7 @@ mod tests {
 
     #[test]
     fn loss_of_a_paused_node_begins_no_recovery() {
-        let mut inputs = Inputs { rules: Rules::V15, stability: BTreeMap::new(), ..inputs(3) };
+        let mut inputs = Inputs { stability: BTreeMap::new(), ..inputs(3) };
         Arc::make_mut(&mut inputs.nodes[0]).active = false;
 
         let is_fixed =

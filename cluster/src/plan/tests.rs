@@ -24,7 +24,7 @@ use crate::reports::attempts::Attempts;
 use crate::reports::task::{TaskReport, TaskState};
 use crate::seed::Stream;
 use crate::signer::HashSigner;
-use crate::wire::extension::FORMAT_FIRST;
+use crate::wire::extension::FORMAT_OLDEST;
 
 pub(crate) const SHOAL: [u8; 32] = [9; 32];
 
@@ -90,6 +90,7 @@ pub(crate) fn service(number: u8, name: &str, replicas: u32, revision: u64) -> S
 /// Creates intent with these services. Each entry of `blocks` is a node number and the block that the node claims.
 pub(crate) fn intent(services: &[Service], blocks: &[(u8, u16)]) -> Intent {
     let mut intent = Intent::new(Actor { node: id(99), epoch: 1 }, HashSigner::manager());
+    intent.raise_format(1, FORMAT);
     for service in services {
         intent.write_service(1, service);
     }
@@ -157,13 +158,13 @@ fn host(node: u8, number: u16, host: u8) -> Addresses {
 #[test]
 fn names_list_running_tasks_by_slot() {
     let membership = membership(&[(1, MemberState::Alive), (2, MemberState::Down), (3, MemberState::Left)]);
-    let intent = intent(&[service(1, "Web", 3, 1), service(2, "db", 1, 1)], &[(0, 10), (1, 11), (2, 12)]);
+    let intent = intent(&[service(1, "Web", 4, 1), service(2, "db", 1, 1)], &[(0, 10), (1, 11), (2, 12)]);
 
     let mut reports = Reports::new(id(9), 1);
     let own = [
         task(1, 1, 2, TaskState::Running, host(0, 10, 2)),
-        task(2, 1, 1, TaskState::Stopping, host(0, 10, 3)),
-        task(3, 1, 4, TaskState::Running, host(0, 10, 4)),
+        task(2, 1, 3, TaskState::Stopping, host(0, 10, 3)),
+        task(3, 1, 5, TaskState::Running, host(0, 10, 4)),
         task(4, 1, 0, TaskState::Running, host(0, 10, 5)),
         task(5, 7, 1, TaskState::Running, host(0, 10, 6)),
         task(6, 2, 1, TaskState::Failed, host(0, 10, 7)),
@@ -172,7 +173,7 @@ fn names_list_running_tasks_by_slot() {
 
     let theirs = [
         task(11, 1, 1, TaskState::Running, host(1, 11, 2)),
-        task(12, 1, 2, TaskState::Running, host(1, 11, 3)),
+        task(12, 1, 4, TaskState::Running, host(1, 11, 3)),
         task(13, 1, 3, TaskState::Running, host(0, 10, 9)),
     ];
     report(&mut reports, 1, 1, theirs);
@@ -182,13 +183,13 @@ fn names_list_running_tasks_by_slot() {
     let web = [host(1, 11, 2), host(0, 10, 2), host(1, 11, 3)].to_vec();
     assert_eq!(plan.names.services, BTreeMap::from([("web".to_string(), web), ("db".to_string(), Vec::new())]));
     assert!(plan.assignments.iter().all(|(_, node)| [id(0), id(1)].contains(&node)));
-    assert_eq!(plan.assignments.len(), 4);
+    assert_eq!(plan.assignments.len(), 5);
 }
 
 #[test]
 fn assigned_node_displaces_others_in_dns() {
     let mut members = membership(&[(1, MemberState::Alive), (2, MemberState::Alive)]);
-    let mut intent = intent(&[service(1, "web", 6, 1)], &[(0, 10), (1, 11), (2, 12)]);
+    let intent = intent(&[service(1, "web", 6, 1)], &[(0, 10), (1, 11), (2, 12)]);
     let assignments = plan(&SHOAL, &intent, &members, &Reports::new(id(9), 1)).assignments;
     let slots = |node: u8| assignments.of(&id(node)).map(|(_, slot)| slot as u8).collect::<Vec<u8>>();
     let honest =
@@ -208,19 +209,12 @@ fn assigned_node_displaces_others_in_dns() {
         [0, 1, 2].map(|node| names.services["web"].iter().filter(|at| of(node).contains(at.v6.into())).count())
     };
 
-    assert!(answers(&intent, &members, &reports)[2] > 40, "earlier formats accept the false reports");
-
-    let mut newest = self::intent(&[service(1, "web", 6, 1)], &[(0, 10), (1, 11), (2, 12)]);
-    newest.raise_format(1, FORMAT);
-    intent.raise_format(1, Rules::V5.format());
     let [own, late, liar] = [0, 1, 2].map(|node| slots(node).len());
     // Node 1 has reported nothing yet, so its slots may still be moving away from node 2.
-    assert_eq!(answers(&intent, &members, &reports), [own, 0, 2 * liar + 9 * late]);
-    assert_eq!(answers(&newest, &members, &reports), [own, 0, 2 * (liar + late)], "the slots stay on node 2");
+    assert_eq!(answers(&intent, &members, &reports), [own, 0, 2 * (liar + late)], "the slots stay on node 2");
 
     report(&mut reports, 1, 1, slots(1).into_iter().map(|slot| honest(1, slot)));
     assert_eq!(answers(&intent, &members, &reports), [own, late, 2 * liar]);
-    assert_eq!(answers(&newest, &members, &reports), [own, late, 2 * liar]);
 
     // Node 1 restarts and has not reported its tasks yet.
     let mut restarted = member(1, MemberState::Alive);
@@ -322,7 +316,6 @@ proptest! {
         replicas in prop::collection::vec(0..5_u32, 0..4),
         states in prop::collection::vec(0..8_u8, 0..6),
         swap in any::<bool>(),
-        format in prop::sample::select(&[FORMAT_FIRST, 5, 15, FORMAT][..]),
     ) {
         let services: Vec<Service> = replicas.iter().enumerate()
             .map(|(number, replicas)| service(number as u8, &format!("s{number}"), *replicas, 1)).collect();
@@ -343,8 +336,7 @@ proptest! {
 
             let mut reports = Reports::new(id(0), 1);
             report(&mut reports, 1, 1, tasks);
-            let mut intent = self::intent(&services, &[(1, 11)]);
-            intent.raise_format(1, format);
+            let intent = self::intent(&services, &[(1, 11)]);
 
             if backwards {
                 // Start from the plan of a different state: half the services, fewer nodes and no reports.
@@ -365,7 +357,7 @@ proptest! {
         prop_assert_eq!(&one, &other);
         if !one.assignments.is_empty() {
             let elsewhere: Assignments = one.assignments.iter().map(|(slot, _)| (slot, id(77))).collect();
-            prop_assert_ne!(digest(&digest_placed(format, &elsewhere.digest(), &one.block_sum), &one.names), one.digest);
+            prop_assert_ne!(digest(&digest_placed(FORMAT, &elsewhere.digest(), &one.block_sum), &one.names), one.digest);
         }
     }
 }
@@ -373,22 +365,19 @@ proptest! {
 #[test]
 fn addresses_limit_the_tasks_per_node() {
     let members = membership(&[(1, MemberState::Alive), (2, MemberState::Alive)]);
-    let loads = |replicas: u32, format: u16| {
-        let mut intent = intent(&[service(1, "web", replicas, 1)], &[]);
-        intent.raise_format(1, format);
+    let loads = |replicas: u32| {
+        let intent = intent(&[service(1, "web", replicas, 1)], &[]);
         let plan = plan(&SHOAL, &intent, &members, &Reports::new(id(9), 1));
         let why = Obstacles::of(plan.inputs(), &plan.assignments, &ServiceId([1; 16])).expect("the service exists");
         ([0, 1, 2].map(|node| plan.assignments.of(&id(node)).count()), why.to_string())
     };
 
     let hosts = crate::address::TASK_HOSTS_COUNT;
-    assert!(loads(745, FORMAT_FIRST).0.iter().any(|load| *load > hosts), "earlier formats have no such limit");
-
-    let (even, _) = loads(745, FORMAT);
+    let (even, _) = loads(745);
     assert_eq!(even.iter().sum::<usize>(), 745);
     assert!(even.iter().all(|load| *load < hosts), "{even:?}: each node needs a spare address for a replacement task");
 
-    let (full, why) = loads(800, FORMAT);
+    let (full, why) = loads(800);
     assert_eq!(full, [crate::limits::PLACED_PER_NODE_MAX; 3]);
     assert_eq!(why, "no suitable node (no address for another task on 3 nodes)");
 }
@@ -397,16 +386,17 @@ fn addresses_limit_the_tasks_per_node() {
 fn node_with_older_format_acts_as_paused() {
     let mut members = membership(&[(1, MemberState::Alive)]);
     let mut behind = member(2, MemberState::Alive);
-    Arc::make_mut(&mut behind.meta).wire_version = FORMAT - 1;
+    Arc::make_mut(&mut behind.meta).wire_version = FORMAT_OLDEST;
     members.restore(behind);
-    let mut intent = intent(&[service(1, "web", 6, 1)], &[]);
+    let mut intent = Intent::new(Actor { node: id(99), epoch: 1 }, HashSigner::manager());
+    intent.write_service(1, &service(1, "web", 6, 1));
 
     let mut reports = Reports::new(id(9), 1);
     let addresses = Addresses { v4: None, v6: core::net::Ipv6Addr::LOCALHOST };
     report(&mut reports, 2, 1, [task(1, 1, 1, TaskState::Running, addresses)]);
 
     let of = |intent: &Intent| plan(&SHOAL, intent, &members, &reports);
-    assert_eq!((of(&intent).version, of(&intent).assignments.of(&id(2)).count()), (FORMAT_FIRST, 2));
+    assert_eq!((of(&intent).version, of(&intent).assignments.of(&id(2)).count()), (FORMAT_OLDEST, 2));
 
     intent.raise_format(1, FORMAT);
     let behind: Vec<_> = of(&intent).assignments.of(&id(2)).collect();

@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn later_claim_wins_and_forged_claim_loses() {
+    fn older_volume_wins_and_forged_claim_loses() {
         let claim = |number: u8, at_ms| {
             Intent::new(Actor { node: id(number), epoch: 1 }, HashSigner::manager()).claim_volume(at_ms, &name("data"))
         };
@@ -470,7 +470,7 @@ mod tests {
             for entry in order {
                 intent.learn(entry.clone());
             }
-            assert_eq!(intent.volumes().get(&name("data")), Some(&id(2)));
+            assert_eq!(intent.volumes().get(&name("data")), Some(&id(1)));
             intent.release_volume(9, &name("data"));
             assert!(intent.volumes().is_empty());
         }

@@ -17,7 +17,6 @@ use shoal_cluster::membership::member::Role;
 use shoal_cluster::membership::message::{Body, Update};
 use shoal_cluster::name::Name;
 use shoal_cluster::signer::{AuthorProof, HashSigner};
-use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, CommandError, Config, Event, Input, wire};
 
 /// Makes node 2 and all later nodes workers.
@@ -175,16 +174,10 @@ fn claim_late(world: &mut World, worker: usize, volume: &VolumeName) {
     }
 }
 
-/// Like [`with_workers`], but all nodes support the newest format.
-fn newest_with_workers(config: &mut Config) {
-    with_workers(config);
-    config.meta.wire_version = FORMAT;
-}
-
 #[test]
 fn manager_placement_overrides_volume_claims() {
-    let mut world = World::tuned(5, newest_with_workers);
-    world.run_until("all agree", |world| world.agreed() && world.views(0).upgrade.in_force == FORMAT);
+    let mut world = World::tuned(5, with_workers);
+    world.run_until("all agree", World::agreed);
     let data = VolumeName::new("data").unwrap();
     world.apply(3, Command::ClaimVolume(data.clone())).unwrap();
 
@@ -217,8 +210,8 @@ fn manager_placement_overrides_volume_claims() {
 
 #[test]
 fn worker_cannot_steal_a_volume() {
-    let mut world = World::tuned(5, newest_with_workers);
-    world.run_until("all agree", |world| world.agreed() && world.views(0).upgrade.in_force == FORMAT);
+    let mut world = World::tuned(5, with_workers);
+    world.run_until("all agree", World::agreed);
     let data = VolumeName::new("data").unwrap();
     let key = Key::volume(&data);
     world.apply(3, Command::ClaimVolume(data.clone())).unwrap();

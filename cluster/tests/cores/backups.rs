@@ -8,7 +8,6 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::io::BackupCommand;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::signer::vault::Plain;
-use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, CommandError, NodeId, ObjectId, TrustCommand};
 
 use crate::support::{World, node_id};
@@ -32,7 +31,7 @@ fn place(world: &mut World, number: usize) {
 
 /// Returns a manager and two workers, and the schedule of a volume on the first worker.
 fn scheduled() -> (World, ObjectId) {
-    let mut world = World::tuned(3, |config| config.meta.wire_version = FORMAT);
+    let mut world = World::new(3);
     world.run(Duration::from_secs(10));
     for worker in [1, 2] {
         apply(&mut world, 0, Command::Trust(TrustCommand::Demote(node_id(worker))));
@@ -108,7 +107,7 @@ fn worker_records_its_own_results_without_a_manager() {
 
 #[test]
 fn only_the_majority_backs_up_the_state_in_a_partition() {
-    let mut world = World::newest(3);
+    let mut world = World::settled(3);
     add_schedule(&mut world, None);
     let first = Some(node_id(0));
     let second = Some(node_id(1));
@@ -127,11 +126,4 @@ fn isolated_node_still_backs_up_its_volume() {
     world.side.insert(1);
     world.run_until("the node is isolated", |world| world.views(1).standing.is_isolated());
     assert_eq!(runners(&mut world), [Some(node_id(1)); 3]);
-}
-
-#[test]
-fn backups_need_format_16() {
-    let mut world = World::tuned(2, |config| config.meta.wire_version = 15);
-    world.run(Duration::from_secs(10));
-    assert!(matches!(world.apply(0, add_target()), Err(CommandError::FormatBehind { .. })));
 }

@@ -28,7 +28,7 @@ fn web(labels: &[(&str, &str)]) -> ServiceSpec {
 
 /// Returns three nodes on which an update of this service has just started.
 fn updating(spec: ServiceSpec) -> World {
-    let mut world = World::newest(3);
+    let mut world = World::settled(3);
     world.apply(0, Command::CreateService(spec)).unwrap();
     world.run(MINUTE);
     update(&mut world, |spec| spec.task.env = vec!["NEW=1".to_owned()]);
@@ -246,12 +246,8 @@ fn one_task_keeps_the_old_version() {
 
 #[test]
 fn canary_without_effect_is_refused() {
-    let mut world = World::newest(1);
+    let mut world = World::settled(1);
     for labels in [&[(CANARY_LABEL, "one")], &AUTOMATIC[1..], &AUTOMATIC[..3]] {
         assert!(matches!(world.apply(0, Command::CreateService(web(labels))), Err(CommandError::Spec(_))));
     }
-
-    let mut old = World::tuned(1, |config| config.meta.wire_version = 15);
-    let refused = old.apply(0, Command::CreateService(web(MANUAL)));
-    assert!(matches!(refused, Err(CommandError::FormatBehind { needs: 16, .. })), "{refused:?}");
 }

@@ -11,7 +11,6 @@ use shoal_cluster::intent::trust::keyring::Purpose;
 use shoal_cluster::plan::https::KEYS_LABEL;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::signer::vault::Plain;
-use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{CertificateCommand, Command, CommandError, ObjectId, TrustCommand};
 
 const HOST: &str = "app.example.com";
@@ -19,7 +18,7 @@ const WORKER: usize = 2;
 
 /// Returns a cluster of two managers and a worker.
 fn world() -> World {
-    let mut world = World::tuned(3, |config| config.meta.wire_version = FORMAT);
+    let mut world = World::new(3);
     world.run(Duration::from_secs(10));
     demote(&mut world, WORKER);
     world

@@ -25,7 +25,7 @@ fn certificate_end_ms(world: &World) -> u64 {
 
 #[test]
 fn lone_node_renews_soon_after_a_jump_and_deletes_later() {
-    let mut world = World::newest(1);
+    let mut world = World::settled(1);
     add_token(&mut world, Some(3_600_000)).unwrap();
     world.run(Duration::from_secs(10));
     let end_ms = certificate_end_ms(&world);
@@ -44,7 +44,7 @@ fn lone_node_renews_soon_after_a_jump_and_deletes_later() {
 
 #[test]
 fn doubted_clock_sets_no_expiry_time() {
-    let mut world = World::newest(1);
+    let mut world = World::settled(1);
     world.clock_error_ms = YEAR_MS;
     assert_eq!(add_token(&mut world, Some(1_000)), Err(CommandError::ClockInDoubt(Doubt::ClockJumped)));
     assert_eq!(add_token(&mut world, None), Ok(()));

@@ -62,7 +62,7 @@ fn run(world: &mut World, seconds: u64, old: Binding, new: Binding) {
 }
 
 fn updating(spec: ServiceSpec, old: Binding) -> World {
-    let mut world = World::newest(2);
+    let mut world = World::settled(2);
     world.apply(0, Command::CreateService(spec)).unwrap();
     run(&mut world, 12, old, old);
 

@@ -6,16 +6,7 @@ use crate::support::{World, node_id, spec};
 use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::reports::condition::NodeCondition;
-use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, Input, Receipt, ServiceId};
-
-fn settled() -> World {
-    let mut world = World::tuned(3, |config| config.meta.wire_version = FORMAT);
-    world.run_until("the newest format is in force", |world| {
-        (0..3).all(|node| world.views(node).upgrade.in_force == FORMAT) && world.agreed()
-    });
-    world
-}
 
 fn create(world: &mut World, spec: ServiceSpec) -> ServiceId {
     let Ok(Receipt::Service { id, .. }) = world.apply(0, Command::CreateService(spec)) else { panic!("refused") };
@@ -34,7 +25,7 @@ fn runs(world: &mut World, wanted: [usize; 3]) {
 
 #[test]
 fn slots_avoid_a_blocked_node() {
-    let mut world = settled();
+    let mut world = World::settled(3);
     let web = create(&mut world, spec("web", 6));
     runs(&mut world, [2, 2, 2]);
 
@@ -59,7 +50,7 @@ fn slots_avoid_a_blocked_node() {
 
 #[test]
 fn task_stays_if_no_other_node_has_room() {
-    let mut world = settled();
+    let mut world = World::settled(3);
     let mut web = spec("web", 3);
     web.placement.replicas_per_node_max = 1;
     let web = create(&mut world, web);
@@ -74,18 +65,8 @@ fn task_stays_if_no_other_node_has_room() {
 }
 
 #[test]
-fn older_format_ignores_conditions() {
-    let mut world = World::tuned(3, |config| config.meta.wire_version = 1);
-    let web = create(&mut world, spec("web", 3));
-    runs(&mut world, [1, 1, 1]);
-    world.input(1, blocked(web));
-    world.run(Duration::from_secs(10));
-    runs(&mut world, [1, 1, 1]);
-}
-
-#[test]
 fn handover_stops_pinned_tasks_last() {
-    let mut world = settled();
+    let mut world = World::settled(3);
     let mut db = spec("db", 1);
     db.placement.constraints = vec![Constraint::node(&node_id(0))];
     create(&mut world, db);

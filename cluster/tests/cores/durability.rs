@@ -169,6 +169,8 @@ fn tombstone_of_an_unseen_service_outlasts_the_horizon() {
 #[test]
 fn collected_entries_leave_the_snapshot() {
     let mut world = with_tombstones(0);
+    // A new node has one more record until it has received its share of the tasks.
+    world.run(Duration::from_secs(60));
     let before = world.core(0).snapshot().len();
     for round in 0..40 {
         let id = create(&mut world, round % 3, &format!("s{round}"));

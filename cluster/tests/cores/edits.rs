@@ -40,7 +40,7 @@ fn apply(world: &mut World, node: usize, command: Command) {
 }
 
 fn cluster() -> World {
-    let mut world = World::newest(3);
+    let mut world = World::settled(3);
     world.run(Duration::from_secs(10));
     world
 }
@@ -80,7 +80,8 @@ fn schedule(world: &mut World) -> Option<BackupSchedule> {
 }
 
 /// Returns a partitioned cluster whose daily schedule keeps the last backup.
-fn scheduled(mut world: World) -> (World, ObjectId) {
+fn scheduled() -> (World, ObjectId) {
+    let mut world = cluster();
     write_target(&mut world, 0, "/a");
     write_schedule(&mut world, 0, "@daily", 1);
     cut_off(&mut world);
@@ -90,7 +91,7 @@ fn scheduled(mut world: World) -> (World, ObjectId) {
 
 #[test]
 fn stale_request_for_a_backup_keeps_the_schedule() {
-    let (mut world, id) = scheduled(cluster());
+    let (mut world, id) = scheduled();
     write_schedule(&mut world, 0, "@hourly", KEEP_ALL);
     let changed = schedule(&mut world).unwrap();
     for _ in 0..2 {
@@ -104,7 +105,7 @@ fn stale_request_for_a_backup_keeps_the_schedule() {
 
 #[test]
 fn conflicting_retentions_keep_the_most_backups() {
-    let (mut world, _) = scheduled(cluster());
+    let (mut world, _) = scheduled();
     write_schedule(&mut world, 0, "@daily", 9);
     write_schedule(&mut world, STALE, "@daily", 2);
     world.heal();
@@ -117,23 +118,16 @@ fn conflicting_retentions_keep_the_most_backups() {
 }
 
 #[test]
-fn format_16_shows_a_stale_request_as_a_conflict_and_keeps_the_backups() {
-    let mut world = World::tuned(3, |config| config.meta.wire_version = 16);
-    world.run(Duration::from_secs(10));
-    let (mut world, id) = scheduled(world);
-    write_schedule(&mut world, 0, "@daily", KEEP_ALL);
-    apply(&mut world, STALE, Command::Backup(BackupCommand::Run(id)));
-    world.heal();
+fn stale_request_from_format_16_is_a_conflict_and_keeps_the_backups() {
+    let mut world = World::upgraded(include_str!("../recorded/format-16-backup-conflict.txt"));
 
     assert_eq!(schedule(&mut world).unwrap().spec.keep, Retention::default());
     assert_eq!(conflicts(&world), [Kind::BackupSchedule]);
-    let written = world.core(0).conflicts().remove(0).versions.remove(0).value.unwrap();
-    assert!(shoal_cluster::wire::decode::<BackupSchedule>(&written).is_ok(), "it has no extension field");
 }
 
 #[test]
 fn stale_request_for_a_backup_does_not_bring_back_a_schedule() {
-    let (mut world, id) = scheduled(cluster());
+    let (mut world, id) = scheduled();
     apply(&mut world, 0, Command::Backup(BackupCommand::RemoveSchedule(id)));
     apply(&mut world, STALE, Command::Backup(BackupCommand::Run(id)));
     world.heal();

@@ -26,7 +26,7 @@ fn app(replicas: u32, condition: RestartCondition) -> ServiceSpec {
 }
 
 fn deployed(nodes: usize, spec: ServiceSpec) -> World {
-    let mut world = World::newest(nodes);
+    let mut world = World::settled(nodes);
     world.apply(0, Command::CreateService(spec)).unwrap();
     world.run(SECOND * 10);
     world
@@ -315,4 +315,15 @@ fn server_that_is_tried_again_in_a_paused_update_does_not_complete() {
         run_exiting(&mut world, &[0, 1], 0);
     }
     assert_eq!(next(&mut world), Some(Next::GivenUp));
+}
+
+#[test]
+fn other_nodes_learn_how_a_task_ended() {
+    let mut world = deployed(2, app(2, RestartCondition::Any));
+    let id = *world.nodes[0].containers.keys().next().unwrap();
+    world.input(0, Input::Task(TaskEvent::Ended { id, exit_code: Some(127), error: String::new() }));
+    world.run(SECOND);
+
+    let report = &world.views(1).task(&id).unwrap().report;
+    assert_eq!((report.reported_end, report.end()), (Some(End::Exited), Some(End::Exited)));
 }

@@ -18,7 +18,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 /// Returns a cluster that runs the only task of this service, and a node that does not have the task.
 fn cluster(count: usize, spec: ServiceSpec) -> (World, usize) {
-    let mut world = World::newest(count);
+    let mut world = World::settled(count);
     world.apply(0, Command::CreateService(spec)).unwrap();
     world.run(Duration::from_secs(20));
     assert_eq!(world.nodes.iter().map(|node| node.containers.len()).sum::<usize>(), 1);
@@ -92,7 +92,7 @@ fn manager_that_boots_alone_waits_five_minutes() {
 
 #[test]
 fn cluster_of_one_boots_at_once() {
-    let mut world = World::newest(1);
+    let mut world = World::settled(1);
     world.apply(0, Command::CreateService(spec("web", 1))).unwrap();
     world.run(MINUTE);
     world.crash(0);
@@ -255,7 +255,7 @@ fn missing_worker_blocks_only_verdicts() {
         [Step::Backup, Step::Deletion, Step::Verdict].map(|step| world.views(0).knowledge.doubt(step))
     };
 
-    let mut world = World::newest(2);
+    let mut world = World::settled(2);
     world.side.insert(1);
     assert_eq!(doubts(&mut world), [Some(Doubt::NoMajority); 3], "the other manager can write");
 

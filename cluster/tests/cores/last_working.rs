@@ -46,11 +46,7 @@ fn set_image(spec: &mut ServiceSpec, release: u8) {
 
 /// Returns a node that runs release 1, with a secret that consists of the byte 0.
 fn running(pairs: &[(&str, &str)]) -> World {
-    started(World::newest(1), pairs)
-}
-
-fn format_17() -> World {
-    World::tuned(1, |config| config.meta.wire_version = 17)
+    started(World::settled(1), pairs)
 }
 
 fn started(mut world: World, pairs: &[(&str, &str)]) -> World {
@@ -453,11 +449,24 @@ fn is_changed_since(result: &Result<(), CommandError>) -> bool {
     matches!(result, Err(CommandError::Version(VersionError::ChangedSince { .. })))
 }
 
+/// Returns a node on which deployment 2 has replaced release 1. The record of the deployment has this format.
+fn with_second_release(format: u16) -> World {
+    let world = if format == 17 {
+        World::upgraded(include_str!("../recorded/format-17-deployment.txt"))
+    } else {
+        let mut world = running(&[]);
+        release(&mut world, 2);
+        world
+    };
+
+    assert_eq!(world.core(0).intent().deployments().changes(&deployment(2))[0].format(), format);
+    world
+}
+
 #[test]
 fn stack_rollback_refuses_to_undo_later_releases() {
     for (format, last) in [(17, 3), (17, 30), (18, 3), (18, 30)] {
-        let mut world = if format == 17 { started(format_17(), &[]) } else { running(&[]) };
-        release(&mut world, 2);
+        let mut world = with_second_release(format);
         for number in 3..=last {
             update(&mut world, |spec| set_image(spec, number));
         }
@@ -485,9 +494,7 @@ fn stack_rollback_accepts_changes_that_it_does_not_undo() {
     ];
     for format in [17, 18] {
         for (index, change) in changes.into_iter().enumerate() {
-            let mut world = if format == 17 { started(format_17(), &[]) } else { running(&[]) };
-            release(&mut world, 2);
-            assert_eq!(world.core(0).intent().deployments().changes(&deployment(2))[0].format(), format);
+            let mut world = with_second_release(format);
             change(&mut world);
             world.run(MINUTE);
 
@@ -623,7 +630,7 @@ fn secret_stays_replaced_when_another_file_is_rolled_back() {
 
 #[test]
 fn rollbacks_do_not_revive_a_secret_that_was_removed_while_a_manager_was_down() {
-    let mut world = started(World::newest(3), &[]);
+    let mut world = started(World::settled(3), &[]);
     world.crash(2);
     world.run(MINUTE);
 

@@ -13,7 +13,7 @@ use crate::support::{World, spec};
 
 /// Returns two nodes that have this service and cannot reach each other.
 fn partitioned(spec: ServiceSpec) -> World {
-    let mut world = World::newest(2);
+    let mut world = World::settled(2);
     world.apply(0, Command::CreateService(spec)).unwrap();
     world.heal();
     world.side.insert(1);
@@ -169,7 +169,7 @@ fn release_survives_the_loss_of_its_record() {
 fn each_label_behaves_like_a_last_writer_wins_register() {
     for seed in 0..8 {
         let mut random = Stream::new(&[seed; 32], "merges");
-        let mut world = World::newest(3);
+        let mut world = World::settled(3);
         world.apply(0, Command::CreateService(spec("web", 0))).unwrap();
         world.heal();
 

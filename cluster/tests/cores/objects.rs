@@ -255,7 +255,7 @@ fn volumes_on_two_nodes_are_rejected() {
 
 #[test]
 fn share_can_be_changed_at_the_limit() {
-    let mut world = World::tuned(1, |config| config.meta.wire_version = shoal_cluster::wire::extension::FORMAT);
+    let mut world = World::new(1);
     world.run(Duration::from_secs(5));
     let write = |number: usize, device: &str| Command::WriteShare {
         name: VolumeName::new(&format!("share{number}")).unwrap(),
@@ -295,7 +295,7 @@ fn split_volumes_allow_update_and_rollback() {
 
 #[test]
 fn oldest_unused_image_tag_makes_room() {
-    let mut world = World::tuned(1, |config| config.meta.wire_version = shoal_cluster::wire::extension::FORMAT);
+    let mut world = World::new(1);
     world.run(Duration::from_secs(1));
     world.input(0, Input::Images(["app:0@a".to_owned()].into()));
 
@@ -310,4 +310,45 @@ fn oldest_unused_image_tag_makes_room() {
     let tags = &world.views(0).image_tags;
     assert_eq!(tags.iter().len(), IMAGE_TAGS_MAX);
     assert!(tags.get("app:0").is_some() && tags.get("app:1").is_none());
+}
+
+#[test]
+fn image_tags_reach_all_nodes_and_survive_restarts() {
+    let digest = |world: &mut World, number| Some(world.views(number).image_tags.get("web:1")?.tag.digest.clone());
+
+    let mut world = World::settled(2);
+    for (author, wanted) in [(0, "old"), (1, "new"), (0, "old")] {
+        let tag = ImageTag { reference: "web:1".into(), digest: wanted.into(), in_registry: None };
+        world.apply(author, Command::TagImage(tag)).unwrap();
+        world.run_until("the tag arrives", |world| digest(world, 1 - author).as_deref() == Some(wanted));
+    }
+
+    world.crash(0);
+    world.restart(1);
+    assert_eq!(digest(&mut world, 1).as_deref(), Some("old"));
+}
+
+#[test]
+fn updated_template_stays_a_template() {
+    let kind = DataKind::Config;
+    let new = new(1, "page");
+    let id = new.id;
+
+    let mut world = World::settled(2);
+    world.apply(0, Command::CreateData { kind, new, plain: Plain(vec![1]), is_template: true }).unwrap();
+    world.apply(0, Command::UpdateData { kind, id, plain: Plain(vec![1, 2]) }).unwrap();
+    world.run_until("the updated config is still a template", |world| {
+        world.views(1).configs.values().any(|config| config.spec.bytes == 2 && config.spec.is_template)
+    });
+}
+
+#[test]
+fn settings_reach_all_nodes_and_reject_a_stale_update() {
+    let update = Command::UpdateSettings { version: 1, verbatim: [("Name".into(), "1".into())].into() };
+
+    let mut world = World::settled(2);
+    world.apply(0, update.clone()).unwrap();
+    world.run_until("the settings arrive", |world| world.views(1).settings.version == 1);
+    assert!(matches!(world.apply(1, update), Err(CommandError::OutOfSequence { .. })));
+    assert_eq!(world.views(0).node_times.clone(), world.views(1).node_times);
 }

@@ -17,7 +17,7 @@ fn tasks(world: &World) -> BTreeSet<TaskId> {
 }
 
 fn deployed(nodes: usize, specs: impl IntoIterator<Item = ServiceSpec>) -> World {
-    let mut world = World::newest(nodes);
+    let mut world = World::settled(nodes);
     for spec in specs {
         world.apply(0, Command::CreateService(spec)).unwrap();
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::support::{World, node_id, spec};
 use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};
-use shoal_cluster::intent::model::service::{Mode, Reserved, ServiceSpec};
+use shoal_cluster::intent::model::service::{Mode, Reserved, Service, ServiceSpec};
 use shoal_cluster::plan::forecast::{Change, Forecast};
 use shoal_cluster::plan::placement::{Assignments, Inputs, Placement};
 use shoal_cluster::reports::waits::Wait;
@@ -141,13 +141,21 @@ fn pending_tasks_start_when_there_is_room() {
     let second = create(&mut world, large);
     world.run(Duration::from_secs(10));
 
+    let tasks = running(&world, first);
     let placed = assignments(&mut world);
-    assert_eq!([first, second].map(|id| placed.slots(&id).count()).iter().sum::<usize>(), 3, "no more than fit");
-    let reported = world.views(0).waits.clone();
-    let waits = |id| placed.slots(&id).filter(|(slot, _)| reported.get(&(id, *slot)) == Some(&Wait::Room)).count();
-    assert_eq!(waits(first), 0, "they run");
-    assert_eq!(waits(second), placed.slots(&second).count(), "running tasks are not stopped for pending tasks");
-    assert!(placed.slots(&second).count() > 0, "the test needs an assigned slot of the second service");
+    assert_eq!([first, second].map(|id| placed.slots(&id).count()), [3, 0], "running tasks keep their room");
+
+    // The first service now fits nowhere. Its tasks are stranded, so the slots that are assigned instead must wait.
+    let Service { index: version, mut spec, .. } = world.core(1).intent().service(&first).unwrap().clone();
+    spec.reserved.nano_cpus *= 2;
+    world.apply(1, Command::UpdateService { id: first, version, spec }).unwrap();
+    world.run(Duration::from_secs(10));
+
+    let placed = assignments(&mut world);
+    assert_eq!([first, second].map(|id| placed.slots(&id).count()), [0, 3]);
+    let waits = &world.views(0).waits;
+    assert!((1..=3).all(|slot| waits.get(&(second, slot)) == Some(&Wait::Room)), "{waits:?}");
+    assert_eq!(running(&world, first), tasks, "running tasks are not stopped for pending tasks");
 
     world.apply(0, Command::RemoveService(first)).unwrap();
     runs(&mut world, second, 3);

@@ -8,16 +8,7 @@ use shoal_cluster::intent::model::service::driver::VolumeDriver;
 use shoal_cluster::intent::model::service::volume_template::VolumeTemplate;
 use shoal_cluster::intent::model::service::{Mode, ServiceSpec};
 use shoal_cluster::reports::plugins::{PluginState, Scope};
-use shoal_cluster::wire::extension::FORMAT;
-use shoal_cluster::{Command, CommandError, Input};
-
-fn settled() -> World {
-    let mut world = World::tuned(3, |config| config.meta.wire_version = FORMAT);
-    world.run_until("the newest format is in force", |world| {
-        (0..3).all(|node| world.views(node).upgrade.in_force == FORMAT) && world.agreed()
-    });
-    world
-}
+use shoal_cluster::{Command, Input};
 
 fn driver() -> VolumeDriver {
     VolumeDriver { name: "store:latest".to_owned(), ..VolumeDriver::default() }
@@ -54,7 +45,7 @@ fn runs(world: &mut World, wanted: [usize; 3]) {
 #[test]
 fn global_volume_follows_its_tasks() {
     for service in [mounting("data", 2), per_slot(2)] {
-        let mut world = settled();
+        let mut world = World::settled(3);
         assert!(service.has_lease(&service.task));
         world.apply(0, Command::CreateService(service)).unwrap();
         runs(&mut world, [0, 0, 0]);
@@ -74,7 +65,7 @@ fn global_volume_follows_its_tasks() {
 #[test]
 fn local_volume_stays_on_its_node() {
     for service in [mounting("data", 2), per_slot(2)] {
-        let mut world = settled();
+        let mut world = World::settled(3);
         report(&mut world, 1, PluginState::Ready(Scope::Local));
         world.apply(0, Command::CreateService(service)).unwrap();
         runs(&mut world, [0, 2, 0]);
@@ -89,7 +80,7 @@ fn local_volume_stays_on_its_node() {
 
 #[test]
 fn local_scope_wins_if_nodes_disagree() {
-    let mut world = settled();
+    let mut world = World::settled(3);
     report(&mut world, 0, PluginState::Ready(Scope::Local));
     report(&mut world, 1, PluginState::Ready(Scope::Global));
     runs(&mut world, [0, 0, 0]);
@@ -101,20 +92,9 @@ fn local_scope_wins_if_nodes_disagree() {
 
 #[test]
 fn global_service_runs_where_the_plugin_answers() {
-    let mut world = settled();
+    let mut world = World::settled(3);
     world.apply(0, Command::CreateService(ServiceSpec { mode: Mode::Global, ..mounting("data", 1) })).unwrap();
     report(&mut world, 0, PluginState::Ready(Scope::Local));
     report(&mut world, 2, PluginState::Ready(Scope::Local));
     runs(&mut world, [1, 0, 1]);
-}
-
-#[test]
-fn drivers_need_format_15() {
-    let mut world = World::tuned(2, |config| config.meta.wire_version = 5);
-    world.run_until("format 5 is in force", |world| world.views(0).upgrade.in_force == 5 && world.agreed());
-
-    let volume = Command::WritePluginVolume { name: VolumeName::new("data").unwrap(), driver: driver() };
-    for command in [Command::CreateService(mounting("data", 1)), volume] {
-        assert!(matches!(world.apply(0, command), Err(CommandError::FormatBehind { .. })));
-    }
 }

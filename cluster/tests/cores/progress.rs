@@ -12,7 +12,7 @@ use crate::support::{World, spec};
 
 /// Returns a cluster that runs release 1.
 pub(crate) fn running(nodes: usize, replicas: u32, edit: impl FnOnce(&mut ServiceSpec)) -> World {
-    let mut world = World::newest(nodes);
+    let mut world = World::settled(nodes);
     let mut web = spec("web", replicas);
     set_release(&mut web, 1);
     edit(&mut web);
@@ -204,7 +204,7 @@ fn scaling_down_a_canary_keeps_an_old_task() {
 fn first_version_that_keeps_failing_is_not_restored() {
     for (is_broken, expected) in [(true, (vec![2], Verdict::Completed)), (false, (vec![1], Verdict::RollbackCompleted))]
     {
-        let mut world = World::newest(1);
+        let mut world = World::settled(1);
         let mut web = spec("web", 1);
         set_release(&mut web, 1);
         web.update.failure_action = FailureAction::Rollback;

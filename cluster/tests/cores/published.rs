@@ -10,20 +10,7 @@ use crate::support::{World, spec};
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::network::{Outside, Port, Protocol, PublishMode};
 use shoal_cluster::plan::ports::{PortError, is_chosen};
-use shoal_cluster::wire::extension::FORMAT;
-use shoal_cluster::{Command, CommandError, Config, Receipt, ServiceId};
-
-fn newest(config: &mut Config) {
-    config.meta.wire_version = FORMAT;
-}
-
-fn settled() -> World {
-    let mut world = World::tuned(3, newest);
-    world.run_until("the newest format is in force", |world| {
-        (0..3).all(|node| world.views(node).upgrade.in_force == FORMAT) && world.agreed()
-    });
-    world
-}
+use shoal_cluster::{Command, CommandError, Receipt, ServiceId};
 
 fn port(published: u16, mode: PublishMode) -> Port {
     Port { name: String::new(), protocol: Protocol::Tcp, target: 80, published, mode }
@@ -64,7 +51,7 @@ fn wanted(world: &mut World, outside: Outside) -> [Vec<ServiceId>; 3] {
 
 #[test]
 fn port_conflict_error_names_the_owner() {
-    let mut world = settled();
+    let mut world = World::settled(3);
     let web = create(&mut world, 0, publishing("web", 8080)).unwrap();
     world.run_until("all agree", World::agreed);
 
@@ -88,7 +75,7 @@ fn port_conflict_error_names_the_owner() {
 
 #[test]
 fn automatic_port_is_stable_and_unique() {
-    let mut world = settled();
+    let mut world = World::settled(3);
     let web = create(&mut world, 0, publishing("web", 0)).unwrap();
     let number = |world: &mut World| {
         let services = &world.views(0).services;
@@ -120,7 +107,7 @@ fn automatic_port_is_stable_and_unique() {
 /// The older service published the port later, so the newer service keeps the port.
 #[test]
 fn first_port_claim_wins_after_partition() {
-    let mut world = settled();
+    let mut world = World::settled(3);
     let old = create(&mut world, 0, spec("old", 1)).unwrap();
     world.run_until("all agree", World::agreed);
 
@@ -144,7 +131,7 @@ fn first_port_claim_wins_after_partition() {
 
 #[test]
 fn host_port_allows_one_task_per_node() {
-    let mut world = settled();
+    let mut world = World::settled(3);
     let mut spec = spec("web", 4);
     spec.endpoint.ports = vec![port(8080, PublishMode::Host)];
     let web = create(&mut world, 0, spec).unwrap();

@@ -9,7 +9,6 @@ use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::intent::model::service::container::{Mount, MountSource};
 use shoal_cluster::intent::model::service::network::{Port, Protocol, PublishMode};
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
-use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, Input, Receipt, ServiceId, TaskId};
 
 const TASKS: usize = 24;
@@ -18,11 +17,7 @@ const SETTLE: Duration = Duration::from_secs(60);
 
 /// Returns three stable nodes that run twelve services with one to three replicas.
 fn cluster() -> World {
-    let mut world = World::tuned(3, |config| config.meta.wire_version = FORMAT);
-    world.run_until("the newest format is in force", |world| {
-        (0..3).all(|node| world.views(node).upgrade.in_force == FORMAT) && world.agreed()
-    });
-
+    let mut world = World::settled(3);
     for number in 0..12 {
         world.apply(0, Command::CreateService(spec(&format!("s{number}"), number % 3 + 1))).unwrap();
     }
@@ -149,7 +144,7 @@ fn returned_node_gets_its_share_despite_daemon_restarts() {
 
 #[test]
 fn new_node_gets_its_share_after_a_crash_while_joining() {
-    let mut world = World::tuned(3, |config| config.meta.wire_version = FORMAT);
+    let mut world = World::new(3);
     world.side = BTreeSet::from([2]);
     world.crash(2);
     world.run(SETTLE);
@@ -328,11 +323,10 @@ fn only_free_tasks_move(mut world: World, arrive: impl FnOnce(&mut World)) {
 
 #[test]
 fn tasks_that_use_their_host_stay_when_a_node_joins() {
-    let mut world = World::tuned(3, |config| config.meta.wire_version = FORMAT);
+    let mut world = World::new(3);
     world.side = BTreeSet::from([2]);
     world.crash(2);
     world.run(SETTLE);
-    assert_eq!(world.core(0).intent().format(), FORMAT);
 
     only_free_tasks_move(world, |world| {
         world.side.clear();
@@ -342,14 +336,14 @@ fn tasks_that_use_their_host_stay_when_a_node_joins() {
 
 #[test]
 fn tasks_that_use_their_host_stay_when_a_node_returns() {
-    let mut world = World::newest(3);
+    let mut world = World::settled(3);
     lose_node_for_good(&mut world);
     only_free_tasks_move(world, |world| world.start(2));
 }
 
 #[test]
 fn tasks_that_use_their_host_stay_when_a_drain_ends() {
-    let mut world = World::newest(3);
+    let mut world = World::settled(3);
     set_availability(&mut world, 2, Availability::Drain);
     only_free_tasks_move(world, |world| set_availability(world, 2, Availability::Active));
 }
@@ -357,29 +351,15 @@ fn tasks_that_use_their_host_stay_when_a_drain_ends() {
 #[test]
 fn tasks_that_use_their_host_stay_when_a_label_changes() {
     // Node 2 becomes a zone of its own, to which half of each service's slots belong.
-    only_free_tasks_move(World::newest(3), |world| {
+    only_free_tasks_move(World::settled(3), |world| {
         let spec = NodeSpec { labels: [("zone".to_owned(), "south".to_owned())].into(), ..NodeSpec::default() };
         world.apply(0, Command::UpdateNode { node: node_id(2), version: 0, spec }).unwrap();
     });
 }
 
 #[test]
-fn format_16_keeps_tasks_by_a_report_that_its_release_obeys() {
-    let mut world = World::tuned(3, |config| config.meta.wire_version = 16);
-    world.run_until("the format is raised", |world| world.agreed() && world.core(0).intent().format() == 16);
-    set_availability(&mut world, 2, Availability::Drain);
-
-    only_free_tasks_move(world, |world| {
-        // Release 0.3.0 pins none of these slots. The node that has no tasks reports the services, too.
-        assert!(world.core(0).plan().inputs().pinned.is_empty());
-        assert_eq!(world.core(0).reports().of(&node_id(2)).unwrap().anonymous_data.len(), 11);
-        set_availability(world, 2, Availability::Active);
-    });
-}
-
-#[test]
 fn task_with_data_keeps_its_slot_after_a_partition() {
-    let mut world = World::newest(3);
+    let mut world = World::settled(3);
     let db = create(&mut world, with_bind_mount("db", 1, false));
     let original = tasks_of(&world, &[db]);
 

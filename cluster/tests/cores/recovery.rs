@@ -9,14 +9,12 @@ use shoal_cluster::intent::model::verbatim::HEARTBEAT;
 use shoal_cluster::plan::forecast::{Change, Forecast};
 use shoal_cluster::plan::placement::Inputs;
 use shoal_cluster::seed::Stream;
-use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, Config, NodeId, ServiceId, TaskId};
 
 const MILLI_CPUS_PER_NODE: u64 = 2_000;
 const RESERVED_MILLI_CPUS: [u64; 4] = [100, 250, 400, 700];
 
 fn tune(config: &mut Config) {
-    config.meta.wire_version = FORMAT;
     config.rebalance_delay = Duration::from_secs(1);
 }
 
@@ -26,7 +24,7 @@ fn cluster(seed: u64, percent: u64) -> World {
     let mut random = Stream::new(&[0; 32], &seed.to_string());
     let nodes = 3 + random.below(3);
     let mut world = World::tuned(nodes as usize, tune);
-    world.run_until("the format is in force", |world| world.views(0).upgrade.in_force == FORMAT && world.agreed());
+    world.run_until("all agree", World::agreed);
 
     let mut free = (nodes - 1) * MILLI_CPUS_PER_NODE * percent / 100;
     for number in 0..40 {

@@ -4,19 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::{World, node_id, spec};
-use shoal_cluster::intent::model::node::{NodeIntent, NodeSpec};
+use shoal_cluster::intent::model::node::NodeSpec;
 use shoal_cluster::membership::member::{MemberState, Role};
 use shoal_cluster::signer::HashSigner;
-use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, CommandError, Config, Event};
-
-fn newest(config: &mut Config) {
-    config.meta.wire_version = FORMAT;
-}
 
 /// Makes the last of three nodes a worker.
 fn with_worker(config: &mut Config) {
-    newest(config);
     if config.meta.name.as_str() == "node-2" {
         config.meta.role = Role::Worker;
         config.signer = Arc::new(HashSigner::Worker(node_id(2)));
@@ -25,14 +19,13 @@ fn with_worker(config: &mut Config) {
 
 /// Keeps tombstones for only 20 s.
 fn short_horizon(config: &mut Config) {
-    newest(config);
     config.tombstone_horizon = Duration::from_secs(20);
 }
 
-/// Creates a world in which six tasks run and all nodes support removal.
+/// Creates a world in which six tasks run.
 fn world(count: usize, tune: fn(&mut Config)) -> World {
     let mut world = World::tuned(count, tune);
-    world.run_until("all agree", |world| world.agreed() && world.views(0).upgrade.in_force == FORMAT);
+    world.run_until("all agree", World::agreed);
     world.apply(0, Command::CreateService(spec("web", 6))).unwrap();
     world.run_until("all run", |world| running(world) == 6);
     world
@@ -59,7 +52,7 @@ fn state(world: &mut World, at: usize, of: usize) -> MemberState {
 
 #[test]
 fn forced_removal_is_permanent() {
-    let mut world = world(3, newest);
+    let mut world = world(3, |_| {});
     assert_eq!(remove(&mut world, 0, 2, false), Err(CommandError::NodeIsUp(node_id(2))));
     assert_eq!(remove(&mut world, 2, 2, true), Err(CommandError::RemovesItself));
 
@@ -115,7 +108,7 @@ fn removal_outlives_the_tombstone_horizon() {
 #[test]
 fn mutual_removal_keeps_the_first_remover() {
     for (first, second) in [(0, 2), (2, 0)] {
-        let mut world = world(4, newest);
+        let mut world = world(4, |_| {});
         world.side = [2, 3].into();
         world.run_until("each side is alone", |world| {
             state(world, 0, 2) == MemberState::Down && state(world, 2, 0) == MemberState::Down
@@ -137,7 +130,7 @@ fn mutual_removal_keeps_the_first_remover() {
 
 #[test]
 fn mutual_removal_leaves_one_manager() {
-    let mut world = world(2, newest);
+    let mut world = world(2, |_| {});
     world.side = [1].into();
     world.run_until("each is alone", |world| {
         state(world, 0, 1) == MemberState::Down && state(world, 1, 0) == MemberState::Down
@@ -176,43 +169,10 @@ fn retired_node_frees_its_name() {
     }
 }
 
-/// Runs the first release on each node until the node restarts.
-fn replaced_at_restart(config: &mut Config) {
-    config.meta.wire_version = if config.epoch == 1 { 1 } else { FORMAT };
-}
-
-#[test]
-fn old_format_lets_a_removed_node_return() {
-    let mut world = World::tuned(3, replaced_at_restart);
-    world.run_until("all agree", World::agreed);
-    let error = remove(&mut world, 0, 2, true).unwrap_err();
-    assert!(matches!(error, CommandError::FormatBehind { .. }), "{error}");
-
-    world.crash(2);
-    world.run_until("it is down", |world| state(world, 0, 2) == MemberState::Down);
-    remove(&mut world, 0, 2, false).unwrap();
-
-    world.start(2);
-    world.run_until("it is a member again", |world| state(world, 0, 2) == MemberState::Alive);
-
-    for number in [0, 1] {
-        world.crash(number);
-        world.run(Duration::from_secs(1));
-        world.start(number);
-        world.run(Duration::from_secs(5));
-    }
-    world.run_until("all read the newest", |world| world.views(0).upgrade.in_force == FORMAT);
-
-    world.run(Duration::from_secs(10));
-    assert!((0..3).all(|at| out(&mut world, at).is_empty()));
-    let mark = |node: &NodeIntent| node.removed;
-    assert!(!world.views(1).nodes.values().any(mark));
-}
-
 /// Node 0 removes node 2 without knowing its service `shop`, which node 1 has stored. Node 2 also writes `late`.
 /// Returns the services that remain.
 fn services_after_stale_removal(force: bool) -> Vec<String> {
-    let mut world = World::newest(3);
+    let mut world = World::settled(3);
     world.side = [0].into();
     world.apply(2, Command::CreateService(spec("shop", 1))).unwrap();
     world.run(Duration::from_secs(30));

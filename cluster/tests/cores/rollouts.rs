@@ -11,7 +11,6 @@ use shoal_cluster::intent::model::service::{REBALANCE_LABEL, Service, ServiceSpe
 use shoal_cluster::intent::model::update::{FailureAction, UpdateOrder, Verdict};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::RolloutView;
-use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, Input, NewObject, ObjectId, TaskEvent};
 
 /// A variable in the environment of tasks that fail.
@@ -128,7 +127,7 @@ fn rollback_restores_networks_and_placement() {
         let views = world.views(0);
         let networks = &views.names.networks["web"];
         let input = &views.inputs.services[0];
-        (networks.keys().cloned().collect::<String>(), input.constraints.len(), input.replicas)
+        (networks.keys().cloned().collect::<Vec<_>>().join(","), input.constraints.len(), input.replicas)
     };
 
     update(&mut world, |spec| {
@@ -138,7 +137,7 @@ fn rollback_restores_networks_and_placement() {
         spec.replicas = 3;
         spec.placement.constraints = vec![Constraint::parse("node.role==manager").unwrap()];
     });
-    assert_eq!(counts(&mut world), ("after".to_owned(), 1, 3));
+    assert_eq!(counts(&mut world), ("after,before".to_owned(), 1, 3), "the old tasks still need their network");
 
     fail_until(&mut world, Verdict::RollbackCompleted);
     assert_eq!(counts(&mut world), ("before".to_owned(), 0, 3));
@@ -185,7 +184,7 @@ fn restart_keeps_a_pinned_task_during_an_update() {
 /// Returns a cluster in which a slot has failed over during a start-first update, and the old task's node has
 /// returned. Also returns the number of that node.
 fn failed_over_during_update() -> (World, usize) {
-    let mut world = World::tuned(3, |config| config.meta.wire_version = FORMAT);
+    let mut world = World::new(3);
     world.run(Duration::from_secs(120));
     let mut web = spec("web", 1);
     web.update.order = UpdateOrder::StartFirst;
@@ -238,7 +237,7 @@ fn old_task_survives_bad_update_on_another_node() {
 
 #[test]
 fn old_tasks_keep_their_networks_until_the_update_completes() {
-    let mut world = World::newest(1);
+    let mut world = World::settled(1);
     let before = network(&mut world, 1, "before");
     let after = network(&mut world, 2, "after");
     world.apply(0, Command::CreateService(spec("web", 2))).unwrap();

@@ -14,31 +14,35 @@ use shoal_cluster::{Command, Input, TaskEvent};
 fn failure_moves_only_the_lost_job_tasks() {
     let mut world = World::new(4);
     world.run_until("the nodes agree", World::agreed);
-    for number in 0..8 {
+    for number in 0..16 {
         let mut job = ServiceSpec { mode: Mode::ReplicatedJob { concurrent: 3 }, ..spec(&format!("job{number}"), 3) };
         job.task.restart.condition = RestartCondition::OnFailure;
         world.apply(0, Command::CreateService(job)).unwrap();
     }
     world.run(Duration::from_secs(10));
 
-    let changes = [Change::Fail(node_id(3))];
+    // It depends on the ids of the jobs which failures make the plan move a runner of a healthy node.
     let views = world.views(0);
-    let planned = Forecast::of(Inputs::clone(&views.inputs), &changes).after.assignments();
-    let predicted = views.with_running_jobs(planned.clone(), &changes);
-    assert_ne!(predicted, planned, "the failure must move a runner of a healthy node");
+    let mut failures = (1..4).filter_map(|lost| {
+        let changes = [Change::Fail(node_id(lost))];
+        let planned = Forecast::of(Inputs::clone(&views.inputs), &changes).after.assignments();
+        let predicted = views.with_running_jobs(planned.clone(), &changes);
+        (predicted != planned).then_some((lost, predicted))
+    });
+    let (lost, predicted) = failures.next().expect("some failure must move a runner of a healthy node");
 
-    world.crash(3);
+    world.crash(lost);
     world.run(Duration::from_secs(45));
 
     let desired = world.views(0).tasks.iter().filter(|task| task.desired);
     let actual: Assignments = desired.map(|task| ((task.report.service, task.report.slot), task.node)).collect();
-    assert_eq!(actual.len(), 24);
+    assert_eq!(actual.len(), 48);
     assert_eq!(actual, predicted);
 }
 
 #[test]
 fn starting_job_task_stays_desired_on_a_paused_node() {
-    let mut world = World::newest(2);
+    let mut world = World::settled(2);
     let mut job = ServiceSpec { mode: Mode::ReplicatedJob { concurrent: 1 }, ..spec("job", 1) };
     job.task.restart.condition = RestartCondition::OnFailure;
     world.apply(0, Command::CreateService(job)).unwrap();

@@ -9,7 +9,7 @@ use crate::support::{World, spec};
 
 /// Returns two managers that have created `kept`, and have created and removed `removed`.
 fn world_with_history() -> World {
-    let mut world = World::newest(2);
+    let mut world = World::settled(2);
     world.apply(0, Command::CreateService(spec("removed", 0))).unwrap();
     let id = world.core(0).intent().services().next().unwrap().id;
     world.apply(0, Command::RemoveService(id)).unwrap();

@@ -9,7 +9,6 @@ use shoal_cluster::intent::model::schedule::{OVERLAP_LABEL, SCHEDULE_LABEL};
 use shoal_cluster::intent::model::service::container::{Mount, VolumeName};
 use shoal_cluster::intent::model::service::{Mode, RestartCondition, Service, ServiceSpec};
 use shoal_cluster::knowledge::ClockCheck;
-use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, CommandError, Event, Input, Now, TaskEvent, TaskOrder};
 
 const MINUTE_MS: u64 = 60_000;
@@ -25,7 +24,7 @@ fn every_minute(overlap: &str) -> ServiceSpec {
 }
 
 fn with_job(nodes: usize, spec: ServiceSpec) -> World {
-    let mut world = World::newest(nodes);
+    let mut world = World::settled(nodes);
     world.apply(0, Command::CreateService(spec)).unwrap();
     wait(&mut world, 3);
     world
@@ -211,7 +210,7 @@ fn global_job_does_not_run_on_a_node_that_returns_later() {
 
 #[test]
 fn schedule_recovers_from_a_clock_in_the_future() {
-    let mut world = World::newest(1);
+    let mut world = World::settled(1);
     let future = Now { wall_ms: world.now().wall_ms + 400 * 24 * 60 * MINUTE_MS, ..world.now() };
     world.nodes[0].core.as_mut().unwrap().apply(future, Command::CreateService(every_minute("skip"))).unwrap();
 
@@ -287,7 +286,7 @@ fn job_with_a_local_volume_runs_without_the_other_node() {
     let mut backup = every_minute("skip");
     backup.task.container.mounts.push(Mount::volume(data.clone()));
 
-    let mut world = World::newest(2);
+    let mut world = World::settled(2);
     world.apply(0, Command::ClaimVolume(data)).unwrap();
     world.apply(0, Command::CreateService(backup)).unwrap();
     tick(&mut world);
@@ -310,32 +309,20 @@ fn runs_of_a_removed_job_are_deleted() {
 }
 
 #[test]
-fn schedule_needs_format_15() {
-    let mut world = World::tuned(1, |config| config.meta.wire_version = 5);
-    wait(&mut world, 3);
-    let refused = world.apply(0, Command::CreateService(every_minute("skip")));
-    assert!(matches!(refused, Err(CommandError::FormatBehind { needs: 15, .. })), "{refused:?}");
-}
-
-#[test]
 fn label_from_an_earlier_release_needs_an_update() {
-    let mut world = World::tuned(1, |config| config.meta.wire_version = if config.epoch <= 2 { 5 } else { FORMAT });
+    let mut world = World::new(1);
     world.apply(0, Command::CreateService(ServiceSpec { labels: Default::default(), ..every_minute("skip") })).unwrap();
     wait(&mut world, 3);
     assert_eq!(finish(&mut world, 0), 1);
 
-    // An earlier release stores the labels without interpreting them.
+    // Releases before format 15 stored the labels without interpreting them.
     let stored = Service { spec: every_minute("skip"), ..job(&world, 0) };
     let entry = world.core(0).intent().clone().write_service(world.now().wall_ms, &stored);
     world.crash(0);
     world.nodes[0].disk.push(shoal_cluster::record::Record::Entry(entry).encode());
     world.start(0);
-    update(&mut world, 0, |_| {}).unwrap();
-
-    world.crash(0);
-    world.start(0);
     tick(&mut world);
-    assert_eq!((world.core(0).intent().format(), tasks(&world).len()), (FORMAT, 0));
+    assert_eq!(tasks(&world).len(), 0);
 
     update(&mut world, 0, |_| {}).unwrap();
     tick(&mut world);

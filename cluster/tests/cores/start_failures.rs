@@ -7,7 +7,6 @@ use crate::support::{World, node_id, spec};
 use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::intent::model::service::{Mode, RestartCondition, Service, ServiceSpec};
 use shoal_cluster::intent::model::update::{FailureAction, UpdateOrder, Verdict};
-use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, Input, Receipt, ServiceId, TaskOrder};
 
 const NEW: &str = "NEW=1";
@@ -25,14 +24,6 @@ fn is_new(order: &TaskOrder) -> bool {
     order.spec.env.iter().any(|variable| variable == NEW)
 }
 
-fn cluster(nodes: usize) -> World {
-    let mut world = World::tuned(nodes, |config| config.meta.wire_version = FORMAT);
-    world.run_until("the newest format is in force", |world| {
-        (0..nodes).all(|node| world.views(node).upgrade.in_force == FORMAT) && world.agreed()
-    });
-    world
-}
-
 fn create(world: &mut World, spec: ServiceSpec) -> ServiceId {
     let Ok(Receipt::Service { id, .. }) = world.apply(0, Command::CreateService(spec)) else { panic!("refused") };
     id
@@ -40,7 +31,7 @@ fn create(world: &mut World, spec: ServiceSpec) -> ServiceId {
 
 /// Returns a cluster of three nodes that runs a service, and the node of the service's first slot.
 fn running(edit: impl FnOnce(&mut ServiceSpec)) -> (World, ServiceId, usize) {
-    let mut world = cluster(3);
+    let mut world = World::settled(3);
     let mut web = spec("web", 3);
     web.update.monitor_ms = 500;
     edit(&mut web);
@@ -67,7 +58,7 @@ fn nodes_with_conditions(world: &mut World) -> Vec<usize> {
 
 #[test]
 fn tasks_leave_a_broken_host() {
-    let mut world = cluster(3);
+    let mut world = World::settled(3);
     world.nodes[1].refuses = |_| true;
     for number in 0..9 {
         create(&mut world, spec(&format!("web{number}"), 1));
@@ -85,7 +76,7 @@ fn tasks_leave_a_broken_host() {
 
 #[test]
 fn tasks_leave_a_broken_host_whose_daemon_keeps_restarting() {
-    let mut world = cluster(2);
+    let mut world = World::settled(2);
     world.nodes[1].refuses = |_| true;
     create(&mut world, spec("web", 2));
 
@@ -103,7 +94,7 @@ fn tasks_leave_a_broken_host_whose_daemon_keeps_restarting() {
 #[test]
 fn task_finds_the_only_working_host() {
     for working in 0..4 {
-        let mut world = cluster(4);
+        let mut world = World::settled(4);
         for number in (0..4).filter(|number| *number != working) {
             world.nodes[number].refuses = |_| true;
         }
@@ -116,7 +107,7 @@ fn task_finds_the_only_working_host() {
 #[test]
 fn broken_host_does_not_use_the_last_attempt() {
     for broken in 0..2 {
-        let mut world = cluster(2);
+        let mut world = World::settled(2);
         world.nodes[broken].refuses = |_| true;
         let mut once = spec("once", 1);
         once.task.restart.condition = RestartCondition::None;
@@ -128,7 +119,7 @@ fn broken_host_does_not_use_the_last_attempt() {
 
 #[test]
 fn bad_revision_gives_up_on_the_second_node() {
-    let mut world = cluster(4);
+    let mut world = World::settled(4);
     for node in &mut world.nodes {
         node.refuses = |_| true;
     }
@@ -197,7 +188,7 @@ fn bad_revision_pauses_with_one_slot_down() {
 /// The first node learns that the revision is at fault just as its own failure is about to pause the update.
 #[test]
 fn restored_slot_survives_the_verdict() {
-    let mut world = cluster(2);
+    let mut world = World::settled(2);
     let mut web = spec("web", 1);
     web.mode = Mode::Global;
     web.update.failure_ratio_max_ppm = 500_000;
@@ -246,7 +237,7 @@ fn bad_revision_pauses_without_a_monitor_time() {
 
 #[test]
 fn new_image_ends_the_restart_delay() {
-    let mut world = cluster(1);
+    let mut world = World::settled(1);
     world.input(0, Input::Images(BTreeSet::new()));
     world.nodes[0].refuses = |_| true;
     create(&mut world, spec("web", 1));
@@ -257,18 +248,6 @@ fn new_image_ends_the_restart_delay() {
     world.input(0, Input::Images(BTreeSet::from(["web:latest@sha256:00".to_owned()])));
     let took = world.run_until("the task runs", |world| tasks(world).count() == 1);
     assert!(took < Duration::from_secs(3), "{took:?}");
-}
-
-#[test]
-fn older_format_keeps_the_task_in_place() {
-    let mut world = World::tuned(2, |config| config.meta.wire_version = 5);
-    world.run_until("format 5 is in force", |world| world.views(0).upgrade.in_force == 5 && world.agreed());
-    world.nodes[1].refuses = |_| true;
-    create(&mut world, spec("web", 2));
-
-    world.run(Duration::from_secs(30));
-    assert_eq!(tasks(&world).count(), 1);
-    assert!(world.core(0).reports().of(&node_id(1)).unwrap().start_failures.is_empty());
 }
 
 #[test]
@@ -313,7 +292,7 @@ fn failed_rollback_pauses_or_shows_conditions() {
 #[test]
 fn host_is_not_blamed_unless_the_task_starts_elsewhere() {
     for nodes in [1, 3] {
-        let mut world = cluster(nodes);
+        let mut world = World::settled(nodes);
         for node in &mut world.nodes {
             node.refuses = |_| true;
         }

@@ -36,11 +36,11 @@ fn spread(world: &World, service: ServiceId) -> Vec<usize> {
     counts
 }
 
-/// Returns three nodes, one of which runs a stranded task of this service.
-fn cluster<const FORMAT: u16>(large: ServiceSpec) -> (World, ServiceId) {
-    let mut world = World::tuned(3, |config| config.meta.wire_version = FORMAT);
-    world.run_until("the format is in force", |world| world.views(0).upgrade.in_force == FORMAT && world.agreed());
-
+/// Returns three nodes, one of which runs a stranded task of this service. The task fills its node, because it keeps
+/// the reservation with which it started.
+fn cluster(mut large: ServiceSpec) -> (World, ServiceId) {
+    let mut world = World::settled(3);
+    large.reserved.nano_cpus = 2 * CPU;
     let large = create(&mut world, large);
     reserve(&mut world, large, 100 * CPU);
     assert_eq!(tasks(&world, large).len(), 1);
@@ -59,7 +59,7 @@ fn new_tasks_avoid_a_stranded_task() {
     pinned.labels.insert("shoal.rebalance".to_owned(), "off".to_owned());
 
     for large in [spec("large", 1), pinned] {
-        let (mut world, large) = cluster::<15>(large);
+        let (mut world, large) = cluster(large);
         let before = tasks(&world, large);
 
         let web = create(&mut world, web());
@@ -69,22 +69,15 @@ fn new_tasks_avoid_a_stranded_task() {
 }
 
 #[test]
-fn earlier_format_keeps_its_placement() {
-    let (mut world, _) = cluster::<5>(spec("large", 1));
-    let web = create(&mut world, web());
-    assert_eq!(spread(&world, web), [0, 2, 2]);
-}
-
-#[test]
 fn tasks_without_reservations_use_all_nodes() {
-    let (mut world, _) = cluster::<15>(spec("large", 1));
+    let (mut world, _) = cluster(spec("large", 1));
     let web = create(&mut world, spec("web", 6));
     assert_eq!(spread(&world, web), [2, 2, 2]);
 }
 
 #[test]
 fn correcting_the_reservation_restores_the_spread() {
-    let (mut world, large) = cluster::<15>(spec("large", 1));
+    let (mut world, large) = cluster(spec("large", 1));
     let web = create(&mut world, web());
 
     reserve(&mut world, large, CPU);
@@ -93,7 +86,7 @@ fn correcting_the_reservation_restores_the_spread() {
 
 #[test]
 fn update_finishes_next_to_a_stranded_task() {
-    let (mut world, large) = cluster::<15>(spec("large", 1));
+    let (mut world, large) = cluster(spec("large", 1));
     reserve(&mut world, large, CPU);
     let id = create(&mut world, web());
     let before = tasks(&world, id);
@@ -105,5 +98,5 @@ fn update_finishes_next_to_a_stranded_task() {
     world.apply(0, Command::UpdateService { id, version, spec }).unwrap();
     world.run(2 * SETTLE);
     assert!(tasks(&world, id).is_disjoint(&before));
-    assert_eq!(spread(&world, id), [0, 3, 3]);
+    assert_eq!(spread(&world, id), [2, 2, 2], "the stranded task holds only the CPU that it had before");
 }

@@ -16,14 +16,12 @@ use shoal_cluster::membership::member::Role;
 use shoal_cluster::reports::start_failures::{Cause, StartFailure};
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::signer::vault::Plain;
-use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, CommandError, Config, Input, NewObject, ObjectId, Receipt, ServiceId, TrustCommand};
 
 const SECRET: ObjectId = ObjectId([1; 16]);
 
-/// Makes the first three nodes managers and all others workers. All nodes support the newest format.
-fn newest(config: &mut Config) {
-    config.meta.wire_version = FORMAT;
+/// Makes the first three nodes managers and all others workers.
+fn with_workers(config: &mut Config) {
     if let Some(number) = (3..9).find(|number| config.meta.name.as_str() == format!("node-{number}")) {
         config.meta.role = Role::Worker;
         config.signer = Arc::new(HashSigner::Worker(node_id(number)));
@@ -31,7 +29,7 @@ fn newest(config: &mut Config) {
 }
 
 fn world(count: usize) -> World {
-    let mut world = World::tuned(count, newest);
+    let mut world = World::tuned(count, with_workers);
     world.run_until("all have certificates", |world| {
         world.agreed() && world.views(0).trust.certificates().count() == count
     });
@@ -199,29 +197,6 @@ fn secret_reaches_its_node_and_one_spare() {
 }
 
 #[test]
-fn format_1_secret_is_encrypted_again() {
-    let mut world = World::tuned(6, |config| {
-        newest(config);
-        config.meta.wire_version = if config.epoch == 1 { 1 } else { FORMAT };
-    });
-    world.run_until("all agree", World::agreed);
-
-    create_secret(&mut world);
-    let early = trust(&mut world, 0, TrustCommand::Promote(node_id(3)));
-    assert!(matches!(early, Err(CommandError::FormatBehind { needs: 5, .. })), "{early:?}");
-    world.run(Duration::from_secs(5));
-    assert_eq!(readers(&mut world), [0, 1, 2, 3, 4, 5]);
-
-    for number in 0..6 {
-        world.crash(number);
-        world.start(number);
-        world.run(Duration::from_secs(5));
-    }
-    world.run(Duration::from_secs(10));
-    assert_eq!(readers(&mut world), [0, 1, 2]);
-}
-
-#[test]
 fn false_start_failure_gains_no_key() {
     let mut world = world(6);
     create_secret(&mut world);
@@ -258,7 +233,7 @@ fn secret_survives_an_interrupted_update() {
 
     for crash_after_ms in 0..30 {
         let mut world = World::tuned(2, |config| {
-            newest(config);
+            with_workers(config);
             config.batch_bytes = 1;
         });
         world.run(Duration::from_secs(10));
@@ -291,7 +266,7 @@ fn secret_survives_an_interrupted_catch_up() {
     // The transfer includes the earlier versions.
     for persists in 1..70 {
         let mut world = World::tuned(2, |config| {
-            newest(config);
+            with_workers(config);
             config.batch_bytes = 1;
         });
         world.run(Duration::from_secs(10));

@@ -16,7 +16,7 @@ fn apply_as_user(world: &mut World, command: Command) {
 
 #[test]
 fn user_takes_over() {
-    let mut world = World::newest(2);
+    let mut world = World::settled(2);
     world.crash(1);
     world.run(Duration::from_secs(60));
     assert!(world.views(0).standing.is_isolated());
@@ -27,7 +27,7 @@ fn user_takes_over() {
 
 #[test]
 fn user_salvages() {
-    let mut world = World::newest(2);
+    let mut world = World::settled(2);
     world.crash(0);
     world.crash(1);
     let records = world.nodes[0].disk.iter().cloned().map(|bytes| FoundRecord { bytes, is_verified: true }).collect();
@@ -52,4 +52,14 @@ fn user_holds_volumes() {
 
     apply_as_user(&mut world, Command::HoldVolumes([name].into()));
     assert!(world.nodes[0].containers.is_empty());
+}
+
+#[test]
+fn service_records_its_user() {
+    let mut world = World::settled(2);
+    apply_as_user(&mut world, Command::CreateService(spec("web", 1)));
+
+    world.crash(0);
+    world.restart(1);
+    assert_eq!(world.views(1).services[0].users.len(), 1);
 }

@@ -48,7 +48,7 @@ fn assert_outcome(world: &mut World, verdict: Verdict, release: u8) {
 #[test]
 fn finished_update_survives_the_return_of_any_manager() {
     for cut_off in 0..3 {
-        let mut world = cut_during_update(World::newest(3), cut_off);
+        let mut world = cut_during_update(World::settled(3), cut_off);
         fail_on(&mut world, cut_off, 3 * MINUTE);
         assert_eq!(world.verdict((cut_off + 1) % 3), Verdict::Completed);
         assert_outcome(&mut world, Verdict::Completed, 2);
@@ -56,18 +56,8 @@ fn finished_update_survives_the_return_of_any_manager() {
 }
 
 #[test]
-fn finished_update_survives_while_the_format_is_held() {
-    let mut held = World::tuned(3, |config| config.meta.wire_version = 16);
-    held.run_until("the format is raised", |world| world.agreed() && world.core(0).intent().format() == 16);
-
-    let mut world = cut_during_update(held, 2);
-    fail_on(&mut world, 2, 3 * MINUTE);
-    assert_outcome(&mut world, Verdict::Completed, 2);
-}
-
-#[test]
 fn scaling_on_the_cut_off_manager_keeps_the_release() {
-    let mut world = cut_during_update(World::newest(3), 2);
+    let mut world = cut_during_update(World::settled(3), 2);
     fail_on(&mut world, 2, 3 * MINUTE);
     world.update(2, |spec| spec.replicas = 4);
     world.update(2, |spec| spec.replicas = 3);
@@ -77,7 +67,7 @@ fn scaling_on_the_cut_off_manager_keeps_the_release() {
 
 #[test]
 fn failure_on_a_cut_off_manager_does_not_end_a_canary() {
-    let mut world = running(World::newest(3), &[(CANARY_LABEL, "1")]);
+    let mut world = running(World::settled(3), &[(CANARY_LABEL, "1")]);
     world.update(0, |spec| set_release(spec, 2));
     world.run(Duration::from_millis(200));
     world.side.insert(2);
@@ -93,7 +83,7 @@ fn failure_on_a_cut_off_manager_does_not_end_a_canary() {
 
 #[test]
 fn cut_off_manager_promotes_a_canary_only_on_request() {
-    let mut world = running(World::newest(3), &[(CANARY_LABEL, "1"), (HOLD_LABEL, "1m")]);
+    let mut world = running(World::settled(3), &[(CANARY_LABEL, "1"), (HOLD_LABEL, "1m")]);
     world.update(0, |spec| set_release(spec, 2));
     world.run(Duration::from_millis(200));
     world.side.insert(2);
@@ -114,7 +104,7 @@ fn cut_off_manager_promotes_a_canary_only_on_request() {
 
 #[test]
 fn canary_from_a_stale_manager_leaves_no_extra_task() {
-    let mut world = running(World::newest(2), &[]);
+    let mut world = running(World::settled(2), &[]);
     world.side.insert(1);
     world.run(MINUTE);
     world.update(0, |spec| set_release(spec, 2));
@@ -131,7 +121,7 @@ fn canary_from_a_stale_manager_leaves_no_extra_task() {
 
 #[test]
 fn last_manager_rolls_back_its_own_update() {
-    let mut world = cut_during_update(World::newest(2), 0);
+    let mut world = cut_during_update(World::settled(2), 0);
     fail_on(&mut world, 0, 3 * MINUTE);
     assert_eq!([world.verdict(0), world.verdict(1)], [Verdict::RollbackCompleted, Verdict::Completed]);
     assert_outcome(&mut world, Verdict::RollbackCompleted, 1);
@@ -139,7 +129,7 @@ fn last_manager_rolls_back_its_own_update() {
 
 #[test]
 fn last_manager_rolls_back_another_update_on_request() {
-    let mut world = cut_during_update(World::newest(2), 1);
+    let mut world = cut_during_update(World::settled(2), 1);
     world.crash(0);
     fail_on(&mut world, 1, 2 * MINUTE);
     assert_eq!(world.verdict(1), Verdict::Paused);
@@ -152,7 +142,7 @@ fn last_manager_rolls_back_another_update_on_request() {
 
 #[test]
 fn takeover_does_not_undo_an_update_that_the_other_manager_has_finished() {
-    let mut world = cut_during_update(World::newest(2), 1);
+    let mut world = cut_during_update(World::settled(2), 1);
     fail_on(&mut world, 1, 3 * MINUTE);
     world.apply(1, Command::TakeOver).unwrap();
     fail_on(&mut world, 1, 3 * MINUTE);
@@ -162,7 +152,7 @@ fn takeover_does_not_undo_an_update_that_the_other_manager_has_finished() {
 
 #[test]
 fn rollback_by_the_majority_beats_a_completion_on_a_cut_off_manager() {
-    let mut world = cut_during_update(World::newest(3), 2);
+    let mut world = cut_during_update(World::settled(3), 2);
     world.run_failing(3 * MINUTE, |node, order| node != 2 && release_of(order) == 2);
     assert_eq!(world.verdict(2), Verdict::Completed);
     assert_outcome(&mut world, Verdict::RollbackCompleted, 1);
@@ -170,7 +160,7 @@ fn rollback_by_the_majority_beats_a_completion_on_a_cut_off_manager() {
 
 #[test]
 fn verdict_covers_its_update_after_the_clock_has_gone_back() {
-    let mut world = running(World::newest(1), &[]);
+    let mut world = running(World::settled(1), &[]);
     world.clock_error_ms = -3_600_000;
     world.update(0, |spec| set_release(spec, 2));
     world.update(0, |spec| spec.replicas = 2);

@@ -23,7 +23,7 @@ const AFTER_GRACE: Duration = Duration::from_secs(660);
 
 /// Returns a cluster with a secret that consists of the byte 0.
 fn world(count: usize) -> World {
-    let mut world = World::newest(count);
+    let mut world = World::settled(count);
     world.run(Duration::from_secs(10));
     let new = NewObject { id: SECRET, name: ObjectName::new("key").unwrap(), labels: BTreeMap::new() };
     world.apply(0, Command::CreateData { kind: KIND, new, plain: Plain(vec![0]), is_template: false }).unwrap();

@@ -26,7 +26,7 @@ fn settle(world: &mut World) -> Views {
 
 #[test]
 fn only_changed_services_are_rebuilt() {
-    let mut world = World::newest(3);
+    let mut world = World::settled(3);
     for name in ["db", "web"] {
         world.apply(0, Command::CreateService(spec(name, 3))).unwrap();
     }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use shoal_cluster::Command;
-use shoal_cluster::intent::model::service::container::VolumeName;
-use shoal_cluster::wire::extension::FORMAT;
+use shoal_cluster::intent::model::service::container::{Mount, VolumeName};
+use shoal_cluster::intent::model::service::volume_template::VolumeTemplate;
 
-use crate::support::{World, node_id};
+use crate::support::{World, node_id, spec};
 
 fn data() -> VolumeName {
     VolumeName::new("data").unwrap()
@@ -20,7 +20,7 @@ fn run(world: &mut World, node: usize, command: Command) {
 #[test]
 fn volume_of_a_lone_manager_wins_once_it_has_been_in_use() {
     for (minutes, winner) in [(1, 1), (11, 0)] {
-        let mut world = World::newest(3);
+        let mut world = World::settled(3);
         world.side.insert(0);
         run(&mut world, 0, Command::ClaimVolume(data()));
         world.run(Duration::from_secs(60 * minutes));
@@ -38,19 +38,9 @@ fn volume_of_a_lone_manager_wins_once_it_has_been_in_use() {
 
 #[test]
 fn upgrade_keeps_the_winner_of_an_earlier_conflict() {
-    let mut world = World::tuned(2, |config| config.meta.wire_version = if config.epoch > 1 { FORMAT } else { 15 });
-    world.run(Duration::from_secs(10));
-    world.side.insert(0);
-    run(&mut world, 0, Command::ClaimVolume(data()));
-    run(&mut world, 1, Command::ClaimVolume(data()));
-    world.heal();
+    let mut world = World::upgraded(include_str!("../recorded/format-15-volume-conflict.txt"));
     assert_eq!(world.views(0).volumes[&data()], node_id(1));
 
-    for node in 0..2 {
-        world.crash(node);
-        world.start(node);
-    }
-    world.run_until("the format is raised", |world| world.agreed() && world.core(0).intent().format() == FORMAT);
     run(&mut world, 1, Command::RecordVolumes(vec![data()]));
     assert_eq!(world.views(0).volumes[&data()], node_id(1));
     assert!(world.views(0).created_volumes.contains(&data()));
@@ -58,7 +48,7 @@ fn upgrade_keeps_the_winner_of_an_earlier_conflict() {
 
 #[test]
 fn directory_is_expected_until_the_volume_is_placed_or_created_again() {
-    let mut world = World::newest(2);
+    let mut world = World::settled(2);
     run(&mut world, 0, Command::ClaimVolume(data()));
     run(&mut world, 1, Command::RecordVolumes(vec![data()]));
     assert!(world.views(1).created_volumes.is_empty(), "only the volume's node knows its directory");
@@ -71,4 +61,17 @@ fn directory_is_expected_until_the_volume_is_placed_or_created_again() {
         run(&mut world, 0, Command::ClaimVolume(data()));
         assert!(world.views(1).created_volumes.is_empty());
     }
+}
+
+#[test]
+fn each_slot_claims_its_own_volume() {
+    let mut db = spec("db", 2);
+    let template = VolumeTemplate::per_slot("data-");
+    let name = template.stand_in().unwrap();
+    db.task.container.mounts = vec![Mount::volume(name.clone())];
+    db.task.container.volume_templates = [(name, template)].into();
+
+    let mut world = World::settled(2);
+    world.apply(0, Command::CreateService(db)).unwrap();
+    world.run_until("each slot has claimed a volume", |world| world.views(0).volumes.len() == 2);
 }

@@ -2,13 +2,11 @@
 
 use super::*;
 use crate::plan::next_task::NextTask;
-use crate::wire::extension::FORMAT;
 
 /// Returns a world whose only service was written on `author`. No task starts before [`World::recovered`].
 fn world(author: u8) -> (World, Service) {
     let web = Service { author: id(author), ..with_policy(service(1, "web", 1, 1), RestartCondition::Any, None) };
     let mut world = World::new(core::slice::from_ref(&web));
-    world.intent.raise_format(1, FORMAT);
     world.now.wall_ms = web.updated_ms + 60_000;
     (world, web)
 }

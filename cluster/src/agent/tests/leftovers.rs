@@ -7,7 +7,6 @@ use crate::intent::model::history::{Ended, Kept};
 use crate::intent::model::node::{Availability, NodeIntent, NodeSpec};
 use crate::intent::model::service::container::{Mount, VolumeName};
 use crate::intent::model::update::{Rollout, Ruling, UpdateOrder, Verdict};
-use crate::plan::tests::member;
 
 const WEB: ServiceId = ServiceId([1; 16]);
 
@@ -46,9 +45,10 @@ fn drop_volume(world: &mut World, verdict: Verdict) {
     );
 }
 
+/// Adds a claim that is older than any claim of node 0, and therefore wins.
 fn claim_on_node_1(world: &mut World) {
     let mut other = Intent::new(Actor { node: id(1), epoch: 1 }, HashSigner::manager());
-    world.intent.learn(other.claim_volume(9_000, &data()));
+    world.intent.learn(other.claim_volume(0, &data()));
 }
 
 fn run_on_node_1(world: &mut World, revision: u64) {
@@ -89,19 +89,6 @@ fn unassigned_task_outlives_a_drained_twin() {
     drain_node_1(&mut world);
     world.hand_over();
     assert_eq!(world.running(), [(1, 1)]);
-}
-
-#[test]
-fn unassigned_task_yields_to_an_older_release() {
-    let mut world = unassigned(1);
-    let mut older = member(1, MemberState::Alive);
-    alloc::sync::Arc::make_mut(&mut older.meta).wire_version = 5;
-    world.membership = membership(&[]);
-    world.membership.restore(older);
-
-    run_on_node_1(&mut world, 1);
-    world.hand_over();
-    assert_eq!(world.running(), []);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::intent::model::node::{Availability, NodeIntent, NodeSpec};
+use crate::intent::model::service::Mode;
 
 #[test]
 fn moved_task_waits_for_its_successor() {
@@ -222,8 +223,11 @@ fn task_limit_keeps_the_pinning_task() {
     let first = world.the_running();
     world.end(first, 1);
 
-    let slots = crate::limits::TASKS_PER_NODE_MAX as u32;
-    world.intent.write_service(2, &with_policy(service(2, "batch", slots, 1), RestartCondition::None, None));
+    // Only a job runs more slots on one node than placement assigns to it at a time.
+    let mut batch =
+        with_policy(service(2, "batch", crate::limits::TASKS_PER_NODE_MAX as u32, 1), RestartCondition::None, None);
+    batch.spec.mode = Mode::ReplicatedJob { concurrent: 200 };
+    world.intent.write_service(2, &batch);
     world.settle();
 
     while world.removed.is_empty() {

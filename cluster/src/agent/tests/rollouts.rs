@@ -3,7 +3,6 @@ use crate::id::RolloutId;
 use crate::intent::model::history::{Ended, Kept};
 use crate::intent::model::update::{FailureAction, Rollout, Ruling, UpdateConfig, UpdateOrder, Verdict};
 use crate::plan::rollout;
-use crate::wire::extension::FORMAT;
 
 const MONITOR: Duration = Duration::from_millis(400);
 const ROLLOUT: RolloutId = RolloutId(7);
@@ -234,15 +233,15 @@ fn start_first_reuses_the_old_tasks_room() {
 #[test]
 fn full_node_can_still_update_start_first() {
     let mut world = World::new(&[service(1, "web", 260, 1)]);
+    world.beside = true;
+    // Placement never fills a block, but the tasks from a cluster in format 1 can.
+    let mut world = world.recovered(Vec::new());
+    assert_eq!(world.running().len(), 253);
+
     world.membership = membership(&[(1, MemberState::Down)]);
     world.assigned = None;
-    world.beside = true;
-    let mut world = world.recovered(Vec::new());
-    assert_eq!(world.running().len(), 253, "earlier formats fill the whole block");
-
-    world.intent.raise_format(1, FORMAT);
     world.settle();
-    assert_eq!(world.running().len(), 253, "the new limit stops no task");
+    assert_eq!(world.running().len(), 253, "the limit of placement stops no task");
 
     let start_first = |config: &mut UpdateConfig| {
         config.order = UpdateOrder::StartFirst;

@@ -39,7 +39,7 @@ fn database_on_share() -> Service {
 /// Returns a world in which node 0 is assigned a slot whose last report from the down node 1 has this state.
 fn after_failure(service: Service, state: TaskState) -> World {
     let mut world = World::new(&[service]);
-    set_peer(&mut world, MemberState::Down, 17);
+    set_peer(&mut world, MemberState::Down);
     report_remote(&mut world, &[(1, state)]);
     world.recovered(Vec::new())
 }
@@ -79,11 +79,9 @@ fn stops_first(service: Service) -> bool {
 }
 
 /// Changes node 0's record of node 1.
-fn set_peer(world: &mut World, state: MemberState, format: u16) {
+fn set_peer(world: &mut World, state: MemberState) {
     let mut peer = member(1, state);
-    let meta = Arc::make_mut(&mut peer.meta);
-    meta.plan_version = format;
-    meta.leaving = state == MemberState::Left;
+    Arc::make_mut(&mut peer.meta).leaving = state == MemberState::Left;
 
     world.membership = membership(&[]);
     world.membership.restore(peer);
@@ -218,19 +216,17 @@ fn one_node_cluster_does_not_wait() {
 }
 
 #[test]
-fn down_and_older_nodes_are_not_waited_for() {
-    for (state, format) in [(MemberState::Down, 15), (MemberState::Alive, 5)] {
-        // Without the label, the slot would wait for its data for 15 s.
-        let mut service = database(1);
-        service.spec.labels.insert("shoal.rebalance".into(), "on".into());
-        let mut world = World::new(&[service]);
-        set_peer(&mut world, state, format);
-        report_remote(&mut world, &[(1, TaskState::Running)]);
+fn down_nodes_are_not_waited_for() {
+    // Without the label, the slot would wait for its data for 15 s.
+    let mut service = database(1);
+    service.spec.labels.insert("shoal.rebalance".into(), "on".into());
+    let mut world = World::new(&[service]);
+    set_peer(&mut world, MemberState::Down);
+    report_remote(&mut world, &[(1, TaskState::Running)]);
 
-        let mut world = world.recovered(Vec::new());
-        world.pass(SECOND * 2);
-        assert_eq!(world.running(), [(1, 1)], "{state:?}, format {format}");
-    }
+    let mut world = world.recovered(Vec::new());
+    world.pass(SECOND * 2);
+    assert_eq!(world.running(), [(1, 1)]);
 }
 
 #[test]
@@ -281,7 +277,7 @@ fn one_node_cluster_needs_no_lease() {
 #[test]
 fn node_that_left_gets_the_grace_period() {
     let mut world = World::new(&[database(1)]);
-    set_peer(&mut world, MemberState::Left, 15);
+    set_peer(&mut world, MemberState::Left);
     report_remote(&mut world, &[(1, TaskState::Stopping)]);
 
     let mut world = world.recovered(Vec::new());

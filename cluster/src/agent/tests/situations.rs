@@ -171,11 +171,8 @@ fn crash_loop_backs_off_with_bounded_history() {
     assert_eq!(waits, [1, 2, 4, 8, 16, 32, 60, 60, 60]);
     assert_eq!(world.in_state(TaskState::Failed).len(), TASK_HISTORY_PER_SLOT);
     assert_eq!(world.removed.len(), 9 - TASK_HISTORY_PER_SLOT);
-    assert_eq!(
-        world.removed,
-        world.started[..5].iter().map(|order| order.id).collect::<Vec<_>>(),
-        "the oldest tasks are removed"
-    );
+    // The first task pins the slot, so it stays for as long as the later tasks exit in quick succession.
+    assert_eq!(world.removed, [1, 2, 0, 3, 4].map(|index| world.started[index].id), "the oldest tasks are removed");
 
     world.pass(SECOND * 30);
     world.end(world.the_running(), 3);

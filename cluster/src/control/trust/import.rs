@@ -65,7 +65,6 @@ mod tests {
     use crate::plan::tests::member;
     use crate::signer::HashSigner;
     use crate::signer::vault::Plain;
-    use crate::wire::extension::FORMAT;
     use crate::{Cluster, Config, Input, TaskEvent};
 
     fn at(seconds: u64) -> Now {
@@ -76,7 +75,7 @@ mod tests {
     /// manager reads it a few seconds later.
     fn key_after_losing_the_ring(certificate: &[u8]) -> Option<Vec<u8>> {
         let own = member(1, MemberState::Alive);
-        let meta = NodeMeta { role: Role::Manager, wire_version: FORMAT, ..NodeMeta::clone(&own.meta) };
+        let meta = NodeMeta { role: Role::Manager, ..NodeMeta::clone(&own.meta) };
         let config = Config::new([3; 32], 1, meta, Vec::new(), HashSigner::manager());
         let mut cluster = Cluster::restore(own.id, config, [1; 32], at(0), core::iter::empty()).unwrap();
         cluster.handle(at(0), Input::Task(TaskEvent::Recovered(Vec::new())));

@@ -31,7 +31,7 @@ fn silent_host_is_down_within_three_seconds() {
         network.kill(1, false);
         network.run(SECOND);
 
-        // The other nodes need no evidence of their own, so they may run an older release.
+        // The other nodes need no evidence of their own.
         report(&mut network, &[0], &[1]);
         network.run(SECOND * 10);
 

@@ -35,7 +35,6 @@ struct World {
     /// All records except orders and certificates.
     records: Certificates,
     https: Https,
-    rules: Rules,
     orders: BTreeMap<String, Order>,
     stored: BTreeMap<String, Certificate>,
     now_ms: u64,
@@ -51,7 +50,6 @@ impl World {
             settings: AcmeSettings::default(),
             records: Certificates::default(),
             https: Https::default(),
-            rules: Rules::V16,
             orders: BTreeMap::new(),
             stored: BTreeMap::new(),
             now_ms: START_MS,
@@ -72,7 +70,6 @@ impl World {
             records: &records,
             settings: &self.settings,
             https: &self.https,
-            rules: self.rules,
             now_ms: self.now_ms,
             trusts_clock: true,
         })

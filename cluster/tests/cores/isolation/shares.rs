@@ -7,7 +7,6 @@ use shoal_cluster::intent::model::service::container::{Mount, VolumeName, Volume
 use shoal_cluster::intent::model::service::{PARTITION_LABEL, ServiceSpec};
 use shoal_cluster::intent::model::update::UpdateOrder;
 use shoal_cluster::plan::forecast::Change;
-use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, TaskId, TrustCommand};
 
 use super::shut_down;
@@ -30,13 +29,7 @@ fn only_on(node: usize) -> Vec<Constraint> {
 
 /// Returns a cluster that runs the service, the node with its task, and the other nodes.
 fn cluster(count: usize, spec: ServiceSpec) -> (World, usize, Vec<usize>) {
-    // Nodes wait only for peers whose plan version has the single-writer rule.
-    let mut world = World::tuned(count, |config| {
-        config.meta.wire_version = FORMAT;
-        config.meta.plan_version = FORMAT;
-    });
-    world.run_until("the format is raised", |world| world.agreed() && world.core(0).intent().format() == FORMAT);
-
+    let mut world = World::settled(count);
     world.apply(0, Command::CreateService(spec)).unwrap();
     let (writer, _) = writer_after(&mut world, 20).unwrap();
     (world, writer, (0..count).filter(|node| *node != writer).collect())
@@ -114,20 +107,17 @@ fn dead_writer_is_replaced() {
 }
 
 #[test]
-fn writer_with_an_earlier_release_is_replaced_only_on_request() {
-    let mut world = World::tuned(3, |config| {
-        config.meta.wire_version = 16;
-        config.meta.plan_version = 16;
-    });
-    world.run_until("the format is raised", |world| world.agreed() && world.core(0).intent().format() == 16);
-    world.apply(0, Command::CreateService(database())).unwrap();
-    let writer = node_after(&mut world, 20).unwrap();
+fn writer_from_before_format_17_is_replaced_only_on_request() {
+    const WRITER: usize = 1;
+    let mut world = World::recorded(include_str!("../../recorded/format-16-share.txt"));
 
-    // The others cannot know that it is off, and that release keeps writing when it is cut off.
-    power_off(&mut world, writer);
-    assert_eq!(writer_after(&mut world, 180), None);
+    // The writer's daemon stays off after a full stop. Its container has no lease, so it keeps writing.
+    world.start(0);
+    world.start(2);
+    assert_eq!(node_after(&mut world, 180), Some(WRITER));
 
-    world.apply((writer + 1) % 3, Command::TakeOver).unwrap();
+    power_off(&mut world, WRITER);
+    world.apply(0, Command::TakeOver).unwrap();
     assert!(writer_after(&mut world, 60).is_some());
 }
 
@@ -348,7 +338,7 @@ fn nodes_that_shut_down_together_get_no_majority_apart() {
 
 #[test]
 fn replicas_on_one_share_stay_on_the_last_node() {
-    let mut world = World::newest(3);
+    let mut world = World::settled(3);
     world.apply(0, Command::CreateService(ServiceSpec { replicas: 3, ..database() })).unwrap();
     world.run(20 * SECOND);
     let own = *world.nodes[0].containers.keys().next().unwrap();
@@ -366,7 +356,7 @@ fn replicas_with_a_directory_each_stop_when_cut_off() {
     for options in spec.task.container.volume_options.values_mut() {
         options.device = ":/data/{{.Task.Slot}}".to_owned();
     }
-    let mut world = World::newest(3);
+    let mut world = World::settled(3);
     world.apply(0, Command::CreateService(spec)).unwrap();
     world.run(20 * SECOND);
     assert_eq!(world.nodes[0].containers.len(), 1);

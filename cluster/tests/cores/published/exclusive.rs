@@ -20,14 +20,11 @@ fn with_gpus(name: &str, replicas: u32, gpus: u64) -> ServiceSpec {
 /// Returns a cluster in which the first node has three GPUs and the second node has one.
 fn gpu_world() -> World {
     let mut world = World::tuned(3, |config| {
-        newest(config);
         let gpus = [("node-0", "a,b,c"), ("node-1", "d")].into_iter();
         let own = gpus.filter(|(node, _)| *node == config.meta.name.as_str());
         config.meta.labels = own.map(|(_, gpus)| ("shoal.resource.gpu".to_owned(), gpus.to_owned())).collect();
     });
-    world.run_until("the newest format is in force", |world| {
-        world.views(0).upgrade.in_force == FORMAT && world.agreed()
-    });
+    world.run_until("all agree", World::agreed);
     world
 }
 
@@ -67,7 +64,7 @@ fn task_ids(world: &World) -> BTreeSet<shoal_cluster::TaskId> {
 
 #[test]
 fn host_port_is_shared_between_nodes() {
-    let mut world = settled();
+    let mut world = World::settled(3);
     let first = create(&mut world, 0, on_hosts("first", 2)).unwrap();
     world.run_until("the first service runs", |world| running_apart(world) == 2);
     let before = task_ids(&world);
@@ -89,7 +86,7 @@ fn host_port_is_shared_between_nodes() {
 #[test]
 fn services_with_one_port_can_trade_nodes() {
     let on = |node: usize| vec![Constraint::parse(&format!("node.hostname==node-{node}")).unwrap()];
-    let mut world = settled();
+    let mut world = World::settled(3);
     let ids = [0, 1].map(|node| {
         let mut spec = on_hosts(&format!("web{node}"), 1);
         spec.placement.constraints = on(node);
@@ -208,7 +205,7 @@ const GPUS: &str = "shoal.resource.gpu";
 
 /// Returns a cluster in which only the first node has GPUs, and the ids of the services, which start in this order.
 fn with_services<const N: usize>(gpus: &str, specs: [ServiceSpec; N]) -> (World, [ServiceId; N]) {
-    let mut world = settled();
+    let mut world = World::settled(3);
     relabel(&mut world, 0, GPUS, gpus);
     let ids = specs.map(|spec| {
         let id = create(&mut world, 0, spec).unwrap();
@@ -345,7 +342,7 @@ fn daemon_that_starts_without_a_gpu_moves_only_its_task() {
 
 #[test]
 fn services_share_a_device_and_follow_it() {
-    let mut world = settled();
+    let mut world = World::settled(3);
     let first = create(&mut world, 0, sharing("first", 2, "a.com/gpu=0")).unwrap();
     create(&mut world, 0, sharing("second", 1, "gpu=all")).unwrap();
     create(&mut world, 0, spec("plain", 3)).unwrap();
@@ -360,14 +357,6 @@ fn services_share_a_device_and_follow_it() {
     relabel(&mut world, 2, "shoal.device.a.com/gpu", "0,1");
     world.crash(1);
     world.run_until("the tasks fail over", |world| tasks_by_node(world) == [0, 0, 3]);
-}
-
-#[test]
-fn shared_device_needs_format_17() {
-    let mut world = World::tuned(1, |config| config.meta.wire_version = 16);
-    world.run_until("format 16 is in force", |world| world.views(0).upgrade.in_force == 16);
-    let result = create(&mut world, 0, sharing("web", 1, "gpu=all"));
-    assert!(matches!(result, Err(CommandError::FormatBehind { needs: 17, .. })), "{result:?}");
 }
 
 #[test]
@@ -391,18 +380,8 @@ fn tasks_get_only_the_gpus_of_their_vendor() {
 }
 
 #[test]
-fn loopback_port_needs_format_18() {
-    let mut world = World::tuned(1, |config| config.meta.wire_version = 17);
-    world.run_until("format 17 is in force", |world| world.views(0).upgrade.in_force == 17);
-    let mut spec = publishing("db", 5432);
-    spec.endpoint.ports[0].name = "@127.0.0.1".to_owned();
-    let result = create(&mut world, 0, spec);
-    assert!(matches!(result, Err(CommandError::FormatBehind { needs: 18, .. })), "{result:?}");
-}
-
-#[test]
 fn long_port_range_reaches_all_nodes() {
-    let mut world = settled();
+    let mut world = World::settled(3);
     let web = create(&mut world, 0, publishing("web", 8080)).unwrap();
     let range = (10_000..=20_000).map(|number| Port { target: number, ..port(number, PublishMode::Ingress) });
     world.run(Duration::from_secs(1));
@@ -418,7 +397,7 @@ fn long_port_range_reaches_all_nodes() {
 
 #[test]
 fn tasks_on_the_host_network_have_no_names() {
-    let mut world = settled();
+    let mut world = World::settled(3);
     let web = create(&mut world, 0, spec("web", 2)).unwrap();
     world.run_until("both run", |world| world.views(0).names.services["web"].len() == 2);
 

@@ -17,7 +17,7 @@ fn holders(world: &mut World, node: usize) -> Vec<ServiceId> {
 
 #[test]
 fn earlier_claim_wins_and_both_services_stay_updatable() {
-    let mut world = settled();
+    let mut world = World::settled(3);
     world.side = BTreeSet::from([2]);
     let first = create(&mut world, 2, routed("first", "a.test:80")).unwrap();
     world.run(Duration::from_secs(1));
@@ -36,14 +36,4 @@ fn earlier_claim_wins_and_both_services_stay_updatable() {
 
     update(&mut world, 0, first, |spec| spec.labels.clear()).unwrap();
     assert_eq!(holders(&mut world, 0), [second]);
-}
-
-#[test]
-fn routes_wait_for_their_format() {
-    let mut world = World::tuned(2, |config| config.meta.wire_version = 5);
-    world.run_until("all agree", World::agreed);
-
-    let refused = create(&mut world, 0, routed("web", "a.test:80")).unwrap_err();
-    assert!(matches!(refused, CommandError::FormatBehind { needs: 15, .. }), "{refused}");
-    create(&mut world, 0, publishing("proxy", 443)).unwrap();
 }

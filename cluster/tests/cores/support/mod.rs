@@ -4,6 +4,7 @@
 
 #![allow(unreachable_pub, reason = "part of a test")]
 
+pub mod recorded;
 pub mod releases;
 pub mod replica;
 
@@ -82,9 +83,6 @@ pub fn meta(number: usize) -> NodeMeta {
     let address = |port| SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, number as u8 + 1)), port);
     NodeMeta {
         tunnel: address(7947),
-        wire_version: 1,
-        plan_version: 1,
-        software: "0.1.0".to_string(),
         os: "linux".to_string(),
         architecture: "amd64".to_string(),
         nano_cpus: 2_000_000_000,
@@ -105,9 +103,9 @@ impl World {
         Self::tuned(count, |_| {})
     }
 
-    /// Returns a cluster that uses the newest format.
-    pub fn newest(count: usize) -> Self {
-        let mut world = Self::tuned(count, |config| config.meta.wire_version = FORMAT);
+    /// Like [`Self::new`], but waits until all nodes have joined and agree.
+    pub fn settled(count: usize) -> Self {
+        let mut world = Self::new(count);
         world.run_until("the format is raised", |world| world.agreed() && world.core(0).intent().format() == FORMAT);
         world
     }
@@ -120,6 +118,13 @@ impl World {
 
     /// Like [`Self::new`], but `tune` changes each node's configuration.
     pub fn tuned(count: usize, tune: fn(&mut Config)) -> Self {
+        let mut world = Self::stopped(count, tune);
+        world.start_all();
+        world
+    }
+
+    /// Creates nodes that have empty disks and do not run yet.
+    fn stopped(count: usize, tune: fn(&mut Config)) -> Self {
         let mut world = Self {
             nodes: Vec::new(),
             now: Instant::from_micros(1_000_000),
@@ -152,7 +157,6 @@ impl World {
                 epoch: 0,
                 contacts,
             });
-            world.start(number);
         }
         world
     }
@@ -162,6 +166,20 @@ impl World {
             mono: self.now,
             wall_ms: (START_MS + self.now.as_micros() / 1_000).saturating_add_signed(self.clock_error_ms),
         }
+    }
+
+    pub fn start_all(&mut self) {
+        for number in 0..self.nodes.len() {
+            self.start(number);
+        }
+    }
+
+    /// Kills a node, starts it a second later, and waits until it has caught up.
+    pub fn restart(&mut self, number: usize) {
+        self.crash(number);
+        self.run(Duration::from_secs(1));
+        self.start(number);
+        self.run_until("the node has settled", |world| world.views(number).settled);
     }
 
     /// Starts a node from its disk.

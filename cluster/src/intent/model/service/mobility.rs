@@ -157,7 +157,7 @@ mod tests {
     fn mobility(edit: impl FnOnce(&mut TaskSpec)) -> Mobility {
         let mut task = TaskSpec::new(ImageRef { reference: "db".into(), digest: None });
         edit(&mut task);
-        ServiceSpec::new(Name::new("db").unwrap(), 1, task).mobility(Rules::V18)
+        ServiceSpec::new(Name::new("db").unwrap(), 1, task).mobility()
     }
 
     fn of_mount(source: MountSource, read_only: bool) -> Mobility {

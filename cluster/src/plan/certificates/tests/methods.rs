@@ -55,7 +55,6 @@ fn private_names_use_the_internal_ca_instead_of_lets_encrypt() {
     for host in ["app.lan", "*.apps.internal", "app.localhost", "nas"] {
         assert_eq!(world.method(host), Ok(Method::InternalCa), "{host}");
     }
-    assert_eq!(World { rules: Rules::V15, ..World::new() }.method("app.lan"), Ok(Method::Ports));
 
     world.settings.directory = "https://ca.lan/dir".into();
     assert_eq!(world.method("app.lan"), Ok(Method::Ports));
@@ -111,7 +110,7 @@ fn wildcards_directly_under_a_public_suffix_are_rejected() {
 
 #[test]
 fn a_rejected_wildcard_does_not_replace_the_certificate_of_a_host() {
-    let mut world = World { rules: Rules::V17, ..World::new() };
+    let mut world = World::new();
     assert!(world.attempt("app.home.arpa", Outcome::Issued));
     for wildcard in ["*.home.arpa", "*.apps.home.arpa"] {
         world.route(wildcard);
@@ -129,13 +128,11 @@ fn a_rejected_wildcard_does_not_replace_the_certificate_of_a_host() {
 }
 
 #[test]
-fn an_upgrade_gives_a_host_under_a_rejected_wildcard_its_own_certificate() {
+fn a_host_under_a_rejected_wildcard_gets_its_own_certificate() {
     let mut world = World::new();
     world.route("*.home.arpa");
     assert!(world.attempt("*.home.arpa", Outcome::Issued));
-    assert_eq!(world.next("app.home.arpa"), None);
 
-    world.rules = Rules::V17;
     world.with(|schedule| assert_eq!(schedule.rejected_wildcard("app.home.arpa"), Some("*.home.arpa")));
     assert!(world.attempt("app.home.arpa", Outcome::Issued));
     world.with(|schedule| assert_eq!(schedule.serving("app.home.arpa").unwrap().names, ["app.home.arpa"]));
@@ -144,7 +141,7 @@ fn an_upgrade_gives_a_host_under_a_rejected_wildcard_its_own_certificate() {
 /// The user's clients may accept the wildcard, and may not trust the internal CA.
 #[test]
 fn a_rejected_wildcard_in_a_secret_is_served_and_reported() {
-    let mut world = World { rules: Rules::V17, ..World::new() };
+    let mut world = World::new();
     world.add_own(1, "*.lan", START_MS + LIFETIME_MS);
     assert_eq!(world.next("app.lan"), None);
     world.with(|schedule| assert_eq!(schedule.rejected_wildcard("app.lan"), Some("*.lan")));

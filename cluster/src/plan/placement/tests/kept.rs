@@ -9,8 +9,6 @@ use crate::reports::stability::Stability;
 type Slot = (ServiceId, u32);
 
 /// Lets all replicated services keep their slots, and makes all nodes stable.
-///
-/// The inputs keep their default rules, so the steps are tested without recoveries and stranded tasks.
 fn with_kept_slots(mut inputs: Inputs) -> Inputs {
     for service in Arc::make_mut(&mut inputs.services).iter_mut().filter(|service| !service.global) {
         service.pinned = false;
@@ -51,6 +49,27 @@ fn without(inputs: &Inputs, index: usize) -> Inputs {
     let lost = rest.nodes.remove(index % inputs.nodes.len()).id;
     rest.pinned.retain(|_, node| *node != lost);
     rest
+}
+
+/// Pauses a node, so that no recovery follows its loss, and the order of starts can change the result.
+fn pause(inputs: &mut Inputs, index: usize) {
+    let index = index % inputs.nodes.len();
+    let node = Arc::make_mut(&mut inputs.nodes[index]);
+    node.active = false;
+
+    let own = inputs.locations.iter().filter(|task| task.node == node.id);
+    inputs.pinned.extend(own.map(|task| (task.slot, task.node)));
+}
+
+/// Returns the assignments without the slots that wait for the room of a stranded task on their node.
+fn without_waiting_slots(inputs: &Inputs, assignments: &Assignments) -> Assignments {
+    let has_slot =
+        |(id, slot): Slot| inputs.services.iter().any(|service| service.id == id && slot <= service.replicas);
+    let stranded = inputs.locations.iter().filter(|task| has_slot(task.slot) && assignments.get(&task.slot).is_none());
+    let crowded: BTreeSet<NodeId> = stranded.map(|task| task.node).collect();
+
+    let runs = |slot: Slot, node: NodeId| inputs.locations.iter().any(|task| task.slot == slot && task.node == node);
+    assignments.iter().filter(|(slot, node)| !crowded.contains(node) || runs(*slot, *node)).collect()
 }
 
 /// Generates clusters of identical nodes and small services that have no requirements.
@@ -140,8 +159,10 @@ proptest! {
     #[test]
     fn limits_hold_wherever_tasks_run(inputs in any_scattered()) {
         let target = Placement::of(running(&inputs, []));
-        for assignments in rounds(&inputs) {
-            for (node, used) in used(&inputs, &assignments) {
+        for (round, assignments) in rounds(&inputs).into_iter().enumerate() {
+            // Later rounds have no stranded tasks.
+            let startable = if round == 0 { without_waiting_slots(&inputs, &assignments) } else { assignments.clone() };
+            for (node, used) in used(&inputs, &startable) {
                 let input = inputs.nodes.iter().find(|input| input.id == node).unwrap();
                 prop_assert!(used.fits(&input.capacity));
             }
@@ -180,6 +201,7 @@ proptest! {
     fn forecast_holds_in_any_start_order(inputs in any_scattered(), lost in any::<usize>(), order in any::<u64>()) {
         let mut inputs = settled(&inputs);
         inputs.stability.values_mut().for_each(|stability| *stability = Stability::Settled);
+        pause(&mut inputs, lost);
         let forecast = Forecast::of(inputs.clone(), &[Change::Fail(inputs.nodes[lost % inputs.nodes.len()].id)]);
         prop_assume!(!forecast.is_approximate());
         let inputs = Inputs { has_down_members: true, ..without(&inputs, lost) };

@@ -1,15 +1,13 @@
 //! Tests jobs that have room for only some of their runners.
 
 use super::*;
-use crate::rules::Rules;
 
 #[test]
 fn job_with_more_runners_than_places_completes() {
     const SLOTS: u32 = 20;
     let job = Some(Job { slots: SLOTS, ..Job::default() });
     let job = ServiceInput { job, replicas_per_node_max: 1, ..service(1, 8) };
-    let mut inputs =
-        Inputs { rules: Rules::V15, ..Inputs::new(vec![job], (0..3).map(|number| node(number, 4, &[])).collect()) };
+    let mut inputs = Inputs::new(vec![job], (0..3).map(|number| node(number, 4, &[])).collect());
 
     let mut running = Vec::new();
     for step in 0..SLOTS as usize {
@@ -33,8 +31,7 @@ fn job_completes_next_to_a_stranded_task() {
     let large = ServiceInput { reserved: cpus(100), moves_max: Some(1), ..service(2, 1) };
     let nodes: Vec<NodeInput> = (0..3).map(|number| node(number, 4, &[])).collect();
     let stranded = Location { slot: (large.id, 1), node: nodes[0].id, phase: Phase::Running };
-    let mut inputs =
-        Inputs { locations: Arc::new(vec![stranded]), rules: Rules::V15, ..Inputs::new(vec![job, large], nodes) };
+    let mut inputs = Inputs { locations: Arc::new(vec![stranded]), ..Inputs::new(vec![job, large], nodes) };
 
     for _ in 0..6 {
         let assignments = Placement::of(inputs.clone()).assignments();

@@ -59,11 +59,14 @@ struct Trial {
     is_wrong: bool,
 }
 
-/// Fails one node of a random cluster.
-fn trial(percent: u64, seed: u64) -> Trial {
+/// Fails one node of a random cluster. The starts that follow are not fixed by a recovery.
+fn trial(percent: u64, seed: u64, is_paused: bool) -> Trial {
     let mut random = Random(seed << 32);
-    let inputs = cluster(&mut random, percent);
+    let mut inputs = cluster(&mut random, percent);
     let lost = random.below(inputs.nodes.len());
+    if is_paused {
+        pause(&mut inputs, lost);
+    }
     let forecast = Forecast::of(inputs.clone(), &[Change::Fail(inputs.nodes[lost].id)]);
 
     let rest = Inputs { has_down_members: true, ..without(&inputs, lost) };
@@ -75,7 +78,7 @@ fn trial(percent: u64, seed: u64) -> Trial {
 #[test]
 fn wrong_forecasts_are_marked_approximate() {
     for seed in 0..300 {
-        let Trial { is_approximate, is_wrong, .. } = trial(100, seed);
+        let Trial { is_approximate, is_wrong, .. } = trial(100, seed, true);
         assert!(is_approximate || !is_wrong, "seed {seed}");
     }
 }
@@ -83,7 +86,7 @@ fn wrong_forecasts_are_marked_approximate() {
 #[test]
 fn order_of_starts_matters_only_if_a_recovery_would_begin() {
     for seed in 0..300 {
-        let Trial { begins_recovery, is_wrong, .. } = trial(95, seed);
+        let Trial { begins_recovery, is_wrong, .. } = trial(95, seed, false);
         assert!(begins_recovery || !is_wrong, "seed {seed}");
     }
 }
