@@ -22,6 +22,9 @@ use crate::reports::standing::Standing;
 use crate::reports::task::TaskState;
 use crate::reports::waits::Wait;
 
+/// The first format whose writers on shares have a lease. An older writer keeps running while its daemon is stopped.
+const FORMAT_WITH_WRITER_LEASE: u16 = 17;
+
 /// How long a node keeps its tasks without enough members, because daemons may only be restarting. The rest of
 /// [`crate::limits::FENCE`] is for noticing the partition.
 const GRACE: Duration = Duration::from_secs(10);
@@ -155,13 +158,19 @@ impl Agent {
             return true;
         }
 
+        // After a full stop, no report shows which writers still run on a member whose daemon has yet to start.
+        let down = || cluster.membership.members().values().filter(|member| member.state == MemberState::Down);
+        if down().any(|member| member.meta.plan_version < FORMAT_WITH_WRITER_LEASE) && !is_taken_over(cluster) {
+            return true;
+        }
+
         // In a tie, the other side keeps its writer for as long as it likes.
         if !cluster.reports.standing(&self.own).is_isolated() {
             return false;
         }
 
-        let down = cluster.membership.members().values().filter(|member| member.state == MemberState::Down);
-        down.filter_map(|member| cluster.reports.of(&member.id))
+        down()
+            .filter_map(|member| cluster.reports.of(&member.id))
             .any(|report| report.tasks_in(slot.0, slot.1..=slot.1).any(|task| !task.state.is_final()))
     }
 
