@@ -31,6 +31,17 @@ fn is_encrypted_again(world: &World, node: usize) -> bool {
     [UNUSED, MOUNTED].iter().all(|secret| !world.core(node).intent().encrypted().is_under_data_key(secret))
 }
 
+/// Kills a node in the millisecond in which `condition` becomes true, so that it has no time to send more.
+fn crash_as_soon_as(world: &mut World, node: usize, condition: impl Fn(&World) -> bool) {
+    for _ in 0..60_000 {
+        if condition(world) {
+            return world.crash(node);
+        }
+        world.run(Duration::from_millis(1));
+    }
+    panic!("timed out after a minute waiting to crash node {node}");
+}
+
 /// Removes a manager whose disk is lost, and checks that the other managers can decrypt everything that it could.
 fn remove_lost_manager(world: &mut World, lost: usize, case: &str) {
     let managers: Vec<usize> = (0..WORKER).filter(|node| *node != lost).collect();
@@ -111,16 +122,7 @@ fn manager_may_be_lost_while_it_encrypts_again() {
         world.loss_permille = loss_permille;
         world.start(0);
         world.start(WORKER);
-
-        // The manager is lost as soon as the worker has deleted any old contents, and has no time to send more.
-        for _ in 0..60_000 {
-            if !has_old_contents(&world) {
-                break;
-            }
-            world.run(Duration::from_millis(1));
-        }
-        assert!(!has_old_contents(&world));
-        world.crash(0);
+        crash_as_soon_as(&mut world, 0, |world| !has_old_contents(world));
 
         world.loss_permille = 0;
         remove_lost_manager(&mut world, 0, &format!("with a loss of {loss_permille} in 1000"));
@@ -133,31 +135,21 @@ fn winner_of_two_imports_may_be_lost() {
     const LOSER: usize = 1;
     let root = |world: &World, node| world.core(node).intent().trust().root().map(|root| root.key.clone());
 
-    // Both managers import the root while they cannot reach each other. The later write wins.
-    let mut root_arrived = 0;
-    for records in 1.. {
+    for loss_permille in (0..=400).step_by(50) {
         let mut world = World::recorded_with(CLUSTER, one_write_per_message);
-        world.side.insert(WINNER);
-        for manager in [LOSER, WINNER] {
-            world.start(manager);
-            world.run_until("the manager has imported the root", |world| is_encrypted_again(world, manager));
-        }
-        let winning = root(&world, WINNER);
-        assert_ne!(root(&world, LOSER), winning);
-
-        // The other manager stores only the first records that it gets from the winner.
-        world.nodes[LOSER].crash_after_persists = Some(records);
-        world.side.clear();
-        world.run(SETTLE);
-        if world.nodes[LOSER].core.is_some() {
-            break;
-        }
-
-        world.crash(WINNER);
+        world.side.insert(LOSER);
         world.start(LOSER);
-        root_arrived += usize::from(root(&world, LOSER) == winning);
-        remove_lost_manager(&mut world, WINNER, &format!("after {records} records"));
-    }
+        world.run_until("the first import has finished", |world| is_encrypted_again(world, LOSER));
 
-    assert!(root_arrived > 0, "the winning root must arrive in some runs");
+        // The later import wins. Its manager never meets the other one, and is lost as soon as the worker has the root.
+        world.loss_permille = loss_permille;
+        world.start(WINNER);
+        world.start(WORKER);
+        crash_as_soon_as(&mut world, WINNER, |world| root(world, WORKER).is_some());
+        assert_ne!(root(&world, LOSER), root(&world, WORKER));
+
+        world.loss_permille = 0;
+        world.side.clear();
+        remove_lost_manager(&mut world, WINNER, &format!("with a loss of {loss_permille} in 1000"));
+    }
 }
