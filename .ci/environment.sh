@@ -58,8 +58,6 @@ long_tests() {
     echo _despite_failures
     # Most repetitions of the engine tests on a manager and on a worker.
     echo nightly_on_
-    # Mixed clusters with all releases but the last.
-    released_commits | sed '$d; s|^|upgrade/|'
 }
 
 require_everything() {

@@ -29,7 +29,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # The released versions are built from the history.
+          fetch-depth: 0 # The previous release is built from the history.
       - uses: mamba-org/setup-micromamba@v2
 
       # A cache for each job would exceed GitHub's 10 GB, so the jobs use the newest caches of ci.yml and save nothing.

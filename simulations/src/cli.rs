@@ -8,7 +8,6 @@ pub(crate) mod incidents;
 pub(crate) mod mutations;
 pub(crate) mod replay;
 pub(crate) mod run;
-mod selection;
 pub(crate) mod sequences;
 pub(crate) mod steps;
 
@@ -16,14 +15,12 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use anyhow::Context;
+use anyhow::{Context, bail, ensure};
 use shoal_simulations::page;
 use shoal_simulations::report::{Outcome, Report};
 use shoal_simulations::script::Script;
 use shoal_simulations::summary::Summary;
 use shoal_simulations::workers;
-
-use self::selection::Skipped;
 
 /// The exit status when one seed produced two different traces.
 const NOT_DETERMINISTIC: u8 = 5;
@@ -39,17 +36,29 @@ pub(crate) struct Outputs {
     html: Option<std::path::PathBuf>,
 }
 
-/// Runs the scripts. Prints each script's options before its run and its report afterwards.
-fn run_scripts(scripts: &[Script]) -> Vec<Report> {
-    workers::run_all(scripts, false, |script| println!("run {}", script.options), |report| println!("{report}"))
+/// Fails if a script needs the previous release's core, and this build lacks it. On the current core, the script would
+/// test something else.
+fn check_runnable(scripts: &[Script]) -> anyhow::Result<()> {
+    if !cfg!(feature = "previous")
+        && let Some(script) = scripts.iter().find(|script| script.needs_previous_release())
+    {
+        bail!("{} runs the previous release: build the simulator with `--features previous`", script.name());
+    }
+    Ok(())
 }
 
-/// Prints the summary, writes the report files, and prints the failures and the skipped scripts.
-fn conclude(reports: &[Report], skipped: &Skipped, began: Instant, outputs: &Outputs) -> anyhow::Result<ExitCode> {
+/// Runs the scripts. Prints each script's options before its run and its report afterwards.
+fn run_scripts(scripts: &[Script]) -> anyhow::Result<Vec<Report>> {
+    ensure!(!scripts.is_empty(), "there is nothing to run");
+    check_runnable(scripts)?;
+
+    Ok(workers::run_all(scripts, false, |script| println!("run {}", script.options), |report| println!("{report}")))
+}
+
+/// Prints the summary, writes the report files, and prints the failures.
+fn conclude(reports: &[Report], began: Instant, outputs: &Outputs) -> anyhow::Result<ExitCode> {
     let summary = Summary::new(reports, began.elapsed());
-    if !reports.is_empty() {
-        println!("\n{}", summary.text().trim_end());
-    }
+    println!("\n{}", summary.text().trim_end());
 
     let write = |path: &Path, text: String| {
         std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
@@ -65,6 +74,5 @@ fn conclude(reports: &[Report], skipped: &Skipped, began: Instant, outputs: &Out
     for failure in &failures {
         println!("to reproduce a failure ({}), run: {}", failure.outcome.kind(), failure.repeat());
     }
-    skipped.report(reports.len())?;
     Ok(failures.first().map_or(ExitCode::SUCCESS, |first| ExitCode::from(first.outcome.exit_code())))
 }

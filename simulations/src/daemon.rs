@@ -1,4 +1,4 @@
-//! A common interface for driving the current core and the released cores.
+//! A common interface for driving the current core and the previous release's core.
 
 use std::net::SocketAddr;
 

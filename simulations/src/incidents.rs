@@ -24,7 +24,6 @@ use shoal_cluster::name::Name;
 
 pub use self::model::Harm;
 use self::site::Site;
-use crate::options::Release;
 use crate::parallel;
 
 type Incident = fn(&mut Site) -> Result<(), Harm>;
@@ -74,11 +73,11 @@ pub struct Findings {
     pub harms: Vec<(u64, Harm)>,
 }
 
-/// Runs every incident with each seed, on the current core or on a released core.
-pub fn run(seeds: &[u64], release: Option<Release>) -> Vec<Findings> {
+/// Runs every incident with each seed, on the current core or on the previous release.
+pub fn run(seeds: &[u64], is_released: bool) -> Vec<Findings> {
     let mut all = Vec::new();
     for (incident, happen) in INCIDENTS {
-        let results = parallel::each(seeds, |seed| happen(&mut Site::new(*seed, release)?), |_| true);
+        let results = parallel::each(seeds, |seed| happen(&mut Site::new(*seed, is_released)?), |_| true);
         let harms = seeds.iter().zip(results).filter_map(|(seed, result)| Some((*seed, result.err()?))).collect();
         all.push(Findings { incident, harms });
     }
@@ -89,7 +88,7 @@ pub fn run(seeds: &[u64], release: Option<Release>) -> Vec<Findings> {
 pub fn first_harm(seeds: std::ops::RangeInclusive<u64>) -> Option<(&'static str, Harm)> {
     seeds.into_iter().find_map(|seed| {
         INCIDENTS.into_iter().find_map(|(incident, happen)| {
-            Some((incident, Site::new(seed, None).and_then(|mut site| happen(&mut site)).err()?))
+            Some((incident, Site::new(seed, false).and_then(|mut site| happen(&mut site)).err()?))
         })
     })
 }

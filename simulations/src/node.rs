@@ -203,10 +203,7 @@ impl Node {
         let now = self.now(at_us);
         let records = self.disk.records();
         let daemon = if self.is_released && !options.current_only {
-            let Some(restore) = released::restorer(options.release) else {
-                panic!("this run needs a build with `--features {}`", options.release.feature());
-            };
-            Daemon::Released(restore(self.id, &config, seed, now, records).map_err(StartError::Restore)?)
+            Daemon::Released(released::restore(self.id, &config, seed, now, records).map_err(StartError::Restore)?)
         } else {
             let core = Cluster::restore(self.id, config, seed, now, records.iter().cloned());
             Daemon::Current(core.map_err(StartError::Restore)?)

@@ -77,8 +77,8 @@ pub enum Fault {
     Refuse,
     /// Containers take a long time to start.
     SlowPull,
-    /// Nodes switch between a released core and the current core. Some nodes send messages in a future format, restart
-    /// with a log that a newer release wrote, or announce an older plan version.
+    /// Nodes switch between the previous release and the current core. Some nodes send messages in a future format,
+    /// restart with a log that a newer release wrote, or announce an older plan version.
     MixedVersions,
     /// Members send garbage, forged writes and replayed messages.
     Hostile,
@@ -100,67 +100,6 @@ impl Fault {
     }
 
     /// Returns the fault's name on the command line and in files.
-    pub fn name(self) -> String {
-        clap::ValueEnum::to_possible_value(&self).map_or(String::new(), |value| value.get_name().to_owned())
-    }
-}
-
-/// A past release whose core can run in mixed-version worlds. On the command line and in files it is named by commit.
-///
-/// The default is the first release, because scripts and seeds that name no release were recorded with it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
-pub enum Release {
-    /// Format 1
-    #[default]
-    #[value(name = "9c62f4a")]
-    #[serde(rename = "9c62f4a")]
-    Format1,
-    /// Format 5
-    #[value(name = "4bc2934")]
-    #[serde(rename = "4bc2934")]
-    Format5,
-    /// Format 15
-    #[value(name = "ae806ba")]
-    #[serde(rename = "ae806ba")]
-    Format15,
-    /// Format 16
-    #[value(name = "f19d1018")]
-    #[serde(rename = "f19d1018")]
-    Format16,
-    /// Format 17
-    #[value(name = "177f28e5")]
-    #[serde(rename = "177f28e5")]
-    Format17,
-}
-
-impl Release {
-    /// Returns the last release before this source.
-    pub fn previous() -> Self {
-        *<Self as clap::ValueEnum>::value_variants().last().expect("there is a release")
-    }
-
-    /// Returns `true` if this build includes the release's core.
-    pub fn is_built(self) -> bool {
-        crate::released::restorer(self).is_some()
-    }
-
-    /// Returns the cargo feature that adds the release's core.
-    pub fn feature(self) -> String {
-        format!("core-{}", self.name())
-    }
-
-    /// Returns the newest format that the release can read.
-    pub const fn format(self) -> u16 {
-        match self {
-            Self::Format1 => 1,
-            Self::Format5 => 5,
-            Self::Format15 => 15,
-            Self::Format16 => 16,
-            Self::Format17 => 17,
-        }
-    }
-
-    /// Returns the release's name on the command line and in files.
     pub fn name(self) -> String {
         clap::ValueEnum::to_possible_value(&self).map_or(String::new(), |value| value.get_name().to_owned())
     }
@@ -217,12 +156,9 @@ pub struct Options {
     /// How many of the last nodes are workers. At least one node is always a manager.
     #[serde(default)]
     pub workers: usize,
-    /// How many nodes start with a released core, if mixed versions are enabled.
+    /// How many nodes start with the previous release, if mixed versions are enabled.
     #[serde(default)]
     pub released: usize,
-    /// The release that those nodes run.
-    #[serde(default)]
-    pub release: Release,
     /// Whether the first twelve machines prefer the same IPv4 block.
     #[serde(default)]
     pub same_blocks: bool,
@@ -352,7 +288,6 @@ impl Options {
             join,
             workers,
             released,
-            release: Release::default(),
             same_blocks,
             volumes,
             shares: false,
@@ -369,14 +304,13 @@ impl Options {
         }
     }
 
-    /// Adds the optional features. Worlds with mixed versions get none, because the early releases lack them.
+    /// Adds the optional features.
     pub fn with_features(mut self, features: Features) -> Self {
         self.features = features;
         if features == Features::All {
-            self.faults.remove(&Fault::MixedVersions);
             self.volumes = true;
         }
-        if features == Features::Basic || self.has(Fault::MixedVersions) {
+        if features == Features::Basic {
             return self;
         }
 
@@ -472,7 +406,7 @@ impl fmt::Display for Options {
             write!(f, ", {} workers", self.workers)?;
         }
         if self.has(Fault::MixedVersions) && self.released > 0 {
-            write!(f, ", {} nodes start with release {}", self.released, self.release.name())?;
+            write!(f, ", {} nodes start with the previous release", self.released)?;
         }
         if self.same_blocks {
             write!(f, ", all nodes prefer one block")?;

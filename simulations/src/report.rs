@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::checkers::assertions::{self, Assertion};
 use crate::checkers::exceptions::{self, Exception};
-use crate::options::{Features, Options, Release};
+use crate::options::{Features, Options};
 use crate::script::Script;
 use crate::world::World;
 
@@ -75,7 +75,7 @@ pub struct Report {
     pub options: Options,
     /// The script's file, or `None` if the steps were generated from the seed.
     pub file: Option<PathBuf>,
-    needed_release: Option<Release>,
+    needs_previous_release: bool,
     pub outcome: Outcome,
     /// The time from the heal until all checks passed.
     pub converged: Option<Duration>,
@@ -115,7 +115,7 @@ impl Report {
         Self {
             options: script.options.clone(),
             file: script.file.clone(),
-            needed_release: script.needed_release(),
+            needs_previous_release: script.needs_previous_release(),
             outcome: Outcome::Passed,
             converged: None,
             detected: None,
@@ -184,22 +184,19 @@ impl Report {
     /// Returns the command that reproduces the run.
     pub fn repeat(&self) -> String {
         let mut start = "cargo run --profile simulation -p shoal-simulations".to_owned();
-        if let Some(release) = self.needed_release {
-            start += &format!(" --features {}", release.feature());
+        if self.needs_previous_release {
+            start += " --features previous";
         }
         start += " --";
         if let Some(file) = &self.file {
             return format!("{start} replay {}", file.display());
         }
 
-        let Options { seed, nodes, faults, release, shares, sabotage, .. } = &self.options;
+        let Options { seed, nodes, faults, shares, sabotage, .. } = &self.options;
         let mut command = format!("{start} run --seed {seed} --nodes {nodes}");
         if *faults != Options::draw(*seed, *nodes).faults {
             let names: Vec<String> = faults.iter().map(|fault| fault.name()).collect();
             command += &format!(" --faults {}", if names.is_empty() { "none".to_owned() } else { names.join(",") });
-        }
-        if *release != Release::previous() {
-            command += &format!(" --release {}", release.name());
         }
         command += match self.options.features {
             Features::Basic => " --features basic",

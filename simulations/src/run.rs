@@ -198,12 +198,6 @@ fn settle_while(world: &mut World, holds: impl Fn(&World) -> Result<(), String>)
             return Err(Outcome::Failed(checkers::violations(world)));
         }
         world.upgrade_latecomers();
-        if (stuck_at..stuck_at + interval).contains(&world.at_us) {
-            world.restart_for_global_job();
-        }
-        if world.options.horizon_s.is_some() && world.at_us > stuck_at {
-            world.upgrade_for_repair();
-        }
         confirm_failures(world, world.at_us > stuck_at);
         let violation = checkers::first_violation(world);
         if world.revokes() && !violation.as_ref().is_some_and(|what| what.starts_with("agreement")) {

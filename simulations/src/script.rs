@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::options::{Options, Release};
+use crate::options::Options;
 use crate::schedule;
 use crate::step::{Step, Timed};
 
@@ -102,12 +102,11 @@ impl Script {
         }
     }
 
-    /// Returns the release whose core some node runs, from its start or after a downgrade.
-    pub fn needed_release(&self) -> Option<Release> {
+    /// Returns `true` if some node runs the previous release's core, from its start or after a downgrade.
+    pub fn needs_previous_release(&self) -> bool {
         let starts_released = (0..self.options.nodes).any(|node| self.options.is_released(node));
         let downgrades = self.bare_steps().any(|step| matches!(step, Step::Install { released: true, .. }));
-        let needs_core = (starts_released || downgrades) && !self.options.current_only;
-        needs_core.then_some(self.options.release)
+        (starts_released || downgrades) && !self.options.current_only
     }
 
     /// Returns the steps without their times.

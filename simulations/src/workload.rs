@@ -134,7 +134,6 @@ pub(crate) fn write(world: &mut World, service: u64, node: usize, roll: u64) {
     }
 
     let write = world.ledger.tried + 1;
-    let has_ports = !world.options.has(Fault::MixedVersions);
     let is_released = world.nodes[home].core().is_none();
     let Some(core) = world.core(home) else { return };
     let known = Name::new(&name).expect("the name is valid");
@@ -144,7 +143,7 @@ pub(crate) fn write(world: &mut World, service: u64, node: usize, roll: u64) {
         None => {
             let mut spec = spec(core, &name, write, roll);
             objects::draw(core, &mut spec, roll);
-            if has_ports && !spec.mode.is_job() {
+            if !spec.mode.is_job() {
                 spec.endpoint.ports.extend(free_port(core));
             }
             (Command::CreateService(spec), Some(write))

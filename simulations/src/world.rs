@@ -423,7 +423,7 @@ impl World {
 
         self.report_history(node);
         self.report_anonymous_data(node);
-        if !unreported.is_empty() && !self.runs_early_release(node) {
+        if !unreported.is_empty() {
             let ids = unreported.iter().map(|(order, _)| order.id).collect();
             self.input(node, Input::Task(TaskEvent::AlreadyExited(ids)));
         }

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::{Mode, Reserved, Service};
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
 use super::assertions::Assertion;
@@ -30,21 +29,20 @@ pub(crate) struct Kept {
 
 /// Records where the pinned slots run. The world must be stable.
 pub(crate) fn note(world: &World) -> Kept {
-    note_services(world, |_, service| service.spec.is_pinned())
+    note_services(world, |service| service.spec.is_pinned())
 }
 
 /// Like [`note`], but also records the slots that must survive the failure or drain of another node. Slots that
 /// reserve resources are left out if they may have to make room.
 pub(crate) fn note_bystanders(world: &World) -> Kept {
-    note_services(world, |core, service| {
-        let stays =
-            !Exception::OldFormat.when(core.plan().rules() < Rules::V15) && service.spec.mode == Mode::Replicated;
+    note_services(world, |service| {
+        let is_replicated = service.spec.mode == Mode::Replicated;
         service.spec.is_pinned()
-            || (stays && !Exception::KeptReservation.when(service.spec.reserved != Reserved::default()))
+            || (is_replicated && !Exception::KeptReservation.when(service.spec.reserved != Reserved::default()))
     })
 }
 
-fn note_services(world: &World, must_stay: impl Fn(&Cluster, &Service) -> bool) -> Kept {
+fn note_services(world: &World, must_stay: impl Fn(&Service) -> bool) -> Kept {
     let mut kept = BTreeMap::new();
     for (index, core) in world.up() {
         for order in world.nodes[index].containers.running() {
@@ -57,7 +55,7 @@ fn note_services(world: &World, must_stay: impl Fn(&Cluster, &Service) -> bool) 
             if here
                 && !Exception::KeptOldVolumes.when(follows_volumes)
                 && !start_failures::is_affected(core, &order.service)
-                && service.is_some_and(|service| must_stay(core, service))
+                && service.is_some_and(&must_stay)
             {
                 kept.insert(slot, world.nodes[index].id);
             }

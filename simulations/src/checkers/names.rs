@@ -8,7 +8,6 @@ use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use shoal_cluster::address::Block;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, TaskOrder};
 
 use super::assertions::Assertion;
@@ -20,7 +19,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     if let Some((index, core)) = world.up().next() {
         let all = || world.nodes.iter().flat_map(|node| node.containers.running().map(|order| (node.id, order)));
         let is_home = |(node, order): &(NodeId, &TaskOrder)| {
-            core.plan().rules() >= Rules::V5 && core.plan().assignments.get(&(order.service, order.slot)) == Some(node)
+            core.plan().assignments.get(&(order.service, order.slot)) == Some(node)
         };
         let arrived: BTreeSet<_> = all().filter(is_home).map(|(_, order)| (order.service, order.slot)).collect();
 

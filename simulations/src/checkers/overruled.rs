@@ -128,7 +128,7 @@ fn contradict(world: &World, key: &Key, one: &Version, other: &Version) -> bool 
             labels[0] != labels[1]
                 && [one, other].iter().all(|it| world.ledger.written.contains(&(key.clone(), it.dot)))
         }
-        // From format 17, node specs record their changes in an extension field, and only some changes conflict.
+        // Node specs record their changes in an extension field, and only some changes conflict.
         Some(Kind::Node) => {
             let specs = [one, other].map(|it| Some(wire::decode::<NodeIntent>(it.value.as_ref()?).ok()?.spec));
             (specs.iter().all(Option::is_some) && specs[0] != specs[1]) || change_one_setting(world, one, other)

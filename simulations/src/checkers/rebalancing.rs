@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_cluster::plan::placement::{Amounts, Assignments, Phase};
 use shoal_cluster::reports::stability::Stability;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
 use super::assertions::Assertion;
@@ -15,10 +14,6 @@ use crate::world::World;
 /// Checks that every active node is stable and no recovery is in progress. Until then, rebalancing may still begin.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     for (index, core) in world.up() {
-        if Exception::OldFormat.when(core.plan().rules() < Rules::V15) {
-            continue;
-        }
-
         Assertion::RebalancingEnds.reach();
         if core.plan().is_recovering() {
             return Err(format!("the recovery has not ended on node {index}"));
@@ -65,9 +60,6 @@ pub(crate) fn assignments(world: &World, node: usize) -> Assignments {
 /// or returned to a stable world. Services that reserve resources are skipped, because they may have to make room.
 pub(crate) fn respects_parallelism(world: &World, node: usize, earlier: &Assignments) -> Result<(), String> {
     let Some(core) = exceptions::readable_core(&world.nodes[node]) else { return Ok(()) };
-    if Exception::OldFormat.when(core.plan().rules() < Rules::V15) {
-        return Ok(());
-    }
 
     let mut running: BTreeMap<(ServiceId, u32), BTreeSet<NodeId>> = BTreeMap::new();
     for machine in world.nodes.iter().filter(|machine| machine.is_up()) {

@@ -12,8 +12,6 @@
 //! - A node keeps its outdated tasks while it blames its host for a flawed revision.
 //! - While an update is held up, a task stays with the volumes of its revision, or on a node that the update excludes,
 //!   wherever its slot is assigned.
-//! - A released core keeps its task in an unassigned slot next to other tasks. In an update that is held up, it
-//!   also starts no task if it lacks the volumes of the previous revision.
 //! - Without a majority, no fenced task runs.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,17 +19,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::{Mode, RestartCondition, Service};
 use shoal_cluster::intent::model::update::{UpdateOrder, Verdict};
-use shoal_cluster::membership::member::MemberState;
 use shoal_cluster::plan::rollout::{self, Goal};
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
 use super::assertions::Assertion;
 use super::exceptions::Exception;
-use super::room;
-use super::{rollouts, start_failures, writers};
+use super::{room, start_failures};
 use crate::node::Node;
-use crate::released::EARLY_FORMAT_MAX;
 use crate::workload;
 use crate::world::World;
 
@@ -73,7 +67,7 @@ struct Allowed {
     elsewhere: Option<Exception>,
 }
 
-/// The slots and services that wait for room or for the upgrade of a node.
+/// The slots and services that wait for room.
 struct Waits {
     /// The nodes that the tasks of unassigned slots fill.
     crowded: BTreeSet<NodeId>,
@@ -96,9 +90,7 @@ impl Waits {
             }
         }
 
-        let waiting = without_room.iter().map(|(id, _)| *id).filter(|id| is_bounded(core, *id));
-        let stalled = core.intent().rolling().filter(|service| rollouts::is_stalled(core, service));
-        let rollouts = waiting.chain(stalled.map(|service| service.id)).collect();
+        let rollouts = without_room.iter().map(|(id, _)| *id).filter(|id| is_bounded(core, *id)).collect();
         Self { crowded, without_room, rollouts }
     }
 
@@ -113,17 +105,13 @@ impl Waits {
 
 /// Returns the states that a slot may be in, with the reason for each.
 fn allowed(world: &World, core: &Cluster, waits: &Waits, key: SlotKey, slot: &Wanted) -> Allowed {
-    let (id, number) = key;
+    let (id, _) = key;
     let goes_on = || !slot.is_flawed && has_current_task(world, key, slot);
     let is_finished = slot.may_finish && !goes_on() && world.watch.may_be_over(key, slot.revision.ok());
     let is_crowded = slot.at.is_some_and(|at| waits.crowded.contains(&at));
     let is_queued = waits.is_queued(core, key);
 
-    let lacks_volumes = slot.at.is_some_and(|at| {
-        let is_early = (0..world.nodes.len()).any(|node| world.nodes[node].id == at && world.runs_early_release(node));
-        is_early && base_volumes_elsewhere(core, &id, number, at).is_some()
-    });
-    let may_have_failed = slot.is_flawed || is_finished || lacks_volumes;
+    let may_have_failed = slot.is_flawed || is_finished;
     let stuck_node = slot.at.and_then(|at| {
         first([
             (Exception::ReplicasTrapped, start_failures::is_trapped(world, core, &id, at)),
@@ -133,8 +121,7 @@ fn allowed(world: &World, core: &Cluster, waits: &Waits, key: SlotKey, slot: &Wa
 
     // Until a rollout reaches a slot, the slot starts the previous revision.
     let has_failing_base = is_queued && (has_flawed_base(core, &id) || has_finished_base(world, core, key));
-    let cannot_start = stuck_node
-        .or(first([(Exception::ReplicasRelease, lacks_volumes), (Exception::ReplicasQueued, has_failing_base)]));
+    let cannot_start = stuck_node.or(first([(Exception::ReplicasQueued, has_failing_base)]));
     let any_revision = stuck_node.or(first([(Exception::ReplicasHeldUp, waits.rollouts.contains(&id))]));
 
     Allowed {
@@ -144,7 +131,6 @@ fn allowed(world: &World, core: &Cluster, waits: &Waits, key: SlotKey, slot: &Wa
             (Exception::ReplicasFlawed, slot.is_flawed),
             (Exception::ReplicasFinished, is_finished),
             (Exception::NodeIsFull, is_crowded),
-            (Exception::ReplicasOldWriter, may_await_old_writer(core, &id)),
         ])),
         outdated: first([
             (Exception::ReplicasQueued, is_queued),
@@ -158,12 +144,6 @@ fn allowed(world: &World, core: &Cluster, waits: &Waits, key: SlotKey, slot: &Wa
             (Exception::NodeIsFull, is_crowded),
         ]),
     }
-}
-
-/// Returns `true` if a service writes to a share, and a member is down whose release never stops such a task.
-fn may_await_old_writer(core: &Cluster, id: &ServiceId) -> bool {
-    let mut down = core.membership().members().values().filter(|member| member.state == MemberState::Down);
-    writers::stops_first(core, id) && down.any(|member| member.meta.rules() < Rules::V17)
 }
 
 /// Returns the first reason whose condition holds.
@@ -185,7 +165,6 @@ impl Allowed {
             first([
                 (Exception::ReplicasOldVolumes, stays_with_volumes(core, node, order, at)),
                 (Exception::ExcludedByUpdate, awaits_move(core, node, order)),
-                (Exception::RolloutsRelease, is_ahead_of_stalled_update(core, order)),
             ])
         })
     }
@@ -248,7 +227,6 @@ fn count_tasks(
     slots: &BTreeMap<SlotKey, Allowed>,
 ) -> Result<BTreeMap<SlotKey, u32>, String> {
     let mut counts = BTreeMap::new();
-    let mut on_released = BTreeSet::new();
     for (index, node) in world.nodes.iter().enumerate() {
         for order in node.containers.running() {
             let key = (order.service, order.slot);
@@ -261,10 +239,6 @@ fn count_tasks(
 
             let count = counts.entry(key).or_insert(0);
             match slot.at {
-                // All tasks that released cores keep in an unassigned slot count as one.
-                None if node.core().is_none() => {
-                    *count += u32::from(!Exception::ReplicasRelease.when(!on_released.insert(key)));
-                }
                 None => *count += 1,
                 Some(at) if at == node.id && slot.accepts_revision(order.revision) => *count += 1,
                 // Several former nodes may each keep a task. Together they count as one, so the slot is not empty.
@@ -339,12 +313,10 @@ fn awaits_move(core: &Cluster, node: NodeId, order: &TaskOrder) -> bool {
         && core.plan().inputs().nodes.iter().any(|it| it.id == node && !it.suits(&core.intent().in_force(service)))
 }
 
-/// Returns `true` if a node does not update its tasks of a service, because it cannot start the new revision or
-/// because of a bug in its release.
+/// Returns `true` if a node does not update its tasks of a service, because it cannot start the new revision.
 fn is_passed_over(core: &Cluster, id: &ServiceId, node: &NodeId) -> bool {
     core.intent().service(id).is_some_and(|service| {
         rollout::passes_over(service, &Goal::of(service, core.intent().verdict(service)), core.state(), node)
-            || rollouts::waits_for_upgrade(core, service, node)
     })
 }
 
@@ -387,24 +359,12 @@ pub(super) fn may_stay_behind(core: &Cluster, node: NodeId, order: &TaskOrder) -
     let Some(slot) = wanted(core).remove(&(order.service, order.slot)) else { return false };
     let Some(at) = slot.at.filter(|at| *at != node) else { return false };
 
-    let is_released =
-        core.membership().members().get(&at).is_some_and(|member| member.meta.wire_version <= EARLY_FORMAT_MAX);
-    let is_stranded = is_released && base_volumes_elsewhere(core, &order.service, order.slot, at).is_some();
     excuses(first([
         (Exception::ReplicasLostFiles, slot.lacks_files),
         (Exception::ReplicasFlawed, slot.may_never_start && slot.revision != Ok(order.revision)),
-        (Exception::ReplicasRelease, is_stranded),
-        (Exception::RolloutsRelease, is_ahead_of_stalled_update(core, order)),
         (Exception::ReplicasOldVolumes, stays_with_volumes(core, node, order, at)),
         (Exception::ExcludedByUpdate, awaits_move(core, node, order)),
     ]))
-}
-
-/// Returns `true` if a task has been updated, and a bug in a released core keeps the update from reaching its
-/// successor.
-fn is_ahead_of_stalled_update(core: &Cluster, order: &TaskOrder) -> bool {
-    let service = core.intent().rolling().find(|service| service.id == order.service);
-    service.is_some_and(|service| service.revision == order.revision && rollouts::is_stalled(core, service))
 }
 
 /// Returns how many slots may be empty in a paused rollout: those in progress plus those allowed to fail.

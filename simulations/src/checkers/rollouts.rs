@@ -6,15 +6,12 @@ use shoal_cluster::id::RolloutDirection;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::update::{UpdateConfig, UpdateOrder};
 use shoal_cluster::plan::rollout::{self, Goal, Progress};
-use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
 use super::assertions::Assertion;
 use super::exceptions::Exception;
 use crate::containers::{Container, Phase};
 use crate::node::Node;
-use crate::released::EARLY_FORMAT_MAX;
-use crate::workload;
 use crate::world::World;
 
 /// The percentage of a duration that must have passed in true time. The nodes' clocks run up to 2 % fast.
@@ -52,7 +49,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         .filter(has_slots)
         .filter(may_start)
         .filter(|it| !Exception::RolloutsNoManager.when(lacks_only_a_manager(world, core, it)));
-    match rolling.find(|service| !waits_for_room(world, core, service) && !is_stalled(core, service)) {
+    match rolling.find(|service| !waits_for_room(world, core, service)) {
         Some(service) => {
             Err(format!("the rollout of {} has not finished: {}", service.spec.name, state(core, service)))
         }
@@ -63,31 +60,6 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
 /// Returns `true` if the reports decide a rollout, but no manager is up to write the verdict.
 fn lacks_only_a_manager(world: &World, core: &Cluster, service: &Service) -> bool {
     !has_manager(world, core) && rollout::ruling(service, core.intent().verdict(service), core.state()).is_some()
-}
-
-/// Returns `true` if any node of a service [`waits_for_upgrade`].
-pub(super) fn is_stalled(core: &Cluster, service: &Service) -> bool {
-    core.plan()
-        .assignments
-        .slots(&service.id)
-        .any(|(_, node)| Exception::RolloutsRelease.when(waits_for_upgrade(core, service, &node)))
-}
-
-/// Returns `true` if a node runs a release with a known bug that keeps it from updating its slots of a service.
-pub(super) fn waits_for_upgrade(core: &Cluster, service: &Service, node: &NodeId) -> bool {
-    let format = core.membership().members().get(node).map_or(FORMAT, |member| member.meta.wire_version);
-    let goal = Goal::of(service, core.intent().verdict(service));
-
-    // The early releases miss that an earlier slot's task has failed before it ran.
-    let Some(direction) = goal.direction() else {
-        return format <= EARLY_FORMAT_MAX && workload::is_flawed(core, goal.target.task);
-    };
-
-    // The first release also counts the failures of slots that have moved since.
-    format == 1
-        && core.reports().failures(&service.id, direction).any(|(reporter, failures)| {
-            failures.slots.iter().any(|slot| core.plan().assignments.get(&(service.id, *slot)) != Some(reporter))
-        })
 }
 
 /// Describes the progress of a rollout, for an error message.
@@ -114,16 +86,15 @@ fn abbreviate<T: std::fmt::Debug>(all: impl IntoIterator<Item = T>) -> String {
     format!("{shown:?} and {} more", all.count())
 }
 
-/// Returns `true` if a slot of the service may be waiting for room that a task of an unassigned slot occupies. The
-/// current core stops such a task if it is an outdated task of the same service. A released core may not.
+/// Returns `true` if a slot of the service may be waiting for room that a task of an unassigned slot occupies. A node
+/// stops such a task if it is an outdated task of the same service.
 fn waits_for_room(world: &World, core: &Cluster, service: &Service) -> bool {
     let assignments = &core.plan().assignments;
     let nodes: BTreeSet<NodeId> = assignments.slots(&service.id).map(|(_, node)| node).collect();
     let target = Goal::of(service, core.intent().verdict(service)).target.revision;
 
     let crowded = |node: &&Node| {
-        let makes_way =
-            |order: &TaskOrder| node.core().is_some() && order.service == service.id && order.revision != target;
+        let makes_way = |order: &TaskOrder| order.service == service.id && order.revision != target;
         let unassigned = |order: &TaskOrder| assignments.get(&(order.service, order.slot)).is_none();
         node.containers.running().any(|order| unassigned(order) && !makes_way(order))
     };

@@ -3,7 +3,6 @@
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::{Reserved, Service};
 use shoal_cluster::plan::placement::Assignments;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskId};
 
 use super::assertions::Assertion;
@@ -53,7 +52,7 @@ pub(super) fn held(machine: &Node, core: &Cluster, service: &Service, task: &Tas
     let wanted = service.spec.reserved;
     let meta = core.membership().members().get(&machine.id).map(|member| &member.meta);
     let fits = meta.is_none_or(|has| wanted.nano_cpus <= has.nano_cpus && wanted.memory_bytes <= has.memory_bytes);
-    if fits || core.intent().rules() < Rules::V16 {
+    if fits {
         return wanted;
     }
     machine.containers.find(task).map_or(wanted, |container| container.reserved)
@@ -67,7 +66,7 @@ pub(super) fn is_full(
     tasks: impl Iterator<Item = (TaskId, ServiceId, u32)>,
 ) -> bool {
     let mut needed = Vec::new();
-    let mut is_limited = core.intent().rules() < Rules::V16;
+    let mut is_limited = false;
     for (task, id, slot) in tasks.filter(|(_, id, slot)| assignments.get(&(*id, *slot)).is_none()) {
         if let Some(service) = core.intent().service(&id).filter(|service| service.spec.has_slot(slot)) {
             is_limited |= service.spec.placement.replicas_per_node_max > 0;

@@ -2,7 +2,6 @@
 
 use shoal_cluster::intent::model::service::RestartCondition;
 use shoal_cluster::plan::placement::{Amounts, Binding, NodeInput, ServiceInput};
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{Cluster, ServiceId};
 
 use super::assertions::Assertion;
@@ -16,9 +15,7 @@ type Slot = (ServiceId, u32);
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     let Some((_, core)) = world.up().next() else { return Err("no node is up".to_owned()) };
     let inputs = core.plan().inputs();
-    if Exception::OldFormat.when(core.intent().rules() < Rules::V15)
-        || inputs.services.iter().any(|job| Exception::StrandedIdleRoom.when(holds_idle_room(core, job)))
-    {
+    if inputs.services.iter().any(|job| Exception::StrandedIdleRoom.when(holds_idle_room(core, job))) {
         return Ok(());
     }
 

@@ -12,7 +12,6 @@ use shoal_cluster::intent::model::object::Encrypted;
 use shoal_cluster::intent::trust::role_log::Signatory;
 use shoal_cluster::plan::forecast::{Change, Forecast};
 use shoal_cluster::plan::placement::{Assignments, Inputs};
-use shoal_cluster::rules::Rules;
 use shoal_cluster::signer::{AuthorProof, HashSigner};
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
@@ -28,9 +27,6 @@ const NODES_MAX: usize = 30;
 /// Checks the first live node. Another checker verifies that all nodes agree.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     let Some((_, core)) = world.up().next() else { return Ok(()) };
-    if Exception::OldFormat.when(core.intent().rules() < Rules::V5) {
-        return Ok(());
-    }
 
     for member in core.membership().insiders() {
         let index = world.nodes.iter().position(|machine| machine.id == member.id);

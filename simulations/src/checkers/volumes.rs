@@ -15,7 +15,7 @@ use shoal_cluster::intent::model::service::{Mode, PlacementSpec, Reserved, Servi
 use shoal_cluster::{Cluster, NodeId, TaskOrder};
 
 use super::assertions::Assertion;
-use super::exceptions::{self, Exception};
+use super::exceptions;
 use super::{replicas, watch};
 use crate::node::Node;
 use crate::world::World;
@@ -56,9 +56,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         for order in node.containers.running().filter(|order| !is_global(core, order)) {
             Assertion::VolumesHeld.reach_if(order.spec.container.volumes().next().is_some());
             let away = order.spec.container.volumes().find(|name| volumes.get(*name) != Some(&node.id));
-            // A released core neither stops an outdated task that has lost its volume, nor claims the volume again.
-            let is_kept = || Exception::VolumesRelease.when(node.core().is_none() && is_outdated(core, order));
-            if let Some(name) = away.filter(|_| !is_kept() && !replicas::may_stay_behind(core, node.id, order)) {
+            if let Some(name) = away.filter(|_| !replicas::may_stay_behind(core, node.id, order)) {
                 let slot = order.slot;
                 let service = &order.service_name;
                 let holder = volumes.get(name);
@@ -155,11 +153,6 @@ fn home(core: &Cluster, service: &Service) -> Option<NodeId> {
     let mut own = (1..=spec.replicas).flat_map(|slot| own_volumes(&spec.task, slot));
     let holds_all = holders.all(|holder| holder == Some(at)) && own.all(|name| holder(&name).is_none_or(|of| of == at));
     (is_plain(&spec) && accepts_tasks(core, &at) && holds_all).then_some(at)
-}
-
-fn is_outdated(core: &Cluster, order: &TaskOrder) -> bool {
-    let service = core.intent().service(&order.service);
-    service.is_some_and(|service| core.intent().effective(service).0 != order.revision)
 }
 
 pub(super) fn is_global(core: &Cluster, order: &TaskOrder) -> bool {

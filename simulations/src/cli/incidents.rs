@@ -6,7 +6,6 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 use shoal_simulations::incidents::{self, Findings};
-use shoal_simulations::options::Release;
 
 #[derive(clap::Args)]
 pub(crate) struct IncidentArgs {
@@ -16,24 +15,16 @@ pub(crate) struct IncidentArgs {
     /// Number of seeds
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..))]
     seeds: u16,
-    /// Run this release on all nodes instead of the current core
+    /// Run the previous release on all nodes instead of the current core
     #[arg(long)]
-    release: Option<Release>,
+    previous: bool,
     /// Only replace a machine this many times, and measure what each removed node leaves behind
-    #[arg(long, value_name = "COUNT", conflicts_with = "release", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "COUNT", conflicts_with = "previous", value_parser = clap::value_parser!(u16).range(1..))]
     replacements: Option<u16>,
 }
 
 pub(crate) fn incidents(args: &IncidentArgs) -> anyhow::Result<ExitCode> {
-    if let Some(release) = args.release {
-        ensure!(release.format() >= Release::Format15.format(), "incidents need format 15 or later");
-        ensure!(
-            release.is_built(),
-            "--release {} needs a build with `--features {}`",
-            release.name(),
-            release.feature()
-        );
-    }
+    ensure!(!args.previous || cfg!(feature = "previous"), "--previous needs a build with `--features previous`");
     if let Some(count) = args.replacements {
         println!("each of {count} removed nodes has left {} bytes", incidents::removals::measure(count.into())?);
         return Ok(ExitCode::SUCCESS);
@@ -42,7 +33,7 @@ pub(crate) fn incidents(args: &IncidentArgs) -> anyhow::Result<ExitCode> {
     let seeds: Vec<u64> = (args.first..=u64::MAX).take(args.seeds.into()).collect();
 
     let mut code = ExitCode::SUCCESS;
-    for Findings { incident, harms } in incidents::run(&seeds, args.release) {
+    for Findings { incident, harms } in incidents::run(&seeds, args.previous) {
         println!("{:>4} of {} seeds failed: {incident}", harms.len(), seeds.len());
         if let Some((seed, harm)) = harms.first() {
             println!("     seed {seed}: {harm}");

@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Instant;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use shoal_cluster::mutation::{self, Mutation};
 use shoal_simulations::incidents;
-use shoal_simulations::options::{Options, Release};
+use shoal_simulations::options::Options;
 use shoal_simulations::report::Report;
 use shoal_simulations::script::Script;
 use shoal_simulations::sequences::{Failure, Pattern, Rule, Search};
 use shoal_simulations::workers;
 
-use super::selection::{Cores, Skipped};
+use super::check_runnable;
 use super::sequences::{KNOWN_FAILURES, read_known, short_searches};
 
 /// The mutations that the explorer must catch, each with the rule that must notice it.
@@ -56,28 +56,6 @@ pub(crate) struct MutationArgs {
     /// Try only mutations whose name contains this
     #[arg(long)]
     only: Option<String>,
-    /// Select the mutations by the released core that they need
-    #[arg(long, value_enum, default_value_t)]
-    cores: Cores,
-}
-
-/// Returns the old release without which a mutation has no effect.
-fn needed_release(mutation: Mutation) -> Option<Release> {
-    // The workload uses no feature that the previous release lacks.
-    (mutation == Mutation::FormatIgnored).then_some(Release::Format1)
-}
-
-/// Returns the seeds and the recorded runs that can catch the mutations which need this release.
-fn candidates(args: &MutationArgs, needed: Option<Release>) -> anyhow::Result<Vec<Script>> {
-    let release = needed.unwrap_or_else(Release::previous);
-    let mut scripts = Vec::new();
-    for seed in 1..=args.seeds {
-        scripts.push(Script::drawn(Options { release, ..Options::draw(seed, usize::from(args.nodes)) }));
-    }
-    scripts.extend(Script::folder(&args.recorded)?);
-
-    scripts.retain(|script| script.needed_release().is_none_or(|other| other == release));
-    Ok(scripts)
 }
 
 /// Runs each mutation until it is caught.
@@ -86,8 +64,10 @@ pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
     // A panic in the core also catches a mutation, and needs no backtrace.
     panic::set_hook(Box::new(|_| {}));
 
-    let mut skipped = Skipped::default();
-    let common = skipped.select(candidates(args, None)?, Cores::All);
+    let options = (1..=args.seeds).map(|seed| Options::draw(seed, usize::from(args.nodes)));
+    let mut scripts: Vec<Script> = options.map(Script::drawn).collect();
+    scripts.extend(Script::folder(&args.recorded)?);
+    check_runnable(&scripts)?;
 
     let mut known = read(&args.known);
     let known_failures = read_known(KNOWN_FAILURES.as_ref())?;
@@ -96,11 +76,6 @@ pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
     for &mutation in Mutation::OF_CHECKERS.iter().chain(Mutation::OF_SEQUENCES).chain(Mutation::OF_INCIDENTS) {
         let name = format!("{mutation:?}");
         if args.only.as_ref().is_some_and(|only| !name.to_lowercase().contains(&only.to_lowercase())) {
-            continue;
-        }
-
-        let needed = needed_release(mutation);
-        if !args.cores.contains(needed) || !skipped.can_run(name.clone(), needed) {
             continue;
         }
         tried += 1;
@@ -117,11 +92,10 @@ pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
             continue;
         }
 
-        let scripts = if needed.is_some() { &candidates(args, needed)? } else { &common };
         // A recorded run can have the same seed as a generated run.
         let mut before = scripts.iter().filter(|script| known.get(&name) == Some(&script.options.seed));
         let again = before.find_map(|script| catch(mutation, std::slice::from_ref(script)));
-        match again.or_else(|| catch(mutation, scripts)) {
+        match again.or_else(|| catch(mutation, &scripts)) {
             Some(report) => {
                 println!("{name:<26} caught by seed {:>3}: {}", report.options.seed, report.outcome.kind());
                 known.insert(name, report.options.seed);
@@ -133,9 +107,9 @@ pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
         }
     }
 
+    ensure!(tried > 0, "no mutation has such a name; see cluster/src/mutation.rs");
     write(&args.known, &known)?;
     println!("{} of {tried} mutations caught in {:.1} s", tried - missed.len(), began.elapsed().as_secs_f64());
-    skipped.report(tried)?;
     Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 

@@ -9,14 +9,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 #[cfg(feature = "mutations")]
 use shoal_cluster::mutation::Mutation;
-use shoal_simulations::options::{Features, Options, Release};
+use shoal_simulations::options::{Features, Options};
 use shoal_simulations::report::Report;
 use shoal_simulations::script::{NODES_MAX, Script};
 use shoal_simulations::shrink;
 use shoal_simulations::workers;
 
-use super::selection::{Cores, Skipped};
-use super::{Outputs, conclude, run_scripts};
+use super::{Outputs, check_runnable, conclude, run_scripts};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ReplayArgs {
@@ -39,9 +38,6 @@ pub(crate) struct ShrinkArgs {
     /// The features with which the seed fails
     #[arg(long, value_enum, default_value = "drawn")]
     features: Features,
-    /// The past release with which the seed fails
-    #[arg(long, value_enum, default_value_t = Release::previous())]
-    release: Release,
     /// Set this if the seed fails with `run --current-only`
     #[arg(long)]
     current_only: bool,
@@ -73,9 +69,6 @@ pub(crate) struct FolderArgs {
     /// The folder that contains the scripts
     #[arg(default_value = "simulations/plans")]
     folder: PathBuf,
-    /// Select the scripts by the released core that they need
-    #[arg(long, value_enum, default_value_t)]
-    cores: Cores,
     #[command(flatten)]
     outputs: Outputs,
 }
@@ -85,9 +78,6 @@ pub(crate) struct RegressionArgs {
     /// The folder that contains seeds.txt (lines of `SEED NODES DESCRIPTION`) and the scripts
     #[arg(default_value = "simulations/regressions")]
     folder: PathBuf,
-    /// Select the scripts by the released core that they need
-    #[arg(long, value_enum, default_value_t)]
-    cores: Cores,
     #[command(flatten)]
     outputs: Outputs,
 }
@@ -95,10 +85,8 @@ pub(crate) struct RegressionArgs {
 /// Runs one script.
 pub(crate) fn replay(args: &ReplayArgs) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
-    let mut skipped = Skipped::default();
-    let scripts = skipped.select(vec![Script::read(&args.file)?], Cores::All);
-    let reports = run_scripts(&scripts);
-    conclude(&reports, &skipped, began, &args.outputs)
+    let reports = run_scripts(&[Script::read(&args.file)?])?;
+    conclude(&reports, began, &args.outputs)
 }
 
 /// Searches for a smaller script that fails in the same way.
@@ -107,15 +95,12 @@ pub(crate) fn shrink(args: &ShrinkArgs) -> anyhow::Result<ExitCode> {
         (Some(path), _) => Script::read(path)?,
         (None, Some(seed)) => {
             let mut options = Options::draw(seed, usize::from(args.nodes)).with_features(args.features);
-            options.release = args.release;
             options.current_only = args.current_only;
             Script::drawn(options)
         }
         (None, None) => bail!("specify a failing script or --seed"),
     };
-    if let Some(missing) = script.needed_release().filter(|release| !release.is_built()) {
-        bail!("{} needs a build with `--features {}`", script.name(), missing.feature());
-    }
+    check_runnable(std::slice::from_ref(&script))?;
 
     let Some(shrunk) = shrink::shrink(&script, Duration::from_secs(args.seconds), |script| args.failure(script)) else {
         println!("this run passes, so there is nothing to shrink");
@@ -145,9 +130,8 @@ pub(crate) fn shrink(args: &ShrinkArgs) -> anyhow::Result<ExitCode> {
 /// Runs the scenarios in a folder and prints the measurements of each.
 pub(crate) fn plans(args: &FolderArgs) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
-    let mut skipped = Skipped::default();
-    let scripts = skipped.select(Script::folder(&args.folder)?, args.cores);
-    let reports = run_scripts(&scripts);
+    let scripts = Script::folder(&args.folder)?;
+    let reports = run_scripts(&scripts)?;
 
     println!();
     for (script, report) in scripts.iter().zip(&reports) {
@@ -173,7 +157,7 @@ pub(crate) fn plans(args: &FolderArgs) -> anyhow::Result<ExitCode> {
         }
     }
 
-    conclude(&reports, &skipped, began, &args.outputs)
+    conclude(&reports, began, &args.outputs)
 }
 
 /// Runs every seed and script that has found a bug in the past.
@@ -194,8 +178,6 @@ pub(crate) fn regressions(args: &RegressionArgs) -> anyhow::Result<ExitCode> {
     }
     scripts.extend(Script::folder(&args.folder)?);
 
-    let mut skipped = Skipped::default();
-    let scripts = skipped.select(scripts, args.cores);
-    let reports = run_scripts(&scripts);
-    conclude(&reports, &skipped, began, &args.outputs)
+    let reports = run_scripts(&scripts)?;
+    conclude(&reports, began, &args.outputs)
 }

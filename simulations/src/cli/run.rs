@@ -6,12 +6,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use shoal_simulations::options::{Fault, Features, Options, Release, Sabotage};
+use shoal_simulations::options::{Fault, Features, Options, Sabotage};
 use shoal_simulations::report::Report;
 use shoal_simulations::script::Script;
 use shoal_simulations::workers;
 
-use super::selection::{Cores, Skipped};
 use super::{NOT_DETERMINISTIC, Outputs, conclude, run_scripts};
 
 #[derive(Debug, clap::Args)]
@@ -37,13 +36,7 @@ pub(crate) struct RunArgs {
     /// Disable these faults
     #[arg(long, value_enum, value_delimiter = ',')]
     without: Vec<Fault>,
-    /// The past release that some nodes run under the mixed-versions fault
-    #[arg(long, value_enum, default_value_t = Release::previous())]
-    release: Release,
-    /// Select the seeds by the released core that they need
-    #[arg(long, value_enum, default_value_t)]
-    cores: Cores,
-    /// Run the current core on all nodes, so that no seed needs a released core
+    /// Run the current core on all nodes, so that no seed needs a build with `--features previous`
     #[arg(long)]
     current_only: bool,
     /// Which of shares, schedules, slot volumes and outages the runs have
@@ -77,14 +70,13 @@ fn fault_or_none(text: &str) -> Result<Option<Fault>, String> {
 
 pub(crate) fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
-    let mut skipped = Skipped::default();
-    let scripts = skipped.select(scripts(args)?, args.cores);
+    let scripts = scripts(args)?;
     if let (Some(path), Some(script)) = (&args.record, scripts.first()) {
         script.write(path)?;
     }
 
-    let reports = run_scripts(&scripts);
-    let code = conclude(&reports, &skipped, began, &args.outputs)?;
+    let reports = run_scripts(&scripts)?;
+    let code = conclude(&reports, began, &args.outputs)?;
 
     let twice: Vec<usize> = match (args.seed, args.twice_every) {
         (Some(_), _) => (0..scripts.len()).collect(),
@@ -114,7 +106,6 @@ fn scripts(args: &RunArgs) -> anyhow::Result<Vec<Script>> {
                 options.faults = faults.iter().copied().flatten().collect();
             }
             options.faults.retain(|fault| !args.without.contains(fault));
-            options.release = args.release;
             options.current_only |= args.current_only;
             options = options.with_features(args.features);
             options.shares |= args.shares;
@@ -176,7 +167,7 @@ mod tests {
             "run --seeds 2 --nodes 4 --faults loss,crash".to_owned(),
             "run --seed 9 --nodes 4 --faults none --sabotage keep-tasks".to_owned(),
             "run --seeds 3 --nodes 5 --without jump,loss,crash".to_owned(),
-            "run --seeds 2 --nodes 4 --shares --release 4bc2934".to_owned(),
+            "run --seeds 2 --nodes 4 --shares --current-only".to_owned(),
             "run --plan plans/clock-jump.toml".to_owned(),
         ] {
             for script in read(&format!("shoal-simulations {line}")) {

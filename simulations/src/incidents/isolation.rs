@@ -165,16 +165,16 @@ mod tests {
 
     #[test]
     fn writer_stops_although_a_peer_was_heard_for_a_moment() {
-        isolated_writer(&mut Site::new(24, None).unwrap()).unwrap();
+        isolated_writer(&mut Site::new(24, false).unwrap()).unwrap();
     }
 
     #[test]
     fn writer_does_not_start_because_a_peer_was_heard_for_a_moment() {
-        isolated_writer(&mut Site::new(459, None).unwrap()).unwrap();
+        isolated_writer(&mut Site::new(459, false).unwrap()).unwrap();
     }
 
     #[test]
     fn returning_manager_does_not_start_the_job_of_the_other_side() {
-        isolated_manager(&mut Site::new(178, None).unwrap()).unwrap();
+        isolated_manager(&mut Site::new(178, false).unwrap()).unwrap();
     }
 }

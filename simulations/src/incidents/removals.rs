@@ -35,7 +35,7 @@ pub(super) fn replacements(site: &mut Site) -> Result<(), Harm> {
 
 /// Replaces a machine this many times. Every tenth new node is a manager. Returns the bytes that each has left.
 pub fn measure(count: usize) -> Result<usize, Harm> {
-    replace(&mut Site::new(0, None)?, count, 10)
+    replace(&mut Site::new(0, false)?, count, 10)
 }
 
 fn replace(site: &mut Site, count: usize, managers_of: usize) -> Result<usize, Harm> {

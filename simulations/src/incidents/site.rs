@@ -8,7 +8,7 @@ use shoal_cluster::seed::Stream;
 use shoal_cluster::{Command, CommandError, Receipt};
 
 use super::model::{Harm, Model};
-use crate::options::{Fault, Options, Release};
+use crate::options::{Fault, Options};
 use crate::world::World;
 
 /// How often the model looks at the containers, in microseconds.
@@ -34,11 +34,10 @@ pub(super) struct Defect {
 
 impl Site {
     /// Creates a cluster of three to five managers.
-    pub(super) fn new(seed: u64, release: Option<Release>) -> Result<Self, Harm> {
+    pub(super) fn new(seed: u64, is_released: bool) -> Result<Self, Harm> {
         let nodes = 3 + seed as usize % 3;
         let options = Options {
-            faults: release.map(|_| Fault::MixedVersions).into_iter().collect(),
-            release: release.unwrap_or_default(),
+            faults: is_released.then_some(Fault::MixedVersions).into_iter().collect(),
             released: nodes,
             workers: 0,
             same_blocks: false,

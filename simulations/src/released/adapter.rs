@@ -1,10 +1,6 @@
-//! Adapts a released core to the input and output types of the current core.
+//! Adapts the previous release's core to the input and output types of the current core.
 //!
-//! The releases have nearly the same interface but distinct types, so the adapter cannot be generic. This file is
-//! compiled once for each core instead. Paths under `old` use that release's names, and `static_if!` selects the code
-//! for that release.
-//!
-//! Messages and records are plain bytes for all cores. Specs and task orders are converted through JSON, which is also
+//! Messages and records are plain bytes for both cores. Specs and task orders are converted through JSON, which is also
 //! how a real node stores task orders with its containers. Each core can therefore have fields that the other lacks.
 
 use std::collections::BTreeMap;
@@ -13,19 +9,20 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use shoal_cluster::intent::model::object::DataKind;
 use shoal_cluster::membership::member::{NodeMeta, Role};
+use shoal_cluster::wire::extension::FORMAT_OLDEST;
 use shoal_cluster::{
     Action, Command, CommandError, Config, Event, Input, Instant, NewObject, NodeId, Now, ObjectId, Receipt,
-    RestoreError, ServiceId, TaskCommand, TaskEvent, TaskId,
+    RestoreError, ServiceId, TaskCommand, TaskEvent, TaskId, TrustCommand,
 };
+use shoal_previous as old;
 
-use super::old;
-use crate::released::Released;
+use super::Released;
 
-const FORMAT: u16 = old::plan::VERSION;
+const _: () = assert!(old::plan::VERSION == FORMAT_OLDEST, "FORMAT_OLDEST is the format of the previous release");
 
-pub(in crate::released) fn restore(
+/// Restores the core from a node's records, whichever core wrote them.
+pub(crate) fn restore(
     id: NodeId,
     config: &Config,
     seed: [u8; 32],
@@ -34,25 +31,18 @@ pub(in crate::released) fn restore(
 ) -> Result<Box<dyn Released>, RestoreError> {
     let contacts = config.contacts.iter().map(|(id, address)| (node(*id), *address)).collect();
     let signer = match config.meta.role {
-        Role::Manager => {
-            static_if!(if FORMAT >= 5 { old::signer::HashSigner::Manager } else { old::notary::Hashes::Manager })
-        }
-        Role::Worker => static_if!(if FORMAT >= 5 {
-            old::signer::HashSigner::Worker(node(id))
-        } else {
-            old::notary::Hashes::Worker(node(id))
-        }),
+        Role::Manager => old::signer::HashSigner::Manager,
+        Role::Worker => old::signer::HashSigner::Worker(node(id)),
     };
     let mut old_config =
         old::Config::new(config.shoal, config.epoch, meta_to(&config.meta), contacts, Arc::new(signer));
     old_config.tombstone_horizon = config.tombstone_horizon;
-    static_if!(if FORMAT >= 15 {
-        old_config.rebalance_delay = config.rebalance_delay;
-    });
+    old_config.rebalance_delay = config.rebalance_delay;
 
     match old::Cluster::restore(node(id), old_config, seed, now(at), records.iter().cloned()) {
         Ok(core) => Ok(Box::new(Core(core))),
-        Err(error) => Err(restore_error_from(error)),
+        Err(old::RestoreError::Record { index, reason }) => Err(RestoreError::Record { index, reason }),
+        Err(old::RestoreError::Format { needs }) => Err(RestoreError::Format { needs }),
     }
 }
 
@@ -84,17 +74,12 @@ impl Released for Core {
         self.0.snapshot()
     }
 
-    fn format(&self) -> u16 {
-        FORMAT
-    }
-
     fn incarnation(&self) -> u64 {
         self.0.membership().own().incarnation
     }
 
     fn epoch(&self) -> u64 {
-        let meta = &self.0.membership().own().meta;
-        static_if!(if FORMAT >= 5 { meta.epoch } else { meta.run })
+        self.0.membership().own().meta.epoch
     }
 
     fn is_leaving(&self) -> bool {
@@ -115,13 +100,11 @@ impl Released for Core {
     }
 
     fn has_bytes(&self, object: &ObjectId) -> bool {
-        let intent = self.0.intent();
-        let contents = static_if!(if FORMAT >= 5 { intent.encrypted() } else { intent.sealed() });
-        contents.has(&old::ObjectId(object.0))
+        self.0.intent().encrypted().has(&old::ObjectId(object.0))
     }
 }
 
-/// Converts a value to the corresponding type of another core.
+/// Converts a value to the corresponding type of the other core.
 fn convert<From: Serialize, To: DeserializeOwned>(value: &From) -> To {
     let value = serde_json::to_value(value).expect("the value can be represented as JSON");
     serde_json::from_value(value).unwrap_or_else(|error| panic!("one release cannot read another's value: {error}"))
@@ -136,168 +119,100 @@ fn node(id: NodeId) -> old::NodeId {
 }
 
 fn meta_to(meta: &NodeMeta) -> old::membership::member::NodeMeta {
-    let meta = NodeMeta {
-        wire_version: FORMAT,
-        plan_version: meta.plan_version.min(FORMAT),
+    convert(&NodeMeta {
+        wire_version: FORMAT_OLDEST,
+        plan_version: meta.plan_version.min(FORMAT_OLDEST),
         software: "released".into(),
         ..meta.clone()
-    };
-
-    // The first release calls the epoch `run`. The other releases ignore that field.
-    let mut fields: serde_json::Value = convert(&meta);
-    fields["run"] = meta.epoch.into();
-    convert(&fields)
+    })
 }
 
 fn input_to(input: Input) -> old::Input {
-    static_if!(if FORMAT >= 16 {
-        if let Input::LinkDown(is_down) = input {
-            return old::Input::LinkDown(is_down);
-        }
-    });
-
     match input {
         Input::Received { from, message } => old::Input::Received { from: node(from), message },
         Input::PeerConnected(peer) => old::Input::PeerConnected(node(peer)),
         Input::PeerLost(peer) => old::Input::PeerLost(node(peer)),
+        Input::LinkDown(is_down) => old::Input::LinkDown(is_down),
         Input::Task(event) => old::Input::Task(task_event_to(event)),
         Input::Timeout => old::Input::Timeout,
-        other => panic!("the adapter for format {FORMAT} does not support the input {other:?}"),
+        other => panic!("the adapter does not support the input {other:?}"),
     }
 }
 
 fn task_event_to(event: TaskEvent) -> old::TaskEvent {
-    static_if!(if FORMAT >= 16 {
-        if let TaskEvent::Prepared(id) = &event {
-            return old::TaskEvent::Prepared(convert(id));
-        }
-    });
-    static_if!(if FORMAT >= 15 {
-        if let TaskEvent::AlreadyExited(ids) = &event {
-            return old::TaskEvent::AlreadyExited(convert(ids));
-        }
-    });
-
     let task = |id: TaskId| old::TaskId(id.0);
     match event {
+        TaskEvent::AlreadyExited(ids) => old::TaskEvent::AlreadyExited(convert(&ids)),
         TaskEvent::Recovered(found) => old::TaskEvent::Recovered(convert(&found)),
+        TaskEvent::Prepared(id) => old::TaskEvent::Prepared(task(id)),
         TaskEvent::Starting(id) => old::TaskEvent::Starting(task(id)),
         TaskEvent::Running(id) => old::TaskEvent::Running(task(id)),
         TaskEvent::Unhealthy(id) => old::TaskEvent::Unhealthy(task(id)),
-        TaskEvent::StartFailed { id, exit_code, error } => static_if!(if FORMAT >= 15 {
+        TaskEvent::StartFailed { id, exit_code, error } => {
             old::TaskEvent::StartFailed { id: task(id), exit_code, error }
-        } else {
-            old::TaskEvent::Ended { id: task(id), exit_code, error }
-        }),
+        }
         TaskEvent::Ended { id, exit_code, error } => old::TaskEvent::Ended { id: task(id), exit_code, error },
-        other => panic!("the adapter for format {FORMAT} does not support the event {other:?}"),
+        other => panic!("the adapter does not support the event {other:?}"),
     }
 }
 
-/// Converts the version that a command expects. The first release identifies a version by its write count alone.
-fn version_to(index: u64) -> u64 {
-    static_if!(if FORMAT >= 5 { index } else { shoal_cluster::intent::index::count(index) })
-}
-
 fn command_to(command: Command) -> old::Command {
-    // Only incidents send these commands.
-    static_if!(if FORMAT >= 16 {
-        if command == Command::TakeOver {
-            return old::Command::TakeOver;
-        }
-    });
-    static_if!(if FORMAT >= 15 {
-        use shoal_cluster::TrustCommand::{Demote, Promote};
-        match command {
-            Command::RemoveNode { node: id, force } => return old::Command::RemoveNode { node: node(id), force },
-            Command::Trust(Demote(id)) => return old::Command::Trust(old::TrustCommand::Demote(node(id))),
-            Command::Trust(Promote(id)) => return old::Command::Trust(old::TrustCommand::Promote(node(id))),
-            Command::UpdateSettings { version, verbatim } => return old::Command::UpdateSettings { version, verbatim },
-            _ => {}
-        }
-    });
-
-    let object_to =
-        |new: NewObject| old::NewObject { id: convert(&new.id), name: convert(&new.name), labels: new.labels };
     match command {
         Command::CreateService(spec) => old::Command::CreateService(convert(&spec)),
         Command::UpdateService { id, version, spec } => {
-            old::Command::UpdateService { id: convert(&id), version: version_to(version), spec: convert(&spec) }
+            old::Command::UpdateService { id: convert(&id), version, spec: convert(&spec) }
         }
-        Command::RollbackService { id, version, to } => {
-            old::Command::RollbackService { id: convert(&id), version: version_to(version), to }
-        }
+        Command::RollbackService { id, version, to } => old::Command::RollbackService { id: convert(&id), version, to },
         Command::RemoveService(id) => old::Command::RemoveService(convert(&id)),
         Command::UpdateNode { node: id, version, spec } => {
-            old::Command::UpdateNode { node: node(id), version: version_to(version), spec: convert(&spec) }
+            old::Command::UpdateNode { node: node(id), version, spec: convert(&spec) }
         }
+        Command::RemoveNode { node: id, force } => old::Command::RemoveNode { node: node(id), force },
+        Command::PlaceVolume { name, node: id } => old::Command::PlaceVolume { name: convert(&name), node: node(id) },
         Command::ReleaseVolume(name) => old::Command::ReleaseVolume(convert(&name)),
         Command::CreateNetwork { new, spec } => {
             old::Command::CreateNetwork { new: object_to(new), spec: convert(&spec) }
         }
         Command::RemoveNetwork(id) => old::Command::RemoveNetwork(convert(&id)),
-        Command::CreateData { kind, new, plain, is_template: false } => create_data(kind, object_to(new), plain.0),
+        Command::CreateData { kind, new, plain, is_template } => old::Command::CreateData {
+            kind: convert(&kind),
+            new: object_to(new),
+            plain: old::signer::vault::Plain(plain.0),
+            is_template,
+        },
         Command::RemoveData { kind, id } => old::Command::RemoveData { kind: convert(&kind), id: convert(&id) },
+        Command::Trust(TrustCommand::Demote(id)) => old::Command::Trust(old::TrustCommand::Demote(node(id))),
+        Command::Trust(TrustCommand::Promote(id)) => old::Command::Trust(old::TrustCommand::Promote(node(id))),
+        Command::UpdateSettings { version, verbatim } => old::Command::UpdateSettings { version, verbatim },
+        Command::TakeOver => old::Command::TakeOver,
         Command::HandOver => old::Command::HandOver,
         Command::Leave => old::Command::Leave,
-        other => panic!("the adapter for format {FORMAT} does not support the command {other:?}"),
+        other => panic!("the adapter does not support the command {other:?}"),
     }
 }
 
-fn create_data(kind: DataKind, new: old::NewObject, contents: Vec<u8>) -> old::Command {
-    let kind = convert(&kind);
-    static_if!(if FORMAT >= 5 {
-        let plain = old::signer::vault::Plain(contents);
-        static_if!(if FORMAT >= 15 {
-            old::Command::CreateData { kind, new, plain, is_template: false }
-        } else {
-            old::Command::CreateData { kind, new, plain }
-        })
-    } else {
-        old::Command::CreateData { kind, new, bytes: contents.len() as u32, sealed: contents }
-    })
-}
-
-fn restore_error_from(error: old::RestoreError) -> RestoreError {
-    static_if!(if FORMAT >= 5 {
-        match error {
-            old::RestoreError::Record { index, reason } => RestoreError::Record { index, reason },
-            old::RestoreError::Format { needs } => RestoreError::Format { needs },
-        }
-    } else {
-        let old::RestoreError::Record { index, reason } = error;
-        RestoreError::Record { index, reason }
-    })
+fn object_to(new: NewObject) -> old::NewObject {
+    old::NewObject { id: convert(&new.id), name: convert(&new.name), labels: new.labels }
 }
 
 /// Converts the errors that the workload expects.
 fn error_from(error: old::CommandError) -> CommandError {
-    static_if!(if FORMAT >= 16 {
-        if let old::CommandError::TakesRoom { name, displaced } = error {
-            return CommandError::TakesRoom { name: convert(&name), displaced };
-        }
-    });
-    static_if!(if FORMAT >= 5 {
-        match error {
-            old::CommandError::FormatBehind { needs, in_force, behind } => {
-                return CommandError::FormatBehind { needs, in_force, behind };
-            }
-            old::CommandError::NodeRemoved(id) => return CommandError::NodeRemoved(NodeId(id.0)),
-            old::CommandError::NotManager => return CommandError::NotManager,
-            old::CommandError::Removed => return CommandError::Removed,
-            _ => {}
-        }
-    });
-
     match error {
         old::CommandError::Gone { name, version, missing } => {
             CommandError::Gone { name: convert(&name), version, missing }
         }
         old::CommandError::NameTaken(name) => CommandError::NameTaken(convert(&name)),
+        old::CommandError::NodeRemoved(id) => CommandError::NodeRemoved(NodeId(id.0)),
         old::CommandError::NoSuchNode(id) => CommandError::NoSuchNode(NodeId(id.0)),
         old::CommandError::NoSuchObject { what, name } => CommandError::NoSuchObject { what, name },
+        old::CommandError::NotManager => CommandError::NotManager,
         old::CommandError::ObjectInUse { what, name, services } => {
             CommandError::ObjectInUse { what, name: convert(&name), services }
+        }
+        old::CommandError::Removed => CommandError::Removed,
+        old::CommandError::TakesRoom { name, displaced } => CommandError::TakesRoom { name: convert(&name), displaced },
+        old::CommandError::FormatBehind { needs, in_force, behind } => {
+            CommandError::FormatBehind { needs, in_force, behind }
         }
         old::CommandError::VolumesApart { one, other } => {
             CommandError::VolumesApart { one: convert(&one), other: convert(&other) }
@@ -305,7 +220,7 @@ fn error_from(error: old::CommandError) -> CommandError {
         old::CommandError::VolumeInUse { volume, service } => {
             CommandError::VolumeInUse { volume: convert(&volume), service: convert(&service) }
         }
-        other => panic!("a released core rejected a command based on its own state: {other}"),
+        other => panic!("the released core rejected a command based on its own state: {other}"),
     }
 }
 
@@ -325,15 +240,9 @@ fn action_from(action: old::Action) -> Option<Action> {
 fn task_command_from(command: old::TaskCommand) -> TaskCommand {
     match command {
         old::TaskCommand::Start(order) => TaskCommand::Start(convert(&order)),
+        old::TaskCommand::Prepare(order) => TaskCommand::Prepare(convert(&order)),
         old::TaskCommand::Stop(id) => TaskCommand::Stop(TaskId(id.0)),
         old::TaskCommand::Drain(id) => TaskCommand::Drain(TaskId(id.0)),
         old::TaskCommand::Remove(id) => TaskCommand::Remove(TaskId(id.0)),
-        #[allow(unreachable_patterns, reason = "releases before format 16 have no other command")]
-        other => static_if!(if FORMAT >= 16 {
-            let old::TaskCommand::Prepare(order) = other else { unreachable!("{other:?} is converted above") };
-            TaskCommand::Prepare(convert(&order))
-        } else {
-            unreachable!("{other:?} is converted above")
-        }),
     }
 }

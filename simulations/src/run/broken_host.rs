@@ -3,7 +3,6 @@
 use shoal_cluster::intent::model::service::{ImageRef, Mode, ServiceSpec, TaskSpec};
 use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::name::Name;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, Receipt, ServiceId};
 
 use super::{CHECK_INTERVAL, micros, settle};
@@ -33,9 +32,9 @@ pub(super) fn run(world: &mut World) -> Result<(), Outcome> {
     settle(world).map(drop)
 }
 
-/// Returns an active node, if the cluster has another active node and supports start failures.
+/// Returns an active node, if the cluster has another active node.
 fn choose_host(world: &World) -> Option<usize> {
-    let (_, core) = world.up().next().filter(|(_, core)| core.plan().rules() >= Rules::V15)?;
+    let (_, core) = world.up().next()?;
     let inputs = core.plan().inputs();
     let is_active = |index: &usize| inputs.nodes.iter().any(|node| node.id == world.nodes[*index].id && node.active);
     let active: Vec<usize> = (0..world.nodes.len()).filter(is_active).collect();

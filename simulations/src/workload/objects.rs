@@ -15,7 +15,6 @@ use shoal_cluster::intent::model::service::network::Attachment;
 use shoal_cluster::intent::model::service::{Service, ServiceSpec, TaskSpec};
 use shoal_cluster::io::NewObject;
 use shoal_cluster::name::Name;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::seed::Stream;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::wire::extension;
@@ -56,12 +55,11 @@ pub(crate) fn write(world: &mut World, object: u64, node: usize, roll: u64) {
         None => create(kind, object, write, roll),
     };
 
-    // An object returns if it was removed while another manager started to use it.
-    let may_return = existing.is_some() && world.core(at).is_some_and(|core| core.intent().rules() >= Rules::V17);
     let answer = world.command(at, command);
     let has_copy =
         |core: &Cluster| existing.is_some_and(|id| core.intent().removed_objects().get(&id.to_string()).is_some());
-    if may_return && (answer.is_none() || world.core(at).is_none_or(has_copy)) {
+    // An object returns if it was removed while another manager started to use it.
+    if existing.is_some() && (answer.is_none() || world.core(at).is_none_or(has_copy)) {
         world.ledger.restorable.insert(key.clone());
     }
 

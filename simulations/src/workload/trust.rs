@@ -5,7 +5,6 @@
 use shoal_cluster::crdt::Vector;
 use shoal_cluster::intent::trust::role_log::Signatory;
 use shoal_cluster::membership::member::Role;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Cluster, Command, CommandError, NodeId, Receipt, TrustCommand};
 
@@ -112,7 +111,7 @@ pub(crate) fn rotate(world: &mut World, at: usize, distrust: bool) {
 
 /// Restores every machine's initial role, and repeats removals that were revoked or lost.
 pub(crate) fn restore_roles(world: &mut World) {
-    let Some((at, core)) = world.operator() else { return repeat_old_removals(world) };
+    let Some((at, core)) = world.operator() else { return };
     let wrong = core.membership().insiders().filter_map(|member| {
         let Some(index) = world.nodes.iter().position(|machine| machine.id == member.id) else {
             return Some(Command::RemoveNode { node: member.id, force: true });
@@ -125,23 +124,5 @@ pub(crate) fn restore_roles(world: &mut World) {
     for command in wrong.collect::<Vec<_>>() {
         world.count("roles put right");
         world.command(at, command);
-    }
-}
-
-/// Repeats the removals that were lost or overwritten before the cluster had a role log. A replaced node that is still
-/// listed would keep the cluster on its old format forever.
-fn repeat_old_removals(world: &mut World) {
-    let is_old = |core: &Cluster| core.intent().rules() < Rules::V5;
-    let manager = world.up().find(|(index, core)| *index < world.options.managers() && is_old(core));
-    let Some((at, core)) = manager else { return };
-
-    let is_replaced = |id: &NodeId| world.nodes.iter().all(|machine| machine.id != *id);
-    let is_listed = |id: &NodeId| core.intent().nodes().get(id).is_none_or(|node| !node.removed);
-    let members = core.membership().members().keys().copied();
-    let nodes: Vec<NodeId> = members.filter(|id| is_replaced(id) && is_listed(id)).collect();
-
-    for node in nodes {
-        world.count("removals repeated");
-        world.command(at, Command::RemoveNode { node, force: false });
     }
 }

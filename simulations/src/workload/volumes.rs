@@ -41,7 +41,7 @@ fn mount(spec: &mut ServiceSpec, random: &mut Stream) {
     spec.task.container.mounts = volumes.into_values().map(Mount::volume).collect();
 }
 
-/// Adds an NFS volume to some services. Format 1 does not support such volumes.
+/// Adds an NFS volume to some services.
 ///
 /// Unless `leased` is set, the service accepts two writers and fails over at once.
 pub(super) fn draw_nfs(command: &mut Command, roll: u64, leased: bool) {

@@ -140,9 +140,7 @@ impl World {
         } else {
             self.network.join();
         }
-        if self.knows_isolation(node) {
-            self.input(node, Input::LinkDown(is_down));
-        }
+        self.input(node, Input::LinkDown(is_down));
     }
 
     /// The checkers rely on the disk of the first node.

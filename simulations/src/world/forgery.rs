@@ -8,7 +8,6 @@ use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::{Key, Kind};
 use shoal_cluster::intent::range::Range;
 use shoal_cluster::intent::trust::role_log::{RoleChange, Signatory};
-use shoal_cluster::rules::Rules;
 use shoal_cluster::signer::{AuthorProof, HashSigner};
 use shoal_cluster::wire::extension;
 
@@ -26,7 +25,7 @@ impl World {
         // Managers are allowed to send the last two kinds, so those would not be forgeries.
         let kinds = if self.is_manager(from) { 3 } else { 5 };
         let message = match roll % kinds {
-            _ if (roll >> 32).is_multiple_of(4) && core.intent().rules() >= Rules::V5 => {
+            _ if (roll >> 32).is_multiple_of(4) => {
                 let entries = usurped(entry, self.nodes[from].id, self.ledger.forged.len() as u64 + 1);
                 self.ledger.forged.extend(entries.last().cloned());
                 Message::Push(Push { hops: 3, entries, reports: Vec::new() })

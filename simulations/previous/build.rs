@@ -1,20 +1,22 @@
-//! Extracts the source of a released core from the repository's history.
+//! Extracts the source of the previous release's core from the repository's history.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::{env, fs, io};
 
+const RELEASES: &str = "../../releases.txt";
+
 fn main() -> io::Result<()> {
-    println!("cargo::rerun-if-changed=../build.rs");
+    println!("cargo::rerun-if-changed={RELEASES}");
     if env::var_os("CARGO_FEATURE_SOURCE").is_none() {
         return Ok(());
     }
 
-    let commit = commit_of(env!("CARGO_PKG_NAME").trim_start_matches("shoal-released-"))?;
+    let commit = previous_commit()?;
     let out = env::var_os("OUT_DIR").ok_or(io::ErrorKind::NotFound)?;
     let mut archive = Command::new("git")
         .args(["archive", &commit, "cluster/src"])
-        .current_dir("../../..")
+        .current_dir("../..")
         .stdout(Stdio::piped())
         .spawn()?;
     let stdin = archive.stdout.take().map_or(Stdio::null(), Stdio::from);
@@ -31,14 +33,12 @@ fn main() -> io::Result<()> {
     fs::write(source.join("included.rs"), items.collect::<Vec<_>>().join("\n"))
 }
 
-/// Returns the full commit of a release. It never changes, so a new line in the list does not rebuild the cores.
-fn commit_of(name: &str) -> io::Result<String> {
-    for line in fs::read_to_string("../../../releases.txt")?.lines() {
-        if let [_version, listed, _format, commit] = line.split(' ').collect::<Vec<_>>()[..]
-            && listed == name
-        {
-            return Ok(commit.to_owned());
-        }
+/// Returns the full commit of the last release in the list.
+fn previous_commit() -> io::Result<String> {
+    let releases = fs::read_to_string(RELEASES)?;
+    let last = releases.lines().last().unwrap_or_default();
+    match last.split(' ').collect::<Vec<_>>()[..] {
+        [_version, _name, _format, commit] => Ok(commit.to_owned()),
+        _ => Err(io::Error::other(format!("releases.txt must end with a release, but ends with `{last}`"))),
     }
-    Err(io::Error::other(format!("release {name} is missing from releases.txt")))
 }
