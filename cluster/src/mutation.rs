@@ -137,8 +137,8 @@ mutations! {
         AddressKept,
         /// A message from a newer release is rejected if it has an additional field.
         NewerRefused,
-        /// A node writes a format that members on the previous release cannot read.
-        FormatIgnored,
+        /// The format is raised although some members run the previous release.
+        RaisedTooEarly,
         /// Removed nodes remain members.
         RemovalIgnored,
         /// A client can overwrite a version that it has not read if that version has the same write count.

@@ -26,6 +26,7 @@ pub mod schedule;
 pub mod script;
 pub mod sequences;
 pub mod shrink;
+mod signer;
 mod state_journal;
 pub mod step;
 pub mod steps;

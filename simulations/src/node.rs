@@ -20,6 +20,7 @@ use crate::daemon::Daemon;
 use crate::disk::Disk;
 use crate::options::{Fault, Options};
 use crate::released;
+use crate::signer::NodeSigner;
 
 /// Shorter than the default, so that rebalancing also happens between the faults of a run.
 const REBALANCE_DELAY: Duration = Duration::from_secs(4);
@@ -189,7 +190,7 @@ impl Node {
             Role::Manager => HashSigner::Manager,
             Role::Worker => HashSigner::Worker(self.id),
         };
-        let config = Config::new(SHOAL, epoch, self.meta.clone(), self.contacts.clone(), Arc::new(signer));
+        let config = Config::new(SHOAL, epoch, self.meta.clone(), self.contacts.clone(), Arc::new(NodeSigner(signer)));
         let rebalance_delay = if options.like_daemon { config.rebalance_delay } else { REBALANCE_DELAY };
         let mut config = scale_timers(Config { rebalance_delay, ..config }, options.pace);
         if let Some(horizon_s) = options.horizon_s {

@@ -431,6 +431,7 @@ impl World {
         for (order, exit_code) in unreported {
             self.report_exit(node, order.id, Some(exit_code), "");
         }
+        self.check_new_cluster(node);
     }
 
     fn stop_node(&mut self, node: usize, power: bool) {

@@ -103,7 +103,11 @@ impl FormatController {
 pub(crate) fn status(intent: &Intent, membership: &Membership) -> Upgrade {
     let is_removed =
         |id: &NodeId| intent.out().contains_key(id) || intent.nodes().get(id).is_some_and(|node| node.removed);
-    let members = membership.members().values().filter(|member| member.state.is_up() || !is_removed(&member.id));
+    let members = membership
+        .members()
+        .values()
+        .filter(|member| member.state.is_up() || !is_removed(&member.id))
+        .filter(|member| member.id == membership.own().id || !mutation::on(Mutation::RaisedTooEarly));
 
     intent.upgrade(members.map(|member| (member.id, member.meta.wire_version)).collect())
 }
@@ -117,7 +121,7 @@ pub(super) fn hold_format(ctx: &mut Context, hold: bool) {
 
 /// Returns an error if a value needs a format that is not active yet.
 pub(super) fn check_format(ctx: &Context, needs: u16) -> Result<(), CommandError> {
-    if ctx.intent.format() >= needs || mutation::on(Mutation::FormatIgnored) {
+    if ctx.intent.format() >= needs {
         return Ok(());
     }
 

@@ -35,6 +35,16 @@ impl World {
         (0..self.nodes.len()).filter(|node| self.nodes[*node].is_released).collect()
     }
 
+    /// Checks that the previous release has activated its format in the turn in which it has created the cluster.
+    ///
+    /// The real transport keeps the two releases apart below that format, and the simulator does not model this.
+    pub(super) fn check_new_cluster(&mut self, node: usize) {
+        if self.at_us == 0 && self.nodes[node].is_released && !self.options.current_only {
+            let format = self.core(node).map(|core| core.intent().stored_format());
+            assert_eq!(format, Some(FORMAT_OLDEST), "a mixed cluster uses the format of the previous release");
+        }
+    }
+
     /// Upgrades enough nodes for the checkers to read the cluster's state.
     pub(super) fn upgrade_readers(&mut self) {
         let released = self.released();

@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use shoal_cluster::bytes::Slice;
 use shoal_cluster::intent::key::Kind;
 use shoal_cluster::limits::MESSAGE_BYTES_MAX;
 use shoal_cluster::record::Record;
@@ -276,5 +275,5 @@ fn carries_deltas(bytes: &[u8]) -> bool {
 /// Rewrites a message as a future release would send it, with the next wire version and an extra trailing field.
 fn newer(message: &[u8]) -> Vec<u8> {
     let envelope = wire::open_envelope(message, MESSAGE_BYTES_MAX).expect("the core sends envelopes");
-    wire::encode(&(envelope.version + 1, envelope.kind, Slice(&[envelope.body, &[7]].concat())))
+    wire::encode(&(envelope.version + 1, envelope.kind, [envelope.body, &[7]].concat()))
 }
