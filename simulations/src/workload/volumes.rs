@@ -53,10 +53,12 @@ pub(super) fn draw_nfs(command: &mut Command, roll: u64, leased: bool) {
     };
 
     let container = &mut spec.task.container;
-    let volume = Mount::volume(name(VOLUMES));
+    // A slot can have a local volume with any of the ordinary names.
+    let share = VolumeName::new("nfs").expect("the name is valid");
+    let volume = Mount::volume(share.clone());
     if draws && random.below(USERS_OF) == 0 {
         let options = VolumeOptions { kind: "nfs".to_owned(), device: ":/data".to_owned(), options: String::new() };
-        container.volume_options.insert(name(VOLUMES), options);
+        container.volume_options.insert(share, options);
         if !leased {
             spec.labels.entry(PARTITION_LABEL.to_owned()).or_insert_with(|| "available".to_owned());
         }
