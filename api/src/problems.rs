@@ -93,6 +93,8 @@ pub enum ProblemKind {
     NodeDuplicate,
     NodeThrottled,
     NodeOutdated,
+    /// All nodes support a newer format, but an operator has held it back for a week.
+    FormatHeld,
     AddressPoolFull,
     /// A node has more image names than it can report to the other nodes.
     ImageListFull,
@@ -137,7 +139,7 @@ impl Problem {
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 49] = [
+    pub const ALL: [Self; 50] = [
         Self::NodeRemoved,
         Self::StateDamaged,
         Self::NoManager,
@@ -179,6 +181,7 @@ impl ProblemKind {
         Self::NodeDuplicate,
         Self::NodeThrottled,
         Self::NodeOutdated,
+        Self::FormatHeld,
         Self::AddressPoolFull,
         Self::ImageListFull,
         Self::LabelInactive,
@@ -233,6 +236,7 @@ impl ProblemKind {
             Self::NodeDuplicate => "node-duplicate",
             Self::NodeThrottled => "node-throttled",
             Self::NodeOutdated => "node-outdated",
+            Self::FormatHeld => "format-held",
             Self::AddressPoolFull => "address-pool-full",
             Self::ImageListFull => "image-list-full",
             Self::LabelInactive => "label-inactive",
@@ -288,6 +292,7 @@ impl ProblemKind {
             | Self::BackupOverdue
             | Self::BackupDamaged
             | Self::BackupDiverged
+            | Self::FormatHeld
             | Self::CertificateExpiring
             | Self::AlertsFailing
             | Self::Warning => SubjectKind::Cluster,

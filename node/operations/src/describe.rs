@@ -19,5 +19,6 @@ pub mod receivers;
 pub mod rollouts;
 pub mod schedules;
 pub mod tasks;
+pub mod upgrade;
 pub mod waits;
 pub mod workers;

@@ -22,6 +22,7 @@ mod standing;
 mod struggling;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 use shoal_api::escape;
 use shoal_api::problems::{Problem, ProblemKind, SubjectKind};
@@ -91,6 +92,7 @@ fn of_cluster(views: &Views, now_ms: u64) -> Vec<Problem> {
     let mut problems = nodes::all(views);
     problems.extend(standing::failover_waiting(views));
     problems.extend(managers::none_left(views));
+    problems.extend(upgrade::held_format(views, now_ms));
     problems.extend(certificates::all(views, now_ms));
     problems.extend(conflicts::all(views));
     problems.extend(backups::all(views, now_ms));

@@ -9,8 +9,9 @@ use shoal_cluster::reports::symptoms::Symptom;
 use shoal_engine::diagnostics::conditions::kind::{Condition, ConditionKind};
 use shoal_mesh::transport::duplicates::DUPLICATE_ADVICE;
 
-use super::{Fix, problem, quoted};
+use super::{Fix, problem, quoted, upgrade};
 use crate::describe::conditions;
+use crate::describe::upgrade::is_rejected;
 
 pub(super) fn all(views: &Views) -> Vec<Problem> {
     let mut problems = Vec::new();
@@ -21,7 +22,7 @@ pub(super) fn all(views: &Views) -> Vec<Problem> {
         }
 
         problems.extend(of_host(views, member));
-        problems.extend(outdated(views, member));
+        problems.extend(upgrade::outdated(views, member));
         problems.extend(without_block(views, member));
         problems.extend(too_many_images(views, member));
         for (symptom, text) in views.symptoms.get(&member.id).into_iter().flatten() {
@@ -39,7 +40,7 @@ fn down(views: &Views, member: &Member) -> Problem {
     let name = member.meta.name.as_str();
     let is_confirmed = views.failovers.values().any(|it| it.standing == Standing::TakenOver);
     let may_be_disconnected = !views.majority && !is_confirmed;
-    let cause = if member.state == MemberState::Left {
+    let mut cause = if member.state == MemberState::Left {
         "Its daemon was stopped.".to_owned()
     } else if is_confirmed {
         format!("It does not respond at {}, and `shoal failover now` is in force.", member.meta.gossip)
@@ -53,14 +54,23 @@ fn down(views: &Views, member: &Member) -> Problem {
         )
     };
 
+    // Until this node has settled, the record may be from before an upgrade of all nodes.
+    let needs_upgrade = views.settled && is_rejected(&views.upgrade, member);
+    if needs_upgrade {
+        let software = &member.meta.software;
+        cause = format!("{cause} It last ran {software}, and cannot connect until shoal is upgraded on it.");
+    }
+
+    let start = if needs_upgrade { "Upgrade and start shoal" } else { "Start shoal" };
     let fix = if may_be_disconnected || views.standing.is_isolated() {
         Fix::new("Check the network of the reporting node, and list the nodes that it can reach:", "shoal node ls")
     } else if views.volumes.values().any(|holder| *holder == member.id) {
-        let advice = "Start shoal on that machine, or restore its backup. Do not remove the node while you need its \
-                      volumes:";
+        let advice = format!(
+            "{start} on that machine, or restore its backup. Do not remove the node while you need its volumes:"
+        );
         Fix::new(advice, format!("shoal volume ls | grep -w {name}"))
     } else {
-        let advice = "Start shoal on that machine. If the machine will not return, remove it:";
+        let advice = format!("{start} on that machine. If the machine will not return, remove it:");
         Fix::new(advice, format!("shoal node rm {name}"))
     };
     problem(ProblemKind::NodeDown, name, &format!("Node {name} is down"), &cause, fix)
@@ -91,22 +101,6 @@ fn of_host(views: &Views, member: &Member) -> Vec<Problem> {
         problems.push(problem(ProblemKind::NodeCondition, name, &summary, &cause, fix));
     }
     problems
-}
-
-fn outdated(views: &Views, member: &Member) -> Option<Problem> {
-    let in_force = views.upgrade.in_force;
-    if member.meta.wire_version >= in_force {
-        return None;
-    }
-
-    let name = member.meta.name.as_str();
-    let cause = format!(
-        "{name} runs {} and needs a release that reads format {in_force}: it keeps its current tasks but gets no new \
-         tasks until it is upgraded",
-        member.meta.software
-    );
-    let fix = Fix::new("Install the current release on that node. List all nodes that are behind:", "shoal upgrade");
-    Some(problem(ProblemKind::NodeOutdated, name, &format!("Node {name} needs an upgrade"), &cause, fix))
 }
 
 fn without_block(views: &Views, member: &Member) -> Option<Problem> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{RawQuery, State};
 use axum::http::StatusCode;
+use data_encoding::HEXLOWER;
 use shoal_api::problems::Problem;
 use shoal_api::status::{
     DigestReport, HoldFormat, MemberStatus, NodeBehind, NodeStatus, Reserved, Status, UpgradeStatus,
@@ -20,7 +21,7 @@ use shoal_cluster::{Command, Views};
 use shoal_engine::driver::commands::CommandRequest;
 use shoal_engine::monitoring::paths;
 use shoal_operations::cluster::{ClusterAccess, NodeInfo};
-use shoal_operations::describe::names::hex;
+use shoal_operations::describe::upgrade::{is_held_back, runs_recorded_release};
 use shoal_operations::describe::{evidence, tasks};
 use shoal_operations::monitoring::MonitoringAccess;
 use shoal_operations::problems;
@@ -74,8 +75,8 @@ pub async fn status(State(node): State<MonitoringAccess>, RawQuery(query): RawQu
         problems: Some(problems),
         notes,
         node: own(&views, &node.cluster),
-        intent: hex(&views.agreement.intent),
-        plan: hex(&views.agreement.plan),
+        intent: HEXLOWER.encode(&views.agreement.intent),
+        plan: HEXLOWER.encode(&views.agreement.plan),
         members,
         services: views.services.len() as u64,
         tasks_wanted: views.services.iter().map(|service| wanted_now(&views, service)).sum(),
@@ -118,7 +119,7 @@ fn upgrade(views: &Views) -> UpgradeStatus {
         name: member.meta.name.to_string(),
         version: member.meta.software.clone(),
         format: member.meta.wire_version,
-        up: member.state.is_up(),
+        up: runs_recorded_release(views, member),
     });
 
     let mut behind: Vec<NodeBehind> = behind.collect();
@@ -129,7 +130,7 @@ fn upgrade(views: &Views) -> UpgradeStatus {
         in_force: upgrade.in_force,
         possible: upgrade.possible,
         newest,
-        held: upgrade.held.is_some_and(|held| held < upgrade.possible),
+        held: is_held_back(upgrade),
         behind,
         frozen: frozen.map(|service| service.spec.name.to_string()).collect(),
     }
@@ -201,8 +202,8 @@ fn member(views: &Views, member: &Member, tunnel: Option<&str>) -> MemberStatus 
 
     let block = views.blocks.get(&member.id);
     let said = views.agreement.peers.get(&member.id).map(|peer| DigestReport {
-        intent: hex(&peer.intent),
-        plan: hex(&peer.plan),
+        intent: HEXLOWER.encode(&peer.intent),
+        plan: HEXLOWER.encode(&peer.plan),
         agrees: agrees(views, peer),
         behind: peer.behind,
         age_ms: peer.age_ms,
