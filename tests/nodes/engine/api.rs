@@ -56,7 +56,7 @@ fn newest_client_uses_recent_options(engines: &mut Engines) -> Result<()> {
 fn older_versions_keep_their_fields(engines: &mut Engines) -> Result<()> {
     engines.sh(ALONE, "docker network create older; docker run -d --name one --network older box:1")?;
     let host = engines.host(ALONE);
-    for (prefix, has_alias) in [("", true), ("/v1.24", true), ("/v1.44.0", true), ("/v1.53", false)] {
+    for (prefix, has_alias) in [("", false), ("/v1.24", true), ("/v1.44.0", true), ("/v1.53", false)] {
         let network = &host.get(&format!("{prefix}/containers/one/json"))?["NetworkSettings"];
         ensure!(network["IPAddress"].is_string(), "{prefix}: {network}");
         ensure!(network["Networks"]["older"]["Aliases"].is_array() == has_alias, "{prefix}: {network}");

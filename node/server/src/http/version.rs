@@ -16,8 +16,8 @@ use super::error::{ApiError, abbreviate};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ApiVersion(pub(crate) u32, pub(crate) u32);
 
-/// A request without a version gets the same values as from earlier releases.
-const UNVERSIONED: ApiVersion = ApiVersion(1, 44);
+/// As in Docker, a request without a version counts as the newest version.
+const UNVERSIONED: ApiVersion = ApiVersion(API_VERSION.0, API_VERSION.1);
 
 impl<S: Sync> FromRequestParts<S> for ApiVersion {
     type Rejection = Infallible;

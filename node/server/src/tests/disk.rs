@@ -31,6 +31,13 @@ async fn disk_usage_counts_shared_layers_once() {
     // The node's other task has ended, and ran the previous image.
     assert_eq!((&one["Containers"], &two["Containers"]), (&json!(1), &json!(0)));
 
+    // The list has these counts since API 1.51, and a request without a version counts as the newest version.
+    for (prefix, expected) in [("", 1), ("/v1.51", 1), ("/v1.50", -1)] {
+        let (_, listed) = ask(&cluster, Method::GET, &format!("{prefix}/images/json"), "").await;
+        let listed = listed.as_array().unwrap().iter().find(|image| image["Id"] == one["Id"]).unwrap();
+        assert_eq!(listed["Containers"], expected, "{prefix}");
+    }
+
     let shared = number(&one["SharedSize"]);
     assert!(shared > 0);
     assert_eq!(number(&usage["LayersSize"]), number(&one["Size"]) + number(&two["Size"]) - shared);
