@@ -1,10 +1,10 @@
 //! Handles `/networks`: cluster networks, local networks and the pre-defined networks of both kinds.
 
 pub(crate) mod attachments;
-pub(crate) mod convert;
 pub(crate) mod host_network;
 pub(crate) mod ingress;
 mod inspect;
+pub(crate) mod service_scope;
 pub(crate) mod virtual_addresses;
 mod warnings;
 
@@ -23,7 +23,6 @@ use shoal_cluster::intent::model::object::{BUILT_IN, Network as StoredNetwork, N
 use shoal_cluster::intent::model::service::host_network::NAME as HOST;
 use shoal_cluster::intent::model::verbatim::Verbatim;
 use shoal_cluster::membership::member::Role;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, CommandError, NewObject, ObjectId, Views};
 use shoal_engine::driver::commands::ApplyError;
 use shoal_engine::events::{Events, Kind};
@@ -203,7 +202,7 @@ async fn create_in_cluster(
     let spec = NetworkSpec {
         attachable: request.attachable.unwrap_or_default(),
         internal: request.internal.unwrap_or_default(),
-        verbatim: if cluster.views().upgrade.rules() >= Rules::V5 { verbatim(&request) } else { Verbatim::new() },
+        verbatim: verbatim(&request),
     };
     let has_bridge = needs_bridge(&spec);
     if has_bridge {

@@ -14,6 +14,7 @@ mod own;
 mod ports;
 mod reach;
 mod read_back;
+mod templates;
 mod waiting;
 mod worker;
 

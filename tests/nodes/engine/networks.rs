@@ -15,7 +15,7 @@ pub(crate) const TESTS: &[(&str, Test<Engines>)] = &[
     ("network_keeps_loopback_private", loopback_is_private),
     ("network_bad_input", bad_input),
     ("network_of_the_cluster", cluster_networks),
-    ("network_is_converted_for_a_service", converted_for_a_service),
+    ("network_of_one_node_is_rejected_for_a_service", rejected_for_a_service),
     ("network_port_of_a_container_is_reported", port_of_a_container_is_reported),
     ("network_survives_daemon_and_membership", survives_daemon_and_membership),
 ];
@@ -269,18 +269,22 @@ fn survives_daemon_and_membership(engines: &mut Engines) -> Result<()> {
     engines.prints(ALONE, "nft list tables; ip -o link show type bridge; docker network rm lasting", "lasting")
 }
 
-fn converted_for_a_service(engines: &mut Engines) -> Result<()> {
+fn rejected_for_a_service(engines: &mut Engines) -> Result<()> {
     const CREATE: &str = "docker service create -d --no-resolve-image --name late --replicas 0 --network first box:1";
-    let script = "docker network create --scope local --internal --label a=b first
-        docker network create --scope local second
-        docker create --name member --network first box:1";
+    const REPLACE: &str =
+        "shoal network rm first && shoal network create --driver overlay --attachable --internal first";
+    const ADD: &str = "shoal service update --detach --network-add second late";
+    const INSPECT: &str = "docker network inspect first second --format '{{.Scope}} {{.Internal}}'";
+    let script = "docker network create --scope local --internal first
+        docker network create --label com.docker.compose.project=shop second";
     engines.sh(MANAGER, script)?;
-    engines.fails(MANAGER, CREATE, "while container member is connected")?;
 
-    engines.sh(MANAGER, &format!("docker rm member; {CREATE} 2>&1 | grep 'now span all nodes'"))?;
-    engines.sh(MANAGER, "shoal service update --detach --network-add second late")?;
-    let inspect = "docker network inspect first second --format '{{.Scope}} {{.Internal}} {{.Labels}}'";
-    engines.prints(MANAGER, inspect, "swarm true map[a:b]\nswarm false map[]")?;
+    engines.fails(MANAGER, CREATE, REPLACE)?;
+    engines.prints(MANAGER, INSPECT, "local true\nlocal false")?;
+    engines.sh(MANAGER, &format!("{REPLACE}; {CREATE}"))?;
+
+    engines.fails(MANAGER, ADD, "second cannot be used with services: it is a local network of a Compose project")?;
+    engines.prints(MANAGER, INSPECT, "swarm true\nlocal false")?;
     engines.sh(MANAGER, "docker service rm late; docker network rm first second").map(drop)
 }
 

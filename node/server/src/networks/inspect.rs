@@ -16,7 +16,7 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 
 use super::virtual_addresses::VirtualAddresses;
-use super::{HOST, NetworkAccess, attachments, convert, find, host_network, id, is_local, name, pools};
+use super::{HOST, NetworkAccess, attachments, find, host_network, id, is_local, name, pools, service_scope};
 use crate::http::error::ApiError;
 use crate::http::json::SortedJson;
 use crate::http::params::{Params, Segment};
@@ -43,8 +43,7 @@ pub(super) async fn inspect(
 ) -> Result<SortedJson<ShownNetwork>, ApiError> {
     let views = node.cluster.views();
     let network = match params.text("scope") {
-        // Docker's client looks up the networks of a service in this scope.
-        Some("swarm") => convert::find_for_service(&node, &views, &text)?,
+        Some("swarm") => service_scope::find(&node, &views, &text)?,
         scope => find(&node, &views, &text, scope)?,
     };
 

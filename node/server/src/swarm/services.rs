@@ -19,7 +19,6 @@ use shoal_cluster::intent::model::service::container::{Mount, MountSource};
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::reports::task::TaskState;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, Receipt, ServiceId, Views};
 use shoal_engine::container::docker_paths::is_docker_socket;
 use shoal_operations::access::{Permissions, check_api_label};
@@ -30,8 +29,8 @@ use shoal_operations::volumes::VolumeAccess;
 use shoal_sys::random::random;
 
 use super::spec::{
-    KnownObjects, accept, answer, answer_each, hide_defaults, label_warnings, mode_word, show, show_template_of,
-    with_network_ids, without_effect,
+    KnownObjects, accept, answer, answer_each, check_placeholders, hide_defaults, label_warnings, mode_word, show,
+    show_template_of, with_network_ids, without_effect,
 };
 use super::{conflicts, data_versions, ports, protection, schedules, volume_owners};
 use crate::http::audit;
@@ -43,7 +42,7 @@ use crate::images::distribution::pin;
 use crate::images::{ImageAccess, login};
 use crate::lookup::{self, TypedId};
 use crate::networks::virtual_addresses::VirtualAddresses;
-use crate::networks::{NetworkAccess, convert};
+use crate::networks::{NetworkAccess, service_scope};
 
 const FILTERS: &[&str] = &["id", "name", "label", "mode", "runtime"];
 
@@ -180,18 +179,19 @@ async fn check(
     networks: &NetworkAccess,
     headers: &HeaderMap,
     current: Option<&Current>,
-    mut spec: DockerSpec,
+    spec: DockerSpec,
 ) -> Result<Checked, ApiError> {
     let cluster = &volumes.cluster;
     let previous = current.map(|current| &current.spec);
 
-    let converted = convert::for_service(networks, &mut spec).await?;
+    service_scope::check(networks, &spec)?;
     let ignored = without_effect(&spec);
     let labels = label_warnings(&spec);
 
     let mut spec = accept(&KnownObjects::of(&cluster.views()), spec)?;
+    check_placeholders(&cluster.views(), current.map(|current| &current.id), &spec)?;
     schedules::check(previous, &spec)?;
-    check_access_labels(&cluster.views(), previous, &spec)?;
+    check_access_labels(previous, &spec)?;
     let kept_image =
         current.and_then(|current| Permissions::current().keep_locked(&cluster.views(), &current.id, &mut spec));
     volume_owners::check(volumes, previous, &spec).await?;
@@ -209,7 +209,6 @@ async fn check(
         foreign,
         ports::not_served(&spec.endpoint.ports),
         ports::used_by_container(networks, &spec.endpoint.ports),
-        converted,
         ignored,
         socket,
         super::writers::warning(&spec, previous),
@@ -221,15 +220,9 @@ async fn check(
     Ok(Checked { spec, warnings })
 }
 
-fn check_access_labels(views: &Views, previous: Option<&ServiceSpec>, spec: &ServiceSpec) -> Result<(), ApiError> {
+fn check_access_labels(previous: Option<&ServiceSpec>, spec: &ServiceSpec) -> Result<(), ApiError> {
     if spec.labels.get(DEPLOY_KEYS_LABEL).is_some_and(|value| value != "trusted") {
         return Err(ApiError::BadRequest(format!("invalid label {DEPLOY_KEYS_LABEL}: the only value is trusted")));
-    }
-    // An earlier release would ignore the label, and leave the full socket in place.
-    if spec.task.labels.contains_key(API_LABEL) && views.upgrade.rules() < Rules::V16 {
-        return Err(ApiError::Unavailable(format!(
-            "the label {API_LABEL} works once all nodes are upgraded: see `shoal upgrade`"
-        )));
     }
     check_api_label(previous, spec).map_err(|error| ApiError::BadRequest(error.to_string()))
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bollard::models::{EndpointIpamConfig, EndpointResource, IpamStatus, NetworkStatus};
 use shoal_overlay::local::Link;
 
-use super::endpoint::{Driver, Endpoint};
+use super::endpoint::Endpoint;
 use super::ports::Published;
 use super::run::Run;
 use super::{BRIDGE, Entry, Networks};
@@ -61,12 +61,6 @@ impl Networks {
 
         let subnets = network.subnets.iter().map(|subnet| (subnet.network.to_string(), subnet.status(&assigned)));
         Some(NetworkStatus { ipam: Some(IpamStatus { subnets: Some(subnets.collect()) }) })
-    }
-
-    /// Returns the name of a running or stopped container that is connected to the named local network.
-    pub fn any_member_of(&self, network: &str) -> Option<String> {
-        let is_member = |entry: &&Entry| entry.config.on(Driver::Bridge).any(|one| one.network.name == network);
-        self.state.lock().entries.values().find(is_member).map(|entry| entry.member.name.clone())
     }
 
     /// Returns the name of a running container that publishes this port of the host.
