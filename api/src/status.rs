@@ -83,7 +83,7 @@ pub struct RelayStatus {
 pub struct UpgradeStatus {
     /// The active format, which nodes use for writing.
     pub in_force: u16,
-    /// The newest format that all nodes can read.
+    /// The newest format that all nodes can read. It is below the active format if a node is too old for that.
     pub possible: u16,
     /// The newest format that at least one node can read.
     pub newest: u16,
@@ -116,9 +116,6 @@ pub struct TakenOver {
     pub nodes: Vec<String>,
     /// The fenced services, which still need a majority.
     pub fenced: Vec<String>,
-    /// Whether the node cannot store the confirmation, because the cluster still uses a format before 17.
-    #[serde(default)]
-    pub ends_at_restart: bool,
 }
 
 /// The body of `/shoal/failover/delay`: how long a node must be down before its tasks are replaced.

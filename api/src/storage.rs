@@ -64,8 +64,6 @@ pub struct PlannedMove {
     pub tasks: Vec<String>,
     /// The disk usage of the volumes in bytes, if it is known.
     pub bytes: Option<u64>,
-    /// Whether the client must scale the services to 0, because the volumes' node runs an earlier release.
-    pub needs_scaling: bool,
 }
 
 /// One line of the response to `POST /shoal/volumes/{name}/relocation`. The last line is `Done` or `Failed`.

@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::monitoring::SentAlert;
 use shoal_cluster::membership::member::Role;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, MonitoringCommand, NodeId, ObjectId, Views};
 use shoal_engine::clock::prefer_right_clocks;
 use tokio::task::JoinHandle;
@@ -45,7 +44,6 @@ pub async fn send(cluster: ClusterAccess) {
         let is_active = views.settled && managers.contains(&cluster.about.id) && !views.monitoring.receivers.is_empty();
         let problems = if is_active { problems::current(&cluster, &views) } else { Vec::new() };
         let observed = Observation {
-            records_effects: views.upgrade.rules() >= Rules::V18,
             now: Instant::now(),
             now_ms: now_ms(),
             managers,
@@ -81,8 +79,8 @@ pub async fn send(cluster: ClusterAccess) {
 }
 
 fn managers(views: &Views, stalled_disks: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    let able = views.members.iter().filter(|member| member.state.is_up() && member.meta.rules() >= Rules::V15);
-    let managers = able.filter(|member| member.meta.role == Role::Manager && !views.removed.contains_key(&member.id));
+    let up = views.members.iter().filter(|member| member.state.is_up());
+    let managers = up.filter(|member| member.meta.role == Role::Manager && !views.removed.contains_key(&member.id));
     // A manager whose disk hangs has outdated views, and cannot record what it has sent.
     let (stalled, working): (Vec<_>, Vec<_>) =
         managers.map(|member| member.id).partition(|id| stalled_disks.contains(id));
@@ -104,16 +102,10 @@ async fn deliver(
         }
         Err(error) => {
             tracing::warn!(receiver = name, alert.summary, %error, "cannot send an alert; retrying later");
-            let pause = error.retry_after();
-            if cluster.views().upgrade.rules() < Rules::V16 {
-                // The record cannot store the pause yet, and it would make another manager retry.
-                sleep(pause).await;
-            }
-            let retry_after_ms = pause.as_millis() as u64;
             MonitoringCommand::RecordDelivery {
                 receiver: alert.receiver,
                 error: Some(error.to_string()),
-                retry_after_ms,
+                retry_after_ms: error.retry_after().as_millis() as u64,
             }
         }
     };
@@ -129,19 +121,13 @@ async fn record(cluster: ClusterAccess, command: MonitoringCommand) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use shoal_engine::testing::cluster::node;
 
     use super::*;
 
     #[test]
     fn manager_with_a_hung_disk_sends_only_if_no_other_can() {
-        let mut views = shoal_engine::testing::views();
-        for member in &mut views.members {
-            let meta = Arc::make_mut(&mut member.meta);
-            meta.wire_version = shoal_cluster::wire::extension::FORMAT;
-        }
+        let views = shoal_engine::testing::views();
         assert_eq!(managers(&views, &[node(1)].into()), [node(2)].into());
         assert_eq!(managers(&views, &[node(1), node(2)].into()), [node(1), node(2)].into());
     }

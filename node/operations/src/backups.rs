@@ -22,6 +22,7 @@ pub mod runner;
 pub mod setup;
 mod slots;
 mod state;
+mod stored;
 pub mod summary;
 mod target;
 #[cfg(test)]
@@ -31,6 +32,7 @@ mod volume;
 
 use std::sync::Arc;
 
+use data_encoding::HEXLOWER;
 use shoal_api::escape::short_line;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::ObjectId;
@@ -39,7 +41,6 @@ use shoal_images::ImageStore;
 use tokio::sync::Notify;
 
 use crate::cluster::ClusterAccess;
-use crate::describe::names::hex;
 use crate::volumes::VolumeAccess;
 
 /// The maximum length of a recorded error.
@@ -61,7 +62,7 @@ impl BackupAccess {
 
     /// Returns the host name of this cluster's snapshots.
     fn cluster_id(&self) -> String {
-        format!("shoal-{}", hex(&self.cluster().about.shoal[..6]))
+        format!("shoal-{}", HEXLOWER.encode(&self.cluster().about.shoal[..6]))
     }
 
     /// Returns the short ID of a schedule's last backup.

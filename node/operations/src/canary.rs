@@ -11,7 +11,6 @@ use shoal_cluster::intent::model::canary::{Canary, Comparison, Phase, Sample};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::plan::canary::Evidence;
 use shoal_cluster::reports::task::TaskState;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, NodeId, Views};
 use shoal_engine::monitoring::queries::Queries;
 use shoal_engine::monitoring::traffic::{self, CanaryPeriod, ClusterTraffic, Counts};
@@ -48,13 +47,13 @@ pub async fn judge(mut cluster: ClusterAccess, queries: Queries) {
 }
 
 fn has_work(views: &Views, own: NodeId) -> bool {
-    undecided(views).next().is_some() && is_judge(views, own, Rules::V1)
+    undecided(views).next().is_some() && is_judge(views, own)
 }
 
-/// Returns `true` for the one manager that judges the requests of the cluster, among those that know these rules.
-pub(crate) fn is_judge(views: &Views, own: NodeId, rules: Rules) -> bool {
+/// Returns `true` for the one manager that judges the requests of the cluster.
+pub(crate) fn is_judge(views: &Views, own: NodeId) -> bool {
     let managers = views.listed().filter(|member| member.state.is_up() && views.is_manager(&member.id));
-    let first = managers.filter(|member| member.meta.rules() >= rules).min_by_key(|member| member.meta.name.as_str());
+    let first = managers.min_by_key(|member| member.meta.name.as_str());
     first.is_some_and(|first| first.id == own)
 }
 

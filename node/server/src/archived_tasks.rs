@@ -6,7 +6,6 @@ use axum::http::HeaderValue;
 use axum::response::Response;
 use futures::{Stream, StreamExt, stream};
 use shoal_api::status::WARNING_HEADER;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, TaskId};
 use shoal_engine::log_archive::{ArchivedTask, Selection};
@@ -73,15 +72,14 @@ impl Gaps {
     }
 }
 
-/// Yields the tasks of each node that has an archive, or `None` if the node did not respond.
+/// Yields the tasks of each node, or `None` if the node did not respond.
 fn ask(node: &MonitoringAccess, selection: Selection) -> impl Stream<Item = (NodeId, Option<Vec<ArchivedTask>>)> {
     let views = node.cluster.views();
     let own = node.cluster.about.id;
 
     let mut queries = BTreeMap::new();
     for member in views.listed() {
-        let has_archive = member.id == own || member.meta.rules() >= Rules::V16;
-        if has_archive && !views.removed.contains_key(&member.id) && check_access(&views, &own, &member.id).is_ok() {
+        if !views.removed.contains_key(&member.id) && check_access(&views, &own, &member.id).is_ok() {
             queries.insert(member.id, Query::Archive(selection.clone()));
         }
     }

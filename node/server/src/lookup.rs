@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use data_encoding::HEXLOWER;
 use shoal_cluster::id::{ID_TEXT_LENGTH, IdPrefix};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::membership::member::Member;
@@ -159,13 +160,13 @@ fn with_container_name<'a>(views: &'a Views, name: &str) -> Vec<&'a TaskView> {
 
 /// Returns the tasks that find `text` as their ID in their mounts, or as the short form of that ID.
 fn with_long_id<'a>(views: &'a Views, text: &str) -> Vec<&'a TaskView> {
-    if text.len() < SHORT_ID_CHARS || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+    if text.len() < SHORT_ID_CHARS {
         return Vec::new();
     }
 
     // A long ID encodes the characters of the task's ID, so its start selects the few candidates.
-    let pairs = (0..SHORT_ID_CHARS).step_by(2).map(|index| &text[index..index + 2]);
-    let decoded: String = pairs.filter_map(|pair| u8::from_str_radix(pair, 16).ok()).map(char::from).collect();
+    let Ok(decoded) = HEXLOWER.decode(&text.as_bytes()[..SHORT_ID_CHARS]) else { return Vec::new() };
+    let decoded = String::from_utf8_lossy(&decoded);
     let start = TypedId::new(&decoded);
 
     let candidates = views.tasks.iter().filter(|task| start.is_prefix_of(task.report.id.0));

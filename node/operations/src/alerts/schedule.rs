@@ -42,8 +42,6 @@ pub(super) struct Observation<'a> {
     pub(super) managers: BTreeSet<NodeId>,
     pub(super) problems: &'a [Problem],
     pub(super) records: &'a Monitoring,
-    /// Whether the cluster's format lets a record list the effects that its alert has reported.
-    pub(super) records_effects: bool,
     /// Returns `true` if nothing is known about the problem of an alert at the moment.
     pub(super) is_hidden: &'a (dyn Fn(&SentAlert) -> bool + Sync),
     /// Returns `true` if a problem concerns a whole service. A record lists this like an effect.
@@ -147,7 +145,7 @@ impl Schedule {
 
         let mut states = BTreeMap::new();
         for problem in observed.problems {
-            for effect in separate_effects(observed, problem) {
+            for effect in separate_effects(problem) {
                 self.causes.insert(key_of(effect), key_of(problem));
                 states.insert(hash_of(effect), true);
             }
@@ -264,7 +262,7 @@ impl Schedule {
             due.extend(self.worsened(observed, receiver, problem, sent));
 
             // An effect that began after the alert of its cause is a new outage.
-            for effect in separate_effects(observed, problem) {
+            for effect in separate_effects(problem) {
                 let hash = hash_of(effect);
                 if !sent.effects.contains(&hash) {
                     due.extend(self.effects.get(&hash).and_then(|(_, since)| fire(observed, receiver, effect, *since)));
@@ -286,7 +284,7 @@ impl Schedule {
         let Some(&(true, since)) = self.effects.get(&hash) else { return None };
         // A record from an earlier format does not list the outage that it has reported.
         let is_unchanged = sent.summary == problem.summary && self.present_since.get(&key_of(problem)) == Some(&since);
-        let is_reported = !observed.records_effects || sent.effects.contains(&hash) || is_unchanged;
+        let is_reported = sent.effects.contains(&hash) || is_unchanged;
         if is_reported || !has_lasted(observed, since, receiver) {
             return None;
         }
@@ -305,7 +303,7 @@ fn fire<'a>(observed: &Observation<'a>, receiver: &Receiver, problem: &'a Proble
         return None;
     }
 
-    let outage = (observed.records_effects && (observed.is_outage)(problem)).then_some(problem);
+    let outage = (observed.is_outage)(problem).then_some(problem);
     let (kind, subject) = key;
     let alert = SentAlert {
         receiver: receiver.id,
@@ -316,7 +314,7 @@ fn fire<'a>(observed: &Observation<'a>, receiver: &Receiver, problem: &'a Proble
         is_resolved: false,
         since_ms: observed.now_ms.saturating_sub(observed.now.duration_since(since).as_millis() as u64),
         sent_ms: observed.now_ms,
-        effects: outage.into_iter().chain(separate_effects(observed, problem)).take(EFFECTS_MAX).map(hash_of).collect(),
+        effects: outage.into_iter().chain(separate_effects(problem)).take(EFFECTS_MAX).map(hash_of).collect(),
     };
     Some(Due { alert, problem: Some(problem) })
 }
@@ -334,11 +332,10 @@ fn last_alert<'a>(
 }
 
 /// Returns the effects that can be news, because they concern another object than their cause, or affect clients.
-fn separate_effects<'a>(observed: &Observation<'_>, cause: &'a Problem) -> impl Iterator<Item = &'a Problem> + use<'a> {
+fn separate_effects(cause: &Problem) -> impl Iterator<Item = &Problem> {
     use ProblemKind::{PortNotListening, RouteFailing, ServiceDegraded};
 
-    let effects = if observed.records_effects { cause.effects.as_slice() } else { &[] };
-    effects.iter().filter(|effect| {
+    cause.effects.iter().filter(|effect| {
         effect.subject != cause.subject || matches!(effect.kind, ServiceDegraded | RouteFailing | PortNotListening)
     })
 }

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use data_encoding::HEXLOWER;
 use shoal_cluster::hash;
 use shoal_sys::file;
 use shoal_sys::host::DiskSpace;
@@ -11,7 +12,6 @@ use shoal_sys::host::DiskSpace;
 use super::BackupAccess;
 use super::catalog::Snapshot;
 use super::restic::Restic;
-use crate::describe::names::hex;
 
 /// The folder in the data directory.
 const FOLDER: &str = "backup-cache";
@@ -26,7 +26,8 @@ impl BackupAccess {
     pub(super) fn cached(&self, restic: Restic) -> Restic {
         let volumes = self.volumes.volumes.directory();
         let folder = volumes.with_file_name(FOLDER);
-        let directory = folder.join(hex(&hash::digest("backup-cache", &[restic.location.as_bytes()])[..16]));
+        let directory =
+            folder.join(HEXLOWER.encode(&hash::digest("backup-cache", &[restic.location.as_bytes()])[..16]));
 
         let has_room = DiskSpace::of(file::parent(volumes)).is_some_and(|space| space.free_bytes >= FREE_BYTES_MIN);
         let is_usable = has_room && touch(&directory).is_ok();

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, bail, ensure};
+use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use shoal_api::timestamp::{parse_rfc3339, rfc3339};
 use shoal_cluster::hash;
@@ -14,7 +15,7 @@ use shoal_cluster::intent::model::volume::Identity;
 use shoal_cluster::knowledge::{Knowledge, Step};
 
 use super::choice::Choice;
-use crate::describe::names::hex;
+use super::stored;
 
 pub(super) const ARCHIVE: &str = "/archive.tar";
 pub(super) const MANIFEST: &str = "/manifest.json";
@@ -48,7 +49,7 @@ pub(super) struct Origin {
 /// The place of a backup among the other backups of its repository.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Position {
-    /// Releases before 0.4.0 wrote no mark. Their backups get the number 0, in one branch for each volume.
+    /// The number is 0 if the backup has no mark. See [`stored::unmarked_position`].
     pub(super) mark: BackupMark,
     /// For each branch without marks that this branch continues, the [`Backup::unmarked_order`] of its last backup.
     pub(super) adopted: BTreeMap<String, (u64, u64)>,
@@ -93,7 +94,7 @@ impl Snapshot {
 
 /// Returns the name of the branch that is derived from a cluster and a number, so that all nodes agree on it.
 pub(super) fn derived_branch(cluster: &str, number: u64) -> String {
-    hex(&hash::digest("backup-branch", &[cluster.as_bytes(), &number.to_be_bytes()])[..6])
+    HEXLOWER.encode(&hash::digest("backup-branch", &[cluster.as_bytes(), &number.to_be_bytes()])[..6])
 }
 
 impl Position {
@@ -101,8 +102,7 @@ impl Position {
         let (Some(branch), Some(number), Some(token)) =
             (archive.tag("branch"), archive.number("number"), archive.tag("token"))
         else {
-            let branch = derived_branch(&origin.cluster, origin.volume.since_ms);
-            return Self { mark: BackupMark { branch, number: 0, token: first_id.to_owned() }, ..Self::default() };
+            return stored::unmarked_position(origin, first_id);
         };
 
         let adopted = archive.values("adopts").filter_map(|text| {
@@ -157,15 +157,6 @@ impl Backup {
         &self.position.mark
     }
 
-    pub(super) fn is_marked(&self) -> bool {
-        self.mark().number > 0
-    }
-
-    /// Orders the backups without marks, for which only the volume's location and the clock are known.
-    pub(super) fn unmarked_order(&self) -> (u64, u64) {
-        (self.origin.volume.moves, self.time_ms)
-    }
-
     pub(super) fn describe(&self) -> String {
         let Origin { cluster, node, .. } = &self.origin;
         format!("{} ({}, {} bytes, node {node} of {cluster})", self.short_id(), rfc3339(self.time_ms), self.bytes)
@@ -182,7 +173,7 @@ impl Catalog {
         backups.sort_by_key(|backup| (backup.mark().number, backup.unmarked_order()));
 
         separate_twins(&mut backups);
-        adopt_unmarked(&mut backups);
+        stored::adopt_unmarked(&mut backups);
 
         let mut branches: BTreeMap<String, Vec<Backup>> = BTreeMap::new();
         for backup in backups {
@@ -369,23 +360,6 @@ fn separate_twins(backups: &mut [Backup]) {
             backups[first].has_twin = true;
             backups[index].has_twin = true;
             backups[index].position.mark.branch = token;
-        }
-    }
-}
-
-/// Moves the backups without marks into the branch that has continued them.
-fn adopt_unmarked(backups: &mut [Backup]) {
-    let mut adoptions: BTreeMap<String, BTreeMap<(u64, u64), String>> = BTreeMap::new();
-    for backup in backups.iter() {
-        for (unmarked, last) in &backup.position.adopted {
-            adoptions.entry(unmarked.clone()).or_default().entry(*last).or_insert_with(|| backup.mark().branch.clone());
-        }
-    }
-
-    for backup in backups.iter_mut().filter(|backup| !backup.is_marked()) {
-        let order = backup.unmarked_order();
-        if let Some((_, branch)) = adoptions.get(&backup.mark().branch).and_then(|all| all.range(order..).next()) {
-            backup.position.mark.branch.clone_from(branch);
         }
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use super::catalog::{Backup, Catalog, Snapshot};
 
 pub(super) const CHOICE: &str = "/choice";
-/// The host name of all choices. Earlier releases remove the unknown snapshots that have their cluster's host name.
+/// The host name of all choices, whichever cluster has made them.
 pub(super) const HOST: &str = "shoal-choice";
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,7 +8,6 @@ use futures::future::join_all;
 use shoal_api::units::size;
 use shoal_cluster::intent::model::backups::BackupMark;
 use shoal_cluster::intent::model::service::container::VolumeName;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, NodeId, Views};
 use shoal_engine::tasks::{StorageRequest, VolumeRequest};
 use shoal_engine::volumes::inventory::{Inventory, InventoryRequest, StoredCopy};
@@ -139,8 +138,7 @@ impl Destination {
         }
 
         let names = [self.name.clone()].into();
-        let stays = holder == self.at && knows_restores(&views, &holder);
-        let request = if stays { StorageRequest::HoldInPlace(names) } else { StorageRequest::Hold(names) };
+        let request = if holder == self.at { StorageRequest::HoldInPlace(names) } else { StorageRequest::Hold(names) };
         Ok(Some(Hold::begin(node.cluster(), holder, request).await?))
     }
 
@@ -311,17 +309,12 @@ fn start_of(branch: String) -> BackupMark {
 /// Keeps the node of a volume from completing or removing its backups until the result is dropped.
 pub(super) async fn suspend_backups(node: &BackupAccess, name: &VolumeName) -> anyhow::Result<Option<Hold>> {
     let views = node.cluster().views();
-    let holder = views.volumes.get(name).filter(|holder| is_up(&views, holder) && knows_restores(&views, holder));
+    let holder = views.volumes.get(name).filter(|holder| is_up(&views, holder));
     let Some(holder) = holder else { return Ok(None) };
 
     let mut hold = Hold::begin(node.cluster(), *holder, StorageRequest::SuspendBackups([name.clone()].into())).await?;
     hold.stopped().await?;
     Ok(Some(hold))
-}
-
-/// Returns `true` if a node's release has the requests that format 18 adds for restores.
-fn knows_restores(views: &Views, node: &NodeId) -> bool {
-    views.member(node).is_some_and(|member| member.meta.rules() >= Rules::V18)
 }
 
 pub(super) async fn copy_on(node: &BackupAccess, name: &VolumeName, at: NodeId) -> anyhow::Result<StoredCopy> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use data_encoding::HEXLOWER;
 use shoal_cluster::NodeId;
 use shoal_cluster::intent::model::backups::BackupMark;
 use shoal_cluster::plan::backups::Status;
@@ -9,7 +10,6 @@ use shoal_engine::volumes::{Marks, UNMARKED};
 use shoal_sys::random::random;
 
 use super::catalog::{Backup, Catalog, Origin, Position, derived_branch};
-use crate::describe::names::hex;
 
 /// What a volume, or the cluster's state, remembers about its backups.
 #[derive(Clone, Debug, Default)]
@@ -64,7 +64,7 @@ pub(super) enum WithoutMarks {
 }
 
 pub(super) fn random_name() -> String {
-    hex(&random::<6>())
+    HEXLOWER.encode(&random::<6>())
 }
 
 /// Returns the first branch of a cluster's state. A restore names it before the cluster has made a backup.

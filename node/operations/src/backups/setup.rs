@@ -8,25 +8,21 @@ use shoal_cluster::intent::model::backups::{BackupSchedule, BackupSpec};
 use shoal_cluster::intent::model::schedule::Schedule;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::io::BackupCommand;
-use shoal_cluster::rules::Rules;
-use shoal_cluster::{Command, CommandError, NodeId, ObjectId, Views};
-use shoal_engine::driver::commands::{Applied, ApplyError};
+use shoal_cluster::{Command, NodeId, ObjectId, Views};
+use shoal_engine::driver::commands::Applied;
 use shoal_engine::volumes::inventory::{InventoryRequest, find_restic};
 use shoal_engine::volumes::users;
 
 use super::destination::{OWN_MOUNT, copy_on};
 use super::groups::Groups;
 use super::restic::{INSTALL, Restic};
+use super::stored::{QUOTED_PASSWORD, VERBATIM_VALUES};
 use super::target::{Connection, Prepared, Target};
 use super::{BackupAccess, slots, summary};
 use crate::cluster::ClusterAccess;
 use crate::describe::names::node_name;
 use crate::volumes::inventories;
 
-const QUOTED_PASSWORD: &str = "the password of these backups starts and ends with a quote, which releases before 0.4.0 \
-                               took from --env-file: shoal adds the quotes, but restic itself needs them too";
-const VERBATIM_VALUES: &str = "these backups open only with the values of --env-file exactly as they are written, with \
-                               any quotes, $ and #, which is how releases before 0.4.0 read the file";
 const KEEP_PASSWORD: &str = "keep the password outside the cluster, or you cannot restore";
 /// The shortest time between two verifications.
 const VERIFY_MS_MIN: u64 = 1_000;
@@ -105,8 +101,7 @@ async fn accept_empty(cluster: &ClusterAccess, target: &mut Target, connection: 
     let is_in_use = !views.services.is_empty() || !views.volumes.is_empty();
     let is_doubtful = matches!(connection, Connection::Unknown(_));
     let is_prepared = target.is_path() && is_empty_directory(location.trim_start_matches("local:")).await;
-    // A manager with an earlier release expects the repository.
-    if has_schedules || is_prepared || (is_doubtful && is_in_use) || views.upgrade.rules() < Rules::V18 {
+    if has_schedules || is_prepared || (is_doubtful && is_in_use) {
         target.create().await?;
         return Ok(format!("created a new repository: {KEEP_PASSWORD}"));
     }
@@ -240,15 +235,6 @@ pub async fn apply_to_schedules(
 /// Checks everything that a command needs before it touches a repository.
 pub(super) fn check_ready(cluster: &ClusterAccess) -> anyhow::Result<()> {
     cluster.check_manager()?;
-
-    let views = cluster.views();
-    if views.upgrade.rules() < Rules::V16 {
-        let needs = 16;
-        let behind: Vec<String> = views.upgrade.behind(needs).iter().map(|id| node_name(&views, id)).collect();
-        let error = CommandError::FormatBehind { needs, in_force: views.upgrade.in_force, behind: behind.join(", ") };
-        return Err(ApplyError::from(error).into());
-    }
-
     ensure!(find_restic().is_some(), "restic is not installed on node {}: {INSTALL}", cluster.about.name);
     Ok(())
 }

@@ -9,7 +9,6 @@ use shoal_cluster::intent::model::backups::{BackupSchedule, BackupSpec};
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::io::BackupCommand;
 use shoal_cluster::knowledge::Step;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, NodeId, ObjectId, Views};
 
 use super::BackupAccess;
@@ -96,8 +95,7 @@ pub(super) async fn extend(node: &BackupAccess) -> anyhow::Result<()> {
 }
 
 fn extensions(views: &Views) -> Vec<Extension> {
-    let may_extend = views.upgrade.rules() >= Rules::V17 && views.knowledge.doubt(Step::Deletion).is_none();
-    if views.backups.schedules.is_empty() || !may_extend {
+    if views.backups.schedules.is_empty() || views.knowledge.doubt(Step::Deletion).is_some() {
         return Vec::new();
     }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use shoal_api::backups::{AddTarget, CREDENTIALS_BYTES_MAX};
 use shoal_cluster::intent::model::object::ObjectName;
@@ -18,8 +19,8 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::restic::{Failure, Restic, password_in};
+use super::stored;
 use crate::cluster::ClusterAccess;
-use crate::describe::names::hex;
 
 /// The variables that would override the location or the password.
 const RESERVED_PREFIXES: [&str; 3] = ["RESTIC_REPOSITORY", "RESTIC_PASSWORD", "RESTIC_KEY_HINT"];
@@ -105,7 +106,7 @@ impl Target {
 
     /// Opens the repository of the cluster's state, and creates nothing. Fails if the password is wrong.
     ///
-    /// Releases before 0.4.0 kept the quotes in a file of variables, so a repository may need them in its password.
+    /// If only one of the [`stored::earlier_credentials`] opens the repository, the target keeps those credentials.
     pub(super) async fn connect(&mut self, verbatim_env: BTreeMap<String, String>) -> anyhow::Result<Connection> {
         let repository = self.repository(None);
         let error = match open(&repository).await {
@@ -118,7 +119,7 @@ impl Target {
 
         let failure = error.downcast_ref::<Failure>();
         let exists = failure.is_some() && is_found(&repository).await?;
-        for root in self.earlier_readings(verbatim_env) {
+        for root in stored::earlier_credentials(&self.root, verbatim_env) {
             let earlier = Self { root, ..self.clone() };
             if (exists || earlier.root.env != self.root.env)
                 && let Ok(Config { id }) = open(&earlier.repository(None)).await
@@ -155,34 +156,13 @@ impl Target {
         !self.salt.is_empty()
     }
 
-    fn earlier_readings(&self, mut verbatim_env: BTreeMap<String, String>) -> Vec<Restic> {
-        let root = &self.root;
-        let password = verbatim_env.remove("RESTIC_PASSWORD").unwrap_or_else(|| root.password.clone());
-        verbatim_env.retain(|name, _| root.env.contains_key(name));
-
-        let mut readings: Vec<Restic> = Vec::new();
-        let quoted = ['"', '\''].map(|quote| format!("{quote}{}{quote}", root.password));
-        for password in [password.clone()].into_iter().chain(quoted) {
-            if password != root.password && readings.iter().all(|reading| reading.password != password) {
-                readings.push(Restic { password, ..root.clone() });
-            }
-        }
-        if verbatim_env.len() == root.env.len() && verbatim_env != root.env {
-            readings.push(Restic { password, env: verbatim_env, ..root.clone() });
-        }
-        readings
-    }
-
     /// Returns `true` if the target has these credentials.
     pub(super) fn has_credentials_of(&self, other: &Self) -> bool {
         self.root.password == other.root.password && self.root.env == other.root.env
     }
 
     pub(super) fn has_quoted_password(&self) -> bool {
-        let password = &self.root.password;
-        ['"', '\'']
-            .into_iter()
-            .any(|quote| password.len() > 1 && password.starts_with(quote) && password.ends_with(quote))
+        stored::is_quoted(&self.root.password)
     }
 
     /// Fails unless the storage answers soon.
@@ -292,7 +272,7 @@ impl Target {
 
         // The password is derived, because a random one would add a key each time, and restic tries at most 20 keys.
         let inputs = [self.salt.as_bytes(), shared.password.as_bytes(), name.as_str().as_bytes()];
-        let mut own = Restic { password: hex(&hash::digest("backup-password", &inputs)), ..shared.clone() };
+        let mut own = Restic { password: HEXLOWER.encode(&hash::digest("backup-password", &inputs)), ..shared.clone() };
         let is_new = not_opened.is_some();
         if is_new || open(&own).await.is_err() {
             shared.run(&["key", "add", "--new-password-file", "/dev/stdin"], own.password.as_bytes()).await?;

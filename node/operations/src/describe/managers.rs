@@ -1,10 +1,7 @@
 //! Determines whether a cluster has a manager, and whether it keeps one when a node leaves.
 
-use std::collections::BTreeMap;
-
 use futures::StreamExt;
 use shoal_cluster::reports::standing::Standing;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, Views};
 use shoal_engine::monitoring::queries::{Queries, Query};
 
@@ -54,15 +51,8 @@ pub async fn confirm_leave(views: &Views, queries: &Queries) -> Result<(), Leave
         return Ok(());
     }
 
-    let mut asked = BTreeMap::new();
-    for member in views.members.iter().filter(|it| it.id != queries.own && views.is_manager(&it.id)) {
-        if member.meta.rules() >= Rules::V18 {
-            asked.insert(member.id, Query::Stays);
-        } else if member.state.is_up() && !member.meta.leaving {
-            // An earlier release cannot be asked.
-            return Ok(());
-        }
-    }
+    let others = views.members.iter().filter(|member| member.id != queries.own && views.is_manager(&member.id));
+    let asked = others.map(|member| (member.id, Query::Stays)).collect();
 
     let answers = queries.ask_each::<bool>(asked);
     let is_confirmed = answers.any(|(_, stays)| std::future::ready(stays == Ok(true))).await;

@@ -1,7 +1,5 @@
 //! Formats the names of nodes, services, slots, containers and images.
 
-use std::fmt::Write as _;
-
 use shoal_cluster::intent::model::service::{ImageRef, Service};
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, Views};
@@ -46,14 +44,4 @@ pub fn image_text(image: &ImageRef) -> String {
         Some(digest) => format!("{}@{digest}", image.reference),
         None => image.reference.clone(),
     }
-}
-
-/// Encodes bytes as lowercase hexadecimal.
-pub fn hex(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len() * 2);
-    for byte in bytes {
-        // Writing to a String cannot fail.
-        let _ = write!(text, "{byte:02x}");
-    }
-    text
 }

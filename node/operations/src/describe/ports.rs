@@ -28,8 +28,8 @@ pub fn warnings(views: &Views, node: &MonitoringAccess) -> Vec<String> {
 pub(crate) fn inactive_label(service: &Service) -> Option<String> {
     (service.spec.labels.contains_key(HTTPS_LABEL) && service.https_ms.is_empty()).then(|| {
         format!(
-            "the label {HTTPS_LABEL} has no effect, because an earlier release stored it: finish `shoal upgrade`, \
-             then remove the label and add it again"
+            "the label {HTTPS_LABEL} has no effect, because an earlier release stored it: remove the label and add it \
+             again"
         )
     })
 }
@@ -50,7 +50,7 @@ pub(crate) fn conflicts(views: &Views, service: &Service) -> Vec<String> {
 /// Returns `true` if a service holds a published port.
 pub fn is_held(views: &Views, outside: Outside, service: &Service) -> bool {
     let claims = views.ports.get(&outside).map(Vec::as_slice).unwrap_or_default();
-    holders(claims, views.upgrade.rules()).any(|claim| claim.service == service.id)
+    holders(claims).any(|claim| claim.service == service.id)
 }
 
 fn holder(views: &Views, outside: Outside) -> Option<ServiceId> {

@@ -22,7 +22,7 @@ const NAMED_MAX: usize = 4;
 pub fn on_node(views: &Views, service: &Service, slot: u32) -> Option<String> {
     let node = views.assignments.get(&(service.id, slot))?;
     let reason = match views.waits.get(&(service.id, slot)) {
-        // Earlier releases report only the services that wait for a failover.
+        // A node reports a limited number of slots, but lists the services that wait for a failover separately.
         Some(Wait::Takeover) | None => return failover::waits_at(views, node, &service.id),
         Some(Wait::Occupied | Wait::Job | Wait::RestartPolicy) => return None,
         Some(Wait::VolumeElsewhere) => "waits for a volume that is on another node",

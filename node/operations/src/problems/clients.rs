@@ -1,16 +1,14 @@
 //! Reports a service that fails its clients, and names the tasks that do.
 
 use shoal_api::problems::{Problem, ProblemKind};
+use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::reports::symptoms::Symptom;
 use shoal_cluster::reports::task::TaskState;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::view::TaskView;
-use shoal_cluster::{NodeId, Views};
 
 use super::slots::task_on_node;
 use super::{Fix, problem, reporters};
-use crate::describe::names::node_name;
 
 /// The maximum number of tasks in one message.
 const NAMED_MAX: usize = 3;
@@ -32,7 +30,7 @@ pub(super) fn failing_requests(
     failing.retain(|failing| !is_explained(failing.task));
     let route = reporters(views, Symptom::RouteErrors(service.id)).find(|(node, _)| views.terminates_tls(node));
 
-    let mut causes = Vec::from_iter(route.map(|(node, text)| describe_routes(views, node, text)));
+    let mut causes = Vec::from_iter(route.map(|(_, text)| text.clone()));
     causes.extend(sentences(views, service, &failing));
     let summary = match summary(views, service, &failing, "HTTPS requests") {
         None if route.is_some() => format!("Many HTTPS requests to service {name} fail"),
@@ -42,14 +40,6 @@ pub(super) fn failing_requests(
     let advice = format!("`shoal requests --errors {name}` lists the failed requests. Read the logs:");
     let fix = Fix { advice, ..fix(service, &failing) };
     Some(problem(ProblemKind::RouteFailing, name, &summary, &causes.join(" "), fix))
-}
-
-/// A node of an earlier release judges only its own requests, and reports only the names of the routes.
-fn describe_routes(views: &Views, node: &NodeId, text: &str) -> String {
-    if views.member(node).is_some_and(|member| member.meta.rules() < Rules::V18) {
-        return format!("Many of the last requests for {text} on {} failed.", node_name(views, node));
-    }
-    text.to_owned()
 }
 
 pub(super) fn failing_connections(views: &Views, service: &Service) -> Option<Problem> {
@@ -119,7 +109,7 @@ fn fix(service: &Service, failing: &[Failing<'_>]) -> Fix {
 
 #[cfg(test)]
 mod tests {
-    use shoal_cluster::TaskId;
+    use shoal_cluster::{NodeId, TaskId};
     use shoal_engine::testing::cluster::node;
 
     use super::*;

@@ -123,7 +123,7 @@ fn closed_ports<'a>(views: &'a Views, service: &Service, entrances: &'a [Entranc
     closed
 }
 
-/// Reports a service whose tasks had all completed before it got its port, or on a node of an earlier release. Such a
+/// Reports a service whose tasks had all completed before it got its port, or under an earlier release. Such a
 /// service is not degraded, but nothing answers its clients.
 fn completed(views: &Views, service: &Service, entrance: &Entrance) -> Option<Problem> {
     let numbers = tasks::numbers(views, service);
@@ -225,6 +225,6 @@ fn inactive_label(service: &Service) -> Option<Problem> {
     let command = format!(
         "shoal service update --label-rm {HTTPS_LABEL} {name} && shoal service update --label-add {label} {name}"
     );
-    let fix = Fix::new("After the upgrade, run:", command);
+    let fix = Fix::new("Set the label again:", command);
     Some(problem(ProblemKind::LabelInactive, name, &format!("Service {name} has no HTTPS routes"), &cause, fix))
 }

@@ -158,6 +158,6 @@ fn inactive_label(job: &Service) -> Option<Problem> {
     let name = job.spec.name.as_str();
     let cause = format!("The label {SCHEDULE_LABEL} has no effect, because an earlier release stored it.");
     let command = format!("shoal service update --schedule {} {name}", quoted(expression));
-    let fix = Fix::new("Finish `shoal upgrade`, and then set the schedule again:", command);
+    let fix = Fix::new("Set the schedule again:", command);
     Some(problem(ProblemKind::LabelInactive, name, &format!("Job {name} does not run on a schedule"), &cause, fix))
 }

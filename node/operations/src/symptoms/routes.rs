@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use shoal_cluster::reports::symptoms::{Symptom, Symptoms};
 use shoal_cluster::reports::task::TaskState;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{ServiceId, TaskId, Views};
 use shoal_engine::monitoring::traffic::{self, FailingTask, Failure, Series, Tally};
 use tokio::sync::watch;
@@ -41,7 +40,7 @@ pub(super) async fn judge(node: &MonitoringAccess, failing: watch::Sender<Sympto
     loop {
         tokio::time::sleep(INTERVAL).await;
         let mut symptoms = Symptoms::new();
-        if is_judge(&node.cluster.views(), node.cluster.about.id, Rules::V18) {
+        if is_judge(&node.cluster.views(), node.cluster.about.id) {
             let counts = traffic::collect(&member.queries, None).await;
             symptoms = of_routes(&node.cluster.views(), counts.series());
         }
@@ -185,15 +184,6 @@ mod tests {
     fn earlier_successes_on_another_node_hide_no_outage() {
         let earlier = Series { successes_since_error: 25, ..series(1, 26) };
         assert!(reported(&[earlier, series(50, 50)]).is_some());
-    }
-
-    #[test]
-    fn manager_with_an_earlier_release_is_not_the_judge() {
-        let mut views = shoal_engine::testing::views();
-        for (member, format) in views.members.iter_mut().zip([17, 18]) {
-            std::sync::Arc::make_mut(&mut member.meta).wire_version = format;
-        }
-        assert!(is_judge(&views, views.members[1].id, Rules::V18));
     }
 
     #[test]

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, Views};
 use shoal_engine::tasks::{StorageRequest, TaskError};
 use shoal_engine::volumes::inventory::{Inventory, InventoryRequest};
@@ -33,8 +32,6 @@ pub enum InventoryError {
     NotUp(&'static str),
     #[error("only a manager can ask other nodes")]
     NotManager,
-    #[error("it runs an earlier release")]
-    EarlierRelease,
     #[error("it did not respond in time")]
     Timeout,
     #[error("its list of volumes is too long")]
@@ -49,11 +46,6 @@ pub enum InventoryError {
 
 pub fn is_up(views: &Views, node: &NodeId) -> bool {
     views.is_up(node)
-}
-
-/// Returns `true` if a node's release supports storage requests.
-pub fn is_supported(views: &Views, node: &NodeId) -> bool {
-    views.member(node).is_some_and(|member| member.meta.rules() >= Rules::V15)
 }
 
 /// Asks all members.
@@ -79,9 +71,6 @@ pub async fn of(node: &VolumeAccess, at: NodeId, request: InventoryRequest) -> R
     }
     if node.cluster.check_manager().is_err() {
         return Err(InventoryError::NotManager);
-    }
-    if !is_supported(&views, &at) {
-        return Err(InventoryError::EarlierRelease);
     }
 
     let limit = TIMEOUT + Duration::from_millis(request.measure_ms);

@@ -10,7 +10,7 @@ use shoal_cluster::{NodeId, Views};
 use shoal_engine::volumes::inventory::InventoryRequest;
 
 use super::VolumeAccess;
-use super::inventories::{self, Inventories, is_supported};
+use super::inventories::{self, Inventories};
 use super::move_plan::{self, MovePlan};
 use crate::describe::names::{node_name, slot_name};
 
@@ -36,7 +36,6 @@ impl CheckedMove {
             volumes: self.plan.volumes.keys().map(VolumeName::to_string).collect(),
             tasks: restarting.map(|slot| slot_name(views, slot)).collect(),
             bytes: self.plan.bytes(&self.inventories),
-            needs_scaling: self.plan.volumes.values().any(|from| !is_supported(views, from)),
         }
     }
 }
@@ -98,7 +97,7 @@ pub async fn check(
     Err(refusal.unwrap_or(MoveRefusal::NoDestination(name)))
 }
 
-/// Asks the nodes of a move about their disks, unless they run an earlier release.
+/// Asks the nodes of a move about their disks.
 async fn examine(node: &VolumeAccess, views: &Views, plan: &MovePlan) -> Inventories {
     let mut requests: BTreeMap<NodeId, InventoryRequest> = BTreeMap::new();
     for (from, names) in plan.sources() {
@@ -111,9 +110,7 @@ async fn examine(node: &VolumeAccess, views: &Views, plan: &MovePlan) -> Invento
 
     let mut inventories = Inventories::new();
     for (id, request) in requests {
-        if is_supported(views, &id) {
-            inventories.insert(id, inventories::of(node, id, request).await);
-        }
+        inventories.insert(id, inventories::of(node, id, request).await);
     }
     inventories
 }

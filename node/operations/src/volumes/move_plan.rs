@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_api::units::size;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::service::{Mode, Service};
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_engine::executor;
 use shoal_engine::volumes::inventory::StoredCopy;
@@ -73,11 +72,9 @@ impl MovePlan {
         }
 
         for id in self.sources().keys().chain([&self.to]) {
-            let node = node_name(views, id);
             if !is_up(views, id) {
+                let node = node_name(views, id);
                 problems.push(format!("node {node} {}", waits::state_of(views, id).unwrap_or("is down")));
-            } else if views.member(id).is_some_and(|member| member.meta.rules() < Rules::V5) {
-                problems.push(format!("the release on {node} does not support volume transfers: upgrade it"));
             }
         }
 
@@ -168,7 +165,7 @@ impl MovePlan {
         sizes.try_fold(0_u64, |total, bytes| Some(total.saturating_add(bytes?)))
     }
 
-    /// Returns the problems on the disks of the nodes. Nodes with an earlier release have no entry in `inventories`.
+    /// Returns the problems on the disks of the nodes.
     pub(super) fn disk_problems(&self, views: &Views, inventories: &Inventories, force: bool) -> Vec<String> {
         let mut problems = Vec::new();
         for (id, answer) in inventories {

@@ -20,10 +20,10 @@ use tracing::Instrument;
 
 use super::VolumeAccess;
 use super::hold::{Hold, HoldError};
-use super::inventories::{self, InventoryError, is_supported};
+use super::inventories::{self, InventoryError};
 use super::move_check::CheckedMove;
 use super::move_plan::MovePlan;
-use super::transfer::{TransferError, check_unused, finish, mark, open, output, send};
+use super::transfer::{TransferError, finish, mark, open, output, send};
 use crate::describe::names::{node_name, slot_name};
 use crate::drain::is_starting;
 
@@ -136,14 +136,9 @@ impl Move {
     }
 
     async fn stop_and_copy(&mut self, plan: &MovePlan) -> Result<(), StepError> {
-        let views = self.node.cluster.views();
-        self.check_unheld_are_unused(plan)?;
-
         self.progress("stopping the tasks that mount the volumes".to_owned());
         for (from, names) in plan.sources() {
-            if is_supported(&views, &from) {
-                self.holds.push(Hold::begin(&self.node.cluster, from, StorageRequest::Hold(names)).await?);
-            }
+            self.holds.push(Hold::begin(&self.node.cluster, from, StorageRequest::Hold(names)).await?);
         }
         for hold in &mut self.holds {
             hold.stopped().await?;
@@ -153,9 +148,8 @@ impl Move {
             self.copy(name, *from, plan).await.map_err(|reason| StepError::Copy { name: name.clone(), reason })?;
             self.copied.push(name.clone());
 
-            let labels = plan.source_copy(name, &self.checked.inventories).map(|copy| copy.labels.clone());
-            if let Some(labels) = labels.filter(|_| is_supported(&views, &plan.to)) {
-                let request = StorageRequest::Label { name: name.clone(), labels };
+            if let Some(source) = plan.source_copy(name, &self.checked.inventories) {
+                let request = StorageRequest::Label { name: name.clone(), labels: source.labels.clone() };
                 finish((self.node.cluster.task_router)(plan.to).storage(request).await?).await?;
             }
             self.copy_marks(name, *from, plan.to).await?;
@@ -175,7 +169,6 @@ impl Move {
         if !problems.is_empty() {
             return Err(StepError::Unsuitable(problems));
         }
-        self.check_unheld_are_unused(plan)?;
         self.check_arrived(plan).await?;
 
         for hold in &mut self.holds {
@@ -187,10 +180,6 @@ impl Move {
     /// Lets the new copy continue the backups of the old copy, which may have had another backup during the move.
     async fn copy_marks(&self, name: &VolumeName, from: NodeId, to: NodeId) -> Result<(), StepError> {
         let views = self.node.cluster.views();
-        if !is_supported(&views, &from) {
-            return Ok(());
-        }
-
         let request = InventoryRequest { names: [name.clone()].into(), ..Default::default() };
         let inventory = inventories::of(&self.node, from, request).await;
         let mut inventory =
@@ -203,22 +192,10 @@ impl Move {
         Ok(())
     }
 
-    /// Checks that the client has stopped the tasks on nodes whose release cannot hold volumes.
-    fn check_unheld_are_unused(&self, plan: &MovePlan) -> Result<(), TransferError> {
-        let views = self.node.cluster.views();
-        let mut unheld = plan.volumes.iter().filter(|(_, from)| !is_supported(&views, from));
-        unheld.try_for_each(|(name, _)| check_unused(&views, name))
-    }
-
     /// Checks that the destination still has all copies. Until the move ends, they look like old copies, which an
     /// operator may remove.
     async fn check_arrived(&self, plan: &MovePlan) -> Result<(), StepError> {
-        let views = self.node.cluster.views();
-        if !is_supported(&views, &plan.to) {
-            return Ok(());
-        }
-
-        let to = node_name(&views, &plan.to);
+        let to = node_name(&self.node.cluster.views(), &plan.to);
         let request = InventoryRequest { names: plan.volumes.keys().cloned().collect(), ..Default::default() };
         let inventory = inventories::of(&self.node, plan.to, request).await;
         let inventory = inventory.map_err(|reason| StepError::Unchecked { node: to.clone(), reason })?;

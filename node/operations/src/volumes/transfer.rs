@@ -7,7 +7,6 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use shoal_cluster::intent::model::service::TaskSpec;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::name::Name;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, Views};
 use shoal_engine::tasks::{
     PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, StorageRequest, TaskError, VolumeRequest,
@@ -18,9 +17,6 @@ use crate::cluster::ClusterAccess;
 use crate::describe::names::{node_name, service_of};
 use crate::describe::tasks;
 
-/// The headers and files of a tar archive start at multiples of this size.
-const TAR_BLOCK_BYTES: usize = 512;
-
 /// The reason why a volume could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum TransferError {
@@ -28,8 +24,6 @@ pub enum TransferError {
     Share(VolumeName),
     #[error("volume {name} is in use: run `shoal service scale {service}=0` first")]
     InUse { name: VolumeName, service: Name },
-    #[error("node {node}: its release does not support volume transfers: upgrade it")]
-    EarlierRelease { node: String },
     #[error("node {node}: {reason}")]
     Refused { node: String, reason: TaskError },
     /// The archive's source or its destination failed during the transfer.
@@ -39,23 +33,15 @@ pub enum TransferError {
 
 /// Starts a request on the node `at`.
 pub async fn open(cluster: &ClusterAccess, at: NodeId, request: VolumeRequest) -> Result<Session, TransferError> {
-    let views = cluster.views();
-    let name = node_name(&views, &at);
-    if at != cluster.about.id && views.member(&at).is_some_and(|member| member.meta.rules() < Rules::V5) {
-        return Err(TransferError::EarlierRelease { node: name });
-    }
-    (cluster.task_router)(at).volume(request).await.map_err(|reason| TransferError::Refused { node: name, reason })
+    let node = node_name(&cluster.views(), &at);
+    (cluster.task_router)(at).volume(request).await.map_err(|reason| TransferError::Refused { node, reason })
 }
 
-/// Tells the node `at` from which backups its copy of a volume descends, unless its release knows no marks.
+/// Tells the node `at` from which backups its copy of a volume descends.
 pub async fn mark(cluster: &ClusterAccess, at: NodeId, name: &VolumeName, marks: Marks) -> Result<(), TransferError> {
-    let views = cluster.views();
-    if at != cluster.about.id && views.member(&at).is_none_or(|member| member.meta.rules() < Rules::V17) {
-        return Ok(());
-    }
-
+    let node = node_name(&cluster.views(), &at);
     let session = (cluster.task_router)(at).storage(StorageRequest::Mark { name: name.clone(), marks }).await;
-    finish(session.map_err(|reason| TransferError::Refused { node: node_name(&views, &at), reason })?).await
+    finish(session.map_err(|reason| TransferError::Refused { node, reason })?).await
 }
 
 /// Sends an archive to an import session. The import is completed only if `confirm` succeeds at the end of the
@@ -85,17 +71,13 @@ pub(crate) async fn stage(
 
     // Hold back the last bytes, so that an archive whose source fails at the very end is not accepted as complete.
     let mut held = Bytes::new();
-    // Earlier releases take an archive for complete if it is interrupted after a file that ends in zeros. Every piece
-    // therefore ends one byte into a block, where no archive can end.
-    let mut length = PIECE_BYTES_MAX - TAR_BLOCK_BYTES + 1;
     while let Some(piece) = archive.try_next().await? {
         held = [held, piece].concat().into();
         while held.len() >= 2 * PIECE_BYTES_MAX {
-            if session.input.send(SessionInput::Data(held.split_to(length))).await.is_err() {
+            if session.input.send(SessionInput::Data(held.split_to(PIECE_BYTES_MAX))).await.is_err() {
                 finish(session).await?;
                 return Err(io::Error::other("the node has ended the import before the end of the archive").into());
             }
-            length = PIECE_BYTES_MAX;
         }
     }
     Ok(Staged { session, held })
@@ -154,7 +136,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn interrupted_archive_never_ends_between_blocks() {
+    async fn end_of_an_interrupted_archive_is_not_sent() {
         let (input, mut received) = mpsc::channel(16);
         let (_sender, output) = mpsc::channel(1);
         let pieces = [Ok(Bytes::from(vec![0_u8; 4 * PIECE_BYTES_MAX])), Err(io::Error::other("disconnected"))];
@@ -164,8 +146,7 @@ mod tests {
         let mut total = 0;
         while let Some(SessionInput::Data(piece)) = received.recv().await {
             total += piece.len();
-            assert_eq!(total % TAR_BLOCK_BYTES, 1);
         }
-        assert!(total > 0);
+        assert_eq!(total, 3 * PIECE_BYTES_MAX);
     }
 }

@@ -11,7 +11,6 @@ use axum::routing::get;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use shoal_cluster::rules::Rules;
 use shoal_engine::events::Kind;
 use shoal_engine::standalone;
 use shoal_engine::tasks::files::{self, FileError, FileRequest, Upload};
@@ -24,7 +23,6 @@ use super::containers::{self, Target};
 use crate::http::body::drain;
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
-use crate::lookup;
 
 /// The kernel's limit on the length of a path.
 const PATH_BYTES_MAX: usize = 4096;
@@ -140,17 +138,7 @@ impl Transfer {
                 let guard = node.standalone.files(container).await?;
                 files::of_container(node.standalone.runtime.clone(), guard.spec.clone(), request, guard)
             }
-            Target::Task(task) => {
-                let views = node.cluster.views();
-                let is_older = views.member(&task.node).is_some_and(|member| member.meta.rules() < Rules::V15);
-                if is_older && task.node != node.cluster.about.id {
-                    return Err(ApiError::Conflict(format!(
-                        "node {}: its release cannot copy the files of tasks: upgrade it",
-                        lookup::node_name(&views, &task.node)
-                    )));
-                }
-                (node.cluster.task_router)(task.node).files(task.report.id, request).await?
-            }
+            Target::Task(task) => (node.cluster.task_router)(task.node).files(task.report.id, request).await?,
         };
         Ok(Self { name, target, session })
     }

@@ -11,7 +11,6 @@ use shoal_api::timestamp::now_ms;
 use shoal_cluster::NodeId;
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::membership::member::Role;
-use shoal_cluster::rules::Rules;
 use shoal_engine::monitoring::queries::Query;
 use shoal_engine::monitoring::requests::{Filter, Found};
 use shoal_operations::access::Permissions;
@@ -55,12 +54,8 @@ pub(crate) async fn list(
 
     let mut asked = BTreeMap::new();
     for member in views.listed().filter(|member| only_node.is_none_or(|only| only.id == member.id)) {
-        if member.meta.rules() < Rules::V16 {
-            all.unanswered.insert(member.meta.name.to_string(), "it runs an earlier release".to_owned());
-        } else {
-            let filter = after.as_ref().map_or_else(|| filter.clone(), |after| after.resume(&member.id, &filter));
-            asked.insert(member.id, Query::Requests(filter));
-        }
+        let filter = after.as_ref().map_or_else(|| filter.clone(), |after| after.resume(&member.id, &filter));
+        asked.insert(member.id, Query::Requests(filter));
     }
 
     let mut cursor = after.unwrap_or_else(|| Cursor { started_ms: now_ms(), positions: BTreeMap::new() });

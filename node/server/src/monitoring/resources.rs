@@ -7,10 +7,9 @@ use axum::extract::State;
 use futures::StreamExt;
 use shoal_api::resources::{ClusterContainers, ClusterResources, NodeContainers};
 use shoal_cluster::reports::task::TaskState;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, TaskId};
 use shoal_engine::monitoring::containers::LISTED_MAX;
-use shoal_engine::monitoring::queries::{Query, QueryError};
+use shoal_engine::monitoring::queries::Query;
 use shoal_operations::access::Permissions;
 use shoal_operations::monitoring::MonitoringAccess;
 
@@ -65,17 +64,16 @@ pub(crate) async fn containers(
     let views = node.cluster.views();
     let only = params.text("node").map(|name| lookup::node(&views, node.cluster.about.id, name)).transpose()?;
 
-    let mut found = ClusterContainers::default();
     let mut queries = BTreeMap::new();
     for member in views.listed().filter(|member| only.is_none_or(|only| only.id == member.id)) {
-        if member.meta.rules() < Rules::V16 {
-            found.unanswered.insert(member.meta.name.to_string(), QueryError::EarlierRelease.to_string());
-        } else if !views.removed.contains_key(&member.id) {
+        if !views.removed.contains_key(&member.id) {
             queries.insert(member.id, Query::Containers);
         }
     }
 
     let responses: Vec<_> = super::member_sources(&node)?.queries.ask_each::<NodeContainers>(queries).collect().await;
+
+    let mut found = ClusterContainers::default();
     for (id, response) in responses {
         match response {
             Ok(mut listed) => {

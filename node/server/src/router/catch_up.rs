@@ -10,7 +10,6 @@ use std::time::Duration;
 use futures::StreamExt;
 use percent_encoding::percent_decode_str;
 use shoal_cluster::membership::member::MemberState;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, Views};
 use shoal_engine::driver::view_throttle::ViewRefresh;
 use shoal_engine::monitoring::objects::{ObjectKind, Wanted};
@@ -78,8 +77,7 @@ fn managers_to_ask(views: &Views, own: NodeId) -> Vec<NodeId> {
 
     // A suspected manager would probably make each request wait for the timeout.
     let alive = views.members.iter().filter(|member| member.state == MemberState::Alive && member.id != own);
-    let managers = alive.filter(|member| member.meta.rules() >= Rules::V17 && views.is_manager(&member.id));
-    managers.map(|member| member.id).collect()
+    alive.map(|member| member.id).filter(|id| views.is_manager(id)).collect()
 }
 
 /// Requests for this node's own networks must not depend on other nodes.
@@ -134,7 +132,6 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use futures::FutureExt;
-    use shoal_cluster::wire::extension::FORMAT;
     use shoal_engine::driver::view_throttle::ViewThrottle;
     use shoal_engine::tasks::QueryFn;
     use shoal_engine::testing::cluster::{node, views};
@@ -151,7 +148,6 @@ mod tests {
         let mut views = views();
         views.services.retain(|service| service.spec.name.as_str() != "web");
         views.members[1].state = state;
-        Arc::make_mut(&mut views.members[1].meta).wire_version = FORMAT;
         views
     }
 

@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
+use data_encoding::HEXLOWER;
 use shoal_api::ca::{Ca, Holder, Rotation};
 use shoal_api::status::Stored;
 use shoal_cluster::TrustCommand;
@@ -10,7 +11,6 @@ use shoal_mesh::identity::root::{NewRoot, subject_of};
 use shoal_mesh::identity::{authority, fingerprint};
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::ca::until_ms;
-use shoal_operations::describe::names::hex;
 
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
@@ -32,7 +32,7 @@ pub(crate) async fn show(State(cluster): State<ClusterAccess>) -> Json<Ca> {
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
     Json(Ca {
         subject: subject_of(root).unwrap_or_default().0,
-        fingerprint: hex(&fingerprint(&root.into())),
+        fingerprint: HEXLOWER.encode(&fingerprint(&root.into())),
         until_ms: until_ms(root),
         pem: authority::pem(&root.into()),
         earlier: trust.root().map_or(0, |root| root.earlier.len()),

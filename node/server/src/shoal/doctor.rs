@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::State;
 use shoal_cluster::membership::member::Member;
-use shoal_cluster::rules::Rules;
 use shoal_engine::diagnostics::doctor::NO_TUNNEL;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::conditions;
@@ -22,12 +21,10 @@ pub async fn examine(State(cluster): State<ClusterAccess>) -> Json<BTreeMap<Stri
 
 async fn findings(cluster: &ClusterAccess, member: &Member) -> (String, Vec<String>) {
     let Member { id, meta, state, .. } = member;
-    let found = if !state.is_up() {
-        Err(format!("the node is down, or {} is unreachable over TCP", meta.gossip))
-    } else if meta.rules() < Rules::V5 {
-        Err("the node's release does not support `shoal doctor`: upgrade it".to_owned())
-    } else {
+    let found = if state.is_up() {
         (cluster.task_router)(*id).examine().await.map_err(|error| error.to_string())
+    } else {
+        Err(format!("the node is down, or {} is unreachable over TCP", meta.gossip))
     };
 
     let mut found = found.unwrap_or_else(|why| vec![format!("not examined: {why}")]);

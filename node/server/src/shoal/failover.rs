@@ -8,7 +8,6 @@ use shoal_api::status::{FailoverDelay, Stored, TakenOver};
 use shoal_cluster::Command;
 use shoal_cluster::intent::model::verbatim::{FAILOVER_DELAY_MIN, HEARTBEAT, HEARTBEATS_MISSED, failover_delay};
 use shoal_cluster::membership::member::MemberState;
-use shoal_cluster::rules::Rules;
 use shoal_operations::cluster::ClusterAccess;
 
 use crate::http::body::Parsed;
@@ -32,7 +31,6 @@ pub async fn take_over(State(cluster): State<ClusterAccess>) -> Result<Json<Take
     Ok(Json(TakenOver {
         nodes: nodes.map(|member| member.meta.name.to_string()).collect(),
         fenced: fenced.map(|service| service.spec.name.to_string()).collect(),
-        ends_at_restart: views.upgrade.rules() < Rules::V17,
     }))
 }
 

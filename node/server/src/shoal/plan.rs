@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
+use data_encoding::HEXLOWER;
 use shoal_api::status::{Assigned, Moved, NodePlan, PlanAnswer, Reserved, WhyAnswer};
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::service::Service;
@@ -15,7 +16,7 @@ use shoal_cluster::plan::volumes::VolumeAffinity;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_operations::backups::summary as backups;
 use shoal_operations::cluster::ClusterAccess;
-use shoal_operations::describe::names::{hex, service_name};
+use shoal_operations::describe::names::service_name;
 use shoal_operations::describe::{attempts, conditions, evidence, host_data, pending, ports, waits};
 use shoal_sys::readers;
 
@@ -247,7 +248,7 @@ fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
     let has_join = changes.iter().any(|change| matches!(change, Change::Join { .. }));
 
     PlanAnswer {
-        digest: hex(&planned.digest()),
+        digest: HEXLOWER.encode(&planned.digest()),
         nodes: nodes.collect(),
         moved: moves.len() as u64,
         moves: shown.collect(),

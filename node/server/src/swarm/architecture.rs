@@ -3,7 +3,6 @@
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::plan::placement::NodeInput;
-use shoal_cluster::rules::Rules;
 use shoal_images::registry::Login;
 use shoal_operations::describe::names::image_text;
 
@@ -12,7 +11,7 @@ use crate::images::ImageAccess;
 /// Records the architecture of a spec's pinned image. Returns a warning if tasks may get nodes that cannot run it.
 pub(super) async fn record(images: &ImageAccess, spec: &mut ServiceSpec, login: Option<Login>) -> Option<String> {
     let views = images.cluster.views();
-    if inherit(&views, spec) || Rules::of(views.upgrade.in_force) < Rules::V16 {
+    if inherit(&views, spec) {
         return None;
     }
 

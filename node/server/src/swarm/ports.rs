@@ -43,7 +43,7 @@ pub(crate) fn of_task(views: &Views, service: &Service) -> Option<PortStatus> {
 /// Returns the ports that several services claim and cannot share. Each conflict lists the holder first.
 pub(crate) fn conflicts(views: &Views) -> impl Iterator<Item = Conflict> {
     let services: HashMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();
-    let wanted = views.ports.iter().filter(|(_, claims)| claims.len() > holders(claims, views.upgrade.rules()).count());
+    let wanted = views.ports.iter().filter(|(_, claims)| claims.len() > holders(claims).count());
     wanted.map(move |(outside, claims)| {
         let write = |claim: &Claim| {
             let service = services.get(&claim.service)?;

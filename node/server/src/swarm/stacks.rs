@@ -14,7 +14,6 @@ use shoal_cluster::intent::model::object::{Data, DataKind, ObjectName};
 use shoal_cluster::io::VersionError;
 use shoal_cluster::name::Name;
 use shoal_cluster::reports::task::TaskState;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, Views};
 use shoal_operations::cluster::{ClusterAccess, in_deployment};
 
@@ -87,7 +86,7 @@ pub(crate) async fn roll_back(
 
 fn plan(views: &Views, stack: &ObjectName) -> Result<RollbackPlan, ApiError> {
     let services = views.services.iter().filter(|service| service.spec.is_in_stack(stack)).count();
-    let position = views.deployments.positions(stack).pop_last().ok_or_else(|| unrecorded(views, stack, services))?;
+    let position = views.deployments.positions(stack).pop_last().ok_or_else(|| unrecorded(stack, services))?;
     let deployment = Deployment { stack: stack.clone(), id: position.id };
     let changes = views.deployments.with_repeated(&deployment);
     let reversible =
@@ -107,18 +106,14 @@ fn plan(views: &Views, stack: &ObjectName) -> Result<RollbackPlan, ApiError> {
     Ok(RollbackPlan { deployment: position.id.to_string(), deployed_at: rfc3339(position.started_ms), steps, warnings })
 }
 
-fn unrecorded(views: &Views, stack: &ObjectName, services: usize) -> ApiError {
+fn unrecorded(stack: &ObjectName, services: usize) -> ApiError {
     if services == 0 {
         return ApiError::NotFound(format!("stack {stack} not found: run `shoal stack ls` to list the stacks"));
     }
 
-    let reason = if Rules::of(views.upgrade.in_force) < Rules::V16 {
-        "deployments are recorded once all nodes are upgraded (see `shoal upgrade`)"
-    } else {
-        "all recorded deployments are undone, or it was deployed with Docker or an earlier release"
-    };
     ApiError::Conflict(format!(
-        "stack {stack} has no deployment to undo: {reason}; use `shoal service rollback`, or deploy the earlier files"
+        "stack {stack} has no deployment to undo: all recorded deployments are undone, or it was deployed with Docker \
+         or an earlier release; use `shoal service rollback`, or deploy the earlier files"
     ))
 }
 

@@ -72,7 +72,7 @@ struct TaskWithNetworks {
 /// Dates the tasks of each slot, which it must get newest first.
 ///
 /// Clients sort a slot's tasks by creation time, and nodes date new tasks accordingly. A task is backdated only if
-/// that has failed, because a clock was wrong by more than a day or the task's release reports no creation time.
+/// that has failed, because a clock was wrong by more than a day or an earlier release recorded no creation time.
 #[derive(Debug, Default)]
 struct Dates {
     oldest_ms: HashMap<(ServiceId, u32), u64>,

@@ -6,7 +6,6 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bollard::models::TlsInfo;
 use shoal_cluster::membership::member::Member;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, TrustCommand, Views};
 use shoal_mesh::identity::authority;
 use shoal_mesh::identity::root::{NewRoot, RootError, subject_of};
@@ -32,15 +31,7 @@ pub(crate) fn new_root(
         (Some(pem), Some(key)) => NewRoot::read_key(key).and_then(|key| NewRoot::read(pem, key)),
     };
 
-    let root = root.map_err(|error| ApiError::BadRequest(error.to_string()))?;
-    if !cluster.is_waiting() && views.upgrade.rules() < Rules::V15 && !root.has_plain_subject() {
-        return Err(ApiError::Unavailable(
-            "older managers cannot issue certificates under the subject of this CA, so it needs format 15: upgrade \
-             all nodes, and check the format with `shoal upgrade`"
-                .to_owned(),
-        ));
-    }
-    Ok(root)
+    root.map_err(|error| ApiError::BadRequest(error.to_string()))
 }
 
 /// Returns the command that sets the validity period of node certificates, or an error if the period is too short.

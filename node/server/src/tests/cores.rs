@@ -32,19 +32,15 @@ pub(super) struct Cores {
 }
 
 impl Cores {
-    pub(super) fn new() -> Self {
-        Self::of_format(FORMAT)
-    }
-
     /// Returns the managers `node-a` and `node-b`, which run one task of `web` each. The manager `node-c` is down.
-    pub(super) fn of_format(format: u16) -> Self {
+    pub(super) fn new() -> Self {
         let mut cores = Self { cores: BTreeMap::new(), inputs: VecDeque::new(), now: Instant::default() };
         for (number, name) in [(1, "node-a"), (2, "node-b"), (3, "node-c")] {
-            cores.start(number, name, format);
+            cores.start(number, name);
         }
         cores.inputs.push_back((node(2), Input::Images([format!("far:1@{FAR_DIGEST}")].into())));
         cores.settle();
-        assert_eq!(cores.own().intent().format(), format);
+        assert_eq!(cores.own().intent().format(), FORMAT);
 
         cores.stop(node(3));
 
@@ -54,11 +50,11 @@ impl Cores {
         cores
     }
 
-    fn start(&mut self, number: u8, name: &str, format: u16) {
+    fn start(&mut self, number: u8, name: &str) {
         let id = node(number);
         let meta = NodeMeta {
-            wire_version: format,
-            plan_version: format,
+            wire_version: FORMAT,
+            plan_version: FORMAT,
             os: "linux".to_owned(),
             architecture: "amd64".to_owned(),
             nano_cpus: 2_000_000_000,

@@ -1,9 +1,11 @@
 //! Tests that clients read back what they wrote, and get a warning for settings without effect.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_cluster::Command;
+use shoal_cluster::intent::model::object::{NetworkSpec, ObjectName};
 use shoal_cluster::intent::model::service::ServiceSpec;
+use shoal_cluster::{Command, NewObject, ObjectId};
 
 use super::cores::BROKEN;
 use super::*;
@@ -138,9 +140,11 @@ async fn network_has_ipv6_on_request_or_from_an_earlier_release() {
         assert_eq!(read(&cluster, &format!("/networks/{name}")).await["EnableIPv6"], ipv6 == true, "{name}");
     }
 
-    // Without verbatim fields, a network is stored as earlier releases stored it.
-    let cluster = TestCluster::with_cores(Cores::of_format(1));
-    post(&cluster, "/networks/create", json!({ "Name": "earlier", "Driver": "overlay" })).await;
+    // Earlier releases stored a network without verbatim fields.
+    let mut cores = Cores::new();
+    let new = NewObject { id: ObjectId([7; 16]), name: ObjectName::new("earlier").unwrap(), labels: BTreeMap::new() };
+    cores.apply(Command::CreateNetwork { new, spec: NetworkSpec::default() }).unwrap();
+    let cluster = TestCluster::with_cores(cores);
     assert_eq!(read(&cluster, "/networks/earlier").await["EnableIPv6"], true);
 }
 

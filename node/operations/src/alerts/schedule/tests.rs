@@ -101,7 +101,6 @@ impl Managers {
             managers: self.schedules.keys().copied().collect(),
             problems: &self.problems,
             records: &self.records,
-            records_effects: true,
             is_outage: &|_| self.is_outage,
             is_hidden: &|alert| {
                 self.effects.contains(&alert.subject.as_str())

@@ -95,8 +95,7 @@ fn failure_after_a_pause_waits_for_the_next_time() {
 #[test]
 fn backup_is_verified_after_an_hour_and_then_weekly() {
     let due = |findings: Findings, now_ms: u64| {
-        let mut views = scheduled(1, &[BackupResult { findings, ..success(1, now_ms) }]);
-        views.upgrade.in_force = 17;
+        let views = scheduled(1, &[BackupResult { findings, ..success(1, now_ms) }]);
         views.backup_status(views.backups.schedules.iter().next().unwrap(), now_ms).due_on(node(1))
     };
     let unreachable = Findings { checked_ms: Some(HOUR_MS), ..Findings::default() };

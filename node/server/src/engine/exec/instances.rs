@@ -4,11 +4,11 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use bollard::models::{ExecInspectResponse, ProcessConfig};
+use data_encoding::HEXLOWER;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use shoal_containers::{ExecSpec, WindowSize};
 use shoal_engine::tasks::SessionInput;
-use shoal_operations::describe::names::hex;
 use shoal_sys::random::random;
 use tokio::sync::mpsc;
 
@@ -89,7 +89,7 @@ impl Instances {
             all.remove(&oldest);
         }
 
-        let id = hex(&random::<32>());
+        let id = HEXLOWER.encode(&random::<32>());
         all.insert(id.clone(), Entry { instance, since: Instant::now(), state: State::Created });
         Ok(id)
     }

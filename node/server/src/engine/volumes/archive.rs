@@ -10,7 +10,6 @@ use axum::response::{IntoResponse, Response};
 use futures::TryStreamExt;
 use shoal_api::snapshot::{self, PAUSE_MAX, SnapshotReport};
 use shoal_cluster::NodeId;
-use shoal_cluster::rules::Rules;
 use shoal_engine::tasks::{Session, SessionOutput, VolumeRequest};
 use shoal_engine::volumes::users;
 use shoal_operations::cluster::ClusterAccess;
@@ -43,16 +42,6 @@ pub(crate) async fn export(
 
     let at = requested.or(views.volumes.get(&name).copied()).unwrap_or(node.cluster.about.id);
     let pause_ms = pause_limit(&params)?.map(|limit| limit.as_millis() as u64);
-
-    if at != node.cluster.about.id && views.member(&at).is_some_and(|member| member.meta.rules() < Rules::V15) {
-        if pause_ms.is_some() {
-            return Err(ApiError::Conflict(format!(
-                "node {}: its release cannot pause tasks: upgrade it, or scale the service to 0 and omit --pause",
-                lookup::node_name(&views, &at)
-            )));
-        }
-        return Ok(archive_response(open(&node.cluster, at, VolumeRequest::Export(name)).await?));
-    }
     snapshot_response(open(&node.cluster, at, VolumeRequest::Snapshot { name, pause_ms }).await?).await
 }
 
@@ -82,17 +71,13 @@ pub(crate) async fn snapshot_response(mut session: Session) -> Result<Response, 
     // The report comes from another node, so it is parsed instead of being forwarded.
     let report = serde_json::from_slice::<SnapshotReport>(&report).and_then(|report| serde_json::to_string(&report));
     let report = report.map_err(|error| ApiError::internal(&error))?;
+    let report = HeaderValue::try_from(report).map_err(|error| ApiError::internal(&error))?;
 
-    let mut response = archive_response(session);
-    let value = HeaderValue::try_from(report).map_err(|error| ApiError::internal(&error))?;
-    response.headers_mut().insert(snapshot::HEADER, value);
-    Ok(response)
-}
-
-fn archive_response(session: Session) -> Response {
     // Once the response has started, an error can only abort it.
     let archive = output(session).inspect_err(|error| tracing::warn!(%error, "the export of a volume failed"));
-    ([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)).into_response()
+    let mut response = ([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)).into_response();
+    response.headers_mut().insert(snapshot::HEADER, report);
+    Ok(response)
 }
 
 /// `PUT /shoal/volumes/{name}/archive?node=NODE&force=1`. Defaults to the volume's node if it is up, else this node.

@@ -15,7 +15,7 @@ use shoal_engine::volumes::inventory::{InventoryRequest, disk_usage};
 use shoal_engine::volumes::local::ANONYMOUS_LABEL;
 use shoal_engine::volumes::{Volume, users};
 use shoal_operations::volumes::VolumeAccess;
-use shoal_operations::volumes::inventories::{self, is_supported, is_up};
+use shoal_operations::volumes::inventories::{self, is_up};
 use shoal_operations::volumes::transfer::{finish, open};
 
 use super::{DRIVER, blocking, emit, is_namesake, local, not_here, parse, plugin, used};
@@ -161,8 +161,7 @@ async fn check_holder_has_data(
     at: &str,
 ) -> Result<(), ApiError> {
     let views = node.cluster.views();
-    let can_ask = node.cluster.check_manager().is_ok() && is_supported(&views, &holder);
-    if is_up(&views, &holder) && !can_ask {
+    if is_up(&views, &holder) && node.cluster.check_manager().is_err() {
         return Ok(());
     }
 

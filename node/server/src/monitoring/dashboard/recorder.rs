@@ -10,12 +10,11 @@ use shoal_api::resources::NodeResources;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::knowledge::Step;
 use shoal_cluster::membership::member::Role;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, Views};
 use shoal_dashboard::history::{History, Load, Sample, Subject, Traffic};
 use shoal_engine::clock::CheckedClock;
 use shoal_engine::monitoring::queries::{Queries, Query};
-use shoal_engine::monitoring::resources::{self, NodeUsage};
+use shoal_engine::monitoring::resources::NodeUsage;
 use shoal_engine::monitoring::traffic::{self, ClusterTraffic, Counts, Meter};
 
 use super::backend::NodeBackend;
@@ -91,26 +90,9 @@ async fn record(queries: &Queries, views: &Views, counters: &mut Counters, histo
 }
 
 async fn read_usage(queries: &Queries, views: &Views) -> BTreeMap<NodeId, NodeUsage> {
-    let mut current = BTreeMap::new();
-    let mut earlier = BTreeMap::new();
-    for member in views.listed() {
-        if member.meta.rules() >= Rules::V16 {
-            current.insert(member.id, Query::Usage);
-        } else {
-            earlier.insert(member.id, Query::Resources(Vec::new()));
-        }
-    }
-
-    let mut usage = BTreeMap::new();
-    for (node, response) in queries.ask_each(current).collect::<Vec<_>>().await {
-        usage.extend(response.map(|reading| (node, reading)));
-    }
-    // For earlier releases, the coarser usage that they gossip is used.
-    for (node, response) in queries.ask_each(earlier).collect::<Vec<_>>().await {
-        let services = resources::by_service(views, node, &views.usage);
-        usage.extend(response.map(|host| (node, NodeUsage { host, services })));
-    }
-    usage
+    let asked = views.listed().map(|member| (member.id, Query::Usage)).collect();
+    let responses: Vec<_> = queries.ask_each::<NodeUsage>(asked).collect().await;
+    responses.into_iter().filter_map(|(node, response)| Some((node, response.ok()?))).collect()
 }
 
 /// Only the nodes that have a task of a service contribute to its usage.

@@ -11,7 +11,6 @@ use shoal_cluster::intent::model::service::{
     ImageRef, Mode, Resources, RestartCondition, RestartPolicy, ServiceSpec, SpecError, TaskSpec,
 };
 use shoal_cluster::name::Name;
-use shoal_cluster::rules::Rules;
 use shoal_engine::executor;
 use shoal_engine::executor::template::{self, HOSTNAME_BYTES_MAX};
 use shoal_engine::network::{policy, ports};
@@ -28,12 +27,8 @@ use crate::http::spec_error::AcceptError;
 pub(crate) fn accept(known: &KnownObjects, mut spec: DockerSpec) -> Result<ServiceSpec, AcceptError> {
     refuse::service(&spec)?;
     super::templates::check_cost(&spec)?;
-    let mut given = spec.clone();
+    let given = spec.clone();
     switches::normalize(&mut spec)?;
-    // Clients write back what they read, and a manager with an earlier release rejects the other words.
-    if Rules::of(known.format) < Rules::V17 {
-        given.clone_from(&spec);
-    }
 
     let volume_templates = volume_names::take(&mut spec)?;
     let outline = outline(&spec)?;
@@ -58,18 +53,11 @@ pub(crate) fn accept(known: &KnownObjects, mut spec: DockerSpec) -> Result<Servi
     driver::inherit(&mut task.container, &known.plugin_volumes);
 
     let mut spec = ServiceSpec { networks, endpoint, update, rollback, task, ..outline };
-    if Rules::of(known.format) >= Rules::V5 {
-        spec.verbatim = verbatim::keep(&given, &show(&spec));
-        super::defaults::record(&given, &mut spec.verbatim);
-        // The spelling counts towards the size limit, but must not make a valid spec too large.
-        if spec.check().is_err() {
-            spec.verbatim.clear();
-        }
-    }
-
-    if known.format != 0 && Rules::of(known.format) < Rules::V15 && template::has_actions(&spec.task) {
-        let reason = "templates with more than placeholders need format 15: run `shoal upgrade`".to_owned();
-        return Err(AcceptError::Invalid { field: "ContainerSpec", reason });
+    spec.verbatim = verbatim::keep(&given, &show(&spec));
+    super::defaults::record(&given, &mut spec.verbatim);
+    // The spelling counts towards the size limit, but must not make a valid spec too large.
+    if spec.check().is_err() {
+        spec.verbatim.clear();
     }
 
     spec.check()?;
@@ -322,7 +310,7 @@ fn signal(name: Option<String>) -> Result<Option<String>, AcceptError> {
     let Some(given) = &name else { return Ok(None) };
     let upper = given.to_ascii_uppercase();
     let full = if upper.starts_with("SIG") { upper } else { format!("SIG{upper}") };
-    // Older nodes know real-time signals only by their numbers.
+    // Stored specs have the number of a real-time signal. Its name would change their revision.
     if let Some(number) = shoal_engine::container::signal::real_time_signal(given) {
         return Ok(Some(number.to_string()));
     }

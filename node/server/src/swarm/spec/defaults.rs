@@ -5,7 +5,7 @@
 use bollard::models::{ServiceSpec as DockerSpec, TaskSpec as DockerTaskSpec};
 use shoal_cluster::intent::model::verbatim::Verbatim;
 
-/// The verbatim field that lists the omitted settings. Older releases ignore it, because it is not a JSON pointer.
+/// The verbatim field that lists the omitted settings. Unlike the other fields, it is not a JSON pointer.
 const OMITTED: &str = "omitted";
 
 /// Records the settings that `given` leaves to their defaults.

@@ -1,7 +1,6 @@
-//! Rewrites the on/off labels of a service to the words that every release understands.
+//! Rewrites the on/off labels of a service to the one pair of words that is stored for each label.
 //!
-//! Release 0.3.0 knows only one pair of words for these labels. It would read `shoal.sticky=true` as `off`, and ignore
-//! a service with `shoal.rebalance=true`.
+//! Stored specs have these words. Another word in a container label would change the revision, and replace the tasks.
 
 use std::collections::HashMap;
 
@@ -48,38 +47,34 @@ mod tests {
 
     const LABELS: [&str; 4] = ["shoal.rebalance", "shoal.prefer-local", "shoal.sticky", "shoal.ipv6"];
 
-    fn accepted(format: u16, label: &str, word: &str) -> Result<ServiceSpec, AcceptError> {
+    fn accepted(label: &str, word: &str) -> Result<ServiceSpec, AcceptError> {
         let mut spec = json!({ "Name": "web", "TaskTemplate": { "ContainerSpec": { "Image": "web:1" } } });
         let owner = if label == NEW_PRIVILEGES { &mut spec["TaskTemplate"]["ContainerSpec"] } else { &mut spec };
         owner["Labels"] = json!({ label: word });
 
-        let mut known = KnownObjects::default();
-        known.format = format;
-        accept(&known, serde_json::from_value(spec).unwrap())
+        accept(&KnownObjects::default(), serde_json::from_value(spec).unwrap())
     }
 
     #[test]
-    fn every_word_is_stored_as_earlier_releases_read_it() {
+    fn one_pair_of_words_is_stored() {
         for (word, stored) in [("on", "on"), ("true", "on"), ("off", "off"), ("false", "off")] {
             for label in LABELS {
-                assert_eq!(accepted(17, label, word).unwrap().labels[label], stored);
+                assert_eq!(accepted(label, word).unwrap().labels[label], stored);
             }
-            assert_eq!(accepted(17, NEW_PRIVILEGES, word).unwrap().task.container.new_privileges, stored == "on");
+            assert_eq!(accepted(NEW_PRIVILEGES, word).unwrap().task.container.new_privileges, stored == "on");
         }
     }
 
     #[test]
-    fn spelling_is_returned_once_every_manager_accepts_it() {
-        for (format, shown) in [(16, "on"), (17, "true")] {
-            let spec = accepted(format, SESSIONS, "true").unwrap();
-            assert_eq!(show(&spec).labels.unwrap()[SESSIONS], shown);
-        }
+    fn spelling_reads_back() {
+        let spec = accepted(SESSIONS, "true").unwrap();
+        assert_eq!(show(&spec).labels.unwrap()[SESSIONS], "true");
     }
 
     #[test]
     fn wrong_word_names_the_label_and_the_words() {
         for label in LABELS.into_iter().chain([NEW_PRIVILEGES]) {
-            let error = accepted(17, label, "yes").unwrap_err().to_string();
+            let error = accepted(label, "yes").unwrap_err().to_string();
             assert_eq!(error, format!("invalid {label}: \"yes\": expected on or off (true and false also work)"));
         }
     }

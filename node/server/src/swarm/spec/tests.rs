@@ -26,7 +26,7 @@ use shoal_cluster::name::Name;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::{NodeId, ObjectId};
 
-use super::{KnownObjects, accept, show};
+use super::{KnownObjects, show};
 use crate::http::spec_error::AcceptError;
 
 const DIGEST: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
@@ -51,6 +51,13 @@ fn from_docker() -> Value {
         "Mode": { "Replicated": {} },
         "EndpointSpec": { "Mode": "vip" }
     })
+}
+
+/// Converts a spec and drops the client's spelling, so that tests compare only the settings.
+fn accept(known: &KnownObjects, spec: DockerSpec) -> Result<ServiceSpec, AcceptError> {
+    let mut spec = super::accept(known, spec)?;
+    spec.verbatim.clear();
+    Ok(spec)
 }
 
 pub(crate) fn accepted(spec: Value) -> Result<ServiceSpec, AcceptError> {
@@ -239,12 +246,10 @@ fn parses_log_options_like_docker() {
 #[test]
 fn health_check_is_stored_under_its_released_path() {
     let check = json!({ "Test": ["CMD", "true"], "Interval": 1_500_000_001 });
-    let mut known = KnownObjects::default();
-    known.format = 17;
 
     for name in ["Healthcheck", "HealthCheck"] {
         let given = with(&format!("TaskTemplate/ContainerSpec/{name}"), check.clone());
-        let spec = accept(&known, shoal_api::lenient::read_model(given).unwrap()).unwrap();
+        let spec = super::accept(&KnownObjects::default(), shoal_api::lenient::read_model(given).unwrap()).unwrap();
         assert!(spec.verbatim.contains_key("/TaskTemplate/ContainerSpec/HealthCheck/Interval"), "{:?}", spec.verbatim);
         assert_eq!(json!(show(&spec))["TaskTemplate"]["ContainerSpec"]["Healthcheck"], check);
     }

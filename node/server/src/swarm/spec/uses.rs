@@ -37,8 +37,6 @@ pub(crate) struct KnownObjects {
     secrets: Objects<DataSpec>,
     configs: Objects<DataSpec>,
     encrypted: Encrypted,
-    /// The cluster's active format.
-    pub(super) format: u16,
     /// The network shares, which are volumes that were created with options.
     pub(super) shares: BTreeMap<VolumeName, VolumeOptions>,
     /// The volumes that plugins provide.
@@ -57,7 +55,6 @@ impl KnownObjects {
 
         Self {
             templates: listed.map(|data| data.id).chain(used.copied()).collect(),
-            format: views.upgrade.in_force,
             shares: views.shares.clone(),
             plugin_volumes: plugins::volumes(views),
             ..Self::new(&views.networks, &views.secrets, &views.configs, &views.encrypted)
