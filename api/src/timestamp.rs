@@ -2,13 +2,16 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
+use jiff::SignedDuration;
+use jiff::civil::DateTime;
+use jiff::fmt::temporal::Pieces;
 
 use crate::units::parse_duration;
 
 /// The end of the year 9999, which is the latest time that RFC 3339 can represent.
 const MS_MAX: u64 = 253_402_300_799_999;
+/// The Unix epoch in UTC. Times are counted from it, because `jiff::Timestamp` ends a day before [`MS_MAX`].
+const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
 /// Returns the wall-clock time since the Unix epoch, or zero if the clock is set to an earlier time.
 pub fn since_epoch() -> Duration {
@@ -22,16 +25,20 @@ pub fn now_ms() -> u64 {
 
 /// Formats a time as RFC 3339 in UTC, such as `2026-02-28T12:00:00.250Z`.
 pub fn rfc3339(ms: u64) -> String {
-    let at = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(ms.min(MS_MAX));
-    let (year, month, day) = at.to_calendar_date();
-    let (hour, minute, second, milli) = at.to_hms_milli();
-    format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z", u8::from(month))
+    format!("{:.3}Z", EPOCH.saturating_add(Duration::from_millis(ms)))
 }
 
 /// Parses an RFC 3339 time, truncated to milliseconds. Returns `None` if it is malformed or before 1970.
 pub fn parse_rfc3339(text: &str) -> Option<u64> {
-    let nanos = OffsetDateTime::parse(text, &Rfc3339).ok()?.unix_timestamp_nanos();
-    u64::try_from(nanos.div_euclid(1_000_000)).ok()
+    let time = Duration::try_from(rfc3339_since_epoch(text)?).ok()?;
+    u64::try_from(time.as_millis()).ok()
+}
+
+fn rfc3339_since_epoch(text: &str) -> Option<SignedDuration> {
+    let pieces = Pieces::parse(text).ok()?;
+    let local = DateTime::from_parts(pieces.date(), pieces.time()?);
+    let offset = SignedDuration::from_secs(pieces.to_numeric_offset()?.seconds().into());
+    Some(local.duration_since(EPOCH) - offset)
 }
 
 /// Parses the value of `--since` or `--until` into the time since the Unix epoch. Earlier times become the epoch.
@@ -50,11 +57,8 @@ fn unix_time(text: &str) -> Option<Duration> {
         return None;
     }
     let nanos = format!("{fraction:0<9.9}").parse().ok()?;
-    Some(after_epoch(whole.parse().ok()?, nanos))
-}
-
-fn after_epoch(seconds: i64, nanos: u32) -> Duration {
-    u64::try_from(seconds).map_or(Duration::ZERO, |seconds| Duration::new(seconds, nanos))
+    let seconds: i64 = whole.parse().ok()?;
+    Some(u64::try_from(seconds).map_or(Duration::ZERO, |seconds| Duration::new(seconds, nanos)))
 }
 
 fn relative_time(text: &str, now: Duration) -> Option<Duration> {
@@ -72,11 +76,11 @@ fn calendar_time(text: &str, local_offset_s: i32) -> Option<Duration> {
     let mut fields = clock.splitn(3, ':');
     let hour: u8 = fields.next()?.parse().ok()?;
     let minute = fields.next().unwrap_or("00");
-    let second = fields.next().unwrap_or("00").replace(',', ".");
+    let second = fields.next().unwrap_or("00");
     let (zone, offset_s) = if zone.is_empty() { ("Z", local_offset_s) } else { (zone, 0) };
 
-    let time = OffsetDateTime::parse(&format!("{date}T{hour:02}:{minute}:{second}{zone}"), &Rfc3339).ok()?;
-    Some(after_epoch(time.unix_timestamp() - i64::from(offset_s), time.nanosecond()))
+    let time = rfc3339_since_epoch(&format!("{date}T{hour:02}:{minute}:{second}{zone}"))?;
+    Some(Duration::try_from(time - SignedDuration::from_secs(offset_s.into())).unwrap_or(Duration::ZERO))
 }
 
 #[cfg(test)]
@@ -98,6 +102,11 @@ mod tests {
         }
         assert_eq!(parse_rfc3339("2024-01-01T02:00:00.123456789+02:00"), parse_rfc3339("2024-01-01T00:00:00.123Z"));
         assert_eq!(parse_rfc3339("2023-12-31T22:30:00-01:30"), parse_rfc3339("2024-01-01T00:00:00Z"));
+        assert_eq!(rfc3339(u64::MAX), rfc3339(MS_MAX));
+
+        for text in ["2024-01-01", "2024-01-01T00:00:00", "1969-12-31T23:59:59.9999Z", "0001-01-01T00:00:00Z"] {
+            assert_eq!(parse_rfc3339(text), None, "{text}");
+        }
     }
 
     #[test]
@@ -118,7 +127,9 @@ mod tests {
             ("1970-01-02 1:01", 86_460, 0),
             ("1970-01-02T02:01+02:00", 86_460, 0),
             ("1970-01-02T01:00:05.000000007", 86_405, 7),
+            ("1970-01-02t01:00:05,5z", 90_005, 500_000_000),
             ("0001-01-01T00:00:00Z", 0, 0),
+            ("9999-12-31Z", 253_402_214_400, 0),
         ] {
             assert_eq!(parse_time(text, now, 3_600), Some(Duration::new(seconds, nanos)), "{text}");
         }

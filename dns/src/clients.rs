@@ -4,11 +4,10 @@
 //! option, in a network that the host is attached to. All other clients are refused, so that a listener on a public
 //! address neither reveals service names nor acts as an open resolver.
 
-use std::fmt;
 use std::net::IpAddr;
-use std::str::FromStr;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use nix::sys::socket::SockaddrStorage;
 use parking_lot::Mutex;
 
@@ -18,49 +17,21 @@ const CACHE_TTL_ON_MISS: Duration = Duration::from_secs(1);
 /// A refused client is logged at most once per interval.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
-/// A network, such as 192.0.2.0/24.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Network {
-    address: IpAddr,
-    prefix: u8,
-}
+/// The error of [`parse_network`].
+#[derive(Debug, thiserror::Error)]
+#[error("expected a network, such as 192.0.2.0/24 or 2001:db8::/32")]
+pub struct InvalidNetwork;
 
-impl Network {
-    fn contains(&self, address: IpAddr) -> bool {
-        let bits = |address: IpAddr| match address {
-            IpAddr::V4(v4) => u128::from(u32::from(v4)) << 96,
-            IpAddr::V6(v6) => u128::from(v6),
-        };
-        let common_prefix = (bits(self.address) ^ bits(address)).leading_zeros();
-        self.address.is_ipv4() == address.is_ipv4() && common_prefix >= u32::from(self.prefix)
-    }
-}
-
-impl FromStr for Network {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (address, prefix) = text.split_once('/').map_or((text, None), |(address, prefix)| (address, Some(prefix)));
-        let invalid = || "expected a network, such as 192.0.2.0/24 or 2001:db8::/32".to_owned();
-        let address: IpAddr = address.parse().map_err(|_| invalid())?;
-
-        let longest = if address.is_ipv4() { 32 } else { 128 };
-        let prefix = prefix.map_or(Ok(longest), str::parse).map_err(|_| invalid())?;
-        if prefix <= longest { Ok(Self { address, prefix }) } else { Err(invalid()) }
-    }
-}
-
-impl fmt::Display for Network {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.prefix)
-    }
+/// Parses a network in CIDR notation, or a single address.
+pub fn parse_network(text: &str) -> Result<IpNet, InvalidNetwork> {
+    text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).map_err(|_| InvalidNetwork)
 }
 
 /// The access list of the DNS server.
 #[derive(Debug)]
 pub(crate) struct Clients {
     /// The configured networks. If this is empty, the networks that the host is attached to are allowed.
-    configured: Vec<Network>,
+    configured: Vec<IpNet>,
     attached: Mutex<Attached>,
     warned: Mutex<Option<Instant>>,
 }
@@ -68,12 +39,12 @@ pub(crate) struct Clients {
 /// A cache of the networks of the host's interfaces.
 #[derive(Debug, Default)]
 struct Attached {
-    networks: Vec<Network>,
+    networks: Vec<IpNet>,
     read: Option<Instant>,
 }
 
 impl Clients {
-    pub(crate) fn new(configured: Vec<Network>) -> Self {
+    pub(crate) fn new(configured: Vec<IpNet>) -> Self {
         Self { configured, attached: Mutex::default(), warned: Mutex::default() }
     }
 
@@ -81,7 +52,7 @@ impl Clients {
     pub(crate) fn allows(&self, source: IpAddr) -> bool {
         let source = source.to_canonical();
         let allowed = source.is_loopback()
-            || self.configured.iter().any(|network| network.contains(source))
+            || self.configured.iter().any(|network| network.contains(&source))
             || self.configured.is_empty() && self.attached.lock().contain(source);
 
         if !allowed {
@@ -101,7 +72,7 @@ impl Clients {
 
 impl Attached {
     fn contain(&mut self, source: IpAddr) -> bool {
-        let found = |networks: &[Network]| networks.iter().any(|network| network.contains(source));
+        let found = |networks: &[IpNet]| networks.iter().any(|network| network.contains(&source));
         let ttl = if found(&self.networks) { CACHE_TTL } else { CACHE_TTL_ON_MISS };
         if self.read.is_none_or(|read| read.elapsed() >= ttl) {
             *self = Self { networks: attached(), read: Some(Instant::now()) };
@@ -111,18 +82,14 @@ impl Attached {
 }
 
 /// Returns the networks of the host's interfaces.
-fn attached() -> Vec<Network> {
+fn attached() -> Vec<IpNet> {
     let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
     let ip = |address: &SockaddrStorage| {
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
         v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
     };
     let network = |address: Option<SockaddrStorage>, mask: Option<SockaddrStorage>| {
-        let prefix = match ip(&mask?)? {
-            IpAddr::V4(v4) => u32::from(v4).leading_ones(),
-            IpAddr::V6(v6) => u128::from(v6).leading_ones(),
-        };
-        Some(Network { address: ip(&address?)?, prefix: u8::try_from(prefix).ok()? })
+        IpNet::with_netmask(ip(&address?)?, ip(&mask?)?).ok()
     };
     interfaces.filter_map(|interface| network(interface.address, interface.netmask)).collect()
 }
@@ -144,11 +111,11 @@ mod tests {
             ("::1/128", "::1", "::2"),
             ("0.0.0.0/0", "203.0.113.9", "::1"),
         ] {
-            let network: Network = network.parse().expect("a network");
-            assert!(network.contains(ip(inside)) && !network.contains(ip(outside)), "{network}");
+            let network = parse_network(network).expect("a network");
+            assert!(network.contains(&ip(inside)) && !network.contains(&ip(outside)), "{network}");
         }
         for invalid in ["", "192.0.2.0/33", "::/129", "192.0.2.0/", "net/8", "192.0.2.0/-1"] {
-            assert!(invalid.parse::<Network>().is_err(), "{invalid}");
+            assert!(parse_network(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -167,7 +134,7 @@ mod tests {
         assert_eq!(remote.map(|source| default.allows(ip(source))), [false; 3]);
         assert_eq!(remote.map(|source| configured.allows(ip(source))), [true, false, false]);
         for network in attached() {
-            assert!(default.allows(network.address), "{network}");
+            assert!(default.allows(network.addr()), "{network}");
         }
     }
 }

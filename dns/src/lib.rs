@@ -27,6 +27,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use parking_lot::Mutex;
 use shoal_cluster::plan::names::Names;
 use shoal_sys::supervisor;
@@ -39,7 +40,7 @@ use crate::clients::Clients;
 use crate::forward::Forwarder;
 use crate::server::Shared;
 
-pub use crate::clients::Network;
+pub use crate::clients::{InvalidNetwork, parse_network};
 pub use crate::containers::{Container, Endpoint};
 pub use crate::details::{Details, SHORT_ID_CHARS, ServiceDetails};
 pub use crate::filters::Filters;
@@ -76,7 +77,7 @@ pub struct DnsConfig {
     pub forwards_max: usize,
     /// The networks that may send queries, in addition to this host and the overlay. If the list is empty (the
     /// default), the networks that the host is attached to are allowed.
-    pub allowed: Vec<Network>,
+    pub allowed: Vec<IpNet>,
 }
 
 /// An error from starting a listener.

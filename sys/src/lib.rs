@@ -5,6 +5,7 @@ pub mod error_chain;
 pub mod file;
 pub mod host;
 pub mod host_path;
+pub mod lines;
 pub mod random;
 pub mod readers;
 pub mod sockets;

@@ -10,7 +10,7 @@ pub(crate) const CRATES: &[(&str, &[&str])] = &[
     ("dashboard", &["api", "client", "cluster", "sys"]),
     ("dns", &["cluster", "sys"]),
     ("overlay", &["cluster", "sys"]),
-    ("proxy", &[]),
+    ("proxy", &["sys"]),
     ("runtime/images", &[]),
     ("runtime/containers", &[]),
     ("sys", &["cluster"]),

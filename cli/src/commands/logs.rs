@@ -86,7 +86,7 @@ pub struct ServiceLogsArgs {
 
 /// Parses a time in any of Docker's formats into a Unix timestamp. The default zone is the zone of this machine.
 pub(super) fn time(text: &str) -> Result<String, String> {
-    let local_offset_s = chrono::Local::now().offset().local_minus_utc();
+    let local_offset_s = jiff::ZonedDateTime::now().offset().seconds();
     match parse_time(text, since_epoch(), local_offset_s) {
         Some(time) => Ok(format!("{}.{:09}", time.as_secs(), time.subsec_nanos())),
         None => Err(format!("{text:?} is neither a time such as 2026-01-31T12:00 nor a duration such as 10m or 1d")),

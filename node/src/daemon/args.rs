@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
+use ipnet::IpNet;
 use shoal_api::text;
 use shoal_api::units::{parse_duration, parse_memory};
 use shoal_cluster::address::Pool;
 use shoal_cluster::intent::model::service::generic::Supply;
 use shoal_cluster::limits::LABEL_BYTES_MAX;
 use shoal_cluster::name::Name;
-use shoal_dns::Network;
 use shoal_engine::telemetry::LogFormat;
 use shoal_images::registry::{RegistryConfig, logins_file};
 use shoal_overlay::{MTU, MTU_MAX};
@@ -98,7 +98,8 @@ pub struct UpArgs {
     /// Also answer DNS queries from this network (repeatable). This host and its tasks are always allowed [default:
     /// the networks that this host is attached to].
     #[arg(long, env = "SHOAL_DNS_ALLOW", value_name = "CIDR", value_delimiter = ',')]
-    pub dns_allow: Vec<Network>,
+    #[arg(value_parser = shoal_dns::parse_network)]
+    pub dns_allow: Vec<IpNet>,
     /// DNS server for names outside the cluster (repeatable) [default: the servers in /etc/resolv.conf].
     #[arg(long, env = "SHOAL_UPSTREAM", value_name = "ADDRESS:PORT", value_delimiter = ',')]
     pub upstream: Vec<SocketAddr>,

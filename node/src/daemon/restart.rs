@@ -6,9 +6,9 @@
 //! also persists, with its addresses and routes.
 //!
 //! The socket holder also keeps the DNS sockets, the sockets of published ports and the overlay interface open, where
-//! queries, new clients and packets queue up. The next daemon takes them over before it opens the data directory. An
-//! older release does not do that and needs them to be free. For that case the socket holder also holds the lock of
-//! the data directory, and closes them as soon as another process opens the lock file.
+//! queries, new clients and packets queue up. The next daemon takes them over before it opens the data directory. The
+//! socket holder also holds the lock of the data directory, and closes them as soon as another process opens the lock
+//! file. The sockets that the next daemon has not taken are therefore free once it has the lock.
 
 use std::collections::HashSet;
 use std::fs;
@@ -52,14 +52,7 @@ nix::ioctl_write_int!(
     203
 );
 
-nix::ioctl_write_int!(
-    /// TUNSETOFFLOAD: sets the offloads that the reader of the interface can handle.
-    set_offloads,
-    b'T',
-    208
-);
-
-/// Waits for SIGUSR2, which requests a restart. Older releases are terminated immediately by this signal.
+/// Waits for SIGUSR2, which requests a restart.
 ///
 /// The signal is caught from this call on, even before the future is polled.
 pub(super) fn restart_signal() -> impl Future<Output = ()> {
@@ -248,9 +241,6 @@ impl Process {
             #[expect(unsafe_code, reason = "TUNSETPERSIST has no safe wrapper")]
             // SAFETY: the descriptor is open, and TUNSETPERSIST takes an integer argument.
             let set = unsafe { set_persistent(interface.as_raw_fd(), keep.into()) };
-            #[expect(unsafe_code, reason = "TUNSETOFFLOAD has no safe wrapper")]
-            // SAFETY: as above. Offloads are disabled because the next daemon may be a release that lacks them.
-            let set = if keep { set.and(unsafe { set_offloads(interface.as_raw_fd(), 0) }) } else { set };
             if let Err(error) = set {
                 tracing::warn!(%error, keep, "cannot change the persistence of the overlay interface");
             }
@@ -262,18 +252,17 @@ impl Process {
 mod tests {
     use std::net::{TcpListener, UdpSocket};
 
-    use rustix::fs::{FlockOperation, flock};
     use shoal_engine::store::DataDirectory;
 
     use super::*;
 
-    /// An older release does not take over the sockets, but it locks the data directory before it binds its own.
+    /// A daemon that cannot take over the sockets locks the data directory before it binds its own.
     #[test]
     fn ports_are_free_once_directory_is_locked() {
         let data = tempfile::tempdir().unwrap();
         // The lock stays held for as long as any duplicate of its descriptor is open.
         let lock = fs::File::create(data.path().join(LOCK)).unwrap();
-        flock(&lock, FlockOperation::LockExclusive).unwrap();
+        lock.lock().unwrap();
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = udp.local_addr().unwrap();
         let tcp = TcpListener::bind(address).unwrap();

@@ -6,15 +6,14 @@
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
-use std::ops::{ControlFlow, Range};
+use std::ops::ControlFlow;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use shoal_sys::lines::{self, CHUNK_BYTES};
 
 const FILES: usize = 4;
-/// The number of bytes that are read at once. No valid line is longer.
-const CHUNK_BYTES: u64 = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -103,14 +102,13 @@ impl Ring {
         let current = self.current(&sizes);
 
         // The last line may still be growing.
-        let tail = read_chunk(&self.files[current], &(0..sizes[current]))?;
-        sizes[current] -= tail.iter().rev().take_while(|byte| **byte != b'\n').count() as u64;
+        sizes[current] = lines::end_of_last(&self.files[current], sizes[current])?;
 
         for age in 0..FILES {
             let index = (current + FILES - age) % FILES;
             let start = after.and_then(|after| after.offset_in(index)).filter(|start| *start <= sizes[index]);
             let range = start.unwrap_or(0)..sizes[index].min(2 * self.full_bytes + CHUNK_BYTES);
-            if read_backwards(&self.files[index], range, &mut visit)?.is_break() || start.is_some() {
+            if lines::visit_backwards(&self.files[index], range, &mut visit)?.is_break() || start.is_some() {
                 break;
             }
         }
@@ -121,40 +119,6 @@ impl Ring {
 impl Position {
     fn offset_in(self, index: usize) -> Option<u64> {
         (self.0 % FILES as u64 == index as u64).then_some(self.0 / FILES as u64)
-    }
-}
-
-/// Reads the end of a range. The result is empty if the file has been emptied in the meantime.
-fn read_chunk(file: &File, range: &Range<u64>) -> io::Result<Vec<u8>> {
-    let length = CHUNK_BYTES.min(range.end.saturating_sub(range.start));
-    let mut chunk = vec![0; length as usize];
-    match file.read_exact_at(&mut chunk, range.end - length) {
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(Vec::new()),
-        result => result.map(|()| chunk),
-    }
-}
-
-fn read_backwards(
-    file: &File,
-    mut range: Range<u64>,
-    visit: &mut impl FnMut(&[u8]) -> ControlFlow<()>,
-) -> io::Result<ControlFlow<()>> {
-    loop {
-        let chunk = read_chunk(file, &range)?;
-        if chunk.is_empty() {
-            return Ok(ControlFlow::Continue(()));
-        }
-
-        // The first line may have started before the chunk, so it is read again.
-        range.end -= chunk.len() as u64;
-        let cut = if range.is_empty() { 0 } else { chunk.iter().position(|byte| *byte == b'\n').unwrap_or(0) };
-        range.end += cut as u64;
-
-        for line in chunk[cut..].rsplit(|byte| *byte == b'\n') {
-            if !line.is_empty() && visit(line).is_break() {
-                return Ok(ControlFlow::Break(()));
-            }
-        }
     }
 }
 

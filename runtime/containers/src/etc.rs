@@ -24,7 +24,8 @@ pub fn long_id(id: &str) -> String {
     if id.len() == LONG_ID_CHARS {
         return id.to_owned();
     }
-    id.bytes().cycle().take(LONG_ID_CHARS / 2).map(|byte| format!("{byte:02x}")).collect()
+    let bytes: Vec<u8> = id.bytes().cycle().take(LONG_ID_CHARS / 2).collect();
+    data_encoding::HEXLOWER.encode(&bytes)
 }
 
 /// Returns the directory of the files, relative to the bundle.

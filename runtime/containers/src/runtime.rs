@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::Pid;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, block_in_place};
@@ -75,7 +74,7 @@ struct Inner {
     containers: Mutex<BTreeMap<String, Entry>>,
     views: files::Views,
     /// Two daemons in one directory would remove each other's containers.
-    _lock: Flock<File>,
+    _lock: File,
 }
 
 #[derive(Clone, Debug)]
@@ -129,7 +128,7 @@ impl Runtime {
         fs::set_permissions(&containers, permissions).map_err(io("set permissions in"))?;
 
         let lock = File::create(state_dir.join("lock")).map_err(io("create a lock file in"))?;
-        let lock = lock_exclusively(lock).await.map_err(|_| RuntimeError::InUse(state_dir.clone()))?;
+        lock_exclusively(&lock).await.map_err(|_| RuntimeError::InUse(state_dir.clone()))?;
 
         let inner = Inner {
             state_dir: containers,
@@ -545,15 +544,13 @@ impl Phase {
 
 /// Locks a file exclusively, retrying for a short time. A daemon that was just killed may have left a child between
 /// `fork` and `exec`, and that child still holds the lock.
-async fn lock_exclusively(mut file: File) -> Result<Flock<File>, nix::errno::Errno> {
+async fn lock_exclusively(file: &File) -> Result<(), fs::TryLockError> {
     let begin = tokio::time::Instant::now();
     loop {
-        match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-            Ok(lock) => return Ok(lock),
-            Err((_, errno)) if begin.elapsed() > LOCK_TIMEOUT => return Err(errno),
-            Err((returned, _)) => file = returned,
+        match file.try_lock() {
+            Err(_) if begin.elapsed() <= LOCK_TIMEOUT => tokio::time::sleep(Duration::from_millis(20)).await,
+            result => return result,
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 

@@ -8,6 +8,7 @@ use std::{
     str::FromStr,
 };
 
+use data_encoding::HEXLOWER;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
 
@@ -43,13 +44,7 @@ impl Digest {
 
     /// Returns the 64 hexadecimal digits without the algorithm.
     pub fn hex(&self) -> String {
-        use fmt::Write as _;
-        let mut text = String::with_capacity(64);
-        for byte in self.0 {
-            // Writing to a `String` cannot fail.
-            let _ = write!(text, "{byte:02x}");
-        }
-        text
+        HEXLOWER.encode(&self.0)
     }
 
     /// Parses the 64 hexadecimal digits without the algorithm.
@@ -57,26 +52,8 @@ impl Digest {
     /// # Errors
     /// Returns [`DigestError::Form`] for any other input.
     pub fn from_hex(text: &str) -> Result<Self, DigestError> {
-        let form = || DigestError::Form(text.chars().take(SHOWN_CHARS_MAX).collect());
-        if text.len() != 64 {
-            return Err(form());
-        }
-
-        let mut bytes = [0u8; 32];
-        for (byte, pair) in bytes.iter_mut().zip(text.as_bytes().as_chunks::<2>().0) {
-            let high = nibble(pair[0]).ok_or_else(form)?;
-            let low = nibble(pair[1]).ok_or_else(form)?;
-            *byte = high << 4 | low;
-        }
-        Ok(Self(bytes))
-    }
-}
-
-const fn nibble(digit: u8) -> Option<u8> {
-    match digit {
-        b'0'..=b'9' => Some(digit - b'0'),
-        b'a'..=b'f' => Some(digit - b'a' + 10),
-        _ => None,
+        let bytes = HEXLOWER.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
+        bytes.map(Self).ok_or_else(|| DigestError::Form(text.chars().take(SHOWN_CHARS_MAX).collect()))
     }
 }
 

@@ -37,7 +37,6 @@ use std::{
 
 use oci_spec::image::ImageConfiguration;
 use parking_lot::Mutex;
-use rustix::fs::{FlockOperation, flock};
 
 pub use assemble::Part;
 pub use blob::{BlobError, BlobWriter};
@@ -461,10 +460,10 @@ fn pinned(reference: Reference, digest: Digest) -> Result<Reference, StoreError>
 
 fn lock(path: &Path) -> Result<File, StoreError> {
     let file = File::options().write(true).create(true).truncate(false).open(path).map_err(io_error("open", path))?;
-    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+    match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(rustix::io::Errno::WOULDBLOCK) => Err(StoreError::InUse(path.parent().unwrap_or(path).to_owned())),
-        Err(errno) => Err(io_error("lock", path)(errno.into())),
+        Err(fs::TryLockError::WouldBlock) => Err(StoreError::InUse(path.parent().unwrap_or(path).to_owned())),
+        Err(fs::TryLockError::Error(error)) => Err(io_error("lock", path)(error)),
     }
 }
 

@@ -170,7 +170,8 @@ fn under_load(machines: &Machines, servers: &[usize], work: impl FnOnce() -> Res
 fn send_requests(machines: &Machines, server: usize, is_done: &AtomicBool) -> Vec<Result<()>> {
     let mut results = Vec::new();
     while !is_done.load(Ordering::Relaxed) {
-        results.push(request(machines, server).with_context(|| format!("server {server} at {}", chrono::Utc::now())));
+        results
+            .push(request(machines, server).with_context(|| format!("server {server} at {}", jiff::Timestamp::now())));
         thread::sleep(Duration::from_millis(100));
     }
     results

@@ -4,14 +4,12 @@
 //! ports and the network interface do. The lock file therefore records its holder, and the next process waits until
 //! that holder has exited completely.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use nix::errno::Errno;
-use nix::fcntl::{Flock, FlockArg};
 use shoal_sys::file;
 
 use super::StoreError;
@@ -27,7 +25,7 @@ const HOLDER_EXIT_MAX: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
-    _lock: Flock<File>,
+    _lock: File,
 }
 
 impl DataDirectory {
@@ -43,18 +41,18 @@ impl DataDirectory {
 
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(file::SECRET_MODE);
-        let mut file = options.open(path.join(LOCK)).map_err(failed)?;
+        let lock = options.open(path.join(LOCK)).map_err(failed)?;
 
         let deadline = Instant::now() + HOLDER_EXIT_MAX;
         while Instant::now() < deadline {
-            match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-                Ok(lock) if last_holder_is_gone(&lock) => {
+            match lock.try_lock() {
+                Ok(()) if last_holder_is_gone(&lock) => {
                     write_holder(&lock).map_err(failed)?;
                     return Ok(Self { path, _lock: lock });
                 }
-                Ok(lock) => file = lock.unlock().map_err(|(_, errno)| failed(errno.into()))?,
-                Err((held, Errno::EWOULDBLOCK)) => file = held,
-                Err((_, errno)) => return Err(failed(errno.into())),
+                Ok(()) => lock.unlock().map_err(failed)?,
+                Err(TryLockError::WouldBlock) => {}
+                Err(TryLockError::Error(error)) => return Err(failed(error)),
             }
             std::thread::sleep(Duration::from_millis(2));
         }

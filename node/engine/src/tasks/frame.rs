@@ -216,8 +216,7 @@ mod tests {
         let reply = Frame::Reply(Box::new(Reply::Response(TaskResponse::Details(Box::new(details)))));
 
         let short = all().into_iter().filter(|frame| !matches!(frame, Frame::Err(_)));
-        let hex = |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-        let frames = short.chain([reply]).map(|frame| hex(written(&[frame])));
+        let frames = short.chain([reply]).map(|frame| data_encoding::HEXLOWER.encode(&written(&[frame])));
         let written: String = frames.map(|frame| frame + "\n").collect();
         assert!(written == include_str!("frame.txt"), "the encodings are now:\n{written}");
     }

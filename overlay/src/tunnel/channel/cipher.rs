@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn wire_format_is_stable() {
-        let hex = |with_aes| sealed(&mut pair(with_aes).0).map(|byte| format!("{byte:02x}")).concat();
+        let hex = |with_aes| data_encoding::HEXLOWER.encode(&sealed(&mut pair(with_aes).0));
         assert_eq!(hex(true), "1201020300000000000000001acf9968f911cb0753dbff2a9d0c7cdb393cbf71");
         assert_eq!(hex(false), "120102030000000000000000df25d88e855ec411eb60f8d5b14c82d299f11b56");
     }

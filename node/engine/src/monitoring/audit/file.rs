@@ -9,13 +9,12 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use shoal_sys::file::{self, SECRET_MODE};
+use shoal_sys::lines;
 
 use super::Line;
 
 /// The size at which the current file replaces the earlier file.
 pub(super) const FILE_BYTES_MAX: u64 = 4 << 20;
-/// The size of the blocks in which files are read. Every valid line is much shorter.
-const BLOCK_BYTES: u64 = 16 << 10;
 
 #[derive(Debug)]
 pub(super) struct LogFile {
@@ -101,7 +100,7 @@ impl LogFile {
 
         for path in [&self.current, &self.earlier] {
             if let Some(file) = if_found(File::open(path))?
-                && lines_backwards(&file, &mut visit_text)?.is_break()
+                && lines::visit_backwards(&file, 0..file.metadata()?.len(), &mut visit_text)?.is_break()
             {
                 break;
             }
@@ -117,30 +116,6 @@ impl LogFile {
         if_found(fs::remove_file(&self.earlier))?;
         if_found(fs::remove_file(&self.current)).map(drop)
     }
-}
-
-fn lines_backwards(file: &File, visit: &mut impl FnMut(&[u8]) -> ControlFlow<()>) -> io::Result<ControlFlow<()>> {
-    let mut end = file.metadata()?.len();
-    // The end of the line that began before the previous block.
-    let mut rest = Vec::new();
-
-    while end > 0 {
-        let start = end.saturating_sub(BLOCK_BYTES);
-        let mut block = vec![0; (end - start) as usize];
-        file.read_exact_at(&mut block, start)?;
-        block.append(&mut rest);
-
-        let mut lines = block.split(|byte| *byte == b'\n');
-        if start > 0 {
-            rest = lines.next().unwrap_or_default().to_vec();
-            rest.truncate(BLOCK_BYTES as usize);
-        }
-        if lines.rev().try_for_each(&mut *visit).is_break() {
-            return Ok(ControlFlow::Break(()));
-        }
-        end = start;
-    }
-    Ok(ControlFlow::Continue(()))
 }
 
 /// Converts the error for a missing file to `None`.
