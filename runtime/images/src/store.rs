@@ -25,7 +25,7 @@ mod unpack;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{DirBuilder, File},
+    fs::{DirBuilder, File, TryLockError},
     io::{self, Read},
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
@@ -462,8 +462,8 @@ fn lock(path: &Path) -> Result<File, StoreError> {
     let file = File::options().write(true).create(true).truncate(false).open(path).map_err(io_error("open", path))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(fs::TryLockError::WouldBlock) => Err(StoreError::InUse(path.parent().unwrap_or(path).to_owned())),
-        Err(fs::TryLockError::Error(error)) => Err(io_error("lock", path)(error)),
+        Err(TryLockError::WouldBlock) => Err(StoreError::InUse(path.parent().unwrap_or(path).to_owned())),
+        Err(TryLockError::Error(error)) => Err(io_error("lock", path)(error)),
     }
 }
 
