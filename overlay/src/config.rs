@@ -39,7 +39,7 @@ impl Default for MeshConfig {
 /// How this node wants packets to travel. A tunnel has a data channel if one node asks for it and the other allows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Framing {
-    /// QUIC datagrams, unless the peer asks for the data channel. Release 0.2.0 does, and cannot relay without it.
+    /// QUIC datagrams, unless the peer asks for the data channel.
     Quic,
     /// QUIC datagrams with every peer. Relays are not used either, because their header is not part of QUIC.
     QuicOnly,

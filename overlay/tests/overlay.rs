@@ -374,7 +374,7 @@ async fn dial_own_host(tls: Tls) -> quinn::Connection {
 
 async fn exchange_hellos(connection: &quinn::Connection) {
     let mut hello = connection.open_uni().await.unwrap();
-    hello.write_all(&[1, 9, 9, 9, 9, 9, 9, 9, 9]).await.unwrap();
+    hello.write_all(&[1, 9, 9, 9, 9, 9, 9, 9, 9, 0]).await.unwrap();
     hello.finish().unwrap();
     connection.accept_uni().await.unwrap().read_to_end(100).await.unwrap();
 }

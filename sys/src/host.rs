@@ -248,7 +248,7 @@ pub fn keep_out_of_core_files() -> std::io::Result<()> {
 pub fn selinux_advice(root: &std::path::Path) -> Option<String> {
     let read = |path| std::fs::read_to_string(root.join(path)).unwrap_or_default();
     let domain = read("proc/self/attr/current").split(':').nth(2).map(str::to_owned)?;
-    // The unit of release 0.3.0 starts a shell, which runs in initrc_t. The targeted policy leaves it unconfined.
+    // A unit that starts a shell runs in initrc_t. The targeted policy leaves it unconfined.
     let is_unconfined = domain.starts_with("unconfined_") || domain == "initrc_t";
     let is_confined = read("sys/fs/selinux/enforce").trim() == "1" && !is_unconfined;
 

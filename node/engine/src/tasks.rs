@@ -111,7 +111,7 @@ pub struct LogRequest {
     pub search: LogSearch,
 }
 
-/// The options of a [`LogRequest`] that need format 16.
+/// The options with which a [`LogRequest`] searches the logs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogSearch {
     /// Selects the lines that match this regular expression.
@@ -191,7 +191,7 @@ pub enum VolumeRequest {
         replace: bool,
     },
     Remove(VolumeName),
-    /// Returns a report as JSON in the first piece, and then a snapshot as a tar archive. Since format 15.
+    /// Returns a report as JSON in the first piece, and then a snapshot as a tar archive.
     Snapshot {
         name: VolumeName,
         /// Allows the node to pause the tasks that write to the volume for this many milliseconds.
@@ -218,7 +218,7 @@ pub struct NodeBackup {
     pub images: bool,
 }
 
-/// A request with which a manager lists or moves the volumes of a node. Since format 15.
+/// A request with which a manager lists or moves the volumes of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StorageRequest {
     /// Returns the node's inventory as JSON.
@@ -228,12 +228,12 @@ pub enum StorageRequest {
     Hold(BTreeSet<VolumeName>),
     /// Replaces the labels of a volume.
     Label { name: VolumeName, labels: BTreeMap<String, String> },
-    /// Replaces the marks of a volume's backups. Since format 17.
+    /// Replaces the marks of a volume's backups.
     Mark { name: VolumeName, marks: crate::volumes::Marks },
-    /// Like `Hold`, for volumes that stay on the node, so stopped containers may refer to them. Since format 18.
+    /// Like `Hold`, for volumes that stay on the node, so stopped containers may refer to them.
     HoldInPlace(BTreeSet<VolumeName>),
     /// Keeps the node from completing or removing backups of these volumes, for as long as the session lasts. The node
-    /// sends one piece of output when that is so. Since format 18.
+    /// sends one piece of output when that is so.
     SuspendBackups(BTreeSet<VolumeName>),
 }
 

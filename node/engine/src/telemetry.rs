@@ -1,6 +1,5 @@
 //! Sets up logging, and logs the core's events.
 
-mod filter;
 mod output;
 
 use std::io::IsTerminal;
@@ -24,7 +23,7 @@ pub enum LogFormat {
 
 /// Starts logging to standard error. `level` is a filter such as `info` or `info,shoal_mesh::transport=debug`.
 pub fn start(format: LogFormat, level: &str) -> anyhow::Result<()> {
-    let filter = EnvFilter::try_new(format!("{QUIET},{}", filter::translate(level)))?;
+    let filter = EnvFilter::try_new(format!("{QUIET},{level}"))?;
     // An error can be the daemon's last line, so it must not wait in a queue.
     let queue = Arc::new(output::Output::start(std::io::stderr())?);
     let builder = tracing_subscriber::fmt()

@@ -116,7 +116,6 @@ impl Elements {
             ("open", is_open),
             // The daemon checks the client's address against the allowed networks.
             ("direct", is_open && is_local && protocol == TCP && port.allowed.is_none()),
-            ("no_fragments", is_open && protocol == UDP && port.drops_fragments),
         ] {
             if is_member {
                 self.ports.insert((set, key));

@@ -116,7 +116,7 @@ impl Targets {
             return Err(Refusal::NotAllowed);
         }
 
-        // Nodes with an older release do not report IPv6 listeners, but may have connections from before an upgrade.
+        // A task that has stopped listening on IPv6 may still have open connections.
         let nodes = if flow.source.is_ipv4() || is_open && self.v6.is_empty() { &self.v4 } else { &self.v6 };
         let hashed = if self.has_sessions { Flow { source_port: 0, destination_port: 0, ..*flow } } else { *flow };
         let kept = previous.filter(|node| !flow.is_tcp() && nodes.contains(node));

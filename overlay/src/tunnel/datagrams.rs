@@ -57,15 +57,15 @@ impl SendBuffers {
 /// Sends the packets of one connection.
 pub(crate) struct DatagramSender {
     connection: Connection,
-    /// The next fragment number, or `None` if the peer's release cannot reassemble fragments.
-    next_fragment: Option<AtomicU64>,
+    /// The number of the next fragment.
+    next_fragment: AtomicU64,
     black_holes: Watcher,
 }
 
 impl DatagramSender {
-    pub(crate) fn new(connection: Connection, peer_reassembles: bool) -> Self {
+    pub(crate) fn new(connection: Connection) -> Self {
         let black_holes = Watcher::new(connection.clone());
-        Self { connection, next_fragment: peer_reassembles.then(AtomicU64::default), black_holes }
+        Self { connection, next_fragment: AtomicU64::default(), black_holes }
     }
 
     /// Queues a packet from this host, segmenting or fragmenting it to fit the path.
@@ -89,13 +89,12 @@ impl DatagramSender {
 
         for segment in offload.cut(packet, fits) {
             let segment = buffer.split_to(segment.len());
-            match &self.next_fragment {
-                Some(next) if segment.len() > fits => {
-                    for fragment in split(&segment, fits, next) {
-                        self.queue(fragment.into())?;
-                    }
+            if segment.len() <= fits {
+                self.queue(segment)?;
+            } else {
+                for fragment in split(&segment, fits, &self.next_fragment) {
+                    self.queue(fragment.into())?;
                 }
-                Some(_) | None => self.queue(segment)?,
             }
         }
         Ok(())
@@ -122,7 +121,7 @@ fn split(packet: &[u8], fits: usize, next: &AtomicU64) -> impl Iterator<Item = V
     })
 }
 
-/// Returns a datagram that receivers ignore, also in older releases: the first half of a packet that never completes.
+/// Returns a datagram that receivers ignore: the first half of a packet that never completes.
 pub(super) fn padding(length: usize) -> Vec<u8> {
     let index = 0;
     let count = 2;

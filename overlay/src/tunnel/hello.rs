@@ -8,32 +8,25 @@ use quinn::Connection;
 use crate::tunnel::channel::Offer;
 
 const BYTES_MAX: usize = 1024;
-/// The first release rejects any other version, so this must not change.
+/// Receivers ignore this byte.
 const VERSION: u8 = 1;
 
 // The bits of the flags byte.
 const HAS_AES: u8 = 1;
-const REASSEMBLES: u8 = 2;
-const TRAVERSES_NAT: u8 = 4;
 const IS_FROM_SEARCH: u8 = 8;
-const CLOSES_WHEN_IDLE: u8 = 16;
 const PREFERS_QUIC: u8 = 32;
+/// Always set. Release 0.5.0 uses fragments, relays and idle notices only with peers that send these three bits.
+const CAPABILITIES: u8 = 2 | 4 | 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
     /// Changes when the sender restarts.
     pub(crate) epoch: u64,
-    /// Whether the sender accepts fragments in QUIC datagrams.
-    pub(crate) reassembles: bool,
-    /// Whether the sender supports lookups, relays and gossip through the tunnel.
-    pub(crate) traverses_nat: bool,
     /// Whether the sender dialled this connection to replace a missing, broken or indirect path.
     pub(crate) is_from_search: bool,
-    /// Whether the sender understands idle notices.
-    pub(crate) closes_when_idle: bool,
     /// Whether the sender's offer applies only if the receiver prefers the data channel.
     pub(crate) prefers_quic: bool,
-    /// `None` if the sender uses only QUIC, or if its release has no data channels.
+    /// `None` if the sender uses only QUIC.
     pub(crate) channel: Option<Offer>,
 }
 
@@ -67,18 +60,9 @@ pub(crate) async fn exchange(connection: &Connection, own: Hello) -> Result<Hell
 }
 
 fn encode(hello: Hello) -> Vec<u8> {
-    let mut flags = 0;
+    let mut flags = CAPABILITIES;
     if hello.channel.is_some_and(|channel| channel.has_aes) {
         flags |= HAS_AES;
-    }
-    if hello.reassembles {
-        flags |= REASSEMBLES;
-    }
-    if hello.traverses_nat {
-        flags |= TRAVERSES_NAT;
-    }
-    if hello.closes_when_idle {
-        flags |= CLOSES_WHEN_IDLE;
     }
     if hello.is_from_search {
         flags |= IS_FROM_SEARCH;
@@ -92,15 +76,11 @@ fn encode(hello: Hello) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Result<Hello, HelloError> {
-    let (&[_, epoch @ ..], rest) = bytes.split_first_chunk::<9>().ok_or(HelloError::Short)?;
-    let flags = rest.first().copied().unwrap_or(0);
-    let channel = rest.first_chunk::<4>().map(|&[_, id @ ..]| Offer { id, has_aes: flags & HAS_AES != 0 });
+    let (&[_, epoch @ .., flags], rest) = bytes.split_first_chunk::<10>().ok_or(HelloError::Short)?;
+    let channel = rest.first_chunk::<3>().map(|&id| Offer { id, has_aes: flags & HAS_AES != 0 });
     Ok(Hello {
         epoch: u64::from_be_bytes(epoch),
-        reassembles: flags & REASSEMBLES != 0,
-        traverses_nat: flags & TRAVERSES_NAT != 0,
         is_from_search: flags & IS_FROM_SEARCH != 0,
-        closes_when_idle: flags & CLOSES_WHEN_IDLE != 0,
         prefers_quic: flags & PREFERS_QUIC != 0,
         channel,
     })
@@ -114,34 +94,24 @@ mod tests {
 
     use super::*;
 
-    /// Release 0.2.0 reads any hello of 13 or more bytes as an offer.
     #[test]
-    fn hello_without_an_offer_has_ten_bytes() {
-        let hello = Hello {
-            epoch: 5,
-            reassembles: true,
-            traverses_nat: false,
-            is_from_search: false,
-            closes_when_idle: false,
-            prefers_quic: false,
-            channel: None,
-        };
-        assert_eq!(encode(hello), [1, 0, 0, 0, 0, 0, 0, 0, 5, 2]);
+    fn hello_announces_all_capabilities() {
+        let hello = Hello { epoch: 5, is_from_search: false, prefers_quic: false, channel: None };
+        assert_eq!(encode(hello), [1, 0, 0, 0, 0, 0, 0, 0, 5, 0b1_0110]);
         assert_eq!(decode(&encode(hello)).unwrap(), hello);
-        assert!(!decode(&encode(hello)[..9]).unwrap().reassembles);
     }
 
     #[test]
     fn decodes_arbitrary_bytes() {
         let check = |bytes: Vec<u8>| {
             let Ok(hello) = decode(&bytes) else {
-                prop_assert!(bytes.len() < 9);
+                prop_assert!(bytes.len() < 10);
                 return Ok(());
             };
             prop_assert_eq!(&hello.epoch.to_be_bytes(), &bytes[1..9]);
             prop_assert_eq!(hello.channel.is_some(), bytes.len() >= 13);
             if hello.channel.is_some() {
-                let known = [&[VERSION], &bytes[1..9], &[bytes[9] & 63], &bytes[10..13]].concat();
+                let known = [&[VERSION], &bytes[1..9], &[(bytes[9] & 63) | CAPABILITIES], &bytes[10..13]].concat();
                 prop_assert_eq!(encode(hello), known);
             }
             Ok(())

@@ -133,10 +133,6 @@ pub(crate) struct Tunnel {
     relay: Option<NodeId>,
     /// `None` unless this tunnel can carry the relayed datagrams of other tunnels.
     relay_token: Option<Token>,
-    /// Whether the peer supports lookups and relays.
-    traverses_nat: bool,
-    /// Whether the peer supports tunnels on [`demand`]. Older releases would redial.
-    closes_when_idle: bool,
     /// Whether either side dialled this connection in a [`search`].
     is_from_search: bool,
 }

@@ -8,7 +8,6 @@ use std::time::Duration;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::knowledge::ClockCheck;
 use shoal_cluster::limits::SKEW_MAX_MS;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, Views};
 use shoal_mesh::transport::Transport;
 use shoal_sys::supervisor;
@@ -43,12 +42,11 @@ pub fn watch(own: NodeId, transport: Transport, views: watch::Receiver<Arc<Views
 
 /// Returns `None` if there are other nodes, but none has answered.
 async fn compare(own: NodeId, transport: &Transport, views: &Views) -> Option<ClockCheck> {
-    // Ask this node's successors in the ring of ids, so that the requests are spread evenly. The first release does
-    // not support the request.
+    // Ask this node's successors in the ring of ids, so that the requests are spread evenly.
     let (before, after) = views.members.split_at(views.members.partition_point(|member| member.id <= own));
     let mut others = Vec::new();
     for member in after.iter().chain(before) {
-        if member.id != own && member.state.is_up() && member.meta.rules() >= Rules::V5 {
+        if member.id != own && member.state.is_up() {
             others.push(member.id);
         }
     }

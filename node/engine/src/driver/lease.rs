@@ -25,7 +25,7 @@ const DOUBT: Duration = Duration::from_secs(8);
 /// Returns the path of a node's lease file.
 ///
 /// Releases up to 0.4.0 use `lease` in the data directory, which becomes a link to that file. Their shims follow the
-/// link after an upgrade, and their daemons after a downgrade. These daemons create the file, but no directory for it.
+/// link after an upgrade, because a shim lives as long as its container.
 pub fn prepare_file(data: &Path, node: NodeId) -> PathBuf {
     let file = PathBuf::from(format!("/run/shoal-lease-{node}"));
     let on_disk = data.join("lease");
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_releases_share_the_lease() {
+    fn old_shims_share_the_lease() {
         let directory = tempfile::tempdir().unwrap();
         let old = directory.path().join("lease");
         let new = directory.path().join("in-memory");
@@ -128,13 +128,6 @@ mod tests {
         assert_eq!(modified(&old), SystemTime::UNIX_EPOCH, "a restart must not renew the lease");
         touch(&new).unwrap();
         assert!(modified(&old) > SystemTime::UNIX_EPOCH, "an old shim must see the renewals of a new daemon");
-
-        expire();
-        touch(&old).unwrap();
-        assert!(modified(&new) > SystemTime::UNIX_EPOCH, "a new shim must see the renewals of an old daemon");
-
-        fs::remove_file(&new).unwrap();
-        touch(&old).expect("an old daemon must work after a reboot");
     }
 
     #[test]

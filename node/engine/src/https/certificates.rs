@@ -26,7 +26,6 @@ use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::intent::trust::keyring::Wrapped;
 use shoal_cluster::knowledge::Step;
 use shoal_cluster::plan::certificates::Schedule;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::signer::Signer;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{CertificateCommand, Command, NodeId, Views};
@@ -101,7 +100,6 @@ pub fn with_schedule<T>(views: &Views, evaluate: impl FnOnce(Schedule<'_>) -> T)
         records: &views.certificates,
         settings: &settings,
         https: &views.https,
-        rules: views.upgrade.rules(),
         now_ms: now_ms(),
         trusts_clock: views.knowledge.doubt(Step::Timed).is_none(),
     })
@@ -110,8 +108,7 @@ pub fn with_schedule<T>(views: &Views, evaluate: impl FnOnce(Schedule<'_>) -> T)
 /// Returns the managers that are up and can order certificates. A wrong clock excludes a manager, unless all have one.
 pub fn managers(views: &Views) -> BTreeSet<NodeId> {
     let up = views.members.iter().filter(|member| member.state.is_up());
-    let able = up.filter(|member| member.meta.rules() >= Rules::V15);
-    prefer_right_clocks(views, able.map(|member| member.id).filter(|id| views.is_manager(id)))
+    prefer_right_clocks(views, up.map(|member| member.id).filter(|id| views.is_manager(id)))
 }
 
 fn usable_account(views: &Views) -> Option<&AcmeAccount> {

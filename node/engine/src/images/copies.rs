@@ -2,8 +2,8 @@
 //! that are drained or leaving.
 //!
 //! All nodes rank the candidates for a missing copy alike. Each waits longer than the candidate before it, so another
-//! node steps in if the first has a full disk or an older release. Images from registries are included, because a
-//! registry can delete them, and nodes do not store the credentials.
+//! node steps in if the first has a full disk. Images from registries are included, because a registry can delete
+//! them, and nodes do not store the credentials.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use shoal_cluster::hash::rank64;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, Views};
 use shoal_images::progress::Progress;
 use shoal_images::{Digest, ImageHold};
@@ -96,9 +95,7 @@ fn candidates(views: &Views, need: Need, holders: &BTreeSet<NodeId>) -> Vec<Node
 
     let mut candidates = Vec::new();
     for member in views.members.iter().filter(|member| member.state.is_up() && !holders.contains(&member.id)) {
-        // Earlier releases make only second copies.
-        let would_move = member.meta.rules() >= Rules::V17 && is_safer(views, &member.id, holders);
-        if !member.meta.leaving && (lacks_second || would_move) {
+        if !member.meta.leaving && (lacks_second || is_safer(views, &member.id, holders)) {
             candidates.push(member.id);
         }
     }

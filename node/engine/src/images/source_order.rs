@@ -52,7 +52,7 @@ pub(super) fn holders(images: &Holders, image: &Digest) -> BTreeSet<NodeId> {
 /// Returns the nodes that must keep an image even if every node wants to prune it.
 ///
 /// These are one of all holders, one of the managers among them, because only managers can resolve its name, and one
-/// of the holders that are neither drained nor leaving. Earlier releases rely on the first two.
+/// of the holders that are neither drained nor leaving.
 pub(super) fn retaining_nodes(views: &Views, image: &Digest) -> BTreeSet<NodeId> {
     let rank = |node: &&NodeId| (rank64("image keeper", &[image.as_bytes(), &node.0]), **node);
     let holders = holders(&views.images, image);

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_cluster::intent::model::image_tag::ImageTag;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{Command, NodeId, Views};
 use shoal_images::{Digest, Reference};
 use tokio::sync::{mpsc, watch};
@@ -29,7 +28,7 @@ pub struct TagWriter {
 }
 
 impl TagWriter {
-    /// Makes an image the newest one with this name. Does nothing on a worker or in an older format.
+    /// Makes an image the newest one with this name. Does nothing on a worker.
     pub async fn record(&self, reference: &Reference, digest: Digest) -> Result<(), ImageError> {
         self.write(reference, digest, None).await
     }
@@ -42,7 +41,7 @@ impl TagWriter {
     ) -> Result<(), ImageError> {
         // A write wins over every write that its node knows, whatever the clocks say.
         let views = caught_up(&self.views).await;
-        if reference.digest().is_some() || !views.is_manager(&self.own) || views.upgrade.rules() < Rules::V15 {
+        if reference.digest().is_some() || !views.is_manager(&self.own) {
             return Ok(());
         }
 

@@ -548,9 +548,6 @@ fn last_copies_move_off_drained_nodes() {
     }
     assert_eq!(copiers(&views, &image()), [10]);
     assert_eq!(copies::moving(&views, &node(1)), [format!("web:1 ({:.12})", image().hex())]);
-
-    Arc::make_mut(&mut views.members[9].meta).wire_version = 16;
-    assert!(copies::moving(&views, &node(1)).is_empty(), "an earlier release makes no third copy");
 }
 
 #[test]

@@ -9,7 +9,6 @@ use futures::{FutureExt, Stream, StreamExt};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_cluster::reports::usage::Usage;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, TaskId, Views};
 use shoal_containers::Runtime;
 use shoal_overlay::Overlay;
@@ -45,26 +44,26 @@ pub enum Query {
     Usage,
     /// Returns the standalone containers.
     Containers,
-    /// Returns ended tasks from the node's log archive. Since format 16.
+    /// Returns ended tasks from the node's log archive.
     Archive(Selection),
     /// Returns entries of the node's own audit log and of its copies of other logs.
     Audit(Filter),
     /// Appends the lines that follow the line `after` to the copy of the sender's audit log. Returns the sequence
     /// number of the copy's last line. Workers may send this query too.
     CopyAudit { after: u64, lines: Vec<Line> },
-    /// Returns entries of the logs of the node's HTTPS proxy. Since format 16.
+    /// Returns entries of the logs of the node's HTTPS proxy.
     Requests(requests::Filter),
-    /// Adds the missing rules to ufw or firewalld. Since format 16.
+    /// Adds the missing rules to ufw or firewalld.
     FixFirewall,
     /// Returns the paths of the node's tunnels.
     Paths,
     /// Returns the request counts of the node's HTTPS proxy, for one service or for all.
     Traffic { service: Option<String> },
-    /// Returns whether the node sends no new clients to a stopping task. Workers may ask too. Since format 16.
+    /// Returns whether the node sends no new clients to a stopping task. Workers may ask too.
     Release(TaskId),
-    /// Returns whether the node knows at least one of these objects. Since format 17.
+    /// Returns whether the node knows at least one of these objects.
     Knows(Vec<Wanted>),
-    /// Returns whether the node is a manager that is not about to leave. Since format 18.
+    /// Returns whether the node is a manager that is not about to leave.
     Stays,
 }
 
@@ -91,8 +90,6 @@ pub struct Queries {
 pub enum QueryError {
     #[error("it is down")]
     Down,
-    #[error("it runs an earlier release")]
-    EarlierRelease,
     #[error("it did not respond in time")]
     Timeout,
     #[error("it sent an invalid response")]
@@ -104,8 +101,8 @@ pub enum QueryError {
 impl Queries {
     /// Asks one node.
     pub async fn ask<T: DeserializeOwned>(&self, node: NodeId, query: &Query) -> Result<T, QueryError> {
-        if node != self.own {
-            check_reachable(&self.views.borrow(), &node)?;
+        if node != self.own && !is_reachable(&self.views.borrow(), &node) {
+            return Err(QueryError::Down);
         }
 
         let limit = if matches!(query, Query::FixFirewall) { FIREWALL_TIMEOUT } else { TIMEOUT };
@@ -157,13 +154,9 @@ impl Queries {
     }
 }
 
-/// Returns an error unless a node is up and its release supports queries.
-pub fn check_reachable(views: &Views, node: &NodeId) -> Result<(), QueryError> {
-    match views.member(node).filter(|member| member.state.is_up() && !views.removed.contains_key(node)) {
-        None => Err(QueryError::Down),
-        Some(member) if member.meta.rules() < Rules::V15 => Err(QueryError::EarlierRelease),
-        Some(_) => Ok(()),
-    }
+/// Returns `true` if a node is up and has not been removed.
+pub(super) fn is_reachable(views: &Views, node: &NodeId) -> bool {
+    views.member(node).is_some_and(|member| member.state.is_up()) && !views.removed.contains_key(node)
 }
 
 /// Handles the queries that this node receives.

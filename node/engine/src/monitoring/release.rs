@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use shoal_cluster::io::DRAIN;
 use shoal_cluster::membership::member::MemberState;
 use shoal_cluster::reports::task::TaskState;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, TaskId, Views};
 use shoal_dns::DnsServer;
 use tokio::time::timeout;
@@ -114,7 +113,7 @@ pub(super) fn nodes_to_ask(views: &Views) -> Option<Vec<NodeId>> {
         if member.state == MemberState::Left || views.removed.contains_key(&member.id) {
             continue;
         }
-        if !member.state.is_up() || member.meta.rules() < Rules::V16 {
+        if !member.state.is_up() {
             return None;
         }
         nodes.push(member.id);

@@ -109,7 +109,7 @@ fn local_holder<'a>(own: &NodeId, views: &Views, claims: &'a [Claim]) -> Option<
         return claims.first();
     }
 
-    holders(claims, views.upgrade.rules()).min_by_key(|claim| {
+    holders(claims).min_by_key(|claim| {
         let here = views.tasks_of(&claim.service).iter().filter(|task| task.node == *own);
         Reverse(here.filter(|task| !task.report.state.is_final()).map(|task| task.desired).max())
     })
@@ -239,10 +239,6 @@ impl Port<'_> {
                 has_sessions: labels::has_sessions(labels),
                 // The clients of a loopback port are on this machine, and the list is meant for other machines.
                 allowed: if self.claim.loopback.is_some() { None } else { labels::allowed(labels) },
-                // The release that began to report host addresses also began to accept fragments.
-                drops_fragments: backends.iter().any(|backend| {
-                    !views.host_addresses.contains_key(&backend.node) && views.routes.peers.contains_key(&backend.node)
-                }),
                 backends,
             },
         }

@@ -58,7 +58,7 @@ pub fn check_labels(labels: &Labels) -> Result<(), (&'static str, String)> {
     Ok(())
 }
 
-/// Reads a stored value. The API stores only `on` and `off`, and all releases ignore any other word.
+/// Reads a stored value. The API stores only `on` and `off`, and any other word is ignored.
 fn switch(labels: &Labels, label: &str) -> Option<bool> {
     labels.get(label).filter(|value| ["on", "off"].contains(&value.as_str())).map(|value| value == "on")
 }

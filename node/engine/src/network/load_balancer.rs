@@ -10,7 +10,6 @@ use shoal_cluster::address::{Addresses, Block};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::network::{Outside, Protocol};
 use shoal_cluster::reports::listening::Families;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_overlay::{ForwardedPort, PublishedPort, VirtualService, VirtualServices, packet};
 
@@ -131,18 +130,12 @@ impl LoadBalancer {
             |number: &PublishedPort| ForwardedPort { is_held: self.held.contains(number), ..Default::default() };
         let mut ports: BTreeMap<_, _> = self.published.iter().map(|number| (*number, closing(number))).collect();
 
-        // Nodes of the first release drop client packets that another node forwards to them.
-        let older = views.members.iter().filter(|member| member.meta.rules() < Rules::V5);
-        let older: BTreeSet<NodeId> = older.map(|member| member.id).collect();
         let is_ambiguous = shares_its_address(views);
 
         for (outside, port) in public {
             let Some(number) = port_numbers(outside) else { continue };
             let mut forwarded = ForwardedPort { is_held: self.held.contains(&number), ..port.forwarded.clone() };
-
-            // The daemon keeps proxying a port as long as one of its tasks is on an older node.
-            let has_older = forwarded.backends.iter().any(|backend| older.contains(&backend.node));
-            if !open.contains(outside) || has_older || is_ambiguous {
+            if !open.contains(outside) || is_ambiguous {
                 forwarded.open = Families::NONE;
             }
             ports.insert(number, forwarded);
@@ -229,23 +222,12 @@ mod tests {
     }
 
     #[test]
-    fn ports_with_old_nodes_stay_proxied() {
-        let now = Instant::now();
-        let mut views = views();
-        add_task(&mut views, NEW_REVISION, 8000, Families::V4);
-        assert_eq!(follow(&mut LoadBalancer::new(now), &views, now).ports[&NUMBER].open, Families::V4);
-
-        Arc::make_mut(&mut views.members[0].meta).wire_version = Rules::V1.format();
-        assert_eq!(follow(&mut LoadBalancer::new(now), &views, now).ports[&NUMBER].open, Families::NONE);
-    }
-
-    #[test]
     fn connections_outlast_their_port_and_clients_wait_for_a_task() {
         let now = Instant::now();
         let mut balancer = LoadBalancer::new(now);
         let mut views = views();
         add_task(&mut views, NEW_REVISION, 8000, Families::V4);
-        follow(&mut balancer, &views, now);
+        assert_eq!(follow(&mut balancer, &views, now).ports[&NUMBER].open, Families::V4);
 
         remove_tasks(&mut views);
         views.ports.clear();

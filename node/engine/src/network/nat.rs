@@ -199,7 +199,7 @@ impl PeerFacts<'_> {
 
     /// Returns `true` if gossip should go through the tunnel, which survives changes of the path while TCP does not.
     fn needs_tunnel(&self, hints: &PathHints) -> bool {
-        self.path.is_some_and(|path| path.traverses_nat && (hints.crosses_nat || matches!(path.via, Via::Relay(_))))
+        self.path.is_some_and(|path| hints.crosses_nat || matches!(path.via, Via::Relay(_)))
     }
 }
 

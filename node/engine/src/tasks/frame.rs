@@ -43,21 +43,15 @@ pub(super) enum StreamRequest {
     Exec(Box<ExecRequest>),
     Task(TaskId, TaskRequest),
     Attach(AttachRequest),
-    /// Since format 5.
     Examine,
-    /// Since format 5.
     Volume(VolumeRequest),
-    /// Requests the node's current time. Workers may send this request too. Since format 5.
+    /// Requests the node's current time. Workers may send this request too.
     Clock,
-    /// Since format 15.
     Storage(StorageRequest),
-    /// A request in JSON. The response follows in output frames and ends with an exit frame. Since format 15.
+    /// A request in JSON. The response follows in output frames and ends with an exit frame.
     Query(Vec<u8>),
-    /// Since format 15.
     Files(TaskId, FileRequest),
-    /// Since format 16.
     SearchLogs(LogRequest, LogSearch),
-    /// Since format 16.
     Debug(Box<ExecRequest>, ImageRef),
 }
 

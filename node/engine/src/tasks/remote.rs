@@ -9,7 +9,6 @@ use futures::io::{ReadHalf, WriteHalf};
 use futures::{AsyncReadExt, AsyncWriteExt, FutureExt};
 use libp2p::Stream;
 use shoal_cluster::intent::model::service::ImageRef;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, TaskId, Views};
 use shoal_mesh::transport::Transport;
 use tokio::sync::{mpsc, watch};
@@ -83,13 +82,6 @@ impl RemoteTasks {
     async fn open(&self, request: StreamRequest) -> Result<(ReadHalf<Stream>, WriteHalf<Stream>), TaskError> {
         if !matches!(request, StreamRequest::Query(_)) {
             check_access(&self.views.borrow(), &self.own, &self.node)?;
-        }
-
-        let is_older = self.views.borrow().member(&self.node).is_some_and(|member| member.meta.rules() < Rules::V16);
-        if is_older && matches!(request, StreamRequest::SearchLogs(..) | StreamRequest::Debug(..)) {
-            return Err(TaskError::Refused(
-                "the task's node runs a release without this feature: upgrade it".to_owned(),
-            ));
         }
 
         let opened = async {

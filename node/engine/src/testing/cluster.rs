@@ -8,6 +8,7 @@ use shoal_cluster::address::{Addresses, Block};
 use shoal_cluster::clock::Stamp;
 use shoal_cluster::crdt::{Actor, Dot};
 use shoal_cluster::intent::conflict::{Conflict, ConflictingWrite};
+use shoal_cluster::intent::format::Upgrade;
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::intent::model::object::Encrypted;
 use shoal_cluster::intent::model::service::{ImageRef, Service, ServiceSpec, TaskSpec};
@@ -17,6 +18,7 @@ use shoal_cluster::plan::placement::{Amounts, NodeInput};
 use shoal_cluster::plan::routes::Routes;
 use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::view::{Agreement, PeerAgreement, TaskView};
+use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{NodeId, ServiceId, TaskId, Views};
 
 /// Manifest digest of the image `far:1`, which only another node has.
@@ -71,7 +73,7 @@ pub fn node_input(number: u8, name: &str) -> NodeInput {
 fn member(number: u8, name: &str, state: MemberState) -> Member {
     let gossip: SocketAddr = format!("192.0.2.{number}:7946").parse().expect("the fixture is valid");
     let meta = NodeMeta {
-        software: "0.1.0".to_owned(),
+        software: env!("CARGO_PKG_VERSION").to_owned(),
         os: "linux".to_owned(),
         architecture: "amd64".to_owned(),
         nano_cpus: 2_000_000_000,
@@ -140,12 +142,19 @@ pub fn views() -> Views {
     let blocks: BTreeMap<_, _> =
         members.iter().map(|member| (member.id, Block::derive(&CLUSTER_ID, &member.id, Some(3)))).collect();
     let peer = PeerAgreement { intent: [1; 32], plan: [8; 32], behind: 4, age_ms: 100 };
+    let upgrade = Upgrade {
+        in_force: FORMAT,
+        stored: FORMAT,
+        possible: FORMAT,
+        members: members.iter().map(|member| (member.id, FORMAT)).collect(),
+        ..Upgrade::default()
+    };
 
     Views {
         pool: Default::default(),
         node_times: Arc::default(),
         settings: Default::default(),
-        upgrade: Default::default(),
+        upgrade,
         settled: true,
         is_recovering: false,
         has_own_tasks: true,

@@ -183,15 +183,13 @@ pub async fn watch(volumes: Arc<Volumes>, holds: Holds) {
     let mut updates = holds.views.clone();
     loop {
         let views = Arc::clone(&updates.borrow_and_update());
-        let seen = (views.settled, views.upgrade.in_force);
+        let was_settled = views.settled;
         let holders = views.volumes.clone();
         let created = Arc::clone(&views.created_volumes);
         let interval = review(Arc::clone(&volumes), &holds, views).await;
 
         let changed = updates.wait_for(|views| {
-            (views.settled, views.upgrade.in_force) != seen
-                || views.volumes != holders
-                || views.created_volumes != created
+            views.settled != was_settled || views.volumes != holders || views.created_volumes != created
         });
         tokio::select! {
             changed = changed => if changed.is_err() { return },

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_cluster::intent::model::service::container::VolumeName;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, Views};
 use tokio::sync::watch;
 
@@ -48,10 +47,6 @@ impl Volumes {
     /// Returns this node's volumes whose directory the cluster does not know of yet, after making them durable.
     pub(super) fn unrecorded(&self, own: NodeId, views: &Views) -> Vec<VolumeName> {
         let mut names = Vec::new();
-        if views.upgrade.rules() < Rules::V16 {
-            return names;
-        }
-
         for (name, holder) in &views.volumes {
             if *holder != own || views.created_volumes.contains(name) || self.plugins.find(name).is_some() {
                 continue;

@@ -137,7 +137,9 @@ fn overdue_missed_and_skipped_runs_are_reported() {
 fn conditions_of_a_down_node_are_not_resolved() {
     let mut views = views();
     let condition = |text: &str| NodeCondition { text: text.to_owned(), blocks: BTreeSet::new() };
-    views.conditions.insert(node(1), vec![condition("the disk of /data is nearly full: free it"), condition("other")]);
+    views
+        .conditions
+        .insert(node(1), vec![condition("the disk of /data is nearly full: free it [disk-full]"), condition("other")]);
 
     assert_eq!(kinds(&views, "node-a", NOW_MS), ["disk-full", "node-condition"]);
     assert!(of_cluster(&views, NOW_MS).iter().any(|problem| problem.cause == "the disk of /data is nearly full"));

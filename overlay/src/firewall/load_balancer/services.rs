@@ -50,8 +50,6 @@ pub struct ForwardedPort {
     pub has_sessions: bool,
     /// The networks from which clients may connect. `None` allows all clients.
     pub allowed: Option<Vec<IpNet>>,
-    /// Whether a task is on a node whose release drops fragments from external clients.
-    pub drops_fragments: bool,
 }
 
 /// A task behind a published port.

@@ -98,7 +98,7 @@ impl Peers {
 
             if peer.demand.is_kept {
                 self.require(*id, peer);
-            } else if let Some(tunnel) = peer.up.as_ref().filter(|tunnel| tunnel.closes_when_idle)
+            } else if let Some(tunnel) = &peer.up
                 && peer.demand.has_expired(mesh.idle_timeout)
                 && peer.demand.notices.spend(
                     1.0,

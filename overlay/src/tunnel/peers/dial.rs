@@ -238,9 +238,6 @@ impl Peers {
             .then(|| Offer::new(self.channels_created.fetch_add(1, Ordering::Relaxed)));
         let own = Hello {
             epoch: self.identity.epoch,
-            reassembles: true,
-            traverses_nat: true,
-            closes_when_idle: true,
             is_from_search,
             prefers_quic: self.identity.framing == Framing::Quic,
             channel: offer,
@@ -255,10 +252,10 @@ impl Peers {
             }
             Some(_) | None => None,
         };
-        let can_relay = offers.is_some() && other.traverses_nat && relay.is_none();
+        let can_relay = offers.is_some() && relay.is_none();
         let tunnel = Tunnel {
             peer,
-            datagrams: DatagramSender::new(connection.clone(), other.reassembles),
+            datagrams: DatagramSender::new(connection.clone()),
             relay_token: if can_relay { relay_token(&connection) } else { None },
             source: if channel.is_none() && relay.is_none() { roaming::source_for(address) } else { None },
             connection,
@@ -269,9 +266,7 @@ impl Peers {
             busy_ticks: AtomicU8::new(0),
             stalled_at: Mutex::default(),
             relay,
-            traverses_nat: other.traverses_nat,
-            closes_when_idle: other.closes_when_idle,
-            is_from_search: other.traverses_nat && (is_from_search || other.is_from_search),
+            is_from_search: is_from_search || other.is_from_search,
         };
         self.install(peer, tunnel);
         Ok(())

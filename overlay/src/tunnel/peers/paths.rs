@@ -51,8 +51,6 @@ pub struct PeerPath {
     pub round_trip: Duration,
     /// The largest inner packet that is known to fit into one datagram.
     pub mtu: u16,
-    /// Whether the peer's release supports lookups, relays and gossip through the tunnel.
-    pub traverses_nat: bool,
 }
 
 /// The paths of all working tunnels.
@@ -108,7 +106,6 @@ impl Tunnel {
             via: self.relay.map_or_else(|| Via::Direct(self.address()), Via::Relay),
             round_trip: self.connection.rtt(),
             mtu: fits.min(mtu.into()) as u16,
-            traverses_nat: self.traverses_nat,
         }
     }
 }
@@ -125,8 +122,7 @@ impl Peer {
         } else if tunnel.relay.is_some() {
             Some(Need::Relayed(tunnel.since))
         } else {
-            (tunnel.traverses_nat && tunnel.is_dialled_elsewhere(self.endpoint))
-                .then_some(Need::Elsewhere(tunnel.since))
+            tunnel.is_dialled_elsewhere(self.endpoint).then_some(Need::Elsewhere(tunnel.since))
         }
     }
 }

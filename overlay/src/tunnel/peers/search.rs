@@ -197,7 +197,7 @@ impl Search {
         let relays = if self.need.is_outage() { self.peers.require_relays(&self.peer) } else { BTreeSet::new() };
         let mut tunnels = Vec::new();
         for (id, peer) in self.peers.state().peers.iter().filter(|(id, _)| **id != self.peer) {
-            if let Some(tunnel) = peer.up.as_ref().filter(|up| up.traverses_nat && up.relay.is_none()) {
+            if let Some(tunnel) = peer.up.as_ref().filter(|up| up.relay.is_none()) {
                 let nodes = [&self.peers.identity.node, &self.peer, id];
                 let rank = hash::quick(nodes.into_iter().flat_map(|node| &node.0[..4]).map(|byte| u64::from(*byte)));
                 tunnels.push(((tunnel.address() != peer.endpoint, !relays.contains(id), rank), Arc::clone(tunnel)));

@@ -229,7 +229,7 @@ impl Peers {
         true
     }
 
-    /// Sends a datagram that every release answers.
+    /// Sends a datagram that the peer answers.
     pub(super) fn probe_tunnel(&self, tunnel: &Tunnel) {
         match tunnel.channel.as_ref().filter(|channel| channel.is_open()) {
             Some(channel) => channel.probe(&mut self.probes.lock()),

@@ -1,16 +1,13 @@
 //! Encodes and decodes the kind of a node condition.
 //!
-//! A condition has no field for its kind on the wire, so the kind is a code at the end of its text. This release
-//! removes the code before it shows the text. Earlier releases show the code, and send none.
+//! A condition has no field for its kind on the wire, so the kind is a code at the end of its text. The code is
+//! removed before the text is shown.
 
 use std::path::Path;
 
 use shoal_cluster::reports::condition::NodeCondition;
 
 const DISK_FULL_CODE: &str = " [disk-full]";
-/// Earlier releases identify a full disk by these words, so they must not change.
-const DISK_OF: &str = "the disk of ";
-const IS_NEARLY_FULL: &str = " is nearly full";
 
 /// The kinds of conditions that cause different problems and alerts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,22 +33,14 @@ impl<'a> Condition<'a> {
         {
             return Self { kind: ConditionKind::DiskFull, text };
         }
-        Self { kind: kind_in_earlier_release(text), text }
-    }
-}
-
-fn kind_in_earlier_release(text: &str) -> ConditionKind {
-    if text.starts_with(DISK_OF) && text.contains(IS_NEARLY_FULL) {
-        ConditionKind::DiskFull
-    } else {
-        ConditionKind::Other
+        Self { kind: ConditionKind::Other, text }
     }
 }
 
 /// Returns the text that reports a nearly full disk. The advice follows the last colon.
 pub(super) fn disk_full(data: &Path) -> String {
     let advice = "free some space, for example with `shoal image prune --all`";
-    format!("{DISK_OF}{}{IS_NEARLY_FULL}: {advice}{DISK_FULL_CODE}", data.display())
+    format!("the disk of {} is nearly full: {advice}{DISK_FULL_CODE}", data.display())
 }
 
 #[cfg(test)]
@@ -60,20 +49,12 @@ mod tests {
 
     #[test]
     fn code_decides_the_kind_and_is_not_shown() {
-        let earlier = "the disk of /data is nearly full: free it";
         for (sent, kind, text) in [
             ("other words [disk-full]", ConditionKind::DiskFull, "other words"),
-            (earlier, ConditionKind::DiskFull, earlier),
             ("the table is nearly full", ConditionKind::Other, "the table is nearly full"),
         ] {
             let reported = NodeCondition { text: sent.to_owned(), blocks: [].into() };
             assert_eq!(Condition::decode(&reported), Condition { kind, text });
         }
-    }
-
-    #[test]
-    fn earlier_releases_still_detect_a_full_disk() {
-        let text = disk_full(Path::new("/data"));
-        assert!(text.starts_with("the disk of /data is nearly full") && text.ends_with(" [disk-full]"), "{text}");
     }
 }

@@ -8,7 +8,6 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::CertificateCommand;
 use shoal_cluster::intent::model::certificates::{AcmeAccount, AcmeSettings, ExternalAccount, Registration};
-use shoal_cluster::rules::Rules;
 use shoal_cluster::signer::vault::Plain;
 use tokio::time::sleep;
 
@@ -88,7 +87,6 @@ impl Accounts<'_> {
 
         // Another manager may have replaced the key in the meantime.
         if let Some(latest) = self.stored()
-            && views.upgrade.rules() >= Rules::V16
             && latest.thumbprint == account.key_thumbprint()
             && latest.registration.as_ref() != Some(&registration)
         {

@@ -12,7 +12,6 @@ use shoal_cluster::intent::model::certificates::{Certificate, Certificates, Orde
 use shoal_cluster::intent::model::object::Data;
 use shoal_cluster::knowledge::Step;
 use shoal_cluster::plan::certificates::{Schedule, Unneeded};
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{CertificateCommand, Views};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -86,7 +85,7 @@ impl Controller {
         self.jobs.retain(|_, job| !job.is_finished());
         let views = self.node.views();
         let managers = managers(&views);
-        if !views.settled || views.upgrade.rules() < Rules::V15 || !managers.contains(&self.node.own) {
+        if !views.settled || !managers.contains(&self.node.own) {
             return;
         }
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 use shoal_cluster::intent::model::certificates::zones::TxtRecord;
 use shoal_cluster::intent::model::certificates::{AcmeSettings, Order, Registration};
 use shoal_cluster::plan::certificates::{Method, Schedule};
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{CertificateCommand, NodeId, ObjectId, Views};
 
 use super::account::Accounts;
@@ -60,8 +59,7 @@ impl Maintenance {
             if order.diagnosis.is_some() && method == Ok(Method::Ports) {
                 found.push(Self::Recheck(Box::new(order.clone())));
             }
-            if schedule.rules >= Rules::V16
-                && let Some(certificate) = schedule.current(&order.host)
+            if let Some(certificate) = schedule.current(&order.host)
                 && certificate.until_ms > schedule.now_ms
             {
                 found.push(Self::CheckRenewal { host: order.host.clone(), contents: certificate.contents });

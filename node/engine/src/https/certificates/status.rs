@@ -50,7 +50,7 @@ pub fn of_host(views: &Views, schedule: Schedule<'_>, host: &str) -> ShownCertif
         } else if shown.secret.is_some() {
             "use a certificate that lists the host name"
         } else {
-            "the host gets its own certificate once all nodes run the current release"
+            "wait until the host has its own certificate"
         };
         shown.state = CertificateState::Rejected;
         shown.diagnosis = Some(format!("{}: {advice}", rejection(wildcard)));

@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::AuditLog;
-use crate::monitoring::queries::{Queries, Query, check_reachable};
+use crate::monitoring::queries::{Queries, Query, is_reachable};
 
 /// The number of other managers that get a copy.
 const COPIES: usize = 2;
@@ -58,8 +58,7 @@ pub async fn run(log: Arc<AuditLog>, queries: Queries) {
 /// Returns the managers that should have a copy. Hashing spreads the copies of different nodes over the managers.
 fn keepers(views: &Views, own: NodeId) -> Vec<NodeId> {
     let others = views.members.iter().map(|member| member.id).filter(|id| *id != own);
-    let mut managers: Vec<NodeId> =
-        others.filter(|id| views.is_manager(id) && check_reachable(views, id).is_ok()).collect();
+    let mut managers: Vec<NodeId> = others.filter(|id| views.is_manager(id) && is_reachable(views, id)).collect();
 
     managers.sort_by_cached_key(|id| hash::rank64("audit", &[&own.0, &id.0]));
     managers.truncate(COPIES);

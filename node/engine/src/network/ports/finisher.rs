@@ -1,7 +1,6 @@
 //! The process that keeps copying a daemon's proxied TCP connections after that daemon has exited for a restart.
 //!
-//! It exits when the last connection is closed. The connections do not depend on the next daemon, so they also survive
-//! a change to a release that knows nothing about them.
+//! It exits when the last connection is closed. The connections do not depend on the next daemon.
 
 use std::future::pending;
 use std::io::{self, Read, Write};
