@@ -441,7 +441,7 @@ fn virtual_ip_balances_over_tasks(network: &mut Network) -> Result<()> {
     network.serve_many("")?;
     until("a task reaches all of them in turn by one address", || {
         let found = first.ok("exec client.1 busybox nslookup many")?;
-        ensure!(found.matches("Name:").count() <= 2, "{found}");
+        ensure!(found.matches("Name:").count() == 1, "{found}");
 
         let mut slots = Vec::new();
         for _ in 0..12 {
@@ -503,7 +503,7 @@ fn sticky_client_keeps_its_task(network: &mut Network) -> Result<()> {
 }
 
 fn embedded_dns_serves_slot_srv_and_ptr(network: &mut Network) -> Result<()> {
-    let ids = network.serve_many("-p 8080:80")?;
+    let ids = network.serve_many("-p 8080:80 --label shoal.ipv6=on")?;
     let [v4, v6] = network.addresses("many.2")?;
     for (question, answer) in [
         ("2.many", v4.as_str()),

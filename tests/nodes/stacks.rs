@@ -248,8 +248,11 @@ x-box: &box { image: "names:1", stop_signal: SIGKILL }
 services:
   app: { <<: *box, command: sleep 1000, networks: [default, proxy] }
   db: { <<: *box, command: "busybox httpd -f -p 0.0.0.0:80" }
-  late: { <<: *box, command: [sh, -c, "until [ -e /tmp/go ]; do sleep 0.1; done; busybox httpd -f -p [::]:80"] }
-networks: { proxy: { external: true } }
+  late:
+    <<: *box
+    command: [sh, -c, "until [ -e /tmp/go ]; do sleep 0.1; done; busybox httpd -f -p [::]:80"]
+    networks: [default, six]
+networks: { proxy: { external: true }, six: { external: true } }
 "#;
 
 /// Another stack with a `db`, on the network that it shares with [`MART`].
@@ -265,6 +268,10 @@ pub(crate) fn names_lead_to_own_stack_and_listening_family(lab: &mut Lab) -> Res
     let archive = tools::archive_with(&directory, "names:1", &serde_json::json!({}), &programs, |_| Ok(()))?;
     lab.ok(&format!("image load {}", archive.display()))?;
     lab.ok("network create proxy")?;
+    let six = br#"{ "Name": "six", "Driver": "overlay", "EnableIPv6": true }"#;
+    let (status, response) = crate::support::http::call(&lab.nodes[0].socket(), "POST", "/networks/create", six)?;
+    ensure!(status == 201, "{response}");
+
     for (stack, compose) in [("blog", BLOG), ("mart", MART)] {
         let file = directory.join(format!("{stack}.yml"));
         fs::write(&file, compose)?;
@@ -289,7 +296,6 @@ pub(crate) fn names_lead_to_own_stack_and_listening_family(lab: &mut Lab) -> Res
         })
     };
 
-    wait_for_families("blog_db", &["A", "AAAA"])?;
     wait_for_families("db", &["A"])?;
     ensure!(resolve("tasks.db")? == resolve("tasks.mart_db")?);
 
@@ -297,7 +303,14 @@ pub(crate) fn names_lead_to_own_stack_and_listening_family(lab: &mut Lab) -> Res
     exec(lab, "mart_late", "touch /tmp/go")?;
     wait_for_families("late", &["A", "AAAA"])?;
 
+    // This server has accepted both families for longer than `late`, but its network has no IPv6.
+    wait_for_families("blog_db", &["A"])?;
+    let peers = exec(lab, "mart_app", "getent hosts tasks.blog_db")?;
+    ensure!(peers.contains("blog_db") && !peers.contains(':'), "{peers}");
+    lab.ok("service update --detach --label-add shoal.ipv6=on blog_db")?;
+    wait_for_families("blog_db", &["A", "AAAA"])?;
+
     lab.ok("stack rm mart blog")?;
-    lab.ok("network rm proxy")?;
+    lab.ok("network rm proxy six")?;
     Ok(())
 }

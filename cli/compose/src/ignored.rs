@@ -45,7 +45,8 @@ fn ignored(key: &str) -> Option<&'static str> {
         "mac_address" | "domainname" | "ipv4_address" | "ipv6_address" | "link_local_ips" => {
             "task addresses are assigned automatically: use the service name to reach a task"
         }
-        "enable_ipv4" | "enable_ipv6" => "network addresses are assigned automatically",
+        "enable_ipv4" => "network addresses are assigned automatically",
+        "enable_ipv6" => "tasks always have an IPv6 address: for AAAA records, add the service label `shoal.ipv6=on`",
         "runtime" | "isolation" => "each node has one runtime: set it with `shoal up --runtime`",
         "oom_kill_disable" | "mem_swappiness" => "the kernel's defaults apply",
         _ => return None,

@@ -199,7 +199,7 @@ async fn fetch_across(lab: &Lab, printer: &Printer) -> anyhow::Result<()> {
         for _ in 0..REPLICAS {
             pages.extend(observe::pages_from_container(pid, SERVICE_URL).await?);
         }
-        // The name has one IPv4 and one IPv6 address, and both balance the requests across the tasks.
+        // The name has a virtual address, which balances the requests across the tasks.
         let tasks: BTreeSet<_> = pages.iter().filter_map(|page| whoami::line(page, "task")).collect();
         let found = tasks.len() == usize::try_from(REPLICAS)? && pages.iter().any(elsewhere);
         ensure!(found, "the pages were {pages:?}");

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 
 use crate::support::hosts::{Host, Hosts, ip};
-use crate::support::{PROGRAM, inside, tools, until};
+use crate::support::{PROGRAM, http, inside, tools, until};
 use crate::traffic::cases::Family;
 use crate::traffic::flows::{FAR, Origin};
 use crate::traffic::protocol::own_addresses;
@@ -113,7 +113,12 @@ impl Lab {
     fn start_clients(&self) -> Result<()> {
         let options = self.task_options()?;
         for network in ["shared", "separate"] {
-            self.shoal(&format!("network create {network}"))?;
+            // Without IPv6 on the network, IPv6 clients could not resolve a server that accepts both families.
+            let request = json!({ "Name": network, "Driver": "overlay", "EnableIPv6": true }).to_string();
+            let socket = self.hosts.hosts[FAR].node.socket();
+            let (status, response) = http::call(&socket, "POST", "/networks/create", request.as_bytes())?;
+            ensure!(status == 201, "{response}");
+
             self.shoal(&format!(
                 "service create --name {network} --network {network} --mode global --stop-grace-period 1s {options} \
                  --env CLIENT={network}-{{{{.Node.Hostname}}}} {COMMAND} --client {CONTROL}"

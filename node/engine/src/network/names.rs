@@ -20,8 +20,12 @@ use shoal_cluster::view::TaskView;
 use shoal_cluster::{ServiceId, Views};
 use shoal_dns::{Details, DnsServer, Filters, ServiceDetails};
 
+use super::labels;
+
 /// The ports that the kernel assigns to sockets that ask for none, by default.
 pub const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
+/// The field of Docker's request that enables IPv6 on a network. The network keeps its value as JSON.
+pub const ENABLE_IPV6: &str = "EnableIPv6";
 
 /// Returns the host name of a task, or `None` if it has the default host name.
 pub type HostnameOf = fn(&Views, &Service, &TaskView) -> Option<String>;
@@ -41,6 +45,7 @@ impl Sources {
             [self, earlier].map(|sources| sources.views.members.iter().map(|member| (member.id, &member.meta)));
         self.views.settled == earlier.views.settled
             && self.views.blocks == earlier.views.blocks
+            && self.views.networks == earlier.views.networks
             && members.eq(earlier_members)
     }
 
@@ -194,59 +199,98 @@ fn is_starting(views: &Views, task: &TaskView) -> bool {
         && views.blocks.get(&task.node).is_some_and(is_in_block)
 }
 
-/// Returns the addresses of a service and its tasks on which clients would be refused.
+/// Returns the addresses of a service and its tasks that answers leave out. `previous` has the ones left out so far.
 fn withheld(
     views: &Views,
     service: &Service,
     virtual_address: Option<Addresses>,
     previous: &HashSet<IpAddr>,
 ) -> Vec<IpAddr> {
-    let mut named: BTreeSet<Addresses> =
+    let mut unreported: BTreeSet<Addresses> =
         views.names.services.get(service.spec.name.folded()).into_iter().flatten().copied().collect();
 
-    let is_ipv4_only = super::labels::listens_on_ipv6(&service.spec.labels) == Some(false);
     let mut tasks = Vec::new();
     let mut serving = Vec::new();
     for task in views.tasks_of(&service.id).iter().filter(|task| !task.report.state.is_final()) {
         let listeners = views.listening.get(&task.report.id);
-        let observed = listeners.map(|listeners| accepted_families(listeners, &service.spec.endpoint.ports));
-        let accepted = if is_ipv4_only && task.report.addresses.v4.is_some() { Some(Families::V4) } else { observed };
-        // A starting task has names before its ports are first reported.
-        let is_new = task.report.state == TaskState::Starting;
-        tasks.push((task.report.addresses, accepted.or(is_new.then_some(Families::NONE))));
+        let accepted = listeners.and_then(|listeners| accepted_families(listeners, &service.spec.endpoint.ports));
+        tasks.push((task.report.addresses, accepted));
 
-        if task.reachable && named.remove(&task.report.addresses) {
+        if task.reachable && unreported.remove(&task.report.addresses) {
             serving.push(accepted);
         }
     }
+    let of_service = common(serving.iter().flatten().copied()).unwrap_or(Families::V4);
 
-    let of_service = service_families(&serving);
-    let mut withheld = Vec::new();
+    let mut entries = Vec::new();
     for (addresses, accepted) in tasks {
-        let families = task_families(accepted, of_service);
-        // A task without an IPv4 address keeps its only address.
-        withheld.extend(addresses.iter().filter(|address| addresses.v4.is_some() && !families.contains(*address)));
+        entries.push((addresses, accepted.unwrap_or(likely_family(of_service))));
+    }
+    // After a restart, the names briefly contain tasks whose reports have not arrived yet.
+    entries.extend(unreported.iter().map(|addresses| (*addresses, last_published(*addresses, previous))));
+
+    // If a client on this node or a task has no IPv4 address, only IPv6 can connect them.
+    let lacks_ipv4 = views.routes.own.v4.is_none() || entries.iter().any(|(addresses, _)| addresses.v4.is_none());
+    let uses_ipv6 = lacks_ipv4 || is_on_ipv6_network(views, service);
+    // A task without an IPv4 address keeps its only address.
+    entries.retain(|(addresses, _)| addresses.v4.is_some());
+
+    if let Some(address) = virtual_address {
+        let accepted = match (serving.is_empty(), unreported.is_empty()) {
+            (false, _) => of_service,
+            (true, false) => last_published(address, previous),
+            (true, true) => likely_family(last_published(address, previous)),
+        };
+        entries.push((address, accepted));
     }
 
-    // After a restart, the names briefly contain tasks whose reports have not arrived yet.
-    let unreported = named.iter().flat_map(|addresses| addresses.iter());
-    withheld.extend(unreported.filter(|address| previous.contains(address)));
-
-    // Without tasks, IPv4 is the safe guess, unless the service has no such address or its last tasks refused it.
-    let has_v4 = virtual_address.and_then(|address| address.v4).is_some_and(|v4| !previous.contains(&v4.into()));
-    let is_withheld = |address: &IpAddr| match (serving.is_empty(), named.is_empty()) {
-        (false, _) => !of_service.contains(*address),
-        (true, false) => previous.contains(address),
-        (true, true) => address.is_ipv6() == has_v4,
-    };
-    withheld.extend(virtual_address.iter().flat_map(|addresses| addresses.iter()).filter(is_withheld));
+    let label = labels::listens_on_ipv6(&service.spec.labels);
+    let mut withheld = Vec::new();
+    for (addresses, accepted) in entries {
+        let published = published_families(accepted, label, uses_ipv6);
+        withheld.extend(addresses.iter().filter(|address| !published.contains(*address)));
+    }
     withheld
 }
 
-/// Returns the families on which a task accepts clients, whichever of its ports they use.
+/// Returns the families that all names publish for a server that accepts `accepted`. `label` is `shoal.ipv6`.
+///
+/// A server that accepts both families usually has only an A record, as in Swarm. `getent hosts` prints no IPv4 address
+/// for a name with an AAAA record, and start scripts use it to find their peers.
+fn published_families(accepted: Families, label: Option<bool>, uses_ipv6: bool) -> Families {
+    match label {
+        Some(true) => accepted.union(Families::V6),
+        Some(false) => Families::V4,
+        None if accepted.v4 && !uses_ipv6 => Families::V4,
+        None => accepted,
+    }
+}
+
+/// Returns `true` if one of the service's networks was created with `EnableIPv6`.
+fn is_on_ipv6_network(views: &Views, service: &Service) -> bool {
+    let mut networks = service.spec.networks.iter().filter_map(|attachment| views.networks.get(&attachment.network));
+    networks.any(|network| network.spec.verbatim.get(ENABLE_IPV6).is_some_and(|json| json == "true"))
+}
+
+fn last_published(addresses: Addresses, withheld: &HashSet<IpAddr>) -> Families {
+    Families {
+        v4: addresses.v4.is_some_and(|v4| !withheld.contains(&v4.into())),
+        v6: !withheld.contains(&addresses.v6.into()),
+    }
+}
+
+/// Guesses the family of a server that does not listen yet, given the families of the service's other or last tasks.
+///
+/// Clients such as nginx keep the first answer for ever. Nearly all servers accept IPv4, so that is the safe guess.
+fn likely_family(others: Families) -> Families {
+    if others.v4 { Families::V4 } else { Families::V6 }
+}
+
+/// Returns the families on which a task accepts clients, whichever of its ports they use. Returns `None` if it has
+/// no ports.
 ///
 /// Unpublished ephemeral ports count only if the task has no others, because clients rarely know them.
-fn accepted_families(listeners: &Listeners, published: &[Port]) -> Families {
+fn accepted_families(listeners: &Listeners, published: &[Port]) -> Option<Families> {
     let is_well_known = |listener: &Listener| {
         let is_target = |port: &Port| port.protocol == listener.protocol && port.target == listener.port;
         !EPHEMERAL_PORTS.contains(&listener.port) || published.iter().any(is_target)
@@ -254,26 +298,7 @@ fn accepted_families(listeners: &Listeners, published: &[Port]) -> Families {
 
     let well_known = listeners.iter().filter(is_well_known).map(|listener| listener.families);
     let all = listeners.iter().map(|listener| listener.families);
-    common(well_known).or_else(|| common(all)).unwrap_or(Families::NONE)
-}
-
-/// Returns the families of a service's virtual address, given the result of [`accepted_families`] for each task.
-///
-/// `None` is a task that cannot be observed, for example on a node with an older release.
-fn service_families(tasks: &[Option<Families>]) -> Families {
-    let listening = tasks.iter().flatten().copied().filter(|families| *families != Families::NONE);
-    let is_unobserved = tasks.is_empty() || tasks.contains(&None);
-    common(listening).unwrap_or(if is_unobserved { Families::BOTH } else { Families::V4 })
-}
-
-fn task_families(accepted: Option<Families>, of_service: Families) -> Families {
-    match accepted {
-        // The server may still be starting, and clients such as nginx keep the first answer for ever. Nearly all
-        // servers accept IPv4, so that is the safe guess unless the other tasks contradict it.
-        Some(Families::NONE) if of_service.v4 => Families::V4,
-        Some(Families::NONE) | None => of_service,
-        Some(families) => families,
-    }
+    common(well_known).or_else(|| common(all))
 }
 
 /// Returns the families that all sets contain, or `None` if there are no sets. If the sets have no family in common,
@@ -285,11 +310,12 @@ fn common(sets: impl Iterator<Item = Families>) -> Option<Families> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_cluster::intent::model::service::network::{Protocol, PublishMode};
+    use shoal_cluster::intent::model::object::{Network, NetworkSpec, ObjectName};
+    use shoal_cluster::intent::model::service::network::{Attachment, Protocol, PublishMode};
+    use shoal_cluster::{ObjectId, TaskId};
 
     use super::*;
 
-    const NONE: Families = Families::NONE;
     const V4: Families = Families::V4;
     const V6: Families = Families::V6;
     const BOTH: Families = Families::BOTH;
@@ -310,8 +336,7 @@ mod tests {
             mode: PublishMode::Ingress,
         }];
         for (ports, families) in [
-            (&[][..], NONE),
-            (&[(80, V4), (80, V6)], BOTH),
+            (&[(80, V4), (80, V6)][..], BOTH),
             (&[(80, V4), (9090, BOTH)], V4),
             (&[(80, V6), (9090, BOTH)], V6),
             (&[(80, V4), (81, V6)], BOTH),
@@ -319,24 +344,115 @@ mod tests {
             (&[(80, BOTH), (50_051, V4)], V4),
             (&[(40_000, V6)], V6),
         ] {
-            assert_eq!(accepted_families(&listeners(ports), &published), families, "{ports:?}");
+            assert_eq!(accepted_families(&listeners(ports), &published), Some(families), "{ports:?}");
+        }
+        assert_eq!(accepted_families(&listeners(&[]), &published), None);
+    }
+
+    /// Returns views in which `web` is on the network `back`, and has one healthy task for each entry of `tasks`.
+    /// `None` is a task that does not listen.
+    fn views_with(tasks: &[Option<Families>]) -> Views {
+        let mut views = crate::testing::views();
+        let template = views.tasks[1].clone();
+        views.tasks.to_mut().clear();
+        views.services[1].spec.networks = vec![Attachment::new(ObjectName::new("back").unwrap(), Vec::new())];
+
+        for (number, families) in (2..).zip(tasks) {
+            let mut task = template.clone();
+            task.report.id = TaskId([number; 16]);
+            task.report.slot = number.into();
+            task.report.addresses = views.routes.own.host(number);
+            Arc::make_mut(&mut views.names).services.entry("web".to_owned()).or_default().push(task.report.addresses);
+            if let Some(families) = families {
+                Arc::make_mut(&mut views.listening).insert(task.report.id, listeners(&[(80, *families)]));
+            }
+            views.tasks.to_mut().push(task);
+        }
+        views
+    }
+
+    fn create_network(views: &mut Views, has_ipv6: bool) {
+        let mut spec = NetworkSpec::default();
+        spec.verbatim.insert(ENABLE_IPV6.to_owned(), has_ipv6.to_string());
+        let name = ObjectName::new("back").unwrap();
+        let network = Network {
+            id: ObjectId([1; 16]),
+            name: name.clone(),
+            version: 1,
+            index: 1,
+            created_ms: 0,
+            updated_ms: 0,
+            author: views.members[0].id,
+            labels: BTreeMap::new(),
+            spec,
+        };
+        Arc::make_mut(&mut views.networks).insert(name, network);
+    }
+
+    /// Returns the published families of the virtual address of `web`, and of its last task.
+    fn published(views: &Views) -> [Families; 2] {
+        let virtual_address = views.blocks[&views.members[0].id].host(200);
+        let withheld = withheld(views, &views.services[1], Some(virtual_address), &HashSet::new());
+        let task = views.tasks.iter().last().unwrap().report.addresses;
+        [virtual_address, task].map(|addresses| last_published(addresses, &withheld.iter().copied().collect()))
+    }
+
+    #[test]
+    fn dual_stack_server_has_aaaa_records_only_on_request() {
+        for (listens, label, has_ipv6, expected) in [
+            (Some(BOTH), None, false, V4),
+            (Some(BOTH), None, true, BOTH),
+            (Some(BOTH), Some("on"), false, BOTH),
+            (Some(BOTH), Some("off"), true, V4),
+            (Some(V4), None, true, V4),
+            (Some(V6), None, false, V6),
+            (Some(V6), Some("on"), false, V6),
+            (None, None, true, V4),
+            (None, Some("on"), false, BOTH),
+        ] {
+            let mut views = views_with(&[listens]);
+            create_network(&mut views, has_ipv6);
+            views.services[1].spec.labels.extend(label.map(|value| (labels::IPV6.to_owned(), value.to_owned())));
+            assert_eq!(published(&views), [expected; 2], "{listens:?} {label:?} {has_ipv6}");
         }
     }
 
     #[test]
-    fn starting_and_unobserved_tasks_follow_the_others() {
-        for (tasks, of_service, of_last_task) in [
-            (&[Some(NONE)][..], V4, V4),
-            (&[None], BOTH, BOTH),
-            (&[Some(V4), None], V4, V4),
-            (&[Some(BOTH), Some(NONE)], BOTH, V4),
-            (&[Some(V6), Some(NONE)], V6, V6),
-            (&[Some(V4), Some(BOTH)], V4, BOTH),
-            (&[Some(V4), Some(V6)], BOTH, V6),
+    fn node_or_task_without_ipv4_gets_aaaa_records() {
+        let mut views = views_with(&[Some(BOTH)]);
+        views.routes.own.v4 = None;
+        assert_eq!(published(&views), [BOTH, BOTH]);
+
+        let mut views = views_with(&[Some(BOTH), Some(BOTH)]);
+        views.tasks[1].report.addresses.v4 = None;
+        assert_eq!(published(&views), [BOTH, V6]);
+    }
+
+    #[test]
+    fn tasks_that_do_not_listen_follow_the_others() {
+        for (tasks, expected) in [
+            ([Some(V4), None], [V4, V4]),
+            ([Some(BOTH), None], [BOTH, V4]),
+            ([Some(V6), None], [V6, V6]),
+            ([Some(V4), Some(BOTH)], [V4, BOTH]),
+            ([Some(V4), Some(V6)], [BOTH, V6]),
         ] {
-            assert_eq!(service_families(tasks), of_service, "{tasks:?}");
-            assert_eq!(task_families(tasks[tasks.len() - 1], of_service), of_last_task, "{tasks:?}");
+            let mut views = views_with(&tasks);
+            create_network(&mut views, true);
+            assert_eq!(published(&views), expected, "{tasks:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn records_follow_a_network_that_arrives_late() {
+        let dns = DnsServer::new(Default::default());
+        let mut records = Records::default();
+        let mut views = views_with(&[Some(BOTH)]);
+        let address = IpAddr::V6(views.tasks[0].report.addresses.v6);
+        assert!(apply(&mut records, &dns, &views, true).0.withheld.contains(&address));
+
+        create_network(&mut views, true);
+        assert!(!apply(&mut records, &dns, &views, true).0.withheld.contains(&address));
     }
 
     #[test]
@@ -350,20 +466,6 @@ mod tests {
         assert_eq!(details.virtual_address, Some(address));
         assert_eq!(withheld(&views, service, Some(address), &HashSet::new()), [IpAddr::V6(address.v6)]);
         assert_eq!(withheld(&views, service, Some(address), &HashSet::from([v4])), [v4], "it served only IPv6");
-    }
-
-    #[test]
-    fn ipv6_label_withholds_ipv6_addresses() {
-        let mut views = crate::testing::views();
-        let mut service = views.services[1].clone();
-        let mut task = views.tasks[1].clone();
-        task.report.addresses = views.blocks[&task.node].host(7);
-        views.listening = Arc::new([(task.report.id, listeners(&[(80, BOTH)]))].into());
-        views.tasks = vec![task.clone()].into();
-        assert!(withheld(&views, &service, None, &HashSet::new()).is_empty());
-
-        service.spec.labels.insert("shoal.ipv6".to_owned(), "off".to_owned());
-        assert_eq!(withheld(&views, &service, None, &HashSet::new()), [IpAddr::V6(task.report.addresses.v6)]);
     }
 
     #[test]
@@ -416,7 +518,7 @@ mod tests {
                     .services
                     .extend([("web".to_owned(), vec![views.tasks[1].report.addresses])])
             },
-            |views| views.listening = Arc::new([(views.tasks[1].report.id, listeners(&[(80, V4)]))].into()),
+            |views| views.listening = Arc::new([(views.tasks[1].report.id, listeners(&[(80, BOTH)]))].into()),
             |views| views.tasks[1].report.slot = 9,
             |views| views.services[0].spec.labels.extend([(STACK_LABEL.to_owned(), "other".to_owned())]),
             |views| views.services[0].id = ServiceId([19; 16]),

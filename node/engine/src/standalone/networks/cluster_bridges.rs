@@ -13,13 +13,14 @@ use shoal_cluster::intent::model::object::{Network, NetworkSpec};
 use super::endpoint::NetworkRef;
 use super::local::{LocalNetwork, Scope};
 use super::{BRIDGE, Networks, not_found};
+use crate::network::names::ENABLE_IPV6;
 use crate::standalone::Error;
 
 /// The fields of Docker's request that a cluster network keeps as JSON.
 pub const DRIVER: &str = "Driver";
 pub const SUBNETS: &str = "IPAM.Config";
 pub const OPTIONS: &str = "Options";
-pub const IPV6: &str = "EnableIPv6";
+pub const IPV6: &str = ENABLE_IPV6;
 
 pub fn kept<T: DeserializeOwned>(spec: &NetworkSpec, field: &str) -> Option<T> {
     serde_json::from_str(spec.verbatim.get(field)?).ok()
