@@ -1,7 +1,7 @@
 //! The node's identity: its key, its certificate and the CA of its cluster.
 //!
 //! This module stores the [`Identity`] in `<data>/identity/`, builds TLS configurations from it, parses join tokens
-//! and issues certificates to joining nodes. The directory is created atomically, so it is either complete or absent.
+//! and admits joining nodes. The directory is created atomically, so it is either complete or absent.
 
 pub mod admission;
 pub mod authority;
@@ -29,7 +29,6 @@ use rustls::pki_types::CertificateDer;
 use shoal_cluster::address::Pool;
 use shoal_cluster::id::NodeId;
 use shoal_cluster::signer::vault::SecretKey;
-use shoal_sys::random::random;
 
 use self::credentials::Credentials;
 
@@ -68,8 +67,6 @@ pub enum IdentityError {
     /// The node's keys are encrypted with the unlock key.
     #[error("the keys of this manager are locked")]
     Locked,
-    #[error("this node cannot admit other nodes because it does not have the CA's key; use a manager")]
-    NoAuthority,
     /// The key in a signing request, or the CA's key, uses another algorithm.
     #[error("the key is not an ed25519 key")]
     NotEd25519,
@@ -90,33 +87,21 @@ pub struct Identity {
     roots: Vec<CertificateDer<'static>>,
     credentials: Arc<Credentials>,
     contacts: Contacts,
-    /// The key of the first root. The first node generates it, and managers that join before format 5 receive it.
-    authority: Option<KeyPair>,
-    secrets: Option<Secrets>,
+    authority: Option<Authority>,
+    /// The key that encrypted secrets and configs in format 1. The node keeps it until they are encrypted again.
     data_key: Option<SecretKey>,
 }
 
 /// Members and their listen addresses at the time when a node was admitted.
 pub type Contacts = Vec<(NodeId, Vec<SocketAddr>)>;
 
-/// The secrets of the join tokens, one for each role.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Secrets {
-    pub manager: Secret,
-    pub worker: Secret,
-}
-
-/// The secrets that only managers hold.
-pub struct Authority {
-    /// The CA's key as PKCS#8 DER.
-    pub ca_key: Vec<u8>,
-    pub secrets: Secrets,
-}
-
-impl fmt::Debug for Authority {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Authority(…)")
-    }
+/// The key of the first root and the secrets of the first join tokens, which the core imports into intent.
+///
+/// The node that creates a cluster generates them. In format 1, every manager received them.
+struct Authority {
+    key: KeyPair,
+    manager: Secret,
+    worker: Secret,
 }
 
 impl fmt::Debug for Identity {
@@ -131,18 +116,14 @@ impl Identity {
     pub fn create_cluster(data: &Path, name: &str, pool: Pool) -> Result<Self, IdentityError> {
         let key = NodeKey::generate();
         let (ca, ca_key) = authority::generate_root(pool)?;
-        let leaf = authority::issue_leaf(&ca, &ca_key, authority::long_lived_subject(key.node_id(), Role::Manager))?;
-        let secrets = Secrets { manager: Secret::generate(), worker: Secret::generate() };
+        let leaf = authority::issue_leaf(&ca, &ca_key, authority::first_subject(key.node_id()))?;
+        let authority = Authority { key: ca_key, manager: Secret::generate(), worker: Secret::generate() };
 
-        let admitted = admission::Admitted {
-            leaf,
-            ca,
-            roots: Vec::new(),
-            authority: Some(Authority { ca_key: ca_key.serialize_der(), secrets }),
-            data_key: Some(SecretKey(random())),
-            members: Contacts::new(),
-        };
-        Self::adopt(data, name, key, &admitted)
+        let admitted = admission::Admitted { leaf, ca, roots: Vec::new(), members: Contacts::new() };
+        let member = files::assemble(&files::folder(data), name, key, &admitted)?;
+        let identity = Self { authority: Some(authority), ..member };
+        files::save(data, &identity)?;
+        Ok(identity)
     }
 
     /// Checks that the key and the certificates from an admission match, and saves them in `<data>/identity/`.
@@ -200,36 +181,9 @@ impl Identity {
         fingerprint(&self.ca)
     }
 
-    /// Returns the join token for `role` that is used before format 5, if this node has it.
-    pub fn token(&self, role: Role) -> Option<Token> {
-        let secrets = self.secrets?;
-        let secret = match role {
-            Role::Manager => secrets.manager,
-            Role::Worker => secrets.worker,
-        };
-        Some(Token { fingerprint: self.ca_fingerprint(), secret })
-    }
-
-    /// Returns the role that a token secret grants, or `None` if the secret is wrong. Both secrets are always
-    /// compared, so the timing reveals nothing.
-    pub(crate) fn role_for(&self, secret: &Secret) -> Option<Role> {
-        let secrets = self.secrets.as_ref()?;
-        let is_manager = secrets.manager == *secret;
-        let is_worker = secrets.worker == *secret;
-        if is_manager { Some(Role::Manager) } else { is_worker.then_some(Role::Worker) }
-    }
-
-    /// Issues a leaf certificate for the key in a signing request (self-signed PKCS#10 DER).
-    pub fn issue(&self, request: &[u8], role: Role) -> Result<(NodeId, CertificateDer<'static>), IdentityError> {
-        let authority = self.authority.as_ref().ok_or(IdentityError::NoAuthority)?;
-        let node = authority::requester(request)?;
-        Ok((node, authority::issue_leaf(&self.ca, authority, authority::long_lived_subject(node, role))?))
-    }
-
-    /// Returns the secrets that a new manager needs, if this node has them.
-    pub fn authority(&self) -> Option<Authority> {
-        let ca_key = self.authority.as_ref()?.serialize_der();
-        Some(Authority { ca_key, secrets: self.secrets? })
+    /// Returns `true` if the node had the data key of format 1 when it started.
+    pub fn has_data_key(&self) -> bool {
+        self.data_key.is_some()
     }
 
     pub fn key(&self) -> &NodeKey {
@@ -250,7 +204,7 @@ impl Identity {
 
 /// Abbreviates a fingerprint for display. The prefix is long enough to distinguish clusters.
 pub fn short(fingerprint: &[u8; 32]) -> String {
-    token::base32(&fingerprint[..10])
+    token::BASE32.encode(&fingerprint[..10])
 }
 
 /// Returns a distinguished name that contains only a common name.

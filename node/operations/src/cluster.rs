@@ -59,8 +59,6 @@ pub struct NodeInfo {
     pub founded_ms: u64,
     /// Start time of the daemon, in milliseconds since the Unix epoch.
     pub started_ms: u64,
-    /// The join tokens used before format 5, if this node has them.
-    pub tokens: Tokens,
     /// Decrypts configs and the keys that managers share.
     pub vault: Arc<dyn Signer>,
     pub stalled_disks: shoal_engine::driver::stalls::StalledDisks,
@@ -165,13 +163,17 @@ impl ClusterAccess {
 
     /// Returns the join tokens that this node has. A worker has none, and only administrators get them.
     pub fn tokens(&self) -> Tokens {
+        if self.role() == Role::Worker || !Permissions::current().is_admin() {
+            return Tokens::default();
+        }
+
         let views = self.views();
-        let token = |manager, first: &Option<String>| match views.trust.token(manager) {
-            _ if self.role() == Role::Worker || !Permissions::current().is_admin() => None,
-            Some(token) => Some(self.token(self.unwrap(&views, token.secret.as_ref()?)?.0.try_into().ok()?)),
-            None => first.clone(),
-        };
-        Tokens { manager: token(true, &self.about.tokens.manager), worker: token(false, &self.about.tokens.worker) }
+        Tokens { manager: self.join_token(&views, true), worker: self.join_token(&views, false) }
+    }
+
+    fn join_token(&self, views: &Views, is_for_managers: bool) -> Option<String> {
+        let secret = views.trust.token(is_for_managers)?.secret.as_ref()?;
+        Some(self.token(self.unwrap(views, secret)?.0.try_into().ok()?))
     }
 
     /// Formats the join token for a secret.
@@ -182,7 +184,6 @@ impl ClusterAccess {
 }
 
 impl fmt::Debug for NodeInfo {
-    /// Omits the tokens because they are secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("NodeInfo").field("id", &self.id).field("name", &self.name).finish_non_exhaustive()
     }

@@ -33,7 +33,7 @@ use http::error::ApiError;
 pub use http::socket::{ApiSocket, SocketError};
 pub use monitoring::dashboard::{DashboardConfig, parse_url as parse_dashboard_url};
 pub use server::Server;
-pub use shoal_operations::cluster::{ClusterAccess, NodeInfo, Tokens};
+pub use shoal_operations::cluster::{ClusterAccess, NodeInfo};
 pub use shoal_operations::membership::{Endpoints, JoinRequest, MembershipState, Unlock};
 pub use state::ApiState;
 pub use swarm::spec::{accept_outline, validate_offline};

@@ -425,11 +425,16 @@ async fn status_shows_members_that_disagree() {
 
     let said = status.members.iter().map(|member| member.said.as_ref().map(|said| (said.agrees, said.behind)));
     assert_eq!(said.collect::<Vec<_>>(), [None, Some((false, 4)), None]);
-    let join = get("/shoal/join").await;
-    assert_eq!(join["manager"], "SHOAL-1-secret");
+}
 
-    let swarm = get("/swarm").await;
-    assert_eq!(swarm["JoinTokens"]["Manager"], "SHOAL-1-secret");
+#[tokio::test]
+async fn both_apis_show_the_join_token() {
+    let cluster = TestCluster::with(cluster::with_join_token(views()));
+    let (_, join) = ask(&cluster, Method::GET, "/shoal/join", "").await;
+    assert!(join["manager"].as_str().is_some_and(|token| token.starts_with("SHOAL-1-")), "{join}");
+
+    let (_, swarm) = ask(&cluster, Method::GET, "/swarm", "").await;
+    assert_eq!(swarm["JoinTokens"]["Manager"], join["manager"]);
 }
 
 #[tokio::test]

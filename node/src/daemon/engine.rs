@@ -229,7 +229,6 @@ pub(super) fn handle(args: &UpArgs, stores: &Stores, membership: MembershipState
         dns: Vec::new(),
         founded_ms: 0,
         started_ms: now_ms(),
-        tokens: Default::default(),
         vault: HashSigner::manager(),
         stalled_disks: Default::default(),
         throttled: Box::new(Vec::new),

@@ -7,12 +7,11 @@ use futures::future::BoxFuture;
 use shoal_cluster::intent::trust::credentials::Trust;
 use shoal_cluster::io::TrustError;
 use shoal_cluster::name::Name;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::signer::Signer;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Command, CommandError, NodeId, TrustCommand, Views};
 use shoal_engine::driver::commands::{self, ApplyError, CommandRequest};
-use shoal_mesh::identity::admission::{Admits, MemberDirectory, Refusal};
+use shoal_mesh::identity::admission::{MemberDirectory, Refusal};
 use shoal_mesh::identity::locked::UnlockKey;
 use tokio::sync::{mpsc, watch};
 
@@ -43,21 +42,12 @@ impl MemberDirectory for ViewsDirectory {
     }
 
     fn format(&self) -> u16 {
-        let views = self.views.borrow();
-        // The first release supports only the default address pool.
-        let needed_for_pool = if views.pool == Default::default() { 0 } else { Rules::V5.format() };
-        views.upgrade.in_force.max(needed_for_pool)
+        self.views.borrow().upgrade.in_force
     }
 
-    fn admits(&self) -> Admits {
+    fn trust(&self) -> Option<Arc<Trust>> {
         let views = self.views.borrow();
-        if !views.is_manager(&self.own) || views.is_recovering {
-            Admits::Nobody
-        } else if views.upgrade.rules() < Rules::V5 {
-            Admits::ByFiles
-        } else {
-            Admits::ByIntent(Arc::clone(&views.trust))
-        }
+        (views.is_manager(&self.own) && !views.is_recovering).then(|| Arc::clone(&views.trust))
     }
 
     fn admit(&self, node: NodeId, secret: Plain) -> BoxFuture<'_, Result<Arc<Trust>, Refusal>> {

@@ -13,7 +13,7 @@ use shoal_mesh::identity::Identity;
 use shoal_mesh::identity::authority;
 use shoal_mesh::transport::Transport;
 use shoal_overlay::Overlay;
-use shoal_server::{ClusterAccess, NodeInfo, Tokens};
+use shoal_server::{ClusterAccess, NodeInfo};
 
 use super::UpArgs;
 
@@ -30,7 +30,6 @@ pub(super) fn about(
     let throttle_source = transport.clone();
     let traffic_source = transport.clone();
     let overlay = Arc::downgrade(overlay);
-    let token = |role| identity.token(role).map(|token| token.to_string());
 
     Ok(NodeInfo {
         id: identity.node_id(),
@@ -43,7 +42,6 @@ pub(super) fn about(
         dns: dns.iter().map(ToString::to_string).collect(),
         founded_ms: authority::issued_ms(identity.ca()),
         started_ms: now_ms(),
-        tokens: Tokens { manager: token(authority::Role::Manager), worker: token(authority::Role::Worker) },
         vault,
         stalled_disks: Default::default(),
         throttled: Box::new(move || throttle_source.throttled()),

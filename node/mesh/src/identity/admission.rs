@@ -17,24 +17,23 @@ use std::time::Duration;
 use futures::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use shoal_cluster::signer::vault::SecretKey;
-use shoal_cluster::wire::extension::{FORMAT, FORMAT_FIRST};
+use shoal_cluster::wire::extension::{FORMAT, FORMAT_OLDEST};
 
+use super::Contacts;
 use super::token::SECRET_BYTES;
-use super::{Authority, Contacts};
 use crate::identity::pending_connections::Permit;
 
 #[cfg(test)]
 pub(crate) use join::{AdmissionError, connect, join, join_at};
 pub use join::{DEFAULT_PORT, join_any};
-pub use serve::{Admits, MemberDirectory, channel, serve};
+pub use serve::{MemberDirectory, channel, serve};
 pub use unlock::ask_managers;
 
 /// The protocol version that precedes each request and response: the newest format that the sender reads, plus one.
 /// Later versions may append fields but never remove any.
 const VERSION: u16 = FORMAT + 1;
-/// The protocol version of the first release, which accepts no other version.
-const VERSION_FIRST: u16 = FORMAT_FIRST + 1;
+/// The protocol version of the previous release. Senders of older versions get an error.
+const VERSION_OLDEST: u16 = FORMAT_OLDEST + 1;
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of members in a response. The new node learns the rest through gossip.
@@ -62,9 +61,9 @@ struct AdmissionRequest {
 
 #[derive(Serialize, Deserialize)]
 enum AdmissionResponse {
-    Admitted(Box<Grant>),
+    /// Never sent. Variants are encoded by position, so this placeholder must stay.
+    Unused,
     Refused(Refusal),
-    /// Used since format 5, in which all keys are distributed through intent.
     Certified(Box<Certified>),
 }
 
@@ -76,19 +75,6 @@ struct Certified {
     /// The root certificate that issued the leaf.
     root: Vec<u8>,
     members: Contacts,
-}
-
-#[derive(Serialize, Deserialize)]
-struct Grant {
-    leaf: Vec<u8>,
-    ca: Vec<u8>,
-    /// For managers only: the CA's key as PKCS#8, the manager token's secret and the worker token's secret.
-    authority: Option<(Vec<u8>, [u8; SECRET_BYTES], [u8; SECRET_BYTES])>,
-    /// The key that encrypts secrets and configs.
-    data_key: [u8; 32],
-    members: Contacts,
-    /// The seed's wall clock, in milliseconds since 1970.
-    wall_ms: u64,
 }
 
 /// The reason why a seed rejects a joining node. It reveals nothing about the cluster.
@@ -154,10 +140,6 @@ pub struct Admitted {
     pub ca: CertificateDer<'static>,
     /// Later root certificates. The last of them issued the leaf.
     pub roots: Vec<CertificateDer<'static>>,
-    /// The CA's key and the token secrets. Only managers receive them, and only before format 5.
-    pub authority: Option<Authority>,
-    /// The key that encrypts secrets and configs before format 5.
-    pub data_key: Option<SecretKey>,
     /// Up to 256 members that the seed knows, including the seed itself.
     pub members: Contacts,
 }
@@ -196,6 +178,7 @@ async fn write_value<V: Serialize>(stream: &mut (impl AsyncWrite + Unpin), versi
 
 /// The reason why [`read_value`] failed.
 enum ReadError {
+    /// The sender has this protocol version, which is too old.
     Version(u16),
     Unreadable,
     Io(io::Error),
@@ -210,9 +193,6 @@ async fn read_value<V: DeserializeOwned, const MAX: usize>(
     stream.read_exact(&mut head).await.map_err(ReadError::Io)?;
     let [a, b, c, d, major, minor] = head;
     let version = u16::from_be_bytes([major, minor]);
-    if version < VERSION_FIRST {
-        return Err(ReadError::Version(version));
-    }
 
     let length = (u32::from_be_bytes([a, b, c, d]) as usize).checked_sub(2).ok_or(ReadError::Unreadable)?;
     if length > MAX {
@@ -220,6 +200,11 @@ async fn read_value<V: DeserializeOwned, const MAX: usize>(
     }
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await.map_err(ReadError::Io)?;
+
+    // Closing a connection with unread data would reset it, and the sender would not get the refusal.
+    if version < VERSION_OLDEST {
+        return Err(ReadError::Version(version));
+    }
 
     let limited = bincode::config::standard().with_limit::<MAX>();
     match bincode::serde::decode_from_slice(&body, limited) {
@@ -267,11 +252,7 @@ mod tests {
         });
         check_corruptions(&AdmissionResponse::Refused(Refusal::WrongToken));
 
-        let certified = Certified { leaf: leaf.clone(), ca: ca.clone(), root: ca.clone(), members: members.clone() };
+        let certified = Certified { leaf, ca: ca.clone(), root: ca, members };
         check_corruptions(&AdmissionResponse::Certified(certified.into()));
-
-        let authority = Some((ca.clone(), secret, secret));
-        let grant = Grant { leaf, ca, authority, data_key: [4; 32], members, wall_ms: 1 };
-        check_corruptions(&AdmissionResponse::Admitted(grant.into()));
     }
 }

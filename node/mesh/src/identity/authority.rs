@@ -28,7 +28,7 @@ use super::IdentityError;
 pub const SERVER_NAME: &str = "node.shoal.internal";
 /// How far a root is backdated, so that tools with a slow clock accept it.
 const BACKDATED: Duration = Duration::from_secs(3600);
-/// The lifetime of a leaf before format 5, when certificates are not renewed.
+/// The lifetime of the leaf with which the first node starts, until the core issues one.
 const LEAF_VALID: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// The lifetime of a root that shoal generates.
 const ROOT_VALID: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
@@ -75,7 +75,7 @@ pub(super) fn generate_root(pool: Pool) -> Result<(CertificateDer<'static>, KeyP
 
 /// Returns the subject and constraints of a root certificate for `key`.
 pub(super) fn root_params(key: &KeyPair) -> CertificateParams {
-    let short = super::token::base32(&Sha256::digest(key.public_key_raw())[..5]);
+    let short = super::token::BASE32.encode(&Sha256::digest(key.public_key_raw())[..5]);
     let mut params = CertificateParams::default();
     params.distinguished_name = super::name_of(&format!("shoal {short}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -90,12 +90,12 @@ pub(super) fn requester(request: &[u8]) -> Result<NodeId, IdentityError> {
     key.and_then(|key| key.der_bytes().try_into().ok()).map(NodeId).ok_or(IdentityError::NotEd25519)
 }
 
-/// Returns the subject for a long-lived leaf that will not be renewed.
-pub(super) fn long_lived_subject(node: NodeId, role: Role) -> Subject {
+/// Returns the subject for the leaf of the node that creates a cluster.
+pub(super) fn first_subject(node: NodeId) -> Subject {
     // A fixed minimum protects against an issuer whose clock is far behind and is corrected later.
     const YEAR_2036_MS: u64 = 2_082_758_400_000;
     let until_ms = ((since_epoch() + LEAF_VALID).as_millis() as u64).max(YEAR_2036_MS);
-    Subject { node, manager: role == Role::Manager, until_ms }
+    Subject { node, manager: true, until_ms }
 }
 
 /// Issues a leaf certificate. It is valid from 1970, because clocks may be wrong.

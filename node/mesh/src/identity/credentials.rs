@@ -19,7 +19,6 @@ use rustls::sign::{CertifiedKey, SigningKey};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, PeerIncompatible, RootCertStore, SignatureScheme};
 use shoal_cluster::intent::trust::credentials::Trust;
 use shoal_cluster::membership::member::Role;
-use shoal_cluster::rules::Rules;
 use shoal_cluster::{NodeId, Views};
 
 use super::{IdentityError, NodeKey, node_id_of, provider, tls};
@@ -82,8 +81,7 @@ impl Credentials {
 
     /// Accepts the keys of the contacts and managers that have not been removed.
     pub(super) fn accept_known(&self, views: &Views) {
-        let has_terms = views.upgrade.rules() >= Rules::V5;
-        let managers = views.members.iter().filter(|member| has_terms && member.meta.role == Role::Manager);
+        let managers = views.members.iter().filter(|member| member.meta.role == Role::Manager);
         let nodes = managers.map(|manager| manager.id).chain(self.contacts.iter().copied());
 
         let known = nodes.filter(|node| !views.removed.contains_key(node)).collect();

@@ -6,7 +6,7 @@
 //! | `node.crt`, `ca.crt` | 0644 | The node's certificate and the first root, as DER |
 //! | `roots` | 0644 | Later roots that have issued a certificate to this node, as PEM |
 //! | `ca.key`, `tokens` | 0600 | The first root's key and the first two join tokens, until the root is rotated |
-//! | `data.key` | 0600 | The 32-byte key that encrypts secrets and configs before format 5 |
+//! | `data.key` | 0600 | The 32-byte key that encrypted secrets and configs in format 1 |
 //! | `locked`, `managers` | 0600 | Replace the four secret files on a locked manager; see [`super::locked`] |
 //! | `name` | 0644 | The node's name |
 //! | `contacts` | 0644 | The members listed at admission, one per line, as a hex key followed by addresses |
@@ -19,6 +19,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use data_encoding::HEXLOWER;
 use rcgen::{KeyPair, PKCS_ED25519};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
@@ -29,10 +30,10 @@ use shoal_sys::file;
 use super::admission::Admitted;
 use super::credentials::Credentials;
 use super::root::holds_key_of;
-use super::{Authority, Contacts, Identity, IdentityError, NodeKey, Secret, Secrets, Token, authority, locked, tls};
+use super::{Authority, Contacts, Identity, IdentityError, NodeKey, Secret, Token, authority, locked, tls};
 
-/// The contents of `data.key` after the key has been erased.
-pub(super) const NO_DATA_KEY: [u8; 32] = [0; 32];
+/// Releases up to 0.5.0 erased the data key by writing these bytes to `data.key`.
+const NO_DATA_KEY: [u8; 32] = [0; 32];
 
 /// The files that contain secrets. `node.key` is written last and removed first, so it marks a complete set.
 pub(super) const SECRET: [&str; 4] = ["ca.key", "tokens", "data.key", "node.key"];
@@ -118,9 +119,10 @@ pub(super) fn save(data: &Path, identity: &Identity) -> Result<(), IdentityError
 /// Encodes the secrets of an identity as files.
 pub(super) fn secret_files(identity: &Identity) -> Result<SecretFiles, IdentityError> {
     let token = |secret| Token { fingerprint: identity.ca_fingerprint(), secret };
+    let authority = identity.authority.as_ref();
     let bytes = [
-        identity.authority.as_ref().map(|key| key.serialize_pem().into_bytes()),
-        identity.secrets.map(|secrets| format!("{}\n{}\n", token(secrets.manager), token(secrets.worker)).into_bytes()),
+        authority.map(|authority| authority.key.serialize_pem().into_bytes()),
+        authority.map(|authority| format!("{}\n{}\n", token(authority.manager), token(authority.worker)).into_bytes()),
         identity.data_key.map(|key| key.0.to_vec()),
         Some(identity.key.to_pem()?.into_bytes()),
     ];
@@ -155,32 +157,47 @@ pub(super) fn read_secrets(folder: &Path) -> Result<SecretFiles, IdentityError> 
 pub(super) fn load(data: &Path, secret: &SecretFiles) -> Result<Identity, IdentityError> {
     let folder = folder(data);
     let damaged = |file: &str, what| IdentityError::Damaged { path: folder.join(file), what };
-    let pkcs8 = |name: &str| PrivatePkcs8KeyDer::from_pem_slice(secret.get(name)?).ok();
 
-    let key = pkcs8("node.key").and_then(|der| NodeKey::from_pkcs8(der.secret_pkcs8_der()));
+    let key = pkcs8(secret, "node.key").and_then(|der| NodeKey::from_pkcs8(der.secret_pkcs8_der()));
     let key = key.ok_or_else(|| damaged("node.key", NO_KEY))?;
-    let authority = match (secret.contains_key("ca.key"), secret.get("tokens")) {
-        (true, Some(tokens)) => Some(Authority {
-            ca_key: pkcs8("ca.key").ok_or_else(|| damaged("ca.key", NO_KEY))?.secret_pkcs8_der().to_vec(),
-            secrets: parse_tokens(tokens).ok_or_else(|| damaged("tokens", "does not contain two tokens"))?,
-        }),
-        _ => None,
-    };
     let data_key = secret.get("data.key").filter(|bytes| **bytes != NO_DATA_KEY);
     let data_key = data_key.map(|bytes| bytes[..].try_into().map(SecretKey)).transpose();
+    let data_key = data_key.map_err(|_| damaged("data.key", "is not a key of 32 bytes"))?;
 
     let roots = if folder.join("roots").exists() { read(&folder.join("roots"))? } else { Vec::new() };
     let admitted = Admitted {
         leaf: read_certificate(&folder.join("node.crt"))?,
         ca: read_certificate(&folder.join("ca.crt"))?,
         roots: CertificateDer::pem_slice_iter(&roots).map_while(Result::ok).collect(),
-        authority,
-        data_key: data_key.map_err(|_| damaged("data.key", "is not a key of 32 bytes"))?,
         members: salvage_contacts(&folder.join("contacts")),
     };
 
     let name = read(&folder.join("name"))?;
-    assemble(&folder, String::from_utf8_lossy(&name).trim(), key, &admitted)
+    let member = assemble(&folder, String::from_utf8_lossy(&name).trim(), key, &admitted)?;
+    Ok(Identity { authority: parse_authority(&folder, secret, &admitted.ca)?, data_key, ..member })
+}
+
+fn pkcs8(secret: &SecretFiles, name: &str) -> Option<PrivatePkcs8KeyDer<'static>> {
+    PrivatePkcs8KeyDer::from_pem_slice(secret.get(name)?).ok()
+}
+
+/// Returns the key of the first root `ca` and the first join tokens, if the node still has both files.
+fn parse_authority(
+    folder: &Path,
+    secret: &SecretFiles,
+    ca: &CertificateDer<'_>,
+) -> Result<Option<Authority>, IdentityError> {
+    let damaged = |file: &str, what| IdentityError::Damaged { path: folder.join(file), what };
+    let (true, Some(tokens)) = (secret.contains_key("ca.key"), secret.get("tokens")) else { return Ok(None) };
+
+    let key = pkcs8(secret, "ca.key").and_then(|der| KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ED25519).ok());
+    let key = key.ok_or_else(|| damaged("ca.key", NO_KEY))?;
+    if !holds_key_of(&key, ca) {
+        return Err(damaged("ca.key", "does not match the certificate in ca.crt"));
+    }
+
+    let [manager, worker] = parse_tokens(tokens).ok_or_else(|| damaged("tokens", "does not contain two tokens"))?;
+    Ok(Some(Authority { key, manager, worker }))
 }
 
 const NO_KEY: &str = "is not an ed25519 key in PKCS#8";
@@ -194,7 +211,7 @@ pub(super) fn assemble(
     admitted: &Admitted,
 ) -> Result<Identity, IdentityError> {
     let damaged = |file: &str, what| IdentityError::Damaged { path: folder.join(file), what };
-    let Admitted { leaf, ca, roots, authority, data_key, members } = admitted;
+    let Admitted { leaf, ca, roots, members } = admitted;
     if authority::node_id_of(std::slice::from_ref(leaf)) != Some(key.node_id()) {
         return Err(damaged("node.crt", "does not match the key in node.key"));
     }
@@ -202,14 +219,8 @@ pub(super) fn assemble(
     let issuer = roots.iter().rev().chain([ca]).find(|root| tls::check_issuer(leaf, root).is_ok());
     let issuer = issuer.ok_or_else(|| damaged("node.crt", "was not issued by any CA in ca.crt or roots"))?;
 
-    let read = |it: &Authority| KeyPair::from_pkcs8_der_and_sign_algo(&it.ca_key[..].into(), &PKCS_ED25519);
-    let ca_key = authority.as_ref().map(read).transpose().map_err(|_| damaged("ca.key", NO_KEY))?;
-    if ca_key.as_ref().is_some_and(|key| !holds_key_of(key, ca)) {
-        return Err(damaged("ca.key", "does not match the certificate in ca.crt"));
-    }
-
-    // Since format 5 a member's certificate may be expired or come from another root, so accept contacts by key.
-    let known = members.iter().map(|(node, _)| *node).filter(|_| data_key.is_none()).collect();
+    // A member's certificate may be expired or come from another root, so accept contacts by key.
+    let known = members.iter().map(|(node, _)| *node).collect();
     Ok(Identity {
         name: name.to_owned(),
         credentials: Credentials::new(&key, [leaf.clone(), issuer.clone()], known)?.into(),
@@ -217,23 +228,23 @@ pub(super) fn assemble(
         ca: ca.clone(),
         roots: roots.clone(),
         contacts: members.clone(),
-        authority: ca_key,
-        secrets: authority.as_ref().map(|authority| authority.secrets),
-        data_key: *data_key,
+        authority: None,
+        data_key: None,
     })
 }
 
-fn parse_tokens(bytes: &[u8]) -> Option<Secrets> {
+/// Returns the secrets of the manager token and the worker token.
+fn parse_tokens(bytes: &[u8]) -> Option<[Secret; 2]> {
     let mut lines = str::from_utf8(bytes).ok()?.lines();
     let mut next = || -> Option<Secret> { Some(lines.next()?.parse::<Token>().ok()?.secret) };
-    Some(Secrets { manager: next()?, worker: next()? })
+    Some([next()?, next()?])
 }
 
 /// Formats members and their addresses, one member per line.
 pub(super) fn write_contacts(contacts: &[(NodeId, Vec<SocketAddr>)]) -> String {
     let mut text = String::new();
     for (node, addresses) in contacts {
-        text.extend(node.0.iter().map(|byte| format!("{byte:02x}")));
+        HEXLOWER.encode_append(&node.0, &mut text);
         text.extend(addresses.iter().map(|address| format!(" {address}")));
         text.push('\n');
     }
@@ -261,11 +272,8 @@ fn salvage_contacts(path: &Path) -> Contacts {
 
 fn parse_contact(line: &str) -> Option<(NodeId, Vec<SocketAddr>)> {
     let mut words = line.split(' ');
-    let key = words.next().filter(|key| key.len() == 64 && key.is_ascii())?;
-    let mut node = NodeId([0; 32]);
-    for (index, byte) in node.0.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&key[index * 2..index * 2 + 2], 16).ok()?;
-    }
+    let key = HEXLOWER.decode(words.next()?.as_bytes()).ok()?;
+    let node = NodeId(key.try_into().ok()?);
 
     let addresses = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
     Some((node, addresses))

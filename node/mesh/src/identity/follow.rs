@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
 use shoal_cluster::Views;
+use shoal_cluster::intent::trust::credentials::Trust;
 use shoal_cluster::membership::member::{Member, Role};
 use shoal_cluster::signer::Signer;
 use shoal_sys::file;
@@ -39,9 +40,14 @@ pub struct Follower {
 }
 
 impl Identity {
+    /// Accepts the peers that have a certificate in `trust` or from one of its roots.
+    pub fn trust(&self, trust: &Arc<Trust>) {
+        self.credentials.trust(trust);
+    }
+
     /// Updates the trusted peers and this node's TLS certificate from the views.
     pub fn follow(&self, views: &Views) {
-        self.credentials.trust(&views.trust);
+        self.trust(&views.trust);
         self.credentials.accept_known(views);
 
         let Some((root, own)) = views.trust.root().zip(views.trust.certificate(&self.node_id())) else { return };
@@ -164,7 +170,6 @@ impl Follower {
                     file::replace(&path(name), bytes, file::SECRET_MODE)?;
                 }
                 Some(_) => {}
-                None if name == "data.key" => erase_data_key(&path(name))?,
                 None => shred(&path(name))?,
             }
         }
@@ -185,16 +190,6 @@ fn managers(views: &Views, own: shoal_cluster::NodeId) -> Contacts {
     let is_other = |member: &&Member| member.id != own && member.meta.role == Role::Manager;
     let all = views.member(&own).into_iter().chain(views.listed().filter(is_other));
     all.take(MANAGERS_MAX).map(|member| (member.id, vec![member.meta.gossip])).collect()
-}
-
-/// Replaces the data key with zeros. If the file were missing, an older release would report a damaged identity
-/// instead of reporting that the release is too old.
-fn erase_data_key(path: &Path) -> io::Result<()> {
-    if fs::read(path).is_ok_and(|key| key != files::NO_DATA_KEY) {
-        shred(path)?;
-        file::replace(path, &files::NO_DATA_KEY, file::SECRET_MODE)?;
-    }
-    Ok(())
 }
 
 /// Removes a file if it exists, and overwrites its contents unless another hard link, such as a backup, remains.

@@ -32,18 +32,6 @@ pub(super) fn sign(
     replace_field(draft.der(), ISSUER_FIELD, root.subject().as_raw(), key)
 }
 
-/// Returns `true` if releases before format 15 can issue certificates under this CA.
-pub(super) fn has_plain_subject(root: &CertificateDer<'_>, key: &KeyPair) -> bool {
-    let compare = || {
-        let issuer = Issuer::from_ca_cert_der(root, key).ok()?;
-        let trial = CertificateParams::default().signed_by(key, &issuer).ok()?;
-        let (_, trial) = X509Certificate::from_der(trial.der()).ok()?;
-        let (_, root) = X509Certificate::from_der(root).ok()?;
-        Some(trial.issuer().as_raw() == root.subject().as_raw())
-    };
-    compare().unwrap_or(false)
-}
-
 /// Replaces one field of a certificate that `key` has signed, and signs the certificate again.
 fn replace_field(
     certificate: &[u8],
@@ -111,21 +99,20 @@ mod tests {
     /// `NewRoot::read` issues a certificate and verifies it as a node would.
     #[test]
     fn any_subject_can_issue_certificates() {
-        let cases: [(&[&[Attribute]], &str, bool); 8] = [
-            (&[&[(CN, 12, b"a")]], "CN=a", true),
-            (&[&[(DC, 22, b"com")], &[(DC, 22, b"example")], &[(CN, 19, b"a")]], "DC=com, DC=example, CN=a", false),
-            (&[&[(OU, 12, b"a")], &[(CN, 12, b"b")], &[(OU, 12, b"c")]], "OU=a, CN=b, OU=c", false),
-            (&[&[(CN, 12, b"a"), (OU, 12, b"b")]], "CN=a + OU=b", false),
-            (&[&[(CN, 20, b"M\xfcller")]], "CN=Müller", false),
-            (&[&[(CN, 18, b"42")]], "CN=42", false),
-            (&[&[(CN, 30, b"\0\xfc")]], "CN=ü", true),
-            (&[&[(CN, 28, b"\0\0\0\xfc")]], "CN=ü", true),
+        let cases: [(&[&[Attribute]], &str); 8] = [
+            (&[&[(CN, 12, b"a")]], "CN=a"),
+            (&[&[(DC, 22, b"com")], &[(DC, 22, b"example")], &[(CN, 19, b"a")]], "DC=com, DC=example, CN=a"),
+            (&[&[(OU, 12, b"a")], &[(CN, 12, b"b")], &[(OU, 12, b"c")]], "OU=a, CN=b, OU=c"),
+            (&[&[(CN, 12, b"a"), (OU, 12, b"b")]], "CN=a + OU=b"),
+            (&[&[(CN, 20, b"M\xfcller")]], "CN=Müller"),
+            (&[&[(CN, 18, b"42")]], "CN=42"),
+            (&[&[(CN, 30, b"\0\xfc")]], "CN=ü"),
+            (&[&[(CN, 28, b"\0\0\0\xfc")]], "CN=ü"),
         ];
 
-        for (name, text, is_plain) in cases {
+        for (name, text) in cases {
             let root = root_named(name);
             assert_eq!(subject_of(root.certificate()).unwrap().0, text);
-            assert_eq!(root.has_plain_subject(), is_plain, "{text}");
         }
     }
 }

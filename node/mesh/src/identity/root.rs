@@ -103,12 +103,6 @@ impl NewRoot {
         &self.certificate
     }
 
-    /// Returns `true` if managers of all releases can issue certificates under this root.
-    pub fn has_plain_subject(&self) -> bool {
-        KeyPair::try_from(&self.key.0[..])
-            .is_ok_and(|key| issuer::has_plain_subject(&self.certificate[..].into(), &key))
-    }
-
     /// Returns the command that rotates the cluster to this root.
     pub fn rotation(self, distrust: bool) -> TrustCommand {
         TrustCommand::RotateRoot { certificate: self.certificate, key: self.key, distrust }

@@ -38,17 +38,17 @@ impl Identity {
     /// Fails if a key is not an ed25519 key.
     pub fn signer(&self) -> Result<Arc<dyn Signer>, IdentityError> {
         let pair = |der: &[u8]| Ed25519KeyPair::from_pkcs8(der).map_err(|_| IdentityError::NotEd25519);
-        let initial_credentials = self.authority().map(|authority| InitialCredentials {
+        let initial_credentials = self.authority.as_ref().map(|authority| InitialCredentials {
             root: self.ca.to_vec(),
-            root_key: Plain(authority.ca_key),
-            manager: Plain(authority.secrets.manager.bytes().into()),
-            worker: Plain(authority.secrets.worker.bytes().into()),
+            root_key: Plain(authority.key.serialize_der()),
+            manager: Plain(authority.manager.bytes().into()),
+            worker: Plain(authority.worker.bytes().into()),
         });
 
         Ok(Arc::new(Keys {
             ca_fingerprint: self.ca_fingerprint(),
             managers: authority::key_of(&self.ca).ok_or(IdentityError::NotEd25519)?,
-            shared: self.authority.as_ref().map(|key| pair(&key.serialize_der())).transpose()?,
+            shared: self.authority.as_ref().map(|authority| pair(&authority.key.serialize_der())).transpose()?,
             node_key: self.key.clone(),
             node_pair: pair(self.key.pkcs8().secret_pkcs8_der())?,
             data_key: self.data_key,

@@ -8,9 +8,11 @@ use std::sync::Arc;
 
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection, Stream};
 use shoal_cluster::signer::KeyHolder;
+use shoal_cluster::signer::vault::Subject;
 
 use super::authority::role_of;
 use super::*;
+use crate::transport::testing::first_token;
 
 fn new_cluster() -> (tempfile::TempDir, Identity) {
     let data = tempfile::tempdir().expect("tempdir");
@@ -18,22 +20,21 @@ fn new_cluster() -> (tempfile::TempDir, Identity) {
     (data, identity)
 }
 
-/// Admits a new manager without using the network.
-fn admitted(by: &Identity, name: &str) -> (tempfile::TempDir, Identity) {
-    admitted_as(Role::Manager, by, name)
+/// Issues a certificate under the first root for the key in a signing request.
+fn issue(by: &Identity, request: &[u8], role: Role) -> Result<CertificateDer<'static>, IdentityError> {
+    let root_key = &by.authority.as_ref().expect("the founder has it").key;
+    let first = authority::first_subject(authority::requester(request)?);
+    authority::issue_leaf(by.ca(), root_key, Subject { manager: role == Role::Manager, ..first })
 }
 
-fn admitted_as(role: Role, by: &Identity, name: &str) -> (tempfile::TempDir, Identity) {
+/// Admits a new worker without using the network.
+fn admitted(by: &Identity, name: &str) -> (tempfile::TempDir, Identity) {
     let data = tempfile::tempdir().expect("tempdir");
     let key = NodeKey::generate();
-    let request = key.signing_request().expect("request");
-    let (node, leaf) = by.issue(&request, role).expect("issues");
-    assert_eq!(node, key.node_id());
+    let leaf = issue(by, &key.signing_request().expect("request"), Role::Worker).expect("issues");
 
-    let authority = by.authority().filter(|_| role == Role::Manager);
     let members = vec![(by.node_id(), vec![([192, 0, 2, 1], 7946).into(), "[2001:db8::1]:7946".parse().expect("v6")])];
-    let admitted =
-        admission::Admitted { leaf, ca: by.ca().clone(), roots: Vec::new(), authority, data_key: by.data_key, members };
+    let admitted = admission::Admitted { leaf, ca: by.ca().clone(), roots: Vec::new(), members };
     let identity = Identity::adopt(data.path(), name, key, &admitted).expect("adopts");
     (data, identity)
 }
@@ -70,9 +71,9 @@ fn identity_survives_reload() {
     assert_eq!(loaded.node_id(), founded.node_id());
     assert_eq!(loaded.name(), "one");
     assert_eq!(loaded.ca_fingerprint(), founded.ca_fingerprint());
-    assert_eq!(loaded.token(Role::Manager), founded.token(Role::Manager));
-    assert_eq!(loaded.token(Role::Worker), founded.token(Role::Worker));
-    assert_ne!(loaded.token(Role::Worker), founded.token(Role::Manager));
+    assert_eq!(first_token(&loaded, Role::Manager), first_token(&founded, Role::Manager));
+    assert_eq!(first_token(&loaded, Role::Worker), first_token(&founded, Role::Worker));
+    assert_ne!(first_token(&loaded, Role::Worker), first_token(&founded, Role::Manager));
     assert_eq!(role_of(&loaded.leaf()), Some(Role::Manager));
 
     for (file, mode) in [("node.key", 0o600), ("ca.key", 0o600), ("tokens", 0o600), ("ca.crt", 0o644)] {
@@ -82,34 +83,40 @@ fn identity_survives_reload() {
 }
 
 #[test]
-fn admitted_manager_can_admit_others() {
-    let (_first, founder) = new_cluster();
+fn admitted_node_keeps_its_contacts_and_gets_no_shared_keys() {
+    let (first, founder) = new_cluster();
     let (data, adopted) = admitted(&founder, "two");
-    drop(founder);
 
     let second = Identity::load(data.path()).expect("loads");
     assert_eq!(second.contacts(), adopted.contacts());
     assert_eq!(second.contacts()[0].1.len(), 2, "contacts are saved together with the identity");
-
-    let (_third, third) = admitted(&second, "three");
-    let (client, server) = shake(second.gossip_server().expect("tls"), third.gossip_client().expect("tls"));
-    assert_eq!(client, Ok(()));
-    assert_eq!(server, Ok(third.node_id()));
+    assert!(second.authority.is_none());
+    assert!(!first.path().join("identity/data.key").exists());
 }
 
 #[test]
-fn only_managers_can_sign_as_managers() {
-    let (_a, founder) = new_cluster();
+fn data_key_of_format_1_is_read_unless_it_was_erased() {
+    let (data, _) = new_cluster();
+    let path = data.path().join("identity/data.key");
+
+    for (bytes, expected) in [([7; 32], Some(SecretKey([7; 32]))), ([0; 32], None)] {
+        shoal_sys::file::replace(&path, &bytes, shoal_sys::file::SECRET_MODE).expect("writes");
+        assert_eq!(Identity::load(data.path()).expect("loads").data_key, expected);
+    }
+}
+
+#[test]
+fn only_the_shared_key_can_sign_for_the_managers() {
+    let (_a, manager) = new_cluster();
     let (_b, other_cluster) = new_cluster();
-    let (_c, manager) = admitted(&founder, "manager");
-    let (_d, worker) = admitted_as(Role::Worker, &founder, "worker");
+    let (_c, worker) = admitted(&manager, "worker");
     let signer = |identity: &Identity| identity.signer().expect("has keys");
 
     let by_manager = signer(&manager).sign(&KeyHolder::Managers, b"a write");
     let by_worker = signer(&worker).sign(&KeyHolder::Managers, b"a write");
     assert!(signer(&manager).is_manager() && !signer(&worker).is_manager());
 
-    for reader in [&founder, &manager, &worker] {
+    for reader in [&manager, &worker] {
         let reader = signer(reader);
         assert!(reader.verify(&KeyHolder::Managers, b"a write", &by_manager));
         assert!(!reader.verify(&KeyHolder::Managers, b"another", &by_manager));
@@ -242,7 +249,7 @@ fn partial_identity_is_ignored() {
 fn token_of_another_cluster_is_rejected() {
     let (data, ours) = new_cluster();
     let (_other, theirs) = new_cluster();
-    let token = |identity: &Identity| identity.token(Role::Manager).expect("a manager has it");
+    let token = |identity: &Identity| first_token(identity, Role::Manager);
     ours.check_token(data.path(), &token(&ours)).expect("ours");
     let error = ours.check_token(data.path(), &token(&theirs)).expect_err("theirs");
     assert!(error.to_string().contains("--data"), "{error}");
@@ -253,17 +260,17 @@ fn invalid_signing_requests_are_rejected() {
     let (_data, ours) = new_cluster();
     let good = NodeKey::generate().signing_request().expect("request");
     for request in [Vec::new(), vec![0x30; 4096], good[..good.len() - 1].to_vec()] {
-        assert!(ours.issue(&request, Role::Manager).is_err());
+        assert!(issue(&ours, &request, Role::Manager).is_err());
     }
 
     let mut forged = good;
     let last = forged.len() - 1;
     forged[last] ^= 1;
-    assert!(ours.issue(&forged, Role::Manager).is_err(), "a request with a wrong signature");
+    assert!(issue(&ours, &forged, Role::Manager).is_err(), "a request with a wrong signature");
 
     let other = rcgen::KeyPair::generate().expect("a key of another kind");
     let request = rcgen::CertificateParams::default().serialize_request(&other).expect("request");
-    assert!(matches!(ours.issue(request.der(), Role::Manager), Err(IdentityError::NotEd25519)));
+    assert!(matches!(issue(&ours, request.der(), Role::Manager), Err(IdentityError::NotEd25519)));
 }
 
 #[test]
@@ -274,7 +281,7 @@ fn request_for_ca_gets_a_plain_leaf() {
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let request = params.serialize_request(&key).expect("request");
 
-    let (_, leaf) = ours.issue(request.der(), Role::Worker).expect("issues");
+    let leaf = issue(&ours, request.der(), Role::Worker).expect("issues");
     let (_, parsed) = x509_parser::parse_x509_certificate(&leaf).expect("parses");
     assert!(!parsed.is_ca());
     assert_eq!(role_of(&leaf), Some(Role::Worker));
@@ -286,7 +293,7 @@ fn only_node_certificates_yield_a_node_id() {
     use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose as Purpose, Issuer, KeyPair, PKCS_ED25519};
 
     let (_data, ours) = new_cluster();
-    let authority = ours.authority.as_ref().expect("the founder has it");
+    let authority = &ours.authority.as_ref().expect("the founder has it").key;
     let issuer = Issuer::from_ca_cert_der(ours.ca(), authority).expect("a CA");
     let key = KeyPair::generate_for(&PKCS_ED25519).expect("key");
     let own = NodeId(key.public_key_raw().try_into().expect("32 bytes"));
@@ -340,7 +347,7 @@ fn corrupted_credentials_grant_no_access() {
         assert!(authority::requester(&bytes).ok().is_none_or(|node| node == key.node_id()), "{bytes:?}");
     }
 
-    let token = identity.token(Role::Worker).expect("a manager has it");
+    let token = first_token(&identity, Role::Worker);
     for bytes in corrupted(token.to_string().as_bytes()) {
         let read = String::from_utf8_lossy(&bytes).parse::<Token>();
         assert!(read.ok().is_none_or(|read| read.to_string() == token.to_string()), "{bytes:?}");

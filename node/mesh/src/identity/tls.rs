@@ -153,8 +153,7 @@ fn server(aes: AesInstructions) -> Result<ConfigBuilder<ServerConfig, WantsVerif
 fn finish_server(mut config: ServerConfig, alpn: &[&[u8]], aes: AesInstructions) -> ServerConfig {
     config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
     config.send_tls13_tickets = 0;
-    // The side that prefers ChaCha20 decides. A server with fast AES-GCM follows the client's order, as the servers of
-    // all earlier releases do.
+    // The side that prefers ChaCha20 decides. A server with fast AES-GCM follows the client's order.
     config.ignore_client_order = prefers_chacha20(aes);
     config
 }

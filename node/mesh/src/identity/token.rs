@@ -5,16 +5,24 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::LazyLock;
 
+use data_encoding::{Encoding, Specification};
 use sha2::{Digest, Sha256};
 use shoal_sys::random::random;
 
 pub const SECRET_BYTES: usize = 16;
 const PREFIX: &str = "SHOAL-1-";
-const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 const FINGERPRINT_TEXT: usize = 52;
 const CHECK_BYTES: usize = 4;
 const SECRET_TEXT: usize = 32;
+
+/// Lower-case base 32 without padding (RFC 4648, section 6).
+pub(super) static BASE32: LazyLock<Encoding> = LazyLock::new(|| {
+    let mut specification = Specification::new();
+    specification.symbols.push_str("abcdefghijklmnopqrstuvwxyz234567");
+    specification.encoding().expect("the alphabet has 32 different symbols")
+});
 
 /// The secret part of a token. It is compared in constant time and hidden in `Debug` output.
 #[derive(Clone, Copy)]
@@ -84,7 +92,7 @@ impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut secret = self.secret.0.to_vec();
         secret.extend_from_slice(&self.check());
-        write!(f, "{PREFIX}{}-{}", base32(&self.fingerprint), base32(&secret))
+        write!(f, "{PREFIX}{}-{}", BASE32.encode(&self.fingerprint), BASE32.encode(&secret))
     }
 }
 
@@ -109,8 +117,8 @@ impl FromStr for Token {
         }
 
         let (fingerprint, secret) = rest.split_once('-').ok_or(TokenError::Mistyped)?;
-        let fingerprint = unbase32(fingerprint).and_then(|bytes| bytes.try_into().ok()).ok_or(TokenError::Mistyped)?;
-        let bytes = unbase32(secret).ok_or(TokenError::Mistyped)?;
+        let fingerprint = decode(fingerprint)?.try_into().map_err(|_| TokenError::Mistyped)?;
+        let bytes = decode(secret)?;
         let (secret, check) = bytes.split_first_chunk::<SECRET_BYTES>().ok_or(TokenError::Mistyped)?;
 
         let token = Self { fingerprint, secret: Secret(*secret) };
@@ -127,44 +135,8 @@ impl Token {
     }
 }
 
-/// Encodes bytes as lower-case base 32 without padding (RFC 4648 §6).
-pub(super) fn base32(bytes: &[u8]) -> String {
-    let mut text = String::new();
-    let mut bits = 0u32;
-    let mut held = 0u32;
-
-    for &byte in bytes {
-        bits = (bits << 8 | u32::from(byte)) & 0xfff;
-        held += 8;
-        while held >= 5 {
-            held -= 5;
-            text.push(char::from(ALPHABET[(bits >> held) as usize & 31]));
-        }
-    }
-
-    if held > 0 {
-        text.push(char::from(ALPHABET[(bits << (5 - held)) as usize & 31]));
-    }
-    text
-}
-
-/// Decodes the output of [`base32`]. The unused bits of the last character must be zero.
-fn unbase32(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let mut bits = 0u32;
-    let mut held = 0u32;
-
-    for byte in text.bytes() {
-        let value = ALPHABET.iter().position(|&character| character == byte)?;
-        bits = (bits << 5 | u32::try_from(value).ok()?) & 0xfff;
-        held += 5;
-        if held >= 8 {
-            held -= 8;
-            bytes.push((bits >> held) as u8);
-        }
-    }
-
-    (bits & ((1 << held) - 1) == 0).then_some(bytes)
+fn decode(text: &str) -> Result<Vec<u8>, TokenError> {
+    BASE32.decode(text.as_bytes()).map_err(|_| TokenError::Mistyped)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@
 //! big-endian.
 //!
 //! A request for `pulling:DIGEST` asks whether the node is pulling that image from a registry. The status is "busy" if
-//! it is, and "not found" otherwise. Earlier releases always answer "not found".
+//! it is, and "not found" otherwise.
 
 use std::fmt;
 use std::fs::File;

@@ -4,18 +4,23 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_cluster::NodeId;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::trust::credentials::Trust;
+use shoal_cluster::membership::member::{self, NodeMeta};
+use shoal_cluster::name::Name;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::wire::extension::FORMAT;
+use shoal_cluster::{Cluster, Command, Config, Instant, NodeId, Now, TrustCommand};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::duplicates::DuplicateNodes;
 use super::{Transport, TransportEvent};
-use crate::identity::admission::{self, Admits, MemberDirectory, Refusal};
+use crate::identity::admission::{self, MemberDirectory, Refusal};
 use crate::identity::locked::UnlockKey;
-use crate::identity::{Identity, NodeKey, Role, Token};
+use crate::identity::{Identity, NodeKey, Role, Secret, Token};
 
 /// A generous timeout that only turns a hang into a failure.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
@@ -31,7 +36,39 @@ pub struct Node {
 }
 
 /// A member directory with a single member, in which the name `taken` is in use.
-pub(super) struct OneName(pub(super) NodeId, pub(super) SocketAddr);
+struct OneName {
+    node: NodeId,
+    address: SocketAddr,
+    /// The core that issues certificates. Only the founder has one.
+    core: Option<Mutex<Cluster>>,
+}
+
+impl OneName {
+    fn new(identity: &Identity, address: SocketAddr) -> Self {
+        let node = identity.node_id();
+        let signer = identity.signer().expect("a signer");
+        if !signer.is_manager() {
+            return Self { node, address, core: None };
+        }
+
+        let meta = NodeMeta::new(Name::new(identity.name()).expect("a name"), address, member::Role::Manager);
+        let config = Config::new(identity.ca_fingerprint(), 1, meta, Vec::new(), signer);
+        let core = Cluster::restore(node, config, [1; 32], now(), std::iter::empty()).expect("starts");
+        Self { node, address, core: Some(Mutex::new(core)) }
+    }
+}
+
+fn now() -> Now {
+    Now { mono: Instant::default(), wall_ms: now_ms() }
+}
+
+/// Returns a join token with which the founder `identity` has created its cluster.
+pub(crate) fn first_token(identity: &Identity, role: Role) -> Token {
+    let credentials = identity.signer().expect("a signer").initial_credentials().expect("the founder");
+    let secret = if role == Role::Manager { &credentials.manager } else { &credentials.worker };
+    let secret: [u8; 16] = secret.0[..].try_into().expect("a secret has 16 bytes");
+    Token { fingerprint: identity.ca_fingerprint(), secret: Secret::from(secret) }
+}
 
 impl MemberDirectory for OneName {
     fn format(&self) -> u16 {
@@ -39,7 +76,7 @@ impl MemberDirectory for OneName {
     }
 
     fn name_taken(&self, name: &str, node: &NodeId) -> bool {
-        name == "taken" && *node != self.0
+        name == "taken" && *node != self.node
     }
 
     fn is_removed(&self, _: &NodeId) -> bool {
@@ -47,15 +84,17 @@ impl MemberDirectory for OneName {
     }
 
     fn members(&self) -> Vec<(NodeId, Vec<SocketAddr>)> {
-        vec![(self.0, vec![self.1])]
+        vec![(self.node, vec![self.address])]
     }
 
-    fn admits(&self) -> Admits {
-        Admits::ByFiles
+    fn trust(&self) -> Option<Arc<Trust>> {
+        Some(Arc::clone(&self.core.as_ref()?.lock().views().trust))
     }
 
-    fn admit(&self, _: NodeId, _: Plain) -> futures::future::BoxFuture<'_, Result<Arc<Trust>, Refusal>> {
-        unreachable!("this directory admits with the identity files")
+    fn admit(&self, node: NodeId, secret: Plain) -> BoxFuture<'_, Result<Arc<Trust>, Refusal>> {
+        let mut core = self.core.as_ref().expect("only the founder admits nodes").lock();
+        core.apply(now(), Command::Trust(TrustCommand::Admit { node, secret })).expect("the token was checked");
+        Box::pin(std::future::ready(Ok(Arc::clone(&core.views().trust))))
     }
 
     fn unlock_keys(&self, _: &NodeId, _: std::net::IpAddr) -> Vec<UnlockKey> {
@@ -72,7 +111,7 @@ impl Node {
         let (joiners, queue) = admission::channel();
         let duplicates = Arc::new(DuplicateNodes::default());
         let (transport, events) = Transport::start(&identity, listen, joiners, duplicates.clone()).expect("starts");
-        let directory = Arc::new(OneName(identity.node_id(), transport.listen_address()));
+        let directory = Arc::new(OneName::new(&identity, transport.listen_address()));
         tokio::spawn(admission::serve(identity.clone(), directory, queue));
         Self { identity, transport, events, duplicates, _data: data }
     }
@@ -110,7 +149,7 @@ impl Node {
     }
 
     pub(super) fn token(&self) -> Token {
-        self.identity.token(Role::Manager).expect("a manager")
+        first_token(&self.identity, Role::Manager)
     }
 
     pub fn knows(&self, others: &[&Self]) {

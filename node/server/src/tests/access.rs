@@ -15,7 +15,7 @@ use shoal_engine::testing::views;
 use tokio::time::timeout;
 use tower::ServiceExt;
 
-use super::cluster::TestCluster;
+use super::cluster::{TestCluster, with_join_token};
 use crate::access::{check_route, routes};
 use crate::http::credential::Credential;
 use crate::router::{paths, router};
@@ -45,7 +45,7 @@ fn cluster(until_ms: Option<u64>) -> TestCluster {
     }
     views.tasks[0].report.error = format!("executable {PASSWORD:?} not found");
     views.tasks[0].report.exit_code = Some(127);
-    TestCluster::with(views)
+    TestCluster::with(with_join_token(views))
 }
 
 fn request(method: &str, pattern: &str) -> Request<Body> {

@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use shoal_api::status::TrafficTotals;
 use shoal_cluster::name::Name;
 use shoal_cluster::signer::HashSigner;
-use shoal_cluster::{NodeId, TaskId, Views};
+use shoal_cluster::{Command, NodeId, TaskId, TrustCommand, Views};
 use shoal_engine::driver::commands::{ApplyError, CommandRequest};
 use shoal_engine::executor::health::HealthStates;
 use shoal_engine::images::sources::{Found, PullError, Pulled, Sources};
@@ -20,7 +20,7 @@ use shoal_engine::volumes::Volumes;
 use shoal_images::progress::{Progress, Step};
 use shoal_images::registry::{Login, Registries};
 use shoal_images::{Digest, ImageStore, Reference};
-use shoal_operations::cluster::{ClusterAccess, NodeInfo, Tokens};
+use shoal_operations::cluster::{ClusterAccess, NodeInfo};
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::cores::Cores;
@@ -108,6 +108,15 @@ impl TestCluster {
 
         Self { handle, _images: directory }
     }
+}
+
+/// Adds a manager's join token to hand-made views.
+pub(super) fn with_join_token(views: Views) -> Views {
+    let mut cores = Cores::new();
+    cores.apply(Command::Trust(TrustCommand::RotateToken { manager: true })).unwrap();
+
+    let real = cores.views();
+    Views { trust: Arc::clone(&real.trust), encrypted: real.encrypted.clone(), ..views }
 }
 
 /// Returns scripted task responses for a node. The third node is down.
@@ -223,7 +232,6 @@ fn about() -> NodeInfo {
         advertised: "192.0.2.1:7946".to_owned(),
         dns: vec!["127.0.0.1:7953".to_owned()],
         started_ms: NOW_MS,
-        tokens: Tokens { manager: Some("SHOAL-1-secret".to_owned()), worker: None },
         vault: HashSigner::manager(),
         stalled_disks: Default::default(),
         throttled: Box::new(Vec::new),

@@ -13,18 +13,14 @@ use futures_rustls::client::TlsStream;
 use libp2p::tcp::tokio::TcpStream;
 use rustls::CertificateError;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use shoal_cluster::signer::vault::SecretKey;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
 use super::{
-    ANSWER_BYTES_MAX, AdmissionRequest, AdmissionResponse, Admitted, Certified, Grant, ReadError, Refusal,
-    STEP_TIMEOUT, VERSION, VERSION_FIRST, read_value, write_value,
+    ANSWER_BYTES_MAX, AdmissionRequest, AdmissionResponse, Admitted, Certified, ReadError, Refusal, STEP_TIMEOUT,
+    VERSION, read_value, write_value,
 };
-use crate::identity::{
-    ADMIT_ALPN, Authority, IdentityError, NodeKey, Secret, Secrets, Token, fingerprint, node_id_of, server_name, short,
-    tls,
-};
+use crate::identity::{ADMIT_ALPN, IdentityError, NodeKey, Token, fingerprint, node_id_of, server_name, short, tls};
 use shoal_api::timestamp::now_ms;
 
 /// The default port for gossip and admission.
@@ -59,8 +55,10 @@ pub enum AdmissionError {
     },
     #[error("the seed {seed} refused this node: {refusal}")]
     Refused { seed: String, refusal: Refusal },
-    #[error("the response from the seed {seed} {what}")]
-    InvalidResponse { seed: String, what: &'static str },
+    #[error("the seed {seed} runs a release that is too old for this one; upgrade the cluster first")]
+    EarlierRelease { seed: String },
+    #[error("the response from the seed {seed} cannot be parsed; use the same version of shoal on all nodes")]
+    InvalidResponse { seed: String },
     /// This node could not build its request.
     #[error(transparent)]
     Identity(#[from] IdentityError),
@@ -73,7 +71,7 @@ impl AdmissionError {
     pub fn is_definite(&self) -> bool {
         match self {
             Self::Refused { refusal, .. } => refusal.is_definite(),
-            Self::OtherCluster { .. } | Self::Identity(_) | Self::NoSeed => true,
+            Self::OtherCluster { .. } | Self::EarlierRelease { .. } | Self::Identity(_) | Self::NoSeed => true,
             Self::Resolve { .. } | Self::Unreachable { .. } | Self::Timeout { .. } => false,
             Self::NotAShoal { .. } | Self::InvalidResponse { .. } => false,
         }
@@ -116,14 +114,7 @@ pub async fn join_any(
 
 /// Asks one seed (`host:port` or `host`) to admit the node that holds `key`. Every step has a timeout.
 pub async fn join(seed: &str, token: &Token, key: &NodeKey, name: &str) -> Result<Admitted, AdmissionError> {
-    let wall_ms = now_ms();
-    match join_at(seed, token, key, name, wall_ms, VERSION).await {
-        // The first release only accepts its own protocol version.
-        Err(AdmissionError::Refused { refusal: Refusal::Version { ours: VERSION_FIRST }, .. }) => {
-            join_at(seed, token, key, name, wall_ms, VERSION_FIRST).await
-        }
-        joined => joined,
-    }
+    join_at(seed, token, key, name, now_ms(), VERSION).await
 }
 
 /// Like [`join`], but with an explicit wall-clock time and protocol version.
@@ -144,51 +135,25 @@ pub(crate) async fn join_at(
     };
     let unreachable = |source| AdmissionError::Unreachable { seed: seed.to_owned(), source };
     let timed_out = |_| AdmissionError::Timeout { seed: seed.to_owned() };
-    let invalid = |what| AdmissionError::InvalidResponse { seed: seed.to_owned(), what };
 
     let writing = write_value(&mut stream, version, &request);
     timeout(STEP_TIMEOUT, writing).await.map_err(timed_out)?.map_err(unreachable)?;
 
     let reading = read_value::<AdmissionResponse, ANSWER_BYTES_MAX>(&mut stream);
     match timeout(STEP_TIMEOUT, reading).await.map_err(timed_out)? {
-        Ok((AdmissionResponse::Admitted(grant), _)) => {
-            let ahead_ms = i128::from(wall_ms) - i128::from(grant.wall_ms);
-            let admitted = accept(*grant, token, key).map_err(invalid)?;
-            info!(%address, node = %key.node_id(), clock_ahead_ms = %ahead_ms, "admitted to the cluster");
-            Ok(admitted)
-        }
         Ok((AdmissionResponse::Certified(certified), _)) => {
             let Certified { leaf, ca, root, members } = *certified;
             info!(%address, node = %key.node_id(), "admitted to the cluster");
             let roots = if root == ca { Vec::new() } else { vec![root.into()] };
-            Ok(Admitted { leaf: leaf.into(), ca: ca.into(), roots, authority: None, data_key: None, members })
+            Ok(Admitted { leaf: leaf.into(), ca: ca.into(), roots, members })
         }
         Ok((AdmissionResponse::Refused(refusal), _)) => Err(AdmissionError::Refused { seed: seed.to_owned(), refusal }),
-        Err(ReadError::Version(ours)) => {
-            Err(AdmissionError::Refused { seed: seed.to_owned(), refusal: Refusal::Version { ours } })
+        Err(ReadError::Version(_)) => Err(AdmissionError::EarlierRelease { seed: seed.to_owned() }),
+        Ok((AdmissionResponse::Unused, _)) | Err(ReadError::Unreadable) => {
+            Err(AdmissionError::InvalidResponse { seed: seed.to_owned() })
         }
-        Err(ReadError::Unreadable) => Err(invalid("cannot be parsed; use the same version of shoal on all nodes")),
         Err(ReadError::Io(source)) => Err(unreachable(source)),
     }
-}
-
-/// Checks that a grant is for this node's key and contains the CA from the token.
-fn accept(grant: Grant, token: &Token, key: &NodeKey) -> Result<Admitted, &'static str> {
-    let leaf = CertificateDer::from(grant.leaf);
-    let ca = CertificateDer::from(grant.ca);
-    if fingerprint(&ca) != token.fingerprint {
-        return Err("contains a CA that does not match the token");
-    }
-    if node_id_of(std::slice::from_ref(&leaf)) != Some(key.node_id()) {
-        return Err("contains the certificate of another node");
-    }
-
-    let authority = grant.authority.map(|(ca_key, manager, worker)| Authority {
-        ca_key,
-        secrets: Secrets { manager: Secret::from(manager), worker: Secret::from(worker) },
-    });
-    let data_key = Some(SecretKey(grant.data_key));
-    Ok(Admitted { leaf, ca, roots: Vec::new(), authority, data_key, members: grant.members })
 }
 
 /// Opens a TLS connection to the first of the seed's addresses that accepts a TCP connection.

@@ -17,15 +17,14 @@ use shoal_cluster::signer::vault::Plain;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tracing::{debug, error, info, warn};
+use tracing::{debug, info, warn};
 
 use super::{
-    ADDRESSES_MAX, AdmissionRequest, AdmissionResponse, CLOCK_BOUND, Certified, Grant, Joiner, MEMBERS_MAX,
-    REQUEST_BYTES_MAX, ReadError, Refusal, STEP_TIMEOUT, VERSION, VERSION_FIRST, is_name, read_value, unlock,
-    write_value,
+    ADDRESSES_MAX, AdmissionRequest, AdmissionResponse, CLOCK_BOUND, Certified, Joiner, MEMBERS_MAX, REQUEST_BYTES_MAX,
+    ReadError, Refusal, STEP_TIMEOUT, VERSION, is_name, read_value, unlock, write_value,
 };
 use crate::identity::locked::UnlockKey;
-use crate::identity::{Identity, Role, Secret, authority};
+use crate::identity::{Identity, Role, authority};
 use shoal_api::timestamp::now_ms;
 
 /// Maximum number of queued connections. Further connections are closed. Requests are handled concurrently.
@@ -45,23 +44,12 @@ pub trait MemberDirectory: Send + Sync + 'static {
     fn members(&self) -> Vec<(NodeId, Vec<SocketAddr>)>;
     /// Returns the format that a new node must be able to read.
     fn format(&self) -> u16;
-    /// Returns how this node admits other nodes.
-    fn admits(&self) -> Admits;
+    /// Returns the tokens and the root with which this node admits other nodes, or `None` if it is not a manager.
+    fn trust(&self) -> Option<Arc<Trust>>;
     /// Asks the core to admit a node, and returns the updated trust state.
     fn admit(&self, node: NodeId, secret: Plain) -> BoxFuture<'_, Result<Arc<Trust>, Refusal>>;
     /// Returns the unlock keys to try for a node. Returns none unless the node is a manager listed at `address`.
     fn unlock_keys(&self, node: &NodeId, address: IpAddr) -> Vec<UnlockKey>;
-}
-
-/// The source of the tokens and keys with which a node admits other nodes.
-#[derive(Debug)]
-pub enum Admits {
-    /// The files in the identity directory, before format 5.
-    ByFiles,
-    /// The trust state in intent.
-    ByIntent(Arc<Trust>),
-    /// The node is not a manager.
-    Nobody,
 }
 
 /// Creates the queue from the transport to [`serve`].
@@ -107,14 +95,13 @@ async fn handle_joiner(
         };
 
     let version = match &read {
-        Ok(Ok((_, version))) => *version,
-        _ => VERSION_FIRST,
+        Ok(Ok((_, version)) | Err(ReadError::Version(version))) => *version,
+        _ => VERSION,
     };
     let decision = match read {
         Ok(Ok(_)) if !attempts.lock().allow(address.ip(), Instant::now()) => Err(Refusal::TooMany),
-        Ok(Ok(_)) if version <= directory.format() => Err(Refusal::Version { ours: directory.format() + 1 }),
-        Ok(Ok((request, _))) => decide(identity, directory, &request, address).await,
-        Ok(Err(ReadError::Version(_))) => Err(Refusal::Version { ours: VERSION }),
+        Ok(Ok((request, _))) if version > directory.format() => decide(identity, directory, &request, address).await,
+        Ok(Ok(_) | Err(ReadError::Version(_))) => Err(Refusal::Version { ours: directory.format() + 1 }),
         Ok(Err(ReadError::Unreadable)) => Err(Refusal::BadRequest),
         Ok(Err(ReadError::Io(error))) => {
             debug!(%address, %error, "a joining node disconnected without sending a request");
@@ -150,20 +137,16 @@ async fn decide(
     request: &AdmissionRequest,
     address: SocketAddr,
 ) -> Result<AdmissionResponse, Refusal> {
-    let admits = directory.admits();
+    let trust = directory.trust().ok_or(Refusal::NotManager)?;
+    // This manager has only just joined or upgraded, and does not have the root yet.
+    if trust.root().is_none() {
+        return Err(Refusal::Internal);
+    }
+
     let wall_ms = now_ms();
-    let role = match &admits {
-        Admits::ByFiles if identity.authority.is_some() => identity.role_for(&Secret::from(request.secret)),
-        // This manager has only just joined and has not received the trust state yet.
-        Admits::ByIntent(trust) if trust.root().is_none() => return Err(Refusal::Internal),
-        Admits::ByIntent(trust) => {
-            let id = Token::id_of(&request.secret);
-            let token = trust.tokens().find(|token| token.id == id && trust.is_valid(token, wall_ms));
-            token.map(|token| if token.manager { Role::Manager } else { Role::Worker })
-        }
-        Admits::ByFiles | Admits::Nobody => return Err(Refusal::NotManager),
-    };
-    let role = role.ok_or(Refusal::WrongToken)?;
+    let id = Token::id_of(&request.secret);
+    let token = trust.tokens().find(|token| token.id == id && trust.is_valid(token, wall_ms));
+    let role = if token.ok_or(Refusal::WrongToken)?.manager { Role::Manager } else { Role::Worker };
 
     check_clock(request.wall_ms, wall_ms)?;
     if !is_name(&request.name) {
@@ -177,34 +160,20 @@ async fn decide(
         return Err(Refusal::NameTaken { name: request.name.clone() });
     }
 
-    let ca = identity.ca().to_vec();
-    let members = members_of(directory);
-    let answer = if matches!(admits, Admits::ByFiles) {
-        let (_, leaf) = identity.issue(&request.signing_request, role).map_err(|error| {
-            error!(%address, %error, "cannot issue a certificate");
-            Refusal::Internal
-        })?;
-        let authority = identity.authority().filter(|_| role == Role::Manager);
-        let authority = authority.map(|a| (a.ca_key, a.secrets.manager.bytes(), a.secrets.worker.bytes()));
-        let data_key = identity.data_key.ok_or(Refusal::Internal)?.0;
-        AdmissionResponse::Admitted(Box::new(Grant { leaf: leaf.to_vec(), ca, authority, data_key, members, wall_ms }))
-    } else {
-        let trust = directory.admit(node, Plain(request.secret.into())).await?;
-        let (own, root) = trust
-            .certificate(&node)
-            .zip(trust.root())
-            .filter(|(own, root)| own.root == root.id())
-            .ok_or(Refusal::Internal)?;
-        AdmissionResponse::Certified(Box::new(Certified {
-            leaf: own.leaf.clone(),
-            ca,
-            root: root.certificate.clone(),
-            members,
-        }))
-    };
+    let trust = directory.admit(node, Plain(request.secret.into())).await?;
+    let (own, root) = trust
+        .certificate(&node)
+        .zip(trust.root())
+        .filter(|(own, root)| own.root == root.id())
+        .ok_or(Refusal::Internal)?;
 
     info!(%address, %node, name = request.name, role = role.as_str(), "admitted a node");
-    Ok(answer)
+    Ok(AdmissionResponse::Certified(Box::new(Certified {
+        leaf: own.leaf.clone(),
+        ca: identity.ca().to_vec(),
+        root: root.certificate.clone(),
+        members: members_of(directory),
+    })))
 }
 
 fn members_of(directory: &dyn MemberDirectory) -> Vec<(NodeId, Vec<SocketAddr>)> {
