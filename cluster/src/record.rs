@@ -95,11 +95,16 @@ impl Record {
     }
 }
 
+/// Returns the format that a record activates, if any.
+pub fn raised_format(record: &[u8]) -> Option<u16> {
+    let envelope = wire::open_envelope(record, RECORD_BYTES_MAX).ok().filter(|envelope| envelope.kind == RAISED)?;
+    let entry: Entry = envelope.read().ok()?;
+    wire::decode(&entry.version.value?).ok()
+}
+
 /// Returns an error if the record activates a format that this release cannot read.
 pub fn check_format(record: &[u8]) -> Result<(), RestoreError> {
-    let raised = wire::open_envelope(record, RECORD_BYTES_MAX).ok().filter(|envelope| envelope.kind == RAISED);
-    let entry = raised.and_then(|envelope| envelope.read::<Entry>().ok());
-    match entry.and_then(|entry| wire::decode(entry.version.value.as_ref()?).ok()) {
+    match raised_format(record) {
         Some(needs) if needs > FORMAT => Err(RestoreError::Format { needs }),
         _ => Ok(()),
     }

@@ -9,6 +9,7 @@ mod bootstrap;
 mod components;
 mod dns_cache;
 mod duplicate;
+mod earlier_release;
 mod engine;
 mod engine_labels;
 mod generic_resources;
@@ -102,6 +103,9 @@ async fn run_daemon(mut args: UpArgs) -> anyhow::Result<()> {
 }
 
 async fn run_node(args: &mut UpArgs) -> anyhow::Result<()> {
+    // Until this check has passed, the socket holder keeps everything that the previous release needs to resume.
+    earlier_release::check(args, None).await?;
+
     // The socket holder releases its sockets as soon as the data directory is opened, so take them first.
     let last_names = LastNames::take(&args.data_dir, &args.dns_listen);
     let (dns_sockets, port_sockets) = last_names.sockets();
@@ -187,7 +191,13 @@ async fn enter_and_run(
     bootstrap::warn_about_unused_flags(args, &identity, is_new);
 
     engine::load_endpoints(args);
-    let node = Node::start(args, directory, Arc::clone(&identity), stores, early).await;
+    let node = async {
+        if matches!(entered, Entered::Unlocked(_)) {
+            earlier_release::check(args, Some(&identity)).await?;
+        }
+        Node::start(args, directory, Arc::clone(&identity), stores, early).await
+    }
+    .await;
     let node = finish_entering(node, &identity, entered, server).await?;
     node_info::announce(args, &identity, &node.handle.cluster, is_new);
 

@@ -319,6 +319,15 @@ impl Store {
     }
 }
 
+/// Returns the records in a data directory without locking or changing it.
+///
+/// Returns none if the log is missing, unreadable or damaged. [`Store::open`] tells these cases apart.
+pub fn peek(data: &Path) -> Vec<Vec<u8>> {
+    let Ok(bytes) = fs::read(data.join("state").join("log")) else { return Vec::new() };
+    let Some(header) = Header::decode(&bytes) else { return Vec::new() };
+    log::scan(&bytes, &header.salt).map_or_default(|scan| scan.records)
+}
+
 /// Splits the records of a snapshot into batches that each fit in a frame.
 fn frames_of<R: AsRef<[u8]>>(records: &[R]) -> impl Iterator<Item = &[R]> {
     let mut rest = records;

@@ -11,6 +11,7 @@ mod counted;
 pub mod duplicates;
 mod event_loop;
 mod failure;
+pub mod guard;
 mod handshake;
 pub mod hello;
 mod limit_log;
@@ -45,6 +46,7 @@ use crate::transport::duplicates::DuplicateNodes;
 use counted::Counters;
 pub use counted::Traffic;
 use event_loop::{CONNECTION_IDLE, EventLoop, TransportCommand};
+use guard::{Incompatible, KnownFormats};
 use handshake::{Handshake, HandshakeError, multiaddress};
 use message::SendQueue;
 use nat::{Alternatives, PublicAddress};
@@ -288,6 +290,18 @@ impl Transport {
         for node in self.shared.removed_peers.set_removed(names) {
             removed_peers::dismiss(node, self.commands.clone());
         }
+    }
+
+    /// Replaces the formats that decide whether a member with an earlier release may connect. Such members wait for
+    /// the first call.
+    ///
+    /// Disconnects and returns the members that may no longer connect.
+    pub fn set_formats(&self, formats: KnownFormats) -> Vec<(NodeId, Incompatible)> {
+        let rejected = self.shared.handshake.guard.set(formats);
+        for (node, _) in &rejected {
+            self.close(*node);
+        }
+        rejected
     }
 
     /// Replaces the advertised addresses of all members, including this node. They are used to detect duplicates.

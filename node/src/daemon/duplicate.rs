@@ -12,7 +12,7 @@ use shoal_cluster::Cluster;
 use shoal_mesh::identity::Identity;
 use shoal_mesh::transport::Transport;
 use shoal_mesh::transport::duplicates::{ANNOUNCE_INTERVAL, DUPLICATE_ADVICE, DuplicateNodes};
-use shoal_mesh::transport::hello::{Hello, ask};
+use shoal_mesh::transport::hello::{ASK_TIMEOUT, Hello, ask};
 
 use super::{UpArgs, stop, systemd};
 
@@ -69,11 +69,11 @@ impl RunsElsewhere {
 
         let client = Identity::load(&args.data_dir)?.gossip_client()?;
         let started_us = DuplicateNodes::default().started_us();
-        let hello = Hello { port: args.listen.port(), started_us, is_inactive: true, listed: None, seen: None };
+        let hello = Hello { is_inactive: true, ..Hello::new(args.listen.port(), started_us) };
         let announce = async {
             loop {
                 for member in self.members.iter().chain([&self.address]) {
-                    ask(client.clone(), *member, hello).await;
+                    ask(client.clone(), *member, hello, ASK_TIMEOUT).await;
                 }
                 tokio::time::sleep(ANNOUNCE_INTERVAL).await;
             }

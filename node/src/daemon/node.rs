@@ -56,6 +56,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use super::components::{EarlyServices, Stores};
 use super::dns_cache::LastNames;
 use super::duplicate::RunsElsewhere;
+use super::earlier_release;
 use super::engine_labels::EngineLabels;
 use super::members::ViewsDirectory;
 use super::runtime::for_membership;
@@ -86,6 +87,7 @@ pub(super) struct Node {
     driver: tokio::sync::Mutex<tokio::task::JoinHandle<Result<(), shoal_engine::store::StoreError>>>,
     leaves: tokio::sync::Mutex<mpsc::Receiver<oneshot::Sender<()>>>,
     pub(super) transport: Transport,
+    releases: earlier_release::Watcher,
 }
 
 /// The components that several steps of the start-up need. Each step passes on only those that it uses.
@@ -170,6 +172,7 @@ impl Node {
         let lease = Lease::new(lease_file.clone());
         let (driver, views) = Driver::new(core, clock, store, unowned, transport.clone(), task_command_sender, lease);
         reconcile::follow_members(&transport, &own, &views.borrow());
+        let releases = earlier_release::Watcher::start(Arc::clone(&identity), transport.clone(), views.clone());
 
         // Create the executor and the stores that it uses.
         let (images, image_list) = start_images(args, own, &stores, &transport, &views, commands.clone())?;
@@ -256,8 +259,9 @@ impl Node {
         .into_handle();
         follow_views(&handle, &shared, &executor, symptom_sender);
 
+        releases.check().await?;
         let Shared { overlay, dns, .. } = shared;
-        Ok(Self { handle, executor, overlay, dns, driver: driver.into(), leaves: leaves.into(), transport })
+        Ok(Self { handle, executor, overlay, dns, driver: driver.into(), leaves: leaves.into(), transport, releases })
     }
 
     /// Waits until the node must stop. Returns an error if the driver fails, for example because of the disk.
@@ -278,6 +282,7 @@ impl Node {
             () = stopped => Ok(End::Stop),
             () = restarted => Ok(End::Restart),
             address = self.handle.copies.first() => Ok(End::Duplicate(address)),
+            earlier = self.releases.found() => Err(earlier.into()),
         }
     }
 }

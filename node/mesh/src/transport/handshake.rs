@@ -30,7 +30,8 @@ use tracing::{debug, warn};
 
 use super::TransportEvent;
 use super::counted::{CountedStream, Counters};
-use super::hello::{Hello, ask};
+use super::guard::{Guard, Incompatible};
+use super::hello::{ASK_TIMEOUT, Answer, Hello, ask};
 use super::nat::{PublicAddress, PublicAddresses};
 use super::removed_peers::RemovedPeers;
 use crate::identity::admission::Joiner;
@@ -80,8 +81,8 @@ pub(super) enum HandshakeError {
     Removed,
     #[error("the same node identity is running on another machine")]
     Duplicate,
-    #[error("the peer's hello is too short")]
-    Hello,
+    #[error(transparent)]
+    Incompatible(#[from] Incompatible),
     #[error("the connection broke: {0}")]
     Io(io::Error),
 }
@@ -113,6 +114,7 @@ pub(super) struct Handshake {
     reported: Mutex<HashMap<IpAddr, Instant>>,
     /// The listen port from each peer's hello, kept until the event loop reports the connection.
     ports: Mutex<HashMap<PeerId, u16>>,
+    pub(super) guard: Guard,
     pub(super) public: PublicAddresses,
     /// This node's overlay address. A connection that has it as its local address goes through the tunnel.
     pub(super) overlay_ip: Mutex<Option<IpAddr>>,
@@ -142,6 +144,7 @@ impl Handshake {
             pending: PendingConnections::default(),
             reported: Mutex::default(),
             ports: Mutex::default(),
+            guard: Guard::default(),
             public: PublicAddresses::default(),
             overlay_ip: Mutex::default(),
         })
@@ -225,8 +228,8 @@ impl Handshake {
         Ok((peer, connection))
     }
 
-    /// Identifies a TLS-verified peer by its certificate, exchanges hellos with it, and checks for duplicate
-    /// identities.
+    /// Identifies a TLS-verified peer by its certificate, exchanges hellos with it, and checks its release and for
+    /// duplicate identities.
     async fn exchange_hellos<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         mut stream: TlsStream<S>,
@@ -249,8 +252,15 @@ impl Handshake {
         }
 
         let hello = Hello { seen: Some(address), ..self.hello(self.duplicates.listed(&node)) };
-        hello.write(&mut stream).await.map_err(tls_error)?;
-        let theirs = Hello::read(&mut stream).await.map_err(tls_error)?.ok_or(HandshakeError::Hello)?;
+        if !ends.is_incoming {
+            hello.write(&mut stream).await.map_err(tls_error)?;
+        }
+        let theirs = Hello::read(&mut stream).await.map_err(tls_error)?.ok_or(Incompatible::Release)?;
+        self.guard.check(node, theirs.format).await?;
+        // A rejected peer gets no hello. Otherwise it would see a connection that broke, and dial again at once.
+        if ends.is_incoming {
+            hello.write(&mut stream).await.map_err(tls_error)?;
+        }
 
         let there = SocketAddr::new(address.ip(), theirs.port);
         if node == self.node && theirs.started_us != hello.started_us {
@@ -289,7 +299,7 @@ impl Handshake {
     }
 
     fn hello(&self, listed: Option<SocketAddr>) -> Hello {
-        Hello { port: self.port, started_us: self.duplicates.started_us(), is_inactive: false, listed, seen: None }
+        Hello { listed, ..Hello::new(self.port, self.duplicates.started_us()) }
     }
 
     /// Returns `true` if an older process with this node's identity answers at `listed`, the address that a peer has
@@ -297,10 +307,12 @@ impl Handshake {
     pub(super) async fn runs_elsewhere(&self, listed: Option<SocketAddr>) -> bool {
         let Some(there) = listed.filter(|there| !self.duplicates.is_own(&self.node, *there)) else { return false };
         let hello = self.hello(None);
-        let found = ask(self.gossip_client.clone(), there, hello).await;
+        let found = ask(self.gossip_client.clone(), there, hello, ASK_TIMEOUT).await;
+        let Some(Answer { node, hello: Some(other) }) = found else { return false };
+
         // Behind NAT this node may reach itself.
-        let other = found.filter(|(node, other)| *node == self.node && other.started_us != hello.started_us);
-        other.is_some_and(|(_, other)| self.duplicates.record_own_duplicate(self.node, there, other.started_us))
+        let is_other = node == self.node && other.started_us != hello.started_us;
+        is_other && self.duplicates.record_own_duplicate(self.node, there, other.started_us)
     }
 
     /// Derives a peer's listen address from the connection's remote address and the port in the peer's hello.
@@ -327,7 +339,7 @@ impl Handshake {
             HandshakeError::Tls(_)
             | HandshakeError::Clock(_)
             | HandshakeError::NotANode
-            | HandshakeError::Hello
+            | HandshakeError::Incompatible(_)
             | HandshakeError::Evicted => {}
         }
 
@@ -338,6 +350,8 @@ impl Handshake {
 
         if matches!(error, HandshakeError::Clock(_)) {
             warn!(%address, reason = %error, "cannot connect because this node's or the peer's clock is wrong; set the correct time on both");
+        } else if matches!(error, HandshakeError::Incompatible(_)) {
+            warn!(%address, reason = %error, "rejected a member; install this release on it");
         } else if point.is_dialer() {
             warn!(%address, reason = %error, "this address does not belong to a node of this cluster");
         } else {

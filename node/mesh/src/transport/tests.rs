@@ -8,9 +8,10 @@ use sha2::{Digest, Sha256};
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{sleep, timeout};
 
-use shoal_cluster::wire::extension::FORMAT;
+use shoal_cluster::wire::extension::{FORMAT, FORMAT_OLDEST};
 
-use super::testing::{LOOPBACK, Node, TIMEOUT};
+use super::hello::{Hello, ask};
+use super::testing::{LOOPBACK, Node, TIMEOUT, first_token};
 use super::*;
 use crate::identity::admission::{self, AdmissionError, Admitted, Refusal};
 use crate::identity::{NodeKey, Role, Secret, Token};
@@ -302,6 +303,27 @@ async fn duplicate_is_detected_before_connecting() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn earlier_release_gets_a_hello_only_at_its_own_format() {
+    let mut one = Node::founder();
+    let two = Node::joined(&one, "two").await;
+    let client = two.identity.gossip_client().expect("tls");
+    let current = Hello::new(two.address().port(), 1);
+    let earlier = Hello { format: None, ..current };
+
+    one.transport.set_formats(KnownFormats { cluster: Some(16), ..KnownFormats::default() });
+    assert!(ask(client.clone(), one.address(), earlier, TIMEOUT).await.is_none());
+    match one.event().await {
+        TransportEvent::Refused { reason, .. } => assert!(reason.contains("format 16"), "{reason}"),
+        other => panic!("{other:?}"),
+    }
+    let answer = ask(client.clone(), one.address(), current, TIMEOUT).await.expect("this release connects");
+    assert_eq!(answer.hello.and_then(|hello| hello.format), Some(FORMAT));
+
+    one.transport.set_formats(KnownFormats { cluster: Some(FORMAT_OLDEST), ..KnownFormats::default() });
+    assert!(ask(client, one.address(), earlier, TIMEOUT).await.is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn other_cluster_is_rejected_on_both_sides() {
     let mut ours = Node::founder();
     let friend = Node::joined(&ours, "friend").await;
@@ -345,6 +367,7 @@ async fn wrong_node_at_address_is_a_refusal() {
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_connections_do_not_block_members() {
     let one = Node::founder();
+    let mut two = Node::joined(&one, "two").await;
     let mut silent = Vec::new();
     for _ in 0..100 {
         silent.push(TcpStream::connect(one.address()).expect("connects"));
@@ -357,21 +380,7 @@ async fn garbage_connections_do_not_block_members() {
         silent.push(socket);
     }
 
-    let key = NodeKey::generate();
-    let (_, leaf) = one.identity.issue(&key.signing_request().expect("request"), Role::Manager).expect("issues");
-    let admitted = Admitted {
-        leaf,
-        ca: one.identity.ca().clone(),
-        authority: None,
-        roots: Vec::new(),
-        data_key: None,
-        members: Vec::new(),
-    };
-    let data = tempfile::tempdir().expect("tempdir");
-    let identity = Arc::new(Identity::adopt(data.path(), "two", key, &admitted).expect("adopts"));
-    let mut two = Node::start_on(identity, data, LOOPBACK);
     one.knows(&[&two]);
-
     talk(&one, &mut two, "through the noise").await;
 
     drop(silent);
@@ -420,7 +429,23 @@ async fn bad_tokens_and_names_are_refused() {
 
     let admitted = one.admit(&key, "two").await.expect("the right token and a free name");
     assert_eq!(admitted.members, [(one.id(), vec![one.address()])]);
-    assert!(admitted.authority.is_some());
+    assert_eq!(crate::identity::authority::role_of(&admitted.leaf), Some(Role::Manager));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn release_that_cannot_read_the_format_is_refused() {
+    let one = Node::founder();
+    let key = NodeKey::generate();
+    let now_ms = shoal_api::timestamp::now_ms();
+
+    let joined = admission::join_at(&one.seed(), &one.token(), &key, "two", now_ms, FORMAT_OLDEST + 1).await;
+    let error = joined.expect_err("the cluster has a newer format");
+    assert!(matches!(error, AdmissionError::Refused { refusal: Refusal::Version { .. }, .. }), "{error}");
+
+    // The seed responds with the version of the request, so its response looks like one from an old seed.
+    let joined = admission::join_at(&one.seed(), &one.token(), &key, "two", now_ms, FORMAT_OLDEST).await;
+    let error = joined.expect_err("the release is too old");
+    assert!(matches!(error, AdmissionError::EarlierRelease { .. }) && error.is_definite(), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -447,10 +472,9 @@ async fn clock_offset_is_reported_to_the_joiner() {
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_cannot_admit_nodes() {
     let one = Node::founder();
-    let token = one.identity.token(Role::Worker).expect("a manager has it");
+    let token = first_token(&one.identity, Role::Worker);
     let key = NodeKey::generate();
     let admitted = admission::join(&one.seed(), &token, &key, "two").await.expect("admitted");
-    assert!(admitted.authority.is_none());
     assert_eq!(crate::identity::authority::role_of(&admitted.leaf), Some(Role::Worker));
 
     let data = tempfile::tempdir().expect("tempdir");
