@@ -214,7 +214,11 @@ async fn run_commands(
 /// Fails every command. Handlers stop following the views when their sender is dropped, so this keeps it.
 async fn refuse_commands(_publish: watch::Sender<Arc<Views>>, mut requests: mpsc::Receiver<CommandRequest>) {
     while let Some(request) = requests.recv().await {
-        let error = ApplyError::Store("the views of this test are fixed, use `TestCluster::running`".to_owned());
+        let error = match request.command {
+            // A node without a driver still loads and tags images, and only leaves out the record of the tag.
+            Command::TagImage(_) => ApplyError::Stopping,
+            _ => ApplyError::Store("the views of this test are fixed, use `TestCluster::running`".to_owned()),
+        };
         // Some handlers do not wait for the result.
         let _ = request.answer.send(Err(error));
     }
