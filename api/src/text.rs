@@ -1,28 +1,30 @@
-//! Decodes text files in UTF-8 or UTF-16, with an optional byte-order mark and any style of line ending.
+//! Decodes text files in UTF-8, or in UTF-16 with a byte order mark. They can have any style of line ending.
 
 /// Decodes the contents of a text file and converts all line endings to `\n`.
 ///
 /// # Errors
 /// Returns the reason why decoding failed. The caller puts the file name in front to form a sentence.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
-    let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = bytes.as_chunks();
-        let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
-        String::from_utf16(&units).ok().filter(|_| rest.is_empty()).ok_or_else(|| "is not valid UTF-16".to_owned())
-    };
-
-    let text = match bytes {
-        [0xff, 0xfe, ..] | [1..=255, 0, ..] => wide(bytes, u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..=255, ..] => wide(bytes, u16::from_be_bytes),
-        _ => str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
-            let line = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
-            format!("is not UTF-8 in line {line}")
-        }),
-    };
-
-    let text = text.map_err(|why| format!("{why}: save it as UTF-8"))?;
+    // A byte order mark selects UTF-16 instead.
+    let (text, encoding, has_errors) = encoding_rs::UTF_8.decode(bytes);
     // DOS programs end a file with Ctrl-Z.
-    Ok(text.trim_start_matches('\u{feff}').trim_end_matches('\x1a').replace("\r\n", "\n").replace('\r', "\n"))
+    let text = text.trim_end_matches('\x1a').replace("\r\n", "\n").replace('\r', "\n");
+
+    // UTF-16 without a mark is often valid UTF-8, with a zero byte next to each letter.
+    if let Some(line) = line_of('\0', &text) {
+        return Err(format!(
+            "has a zero byte in line {line}, as in UTF-16 without a byte order mark: save it as UTF-8"
+        ));
+    }
+    if has_errors && let Some(line) = line_of(char::REPLACEMENT_CHARACTER, &text) {
+        return Err(format!("is not {} in line {line}: save it as UTF-8", encoding.name()));
+    }
+    Ok(text)
+}
+
+/// Returns the number of the first line that contains a character.
+fn line_of(character: char, text: &str) -> Option<usize> {
+    text.lines().position(|line| line.contains(character)).map(|index| index + 1)
 }
 
 /// Prefixes a parser's error message with a hint if `text` has typical leftovers of copying from a web page or chat.
@@ -55,17 +57,34 @@ pub fn read_pem(path: &std::path::Path) -> anyhow::Result<String> {
 mod tests {
     use super::*;
 
+    fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        text.encode_utf16().flat_map(unit).collect()
+    }
+
     #[test]
     fn decodes_any_encoding_and_line_ending() {
         let clean = "A=é\nB=2\n";
-        for saved in [clean, "A=é\r\nB=2\r\n", "A=é\rB=2\r", "\u{feff}A=é\r\nB=2\n\x1a"] {
-            let wide = |unit: fn(u16) -> [u8; 2]| saved.encode_utf16().flat_map(unit).collect();
-            for bytes in [saved.as_bytes().to_vec(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)] {
-                assert_eq!(decode(&bytes).as_deref(), Ok(clean), "{bytes:?}");
+        for saved in [clean, "A=é\r\nB=2\r\n", "A=é\rB=2\r", "A=é\r\nB=2\n\x1a"] {
+            let marked = format!("\u{feff}{saved}");
+            let little = utf16(&marked, u16::to_le_bytes);
+            let big = utf16(&marked, u16::to_be_bytes);
+            for bytes in [saved.as_bytes(), marked.as_bytes(), little.as_slice(), big.as_slice()] {
+                assert_eq!(decode(bytes).as_deref(), Ok(clean), "{bytes:?}");
             }
         }
+        assert_eq!(decode("A=\u{fffd}".as_bytes()).as_deref(), Ok("A=\u{fffd}"));
+    }
+
+    #[test]
+    fn invalid_bytes_are_never_replaced() {
         assert_eq!(decode(b"A=1\nB=\xe9\n"), Err("is not UTF-8 in line 2: save it as UTF-8".to_owned()));
-        assert!(decode(b"\xff\xfeA").is_err());
+        assert_eq!(decode(b"\xff\xfeA"), Err("is not UTF-16LE in line 1: save it as UTF-8".to_owned()));
+
+        for text in ["A=1\n", "A=é\n"] {
+            for bytes in [utf16(text, u16::to_le_bytes), utf16(text, u16::to_be_bytes)] {
+                assert!(decode(&bytes).unwrap_err().contains("UTF-16 without a byte order mark"), "{bytes:?}");
+            }
+        }
     }
 
     #[test]

@@ -1,9 +1,12 @@
 //! Formats tables as Docker does: columns are at least ten characters wide and three spaces apart, and the last column
 //! is not padded. A table that is too wide for the terminal is shrunk to fit.
+//!
+//! Widths count the cells of a terminal, so a wide character counts twice.
 
 use std::io;
 
 use shoal_api::escape;
+use unicode_width::UnicodeWidthStr;
 
 const COLUMN_CHARS_MIN: usize = 10;
 const GAP_CHARS: usize = 3;
@@ -12,8 +15,8 @@ const NARROW_GAP_CHARS: usize = 2;
 /// In a shrunk table, these columns move to separate lines.
 const BELOW_THE_ROW: [&str; 2] = ["ERROR", "CHANGES"];
 /// These columns are never truncated, because users copy their values into commands.
-const NEVER_TRUNCATED: [&str; 10] =
-    ["NAME", "NAMES", "HOSTNAME", "MEMBER", "NODE", "VOLUME NAME", "REPOSITORY", "TAG", "ADDRESS", "PORTS"];
+const NEVER_TRUNCATED: [&str; 9] =
+    ["NAME", "NAMES", "HOSTNAME", "NODE", "VOLUME NAME", "REPOSITORY", "TAG", "ADDRESS", "PORTS"];
 /// Minimum width of a truncated column.
 const CUT_CHARS_MIN: usize = 7;
 
@@ -33,7 +36,7 @@ pub(super) fn table<const N: usize>(header: [&str; N], rows: &[[String; N]]) -> 
 
     let wide = lines(&rows);
     match terminal_chars().filter(|_| !cfg!(test)) {
-        Some(chars) if wide.iter().any(|line| line.trim_end().chars().count() > chars) => fit(rows, chars),
+        Some(chars) if wide.iter().any(|line| line.trim_end().width() > chars) => fit(rows, chars),
         _ => wide,
     }
 }
@@ -45,14 +48,19 @@ pub(super) fn lines(rows: &[Row]) -> Vec<String> {
 }
 
 fn widths(rows: &[Row]) -> Vec<usize> {
-    let width =
-        |column: usize| rows.iter().filter_map(|row| Some(row.get(column)?.chars().count())).max().unwrap_or_default();
+    let width = |column: usize| rows.iter().filter_map(|row| Some(row.get(column)?.width())).max().unwrap_or_default();
     (0..rows.iter().map(Vec::len).max().unwrap_or_default()).map(width).collect()
 }
 
 fn line(row: &Row, widths: &[usize]) -> String {
     let Some((last, others)) = row.split_last() else { return String::new() };
-    others.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect::<String>() + last
+
+    let mut line = String::new();
+    for (cell, width) in others.iter().zip(widths) {
+        line.push_str(cell);
+        line.push_str(&" ".repeat(width.saturating_sub(cell.width())));
+    }
+    line + last
 }
 
 /// Shrinks a table: omits empty columns, moves long texts below their rows, and truncates the widest columns.
@@ -92,13 +100,22 @@ fn fit(mut rows: Vec<Row>, chars: usize) -> Vec<String> {
 /// Truncates a cell. An ID gets no ellipsis because its prefix is still a valid ID, and it keeps its `*` marker.
 fn cut(cell: &str, heading: &str, chars: usize) -> String {
     let end = match cell.strip_suffix('*') {
-        _ if cell.chars().count() <= chars => return cell.to_owned(),
+        _ if cell.width() <= chars => return cell.to_owned(),
         Some(_) if heading == "ID" => " *",
         None if heading == "ID" && cell.ends_with(' ') => "  ",
         None if heading.ends_with("ID") => "",
         _ => "…",
     };
-    cell.chars().take(chars - end.chars().count()).chain(end.chars()).collect()
+
+    let mut kept = String::new();
+    for character in cell.chars() {
+        kept.push(character);
+        if kept.width() + end.width() > chars {
+            kept.pop();
+            break;
+        }
+    }
+    kept + end
 }
 
 #[cfg(test)]
@@ -116,6 +133,16 @@ mod tests {
                 "4xhmd8hf9lyp   web       replicated   2/3        web:latest   ",
             ]
         );
+    }
+
+    #[test]
+    fn wide_and_combining_characters_are_aligned() {
+        let rows = [["日本語の名前", "a"], ["e\u{301}", "b"]].map(|row| row.map(str::to_owned));
+        assert_eq!(
+            table(["TEXT", "NAME"], &rows),
+            ["TEXT           NAME", "日本語の名前   a", "e\u{301}              b"]
+        );
+        assert_eq!(cut("日本語の名前", "TEXT", 8), "日本語…");
     }
 
     #[test]
