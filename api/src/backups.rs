@@ -44,7 +44,7 @@ pub struct AddSchedule {
 /// Selects schedules or stored backups. It travels in the query, where the audit log reads it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selection {
-    /// A restore accepts several volumes, separated by commas. Earlier releases reject that as an invalid name.
+    /// A restore accepts several volumes, separated by commas.
     pub volume: Option<String>,
     pub target: Option<String>,
 }
@@ -210,7 +210,7 @@ pub struct Restore {
     pub services: Vec<String>,
     /// Restores only these stacks, and the objects that they need.
     pub stacks: Vec<String>,
-    /// Only reports the plan. It has its own route, so that an earlier release cannot ignore it.
+    /// Only reports the plan. It selects the route `restore-plan`.
     #[serde(skip)]
     pub is_dry_run: bool,
 }

@@ -22,6 +22,6 @@ pub struct Link {
     /// The address on which the dashboard listens.
     pub address: SocketAddr,
     pub read_only: bool,
-    /// The name of the link's grant. An earlier release ignores the requested grant, and omits this field.
+    /// The name of the link's grant.
     pub grant: Option<String>,
 }

@@ -29,43 +29,13 @@ pub enum ErrorCode {
     Unknown,
 }
 
-impl ErrorBody {
-    /// Returns the code. Releases before 0.3.0 send no codes, so their messages are recognized instead.
-    pub fn effective_code(&self) -> Option<ErrorCode> {
-        if self.code.is_some() {
-            self.code
-        } else if self.message == "page not found" {
-            Some(ErrorCode::NoSuchEndpoint)
-        } else if self.message.ends_with("update out of sequence") {
-            Some(ErrorCode::OutOfSequence)
-        } else if self.message.contains("is in use by the following services") {
-            Some(ErrorCode::InUse)
-        } else if self.message.contains("only updates to Labels are allowed") {
-            Some(ErrorCode::Immutable)
-        } else {
-            None
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn code(body: &str) -> Option<ErrorCode> {
-        serde_json::from_str::<ErrorBody>(body).unwrap().effective_code()
-    }
-
     #[test]
-    fn code_has_priority_over_the_message() {
-        assert_eq!(code(r#"{"message":"page not found","code":"in-use"}"#), Some(ErrorCode::InUse));
-        assert_eq!(code(r#"{"message":"page not found","code":"later"}"#), Some(ErrorCode::Unknown));
-    }
-
-    #[test]
-    fn messages_of_earlier_releases_are_recognized() {
-        assert_eq!(code(r#"{"message":"page not found"}"#), Some(ErrorCode::NoSuchEndpoint));
-        assert_eq!(code(r#"{"message":"web has changed: update out of sequence"}"#), Some(ErrorCode::OutOfSequence));
-        assert_eq!(code(r#"{"message":"service page not found"}"#), None);
+    fn code_of_a_later_release_is_unknown() {
+        let body: ErrorBody = serde_json::from_str(r#"{"message":"a","code":"later"}"#).unwrap();
+        assert_eq!(body.code, Some(ErrorCode::Unknown));
     }
 }

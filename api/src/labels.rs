@@ -1,6 +1,6 @@
 //! Lists the `shoal.*` labels, and explains the labels that have no effect where they are set.
 //!
-//! Earlier releases accepted any label, so such a label causes a warning and never an error.
+//! Docker accepts any label, and so do stored specs. Such a label therefore causes a warning and never an error.
 
 use std::collections::BTreeMap;
 

@@ -6,7 +6,7 @@ pub use shoal_cluster::intent::model::deployment::STACK_LABEL;
 /// The label on log lines that shoal itself inserts into a task's log stream.
 pub const NOTE_LABEL: &str = "shoal.note";
 
-/// The header of a log response from a node that applies the parameters `grep`, `context` and `task`.
+/// The header of a log response that confirms the parameters `grep` and `task`. The client of 0.5.0 requires it.
 pub const LOG_FILTERS_HEADER: &str = "shoal-log-filters";
 
 /// The maximum number of lines before and after a match in a log.

@@ -12,13 +12,15 @@ use shoal_cluster::plan::placement::{Assignments, Inputs, Load};
 use crate::problems::Problem;
 
 /// The response to `GET /shoal/status`: the state of this node, and whether the cluster has converged.
+///
+/// `shoal upgrade` reads it from nodes of any release, so a new field needs a default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// Fingerprint of the cluster's CA, which identifies the cluster.
     pub shoal: String,
     /// Whether this node has settled and every member that is up last reported the same intent and plan digests.
     pub agreed: bool,
-    /// The current problems, starting with the most urgent kind. Nodes with earlier releases do not send this field.
+    /// The current problems, starting with the most urgent kind. Only releases before 0.5.0 omit this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problems: Option<Vec<Problem>>,
     /// Hints about settings that have no effect. They are no problems, because nothing fails.
@@ -249,7 +251,7 @@ impl Stored {
     }
 }
 
-/// The response to `POST /swarm/leave`. Docker and earlier releases send no body.
+/// The response to `POST /swarm/leave`. Docker sends no body.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Left {

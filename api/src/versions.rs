@@ -11,7 +11,7 @@ pub const DEPLOYMENT_HEADER: &str = "shoal-deployment";
 /// The response to creating a secret or config.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DataCreated {
-    #[serde(rename = "ID", alias = "Id")]
+    #[serde(rename = "ID")]
     pub id: String,
     #[serde(rename = "Warnings", default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,

@@ -20,6 +20,9 @@ pub enum ClientError {
     /// The node responded with an HTTP error status.
     #[error("{message}")]
     Rejected { status: u16, code: Option<ErrorCode>, message: String },
+    /// The node does not have the endpoint.
+    #[error("the node runs an earlier release that lacks this command: see `shoal upgrade`")]
+    NeedsNewerNode,
     #[error("invalid response from the node at {address} (compare the versions with `shoal version`)")]
     InvalidResponse { address: String, source: BoxError },
     /// A streamed response ended early.
@@ -41,9 +44,15 @@ impl ClientError {
         matches!(self, Self::Rejected { code, .. } if *code == Some(wanted))
     }
 
-    pub(crate) fn rejected(status: StatusCode, body: &[u8]) -> Self {
-        let body = serde_json::from_slice(body)
+    pub(crate) fn rejected(path: &str, status: StatusCode, body: &[u8]) -> Self {
+        let body: ErrorBody = serde_json::from_slice(body)
             .unwrap_or_else(|_| ErrorBody { message: format!("the node responded with status {status}"), code: None });
-        Self::Rejected { status: status.as_u16(), code: body.effective_code(), message: body.message }
+
+        // A path with an empty name matches no endpoint of any release.
+        let has_empty_name = path.split('/').skip(1).any(str::is_empty);
+        if body.code == Some(ErrorCode::NoSuchEndpoint) && !has_empty_name {
+            return Self::NeedsNewerNode;
+        }
+        Self::Rejected { status: status.as_u16(), code: body.code, message: body.message }
     }
 }

@@ -72,7 +72,7 @@ impl Client {
         transport.downcast_ref()
     }
 
-    /// Returns the node's warning that its responses may be out of date.
+    /// Returns a warning if the node's responses may be out of date, or if its release is too old for this client.
     pub fn warning(&self) -> Option<&str> {
         self.warning.get().map(String::as_str)
     }

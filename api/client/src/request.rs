@@ -9,13 +9,14 @@ use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
 use bytes::Bytes;
-use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderValue, UPGRADE};
+use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderValue, SERVER, UPGRADE};
 use hyper::{Method, StatusCode};
 use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shoal_api::lenient::read_model;
+use shoal_api::release::{self, PREVIOUS_VERSION};
 use shoal_api::status::WARNING_HEADER;
 use shoal_api::versions::DEPLOYMENT_HEADER;
 
@@ -64,6 +65,18 @@ impl Client {
     }
 
     pub(crate) fn keep_warning(&self, response: &Response) {
+        let server = response.headers().get(SERVER).and_then(|value| value.to_str().ok());
+        if let Some(version) = server.and_then(|server| server.strip_prefix("shoal/"))
+            && release::is_unsupported(version)
+        {
+            self.warning.get_or_init(|| {
+                format!(
+                    "this client needs a node with {PREVIOUS_VERSION} or later, but the response came from {version}, \
+                     which may ignore options: use the client of that release, or see `shoal upgrade`"
+                )
+            });
+        }
+
         if let Some(warning) = response.headers().get(WARNING_HEADER).and_then(|value| value.to_str().ok()) {
             self.warning.get_or_init(|| warning.to_owned());
         }
@@ -129,16 +142,6 @@ impl Request<'_> {
         serde_json::from_slice(&bytes).map_err(|error| client.invalid_response(error))
     }
 
-    /// Like [`Self::parse`], but returns the default value if the response has no body.
-    pub(crate) async fn parse_or_default<T: DeserializeOwned + Default>(self) -> Result<T> {
-        let client = self.client;
-        let bytes = client.read(self.open().await?).await?;
-        if bytes.is_empty() {
-            return Ok(T::default());
-        }
-        serde_json::from_slice(&bytes).map_err(|error| client.invalid_response(error))
-    }
-
     /// Like [`Self::parse`], but accepts field names in any case, and `null` for any field.
     pub(crate) async fn parse_lenient<T: DeserializeOwned>(self) -> Result<T> {
         let client = self.client;
@@ -167,13 +170,14 @@ impl Request<'_> {
     async fn exchange(self, is_expected: fn(&StatusCode) -> bool) -> Result<Response> {
         let client = self.client;
         let request = self.build().map_err(ClientError::InvalidRequest)?;
+        let uri = request.uri().clone();
         let response = client.transport.send(request).await?;
 
         let status = response.status();
         if is_expected(&status) {
             return Ok(response);
         }
-        Err(ClientError::rejected(status, &client.read(response).await?))
+        Err(ClientError::rejected(uri.path(), status, &client.read(response).await?))
     }
 
     fn build(self) -> std::result::Result<hyper::Request<Body>, BoxError> {

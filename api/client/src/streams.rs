@@ -47,16 +47,17 @@ impl Log {
 
 /// A tar archive of a volume or a node.
 pub struct Backup {
-    /// How the files were captured. Releases that take no snapshots send no report.
-    pub report: Option<SnapshotReport>,
+    /// How the files were captured.
+    pub report: SnapshotReport,
     pub chunks: Chunks,
 }
 
 impl Backup {
-    pub(crate) fn new(response: Response) -> Self {
+    pub(crate) fn new(client: &Client, response: Response) -> Result<Self> {
         let header = response.headers().get(snapshot::HEADER);
-        let report = header.and_then(|value| serde_json::from_slice(value.as_bytes()).ok());
-        Self { report, chunks: chunks(response) }
+        let header = header.ok_or_else(|| client.invalid_response("the archive has no snapshot report"))?;
+        let report = serde_json::from_slice(header.as_bytes()).map_err(|error| client.invalid_response(error))?;
+        Ok(Self { report, chunks: chunks(response) })
     }
 }
 

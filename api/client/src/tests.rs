@@ -69,6 +69,24 @@ async fn rejection_has_a_status_and_a_code() {
 }
 
 #[tokio::test]
+async fn missing_endpoint_is_not_a_missing_object() {
+    let client = responding(404, r#"{"message":"page not found","code":"no-such-endpoint"}"#);
+    let error = client.outdated_files("shop").await.unwrap_err();
+    assert!(matches!(error, ClientError::NeedsNewerNode) && !error.is_status(404), "{error:?}");
+
+    assert!(client.remove_network("").await.unwrap_err().is_status(404), "the name is wrong, not the release");
+}
+
+#[test]
+fn unsupported_release_causes_a_warning() {
+    for (server, warns) in [("shoal/0.4.0", true), (concat!("shoal/", env!("CARGO_PKG_VERSION")), false)] {
+        let client = responding(200, "");
+        client.keep_warning(&Response::builder().header("server", server).body("".into()).unwrap());
+        assert_eq!(client.warning().is_some(), warns, "{server}");
+    }
+}
+
+#[tokio::test]
 async fn starting_a_running_container_succeeds() {
     responding(304, "").start_container("web").await.unwrap();
 }

@@ -2,7 +2,6 @@
 //!
 //! Where Compose would lose a part of a value or reject it, the value is kept as written and causes a warning.
 
-use super::environment::env_file;
 use super::interpolate;
 
 /// One variable of a file.
@@ -13,10 +12,8 @@ pub struct Entry<'a> {
     pub value: Option<String>,
     /// The value as `docker stack deploy` reads it, if it is on one line.
     pub verbatim: Option<&'a str>,
-    /// A message that starts with the line number. It never contains the value, which may be a secret.
+    /// Why the value is kept as written, after the line number. It never contains the value, which may be a secret.
     pub warning: Option<String>,
-    /// Whether the value could not be interpreted. The warning says why.
-    pub is_kept_as_written: bool,
 }
 
 /// A value, and the text that follows it.
@@ -44,7 +41,6 @@ pub fn parse_after<'a>(
     variables: &dyn Fn(&str) -> Option<String>,
     earlier_files: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Vec<Entry<'a>>, usize> {
-    let was_valid = env_file(text).is_ok();
     let mut entries = Vec::new();
     let mut earlier = std::collections::HashMap::new();
     let mut rest = text;
@@ -64,7 +60,7 @@ pub fn parse_after<'a>(
             return Err(number);
         }
         let Some(verbatim) = verbatim else {
-            entries.push(Entry { name, value: None, verbatim: None, warning: None, is_kept_as_written: false });
+            entries.push(Entry { name, value: None, verbatim: None, warning: None });
             rest = after;
             number += 1;
             continue;
@@ -75,25 +71,12 @@ pub fn parse_after<'a>(
         let scanned = value(&rest[line.len() - verbatim.trim_start().len()..], &look_up);
         let line_breaks = rest[..rest.len() - scanned.rest.len()].matches('\n').count();
 
-        let warning = match scanned.problem {
-            Some(problem) => Some(format!("line {number}: {name} is used as written, because {problem}")),
-            None => (was_valid && scanned.value != without_quotes(verbatim)).then(|| {
-                format!(
-                    "line {number}: {name} is read as by `docker compose`, which differs from earlier versions of \
-                     shoal: check the value with `shoal stack config`"
-                )
-            }),
-        };
+        let warning =
+            scanned.problem.map(|problem| format!("line {number}: {name} is used as written, because {problem}"));
 
         earlier.insert(name, scanned.value.clone());
         let verbatim = (line_breaks == 0).then_some(verbatim);
-        entries.push(Entry {
-            name,
-            value: Some(scanned.value),
-            verbatim,
-            warning,
-            is_kept_as_written: scanned.problem.is_some(),
-        });
+        entries.push(Entry { name, value: Some(scanned.value), verbatim, warning });
         rest = scanned.rest;
         number += line_breaks;
     }
@@ -113,7 +96,7 @@ fn split(statement: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// Returns a value as shoal 0.2 read it.
+/// Removes the spaces and one pair of quotes around a value.
 fn without_quotes(value: &str) -> &str {
     let value = value.trim();
     let inside = |quote| value.strip_prefix(quote).and_then(|value| value.strip_suffix(quote));
@@ -218,23 +201,22 @@ mod tests {
 
     /// The expected values are the output of `docker compose config`.
     #[test]
-    fn reads_like_compose_and_warns_about_changes() {
-        for (text, value, warns) in [
-            ("A=plain#text ", "plain#text", false),
-            ("export A='$SET \\n'", "$SET \\n", false),
-            ("A=\"two words\"", "two words", false),
-            ("A=5$ or $2", "5$ or $2", false),
-            ("A = b", "b", false),
-            ("A: b=c", "b=c", false),
-            ("A=\"x\" # note", "x", true),
-            ("A=x # note", "x", true),
-            ("A=\"one\ntwo=\n#three\"\n", "one\ntwo=\n#three", true),
-            ("A='it\\'s'", "it's", true),
-            (r#"A="\t\"\\n\$SET\q\0101""#, "\t\"\\n$SET\\qA", true),
-            ("B=2\nA=${SET}$B${C:-3}$$", "123$", true),
+    fn reads_like_compose() {
+        for (text, value) in [
+            ("A=plain#text ", "plain#text"),
+            ("export A='$SET \\n'", "$SET \\n"),
+            ("A=\"two words\"", "two words"),
+            ("A=5$ or $2", "5$ or $2"),
+            ("A = b", "b"),
+            ("A: b=c", "b=c"),
+            ("A=\"x\" # note", "x"),
+            ("A=x # note", "x"),
+            ("A=\"one\ntwo=\n#three\"\n", "one\ntwo=\n#three"),
+            ("A='it\\'s'", "it's"),
+            (r#"A="\t\"\\n\$SET\q\0101""#, "\t\"\\n$SET\\qA"),
+            ("B=2\nA=${SET}$B${C:-3}$$", "123$"),
         ] {
-            let (read, warning) = last(text);
-            assert_eq!((read.as_str(), !warning.is_empty()), (value, warns), "{text}");
+            assert_eq!(last(text), (value.to_owned(), String::new()), "{text}");
         }
     }
 

@@ -189,9 +189,7 @@ impl<'a, 'b> Loader<'a, 'b> {
             let entries = dotenv::parse_after(&text, outer.variables, &|name| variables.get(name).cloned());
             let bad_line = |line| invalid(at, format!("{}: line {line} is not NAME=VALUE", path.display()));
             for entry in entries.map_err(bad_line)? {
-                if entry.is_kept_as_written {
-                    self.warnings.extend(entry.warning.map(|warning| format!("{}: {warning}", path.display())));
-                }
+                self.warnings.extend(entry.warning.map(|warning| format!("{}: {warning}", path.display())));
                 variables.extend(entry.value.map(|value| (entry.name.to_owned(), value)));
             }
         }

@@ -61,23 +61,6 @@ mod tests {
     }
 
     #[test]
-    fn released_commands_and_options_still_parse() {
-        let mut root = built();
-        for line in include_str!("released.txt").lines().filter_map(|line| line.strip_prefix("shoal")) {
-            let (path, released) = line.split_at(line.find(" -").unwrap_or(line.len()));
-            let current = options(find(&root, path));
-            for option in released.split_whitespace() {
-                assert!(current.iter().any(|known| known == option), "`shoal{path} {option}` does not exist");
-            }
-
-            // `shoal compose` passes --help on, and all other commands print their help.
-            if let Err(error) = root.try_get_matches_from_mut(format!("shoal{path} --help").split(' ')) {
-                assert_eq!(error.exit_code(), 0, "{error}");
-            }
-        }
-    }
-
-    #[test]
     fn alias_is_hidden_and_has_the_options_of_its_main_spelling() {
         let root = built();
         for (alias, main) in ALIASES {

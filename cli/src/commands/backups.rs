@@ -11,12 +11,11 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use shoal_api::backups::{Choose, Selection, subject};
-use shoal_client::{Client, ClientError};
+use shoal_client::Client;
 
 use super::examples;
 use super::format::FormatArgs;
 use super::output::Output;
-use super::upgrade::needs_newer_node;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -120,7 +119,7 @@ impl Source {
 }
 
 pub(super) async fn run(command: BackupCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let result = match command {
+    match command {
         BackupCommand::Target(command) => target::run(command, client, output).await,
         BackupCommand::Schedule(args) => schedule::run(&args, client, output).await,
         BackupCommand::Unschedule(subjects) => unschedule(&subjects, client, output).await,
@@ -132,8 +131,7 @@ pub(super) async fn run(command: BackupCommand, client: &Client, output: &mut Ou
         BackupCommand::Verify(subjects) => verify::run(&subjects, client, output).await,
         BackupCommand::Choose { snapshot, source } => choose(&source.selection(), snapshot, client, output).await,
         BackupCommand::Restore(args) => restore::run(args, client, output).await,
-    };
-    result.map_err(|error| error.downcast::<ClientError>().map_or_else(|other| other, needs_newer_node))
+    }
 }
 
 async fn choose(

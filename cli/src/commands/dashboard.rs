@@ -8,12 +8,12 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use clap::Args;
 use nix::unistd::{User, geteuid};
 use shoal_api::dashboard::NewLink;
 use shoal_api::units::parse_duration;
-use shoal_client::{Client, ClientError};
+use shoal_client::Client;
 use tokio::net::TcpListener;
 
 use super::output::Output;
@@ -60,14 +60,14 @@ pub(super) async fn run(
     let request =
         NewLink { read_only: args.read_only, valid_ms: Some(args.ttl.as_millis() as u64), grant: args.grant.clone() };
     let link = client.create_dashboard_link(&request).await?;
-    ensure!(args.grant.is_none() || link.grant == args.grant, "the node's release has no named logins: upgrade it");
 
     if !args.no_open
         && (args.tunnel || io::stdout().is_terminal())
         && ssh_host(client).is_some()
         && let Some(path) = path_on_node(&link.url)
-        && can_forward(client).await?
     {
+        // Fail before the link is printed if the node cannot forward its dashboard.
+        client.forward_dashboard().await?;
         let listener = listen(link.address.port()).await?;
         let url = format!("http://{}/{path}", listener.local_addr()?);
         output.line(&url)?;
@@ -110,15 +110,6 @@ pub(super) async fn run(
 fn path_on_node(url: &str) -> Option<&str> {
     let (host, path) = url.strip_prefix("http://")?.split_once('/')?;
     host.parse::<SocketAddr>().is_ok().then_some(path)
-}
-
-/// Returns `false` if the node runs a release that cannot forward its dashboard.
-async fn can_forward(client: &Client) -> Result<bool, ClientError> {
-    match client.forward_dashboard().await {
-        Ok(_) => Ok(true),
-        Err(ClientError::Rejected { status: 404, .. }) => Ok(false),
-        Err(error) => Err(error),
-    }
 }
 
 /// Listens on the same port as the node if it is free, so that bookmarks keep working.

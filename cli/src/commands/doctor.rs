@@ -45,9 +45,9 @@ pub(super) async fn run(args: &DoctorArgs, client: &Client, output: &mut Output)
     let is_fixed = !args.fix_firewall || fix_firewall(client, None, output).await?;
     let nodes = client.doctor().await?;
     let status = client.status_with_all_paths().await?;
-    let problems = problems::of_status(client, &status).await?;
+    let problems = problems::of_status(&status)?;
 
-    let (verdict, code) = verdict(&problems, &nodes, is_fixed);
+    let (verdict, code) = verdict(problems, &nodes, is_fixed);
     output.lines(&verdict)?;
     for (node, findings) in &nodes {
         if findings.is_empty() {

@@ -39,7 +39,7 @@ pub(super) async fn run(command: FailoverCommand, client: &Client, output: &mut 
 }
 
 async fn take_over(client: &Client, output: &mut Output) -> anyhow::Result<()> {
-    let TakenOver { nodes, fenced, ends_at_restart } = client.fail_over().await?;
+    let TakenOver { nodes, fenced } = client.fail_over().await?;
     if nodes.is_empty() {
         output.line("All nodes are up, so there is nothing to take over.")?;
         return Ok(());
@@ -48,11 +48,6 @@ async fn take_over(client: &Client, output: &mut Output) -> anyhow::Result<()> {
     output.line(&format!("Taking over the work of {}.", nodes.join(", ")))?;
     if !fenced.is_empty() {
         output.warning(format!("these fenced services still wait for a majority: {}", fenced.join(", ")));
-    }
-    if ends_at_restart {
-        output.warning(
-            "the cluster's upgrade is not finished, so repeat this command after a restart of this node".to_owned(),
-        );
     }
     Ok(())
 }

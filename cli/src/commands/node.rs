@@ -250,12 +250,7 @@ async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::
     let _ = args.print(columns, 0, &rows, output)?;
 
     let status = client.status().await?;
-    // Earlier releases send only text.
-    let warnings = match &status.problems {
-        Some(problems) => [node_warnings(problems), status.notes].concat(),
-        None => status.warnings,
-    };
-    for warning in warnings {
+    for warning in node_warnings(super::problems::of_status(&status)?).iter().chain(&status.notes) {
         output.warning(warning);
     }
     Ok(ExitCode::SUCCESS)
@@ -299,7 +294,7 @@ pub(super) async fn leave(force: bool, client: &Client, output: &mut Output) -> 
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns a warning about the data that would stay behind on a node. Earlier releases do not have this route.
+/// Returns a warning about the data that would stay behind on a node.
 async fn data_warning(node: &str, client: &Client, output: &mut Output) -> Option<String> {
     match client.node_data_warning(node).await {
         Ok(warning) => warning,

@@ -100,19 +100,16 @@ pub(super) async fn download(
 
     let Backup { report, chunks } = request.await?;
 
-    match report {
-        Some(report) if !report.consistent => output.warning(
+    if !report.consistent {
+        output.warning(
             "tasks can write to the volume during the export, so the archive may be inconsistent: use --pause",
-        ),
-        Some(report) if report.paused_tasks > 0 => output.note(&describe_pause(&report)),
-        Some(_) => {}
-        None if args.pause => anyhow::bail!("this node's release does not support --pause: upgrade it"),
-        None => output.warning("the node's release takes no snapshots, so the archive of a busy volume is unreliable"),
+        );
+    } else if report.paused_tasks > 0 {
+        output.note(&describe_pause(&report));
     }
 
-    let is_consistent = report.is_some_and(|report| report.consistent);
     let broken = move |_| {
-        io::Error::other(if is_consistent {
+        io::Error::other(if report.consistent {
             "the archive is incomplete: see the node's log"
         } else {
             "the archive is incomplete, perhaps because a task wrote to the volume: use --pause, or see the node's log"

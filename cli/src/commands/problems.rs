@@ -4,38 +4,13 @@ use std::collections::BTreeSet;
 
 use shoal_api::problems::{Problem, ProblemKind};
 use shoal_api::status::Status;
-use shoal_client::Client;
+use shoal_client::{Client, ClientError};
 
 use super::output::Output;
 
-/// Returns the problems of a status. A node with an earlier release has a separate list, or only warnings.
-pub(super) async fn of_status(client: &Client, status: &Status) -> anyhow::Result<Vec<Problem>> {
-    if let Some(problems) = &status.problems {
-        return Ok(problems.clone());
-    }
-
-    let mut problems = fetch(client).await?;
-    problems.retain(|problem| problem.kind != ProblemKind::Warning);
-    for warning in &status.warnings {
-        problems.push(Problem {
-            kind: ProblemKind::Warning,
-            subject: status.node.name.clone(),
-            summary: warning.clone(),
-            cause: String::new(),
-            advice: String::new(),
-            command: String::new(),
-            effects: Vec::new(),
-        });
-    }
-    Ok(problems)
-}
-
-async fn fetch(client: &Client) -> anyhow::Result<Vec<Problem>> {
-    match client.problems().await {
-        // The first releases lack the endpoint, and a worker may reject the request.
-        Err(shoal_client::ClientError::Rejected { .. }) => Ok(Vec::new()),
-        result => Ok(result?),
-    }
+/// Returns the problems of a status. A status without the list must not pass for a healthy cluster.
+pub(super) fn of_status(status: &Status) -> Result<&[Problem], ClientError> {
+    status.problems.as_deref().ok_or(ClientError::NeedsNewerNode)
 }
 
 /// Prints the problems of the named objects.
@@ -44,7 +19,7 @@ pub(super) async fn print_about(
     output: &mut Output,
     subjects: &[impl AsRef<str>],
 ) -> anyhow::Result<()> {
-    for problem in fetch(client).await? {
+    for problem in client.problems().await? {
         if problem.with_effects().any(|it| subjects.iter().any(|subject| subject.as_ref() == it.subject)) {
             output.lines(&paragraph(&problem))?;
         }

@@ -15,7 +15,7 @@ mod mode;
 pub(super) mod mounts;
 mod options;
 pub(super) mod overwritten;
-pub(super) mod ports;
+mod ports;
 mod progress;
 mod references;
 mod reload;
@@ -142,13 +142,6 @@ pub struct WaitArgs {
     pub(super) is_scaling: bool,
 }
 
-impl WaitArgs {
-    /// Returns arguments that either wait without a timeout or do not wait at all.
-    pub(super) fn new(waits: bool) -> Self {
-        Self { detach: !waits, quiet: false, timeout: None, is_scaling: false }
-    }
-}
-
 // Flags of the Docker CLI that shoal accepts but does not need.
 #[derive(Clone, Copy, Debug, Args)]
 struct CompatibilityArgs {
@@ -230,14 +223,12 @@ pub(super) async fn change(
         let mut spec = service.spec.take().context("the node sent a service without a spec")?;
         let before = image_of(&spec).map(str::to_owned);
         edit(&mut spec)?;
-        canary::check_support(&spec, client).await?;
 
         // Registry credentials are needed only if the image has changed.
         let new_image = image_of(&spec).filter(|image| Some(*image) != before.as_deref());
         let client = logins::logged_in(client, new_image).await;
         let id = service.id.as_deref().unwrap_or(name);
         let version = service.version.as_ref().and_then(|version| version.index).unwrap_or_default();
-        ports::check_loopback(&spec, &client).await?;
         match client.update_service(id, version, &spec).await {
             Ok(stored) => {
                 output.stored(&stored);
@@ -252,7 +243,7 @@ pub(super) async fn change(
 }
 
 /// Sets the replica counts of services and waits for them to converge.
-pub(super) async fn run_scale(
+async fn run_scale(
     wait: WaitArgs,
     scales: &[(String, u32)],
     client: &Client,
@@ -331,6 +322,8 @@ mod tests {
 
     use super::*;
 
+    const WAIT: WaitArgs = WaitArgs { detach: false, quiet: false, timeout: None, is_scaling: false };
+
     /// A task whose start time is in the future because its node's clock is ahead.
     const TASKS: &str = r#"[{
         "DesiredState": "running", "Status": { "State": "running", "Timestamp": "2100-01-01T00:00:00Z" }
@@ -347,7 +340,7 @@ mod tests {
         let serving = tokio::spawn(async move { axum::serve(listener, node).await });
 
         let client = Client::connect(&socket).await.unwrap();
-        let wait = WaitArgs { quiet: true, ..WaitArgs::new(true) };
+        let wait = WaitArgs { quiet: true, ..WAIT };
         let code = converge_all(wait, &["web".to_owned()], &client, &mut Output::new()).await;
         serving.abort();
         code.unwrap()
@@ -364,7 +357,7 @@ mod tests {
     fn scaling_during_a_rollback_succeeds() {
         let service: Service =
             serde_json::from_str(r#"{ "UpdateStatus": { "State": "rollback_completed" } }"#).unwrap();
-        assert_eq!(update_failure(&service, WaitArgs { is_scaling: true, ..WaitArgs::new(true) }), None);
+        assert_eq!(update_failure(&service, WaitArgs { is_scaling: true, ..WAIT }), None);
     }
 
     #[tokio::test]

@@ -17,7 +17,7 @@ use super::{input, stack};
 pub struct SimulateArgs {
     /// Services to simulate: a Compose file (.yml or .yaml), or a TOML file of `[[service]]` tables with name,
     /// replicas and placement.
-    #[arg(long, value_name = "FILE", alias = "services")]
+    #[arg(long, value_name = "FILE")]
     stack: PathBuf,
     /// Nodes to simulate: a TOML file of `[[node]]` tables with name, cpus, memory_mib and labels.
     #[arg(long, value_name = "FILE")]

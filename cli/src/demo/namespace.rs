@@ -32,10 +32,7 @@ impl Namespace {
     /// Creates an empty namespace. Returns an error if the name is already in use.
     pub(super) fn create(&self) -> io::Result<()> {
         prepare_directory()?;
-        self.mount_new()
-    }
 
-    fn mount_new(&self) -> io::Result<()> {
         File::options().write(true).create_new(true).open(&self.path)?;
         let path = self.path.clone();
         on_thread(move || {
@@ -47,8 +44,11 @@ impl Namespace {
 
     /// Removes the name of the namespace, if it exists. The kernel frees the namespace when its last process exits.
     pub(super) fn remove(&self) -> io::Result<()> {
-        match unmount_and_delete(&self.path) {
-            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => delete_hidden_mount(self.path.clone()),
+        // A demo that was killed can leave several mounts on top of each other.
+        while umount2(&self.path, MntFlags::MNT_DETACH).is_ok() {}
+
+        match fs::remove_file(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
         }
     }
@@ -99,37 +99,6 @@ fn prepare_directory() -> io::Result<()> {
 /// Sets the propagation type of a mount point and of all mounts below it.
 fn set_propagation(path: &str, propagation: MsFlags) -> nix::Result<()> {
     mount(None::<&str>, path, None::<&str>, MsFlags::MS_REC | propagation, None::<&str>)
-}
-
-fn unmount_and_delete(path: &Path) -> io::Result<()> {
-    // A demo that was killed can leave several mounts on top of each other.
-    while umount2(path, MntFlags::MNT_DETACH).is_ok() {}
-
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
-}
-
-/// Deletes a namespace file whose mount is hidden under a later bind mount of [`DIRECTORY`]. The demos of earlier
-/// releases could leave such files behind.
-///
-/// Other programs need that bind mount, so we remove it only in a temporary mount namespace. When the file is deleted
-/// there, the kernel detaches the mounts on that file in all other mount namespaces.
-fn delete_hidden_mount(path: PathBuf) -> io::Result<()> {
-    on_thread(move || {
-        unshare(CloneFlags::CLONE_NEWNS)?;
-        set_propagation("/", MsFlags::MS_PRIVATE)?;
-
-        loop {
-            match unmount_and_delete(&path) {
-                Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-                    umount2(DIRECTORY, MntFlags::MNT_DETACH).map_err(|_| error)?;
-                }
-                result => return result,
-            }
-        }
-    })?
 }
 
 /// Runs `work` on a thread inside the network and mount namespaces of a process, and waits for the result.
@@ -198,28 +167,8 @@ mod tests {
 
             for namespace in &namespaces {
                 assert_eq!(mounts_at(&namespace.path).len(), 1);
-                unmount_and_delete(&namespace.path).unwrap();
+                namespace.remove().unwrap();
             }
-        });
-    }
-
-    #[test]
-    #[ignore = "needs root"]
-    fn remove_recovers_from_a_hidden_mount() {
-        with_empty_run(|| {
-            // Earlier releases mounted the namespace without preparing the directory.
-            let namespace = Namespace::named("shoal-test-hidden");
-            fs::create_dir(DIRECTORY).unwrap();
-            namespace.mount_new().unwrap();
-            ip("netns add other");
-            assert_eq!(unmount_and_delete(&namespace.path).unwrap_err().kind(), io::ErrorKind::ResourceBusy);
-
-            namespace.remove().unwrap();
-
-            assert!(!namespace.path.exists());
-            assert_eq!(mounts_at(&namespace.path), Vec::<String>::new());
-            Namespace::named("other").run(|| ()).expect("the other program's namespace still works");
-            namespace.create().expect("the next demo can use the name");
         });
     }
 }

@@ -35,9 +35,6 @@ impl Session {
             Err(exit) if exit.is_command_missing() => {
                 bail!("shoal is not installed there, or not on the PATH: install it with `shoal node add {host}`")
             }
-            Err(exit) if exit.message.contains("unrecognized subcommand") => {
-                bail!("the host's version of shoal does not support SSH clients: upgrade it")
-            }
             Err(exit) => Err(exit.into()),
         }
     }

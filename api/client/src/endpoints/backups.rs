@@ -57,7 +57,6 @@ impl Client {
 
     /// Restores a backup. Dropping the stream cancels the restore.
     pub async fn restore_backup(&self, request: &Restore) -> Result<Messages<RestoreEvent>> {
-        // Earlier releases lack these routes, and would ignore the fields and restore everything.
         let route = if request.is_dry_run {
             "restore-plan"
         } else if request.services.is_empty() && request.stacks.is_empty() {

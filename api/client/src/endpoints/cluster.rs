@@ -38,7 +38,7 @@ impl Client {
     }
 
     pub async fn leave_cluster(&self, force: bool) -> Result<Left> {
-        self.post(&["swarm", "leave"]).query("force", force).parse_or_default().await
+        self.post(&["swarm", "leave"]).query("force", force).parse().await
     }
 
     pub async fn cluster(&self) -> Result<Swarm> {

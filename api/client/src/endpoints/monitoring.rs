@@ -10,7 +10,6 @@ use shoal_api::firewall::FirewallFix;
 use shoal_api::problems::Problem;
 use shoal_api::requests::RequestEntries;
 use shoal_api::resources::{ClusterContainers, ClusterResources};
-use shoal_api::services::LOG_FILTERS_HEADER;
 use shoal_api::status::{Conflict, Status, Stored};
 use shoal_cluster::reports::usage::Usage;
 
@@ -69,10 +68,6 @@ impl Client {
             .open()
             .await?;
 
-        let is_filtered = options.grep.is_some() || options.task.is_some();
-        if is_filtered && !response.headers().contains_key(LOG_FILTERS_HEADER) {
-            return Err(self.invalid_response("the node's release cannot filter logs: upgrade it, or omit the filter"));
-        }
         self.keep_warning(&response);
         Ok(Log::new(response))
     }

@@ -21,12 +21,9 @@ impl Client {
         request.query("currentContents", true).json(spec).parse().await
     }
 
-    /// Lists the files of a stack's services that have a newer version. An earlier release keeps only one version.
+    /// Lists the files of a stack's services that have a newer version.
     pub async fn outdated_files(&self, stack: &str) -> Result<Vec<OutdatedFile>> {
-        match self.get(&["shoal", "stacks", stack, "outdated"]).parse().await {
-            Err(error) if error.is_status(404) => Ok(Vec::new()),
-            result => result,
-        }
+        self.get(&["shoal", "stacks", stack, "outdated"]).parse().await
     }
 
     pub async fn plan_stack_rollback(&self, stack: &str) -> Result<RollbackPlan> {

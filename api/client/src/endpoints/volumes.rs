@@ -63,12 +63,6 @@ impl Client {
             .await
     }
 
-    /// Moves a volume that no task uses. Earlier releases support only this kind of move.
-    pub async fn move_unused_volume(&self, volume: &str, node: &str, force: bool) -> Result<()> {
-        let body = PlaceVolume { node: node.to_owned() };
-        self.post(&["shoal", "volumes", volume, "move"]).query("force", force).json(&body).send().await
-    }
-
     /// Exports a volume. The node may pause the tasks that write to it for up to `pause`.
     pub async fn export_volume(&self, volume: &str, node: Option<&str>, pause: Option<Duration>) -> Result<Backup> {
         self.get(&["shoal", "volumes", volume, "archive"])
@@ -76,7 +70,7 @@ impl Client {
             .query_each("pause", pause.map(|pause| pause.as_millis()))
             .open()
             .await
-            .map(Backup::new)
+            .and_then(|response| Backup::new(self, response))
     }
 
     pub async fn import_volume(&self, volume: &str, node: Option<&str>, force: bool, archive: Body) -> Result<()> {
@@ -94,6 +88,6 @@ impl Client {
             .query_each("pause", pause.map(|pause| pause.as_millis()))
             .open()
             .await
-            .map(Backup::new)
+            .and_then(|response| Backup::new(self, response))
     }
 }

@@ -76,7 +76,7 @@ async fn add(args: AddArgs, client: &Client, output: &mut Output) -> anyhow::Res
     let mut verbatim_env = BTreeMap::new();
     if let Some(path) = &args.env_file {
         for entry in dotenv_entries(path, &input::text(path, ENV_FILE_BYTES_MAX)?)? {
-            if let Some(warning) = entry.warning.filter(|_| entry.is_kept_as_written) {
+            if let Some(warning) = entry.warning {
                 output.warning(format!("{}: {warning}", path.display()));
             }
             if let Some(value) = entry.value.or_else(|| std::env::var(entry.name).ok()) {

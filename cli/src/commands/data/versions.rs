@@ -8,7 +8,6 @@ use shoal_cluster::intent::model::object::DataKind;
 
 use crate::commands::format::FormatArgs;
 use crate::commands::output::Output;
-use crate::commands::upgrade::needs_newer_node;
 use crate::commands::words::ago;
 
 pub(super) async fn history(
@@ -18,7 +17,7 @@ pub(super) async fn history(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
-    let rows: Vec<_> = client.data_history(kind, name).await.map_err(needs_newer_node)?.iter().map(row).collect();
+    let rows: Vec<_> = client.data_history(kind, name).await?.iter().map(row).collect();
     let columns = [
         ("VERSION", "Version"),
         ("STATE", "State"),
@@ -53,7 +52,7 @@ pub(super) async fn destroy(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
-    let destroyed = client.destroy_data(kind, name, version).await.map_err(needs_newer_node)?;
+    let destroyed = client.destroy_data(kind, name, version).await?;
     for version in &destroyed.versions {
         output.line(&format!("Destroyed version {} of {} {name}", version.version, kind.word()))?;
         for user in &version.services {

@@ -106,11 +106,7 @@ fn export(images: &[String]) -> anyhow::Result<File> {
 async fn stored_on_node(digests: &[Digest], client: &Client) -> anyhow::Result<BTreeSet<Digest>> {
     let mut stored = BTreeSet::new();
     for batch in digests.chunks(DIGESTS_MAX) {
-        match client.stored_blobs(batch).await {
-            // An earlier release needs the whole archive.
-            Err(error) if error.is_status(404) => break,
-            found => stored.extend(found?),
-        }
+        stored.extend(client.stored_blobs(batch).await?);
     }
     Ok(stored)
 }

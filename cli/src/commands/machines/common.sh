@@ -96,7 +96,6 @@ check_binary() {
     if ! timeout 120 "$1" --version </dev/null | grep -q '^shoal ' || ! "$1" up --help </dev/null >/dev/null; then
         fail "The binary cannot run a node on this host ($(uname -m)): pass a suitable build."
     fi
-    "$1" system --help </dev/null >/dev/null 2>&1 || fail "The binary does not support SSH clients: pass a newer build."
     sync "$1"
 }
 
@@ -119,9 +118,8 @@ configure_network_managers() {
     fi
 }
 
-# Sets up sshd for `shoal access`, and prints a warning if that fails. Releases before 0.3.0 have no access keys.
+# Sets up sshd for `shoal access`, and prints a warning if that fails.
 enable_access_keys() {
-    shoal system ssh-access --help </dev/null >/dev/null 2>&1 || return 0
     reason=$(shoal system ssh-access enable </dev/null 2>&1 9<&-) ||
         printf 'access keys do not work on this host: %s' "$reason" | tr '\n' ' '
 }

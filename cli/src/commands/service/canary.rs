@@ -3,11 +3,10 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{bail, ensure};
+use anyhow::ensure;
 use bollard::models::{Service, ServiceSpec, ServiceUpdateStatusStateEnum as UpdateState};
 use clap::Args;
 use shoal_api::canary::CanaryStatus;
-use shoal_api::error::ErrorCode;
 use shoal_client::Client;
 use shoal_cluster::intent::model::canary::{CANARY_LABEL, ERROR_RATE_LABEL, HOLD_LABEL, LABELS, REQUESTS_LABEL};
 
@@ -75,16 +74,6 @@ pub(super) async fn promote(args: PromoteArgs, client: &Client, output: &mut Out
 
 fn has_canary(spec: &ServiceSpec) -> bool {
     spec.labels.as_ref().is_some_and(|labels| labels.contains_key(CANARY_LABEL))
-}
-
-/// Fails if a spec has a canary that the node would ignore.
-pub(in crate::commands) async fn check_support(spec: &ServiceSpec, client: &Client) -> anyhow::Result<()> {
-    let name = spec.name.as_deref().unwrap_or("unnamed");
-    // The service may not exist yet, and the write that follows reports all other errors.
-    if has_canary(spec) && client.canary(name).await.is_err_and(|error| error.has_code(ErrorCode::NoSuchEndpoint)) {
-        bail!("service {name} has a canary, but the node's release would update all tasks: upgrade the cluster first");
-    }
-    Ok(())
 }
 
 /// Follows the canary of one update.

@@ -6,7 +6,7 @@ use bollard::models::ServiceSpec;
 use clap::Args;
 use shoal_client::Client;
 
-use super::canary::{CanaryArgs, check_support};
+use super::canary::CanaryArgs;
 use super::flags::SharedArgs;
 use super::mode::ModeArgs;
 use super::options::{ListArgs, PolicyArgs, labels};
@@ -58,9 +58,7 @@ pub(super) async fn run(args: ServiceCreateArgs, client: &Client, output: &mut O
     let uses = args.uses.resolve(client).await?;
     let mut spec = spec(args)?;
     uses.apply(&mut spec);
-    check_support(&spec, client).await?;
 
-    super::ports::check_loopback(&spec, client).await?;
     let created = logins::logged_in(client, super::image_of(&spec)).await.create_service(&spec).await?;
     output.line(&created.id)?;
     output.stored(&created.stored);

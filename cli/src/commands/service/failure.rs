@@ -6,7 +6,7 @@ use std::time::Duration;
 use bollard::models::{Task, TaskState};
 use serde::de::DeserializeOwned;
 use shoal_api::escape;
-use shoal_api::services::{CONDITION_LABEL, END_LABEL, GIVEN_UP, NODE_DOWN, PENDING_LABEL, PendingCode, TaskCondition};
+use shoal_api::services::{CONDITION_LABEL, END_LABEL, PENDING_LABEL, PendingCode, TaskCondition};
 use shoal_client::Client;
 use shoal_client::models::ContainerDetails;
 use shoal_cluster::reports::task::End;
@@ -37,36 +37,20 @@ pub(super) fn is_stopped_server(task: &Task) -> bool {
 
 /// Returns how a task has ended, unless it is live or was shut down.
 pub(super) fn end_of(task: &Task) -> Option<End> {
-    let status = task.status.as_ref()?;
-    let state = status.state.filter(|state| matches!(state, TaskState::COMPLETE | TaskState::FAILED))?;
-    // An entry without a container only stands for a slot, and its error says why the slot has no task.
-    let exit_code = status.container_status.as_ref()?.exit_code.and_then(|code| i32::try_from(code).ok());
-    let derive = || End::before_format_18(state == TaskState::COMPLETE, exit_code, error_of(task));
-    Some(code_of(task, END_LABEL).unwrap_or_else(derive))
+    match task.status.as_ref()?.state? {
+        TaskState::COMPLETE | TaskState::FAILED => code_of(task, END_LABEL),
+        _ => None,
+    }
 }
 
 /// Returns the kind of reason why a task is pending.
 pub(super) fn pending_code(task: &Task) -> Option<PendingCode> {
-    // Nodes before release 0.5.0 send only the text.
-    code_of(task, PENDING_LABEL).or_else(|| match error_of(task) {
-        text if text.contains("insufficient resources") => Some(PendingCode::InsufficientResources),
-        text if text.contains("no suitable node") => Some(PendingCode::NoSuitableNode),
-        _ => None,
-    })
+    code_of(task, PENDING_LABEL)
 }
 
 /// Returns the reason why waiting for a task is pointless.
 pub(super) fn condition_of(task: &Task) -> Option<TaskCondition> {
-    if task.labels.as_ref().is_some_and(|labels| !labels.is_empty()) {
-        return code_of(task, CONDITION_LABEL);
-    }
-
-    // Nodes before release 0.5.0 send only the text.
-    match error_of(task) {
-        NODE_DOWN => Some(TaskCondition::NodeDown),
-        text if text.contains(GIVEN_UP) => Some(TaskCondition::GivenUp),
-        _ => None,
-    }
+    code_of(task, CONDITION_LABEL)
 }
 
 fn code_of<T: DeserializeOwned>(task: &Task, label: &str) -> Option<T> {

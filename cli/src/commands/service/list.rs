@@ -72,9 +72,7 @@ pub(in crate::commands) async fn services(
         schedule::print_table(&services, &filters, client, output).await?;
     }
 
-    // Earlier releases do not publish ports and do not have this route.
-    let warnings = client.port_warnings().await.unwrap_or_default();
-    for warning in warnings {
+    for warning in client.port_warnings().await? {
         output.warning(warning);
     }
     Ok(ExitCode::SUCCESS)

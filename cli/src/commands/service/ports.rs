@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use bollard::models::{EndpointPortConfig, ServiceSpec};
-use shoal_client::Client;
-use shoal_cluster::rules::Rules;
+use bollard::models::EndpointPortConfig;
 use shoal_compose::ports::{self, Short};
 
 use super::fields::Fields;
@@ -51,22 +49,6 @@ fn long(flag: &'static str, text: &str) -> anyhow::Result<EndpointPortConfig> {
 
     anyhow::ensure!(port.target_port.is_some(), fields.invalid("the target is missing, add target=PORT"));
     Ok(port)
-}
-
-/// Rejects a port on a loopback address while a node may have an earlier release, which would make the port public.
-///
-/// The node checks this too, unless it has an earlier release itself.
-pub(in crate::commands) async fn check_loopback(spec: &ServiceSpec, client: &Client) -> anyhow::Result<()> {
-    let mut ports = spec.endpoint_spec.iter().flat_map(|endpoint| endpoint.ports.iter().flatten());
-    let Some(address) = ports.find_map(ports::loopback) else { return Ok(()) };
-
-    anyhow::ensure!(
-        Rules::of(client.status().await?.upgrade.in_force) >= Rules::V18,
-        "service {}: a port on {address} needs format 18, because earlier releases would make it public: upgrade all \
-         nodes first (see `shoal upgrade`)",
-        spec.name.as_deref().unwrap_or_default()
-    );
-    Ok(())
 }
 
 /// Removes the ports that have the target port and protocol of one in `removed`, and then appends `added`.

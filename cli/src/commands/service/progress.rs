@@ -381,6 +381,7 @@ mod tests {
     use bollard::models::{
         NetworkAttachmentConfig, ServiceSpec, ServiceSpecMode, ServiceSpecModeReplicated, TaskStatus,
     };
+    use shoal_api::services::{CONDITION_LABEL, END_LABEL, GIVEN_UP, NODE_DOWN, PENDING_LABEL};
 
     use super::*;
 
@@ -394,10 +395,23 @@ mod tests {
         Service { spec: Some(spec), ..Default::default() }
     }
 
+    fn with_label(mut task: Task, key: &str, code: &str) -> Task {
+        task.labels.get_or_insert_default().insert(key.to_owned(), code.to_owned());
+        task
+    }
+
+    /// Returns a task with the condition that a node sends together with this error.
     fn task(state: TaskState, desired: TaskState, spec: TaskSpec, err: &str) -> Task {
+        let condition = match err {
+            NODE_DOWN => Some("node-down"),
+            _ if err.contains(GIVEN_UP) => Some("given-up"),
+            _ => None,
+        };
+        let labels = condition.map(|code| [(CONDITION_LABEL.to_owned(), code.to_owned())].into());
+
         let err = (!err.is_empty()).then(|| err.to_owned());
         let status = Some(TaskStatus { state: Some(state), err, ..Default::default() });
-        Task { status, desired_state: Some(desired), spec: Some(spec), ..Default::default() }
+        Task { status, desired_state: Some(desired), spec: Some(spec), labels, ..Default::default() }
     }
 
     #[test]
@@ -577,10 +591,10 @@ mod tests {
         assert!(!progress(TaskState::PREPARING).has_started && progress(TaskState::RUNNING).has_started);
         assert!(!progress(TaskState::STARTING).has_started && progress(TaskState::STARTING).starting().len() == 1);
 
-        for (error, has_started) in [("unable to find user app", false), ("task: non-zero exit (125)", true)] {
-            let mut failed = task(TaskState::FAILED, TaskState::SHUTDOWN, TaskSpec::default(), error);
-            failed.status.as_mut().unwrap().container_status.get_or_insert_default().exit_code = Some(125);
-            assert_eq!(Progress::of(&service(1), &[failed]).has_started, has_started, "{error}");
+        for (end, has_started) in [("never-started", false), ("exited", true)] {
+            let failed = task(TaskState::FAILED, TaskState::SHUTDOWN, TaskSpec::default(), "exit (125)");
+            let tasks = [with_label(failed, END_LABEL, end)];
+            assert_eq!(Progress::of(&service(1), &tasks).has_started, has_started, "{end}");
         }
     }
 
@@ -607,9 +621,9 @@ mod tests {
     }
 
     fn exited(slot: i64, error: &str) -> Task {
-        let mut task = task(TaskState::COMPLETE, TaskState::SHUTDOWN, TaskSpec::default(), error);
-        task.status.as_mut().unwrap().container_status.get_or_insert_default().exit_code = Some(0);
-        Task { slot: Some(slot), ..task }
+        let task = task(TaskState::COMPLETE, TaskState::SHUTDOWN, TaskSpec::default(), error);
+        let end = if error.is_empty() { "exited" } else { "server-stopped" };
+        Task { slot: Some(slot), ..with_label(task, END_LABEL, end) }
     }
 
     #[test]
@@ -657,12 +671,9 @@ mod tests {
     #[test]
     fn code_decides_whether_a_task_lacks_resources() {
         let quoting = task(TaskState::PENDING, TaskState::RUNNING, TaskSpec::default(), "x: insufficient resources");
-        for (code, expected) in
-            [(Some("no-suitable-node"), false), (Some("insufficient-resources"), true), (None, true)]
-        {
-            let labels = code.map(|code| [(shoal_api::services::PENDING_LABEL.to_owned(), code.to_owned())].into());
-            let tasks = [Task { labels, ..quoting.clone() }];
-            assert_eq!(Progress::of(&service(1), &tasks).lacks_resources(), expected, "{code:?}");
+        for (code, expected) in [("no-suitable-node", false), ("insufficient-resources", true)] {
+            let tasks = [with_label(quoting.clone(), PENDING_LABEL, code)];
+            assert_eq!(Progress::of(&service(1), &tasks).lacks_resources(), expected, "{code}");
         }
     }
 

@@ -63,11 +63,8 @@ pub(super) async fn validate_on_node(stack: &Stack, client: &Client) -> anyhow::
     }
 
     for spec in &stack.services {
-        match client.validate_service(spec).await {
-            // Earlier releases validate a service only when it is deployed.
-            Err(error) if error.is_status(404) => break,
-            checked => checked.with_context(|| format!("service {}", spec.name.as_deref().unwrap_or_default()))?,
-        }
+        let name = spec.name.as_deref().unwrap_or_default();
+        client.validate_service(spec).await.with_context(|| format!("service {name}"))?;
     }
     Ok(())
 }

@@ -40,15 +40,11 @@ pub(super) async fn existing(name: &StackName, stack: &Stack, client: &Client) -
     Ok(existing)
 }
 
-/// Asks the node whether a secret has the contents in the files. Returns `None` for an external secret, and if the
-/// node runs an older release.
+/// Asks the node whether a secret has the contents in the files. Returns `None` for an external secret.
 pub(super) async fn compare(secret: &SecretOrConfig, client: &Client) -> anyhow::Result<Option<bool>> {
     let Some(bytes) = &secret.data else { return Ok(None) };
-    match client.compare_secret(&secret.name, &data::spec(secret.name.clone(), bytes)).await {
-        Ok(compared) => Ok(Some(compared.equal)),
-        Err(error) if error.is_status(404) => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("cannot compare the secret {}", secret.name)),
-    }
+    let compared = client.compare_secret(&secret.name, &data::spec(secret.name.clone(), bytes)).await;
+    Ok(Some(compared.with_context(|| format!("cannot compare the secret {}", secret.name))?.equal))
 }
 
 fn in_stack(stack: &str) -> Filters {

@@ -38,9 +38,7 @@ impl Variables {
         let earlier = |name: &str| self.from_files.get(name).cloned();
         let entries = dotenv::parse_after(&text, &|name| std::env::var(name).ok(), &earlier).map_err(invalid)?;
         for entry in entries {
-            if entry.is_kept_as_written {
-                self.warnings.extend(entry.warning.map(|warning| format!("{}: {warning}", path.display())));
-            }
+            self.warnings.extend(entry.warning.map(|warning| format!("{}: {warning}", path.display())));
             if let Some(value) = entry.value {
                 self.from_files.insert(entry.name.to_owned(), value);
             }

@@ -1,6 +1,6 @@
 //! Raises the failover delay during an upgrade, so that the other nodes do not replace the tasks of a slow node.
 //!
-//! The daemon that restarts and its peers may run an earlier release, so this uses only a setting that they know.
+//! The daemon that restarts and its peers may run the previous release, so this uses only a setting that they know.
 
 use std::time::Duration;
 

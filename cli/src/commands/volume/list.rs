@@ -39,8 +39,8 @@ pub(super) async fn run(args: &VolumeListArgs, client: &Client, output: &mut Out
     if args.wants_cluster() {
         match client.cluster_volumes(&args.list.filter.filters()).await {
             Ok(listed) => return print_cluster(&args.list, listed, output),
-            // The node runs an earlier release, or is not in a cluster.
-            Err(error) if error.is_status(404) || error.is_status(503) => {}
+            // The node is not in a cluster.
+            Err(error) if error.is_status(503) => {}
             Err(error) => return Err(error.into()),
         }
     }

@@ -2,18 +2,14 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Context, bail, ensure};
-use bollard::models::Service;
+use anyhow::{Context, bail};
 use clap::Args;
 use futures::StreamExt;
-use shoal_api::error::ErrorCode;
 use shoal_api::storage::{MoveEvent, PlannedMove};
 use shoal_api::units::size;
-use shoal_client::options::Filters;
 use shoal_client::{Client, ClientError};
 
 use crate::commands::output::Output;
-use crate::commands::service::{WaitArgs, run_scale};
 
 #[derive(Debug, Args)]
 pub struct MoveArgs {
@@ -43,16 +39,7 @@ pub(super) async fn run(args: &MoveArgs, client: &Client, output: &mut Output) -
     client.node(&args.node).await?;
     let relocation = Relocation { volume: &args.name, node: &args.node, force: args.force };
 
-    let planned = match relocation.check(client).await {
-        Ok(planned) => planned,
-        // The node runs an earlier release, which moves one unused volume at a time.
-        Err(error) if error.has_code(ErrorCode::NoSuchEndpoint) && !args.dry_run => {
-            let volumes = vec![args.name.clone()];
-            PlannedMove { node: args.node.clone(), volumes, needs_scaling: true, ..PlannedMove::default() }
-        }
-        Err(error) => return Err(error.into()),
-    };
-
+    let planned = relocation.check(client).await?;
     if planned.volumes.is_empty() {
         output.line(&format!("{} lives on {}", args.name, args.node))?;
     } else if args.dry_run {
@@ -91,9 +78,6 @@ impl Relocation<'_> {
     ) -> anyhow::Result<()> {
         let node = if self.node.is_empty() { &planned.node } else { self.node };
         output.note(&format!("Moving {}", describe(planned)));
-        if planned.needs_scaling {
-            return self.run_with_scaling(planned, node, client, output).await;
-        }
 
         // The node cancels the move when the connection closes.
         let followed = tokio::select! {
@@ -132,54 +116,4 @@ impl Relocation<'_> {
         }
         bail!(LOST)
     }
-
-    /// Moves volumes from a node whose release cannot stop the tasks itself. The replica counts are restored even if
-    /// the move fails.
-    async fn run_with_scaling(
-        &self,
-        planned: &PlannedMove,
-        node: &str,
-        client: &Client,
-        output: &mut Output,
-    ) -> anyhow::Result<()> {
-        let services = client.services(&Filters::none()).await?;
-        let users: Vec<(String, u32)> = services.into_iter().filter_map(|service| user(service, planned)).collect();
-        for (name, replicas) in &users {
-            output.note(&format!(
-                "Stopping {name} during the move. If this command is killed, run: shoal service scale {name}={replicas}"
-            ));
-        }
-
-        let stop_and_move = async {
-            let stopped: Vec<_> = users.iter().map(|(name, _)| (name.clone(), 0)).collect();
-            let code = run_scale(WaitArgs::new(true), &stopped, client, output).await?;
-            ensure!(code == ExitCode::SUCCESS, "the services that mount it are still running");
-
-            client.move_unused_volume(self.volume, node, self.force).await?;
-            for volume in &planned.volumes {
-                output.line(&format!("{volume} lives on {node}"))?;
-            }
-            Ok(())
-        };
-        // The signal handler is installed first, so that Ctrl-C cannot end the process while a service is stopped.
-        let moved = tokio::select! {
-            biased;
-            _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
-            moved = stop_and_move => moved,
-        };
-
-        let restored = run_scale(WaitArgs::new(moved.is_ok()), &users, client, output).await;
-        moved.with_context(|| format!("cannot move volume {}", self.volume))?;
-        ensure!(restored? == ExitCode::SUCCESS, "the volumes were moved, but their services are not running yet");
-        Ok(())
-    }
-}
-
-/// Returns the name and replica count of a service, if it mounts one of the volumes and has at least one replica.
-fn user(service: Service, planned: &PlannedMove) -> Option<(String, u32)> {
-    let spec = service.spec?;
-    let mounts = spec.task_template?.container_spec?.mounts?;
-    let replicas = u32::try_from(spec.mode?.replicated?.replicas?).ok().filter(|replicas| *replicas > 0)?;
-    let mut sources = mounts.iter().filter_map(|mount| mount.source.as_ref());
-    sources.any(|source| planned.volumes.contains(source)).then_some((spec.name?, replicas))
 }

@@ -27,7 +27,7 @@ pub(super) async fn run(args: &RemoveArgs, client: &Client, output: &mut Output)
             continue;
         }
 
-        // This fails on an earlier release and outside a cluster. Only the notes depend on it.
+        // This fails outside a cluster. Only the notes depend on it.
         let before = client.locate_volume(name).await.unwrap_or_default();
         client.remove_volume(name, args.force).await?;
 

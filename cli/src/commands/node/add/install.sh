@@ -151,8 +151,6 @@ if [ "$state" = stopped ]; then
     require nft nftables
     require tar tar
     command -v shoal >/dev/null || copy_binary
-    shoal system --help </dev/null >/dev/null 2>&1 ||
-        fail "This version of $(command -v shoal) does not support SSH clients: upgrade it."
 fi
 
 case $state in
