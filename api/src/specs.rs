@@ -7,10 +7,9 @@ use serde_json::{Map, Value};
 /// because a label can have any name.
 const PARENTS: [&str; 6] = ["Spec", "PreviousSpec", "TaskTemplate", "Conflict", "versions", "spec"];
 
-/// Returns the JSON from which the paths of a spec's fields are derived.
+/// Returns the JSON from which the stored paths of a spec's verbatim fields are derived.
 ///
-/// Docker's field `Healthcheck` is named `HealthCheck` in it. Nodes store such paths, and scripts read them in plans
-/// and in the history of a service.
+/// Docker's field `Healthcheck` is named `HealthCheck` in these paths. Do not show them to users.
 pub fn with_path_names(spec: &impl Serialize) -> Value {
     let mut value = serde_json::to_value(spec).unwrap_or_default();
     containers(&mut value, &mut |container| {

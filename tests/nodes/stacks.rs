@@ -182,7 +182,8 @@ pub(crate) fn stack_deploys_updates_and_removes(lab: &mut Lab) -> Result<()> {
     // The stack already runs, so the command has nothing to wait for.
     deploy("--quiet")?;
     let again = deploy("--dry-run")?;
-    ensure!(again.contains("0 to create, 0 to update, 8 to leave, 0 to remove"), "expected no changes: {again}");
+    ensure!(again.contains("0 to create, 0 to update, 8 to keep, 0 to remove"), "expected no changes: {again}");
+    ensure!(again.contains("keep    service  vote_db"), "a pipe must get the words of a terminal: {again}");
     ensure!(lab.ok("stack ls")?.lines().any(|line| line.starts_with("vote")));
     ensure!(lab.ok("stack services vote")?.contains("vote_vote"));
     ensure!(lab.ok("stack ps vote")?.contains("vote_db.1"));

@@ -13,24 +13,10 @@ use shoal_api::escape;
 use shoal_api::labels::{Place, without_effect};
 use shoal_api::status::Stored;
 use shoal_client::ClientError;
+use unicode_width::UnicodeWidthStr;
 
 /// Minimum time between progress lines without a terminal. It is five times longer if only numbers have changed.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The words that a command uses in its results.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wording {
-    /// Plain words, for a person at a terminal.
-    Plain,
-    /// The words of earlier releases, on which scripts may depend.
-    Stable,
-}
-
-impl Wording {
-    pub(super) fn of_stdout() -> Self {
-        if io::stdout().is_terminal() { Self::Plain } else { Self::Stable }
-    }
-}
 
 /// The output of one command.
 #[derive(Debug)]
@@ -155,7 +141,7 @@ impl Output {
             let mut err = io::stderr().lock();
             let _ = write!(err, "{text}").and_then(|()| err.flush());
             let chars = rustix::termios::tcgetwinsize(&err).map_or(0, |size| usize::from(size.ws_col));
-            let rows = |line: &str| if chars == 0 { 1 } else { line.chars().count().div_ceil(chars).max(1) };
+            let rows = |line: &str| if chars == 0 { 1 } else { line.width().div_ceil(chars).max(1) };
             self.shown_lines = text.lines().map(rows).sum();
             return;
         }

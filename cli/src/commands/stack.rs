@@ -39,7 +39,7 @@ use super::examples;
 use super::format::FormatArgs;
 use super::logs::{self, TaskLogsArgs};
 use super::objects::{Failures, ListArgs, ObjectKind};
-use super::output::{Output, Wording};
+use super::output::Output;
 use super::service::{self, TaskListArgs, WaitArgs};
 use crate::remote::target::TargetArgs;
 use name::StackName;
@@ -214,9 +214,6 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
     // A worker does not return the full specs of services, so every service would appear to have changed.
     ensure!(client.info().await?.swarm.control_available != Some(false), CommandError::NotManager);
     files::validate_on_node(&stack, client).await?;
-    for spec in &stack.services {
-        service::ports::check_loopback(spec, client).await?;
-    }
 
     let built = builds::run(&stack, &args, client, output).await?;
 
@@ -235,11 +232,10 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
             output.warning(format!("cannot resolve the image {image}: {why}"));
         }
     }
-    let wording = Wording::of_stdout();
     for step in &steps {
-        output.line(&step.line(wording))?;
+        output.line(&step.line())?;
     }
-    output.line(&step::summary(&steps, wording))?;
+    output.line(&step::summary(&steps))?;
     for step in steps.iter().filter(|step| step.kind == ObjectKind::Network) {
         if matches!(step.change, step::Change::Unchanged { .. }) && !step.note.is_empty() {
             output.warning(format!("the network {} {}", step.name, step.note));

@@ -9,7 +9,7 @@ use shoal_api::timestamp::now_ms;
 use shoal_api::units::{duration, size};
 use shoal_client::Client;
 
-use super::output::{Output, Wording};
+use super::output::Output;
 use super::table::table;
 use super::{problems, upgrade};
 use crate::commands::words::capitalised;
@@ -36,18 +36,19 @@ pub struct StatusArgs {
 
 pub(super) async fn run(args: StatusArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let deadline = args.wait.map(|seconds| tokio::time::Instant::now() + Duration::from_secs(seconds));
-    let (status, problems) = loop {
+    let status = loop {
         let status = client.status().await?;
-        let problems = problems::of_status(client, &status).await?;
+        let problems = problems::of_status(&status)?;
         let is_done = status.agreed && (problems.is_empty() || !args.check);
         if is_done || deadline.is_none_or(|deadline| tokio::time::Instant::now() >= deadline) {
-            break (status, problems);
+            break status;
         }
 
         output.progress(if status.agreed { "waiting for the problems to end…" } else { "waiting for agreement…" });
         tokio::time::sleep(Duration::from_millis(200)).await;
     };
 
+    let problems = problems::of_status(&status)?;
     let code = if args.check && !problems.is_empty() {
         ExitCode::from(HAS_PROBLEMS)
     } else if args.wait.is_some() && !status.agreed {
@@ -57,15 +58,15 @@ pub(super) async fn run(args: StatusArgs, client: &Client, output: &mut Output) 
     };
 
     if args.json {
-        output.json(&Status { problems: Some(problems), ..status })?;
+        output.json(&status)?;
     } else {
-        output.lines(&problems::lines(&problems))?;
-        output.lines(&lines(&status, Wording::of_stdout(), now_ms()))?;
+        output.lines(&problems::lines(problems))?;
+        output.lines(&lines(&status, now_ms()))?;
     }
     Ok(code)
 }
 
-fn lines(status: &Status, wording: Wording, now_ms: u64) -> Vec<String> {
+fn lines(status: &Status, now_ms: u64) -> Vec<String> {
     let node = &status.node;
     let up = status.members.iter().filter(|member| is_up(member)).count();
     let agreed = match (status.agreed, node.settled) {
@@ -78,16 +79,9 @@ fn lines(status: &Status, wording: Wording, now_ms: u64) -> Vec<String> {
     let sent = size(node.traffic.sent_bytes);
     let received = size(node.traffic.received_bytes);
 
-    let (cluster, headings) = match wording {
-        Wording::Plain => {
-            ("Cluster:", ["NODE", "STATE", "ADDRESS", "SUBNET", "CONFIG", "PLACEMENT", "BEHIND", "HEARD"])
-        }
-        Wording::Stable => ("Shoal:", ["MEMBER", "STATE", "ADDRESS", "BLOCK", "INTENT", "PLAN", "BEHIND", "HEARD"]),
-    };
-
     let mut lines = vec![
         format!("Agreed:    {agreed}"),
-        format!("{cluster:<11}{}", status.shoal),
+        format!("Cluster:   {}", status.shoal),
         format!("Node:      {} {} ({}, shoal {})", node.id, node.name, node.role, node.version),
         format!("Running:   {running_for}, memory {memory}, sent {sent}, received {received}"),
         format!("DNS:       {}", node.dns.join(", ")),
@@ -108,7 +102,7 @@ fn lines(status: &Status, wording: Wording, now_ms: u64) -> Vec<String> {
 
     lines.push(String::new());
     let rows: Vec<_> = status.members.iter().map(|member| row(status, member)).collect();
-    lines.extend(table(headings, &rows));
+    lines.extend(table(["NODE", "STATE", "ADDRESS", "SUBNET", "CONFIG", "PLACEMENT", "BEHIND", "HEARD"], &rows));
     lines.extend(path_lines(&status.paths));
     lines
 }
@@ -276,16 +270,14 @@ mod tests {
             relay: RelayStatus::default(),
         };
 
-        let plain = lines(&status, Wording::Plain, 90_000);
-        assert!(plain[1].starts_with("Cluster:   ccc") && plain[8].contains("SUBNET"), "{plain:?}");
-
-        let lines = lines(&status, Wording::Stable, 90_000);
-        assert!(lines[1].starts_with("Shoal:     ccc") && lines[8].contains("INTENT"), "{lines:?}");
+        let lines = lines(&status, 90_000);
+        assert_eq!(lines[1], "Cluster:   cccccccccccccccc");
         assert_eq!(lines[3], "Running:   about a minute, memory 32MB, sent 1kB, received 2kB");
         assert_eq!(lines[5], "Members:   2 up of 3");
         let cells = |line: usize| {
             lines[line].split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect::<Vec<_>>().join("|")
         };
+        assert_eq!(cells(8), "NODE|STATE|ADDRESS|SUBNET|CONFIG|PLACEMENT|BEHIND|HEARD");
         assert_eq!(cells(9), "a|Alive|192.0.2.1:7946|10.64.3.0/24|aaaaaaaaaaaa|bbbbbbbbbbbb|-|this node");
         assert_eq!(cells(10), "b|Alive|192.0.2.1:7946|10.64.3.0/24|aaaaaaaaaaaa|dddddddddddd ≠|4|1 second ago");
         assert_eq!(cells(11), "c|Down|192.0.2.1:7946|10.64.3.0/24|-|-|-|-");

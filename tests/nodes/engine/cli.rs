@@ -236,7 +236,7 @@ fn stack_deploy_builds(engines: &mut Engines) -> Result<()> {
         engines.soon(WORKER, "shoal exec $(shoal ps -q -f name=built_app) cat /version", version)?;
     }
 
-    engines.prints(MANAGER, &format!("{deploy} --build | grep -c '^leave.*built_app'"), "1")?;
+    engines.prints(MANAGER, &format!("{deploy} --build | grep -c '^keep.*built_app'"), "1")?;
     engines.sh(MANAGER, "shoal stack rm built").map(drop)
 }
 

@@ -12,7 +12,6 @@ use bollard::models::{
 };
 use serde_json::{Map, Value, json};
 use shoal_api::paths::clean;
-use shoal_api::specs::with_path_names;
 use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::plan::ports::is_chosen;
 use shoal_compose::capabilities;
@@ -119,7 +118,7 @@ fn defaults(job: bool) -> Value {
 }
 
 fn canonical(spec: &ServiceSpec) -> Value {
-    let mut value = with_path_names(&normalize(spec.clone()));
+    let mut value = json!(normalize(spec.clone()));
     prune(&mut value);
     fill_defaults(&mut value, defaults(is_job(spec)));
     value

@@ -8,9 +8,8 @@ use shoal_api::versions::{RollbackAction, RollbackStep};
 use shoal_client::Client;
 
 use super::name::StackName;
-use crate::commands::output::{Output, Wording};
+use crate::commands::output::Output;
 use crate::commands::service::{INTERRUPTED, WaitArgs, converge, overwritten};
-use crate::commands::upgrade::needs_newer_node;
 use crate::commands::words::ago;
 
 #[derive(Debug, Args)]
@@ -26,7 +25,7 @@ pub struct RollbackArgs {
 
 pub(super) async fn run(args: &RollbackArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let stack = args.stack.as_str();
-    let plan = client.plan_stack_rollback(stack).await.map_err(needs_newer_node)?;
+    let plan = client.plan_stack_rollback(stack).await?;
     output.line(&format!("Deployment to undo: {}", ago(Some(&plan.deployed_at))))?;
     for step in &plan.steps {
         output.line(&line(step))?;
@@ -74,7 +73,7 @@ fn line(step: &RollbackStep) -> String {
         RollbackAction::Create => "create",
         RollbackAction::Update => "update",
         RollbackAction::Remove => "remove",
-        RollbackAction::Leave => super::step::unchanged_word(Wording::of_stdout()),
+        RollbackAction::Leave => "keep",
     };
     let line = format!("{action:<6}  {:<7}  {}", step.kind, step.name);
     if step.notes.is_empty() { line } else { format!("{line}  ({})", step.notes.join(", ")) }

@@ -5,7 +5,6 @@ use shoal_api::plan_table;
 use shoal_compose::{Network, SecretOrConfig};
 
 use crate::commands::objects::ObjectKind;
-use crate::commands::output::Wording;
 
 /// The Compose key for each field of the API's service spec, by the names in the field's path.
 const COMPOSE_KEYS: &[(&str, &str)] = &[
@@ -17,7 +16,6 @@ const COMPOSE_KEYS: &[(&str, &str)] = &[
     ("Dir", "working_dir"),
     ("Env", "environment"),
     ("Healthcheck", "healthcheck"),
-    ("HealthCheck", "healthcheck"),
     ("Hosts", "extra_hosts"),
     ("Image", "image"),
     ("Labels", "labels"),
@@ -56,8 +54,8 @@ pub(super) enum Change {
     CreateNetwork(Network),
     /// Create a secret or config.
     CreateData(SecretOrConfig),
-    /// The labels of a secret or config are unchanged, but its contents could not be compared in advance. The node
-    /// rejects the update if they differ.
+    /// The labels are unchanged, but the contents could not be compared in advance, for example because the node has
+    /// not received a config yet. The node rejects the update if they differ.
     CompareData {
         id: String,
         version: u64,
@@ -93,9 +91,9 @@ pub(super) enum Change {
 
 impl Change {
     /// Returns the verb that the printed plan uses for this change.
-    pub(super) fn word(&self, wording: Wording) -> &'static str {
+    pub(super) fn word(&self) -> &'static str {
         match self {
-            Self::Unchanged { .. } | Self::NotPruned | Self::CompareData { .. } => unchanged_word(wording),
+            Self::Unchanged { .. } | Self::NotPruned | Self::CompareData { .. } => "keep",
             Self::CreateNetwork(_) | Self::CreateData(_) | Self::CreateService(_) => "create",
             Self::LabelData { .. } | Self::ReplaceData { .. } | Self::Restart { .. } | Self::UpdateService { .. } => {
                 "update"
@@ -106,19 +104,12 @@ impl Change {
 }
 
 impl Step {
-    pub(super) fn line(&self, wording: Wording) -> String {
-        let note = match (&self.change, wording) {
-            (Change::UpdateService { .. }, Wording::Plain) => with_compose_keys(&self.note),
+    pub(super) fn line(&self) -> String {
+        let note = match self.change {
+            Change::UpdateService { .. } => with_compose_keys(&self.note),
             _ => self.note.clone(),
         };
-        plan_table::line(self.change.word(wording), self.kind.word(), &self.name, &note)
-    }
-}
-
-pub(super) fn unchanged_word(wording: Wording) -> &'static str {
-    match wording {
-        Wording::Plain => "keep",
-        Wording::Stable => "leave",
+        plan_table::line(self.change.word(), self.kind.word(), &self.name, &note)
     }
 }
 
@@ -136,9 +127,9 @@ fn with_compose_keys(note: &str) -> String {
 }
 
 /// Returns a line with the number of steps of each kind.
-pub(super) fn summary(steps: &[Step], wording: Wording) -> String {
-    let actions: Vec<&str> = steps.iter().map(|step| step.change.word(wording)).collect();
-    plan_table::summary(&["create", "update", unchanged_word(wording), "remove"], &actions)
+pub(super) fn summary(steps: &[Step]) -> String {
+    let actions: Vec<&str> = steps.iter().map(|step| step.change.word()).collect();
+    plan_table::summary(&["create", "update", "keep", "remove"], &actions)
 }
 
 #[cfg(test)]
@@ -146,14 +137,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_terminal_gets_compose_keys() {
+    fn fields_are_named_by_their_compose_keys() {
         let note = "TaskTemplate.ContainerSpec.Env, TaskTemplate.ContainerSpec.TTY, UpdateConfig.Delay, \
                     UpdateConfig.Order; after shop_db";
         let change = Change::UpdateService { id: String::new(), version: 0, spec: Box::default() };
         let step = Step { kind: ObjectKind::Service, name: "web".to_owned(), change, note: note.to_owned() };
 
-        assert_eq!(step.line(Wording::Stable), format!("update  service  web  ({note})"));
         let plain = "(environment, TaskTemplate.ContainerSpec.TTY, deploy.update_config; after shop_db)";
-        assert_eq!(step.line(Wording::Plain), format!("update  service  web  {plain}"));
+        assert_eq!(step.line(), format!("update  service  web  {plain}"));
     }
 }

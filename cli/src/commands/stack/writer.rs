@@ -21,8 +21,7 @@ use super::plan::{RERUN_LABEL, changed_contents_error, fill_ids, mounts_file, ru
 use super::ports::{self, PortHolders};
 use super::step::{Change, Step};
 use crate::commands::objects::{Failures, ObjectKind};
-use crate::commands::output::{Output, Wording};
-use crate::commands::service::canary::check_support;
+use crate::commands::output::Output;
 use crate::commands::service::{self, INTERVAL, image_of, is_job};
 use crate::commands::{data, network};
 use crate::logins;
@@ -123,9 +122,6 @@ impl<'a> Writer<'a> {
         let failed = failure_context(&step);
         let stack = self.stack;
         let declared = stack.services.iter().find(|spec| spec.name.as_ref() == Some(&step.name));
-        if let Some(spec) = declared {
-            check_support(spec, self.client).await?;
-        }
         let is_mounted = |kind, name: &str| declared.is_some_and(|spec| mounts_file(spec, kind, name));
         self.replace_contents(is_mounted, output).await?;
         self.written.insert(step.name.clone());
@@ -196,7 +192,7 @@ impl<'a> Writer<'a> {
         !self.pruned.is_empty()
     }
 
-    /// Writes the new contents of the matching secrets and configs. Before format 16, this restarts their services.
+    /// Writes the new contents of the matching secrets and configs.
     async fn replace_contents(
         &mut self,
         matches: impl Fn(ObjectKind, &str) -> bool,
@@ -338,7 +334,7 @@ impl<'a> Writer<'a> {
 }
 
 fn failure_context(step: &Step) -> String {
-    format!("cannot {} the {} {}", step.change.word(Wording::Plain), step.kind.word(), step.name)
+    format!("cannot {} the {} {}", step.change.word(), step.kind.word(), step.name)
 }
 
 /// Returns the HTTPS routes of a service. An invalid label has none, and the node reports it.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use shoal_cluster::intent::model::object::Encrypted;
 use shoal_cluster::intent::model::service::{ImageRef, ServiceSpec, TaskSpec};
 
@@ -103,7 +103,7 @@ fn remainder(spec: &ServiceSpec) -> Value {
     spec.task.env.clear();
     spec.task.labels.clear();
     spec.task.container.files.clear();
-    shoal_api::specs::with_path_names(&show(&spec))
+    json!(show(&spec))
 }
 
 fn other_fields(old: &Value, new: &Value, changes: &mut Vec<String>) {
@@ -133,6 +133,7 @@ fn words(field: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
     use shoal_cluster::name::Name;
 
     use super::*;
@@ -158,5 +159,14 @@ mod tests {
             between(&old, &new, &encrypted, true),
             ["image aaaaaaaaaaaa -> bbbbbbbbbbbb", "env -GONE +NEW PASSWORD", "args", "update config"]
         );
+    }
+
+    #[test]
+    fn health_check_has_dockers_spelling() {
+        let image = ImageRef { reference: "web:latest".into(), digest: None };
+        let old = ServiceSpec::new(Name::new("web").unwrap(), 1, TaskSpec::new(image));
+        let mut new = old.clone();
+        new.task.health = Some(HealthCheck::new(HealthTest::Tcp { port: 80 }));
+        assert_eq!(between(&old, &new, &Encrypted::default(), true), ["healthcheck"]);
     }
 }

@@ -7,7 +7,6 @@ use shoal_compose::{NAMESPACE_LABEL, ReadContext, read};
 
 use super::*;
 use crate::commands::data;
-use crate::commands::output::Wording;
 
 const SHOP: &str = r#"
 services:
@@ -44,7 +43,7 @@ fn plan(text: &str, existing: &Existing) -> anyhow::Result<Vec<Step>> {
 
 /// Returns the printed form of the steps, with runs of spaces collapsed.
 fn lines(steps: &[Step]) -> Vec<String> {
-    let words = |step: &Step| step.line(Wording::Stable).split_whitespace().collect::<Vec<_>>().join(" ");
+    let words = |step: &Step| step.line().split_whitespace().collect::<Vec<_>>().join(" ");
     steps.iter().map(words).collect()
 }
 
@@ -138,10 +137,7 @@ fn objects_are_created_in_dependency_order() {
 
     let given: Vec<TaskSpecContainerSpecSecrets> = container(&steps[5]).secrets.unwrap();
     assert_eq!((given[0].secret_id.as_deref(), given[0].secret_name.as_deref()), (None, Some("shop_key")));
-    assert_eq!(
-        super::super::step::summary(&steps, Wording::Stable),
-        "6 to create, 0 to update, 0 to leave, 0 to remove"
-    );
+    assert_eq!(super::super::step::summary(&steps), "6 to create, 0 to update, 0 to keep, 0 to remove");
     assert!(!format!("{steps:?}").contains("hunter2"), "the debug output contains a secret");
 }
 
@@ -154,7 +150,7 @@ fn unused_config_is_created_like_in_docker() {
 #[test]
 fn deployed_stack_is_left_unchanged() {
     let steps = plan(SHOP, &deployed(SHOP)).unwrap();
-    assert!(steps.iter().all(|step| step.change.word(Wording::Stable) == "leave"), "{:?}", lines(&steps));
+    assert!(steps.iter().all(|step| step.change.word() == "keep"), "{:?}", lines(&steps));
     assert_eq!(steps.len(), 6);
     // Only the node can compare the contents of a secret.
     assert!(matches!(&steps[2].change, Change::CompareData { version: 4, .. }));
@@ -166,16 +162,23 @@ fn update_keeps_pinned_image_and_counter() {
     let changed = SHOP.replace("LEVEL: 3", "LEVEL: 4").replace("replicas: 2", "replicas: 0");
     let steps = plan(&changed, &deployed(SHOP)).unwrap();
     let web = steps.last().unwrap();
-    assert_eq!(
-        lines(&steps).last().unwrap(),
-        "update service shop_web (Mode.Replicated.Replicas, TaskTemplate.ContainerSpec.Env)"
-    );
+    assert_eq!(lines(&steps).last().unwrap(), "update service shop_web (deploy.replicas, environment)");
 
     let Change::UpdateService { id, version: 4, spec } = &web.change else { panic!("{web:?}") };
     assert_eq!((id.as_str(), spec.task_template.as_ref().unwrap().force_update), ("id-of-shop_web", Some(3)));
     assert_eq!(container(web).image.as_deref(), Some("web:1@sha256:77"), "the image stays pinned");
     assert_eq!(container(web).secrets.unwrap()[0].secret_id.as_deref(), Some("id-of-shop_key"));
-    assert_eq!(lines(&steps)[4], "leave service shop_db");
+    assert_eq!(lines(&steps)[4], "keep service shop_db");
+}
+
+#[test]
+fn health_check_has_dockers_spelling() {
+    let file = |retries: u32| {
+        format!("services: {{ web: {{ image: a, healthcheck: {{ test: [CMD, check], retries: {retries} }} }} }}")
+    };
+    let steps = plan(&file(2), &deployed(&file(1))).unwrap();
+    assert_eq!(steps[1].note, "TaskTemplate.ContainerSpec.Healthcheck.Retries");
+    assert_eq!(lines(&steps)[1], "update service shop_web (healthcheck)");
 }
 
 #[test]
@@ -184,9 +187,9 @@ fn changed_name_or_moved_tag_updates_image() {
     assert_eq!(container(&steps[5]).image.as_deref(), Some("web:2"));
 
     for (resolved, line) in [
-        (Ok("sha256:77"), "leave service shop_web"),
-        (Ok("sha256:88"), "update service shop_web (TaskTemplate.ContainerSpec.Image)"),
-        (Err("timeout"), "leave service shop_web (cannot resolve the tag, keeping the current image)"),
+        (Ok("sha256:77"), "keep service shop_web"),
+        (Ok("sha256:88"), "update service shop_web (image)"),
+        (Err("timeout"), "keep service shop_web (cannot resolve the tag, keeping the current image)"),
     ] {
         let mut existing = deployed(SHOP);
         existing.images.insert("web:1".to_owned(), resolved.map(str::to_owned).map_err(str::to_owned));
@@ -223,19 +226,19 @@ fn only_new_image_names_are_left_to_resolve() {
 #[test]
 fn incomplete_update_is_retried() {
     let db = "services: { db: { image: db } }";
-    let again = "update service shop_db (TaskTemplate.ContainerSpec.Image, its last update did not complete)";
+    let again = "update service shop_db (image, its last update did not complete)";
     for (state, line) in [
         (Some(UpdateState::PAUSED), again),
         (Some(UpdateState::ROLLBACK_COMPLETED), again),
         (None, again),
-        (Some(UpdateState::UPDATING), "leave service shop_db"),
-        (Some(UpdateState::COMPLETED), "leave service shop_db"),
+        (Some(UpdateState::UPDATING), "keep service shop_db"),
+        (Some(UpdateState::COMPLETED), "keep service shop_db"),
     ] {
         let mut service = running(&stack(db).services[0]);
         service.update_status = Some(ServiceUpdateStatus { state, ..Default::default() });
         let networks = vec![network("shop_default", labels("shop"))];
         let existing = Existing::new(networks, Vec::new(), Vec::new(), vec![service]);
-        assert_eq!(lines(&plan(db, &existing).unwrap()), ["leave network shop_default", line]);
+        assert_eq!(lines(&plan(db, &existing).unwrap()), ["keep network shop_default", line]);
     }
 }
 
@@ -273,7 +276,7 @@ fn labels_of_a_secret_are_updated() {
 fn edited_files_restart_only_their_services() {
     let mut existing = deployed(SHOP);
     existing.equal_secrets.insert("shop_key".to_owned(), true);
-    assert_eq!(lines(&plan(SHOP, &existing).unwrap())[2], "leave secret shop_key");
+    assert_eq!(lines(&plan(SHOP, &existing).unwrap())[2], "keep secret shop_key");
 
     existing.equal_secrets.insert("shop_key".to_owned(), false);
     assert_eq!(
@@ -281,7 +284,7 @@ fn edited_files_restart_only_their_services() {
         [
             "update secret shop_key (contents)",
             "update config shop_conf (contents)",
-            "leave service shop_db",
+            "keep service shop_db",
             "update service shop_web (secret shop_key, config shop_conf)",
         ]
     );
@@ -291,8 +294,8 @@ fn edited_files_restart_only_their_services() {
 fn edited_config_affects_each_kind_of_service() {
     for (keys, line) in [
         ("deploy: { mode: replicated-job }", "update service shop_a (runs again, config shop_c)"),
-        ("deploy: { mode: replicated-job, labels: { shoal.schedule: '@daily' } }", "leave service shop_a"),
-        ("labels: { shoal.reload-signal: HUP }", "leave service shop_a (reloads config shop_c)"),
+        ("deploy: { mode: replicated-job, labels: { shoal.schedule: '@daily' } }", "keep service shop_a"),
+        ("labels: { shoal.reload-signal: HUP }", "keep service shop_a (reloads config shop_c)"),
     ] {
         let file =
             format!("services: {{ a: {{ image: a, configs: [c], {keys} }} }}\nconfigs: {{ c: {{ content: one }} }}");
@@ -319,10 +322,10 @@ fn undeclared_objects_stay_without_prune() {
     assert_eq!(
         lines(&steps)[2..],
         [
-            format!("leave service shop_web {unchanged}"),
-            format!("leave secret shop_key {unchanged}"),
-            format!("leave config shop_conf {unchanged}"),
-            format!("leave network shop_front {unchanged}"),
+            format!("keep service shop_web {unchanged}"),
+            format!("keep secret shop_key {unchanged}"),
+            format!("keep config shop_conf {unchanged}"),
+            format!("keep network shop_front {unchanged}"),
         ]
     );
 
@@ -411,7 +414,7 @@ fn changed_network_is_kept_with_a_note() {
     let steps = plan(&internal, &deployed(SHOP)).unwrap();
     assert_eq!(
         lines(&steps)[1],
-        "leave network shop_front (differs in internal, but networks cannot be changed: remove it first)"
+        "keep network shop_front (differs in internal, but networks cannot be changed: remove it first)"
     );
 }
 
@@ -419,7 +422,7 @@ fn changed_network_is_kept_with_a_note() {
 fn spelling_of_a_bind_source_restarts_nothing() {
     let file = |source: &str| format!("services: {{ web: {{ image: a, volumes: ['{source}:/log'] }} }}");
     for (before, after) in [("/var/log/", "/var/log"), ("/var/log", "/var/log/")] {
-        assert_eq!(lines(&plan(&file(after), &deployed(&file(before))).unwrap())[1], "leave service shop_web");
+        assert_eq!(lines(&plan(&file(after), &deployed(&file(before))).unwrap())[1], "keep service shop_web");
     }
     assert!(lines(&plan(&file("/var/lib"), &deployed(&file("/var/log"))).unwrap())[1].starts_with("update"));
 }
@@ -428,6 +431,6 @@ fn spelling_of_a_bind_source_restarts_nothing() {
 fn numbers_keep_dockers_reading_unless_quoted() {
     let file = |value: &str| format!("services: {{ web: {{ image: a, environment: {{ UMASK: {value} }} }} }}");
     let step = |value| lines(&plan(&file(value), &deployed(&file("18"))).unwrap()).remove(1);
-    assert_eq!(step("022"), "leave service shop_web (keeps UMASK as `docker stack deploy` reads them)");
+    assert_eq!(step("022"), "keep service shop_web (keeps UMASK as `docker stack deploy` reads them)");
     assert!(step("'022'").starts_with("update"));
 }
