@@ -1,6 +1,7 @@
 //! `shoal upgrade` upgrades all nodes, shows the progress, and controls whether nodes can still be downgraded.
 
 mod delay;
+mod requirement;
 mod rolling;
 
 use std::path::PathBuf;
@@ -8,10 +9,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use shoal_api::error::ErrorCode;
 use shoal_api::status::{NodeBehind, UpgradeStatus};
 use shoal_api::units::parse_duration;
-use shoal_client::{Client, ClientError};
+use shoal_client::Client;
 
 use super::machines::health::Cluster;
 use super::output::Output;
@@ -79,6 +79,15 @@ fn lines(upgrade: &UpgradeStatus) -> Vec<String> {
         lines.push(String::new());
         lines.extend(table(["NODE", "RELEASE", "FORMAT", "STATE"], &behind.iter().map(row).collect::<Vec<_>>()));
     }
+
+    // After a full stop, the format rises without the nodes that are still down.
+    for node in behind.iter().filter(|node| !node.up && node.format < *in_force) {
+        let NodeBehind { name, version, .. } = node;
+        lines.push(format!(
+            "warning: {name} cannot return with {version}, which does not read format {in_force}: upgrade it before \
+             you start it, or run `shoal node rm {name}`"
+        ));
+    }
     lines.extend(warnings(upgrade));
     lines
 }
@@ -112,32 +121,33 @@ pub(super) async fn warn(client: &Client, output: &mut Output) {
     }
 }
 
-/// Explains the error of a node that does not have a command's endpoint.
-pub(super) fn needs_newer_node(error: ClientError) -> anyhow::Error {
-    if error.has_code(ErrorCode::NoSuchEndpoint) {
-        return anyhow::anyhow!("the node runs an earlier release that lacks this command: see `shoal upgrade`");
-    }
-    error.into()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn behind(format: u16, up: bool) -> NodeBehind {
-        NodeBehind { name: "b".to_owned(), version: "0.1.0".to_owned(), format, up }
+    fn with_node(in_force: u16, version: &str, format: u16, up: bool) -> UpgradeStatus {
+        let behind = vec![NodeBehind { name: "b".to_owned(), version: version.to_owned(), format, up }];
+        UpgradeStatus { in_force, possible: format, newest: 19, behind, ..Default::default() }
     }
 
     #[test]
     fn warns_about_nodes_that_are_too_old() {
-        let upgrade =
-            |in_force, behind| UpgradeStatus { in_force, possible: 1, newest: 2, behind, ..Default::default() };
-        assert!(warnings(&upgrade(1, vec![behind(1, true)])).is_empty(), "an upgrade in progress needs no warning");
-        assert!(warnings(&upgrade(2, vec![behind(1, false)])).is_empty());
-        assert!(warnings(&upgrade(2, vec![behind(1, true)]))[0].starts_with("warning: b runs 0.1.0 and needs"));
+        assert!(warnings(&with_node(18, "0.5.0", 18, true)).is_empty(), "an upgrade in progress needs no warning");
+        assert!(warnings(&with_node(19, "0.5.0", 18, false)).is_empty());
+        assert!(warnings(&with_node(19, "0.5.0", 18, true))[0].starts_with("warning: b runs 0.5.0 and needs"));
 
-        let lines = lines(&upgrade(1, vec![behind(1, false)]));
-        assert_eq!(lines[1], "Format 2 will be enabled when these nodes run a release that supports it:");
-        assert!(lines[4].starts_with("b ") && lines[4].ends_with("down"), "{lines:?}");
+        let lines = lines(&with_node(18, "0.5.0", 18, false));
+        assert_eq!(lines[1], "Format 19 will be enabled when these nodes run a release that supports it:");
+        assert!(lines.len() == 5 && lines[4].starts_with("b ") && lines[4].ends_with("down"), "{lines:?}");
+    }
+
+    #[test]
+    fn node_that_missed_a_full_stop_must_be_upgraded_first() {
+        let lines = lines(&with_node(18, "0.3.0", 16, false));
+        assert_eq!(lines[0], "Format in force: 18");
+        assert!(
+            lines[5].starts_with("warning: b cannot return with 0.3.0, which does not read format 18"),
+            "{lines:?}"
+        );
     }
 }

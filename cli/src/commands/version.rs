@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use serde_json::{Value, json};
 use shoal_api::release;
 use shoal_client::{Client, ClientError};
-use shoal_cluster::wire::extension::FORMAT;
+use shoal_cluster::wire::extension::{FORMAT, FORMAT_OLDEST};
 
 use super::output::Output;
 
@@ -23,7 +23,14 @@ pub(super) async fn run(
                 None
             }
         };
-        let own = json!({ "Version": env!("CARGO_PKG_VERSION"), "GitCommit": release::commit(), "Format": FORMAT });
+        // `shoal upgrade --to` of other releases reads the last two fields, so their names must not change.
+        let own = json!({
+            "Version": env!("CARGO_PKG_VERSION"),
+            "GitCommit": release::commit(),
+            "Format": FORMAT,
+            "PreviousFormat": FORMAT_OLDEST,
+            "PreviousVersion": release::PREVIOUS_VERSION,
+        });
         let both = json!({ "Client": own, "Server": server });
         return super::format::each(template, &[both], output).map(|()| ExitCode::SUCCESS);
     }
@@ -43,11 +50,9 @@ pub(super) async fn run(
     let text = |text: Option<String>| text.unwrap_or_default();
     output.line(&format!("Node:    shoal {} ({}/{})", text(version.version), text(version.os), text(version.arch)))?;
 
-    // Releases before 0.3.0 report neither value.
     let mut details = version.components.iter().flatten().filter_map(|component| component.details.as_ref());
-    if let Some(format) = details.find_map(|details| details.get("Format")) {
-        output.line(&build_line(&text(version.git_commit), format))?;
-    }
+    let format = details.find_map(|details| details.get("Format")).map_or("unknown", String::as_str);
+    output.line(&build_line(&text(version.git_commit), format))?;
     output.line(&format!(
         "API:     {} (minimum {}), Docker Engine API",
         text(version.api_version),

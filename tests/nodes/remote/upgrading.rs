@@ -72,6 +72,11 @@ fn bad_builds_change_nothing(machines: &Machines) -> Result<()> {
     machines.fails("shoal upgrade --to exits", "pass the new .deb file")?;
     machines.fails("shoal upgrade --to true.deb", "cannot run a node")?;
 
+    let printed = machines.fails("shoal upgrade --to later.deb", "so nothing was changed")?;
+    contains(&printed, "Upgrade all nodes to 9.8.0")?;
+    ensure!(!printed.contains("Restarting") && !printed.contains("failover delay"), "{printed}");
+    check_binary(machines, FIRST, "old")?;
+
     let printed = machines.fails("shoal upgrade --to exits.deb", "The node runs its old binary again")?;
     contains(&printed, "stopped at five")?;
     ensure!(!printed.contains("[2/5]"), "{printed}");
@@ -96,8 +101,7 @@ fn killed_client_continues(machines: &Machines, release: Listing) -> Result<()> 
 
     let printed = machines.ok(UPGRADE)?;
     let in_force = format!("Format in force: {}", release.format);
-    let next_step = if release.has_current_format() { "no node supports a newer format" } else { "--finish" };
-    for expected in ["five already runs", "one already runs", "All nodes run", &in_force, next_step] {
+    for expected in ["five already runs", "one already runs", "All nodes run", &in_force, "--finish"] {
         contains(&printed, expected)?;
     }
     for server in SERVERS {

@@ -21,9 +21,10 @@ build_packages() {
     cp /bin/true true
     cc -o exits "$here/broken.c"
     cc -o hangs -DHANG "$here/broken.c"
+    cc -o later -DLATER "$here/broken.c"
 
     build_package old 1
-    for name in new true exits hangs; do build_package $name 2; done
+    for name in new true exits hangs later; do build_package $name 2; done
 }
 
 install_old_package() {

@@ -5,8 +5,6 @@
 # new binary if the node comes back, and restores the old binary otherwise.
 : "${digest?}" "${is_packaged?}" "${has_peers?}" "${seconds?}" "${undo?}"
 
-# The unit that `node add` of release 0.2.0 wrote. Later releases print their unit with `shoal system host-files`.
-first_unit_digest=8482837ad3185fee06f39c1af25ef4c0e0f3132f03d39a735ea4e0aa3ce4ca3b
 # How long the new daemon must keep running after it has caught up.
 trial_seconds=2
 
@@ -56,19 +54,25 @@ install_package() {
 
 # Prepares the files of the new release for a host without the package. A unit that the user has edited is kept.
 stage_host_files() {
-    host_files=$("$work/new" system host-files </dev/null 2>/dev/null) || return 0
+    host_files=$("$work/new" system host-files </dev/null)
     eval "$("$work/old" system host-files </dev/null 2>/dev/null)"
     old_unit_digest=$(printf '%s' "${unit-}" | sum)
     eval "$host_files"
 
     case $(sum 2>/dev/null <"$unit_path") in
-        "$first_unit_digest" | "$old_unit_digest" | "$(printf '%s' "$unit" | sum)")
+        "$old_unit_digest" | "$(printf '%s' "$unit" | sum)")
             printf '%s' "$unit" >"$work/unit"
             printf '%s' "${docker_socket?}" >"$work/docker-socket"
             chmod 755 "$work/docker-socket"
             ;;
         *) tell warning "shoal.service was written or edited by hand, so it is not updated" ;;
     esac
+}
+
+# Prints the oldest format and release that the new binary runs next to. The socket keeps it from asking the node.
+previous_release() {
+    "$work/new" --socket "$work/none" version --format '{{.Client.PreviousFormat}} {{.Client.PreviousVersion}}' \
+        </dev/null 2>/dev/null | head -n 1
 }
 
 # A node that reaches no peer agrees with itself. The old binary is the client, because it is known to work.
@@ -155,7 +159,6 @@ if is_absent "$work" && runs_installed_binary "$pid" && [ "$(sum <"$binary")" = 
 fi
 
 is_on_trial=false
-host_files=''
 trap finish EXIT
 trap 'exit 1' HUP INT TERM PIPE
 rm -rf "$work"
@@ -170,7 +173,7 @@ tell step Checking the new binary
 [ "$(sum <"$work/new")" = "$digest" ] || fail "The binary was damaged on its way."
 check_binary "$work/new"
 if ! $is_packaged; then stage_host_files; fi
-ask restart || exit 1
+ask restart "$(previous_release)" || exit 1
 
 # Writing to a closed connection would make commands fail.
 trap : HUP INT TERM PIPE
@@ -181,7 +184,7 @@ is_on_trial=true
 report step Restarting the daemon
 swap unit "$unit_path"
 swap docker-socket /usr/local/libexec/shoal/docker-socket
-if [ -n "$host_files" ]; then configure_network_managers; fi
+if ! $is_packaged; then configure_network_managers; fi
 control daemon-reload
 mv "$work/new" "$binary"
 start_node restart
@@ -189,7 +192,7 @@ start_node restart
 # apt has no way back to the old package, so it gets the new package only after the binary and the unit have worked.
 if $is_packaged; then
     report step Installing the package
-    # The package of an earlier release restarts the daemon in any case.
+    # This keeps the package's script from restarting the daemon again.
     export SHOAL_IS_UPGRADED=true
     install_package
     start_node start

@@ -6,6 +6,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 
 use super::UpgradeArgs;
 use super::delay::RaisedDelay;
+use super::requirement::{CannotRoll, Requirement};
 use crate::commands::machines::discovery::{self, Machine};
 use crate::commands::machines::health::{Cluster, PATIENCE, POLL_INTERVAL, Services};
 use crate::commands::machines::package::{self, Package};
@@ -61,6 +62,10 @@ async fn run_all(
 ) -> anyhow::Result<()> {
     for upgrade in upgrades {
         upgrade.run(cluster, delay, output).await.map_err(|error| {
+            // The check comes before the first restart, and running the command again would not help.
+            if upgrade.number == 1 && error.is::<CannotRoll>() {
+                return error.context("cannot upgrade one node at a time, so nothing was changed");
+            }
             anyhow!(
                 "the upgrade stopped at {}:\n{error:#}\n{} of {} nodes are done. Run the command again to continue.",
                 upgrade.machine.name,
@@ -153,9 +158,13 @@ impl Upgrade<'_> {
                 ("step", step) => self.show(step, output),
                 ("warning", text) => output.warning(format!("{}: {text}", self.machine.name)),
                 ("send", _) => script::send(command, self.file(), output).await.context("cannot send the package")?,
-                ("restart", _) => {
-                    // The nodes agree only after all have received the hold and the delay.
+                ("restart", requirement) => {
                     cluster.check_ready(self.args.timeout, output).await?;
+                    if let Some(requirement) = Requirement::parse(requirement) {
+                        self.check(&requirement, cluster, output).await?;
+                    }
+
+                    // The nodes agree only after all have received the hold and the delay.
                     cluster.client.hold_format(true).await?;
                     delay.renew(output).await;
                     before = cluster.check_ready(self.args.timeout, output).await?;
@@ -168,6 +177,17 @@ impl Upgrade<'_> {
             }
         }
         Ok(None)
+    }
+
+    /// Fails if the new build cannot run next to the other nodes. A single node has no such limit.
+    async fn check(&self, requirement: &Requirement, cluster: &Cluster<'_>, output: &mut Output) -> anyhow::Result<()> {
+        let upgrade = cluster.client.status().await?.upgrade;
+        if self.total > 1 {
+            requirement.check(&upgrade)?;
+        } else if let Some(warning) = requirement.warning(&upgrade) {
+            output.warning(warning);
+        }
+        Ok(())
     }
 
     fn file(&self) -> &[u8] {
