@@ -14,6 +14,7 @@ use shoal_cluster::Views;
 use shoal_cluster::intent::trust::credentials::Trust;
 use shoal_cluster::membership::member::{Member, Role};
 use shoal_cluster::signer::Signer;
+use shoal_cluster::stored::format_1::needs_data_key;
 use shoal_sys::file;
 use tokio::sync::watch;
 
@@ -177,12 +178,6 @@ impl Follower {
         shred(&path(locked::FILE))?;
         shred(&path(locked::MANAGERS))
     }
-}
-
-fn needs_data_key(views: &Views) -> bool {
-    let named = views.secrets.values().chain(views.configs.values()).map(|data| data.id);
-    let used = views.services.iter().flat_map(|service| &service.spec.task.container.files).map(|file| file.id);
-    named.chain(used).any(|id| views.encrypted.is_under_data_key(&id))
 }
 
 /// Returns this manager followed by other managers, up to [`MANAGERS_MAX`] in total.
