@@ -216,11 +216,6 @@ fn sample_within(text: &str, budget: &Budget) -> Result<String, String> {
     expanded.map_err(|reason| format!("{unknown} ({reason:.200})"))
 }
 
-/// Returns `true` if a task has a template with more than simple placeholders.
-pub fn has_actions(task: &TaskSpec) -> bool {
-    templates(&mut task.clone()).any(|text| parse(text).is_err())
-}
-
 /// Expands the templates of a task in place.
 ///
 /// # Errors
