@@ -10,7 +10,7 @@ use shoal_cluster::TrustCommand;
 use shoal_cluster::signer::vault::Plain;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::{IdentityError, NodeKey, Role, authority, issuer, subject, tls};
+use super::{IdentityError, NodeKey, authority, subject, tls};
 
 /// Maximum size of a root certificate. A certificate with an 8,192-bit RSA key needs about a third of this.
 const CERTIFICATE_BYTES_MAX: usize = 6 << 10;
@@ -91,7 +91,7 @@ impl NewRoot {
             return Err(RootError::Dated { from: dates.not_before.to_string(), until: dates.not_after.to_string() });
         }
 
-        let trial = authority::long_lived_subject(NodeKey::generate().node_id(), Role::Worker);
+        let trial = authority::first_subject(NodeKey::generate().node_id());
         let tried =
             authority::issue_leaf(certificate, &pair, trial).and_then(|leaf| tls::check_issuer(&leaf, certificate));
         tried.map_err(|error| RootError::Refused(error.to_string()))?;
