@@ -191,13 +191,7 @@ async fn enter_and_run(
     bootstrap::warn_about_unused_flags(args, &identity, is_new);
 
     engine::load_endpoints(args);
-    let node = async {
-        if matches!(entered, Entered::Unlocked(_)) {
-            earlier_release::check(args, Some(&identity)).await?;
-        }
-        Node::start(args, directory, Arc::clone(&identity), stores, early).await
-    }
-    .await;
+    let node = start_node(args, directory, &identity, &entered, stores, early).await;
     let node = finish_entering(node, &identity, entered, server).await?;
     node_info::announce(args, &identity, &node.handle.cluster, is_new);
 
@@ -206,6 +200,25 @@ async fn enter_and_run(
     tokio::task::spawn_blocking(move || images.sync_layers()).await?;
     args.engine |= node.handle.standalone.has_active_containers();
     Ok(has_left)
+}
+
+/// Starts the node, unless members with an earlier release follow the rules of an old format.
+async fn start_node(
+    args: &UpArgs,
+    directory: &DataDirectory,
+    identity: &Arc<Identity>,
+    entered: &Entered,
+    stores: Stores,
+    early: EarlyServices,
+) -> anyhow::Result<Node> {
+    // A locked manager had no key with which to ask the members.
+    if matches!(entered, Entered::Unlocked(_)) {
+        earlier_release::check(args, Some(identity)).await?;
+    }
+
+    let node = Node::start(args, directory, Arc::clone(identity), stores, early).await?;
+    node.releases.check().await?;
+    Ok(node)
 }
 
 /// Applies a new cluster's initial settings, connects the API to the node, and responds to any waiting client.

@@ -56,7 +56,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use super::components::{EarlyServices, Stores};
 use super::dns_cache::LastNames;
 use super::duplicate::RunsElsewhere;
-use super::earlier_release;
+use super::earlier_release::Watcher;
 use super::engine_labels::EngineLabels;
 use super::members::ViewsDirectory;
 use super::runtime::for_membership;
@@ -87,7 +87,7 @@ pub(super) struct Node {
     driver: tokio::sync::Mutex<tokio::task::JoinHandle<Result<(), shoal_engine::store::StoreError>>>,
     leaves: tokio::sync::Mutex<mpsc::Receiver<oneshot::Sender<()>>>,
     pub(super) transport: Transport,
-    releases: earlier_release::Watcher,
+    pub(super) releases: Watcher,
 }
 
 /// The components that several steps of the start-up need. Each step passes on only those that it uses.
@@ -171,8 +171,7 @@ impl Node {
         let lease_file = lease::prepare_file(data, own);
         let lease = Lease::new(lease_file.clone());
         let (driver, views) = Driver::new(core, clock, store, unowned, transport.clone(), task_command_sender, lease);
-        reconcile::follow_members(&transport, &own, &views.borrow());
-        let releases = earlier_release::Watcher::start(Arc::clone(&identity), transport.clone(), views.clone());
+        let releases = select_peers(&identity, &transport, &views);
 
         // Create the executor and the stores that it uses.
         let (images, image_list) = start_images(args, own, &stores, &transport, &views, commands.clone())?;
@@ -259,7 +258,6 @@ impl Node {
         .into_handle();
         follow_views(&handle, &shared, &executor, symptom_sender);
 
-        releases.check().await?;
         let Shared { overlay, dns, .. } = shared;
         Ok(Self { handle, executor, overlay, dns, driver: driver.into(), leaves: leaves.into(), transport, releases })
     }
@@ -326,6 +324,12 @@ impl PeerListeners {
         let advertised = SocketAddr::new(addresses.advertise, transport.listen_address().port());
         Ok(Self { transport, events, joiners, duplicates, overlay, advertised, addresses })
     }
+}
+
+/// Tells the transport which peers may connect, before the driver sends its first message.
+fn select_peers(identity: &Arc<Identity>, transport: &Transport, views: &watch::Receiver<Arc<Views>>) -> Watcher {
+    reconcile::follow_members(transport, &identity.node_id(), &views.borrow());
+    Watcher::start(Arc::clone(identity), transport.clone(), views.clone())
 }
 
 /// Starts to probe the disk of the data directory.
