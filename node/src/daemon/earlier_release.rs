@@ -1,7 +1,7 @@
 //! Ends the daemon if members with an earlier release still follow the rules of a format that this release lacks.
 //!
 //! The transport rejects such members. A node that ran without them would be cut off from its cluster, and would start
-//! their tasks a second time. See `docs/internals/protocol.md#the-cluster-format`.
+//! their tasks a second time. See `docs/internals/protocol.md#the-guard`.
 
 use std::sync::Arc;
 use std::time::Duration;

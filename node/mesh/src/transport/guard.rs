@@ -2,7 +2,7 @@
 //!
 //! This release follows the rules of [`FORMAT_OLDEST`] whatever format is stored, but earlier releases follow the stored
 //! format. Their hello has no format, so the guard decides by what this node has stored. See
-//! `docs/internals/protocol.md#the-cluster-format`.
+//! `docs/internals/protocol.md#the-guard`.
 
 use std::collections::BTreeSet;
 
