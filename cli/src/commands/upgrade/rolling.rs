@@ -139,6 +139,11 @@ impl Upgrade<'_> {
                 recovered.context("the node runs the new build, but the cluster has not recovered")?;
                 output.line(&format!("{name} now runs {version}."))?;
             }
+            // The script has not failed. It only removes its copy of the build.
+            Err(error) if error.is::<CannotRoll>() => {
+                command.finish().await;
+                return Err(error);
+            }
             failed => return Err(script::failure(command, failed.err(), output).await),
         }
         Ok(())
