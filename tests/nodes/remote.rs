@@ -12,10 +12,6 @@ mod upgrading;
 use crate::support::harness::{self, named_by_function};
 use machines::Machines;
 
-/// The release that records no SSH addresses, and installs a unit without `Type=notify`. Only an upgrade from this
-/// release has to find the addresses and to replace the unit.
-const WITHOUT_ADDRESSES: &str = "ae806ba";
-
 const TESTS: &[(&str, harness::Test<Machines>)] = named_by_function![
     adding::failed_steps_leave_the_host_clean,
     adding::machine_gets_what_it_lacks,
@@ -39,15 +35,9 @@ pub(crate) fn tests() -> Vec<harness::Trial> {
     harness::sharing(TESTS, Machines::create)
 }
 
-/// Upgrades from the last release, and from [`WITHOUT_ADDRESSES`].
+/// Upgrades from the previous release.
 pub(crate) fn tests_of_upgrades() -> Vec<harness::Trial> {
-    let releases = crate::upgrade::releases();
-    let mut trials = Vec::new();
-    for (index, &release) in releases.iter().enumerate() {
-        if release.commit == WITHOUT_ADDRESSES || index + 1 == releases.len() {
-            let name = format!("{}::upgrading::five_nodes_upgrade_and_reboot", release.commit);
-            trials.push(harness::trial(&name, move || upgrading::five_nodes_upgrade_and_reboot(release)));
-        }
-    }
-    trials
+    let release = *crate::upgrade::releases().last().expect("there is a release");
+    let name = format!("{}::upgrading::five_nodes_upgrade_and_reboot", release.commit);
+    vec![harness::trial(&name, move || upgrading::five_nodes_upgrade_and_reboot(release))]
 }

@@ -57,6 +57,8 @@ fn released_cluster(commit: &str) -> Result<Machines> {
     for host in ["one", "ada@two", "three", "--role worker four", "--role worker five"] {
         machines.ok(&format!("./old node add --binary old --skip-checks {host}"))?;
     }
+    // The client has to find this machine by its advertised address.
+    machines.ok("./old -H one node update --label-rm shoal.ssh four")?;
 
     let archive = tools::perl_archive(&machines.hosts.path("image"), "page:1", include_str!("../support/page.pl"))?;
     machines.ok(&format!("./old -H one image load {}", archive.display()))?;
