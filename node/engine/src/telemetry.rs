@@ -90,7 +90,7 @@ pub fn notify(event: &Event, core: &Cluster) {
         Event::FormatRaised(format) => {
             tracing::info!(
                 format,
-                "every node supports this format, so it is now in use; nodes can no longer be downgraded to an earlier release"
+                "this format is now in use; nodes can no longer be downgraded to a release that lacks it"
             );
         }
     }

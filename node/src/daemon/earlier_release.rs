@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use shoal_api::release::PREVIOUS_VERSION;
 use shoal_cluster::crdt::Actor;
 use shoal_cluster::intent::Intent;
 use shoal_cluster::record::{self, Record, Restored};
@@ -32,8 +33,9 @@ const LEARN_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
-    "node {name} runs an earlier release, and the cluster uses format {format}. Install 0.5.0 on all nodes, including \
-     this one, and run `shoal upgrade --finish`, or stop shoal on all nodes before you start this release"
+    "node {name} runs an earlier release, and the cluster uses format {format}. Install {PREVIOUS_VERSION} on all \
+     nodes, including this one, and run `shoal upgrade --finish`, or stop shoal on all nodes before you start this \
+     release"
 )]
 pub(super) struct EarlierRelease {
     name: String,

@@ -21,7 +21,7 @@ mod revisions;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use shoal_cluster::wire::extension::FORMAT;
+use shoal_cluster::wire::extension::{FORMAT, FORMAT_OLDEST};
 
 use self::archive::Archive;
 pub(super) use self::archive::Site;
@@ -37,8 +37,6 @@ const IDLE: &str = "--stop-signal KILL --update-monitor 100ms page:1 idle";
 const HELD_FROM: Listing = Listing { commit: "f19d1018", format: 16 };
 /// The release that the held cluster runs. It is the last release that can run with the rules of an older format.
 pub(super) const HELD_BY: Listing = Listing { commit: "6aa01f4c", format: 18 };
-/// The lowest format to which a manager raises an old cluster, whatever a hold or a missing node says.
-const FORMAT_OLDEST: u64 = 18;
 /// The format of the archive in which only the first node was left, after `failover now`.
 const FAILOVER_FORMAT: u64 = 17;
 
@@ -103,7 +101,7 @@ fn stored_state_opens_completely(archive: &Archive) -> Result<()> {
     } else {
         site.launch(0)?;
     }
-    if archive.format < FORMAT_OLDEST {
+    if archive.format < FORMAT_OLDEST.into() {
         wait_for_raise(&site.hosts).context("one node missing")?;
     }
     check_without_second_node(&site.hosts).context("one node missing")?;
@@ -157,7 +155,7 @@ fn check_without_second_node(hosts: &Hosts) -> Result<()> {
 pub(super) fn wait_for_raise(hosts: &Hosts) -> Result<()> {
     until("a manager has raised the format", || {
         let logs: String = hosts.hosts.iter().map(Host::log).collect();
-        ensure!((FORMAT_OLDEST..=FORMAT.into()).any(|format| logs.contains(&format!(" format={format}"))), "{logs}");
+        ensure!((FORMAT_OLDEST..=FORMAT).any(|format| logs.contains(&format!(" format={format}"))), "{logs}");
         Ok(())
     })
 }
